@@ -20,6 +20,8 @@ from monitoring.diagnosis.sources import diagnose_subjects
 from monitoring.models import Alert, Rule
 
 DIAGNOSIS_INTERVAL_S: Final = 15.0
+MAX_DIAGNOSIS_AGE_S: Final = 60.0
+"""A cause remains valid for this long while it cannot be checked, so that a slow query does not split a group."""
 MAX_DIAGNOSES: Final = 20
 """Maximum new symptoms, and maximum open alerts, that one evaluation of a cluster diagnoses."""
 MAX_SYMPTOM_AGE_S: Final = 600.0
@@ -79,7 +81,8 @@ def judge(
     diagnoses = diagnose_subjects(cluster, subjects, at)
     for (_, subject), (_, old) in alerts.items():
         if subject in diagnoses and diagnoses[subject].ready is None:  # A failed query changes no verdict.
-            diagnoses[subject] = replace(diagnoses[subject], is_fault=old.is_fault)
+            is_recent = at - old.at < MAX_DIAGNOSIS_AGE_S
+            diagnoses[subject] = old if is_recent else replace(diagnoses[subject], is_fault=old.is_fault)
     for rule in rules:
         for index, finding in enumerate(findings[rule.pk]):
             if finding.is_met:

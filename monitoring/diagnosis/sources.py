@@ -97,8 +97,8 @@ def _find_dead_letter_targets(cluster: Cluster, queue: Queue) -> list[str]:
     """Return the names of the queues that receive the dead letters of ``queue``, if it has had any."""
     if not (queue.dead_letter_rate or queue.dead_letter_reason):
         return []
-    # The route may be newer than the cache, which is worth a wait only while messages fail.
-    for should_wait in (False, True) if "failure_share" in queue_values(queue, 0) else (False,):
+    # The route may be newer than the cache, which is worth a wait only if messages fail.
+    for should_wait in (False,) if queue.is_delay_queue and not queue.drop_rate else (False, True):
         rows = list_dead_letter_queues(cluster, should_wait=should_wait)
         if names := [row.name for row in rows if row.vhost == queue.vhost and queue.name in row.sources]:
             return names
@@ -107,7 +107,9 @@ def _find_dead_letter_targets(cluster: Cluster, queue: Queue) -> list[str]:
 
 def _is_retried(cluster: Cluster, queue: Queue, targets: Sequence[str]) -> bool:
     """Return whether the messages that consumers reject go to a delay queue."""
-    if not queue.dead_letter_rate or queue.expire_rate or queue.drop_rate:
+    # At a low rate, the rejection that a rule has found can be over by now.
+    is_rejecting = queue.dead_letter_rate or queue.dead_letter_reason == "rejected"
+    if not is_rejecting or queue.expire_rate or queue.drop_rate:
         return False
     return any(statistics_of(cluster).latest_queue(queue.vhost, name).is_delay_queue for name in targets)
 

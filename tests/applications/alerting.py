@@ -21,28 +21,21 @@ from brokers.embedded.engine.control import api
 from brokers.embedded.supervisor.child import PROJECT_ROOT
 from tests.applications.catalog import APPLICATIONS
 from tests.applications.fleet import Fleet
-from tests.applications.incidents import INCIDENTS, Incident, permit
-from tests.applications.recordings import SAMPLE_INTERVAL_S, Recording
+from tests.applications.incidents import INCIDENTS, Incident, is_about, permit
+from tests.applications.recordings import DURATIONS_S, SAMPLE_INTERVAL_S, WARM_UP_S, Recording
 from tests.cluster.stack import Stack
 from tests.notification_receivers import Webhook
 
 JOB_INTERVAL_S: Final = 2.0
 """A low rate leaves CPU time for all incidents at once, and gives the rules few messages to judge by."""
-WARM_UP_S: Final = 60
 DEADLINE_S: Final = 300
 RECOVERY_TIMEOUT_S: Final = 600
-HEALTHY_S: Final = 1800
+HEALTHY_S: Final = DURATIONS_S["healthy"]
 ADD_WEBHOOK: Final = """
 from monitoring.models import Channel, Route
 channel = Channel.objects.create(name="hook", kind="webhook", settings={{"url": {url!r}, "secret": "x" * 32}})
 Route.objects.create(channel=channel, min_severity="info")
 """
-
-
-def is_about(vhost: str, notification: Mapping[str, Any]) -> bool:
-    """Return whether the subject of a notification, or else its newest affected object, is in ``vhost``."""
-    alert = notification["alert"]
-    return vhost in (alert["subject"]["name"] or "".join(alert["affected"][:1]))
 
 
 def create_fleet(stack: Stack, vhost: str, *names: str) -> Fleet:
@@ -105,7 +98,7 @@ def run_incidents(stack: Stack, hook: Webhook, recording: Recording) -> list[str
     with ExitStack() as cleanup:
         fleets = [cleanup.enter_context(create_fleet(stack, item.id, item.application)) for item in INCIDENTS]
         # A worker ends with the thread that has started it, so the threads must outlive all incidents.
-        with ThreadPoolExecutor(len(fleets)) as pool, record(stack, recording, 2 * DEADLINE_S):
+        with ThreadPoolExecutor(len(fleets)) as pool, record(stack, recording, DURATIONS_S["incidents"]):
             results = list(pool.map(partial(run_incident, stack, hook), INCIDENTS, fleets))
         others = (item for item in hook.notifications if not any(is_about(i.id, item) for i in INCIDENTS))
         return [

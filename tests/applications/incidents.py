@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
-from typing import Final
+from typing import Any, Final
 from urllib.parse import urlsplit
 
 import pika
@@ -116,6 +116,12 @@ def revoked_permission(fleet: Fleet, stack: Stack) -> Iterator[None]:
     permit(stack, vhost)
 
 
+def is_about(vhost: str, notification: Mapping[str, Any]) -> bool:
+    """Return whether the subject of a notification, or else its newest affected object, is in ``vhost``."""
+    alert = notification["alert"]
+    return vhost in (alert["subject"]["name"] or "".join(alert["affected"][:1]))
+
+
 def permit(stack: Stack, vhost: str, write: str = ".*") -> None:
     stack.cluster.control.send(api.SetPermissions(Permission(".*", write, ".*"), "guest", vhost))
 
@@ -127,14 +133,17 @@ INCIDENTS: Final = (
     Incident("celery-fails", "celery", failing_dependency, BACKLOG, "fail and are retried", "dependency"),
     Incident("dramatiq-fails", "dramatiq", failing_dependency, DEAD_LETTERS, "reject", "Fix"),
     Incident("pika-fails", "pika", failing_dependency, DEAD_LETTERS, "reject every message", "dependency"),
-    Incident("symfony-fails", "symfony", failing_dependency, FAILING, "jobs have.* in symfony.failed", "dependency"),
+    Incident(
+        "symfony-fails", "symfony", failing_dependency, FAILING, "jobs are.* in symfony.failed", "dependency"
+    ),
     Incident("rascal-fails", "rascal", failing_dependency, DEAD_LETTERS, "reject", "Fix"),
     Incident(
         "masstransit-fails", "masstransit-imitation", failing_dependency, FAILING,
-        "jobs have.* in masstransit-jobs_error", "dependency",
+        "jobs are.* in masstransit-jobs_error", "dependency",
     ),
     Incident(
-        "spring-fails", "spring-imitation", failing_dependency, FAILING, "jobs have.* in spring.errors", "dependency"
+        "spring-fails", "spring-imitation", failing_dependency, FAILING, "jobs are.* in spring.errors",
+        "dependency",
     ),
     *(
         Incident(f"{name}-killed", name, killed_worker, BACKLOG, "no consumers", "start it")

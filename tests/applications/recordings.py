@@ -17,6 +17,8 @@ from brokers.domain.types import Queue
 
 FOLDER: Final = Path(__file__).parents[1] / "data" / "recordings"
 SAMPLE_INTERVAL_S: Final = 5
+WARM_UP_S: Final = 60
+DURATIONS_S: Final = {"incidents": 600, "healthy": 1800}
 NODE_FIELDS: Final = ("unroutable_rate", "unroutable_exchanges", "expired_queues", "connections", "channels")
 """The fields that depend on the applications. The others describe the machine."""
 

@@ -165,7 +165,7 @@ class Stack:
         self.url = f"http://localhost:{http}"
         self.run = RunProcess(home, base, http, command, MQ_ADMIN_PASSWORD=ADMIN[1], **env)
         self.run.wait_until_up()
-        self.cluster = SupervisedCluster(home, base=base)
+        self.cluster = SupervisedCluster(home, int(env.get("MQ_NODES", "3")), base=base)
         self._session: WebSession | None = None
         self._logged_in_at = 0.0
 

@@ -102,8 +102,12 @@ def evaluate(
         findings = {
             subject: finding for subject, finding in findings.items() if subject in open_alerts.firing
         }
+    # A node that has restarted without a majority can know no queue, which does not mean that it was deleted.
+    may_lack_queues = snapshot.values.get("cluster", {}).get("", {}).get("quorum") == 0
     for subject in _open_subjects(open_alerts):
-        if subject not in findings:
+        if rule.subject_kind == "queue" and may_lack_queues and subject not in subjects:
+            findings[subject] = Finding(subject, None, None)
+        elif subject not in findings:
             findings[subject] = _finding_for_unmatched(rule, subject, subjects, snapshot.unavailable_metrics)
     return list(findings.values())
 

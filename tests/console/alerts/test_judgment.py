@@ -64,6 +64,27 @@ def test_an_unreadable_diagnosis_is_renewed(clock: Clock, fake: FakeCluster, sto
     assert "Dead letters reach no queue" in describe(alerts.get())
 
 
+def test_an_edited_threshold_keeps_the_diagnosis_filter(clock: Clock, fake: FakeCluster) -> None:
+    rules = Rule.objects.filter(slug="queue-without-consumers")
+    rules.update(threshold=5, duration=0)
+    fake.put(queue("wait", messages=9, ready=9, message_ttl=600_000, dead_letter_exchange="work"))
+    clock.evaluate()
+    assert not Alert.objects.exists()
+    rules.update(diagnosis_filter="")
+    clock.evaluate(5)
+    assert Alert.objects.get().fired
+
+
+def test_a_queue_that_is_missing_without_a_quorum_keeps_its_alert(clock: Clock, fake: FakeCluster) -> None:
+    fake.put(queue("work", messages=3, ready=0, unacked=0, consumers=0, holds_unroutable=True))
+    clock.evaluate()
+    clock.evaluate(200)
+    fake.queues.clear()
+    fake.put(node(2, state="down"), node(3, state="down"))
+    clock.evaluate(5)
+    assert Alert.objects.get(rule__slug="queue-backlog").resolved is None
+
+
 @pytest.mark.usefixtures("channel")
 def test_held_dead_letters_notify(clock: Clock, fake: FakeCluster) -> None:
     fake.put(queue("work", messages=3, ready=0, unacked=0, consumers=0, holds_unroutable=True))

@@ -6,7 +6,7 @@ import json
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import replace
+from dataclasses import asdict, replace
 from datetime import datetime, tzinfo
 from types import SimpleNamespace
 from typing import Any, Final, NamedTuple
@@ -17,7 +17,8 @@ from django.utils import timezone
 
 from brokers.adapters.interfaces.dead_letters import DeadLetterQueue
 from brokers.domain.errors import ClusterUnavailable
-from brokers.domain.types import ClusterUpdate
+from brokers.domain.types import ClusterUpdate, Node
+from brokers.embedded.engine.control.rows import parse_row
 from brokers.framework.live.state import State
 from brokers.framework.live.watcher import ClusterWatcher
 from brokers.models import Cluster
@@ -30,6 +31,7 @@ from monitoring.timeseries.collector import lease
 from monitoring.timeseries.collector.runner import Collector, _DeadLetterCounter
 from monitoring.timeseries.collector.sampler import ClusterChanges
 from monitoring.timeseries.collector.writer import SeriesWriter
+from tests.applications import recordings
 from tests.console.alerts.catalog.entry import Broker, Entry
 from tests.console.alerts.catalog.model import as_rabbitmq_consumer, as_rabbitmq_queue, create_models
 from tests.console.alerts.catalog.prometheus import SCRAPE_INTERVAL_S, Prometheus
@@ -56,6 +58,9 @@ def play(
 
     The queues of an entry exist from the start of its history to its end.
     """
+    if name := entries[0].recording:
+        yield from _replay(recordings.load(name), fake, set_clock)
+        return
     models = {entry.id: create_models(entry.id, entry.queues) for entry in entries}
     first = min(entry.start_s - entry.history_s for entry in entries)
     fake.queues.clear()
@@ -77,6 +82,21 @@ def play(
             fake.put(*map(as_rabbitmq_queue, fake.queues.values()))
             consumers[:] = map(as_rabbitmq_consumer, consumers)
             fake.put(*(replace(node, channels=None, session_takeovers={}) for node in fake.nodes.values()))
+        yield at
+
+
+def _replay(
+    recording: recordings.Recording, fake: FakeCluster, set_clock: Callable[[int], None]
+) -> Iterator[int]:
+    fake.queues.clear()
+    # The run had one node, so its queues lack no replica.
+    fake.nodes = {1: fake.nodes[1]}
+    for at, frame in recording.frames.items():
+        for key in frame.removed:
+            del fake.queues[key]
+        fake.put(parse_row(Node, asdict(fake.nodes[1]) | frame.node), *frame.changed)
+        fake.clients().all_consumers = frame.consumers
+        set_clock(at)
         yield at
 
 
@@ -102,6 +122,9 @@ def run(
         for spec in entry.queues
         if spec.dead_letter_to is not None
     ]
+
+    if name := entries[0].recording:
+        targets = recordings.load(name).dead_letter_queues
 
     def now() -> float:
         return float(origin + clock.at_s)
