@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import zlib
 from collections import defaultdict
-from collections.abc import Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping
 from dataclasses import replace
+from itertools import chain, zip_longest
 from typing import Final
 
 from brokers.models import Cluster
@@ -54,8 +55,11 @@ class _Rotation:
             return abs(at - last) / interval_s, is_in_use, tiebreaker
 
         selected = sorted(times, key=priority, reverse=True)[:MAX_DIAGNOSES]
-        self._times = times | {key: (times[key][0], at) for key in selected}
+        self._times = times
         return [subject for subject, _ in selected]
+
+    def mark_diagnosed(self, subjects: Container[str], at: float) -> None:
+        self._times |= {key: (first, at) for key, (first, _) in self._times.items() if key[0] in subjects}
 
 
 _rotations: Final[dict[int, _Rotation]] = defaultdict(_Rotation)
@@ -77,8 +81,10 @@ def judge(
     new = {subject: metrics.get(subject, {}) for rule, subject in met if (rule.pk, subject) not in alerts}
     ages_s = sorted(((abs(at - old.at), subject) for (_, subject), (_, old) in alerts.items()), reverse=True)
     outdated = dict.fromkeys(subject for age_s, subject in ages_s if age_s >= DIAGNOSIS_INTERVAL_S)
-    subjects = {*_rotations[cluster.pk].select(new, at), *[*outdated][:MAX_DIAGNOSES]}
-    diagnoses = diagnose_subjects(cluster, subjects, at)
+    # New symptoms and open alerts alternate, because the time may not suffice for all of them.
+    pairs = zip_longest(_rotations[cluster.pk].select(new, at), [*outdated][:MAX_DIAGNOSES])
+    diagnoses = diagnose_subjects(cluster, dict.fromkeys(filter(None, chain(*pairs))), at)
+    _rotations[cluster.pk].mark_diagnosed(diagnoses, at)
     for (_, subject), (_, old) in alerts.items():
         if subject in diagnoses and diagnoses[subject].ready is None:  # A failed query changes no verdict.
             is_recent = at - old.at < MAX_DIAGNOSIS_AGE_S

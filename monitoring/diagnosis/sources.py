@@ -30,6 +30,8 @@ HISTORY_S: Final = 3600
 SCHEDULE_HISTORY_S: Final = 3 * 3600
 """The history of a queue without consumers, in which an hourly job is visible."""
 MAX_DEAD_LETTER_QUEUES: Final = 5
+MAX_CONCURRENT_QUERIES: Final = 6
+"""With more, a busy node would answer all of them late instead of most of them in time."""
 TIMEOUT_S: Final = 2.0
 """The max time by which diagnoses delay the alerts of a cluster."""
 
@@ -53,19 +55,25 @@ def diagnose_queue(
 
 
 def diagnose_subjects(cluster: Cluster, subjects: Collection[str], at: float) -> dict[str, Diagnosis]:
-    """Diagnose queues concurrently, by subject name. The cause is unknown if a query fails or times out."""
+    """Diagnose queues concurrently, by subject name. The cause is unknown if a query fails.
+
+    If time runs out, the remaining ``subjects`` are omitted. If none has finished, all causes are unknown.
+    """
 
     def fetch(subject: str) -> tuple[Queue, Sequence[Consumer] | None, list[str], bool]:
         queue = statistics_of(cluster).latest_queue(*queue_of_subject(subject))
         targets = _find_dead_letter_targets(cluster, queue)
         return queue, list_consumers(cluster, queue), targets, _is_retried(cluster, queue, targets)
 
-    pool = ThreadPoolExecutor(max(1, len(subjects)), thread_name_prefix="diagnosis")
+    pool = ThreadPoolExecutor(MAX_CONCURRENT_QUERIES, thread_name_prefix="diagnosis")
     futures = {subject: pool.submit(fetch, subject) for subject in subjects}
-    pool.shutdown(wait=False)
-    wait(futures.values(), TIMEOUT_S)
-    diagnoses = dict.fromkeys(subjects, Diagnosis("unknown", at))
-    queues = [future.result()[0] for future in futures.values() if future.done() and not future.exception()]
+    done = wait(futures.values(), TIMEOUT_S).done
+    pool.shutdown(wait=False, cancel_futures=True)
+    if subjects and not done:
+        logger.info("Cannot diagnose queues: cluster %s has not responded within %g s", cluster, TIMEOUT_S)
+    futures = {subject: future for subject, future in futures.items() if future in done}
+    diagnoses = dict.fromkeys(futures or subjects, Diagnosis("unknown", at))
+    queues = [future.result()[0] for future in done if not future.exception()]
     read_histories = cache(lambda: _read_histories(cluster, queues, at))
     for subject, future in futures.items():
         try:
@@ -74,7 +82,7 @@ def diagnose_subjects(cluster: Cluster, subjects: Collection[str], at: float) ->
             history = read_histories().get(queue.key, History())
             history = replace(history, is_retried=is_retried, dead_letter_queues=names)
             diagnoses[subject] = diagnose(queue, consumers, history, at)
-        except (ClusterError, TimeoutError) as error:
+        except ClusterError as error:
             logger.info("Cannot diagnose queue %r: %r", subject, error)
         except Exception:
             # The alert must fire even without a diagnosis.

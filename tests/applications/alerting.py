@@ -82,7 +82,9 @@ def run_incident(stack: Stack, hook: Webhook, incident: Incident, fleet: Fleet) 
         return {item["alert"]["id"] for _, item in list_firing()} - resolved
 
     for at_s, item in list_firing():
-        print(f"{incident.id}: {at_s:.0f} s: {item['text']}", flush=True)
+        print(
+            f"{incident.id}: {at_s:.0f} s: {item['text']}\n", end="", flush=True
+        )  # One write for each line.
     problems = ["not resolved"] if fleet.wait(list_unresolved, RECOVERY_TIMEOUT_S) else []
     firing = list_firing()
     if [item["alert"]["rule"]["slug"] for _, item in firing] != [incident.rule] or firing[0][0] > DEADLINE_S:

@@ -19,7 +19,14 @@ FOLDER: Final = Path(__file__).parents[1] / "data" / "recordings"
 SAMPLE_INTERVAL_S: Final = 5
 WARM_UP_S: Final = 60
 DURATIONS_S: Final = {"incidents": 600, "healthy": 1800}
-NODE_FIELDS: Final = ("unroutable_rate", "unroutable_exchanges", "expired_queues", "connections", "channels")
+NODE_FIELDS: Final = (
+    "unroutable_rate",
+    "unroutable_exchanges",
+    "expired_queues",
+    "refusals",
+    "connections",
+    "channels",
+)
 """The fields that depend on the applications. The others describe the machine."""
 
 

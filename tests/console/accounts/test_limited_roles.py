@@ -299,8 +299,9 @@ def test_no_page_shows_records_outside_the_scope_of_their_own_permission(
     Alert.objects.filter(queue=OTHER_QUEUE).update(text="canary")
     Event.objects.update(text="canary", severity="warning")
     Rule.objects.create(name="canary", slug="canary", subject_kind="queue", metric="depth")
-    row.operations.create(kind="purge", params={"queues": [["other", OTHER_QUEUE]]})
-    row.operations.update(target="canary")  # This bypasses the audit log, which the other role may read.
+    hidden = row.operations.create(kind="purge", params={"queues": [["other", OTHER_QUEUE]]})
+    # An update bypasses the audit log, which the other role may read.
+    row.operations.filter(pk=hidden.pk).update(target="canary")
     client.force_login(limited_user)
     names = ("brokers/event", "brokers/operation", "monitoring/alert", "monitoring/rule")
     admin_urls = [f"/admin/{name}/" for name in names]

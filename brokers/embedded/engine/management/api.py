@@ -118,7 +118,8 @@ class NodeApi(ManagementApi):
 
     async def do_queue(self, command: api.GetQueue) -> Row:
         info = queue_of(self._state, command)
-        self.view.refresh([info.group])
+        # A diagnosis reads many queues at once, and must not refresh all the others each time.
+        self.view.refresh_queues([info.group])
         return self.view.row_of_queue(info)
 
     async def do_queue_at_leader(self, command: api.GetQueueAtLeader, queue: LeaderQueue) -> Row:
