@@ -419,6 +419,16 @@ groups:
         annotations:
           summary: "MQTT clients of {{ $labels.cluster }} with the same client ID disconnect each other."
           runbook_url: https://mq.example.org/runbooks/mqtt-duplicate-client-id/
+      - alert: MqconsoleClientsRefused
+        expr: mqconsole_recurring_refusals > 0
+        for: 40s
+        keep_firing_for: 2m
+        labels:
+          severity: warning
+          rule: clients-refused
+        annotations:
+          summary: "Clients of {{ $labels.cluster }} are refused repeatedly."
+          runbook_url: https://mq.example.org/runbooks/clients-refused/
       - alert: MqconsoleAuthenticationFailures
         expr: sum by (cluster) (rate(rabbitmq_auth_attempts_failed_total[1m])) > 1
         for: 30s

@@ -8,7 +8,7 @@ Each action and its audit entry share one transaction. The views check the permi
 from __future__ import annotations
 
 from collections.abc import Mapping
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from typing import Any, Final
 
 from django.db import transaction
@@ -20,11 +20,15 @@ from brokers.models import Cluster
 from brokers.signals import action_performed
 from monitoring import signals
 from monitoring.alerts import builtin
+from monitoring.alerts.expected import list_targets
 from monitoring.models import Alert, AlertChange, MaintenanceWindow, Rule, Silence
 from monitoring.models.alerts import Suppression
+from monitoring.timeseries.subject import queue_of_subject
 
 MAX_SUPPRESSION_DURATION: Final = timedelta(days=90)
 """The maximum length of a silence or a one-time maintenance window."""
+NEVER: Final = datetime(3000, 1, 1, tzinfo=UTC)
+"""The end of an expected problem. Earlier releases require an end time."""
 AUDITED_RULE_FIELDS: Final = (*builtin.DEFINITION_FIELDS, "name", "description", "enabled")
 
 
@@ -69,6 +73,30 @@ def create_silence(user: Any, **fields: Any) -> Silence:
     if silence.ends - silence.starts > MAX_SUPPRESSION_DURATION:
         raise ValueError(_("A silence can last at most 90 days. Disable the rule instead."))
     _create_suppression(silence, "alerts.silenced", {"rule": silence.rule.slug if silence.rule else ""})
+    return silence
+
+
+def mark_expected(alert: Alert, user: Any, target: str, reason: str) -> Silence:
+    """Stop reporting the problem of ``alert`` for ``target``, until the returned silence is ended.
+
+    ``target`` may be empty if the alert has only one. Raises ``ValueError`` for another target or an empty reason.
+    """
+    targets = [name for name in list_targets(alert) if target in ("", name)]
+    if len(targets) != 1:
+        raise ValueError(_("Select one of the queues or other objects that this alert names."))
+    fields = {
+        "cluster": alert.cluster,
+        "rule": alert.rule,
+        "subject": targets[0],
+        "is_expected": True,
+        "ends": NEVER,
+    }
+    if Silence.objects.filter(**fields).exists():
+        raise ValueError(_("This problem is already marked as expected."))
+    silence = Silence(created_by=user, subject_kind=alert.subject_kind, reason=reason, **fields)
+    if alert.subject_kind == "queue":
+        silence.vhost, silence.queue = queue_of_subject(alert.subject)
+    _create_suppression(silence, "alerts.marked-expected", {"rule": alert.rule.slug, "alert": alert.pk})
     return silence
 
 
@@ -165,10 +193,9 @@ def _create_suppression(suppression: Suppression, action: str, extra_details: Ma
         raise ValueError(_("Enter a reason, so that other users know why notifications are suppressed."))
     if suppression.ends <= suppression.starts:
         raise ValueError(_("The end time must be after the start time."))
-    suppression.subject, suppression.reason = (
-        suppression.subject.strip() or "*",
-        suppression.reason.strip()[:300],
-    )
+    suppression.reason = suppression.reason.strip()[:300]
+    if not getattr(suppression, "is_expected", False):
+        suppression.subject = suppression.subject.strip() or "*"
     _check_scope(suppression, suppression.created_by)
     with transaction.atomic():
         suppression.save()

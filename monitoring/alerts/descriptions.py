@@ -8,7 +8,9 @@ import msgspec
 from django.utils.translation import gettext as _
 from django.utils.translation import override
 
+from brokers.domain.refusals import Refusal
 from brokers.domain.types import ResourceOwner
+from brokers.framework.live.client_texts import advise_on_refusal, describe_refusal
 from brokers.framework.live.owners import describe_owner, get_advice
 from brokers.text.formatting import duration, size
 from monitoring.alerts.rules.affected import names_of
@@ -19,6 +21,7 @@ from monitoring.models import Alert, Rule
 
 MAX_NAMES: Final = 10
 MAX_OWNERS: Final = 3
+MAX_REFUSALS: Final = 3
 
 
 def describe(alert: Alert, *, as_fired: bool = False) -> str:
@@ -59,6 +62,16 @@ def list_owners(alert: Alert) -> list[ResourceOwner]:
     return msgspec.convert(alert.owners or [], list[ResourceOwner])
 
 
+def list_alert_refusals(alert: Alert) -> list[Refusal]:
+    """Return the refusals that ``alert`` reports, newest target first."""
+    names = names_of(alert.affected) if alert.rule.metric == "recurring_refusals" else []
+    # If the rule's metric was edited, the alert can still have the plain reasons of other objects.
+    encoded = [
+        text for name in names if (text := alert.affected[name].get("reason", "")).startswith('[{"user"')
+    ]
+    return [refusal for text in encoded for refusal in msgspec.json.decode(text, type=list[Refusal])]
+
+
 def _with_names(text: str, alert: Alert) -> str:
     if owners := list_owners(alert)[:MAX_OWNERS]:
         listed = ", ".join(f"{describe_owner(owner)} ({size(owner.bytes)})" for owner in owners)
@@ -66,9 +79,16 @@ def _with_names(text: str, alert: Alert) -> str:
         return text if alert.resolved or alert.clear_since else f"{text} {get_advice(owners[0])}"
     if not (names := names_of(alert.affected)):
         return text
-    names = [
-        f"{name} ({reason})" if (reason := alert.affected[name].get("reason")) else name for name in names
-    ]
+    if refusals := list_alert_refusals(alert):
+        for refusal in refusals[:MAX_REFUSALS]:
+            advice = "" if alert.resolved or alert.clear_since else advise_on_refusal(refusal)
+            text = f"{text} {describe_refusal(refusal)} {advice}".rstrip()
+        if len(refusals) <= MAX_REFUSALS:
+            return text
+    else:
+        names = [
+            f"{name} ({reason})" if (reason := alert.affected[name].get("reason")) else name for name in names
+        ]
     listed = ", ".join(names[:MAX_NAMES]) + (", …" if len(names) > MAX_NAMES else "")
     return _("{problem} Affected: {names}.").format(problem=text, names=listed)
 

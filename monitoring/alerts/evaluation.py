@@ -23,6 +23,7 @@ from brokers.framework.db import leases
 from brokers.models import Cluster
 from monitoring import heartbeats
 from monitoring.alerts import metrics, writer
+from monitoring.alerts.expected import remove_expected
 from monitoring.alerts.judgment import judge
 from monitoring.alerts.rules.condition import find_trend_start
 from monitoring.alerts.rules.evaluate import Finding, MetricsSnapshot, OpenAlerts, evaluate
@@ -78,6 +79,7 @@ def run(service: str, now: datetime | None = None, *, poll_directly: bool = Fals
         is_retired = not snapshot.is_reachable and MigrationState(cluster).finished
         rules[pk] = [] if is_retired else enabled_rules
         findings[pk] = _evaluate_cluster(cluster, rules[pk], snapshot, period_s)
+        remove_expected(cluster, rules[pk], findings[pk], now)
         diagnoses[pk] = judge(cluster, rules[pk], snapshot, findings[pk])
     with transaction.atomic():
         heartbeat = heartbeats.lock_row(heartbeats.EVALUATION)

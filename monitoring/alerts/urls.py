@@ -13,6 +13,7 @@ urlpatterns = [
     path(
         "alerts/of/<int:pk>/unacknowledge/", actions.UnacknowledgeView.as_view(), name="alert-unacknowledge"
     ),
+    path("alerts/of/<int:pk>/expect/", actions.MarkExpectedView.as_view(), name="alert-expect"),
     path("alerts/history/", view_for_page(history.AlertsHistoryPage), name="alerts-history"),
     path("alerts/history/export.csv", history.AlertsExportView.as_view(), name="alerts-csv"),
     path("alerts/silences/", view_for_page(silences.SilencesPage), name="silences"),

@@ -409,6 +409,7 @@ def to_group_member(key: int, alert: Alert) -> GroupMember:
         fired=_to_timestamp(alert.refired or alert.fired),
         cleared=_to_timestamp(alert.clear_since or alert.resolved),
         is_flapping=alert.flapping,
+        refusals=descriptions.list_alert_refusals(alert),
     )
 
 

@@ -299,13 +299,18 @@ class Suppression(models.Model):
         )
 
 
-class Silence(Suppression):
+class Silence(Suppression, SubjectRecord):
     """Suppresses notifications for a known problem until it expires. An empty ``rule`` matches all."""
 
     rule = models.ForeignKey(Rule, on_delete=models.CASCADE, null=True, blank=True, related_name="silences")
+    is_expected = models.BooleanField(
+        default=False,
+        db_default=False,
+        help_text="The subject is the exact name of one queue or affected object, which raises no alert.",
+    )
 
     def covers(self, alert: Alert) -> bool:
-        return self.rule_id in (None, alert.rule_id) and super().covers(alert)
+        return not self.is_expected and self.rule_id in (None, alert.rule_id) and super().covers(alert)
 
 
 class MaintenanceWindow(Suppression):

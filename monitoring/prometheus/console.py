@@ -37,6 +37,7 @@ _COLLECTED_METRICS: Final = {
         ("planned_restart", "planned_restart", "1 during the graceful restart of a node", 1),
         ("expired_queue_messages", "expired_queue_messages", "Messages just lost with expired queues", 1),
         ("duplicate_client_ids", "mqtt_duplicate_client_ids", "MQTT client IDs that several clients use", 1),
+        ("recurring_refusals", "recurring_refusals", "Refusals that recur, per user, reason and target", 1),
         ("remote_guest", "remote_guest", "1 if guest can log in remotely with the default password", 1),
         ("weak_cookie", "weak_cookie", "1 if the join secret is a weak Erlang cookie", 1),
         ("unroutable_rate", "unroutable_messages_per_second", "Unexpected unroutable messages", 1),

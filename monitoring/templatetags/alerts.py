@@ -114,6 +114,8 @@ def suppression_scope(suppression: Suppression) -> str:
     """Describe the scope of a silence or maintenance window."""
     kind_label = str(suppression.get_subject_kind_display()) if suppression.subject_kind else _("any subject")
     parts = [kind_label if suppression.subject == "*" else f"{kind_label} {suppression.subject}"]
+    if getattr(suppression, "is_expected", False):
+        parts = [_("Expected for {name}").format(name=suppression.subject)]
     rule = getattr(suppression, "rule", None)
     if rule is not None:
         parts.append(rule_name(rule))

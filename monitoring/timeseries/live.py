@@ -8,12 +8,13 @@ from __future__ import annotations
 import json
 from collections import Counter
 from collections.abc import Callable, Collection, Container, Iterable, Mapping, Sequence
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from typing import Final
 
 from brokers.adapters.fault_domains import FaultDomains, target_replica_count, voting_nodes
 from brokers.adapters.interfaces.clients import STUCK_AFTER_S
 from brokers.domain.health import AffectedObjects, Health
+from brokers.domain.refusals import is_recurring, label_target, list_refusals
 from brokers.domain.types import Node, Queue, SiteRole, list_restrictions
 from brokers.text.naming import escape_for_storage, queue_name
 from monitoring.timeseries.metric import PERCENTILE_METRICS
@@ -92,6 +93,7 @@ def affected_objects(nodes: Collection[Node], health: Health | None) -> Affected
     """Return the objects behind each cluster metric, such as the shovels that are down.
 
     For the node metrics in ``OWNER_FIELDS``, map each node's name to its largest owners as JSON.
+    For refusals, map each target to its ``Refusal`` rows as JSON.
     """
     affected = {} if health is None else dict(health.affected_objects())
     if exchanges := {escape_for_storage(name) for node in nodes for name in node.unroutable_exchanges}:
@@ -100,6 +102,13 @@ def affected_objects(nodes: Collection[Node], health: Health | None) -> Affected
         affected["expired_queue_messages"] = dict.fromkeys(expired, "")
     if client_ids := find_duplicate_client_ids(nodes):
         affected["duplicate_client_ids"] = dict.fromkeys(map(escape_for_storage, client_ids), "")
+    refusals: dict[str, list[object]] = {}
+    for refusal in filter(is_recurring, list_refusals(nodes)):
+        # Without the fields that change constantly, the alert is not rewritten at each evaluation.
+        stable = replace(refusal, count=0, last_at=0.0, burst_ages=(), connections=())
+        refusals.setdefault(label_target(refusal), []).append(asdict(stable))
+    if refusals:
+        affected["recurring_refusals"] = {name: json.dumps(rows) for name, rows in refusals.items()}
     for item in list_restrictions(nodes):
         label = escape_for_storage(queue_name(item.vhost, item.queue) if item.queue else item.vhost)
         affected["restrictions"] = {**affected.get("restrictions", {}), label: item.resource}
@@ -340,7 +349,10 @@ def node_summary_values(nodes: Sequence[Node]) -> Values:
     running = [node for node in nodes if node.running]
     unroutable = [node.unroutable_rate for node in running if node.unroutable_rate is not None]
     channels = [node.channels for node in running if node.channels is not None]
+    reports_refusals = any(node.refusals is not None for node in running)
+    recurring = float(sum(map(is_recurring, list_refusals(running))))
     return {
+        **({"recurring_refusals": recurring} if reports_refusals else {}),
         **({"unroutable_rate": sum(unroutable)} if unroutable else {}),
         **({"channels": float(sum(channels))} if channels else {}),
         "remote_guest": float(any(node.allows_remote_guest for node in running)),

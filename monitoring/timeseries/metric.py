@@ -122,6 +122,7 @@ _METRICS: Final = (
     Metric(132, "planned_restart", _("Planned restart in progress"), "flag", _CLUSTER),
     Metric(133, "connection_rate", _("Connections opened"), "count/s", _CLUSTER),
     Metric(134, "login_failure_rate", _("Authentication failures"), "count/s", _CLUSTER),
+    Metric(160, "recurring_refusals", _("Recurring refusals"), "count", _CLUSTER),
     Metric(140, "channels", _("Channels"), "count", _CLUSTER),
     Metric(141, "duplicate_client_ids", _("Duplicate MQTT client IDs"), "count", _CLUSTER),
     Metric(142, "remote_guest", _("Remote guest login with the default password"), "flag", _CLUSTER),

@@ -17,6 +17,7 @@ from brokers.framework.permissions.authorization import VIEW_ALERTS
 from brokers.models import Cluster
 from monitoring.alerts import actions
 from monitoring.alerts.actions import MAX_SUPPRESSION_DURATION
+from monitoring.alerts.expected import list_targets
 from monitoring.diagnosis.report import Report
 from monitoring.models import Alert, Rule, Silence
 from monitoring.models.alerts import Severity, SubjectKind
@@ -40,7 +41,7 @@ MAX_LABELS: Final = 10
 MAX_RULE_SLUG_LENGTH: Final = 50
 READ_ALERTS: Final = BearerToken(ApiToken.Scope.READ, permission=VIEW_ALERTS, per_queue=True)
 MANAGE_ALERTS: Final = BearerToken(ApiToken.Scope.OPERATE, permission=HANDLE_ALERTS, per_queue=True)
-READ_SILENCES: Final = BearerToken(ApiToken.Scope.READ, permission="monitoring.view_silence")
+READ_SILENCES: Final = BearerToken(ApiToken.Scope.READ, permission="monitoring.view_silence", per_queue=True)
 MANAGE_SILENCES: Final = BearerToken(ApiToken.Scope.OPERATE, permission=HANDLE_ALERTS)
 
 router: Final = Router(tags=["Alerts"])
@@ -53,6 +54,7 @@ class AlertSummary(ResponseSchema):
     state: str = Field(description="`pending`, `firing`, `acknowledged` or `resolved`.")
     subject_type: str = Field(description="`cluster`, `node`, `queue` or `console`.")
     subject: str = Field(description="Name of the node or queue. Empty for the cluster itself.")
+    targets: list[str] = Field(description="The names for which the alert can be marked as expected.")
     text: str
     value: float | None = Field(description="The current value, or null if it is unknown.")
     fired_value: float | None = Field(description="The value when the alert fired.")
@@ -98,6 +100,13 @@ class AcknowledgmentRequest(RequestSchema):
     note: str = Field(default="", max_length=MAX_TEXT_LENGTH)
 
 
+class ExpectationRequest(RequestSchema):
+    reason: str = Field(max_length=MAX_TEXT_LENGTH)
+    target: str = Field(
+        default="", max_length=600, description="One of the alert's `targets`, if it has several."
+    )
+
+
 class SilenceRequest(RequestSchema):
     reason: str = Field(max_length=MAX_TEXT_LENGTH)
     ends: AwareDatetime = Field(
@@ -129,6 +138,9 @@ class SilenceRequest(RequestSchema):
 class SilenceDetail(ResponseSchema):
     id: int
     all_clusters: bool
+    is_expected: bool = Field(
+        description="`subject` is an exact name, which raises no alert until this is ended."
+    )
     rule: str | None
     subject_type: str
     subject: str
@@ -201,6 +213,19 @@ def unacknowledge_alert(request: ApiRequest, cluster: str, pk: int) -> AlertSumm
     return _alert_summary(alert)
 
 
+@router.post(
+    "/clusters/{slug:cluster}/alerts/{int:pk}/expect", auth=MANAGE_ALERTS, response={201: SilenceDetail}
+)
+def mark_alert_expected(
+    request: ApiRequest, cluster: str, pk: int, body: ExpectationRequest
+) -> Status[SilenceDetail]:
+    """Mark an alert as expected for one target, until the silence is ended. Requires the `operate` scope."""
+    alert = _get_alert_or_404(request.auth.cluster, pk)
+    with _conflict_on_value_error():
+        silence = actions.mark_expected(alert, request.auth.token.owner, body.target, body.reason)
+    return Status(201, _silence_detail(silence))
+
+
 @router.get("/clusters/{slug:cluster}/silences", auth=READ_SILENCES, response=SilenceList)
 def list_silences(request: ApiRequest, cluster: str) -> SilenceList:
     """List the silences that have not ended, including those that apply to all clusters."""
@@ -235,7 +260,7 @@ def create_silence(request: ApiRequest, cluster: str, body: SilenceRequest) -> S
     return Status(201, _silence_detail(silence))
 
 
-@router.post("/clusters/{slug:cluster}/silences/{int:pk}/end", auth=MANAGE_SILENCES, response=SilenceEnded)
+@router.post("/clusters/{slug:cluster}/silences/{int:pk}/end", auth=MANAGE_ALERTS, response=SilenceEnded)
 def end_silence(request: ApiRequest, cluster: str, pk: int) -> SilenceEnded:
     """End a silence early. Requires the `operate` scope.
 
@@ -274,6 +299,7 @@ def _alert_summary(alert: Alert) -> AlertSummary:
         rule=alert.rule.slug,
         subject_type=alert.subject_kind,
         cause=alert.cause_id,
+        targets=list_targets(alert),
         started=alert.since,
         diagnosis=report.as_json() if (report := Report.from_json(alert.diagnosis)) else None,
         acknowledged_by=alert.acknowledged_by.get_username() if alert.acknowledged_by else None,

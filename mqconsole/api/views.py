@@ -13,6 +13,7 @@ from pydantic import BaseModel, Field
 from brokers.adapters.control.standby import LaggingQueue, OtherSite
 from brokers.adapters.listing import search_matcher
 from brokers.adapters.statistics import total
+from brokers.domain.refusals import Refusal
 from brokers.domain.types import DiscardReason, Queue, ResourceOwner, Restriction, SiteRole
 from brokers.features.readiness.assessment import Answer, assess
 from brokers.features.readiness.collection import collect_facts
@@ -119,6 +120,7 @@ class NodeDetail(ResponseSchema):
     unroutable_exchanges: list[str] = Field(description="The exchanges that receive most of these messages.")
     expired_queues: dict[str, int] = Field(description="Messages lost with queues that have just expired.")
     session_takeovers: dict[str, int] = Field(description="Recent MQTT session takeovers, by client ID.")
+    refusals: list[Refusal] | None = Field(description="Recent refusals, by user, reason and target.")
     allows_remote_guest: bool | None = Field(
         description="Other machines can log in with the default guest user."
     )

@@ -194,6 +194,25 @@ def test_nodes_report_the_takeovers_of_a_client_id(cluster: MqttCluster, connect
     cluster.wait_for(lambda: count_takeovers() == 3, "the nodes report three takeovers")
 
 
+def test_nodes_report_refusals_that_leave_the_connection_open(cluster: MqttCluster, connect: Connect) -> None:
+    cluster.control.call("set_user", {"name": "meter", "password": "secret"})
+    cluster.control.call(
+        "set_permissions",
+        {"user": "meter", "vhost": "/", "configure": ".*", "write": "^mqtt", "read": "^mqtt"},
+    )
+    device = connect("node1", "meter", lambda client: client.username_pw_set("meter", "secret"), is_v5=True)
+    device.client.subscribe("readings")
+    device.client.publish("readings", b"1", 1)
+
+    def list_refusals() -> list[tuple[str, str, int]]:
+        rows = [row for node in cluster.snapshot()["nodes"] for row in node.get("refusals", ())]
+        return [(row["reason"], row["target"], row["count"]) for row in rows if row["user"] == "meter"]
+
+    cluster.wait_for(
+        lambda: list_refusals() == [("permission", "amq.topic", 2)], "both refusals are reported"
+    )
+
+
 def test_delayed_will_is_canceled_by_a_reconnect_and_published_when_the_session_ends(
     connect: Connect,
 ) -> None:

@@ -19,7 +19,10 @@ READ: Final = re.compile(
 SERVICES: Final = (
     "brokers/embedded/",
     "mqconsole/audit/",  # Its events are another model.
-    *(f"monitoring/alerts/{name}.py" for name in ("actions", "builtin", "evaluation", "judgment", "writer")),
+    *(
+        f"monitoring/alerts/{name}.py"
+        for name in ("actions", "builtin", "evaluation", "expected", "judgment", "writer")
+    ),
     *(f"monitoring/notifications/{name}.py" for name in ("outbox", "payload")),
     "monitoring/tasks.py",
     "monitoring/timeseries/collector/",

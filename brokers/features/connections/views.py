@@ -15,6 +15,7 @@ from brokers.adapters.interfaces.clients import Channel, Client, Connection, Con
 from brokers.adapters.listing import Listing, Query
 from brokers.domain.errors import NotFound
 from brokers.features.connections.operations import CloseConnection
+from brokers.framework.live.client_texts import refusals_context
 from brokers.framework.live.page import Context, Part, PollingPage, Rows
 from brokers.framework.live.state import State
 from brokers.framework.live.table import Column, Table
@@ -166,6 +167,7 @@ class ConnectionPage(PollingPage):
     section = "connections"
     partials = (
         "connections/_connection_state.html",
+        "connections/_refusals.html",
         "connections/_connection_metrics.html",
         "connections/_connection_details.html",
     )
@@ -175,6 +177,7 @@ class ConnectionPage(PollingPage):
         client: Client | None = result["query_result"]
         return {
             **result,
+            **refusals_context(state.nodes.values(), lambda row: self.names["connection"] in row.connections),
             "missing": result["is_loaded"] and client is None and not result["error_message"],
             "connection": client.connection if client else None,
             "channels": client.channels if client else (),

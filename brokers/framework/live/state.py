@@ -430,6 +430,7 @@ def _filter_node(scope: Scope, node: Node) -> Node:
         unroutable_exchanges=(),
         expired_queues={},
         session_takeovers={},
+        refusals=None,
         memory_owners=(),
         disk_owners=(),
         memory_by_vhost={},

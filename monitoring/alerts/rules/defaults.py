@@ -247,6 +247,12 @@ _BUILTIN_RULES: Final = (
         message=_("MQTT clients with the same client ID disconnect each other. Give each a unique ID."),
     ),
     _builtin(
+        "clients-refused", "cluster", "recurring_refusals", threshold=0, duration=40, keep_firing=2 * MINUTE,
+        name=_("Clients refused"),
+        description=_("The broker repeatedly refuses or disconnects a client for the same reason."),
+        message=_("Clients are refused repeatedly."),
+    ),
+    _builtin(
         "authentication-failures", "cluster", "login_failure_rate", threshold=1, clear_threshold=0.5,
         duration=30, keep_firing=5 * MINUTE, name=_("Authentication failures"),
         description=_("Clients repeatedly fail to authenticate."),

@@ -11,6 +11,9 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
+from brokers.domain.refusals import Refusal
+from monitoring.timeseries.subject import queue_of_subject
+
 CAUSE_GRACE_S: Final = 45.0
 """The time for which the alerts that a resolved cause has triggered may continue without notifying.
 
@@ -72,6 +75,7 @@ _EFFECTS: Final[Mapping[tuple[str, str], _Effects]] = {
     ("node", "disk_free"): _Effects(at_onset=("disk_free",)),
     ("node", "broken_links"): _Effects(at_onset=("broken_links",)),
     ("node", "certificate_days"): _Effects(at_onset=("certificate_days",)),
+    ("cluster", "recurring_refusals"): _Effects(at_onset=("connection_rate",)),
     ("cluster", "login_failure_rate"): _Effects(("connection_rate",)),
     ("cluster", "duplicate_client_ids"): _Effects(("connection_rate",)),
     ("cluster", "connections"): _Effects(at_onset=("channels",)),
@@ -108,6 +112,7 @@ class GroupMember:
     fired: float | None = None
     cleared: float | None = None
     is_flapping: bool = False
+    refusals: Sequence[Refusal] = ()
 
     @property
     def symptom(self) -> str:
@@ -165,6 +170,15 @@ def _is_cause_of(cause: GroupMember, effect: GroupMember) -> bool:
     is_same_subject = (effect.subject_kind, effect.subject) == (cause.subject_kind, cause.subject)
     return effect.severity <= cause.severity and (
         effect.symptom in effects.anywhere
+        or any(_is_explained_by(refusal, effect) for refusal in cause.refusals)
         or (effect.symptom in effects.same_subject and is_same_subject)
         or (effect.symptom in effects.at_onset and abs(effect.started - cause.started) < CAUSE_GRACE_S)
     )
+
+
+def _is_explained_by(refusal: Refusal, effect: GroupMember) -> bool:
+    if effect.subject_kind != "queue":
+        return refusal.reason == "login" and effect.symptom in ("login_failure_rate", "connection_rate")
+    queue = queue_of_subject(effect.subject)
+    is_target = (refusal.resource, refusal.vhost, refusal.target) == ("queue", *queue)
+    return effect.symptom in (*_STALL, "redeliver_share") and (is_target or queue in refusal.queues)

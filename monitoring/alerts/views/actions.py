@@ -1,4 +1,4 @@
-"""Views that acknowledge and unacknowledge alerts."""
+"""Views that acknowledge alerts, and mark them as expected."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_noop, ngettext
 
 from monitoring.alerts import actions
+from monitoring.alerts.expected import list_targets
 from monitoring.alerts.views.active import HANDLE_ALERTS
 from monitoring.alerts.views.filters import MAX_CAUSES, firing_alerts
 from monitoring.models import Alert
@@ -104,3 +105,16 @@ class UnacknowledgeView(AlertActionView):
     def perform(self) -> str:
         actions.unacknowledge(self.alert, self.request.user)
         return _("Acknowledgment removed.")
+
+
+class MarkExpectedView(AlertActionView):
+    """Marks the alert as expected for one queue, exchange or other affected object."""
+
+    template = "alerts/_expect.html"
+
+    def context(self) -> dict[str, Any]:
+        return {**super().context(), "targets": list_targets(self.alert)}
+
+    def perform(self) -> str:
+        actions.mark_expected(self.alert, self.request.user, self.request.POST.get("target", ""), self.note)
+        return _("Marked as expected.")

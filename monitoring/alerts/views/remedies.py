@@ -81,6 +81,7 @@ _LINKS_BY_RULE: Final = {
         ),
         (_RemedyLink(_("Connections"), "connections"),),
     ),
+    "clients-refused": (_RemedyLink(_("Timeline"), "events"), _RemedyLink(_("Connections"), "connections")),
     "authentication-failures": (_NODES,),
     **dict.fromkeys(("queue-expired", "queue-leak"), (_RemedyLink(_("Queues"), "queues"),)),
     "publishers-blocked": (_NODES, _LARGEST_QUEUES),

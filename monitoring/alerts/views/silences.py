@@ -55,6 +55,7 @@ def has_ended(row: Suppression, now: Any) -> bool:
 class SilencesPage(SuppressionsPage):
     template = "alerts/silences.html"
     partials = ("alerts/_silences.html",)
+    supports_queue_scope = True
     model = Silence
 
 
@@ -141,6 +142,7 @@ class EndSuppressionView(DialogView):
 
 
 class EndSilenceView(EndSuppressionView):
+    supports_queue_scope = True
     model = Silence
     parent = ("silences",)
     success_message = gettext_lazy("Silence ended.")

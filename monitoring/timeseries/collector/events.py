@@ -10,11 +10,13 @@ from typing import Final
 from django.utils import timezone
 
 from brokers.adapters.interfaces.clients import ClientAction
-from brokers.domain.types import Queue
+from brokers.domain.refusals import Refusal, list_refusals
+from brokers.domain.types import Node, Queue
+from brokers.framework.live.client_texts import describe_action, describe_refusal
 from brokers.models import Cluster, Event
 from brokers.text.formatting import duration, millis
 from brokers.text.naming import queue_name
-from brokers.text.translatable import format_plural, gettext_noop
+from brokers.text.translatable import format_plural
 from brokers.text.translatable import gettext as _
 from monitoring.models.series import LatestValues
 from monitoring.timeseries import latest
@@ -24,41 +26,6 @@ MAX_EVENT_AGE: Final = timedelta(minutes=10)
 """Events older than this are ignored: either they are already recorded, or no collector was running then."""
 FAILOVER_RECORD_DELAY_S: Final = 2.0
 """A leader change is recorded after this delay, when it is known whether a node outage caused it."""
-CLIENT_ACTION_TEXTS: Final = {
-    "declared": gettext_noop("{who} declared {queue}"),
-    "deleted": gettext_noop("{who} deleted {queue}"),
-    "purged": gettext_noop("{who} purged {queue}"),
-    "consumes": gettext_noop("{who} started consuming from {queue}"),
-    "left": gettext_noop("{who} stopped consuming from {queue}"),
-}
-API_CHANGE_TEXTS: Final = {
-    "declared": gettext_noop("{who} declared {resource}"),
-    "created": gettext_noop("{who} created {resource}"),
-    "changed": gettext_noop("{who} set {resource}"),
-    "deleted": gettext_noop("{who} deleted {resource}"),
-    "closed": gettext_noop("{who} closed {resource}"),
-    "imported": gettext_noop("{who} imported {resource}"),
-    "called": gettext_noop("{who} called {resource}"),
-}
-RESOURCE_TEXTS: Final = {
-    "exchange": gettext_noop("exchange {name} in virtual host {vhost}"),
-    "binding": gettext_noop("binding {name} in virtual host {vhost}"),
-    "vhost": gettext_noop("virtual host {name}"),
-    "vhost limits": gettext_noop("the limits of virtual host {vhost}"),
-    "tracing": gettext_noop("the tracing of virtual host {vhost}"),
-    "deletion protection": gettext_noop("the deletion protection of virtual host {vhost}"),
-    "user": gettext_noop("user {name}"),
-    "user limits": gettext_noop("the limits of user {name}"),
-    "permissions": gettext_noop("the permissions of {name} in virtual host {vhost}"),
-    "topic permissions": gettext_noop("the topic permissions of {name} in virtual host {vhost}"),
-    "policy": gettext_noop("policy {name} in virtual host {vhost}"),
-    "operator policy": gettext_noop("operator policy {name} in virtual host {vhost}"),
-    "parameter": gettext_noop("parameter {name} in virtual host {vhost}"),
-    "global parameter": gettext_noop("global parameter {name}"),
-    "connection": gettext_noop("connection {name}"),
-    "definitions": gettext_noop("definitions ({name})"),
-    "method": gettext_noop("the control method {name}"),
-}
 
 
 def load_outages(cluster: Cluster) -> OutageTracker:
@@ -83,8 +50,9 @@ def record_events(
     queues: Iterable[Queue],
     actions: Iterable[ClientAction] = (),
     outages: Sequence[Outage] = (),
+    nodes: Iterable[Node] = (),
 ) -> None:
-    """Record each queue's last leader change, the client ``actions`` and the ``outages``.
+    """Record each queue's last leader change, the client ``actions``, the ``outages`` and the nodes' refusals.
 
     Events are deduplicated by queue and time. The event of an outage is updated as its effects become known.
     """
@@ -94,6 +62,7 @@ def record_events(
     candidates = [
         *_failover_events(cluster, queues, cutoff, outages),
         *(_client_event(cluster, action) for action in actions),
+        *(_refusal_event(cluster, row) for row in list_refusals(nodes) if row.reason != "probe"),
     ]
     Event.objects.bulk_create(
         event
@@ -184,26 +153,28 @@ def _failover_events(
 
 
 def _client_event(cluster: Cluster, action: ClientAction) -> Event:
-    client = action.user
-    if action.peer:
-        client = _("%(user)s from %(address)s") % {"user": action.user, "address": action.peer}
-    if action.name:
-        client += f" ({action.name})"
     queue = queue_name(action.vhost, action.queue) if action.resource == "queue" else ""
-    resource = queue or RESOURCE_TEXTS.get(action.resource, "{name}").format(
-        name=action.target, vhost=action.vhost
-    )
-    texts = CLIENT_ACTION_TEXTS if action.resource == "queue" else API_CHANGE_TEXTS
-    template = texts.get(action.act, "{who} {act} {resource}")  # The node may run a newer release.
-    text = template.format(who=client, act=action.act, queue=queue, resource=resource)
-    if action.messages:
-        text += format_plural(", with %(count)s message", ", with %(count)s messages", action.messages)
     is_destructive = action.act in ("deleted", "purged")
     severity = Event.Severity.WARNING if is_destructive else Event.Severity.INFO
     subject = {"subject": queue, "vhost": action.vhost, "queue": action.queue} if queue else {}
     return Event(
-        cluster=cluster, severity=severity, text=text + _("."), started=_to_datetime(action.at), **subject
+        cluster=cluster,
+        severity=severity,
+        text=describe_action(action),
+        started=_to_datetime(action.at),
+        **subject,
     )
+
+
+def _refusal_event(cluster: Cluster, refusal: Refusal) -> Event:
+    severity = Event.Severity.WARNING if refusal.is_fault else Event.Severity.INFO
+    # The change that has caused the refusal can be an event of the same millisecond.
+    started = _to_datetime(refusal.first_at) + timedelta(microseconds=1)
+    event = Event(cluster=cluster, severity=severity, text=describe_refusal(refusal), started=started)
+    if refusal.resource == "queue":
+        event.vhost, event.queue = refusal.vhost, refusal.target
+        event.subject = queue_name(refusal.vhost, refusal.target)
+    return event
 
 
 def _to_datetime(at: float) -> datetime:

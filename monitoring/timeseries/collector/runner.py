@@ -212,7 +212,8 @@ class Collector:
         queues = changes.state.queues.copy()
         with self._lock:
             outages = self._outages.update_effects(now, queues)
-        events.record_events(self._cluster, queues.values(), self._fetch_client_actions(now), outages)
+        nodes = changes.state.nodes.copy().values()
+        events.record_events(self._cluster, queues.values(), self._fetch_client_actions(now), outages, nodes)
         metrics = backups.backup_metrics(self._cluster, now) | site_metrics(self._cluster)
         count = dead_letters.count(changes)
         if count is not None:

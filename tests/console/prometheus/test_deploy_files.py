@@ -50,6 +50,7 @@ COLLECTOR_METRICS = (
     "duplicate_client_ids",
     "expired_queue_messages",
     "planned_restart",
+    "recurring_refusals",
     "remote_guest",
     "weak_cookie",
     "unroutable_rate",

@@ -13,6 +13,7 @@ from django.utils import translation
 from brokers.adapters.interfaces.clients import ClientAction
 from brokers.domain.types import LeaderChange
 from brokers.embedded.engine.control.rows import ChangeAction, ChangedResource
+from brokers.framework.live import client_texts
 from brokers.models import Cluster, Event
 from monitoring.timeseries.collector import events
 from monitoring.timeseries.views.events import CollapsedEvents, collapse_minor_events
@@ -73,8 +74,8 @@ def test_cli_change_is_recorded_without_an_address(row: Cluster) -> None:
 
 
 def test_every_api_change_has_a_text() -> None:
-    assert {*events.RESOURCE_TEXTS, "queue"} == set(get_args(ChangedResource)[1:])
-    assert {*events.API_CHANGE_TEXTS, "purged"} == set(get_args(ChangeAction)[1:])
+    assert {*client_texts.RESOURCE_TEXTS, "queue"} == set(get_args(ChangedResource)[1:])
+    assert {*client_texts.API_CHANGE_TEXTS, "purged"} == set(get_args(ChangeAction)[1:])
 
 
 def test_node_outage_is_recorded_with_its_failovers(row: Cluster, viewer: Client) -> None:

@@ -12,7 +12,7 @@ import resource
 import socket
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
-from functools import cached_property
+from functools import cached_property, partial
 from math import inf
 from ssl import SSLContext
 from typing import Final, cast
@@ -78,6 +78,8 @@ class ConnectionLimiter:
         self._max_pending = max_pending
         self._max_per_source = max_per_source
         self._max_open = max_open
+        self.on_refused: Callable[[str, str], None] = partial(unauthenticated_log.warning, "%s refused: %s")
+        """Receives the address of a refused client, and the reason."""
         self.open_count = 0
         self.pending_count = 0
         self._pending: dict[str, OrderedDict[Admission, None]] = {}
@@ -89,7 +91,9 @@ class ConnectionLimiter:
 
     @cached_property
     def _tls_limiter(self) -> ConnectionLimiter:
-        return ConnectionLimiter(f"{self._name} TLS", self._max_tls_handshakes, self._max_tls_handshakes)
+        limiter = ConnectionLimiter(f"{self._name} TLS", self._max_tls_handshakes, self._max_tls_handshakes)
+        limiter.on_refused = self.on_refused
+        return limiter
 
     @classmethod
     def for_cluster_port(cls) -> ConnectionLimiter:
@@ -112,8 +116,8 @@ class ConnectionLimiter:
     def admit(self, host: str, abort: Callable[[], object]) -> Admission | None:
         """Count a new connection, and ``abort`` another if there is no room. Return None to refuse it."""
         if self.open_count - self.pending_count >= self._max_open:
-            unauthenticated_log.error(
-                "%s connection refused: the node has reached its limit of %d", self._name, self._max_open
+            self.on_refused(
+                host, f"the node has reached its limit of {self._max_open} {self._name} connections"
             )
             return None
         return self._add(Admission(self, source_key(host), abort))
@@ -150,10 +154,7 @@ class ConnectionLimiter:
             self._sources_by_count.setdefault(after, OrderedDict())[source] = None
 
     def _close_oldest_of(self, source: str) -> None:
-        unauthenticated_log.warning(
-            "Too many unauthenticated %s connections: closing the oldest of the %d from %s",
-            *(self._name, len(self._pending[source]), source),
-        )
+        self.on_refused(source, f"Too many unauthenticated {self._name} connections: closing the oldest")
         oldest = next(iter(self._pending[source]))
         oldest.release()
         oldest.abort()
@@ -178,9 +179,7 @@ class ConnectionLimiter:
             except (OSError, RuntimeError) as error:  # uvloop raises the latter for a closed socket.
                 admission.release()
                 raw_socket.close()
-                unauthenticated_log.info(
-                    "TLS handshake of %s on the %s port failed: %r", admission.source, self._name, error
-                )
+                self.on_refused(admission.source, f"TLS handshake on the {self._name} port failed: {error!r}")
             else:
                 admission.abort = transport.abort
 

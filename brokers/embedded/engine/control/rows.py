@@ -244,7 +244,7 @@ class Node:
     - Bytes: ``received``, ``sent``.
     - Events: ``get_empty``, ``connections_opened``, ``connections_closed``, ``channels`` (opened),
       ``channels_closed``, ``queues_declared``, ``queues_created``, ``queues_deleted``, ``logins``,
-      ``logins_failed``, ``syncs``, ``evictions`` (connections and links that were closed to free memory).
+      ``logins_failed``, ``syncs``, ``refusals``, ``evictions`` (connections and links closed to free memory).
     """
     queue_totals: Mapping[str, Mapping[str, int]] = field(default_factory=dict)
     """Counters of the queue leaders on this node since it started, by queue type.
@@ -305,6 +305,8 @@ class Node:
     """True if the node holds messages, links and wills, because the standby may have taken over."""
     waiting_leaders: Mapping[str, WaitReason] = field(default_factory=dict)
     """The other waits of its leaders, by Raft group. A leader that cannot start has no row to report them in."""
+    refusals: tuple[Refusal, ...] | None = None
+    """Up to 40 kinds of refusal of the last 15 minutes, or None if the broker does not report them."""
 
     @property
     def status(self) -> NodeStatus:
@@ -677,6 +679,38 @@ class ClientAction:
     resource: ChangedResource = "queue"
     target: str = ""
     """The name of the changed resource."""
+
+
+REFUSAL_BURST_S: Final = 10
+"""Refusals within this time are one *burst*, so that one failure of many clients is not a repetition."""
+
+
+@dataclass(frozen=True, slots=True)
+class Refusal:
+    """The refused requests and forced closes that have the same user, reason and target. Times are Unix seconds."""
+
+    user: str
+    vhost: str
+    reason: str
+    """A reason from docs/runbooks/clients-refused.md. A later release can add more."""
+    resource: str = ""
+    """``queue``, ``exchange`` or ``vhost``. Empty if there is no ``target``, or there were too many."""
+    target: str = ""
+    count: int = 0
+    first_at: float = 0.0
+    last_at: float = 0.0
+    burst_ages: tuple[int, ...] = ()
+    """The seconds since each of the latest bursts began."""
+    is_fault: bool = False
+    """False if healthy applications cause this too, or if another alert reports it."""
+    text: str = ""
+    """The latest error. ``client`` is the connection name or the host that got it."""
+    client: str = ""
+    connections: tuple[str, ...] = ()
+    queues: tuple[tuple[str, str], ...] = ()
+    """The virtual host and name of some queues that the refused clients were consuming from."""
+    change: ClientAction | None = None
+    """The preceding change of the target, the user, its permissions or its limits."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -233,6 +233,7 @@ class Statistics(Component):
             ),
             expired_queues=self._broker.counters.expired_queues.report(self._scheduler.now()),
             session_takeovers=self._broker.counters.session_takeovers.report(self._scheduler.now()),
+            refusals=tuple(self._broker.refusals.report()),
             totals=self._totals(stats.syncs),
             queue_totals=self._broker.counters.queue_totals(),
             memory_owners=memory_owners,
@@ -266,6 +267,7 @@ class Statistics(Component):
             "logins_failed": broker.logins.failed
             + (broker.token_logins.failed if broker.token_logins else 0),
             "syncs": syncs,
+            "refusals": broker.refusals.total,
             "evictions": broker.memory.eviction_count,
         }
 

@@ -256,6 +256,7 @@ EXTRA_METRICS: Final = (
     ),
     NodeMetric("node_cpu_ratio", "CPU usage (1 is one full core)", lambda node: node.cpu),
     NodeMetric("node_elections_total", "Elections started by the node", lambda node: node.elections, COUNTER),
+    _counter("node_refusals_total", "Refused requests, and clients that the node has closed", "refusals"),
     _counter("node_evictions_total", "Connections and links that were closed to free memory", "evictions"),
     _disk_metric(
         "node_disk_scan_progress_ratio",

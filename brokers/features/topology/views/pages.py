@@ -24,7 +24,7 @@ from brokers.adapters.interfaces.topology import (
 from brokers.adapters.listing import Listing, Query
 from brokers.domain.errors import NotFound
 from brokers.features.links.graph import link_graph, links_with_statistics
-from brokers.features.topology.views.traffic import traffic_context
+from brokers.features.topology.views.traffic import exchange_refusals_context, traffic_context
 from brokers.framework.live import topology_graph
 from brokers.framework.live.graph import Graph, VertexKey
 from brokers.framework.live.page import PollingPage
@@ -212,6 +212,7 @@ class ExchangePage(GraphPage):
 
     template = "topology/exchange.html"
     partials = (
+        "connections/_refusals.html",
         "topology/_traffic.html",
         "topology/_publishers.html",
         "topology/_exchange.html",
@@ -231,6 +232,7 @@ class ExchangePage(GraphPage):
         return {
             **graph,
             **traffic,
+            **exchange_refusals_context(state, self.vhost, name),
             # An update with a missing result would empty a section that the HTTP response has filled.
             "is_loaded": all(context["is_loaded"] for context in (result, graph, traffic)),
             "can_publish": "publish" not in self.cluster.adapter().unsupported_capabilities,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from brokers.framework.live.client_texts import refusals_context
 from brokers.framework.live.page import PollingPage
 from brokers.framework.live.state import State
 from brokers.framework.permissions.authorization import VIEW
@@ -28,13 +29,23 @@ def traffic_context(page: PollingPage, vhost: str, name: str) -> dict[str, Any]:
     }
 
 
+def exchange_refusals_context(state: State, vhost: str, name: str) -> dict[str, Any]:
+    key = "exchange", vhost, name
+    return refusals_context(state.nodes.values(), lambda row: (row.resource, row.vhost, row.target) == key)
+
+
 class DefaultExchangePage(PollingPage):
     """The traffic of a virtual host's default exchange, which has no bindings or settings."""
 
     permission = VIEW
     section = "topology"
     template = "topology/default_exchange.html"
-    partials = ("topology/_traffic.html", "topology/_publishers.html")
+    partials = ("connections/_refusals.html", "topology/_traffic.html", "topology/_publishers.html")
 
     def context(self, state: State) -> dict[str, Any]:
-        return {"vhost": self.names["vhost"], **traffic_context(self, self.names["vhost"], "")}
+        vhost = self.names["vhost"]
+        return {
+            "vhost": vhost,
+            **traffic_context(self, vhost, ""),
+            **exchange_refusals_context(state, vhost, "amq.default"),
+        }

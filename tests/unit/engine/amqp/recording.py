@@ -93,6 +93,11 @@ class RecordingBroker:
         self.exchanges = {"", "amq.direct", "logs"}
         self.impersonators: set[str] = set()
 
+    def refused(
+        self, connection: Connection, error: AmqpError, channel: Channel | None = None, count: int = 1
+    ) -> None:
+        """Ignore the refusal. tests/cluster/test_refusals.py checks those of a real node."""
+
     def server_properties(self) -> dict[str, object]:
         return {"product": "mqconsole", **PRODUCT_FIELDS, "capabilities": {"basic.nack": True}}
 

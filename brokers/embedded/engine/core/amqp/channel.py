@@ -21,14 +21,16 @@ from brokers.embedded.engine.core.amqp.constants import FRAME_METHOD
 from brokers.embedded.engine.core.amqp.errors import (
     AmqpError,
     AuthorizationPending,
+    consumer_canceled,
     exclusive_use,
+    message_rejected,
     unexpected_frame,
 )
 from brokers.embedded.engine.core.amqp.frames import content_frames, method_frame
 from brokers.embedded.engine.core.amqp.handlers import handle
 from brokers.embedded.engine.core.amqp.limits import ITEM_OVERHEAD_BYTES
 from brokers.embedded.engine.core.amqp.prefetch import SharedPrefetch
-from brokers.embedded.engine.core.amqp.routes import PUBLISH_IDS
+from brokers.embedded.engine.core.amqp.routes import PUBLISH_IDS, split_route
 from brokers.embedded.engine.core.amqp.transaction import Transaction, TxPublish
 from brokers.embedded.engine.core.amqp.unacked import (
     MAX_SETTLED_PER_STEP,
@@ -148,6 +150,12 @@ class Channel:
         # A consumer has no queue until its permission has been checked.
         names = map(attrgetter("queue.name"), filter(lambda consumer: hasattr(consumer, "queue"), consumers))
         return chain(() if self.fetching_from is None else (self.fetching_from,), names)
+
+    def sample_queues(self, limit: int) -> list[str]:
+        """Return the queue of the oldest unacked message, and those of up to ``limit`` consumers."""
+        consumers = [item[0] for item in islice(self.unacked.values(), 1)]
+        consumers.extend(islice(self.consumers.values(), limit))
+        return [consumer.queue.name for consumer in consumers if hasattr(consumer, "queue")]
 
     def pending_publishes(self) -> Iterator[tuple[bytes, bytes]]:
         """Return (encoded exchange and routing key, header) of each partly received or uncommitted message."""
@@ -327,6 +335,9 @@ class Channel:
     def fail(self, exc: AmqpError) -> None:
         """Close this channel with an error and wait for the client's ``close-ok``."""
         if self.state is ChannelState.OPEN:
+            if self._assembly is not None:
+                exc.about("exchange", split_route(self._assembly.route)[0])
+            self.connection.broker.refused(self.connection, exc, self)
             self.close(is_caused_by_broker=exc.is_caused_by_broker)
             self.state = ChannelState.CLOSING
             self.send(m.ChannelClose(exc.code, exc.reply_text(), exc.class_id, exc.method_id))
@@ -393,6 +404,7 @@ class Channel:
     @isolate_errors
     def on_nacked(self, first: int, last: int) -> None:
         """Nack the messages with publish sequence numbers ``first`` to ``last``."""
+        self.connection.broker.refused(self.connection, message_rejected(), self, last - first + 1)
         if self.confirms is not None and self.state is ChannelState.OPEN:
             self.connection.write(self.confirms.encode_nacks(first, last))
         elif self.tx is not None:
@@ -505,6 +517,7 @@ class Channel:
         """Cancel a consumer whose queue was deleted, and notify the client if it supports that."""
         if self.consumers.get(consumer.tag) is not consumer:
             return
+        self.connection.broker.refused(self.connection, consumer_canceled(consumer.queue.name), self)
         self.remove_consumer(consumer)
         if self.connection.has_capability("consumer_cancel_notify"):
             cancel = m.BasicCancel(consumer.tag, nowait=True)

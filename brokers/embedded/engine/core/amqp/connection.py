@@ -232,6 +232,7 @@ class Connection:
         self._suppress_wake = False
         self._is_receiving = False
         self.is_released = False
+        self.is_close_reported = False
         self._pending_close: str | None = None
         """The reason for a deferred close (see ``close_soon``), or None."""
         self.can_deliver = True
@@ -457,7 +458,7 @@ class Connection:
             if self.heartbeat:
                 self._check_heartbeat(now)
         elif not self.is_closed and now >= self._deadline:
-            self.end(self.reason or f"timeout in state {self.state.value}")
+            self.drop(self.reason or f"timeout in state {self.state.value}")
 
     def idle_until(self) -> float:
         """Return the time until which ``tick`` has nothing to do, or 0 if the connection is not idle.
@@ -483,7 +484,7 @@ class Connection:
 
     def _check_heartbeat(self, now: float) -> None:
         if now - self.last_received_at >= 2 * self.heartbeat:
-            self.end(f"missed heartbeats from client, timeout: {self.heartbeat}s")
+            self.drop(f"missed heartbeats from client, timeout: {self.heartbeat}s")
         elif now - self.last_sent_at >= self.heartbeat / 2:
             self.last_sent_at = now
             self.write(HEARTBEAT)
@@ -645,7 +646,7 @@ class Connection:
         size = len(c.PROTOCOL_HEADER)
         if not c.PROTOCOL_HEADER.startswith(buf[:size]):
             self.write(c.PROTOCOL_HEADER)
-            self.end(f"bad protocol header {buf[:size]!r}")
+            self.drop(f"bad protocol header {buf[:size]!r}")
             return b""
         if len(buf) < size:
             self._read_buffer.put_back(buf, size)
@@ -785,6 +786,7 @@ class Connection:
         if self.is_closed or self.state is ConnectionState.CLOSING:
             return
         if self.state is ConnectionState.HEADER:
+            self.report_close(exc)
             self.end(str(exc))
             return
         self._begin_closing(exc, self.settings.close_timeout)
@@ -793,6 +795,7 @@ class Connection:
             self.unblock()  # the client's close-ok is queued behind its blocked publishes
 
     def _begin_closing(self, exc: AmqpError, timeout: float) -> None:
+        self.report_close(exc)
         self.is_closed_by_broker |= exc.is_caused_by_broker
         self._release()
         self.state = ConnectionState.CLOSING
@@ -823,6 +826,17 @@ class Connection:
                 self.end(self.reason)
 
         self.broker.after_cleanup(self, partial(self.call_isolated, on_released))
+
+    def report_close(self, exc: AmqpError) -> None:
+        """Report why the node closes the connection, unless it is already closing."""
+        if not self.is_released:
+            self.is_close_reported = True
+            self.broker.refused(self, exc)
+
+    def drop(self, reason: str) -> None:
+        """Close the connection like ``end``, when the client has not asked for that."""
+        self.report_close(AmqpError(0, reason))
+        self.end(reason)
 
     def end(self, reason: str) -> None:
         """Close the connection immediately, without a handshake. Pending output can still be written."""

@@ -41,6 +41,11 @@ class AmqpError(Exception):
         self.method_id = method_id
         self.is_caused_by_broker = code in BROKER_CODES
         """True if closing a channel with this error uses no delivery attempt of its unacked messages."""
+        self.target = ("", "")
+        """The kind and name of the resource that was requested, in case the text does not name it."""
+        self.is_probe = False
+        """True if the client has only asked whether a queue or exchange exists."""
+        self.is_counted = False
 
     def __str__(self) -> str:
         return f"{self.code} {self.text}"
@@ -49,6 +54,11 @@ class AmqpError(Exception):
         """Set the failing method, unless it is already set, and return the error."""
         if not self.class_id:
             self.class_id, self.method_id = class_id, method_id
+        return self
+
+    def about(self, kind: str, name: str) -> AmqpError:
+        """Set the ``target``, and return the error."""
+        self.target = kind, name
         return self
 
     def attribute_to_broker(self) -> AmqpError:
@@ -182,6 +192,14 @@ def in_use(kind: str, name: str, vhost: str) -> AmqpError:
 def unknown_exchange_type(exchange_type: str) -> AmqpError:
     """Build a channel error, as in RabbitMQ 4. Up to 3.13, this was connection error 503."""
     return precondition_failed(f"unknown exchange type '{exchange_type}'")
+
+
+def message_rejected() -> AmqpError:
+    return precondition_failed("a queue has rejected a message, or is unavailable")
+
+
+def consumer_canceled(queue: str) -> AmqpError:
+    return not_found("the consumer was canceled: its queue is deleted or unavailable").about("queue", queue)
 
 
 def unknown_delivery_tag(tag: int) -> AmqpError:

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 from brokers.embedded.engine.core.amqp import errors
 from brokers.embedded.engine.core.amqp import methods as m
 from brokers.embedded.engine.core.amqp.confirms import Confirms
+from brokers.embedded.engine.core.amqp.constants import Reply
 from brokers.embedded.engine.core.amqp.consumer import Consumer
 from brokers.embedded.engine.core.amqp.errors import AmqpError
 from brokers.embedded.engine.core.client import Outcome
@@ -146,6 +147,9 @@ def _call_broker(channel: Channel, method: m.Method) -> None:
         if not finish():
             return
         if isinstance(reply, AmqpError):
+            reply.is_probe = getattr(method, "passive", False) and reply.code == Reply.NOT_FOUND
+            kind = "queue" if hasattr(method, "queue") else "exchange"
+            reply.about(kind, getattr(method, kind, getattr(method, "source", "")))
             channel.connection.handle_error(reply.during(method.class_id, method.method_id), channel)
         elif reply is not None:
             if isinstance(reply, m.QueueDeclareOk):
@@ -205,6 +209,7 @@ def _consume(channel: Channel, method: m.BasicConsume) -> None:
             return
         if isinstance(reply, AmqpError):
             channel.forget_consumer(tag)
+            reply.about("queue", queue)
             channel.connection.handle_error(reply.during(method.class_id, method.method_id), channel)
         else:
             if not method.nowait:

@@ -158,6 +158,11 @@ class Broker(Protocol):
     def release(self, channel: Channel, consumers: Sequence[Consumer]) -> None:
         """Remove a closing channel's consumers, including those for ``basic.get``, and requeue their messages."""
 
+    def refused(
+        self, connection: Connection, error: AmqpError, channel: Channel | None = None, count: int = 1
+    ) -> None:
+        """Count and log a refusal, or a close that the client has not requested."""
+
     def closed(self, connection: Connection) -> None:
         """Clean up after a closed connection, whose channels are already released."""
 

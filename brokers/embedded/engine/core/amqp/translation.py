@@ -18,11 +18,14 @@ from brokers.embedded.engine.core.amqp.constants import EXTERNAL, ConnectionSett
 from brokers.embedded.engine.core.amqp.errors import (
     AmqpError,
     AuthorizationPending,
+    consumer_canceled,
+    message_rejected,
     precondition_failed,
     resource_error,
 )
 from brokers.embedded.engine.core.amqp.handlers import handle
 from brokers.embedded.engine.core.amqp.limits import CHANNEL_BYTES
+from brokers.embedded.engine.core.amqp.routes import split_route
 
 if TYPE_CHECKING:
     from brokers.embedded.engine.core.amqp.consumer import Consumer
@@ -97,6 +100,7 @@ class TranslatedChannel(Channel):
         self._confirm(first, last, True)
 
     def on_nacked(self, first: int, last: int) -> None:
+        self.connection.broker.refused(self.connection, message_rejected(), self, last - first + 1)
         self._confirm(first, last, False)
 
     def _confirm(self, first: int, last: int, is_acked: bool) -> None:
@@ -115,6 +119,7 @@ class TranslatedChannel(Channel):
 
     def cancelled_by_broker(self, consumer: Consumer) -> None:
         if self.consumers.get(consumer.tag) is consumer:
+            self.connection.broker.refused(self.connection, consumer_canceled(consumer.queue.name), self)
             self.remove_consumer(consumer)
             self.connection.call_isolated(self._front_end.on_canceled, consumer)
 
@@ -230,7 +235,7 @@ class TranslatedConnection(Connection):
         if body_size > self.settings.max_message_size:
             raise precondition_failed(
                 f"message size {body_size} is larger than configured max size {self.settings.max_message_size}"
-            )
+            ).about("exchange", split_route(route)[0])
         if header != self.checked_header and accept_header(self, header):
             return self.channel.resolve_special(route, header)
         target = self.routes.get(route)
@@ -324,6 +329,7 @@ class TranslatedConnection(Connection):
 
     def fail(self, exc: AmqpError) -> None:
         if not self.is_closed:
+            self.report_close(exc)
             self.is_closed_by_broker |= exc.is_caused_by_broker
             try:
                 self.front_end.on_error(exc)

@@ -310,6 +310,7 @@ class MqttFrontEnd:
             refusal = yield from self._authorize(partial(self._check_subscription, subscription))
             if refusal is not None:
                 self._check_backend()
+                self.report_refusal(refusal)
                 refused[subscription.topic_filter] = None
         yield from self._remove_filters(list(refused))
 
@@ -433,6 +434,10 @@ class MqttFrontEnd:
                 self.service.get_end_time(self._connection_id), self.service.now() - self._silence_ms
             )
             self.service.submit(replace(change, ended_at=ended_at), lambda refusal: None)
+
+    def report_refusal(self, error: AmqpError) -> None:
+        """Count a refusal that leaves the connection open."""
+        self.connection.broker.refused(self.connection, error)
 
     def on_error(self, error: AmqpError) -> None:
         reason = _REASONS.get(error.code, Reason.UNSPECIFIED_ERROR)
@@ -578,7 +583,8 @@ class MqttFrontEnd:
             self._awaits_backend = True
             pending.wait(partial(self.connection.call_isolated, self._resume_deliveries))
             return None
-        except AmqpError:
+        except AmqpError as error:
+            self.report_refusal(error)
             return False
         return True
 
@@ -627,10 +633,13 @@ class MqttFrontEnd:
             is_new_shared = topics.is_shared(topic_filter) and topic_filter not in known
             if not topics.is_valid_filter(topic_filter):
                 reasons.append(Reason.TOPIC_FILTER_INVALID)
-            elif (yield from self._authorize(partial(self._check_subscription, subscription))):
+                self.report_refusal(MqttError(Reason.TOPIC_FILTER_INVALID, repr(topic_filter[:80])))
+            elif refusal := (yield from self._authorize(partial(self._check_subscription, subscription))):
+                self.report_refusal(refusal)
                 reasons.append(Reason.NOT_AUTHORIZED)
             elif is_new_shared and shared_count >= MAX_SHARED_SUBSCRIPTIONS:
                 reasons.append(Reason.QUOTA_EXCEEDED)
+                self.report_refusal(MqttError(Reason.QUOTA_EXCEEDED, "too many shared subscriptions"))
             else:
                 shared_count += is_new_shared
                 reasons.append(subscription.options & messages.QOS_MASK)
@@ -652,6 +661,7 @@ class MqttFrontEnd:
         except AmqpError as error:
             if error.code != Reply.PRECONDITION_FAILED:
                 raise
+            self.report_refusal(error)
             granted = [index for index, reason in enumerate(reasons) if reason < Reason.UNSPECIFIED_ERROR]
             for index in granted[committed:]:
                 reasons[index] = Reason.QUOTA_EXCEEDED

@@ -168,6 +168,11 @@ class Deliveries:
             return True
         flags = qos << 1 | properties.has_retain_flag | (packets.DUP_FLAG if is_redelivered else 0)
         if not (is_allowed and self._write(flags, topic, packet_id, properties.encoded, remaining_s, body)):
+            if is_allowed or not is_valid_topic(topic):  # ``may_receive`` reports a missing permission.
+                reason = packets.Reason.PACKET_TOO_LARGE if is_allowed else packets.Reason.TOPIC_NAME_INVALID
+                self._client.report_refusal(
+                    packets.MqttError(reason, f"the client cannot receive a message for {topic[:80]!r}")
+                )
             self._settle([tag], Outcome.REJECT)
         elif qos:
             self._in_flight[packet_id] = (

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Final
 from zlib import crc32
 
 from brokers.embedded.engine.core.amqp.constants import Reply
-from brokers.embedded.engine.core.amqp.errors import AmqpError, AuthorizationPending, precondition_failed
+from brokers.embedded.engine.core.amqp.errors import AmqpError, AuthorizationPending, message_rejected
 from brokers.embedded.engine.core.amqp.routes import split_route
 from brokers.embedded.engine.core.amqp.table import Table, short_string
 from brokers.embedded.engine.core.client import Target
@@ -151,6 +151,7 @@ class Publishes:
             is_refusal = error.code == Reply.ACCESS_REFUSED and not isinstance(error, AuthorizationPending)
             if not (is_refusal and client.is_v5 and qos):
                 raise
+            connection.broker.refused(connection, error)
             self._finish(receipt, Reason.NOT_AUTHORIZED)
             return True
         if not (qos or is_retained):
@@ -288,9 +289,7 @@ class Publishes:
             is_refused = receipt.reason >= Reason.UNSPECIFIED_ERROR
             if is_refused and receipt.qos and not client.is_v5:
                 # These versions have no negative acknowledgement. The client resends the message when it returns.
-                client.connection.fail(
-                    precondition_failed("a queue has rejected a message, or is unavailable")
-                )
+                client.connection.fail(message_rejected())
                 return
             if receipt.qos == 1:
                 client.connection.write(encode_ack(packets.PUBACK, receipt.packet_id, receipt.reason))

@@ -81,10 +81,21 @@ class PublishBacklog:
     can be written before it, so an entry that does not fit would block the log.
     """
 
-    __slots__ = ("allowance", "blocked", "max_batch_bytes", "on_full", "proxies", "vhosts", "window_bytes")
+    __slots__ = (
+        "allowance",
+        "blocked",
+        "max_batch_bytes",
+        "on_full",
+        "proxies",
+        "rejecting_queue",
+        "vhosts",
+        "window_bytes",
+    )
 
     def __init__(self) -> None:
         self.vhosts: dict[str, VhostBacklog] = {}
+        self.rejecting_queue = ""
+        """The name of the queue whose nacks are being passed to a publisher, which knows only their tags."""
         self.window_bytes = 1 << 40
         """Limits each virtual host's batches that are sent and not yet committed. Sending copies a batch."""
         self.on_full: Callable[[str], object] = len
@@ -413,7 +424,9 @@ class ProxyPublishes:
                 if first < first_rejected:
                     sink.on_acked(first, min(last, first_rejected - 1))
                 if first_rejected <= last:
+                    self._node_backlog.rejecting_queue = self._proxy.name
                     (sink.missed if self._proxy.is_deleted else sink.on_nacked)(first_rejected, last)
+                    self._node_backlog.rejecting_queue = ""
             if confirmed:
                 measurements = self._proxy.measurements
                 latency_s = measurements.clock() - batch.closed_at

@@ -181,7 +181,7 @@ class StompFrontEnd:
     def check_heartbeat(self, now: float) -> None:
         connection = self._connection
         if 0 < 2 * self._receive_interval_s <= now - connection.last_received_at:
-            connection.end(f"missed heartbeats from client, timeout: {self._receive_interval_s:g}s")
+            connection.drop(f"missed heartbeats from client, timeout: {self._receive_interval_s:g}s")
         elif 0 < self._send_interval_s / 2 <= now - connection.last_sent_at:
             connection.last_sent_at = now
             connection.write(HEARTBEAT)
@@ -263,6 +263,7 @@ class StompFrontEnd:
             # As in RabbitMQ, the connection stays open, but not if a transaction could commit without this frame.
             if error.is_fatal or not self._session or frame.headers.get("transaction") in self._transactions:
                 raise
+            self._connection.broker.refused(self._connection, error)
             self._write_error(error.message, error.detail, _receipt_headers(receipt))
 
     def _connect(self, frame: Frame) -> Steps:
@@ -396,7 +397,7 @@ class StompFrontEnd:
             else:
                 error = _rejection_error()
                 self._write_error(error.message, error.detail, _receipt_headers(receipt))
-                self._connection.end(error.text)
+                self._connection.drop(error.text)
 
         if receipt is not None:
             self._confirms.wait(first, done)

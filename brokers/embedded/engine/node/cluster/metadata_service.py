@@ -76,6 +76,8 @@ class MetadataService:
         self._forward = forward
         self._on_event = on_event
         self._on_own_change = on_own_change
+        self.on_change: Callable[[Proposal, Result], None] = lambda proposal, result: None
+        """Called for each successful command of any node, before its events affect clients."""
         self._serial = 0
         self._pending: dict[int, PendingCommand] = {}
         """The commands in flight by serial number, ascending."""
@@ -181,6 +183,8 @@ class MetadataService:
         result = self.metadata.apply(proposal)
         if result.error is not None and result.error.__cause__ is not None:
             _log.error("%s: %s", proposal.command.op, result.error, exc_info=result.error.__cause__)
+        if result.error is None and not result.is_duplicate:
+            self.on_change(proposal, result)
         for event in result.events:
             self._on_event(event)
         if proposal.boot != self._boot or not proposal.serial:

@@ -210,8 +210,11 @@ class AmqpSocket(asyncio.BufferedProtocol):
         self.connection.report_error = _log_error_after_close
         self.connection.count_buffered, self.connection.abort = int, _noop
         self.connection.release_memory()
-        log = _log if self.connection.user else unauthenticated_log
-        log.info("connection %s from %s closed: %s", self.id, self.connection.peer, self.connection.reason)
+        if not self.connection.is_close_reported:
+            log = _log if self.connection.user else unauthenticated_log
+            log.info(
+                "connection %s from %s closed: %s", self.id, self.connection.peer, self.connection.reason
+            )
 
     def get_buffer(self, sizehint: int) -> memoryview:
         memory = self._broker.memory
@@ -257,7 +260,7 @@ class AmqpSocket(asyncio.BufferedProtocol):
         if may_pipeline and connection.counts.received <= MAX_PIPELINED_BYTES:
             self._set_reading(False)  # The event loop would read many more times before the next flush.
         else:
-            connection.end(f"more than {MAX_UNAUTHENTICATED_BYTES} bytes before authentication")
+            connection.drop(f"more than {MAX_UNAUTHENTICATED_BYTES} bytes before authentication")
 
     def tick(self) -> None:
         """Check heartbeats and timeouts."""

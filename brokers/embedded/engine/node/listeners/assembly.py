@@ -24,6 +24,7 @@ from brokers.embedded.engine.node.listeners.backpressure import QueueBackpressur
 from brokers.embedded.engine.node.listeners.broker import ClientControls, NodeBroker
 from brokers.embedded.engine.node.listeners.consumer_timeouts import AckTimeouts
 from brokers.embedded.engine.node.listeners.direct_reply_to import DirectReplies
+from brokers.embedded.engine.node.listeners.refusals import Client
 from brokers.embedded.engine.node.listeners.revocation import Revocation
 from brokers.embedded.engine.node.listeners.tunnel import TunnelHandshake
 from brokers.embedded.engine.node.queues.manager import Queues
@@ -72,6 +73,10 @@ class MessagingAssembly:
             config.oauth,
             config.http_backend,
         )
+        # A starting node replays changes whose times it does not know.
+        base.service.on_change = lambda *change: (
+            broker.activity.on_change(*change) if local.ready.is_set() else None
+        )
         scheduler.on_tick(Phase.REQUESTS, broker.requests.tick)
         scheduler.on_tick(Phase.SLOW_CHECKS, lambda: broker.events.report_alarms(alarms.active))
         committer = Committer(scheduler, broker.topology)
@@ -80,6 +85,9 @@ class MessagingAssembly:
         self.ack_timeouts = AckTimeouts(scheduler, queues, sockets)
         accept = partial(AmqpSocket, scheduler, cluster.clock, queues, broker, sockets, config)
         self.listener = AmqpListener(local, config, accept)
+        self.listener.limiter.on_refused = lambda host, text: broker.refusals.record(
+            Client(f"{host}:*"), text
+        )
         self.accept_tunnel = partial(TunnelHandshake, local, credentials, partial(accept, is_tunneled=True))
         if config.serves("stomp"):
             from brokers.embedded.engine.node.listeners import stomp

@@ -41,6 +41,7 @@ from brokers.embedded.engine.node.listeners.event_exchange import EventExchange
 from brokers.embedded.engine.node.listeners.firehose import Firehose
 from brokers.embedded.engine.node.listeners.logins import Logins
 from brokers.embedded.engine.node.listeners.publish_router import PublishRouter
+from brokers.embedded.engine.node.listeners.refusals import Refusals
 from brokers.embedded.engine.node.listeners.requests import Requests
 from brokers.embedded.engine.node.listeners.revocation import Revocation
 from brokers.embedded.engine.node.listeners.subscriptions import Subscriptions
@@ -124,6 +125,8 @@ class NodeBroker:
         self.counters = Counters()
         self.traffic = PublishTraffic()
         self.activity = ClientActivity(clock.now)
+        self.refusals = Refusals(clock.now, self.activity, lambda user: user in metadata.state.users)
+        self._publishes = queues.publish_backlog
         self.firehose = Firehose(local.me.name, self._metadata, queues.proxy)
         self.registry = ClientRegistry(metadata, local.boot, cluster.directory, connections)
         self.router = PublishRouter(
@@ -151,7 +154,7 @@ class NodeBroker:
             self.requests,
             self.activity,
         )
-        self.logins = Logins(self._metadata, console, scheduler.loop)
+        self.logins = Logins(self._metadata, console, scheduler.loop, self.refusals)
         self.token_logins: TokenLogins | None = None
         if oauth is not None:
             # Imported on demand: the cryptography library adds to every node's start time and memory.
@@ -333,6 +336,12 @@ class NodeBroker:
     def disconnect_applications(self, reason: str) -> None:
         """Close the connections to all virtual hosts that the two sites share."""
         self.disconnect(lambda connection: connection.vhost not in ("", *LOCAL_VHOSTS), reason)
+
+    def refused(
+        self, connection: Connection, error: AmqpError, channel: Channel | None = None, count: int = 1
+    ) -> None:
+        if not error.is_counted:
+            self.refusals.on_error(connection, error, channel, count, self._publishes.rejecting_queue)
 
     def closed(self, connection: Connection) -> None:
         if (vhost := connection.owner.usage.name) != BEFORE_LOGIN:

@@ -1,20 +1,31 @@
-"""Records recent client actions on queues, so that operators can find out which client performed one."""
+"""Records recent client actions and changes, so that operators can find out who performed one."""
 
 from __future__ import annotations
 
-from collections import OrderedDict, deque
-from collections.abc import Callable
-from typing import Final
+from collections import OrderedDict, defaultdict, deque
+from collections.abc import Callable, Hashable
+from typing import Any, Final
 
-from brokers.embedded.engine.control.rows import ClientAction, QueueAction, Row, row_of
+from brokers.embedded.engine.control.rows import (
+    ChangeAction,
+    ChangedResource,
+    ClientAction,
+    QueueAction,
+    Row,
+    row_of,
+)
 from brokers.embedded.engine.core.amqp import methods as m
 from brokers.embedded.engine.core.amqp.errors import AmqpError
 from brokers.embedded.engine.core.client import (
     ClientConnection,
     ReplyCallback,
 )
-from brokers.embedded.engine.core.metadata.topology import CONSOLE_VHOST, QueueInfo
+from brokers.embedded.engine.core.metadata import commands, events
+from brokers.embedded.engine.core.metadata.state_machine import Result
+from brokers.embedded.engine.core.metadata.topology import CONSOLE_VHOST, Exchange, QueueInfo
+from brokers.embedded.engine.core.recent import RecentDict
 from brokers.embedded.engine.node.observers import observer
+from brokers.embedded.engine.safe_log import escape_field
 
 MAX_ENTRIES: Final = 500
 """Number of recent actions retained. The limit applies separately to queue actions and consumer actions."""
@@ -23,9 +34,13 @@ MAX_API_CHANGES: Final = 5000
 MAX_NAME_CHARS: Final = 255
 DEDUPLICATION_WINDOW_S: Final = 60.0
 """A repeated action of a client is not recorded within this time. Some clients resubscribe for every message."""
+MAX_CHANGE_AGE_S: Final = 86_400.0
+"""An older change does not explain a refusal."""
+RESTART_WINDOW_S: Final = 180.0
+"""A client that has stopped consuming within this time is assumed to be trying to resume."""
 
-Key = tuple[QueueAction, int, str, str]
-"""The action, the queue's group, and the client's user and host."""
+Key = tuple[QueueAction, Hashable, str, str]
+"""The action, its subject, and the client's user and host."""
 
 
 class ClientActivity:
@@ -39,6 +54,69 @@ class ClientActivity:
         self._queues: OrderedDict[Key, Row] = OrderedDict()
         self._consumers: OrderedDict[Key, Row] = OrderedDict()
         self._api_changes: deque[Row] = deque(maxlen=MAX_API_CHANGES)
+        self._changes: dict[str, RecentDict[tuple[str, str], Row]] = defaultdict(RecentDict)
+        """The last change that can cause refusals, by kind of resource, and by its virtual host and name."""
+
+    @observer
+    def on_change(self, proposal: commands.Proposal, result: Result) -> None:
+        """Remember the deletions and the changes of access in a metadata command, whatever has submitted it."""
+
+        def remember(act: ChangeAction, resource: ChangedResource, vhost: str, name: str) -> None:
+            vhost, name, user = (
+                escape_field(text, MAX_NAME_CHARS) for text in (vhost, name, proposal.performed_by)
+            )
+            self._changes[resource][vhost, name] = row_of(
+                ClientAction, at=self._clock() / 1000, act=act, vhost=vhost, queue=name * (resource == "queue"),
+                user=user, peer="", resource=resource, target=name,
+            )  # fmt: skip
+
+        for event in result.events[:MAX_ENTRIES]:
+            if isinstance(event, events.QueueDeleted) and event.info.exclusive is None:
+                remember("deleted", "queue", event.info.vhost, event.info.name)
+            elif isinstance(event, events.VHostDeleted):
+                remember("deleted", "vhost", "", event.name)
+            for item in getattr(event, "removed", ()):
+                if isinstance(item, Exchange):
+                    remember("deleted", "exchange", item.vhost, item.name)
+        match proposal.command:
+            case commands.SetUser(user):
+                remember("changed", "user", "", user)
+            case commands.DeleteUser(user):
+                remember("deleted", "user", "", user)
+            case commands.SetPermissions(user, vhost) | commands.SetTopicPermissions(user, vhost):
+                remember("changed", "permissions", vhost, user)
+            case commands.ClearPermissions(user, vhost):
+                remember("deleted", "permissions", vhost, user)
+            case commands.SetUserLimits(user):
+                remember("changed", "user limits", "", user)
+            case commands.SetVhostLimits(vhost):
+                remember("changed", "vhost limits", vhost, "")
+
+    def find_change(self, reason: str, user: str, vhost: str, resource: str, target: str) -> Row | None:
+        """Return the latest change that can explain the ``Refusal`` with these fields."""
+        deletion, vhost = (resource, vhost, target), target if resource == "vhost" else vhost
+        account, permissions = ("user", "", user), ("permissions", vhost, user)
+        keys = {
+            "login": [account],
+            "permission": [permissions],
+            "revoked": [account, permissions, ("vhost", "", vhost)],
+            "limit": [("user limits", "", user), ("vhost limits", vhost, "")],
+        }.get(reason, [deletion] if reason in ("not_found", "canceled", "probe", "inequivalent") else [])
+        changes = filter(None, (self._changes[key[0]].get(key[1:]) for key in keys))
+        latest = max(changes, key=lambda row: row["at"], default=None)
+        return latest if latest and self._clock() / 1000 - latest["at"] < MAX_CHANGE_AGE_S else None
+
+    def list_left_queues(self, user: str, host: str, name: str) -> list[tuple[str, str]]:
+        """Return the queues that a client has just stopped consuming from. Without ``name``, match its host."""
+        since = self._clock() / 1000 - RESTART_WINDOW_S
+        return [
+            (row["vhost"], row["queue"])
+            for key, row in self._consumers.items()
+            if row["at"] >= since
+            and key[0] == "left"
+            and key[2] == user
+            and (row["name"] == name if name else key[3] == host)
+        ]
 
     def since(self, at: float) -> list[Row]:
         """Return the ``ClientAction`` rows at or after ``at`` (Unix time in seconds)."""
@@ -72,6 +150,14 @@ class ClientActivity:
                 done(reply)
 
             return on_declared
+        if isinstance(method, m.ExchangeDelete | m.ExchangeUnbind | m.QueueUnbind):
+
+            def on_removed(reply: m.Method | AmqpError | None) -> None:
+                if not isinstance(reply, AmqpError):
+                    self._record_removal(connection, method, find_queue)
+                done(reply)
+
+            return on_removed
         if queue is None or not isinstance(method, m.QueueDelete | m.QueuePurge):
             return done
         action: QueueAction = "deleted" if isinstance(method, m.QueueDelete) else "purged"
@@ -87,15 +173,45 @@ class ClientActivity:
         return on_finished
 
     @observer
+    def _record_removal(
+        self,
+        connection: ClientConnection,
+        method: m.ExchangeDelete | m.ExchangeUnbind | m.QueueUnbind,
+        find_queue: Callable[[str], QueueInfo | None],
+    ) -> None:
+        if isinstance(method, m.ExchangeDelete):
+            self._store("deleted", connection, method.exchange, resource="exchange", target=method.exchange)
+        elif isinstance(method, m.ExchangeUnbind) or (
+            (queue := find_queue(method.queue)) and not _is_temporary(queue)
+        ):
+            ends = (
+                (method.exchange, method.queue)
+                if isinstance(method, m.QueueUnbind)
+                else (method.source, method.destination)
+            )
+            self._store("deleted", connection, ends, resource="binding", target=" → ".join(ends))
+
+    @observer
     def record(
         self, action: QueueAction, connection: ClientConnection, queue: QueueInfo, messages: int | None = None
     ) -> None:
-        if queue.exclusive is not None or queue.auto_delete or queue.vhost == CONSOLE_VHOST:
+        if not _is_temporary(queue):
+            self._store(action, connection, queue.group, queue.name, messages=messages)
+
+    def _store(
+        self,
+        action: QueueAction,
+        connection: ClientConnection,
+        subject: Hashable,
+        queue: str = "",
+        **fields: Any,
+    ) -> None:
+        if connection.vhost == CONSOLE_VHOST:
             return
         at = self._clock() / 1000
         peer = connection.peer.partition(" -> ")[0]
         entries = self._consumers if action in ("consumes", "left") else self._queues
-        key = action, queue.group, connection.user, peer.rpartition(":")[0]
+        key = action, (connection.vhost, subject), connection.user, peer.rpartition(":")[0]
         previous = entries.get(key)
         if previous is not None and 0 <= at - previous["at"] < DEDUPLICATION_WINDOW_S:
             return
@@ -104,13 +220,17 @@ class ClientActivity:
             ClientAction,
             at=round(at, 3),
             act=action,
-            vhost=queue.vhost,
-            queue=queue.name,
+            vhost=connection.vhost,
+            queue=queue,
             user=connection.user,
             peer=peer,
             name=name[:MAX_NAME_CHARS] if isinstance(name, str) else "",
-            messages=messages,
+            **fields,
         )
         entries.move_to_end(key)
         if len(entries) > MAX_ENTRIES:
             entries.popitem(last=False)
+
+
+def _is_temporary(queue: QueueInfo) -> bool:
+    return queue.exclusive is not None or queue.auto_delete

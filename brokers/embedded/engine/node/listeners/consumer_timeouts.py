@@ -4,7 +4,6 @@ their messages.
 
 from __future__ import annotations
 
-import logging
 from typing import TYPE_CHECKING
 
 from brokers.embedded.engine.core.amqp.consumer import Consumer
@@ -20,8 +19,6 @@ CHECK_INTERVAL_S = 1.0
 """A channel is closed up to two intervals late: one check notices its oldest delivery, and a later one its age."""
 MAX_CHECKS_PER_TICK = 1000
 """Maximum number of connections plus channels. The channels of one connection are checked together."""
-
-_log = logging.getLogger(__name__)
 
 
 class AckTimeouts:
@@ -42,7 +39,6 @@ class AckTimeouts:
         for channel in channels:
             error = channel.ack_timeout.check(channel, now, self._enforced_timeout_ms)
             if error is not None:
-                _log.warning("channel %d of %s closed: %s", channel.number, connection.peer, error)
                 channel.fail(error)
         return 1 + len(channels)
 

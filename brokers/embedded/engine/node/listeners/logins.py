@@ -25,6 +25,7 @@ from brokers.embedded.engine.core.metadata.passwords import DUMMY_HASH, verify_p
 from brokers.embedded.engine.core.metadata.state_machine import Metadata
 from brokers.embedded.engine.credentials import Keyring, attachment_key
 from brokers.embedded.engine.node.listeners import addresses
+from brokers.embedded.engine.node.listeners.refusals import Client, Refusals
 from brokers.embedded.engine.safe_log import unauthenticated_log
 from brokers.system.environment import env
 
@@ -53,10 +54,13 @@ class Logins:
     Password hashes are computed in a thread. A verified password is cached until the user's hash changes.
     """
 
-    def __init__(self, metadata: Metadata, console: Keyring, loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(
+        self, metadata: Metadata, console: Keyring, loop: asyncio.AbstractEventLoop, refusals: Refusals
+    ) -> None:
         """Set up authentication. ``console`` holds the accepted passwords of the console's own user."""
         self._metadata = metadata
         self._console = console
+        self._refusals = refusals
         self._loopback_users = {*env.MQ_LOOPBACK_USERS, CONSOLE_USER}
         self._guest_check: tuple[str, asyncio.Future[bool] | None] = ("", None)
         """The last checked password hash of guest, and whether it is that of the default password."""
@@ -230,8 +234,10 @@ class Logins:
             self._loop.run_in_executor(self._executor, verify).add_done_callback(verified)
 
     def reject(self, client: LoginOrigin, user: str, reason: str, done: CompletionCallback) -> None:
-        unauthenticated_log.warning("login of %.255r from %s refused: %s", user, client.peer, reason)
-        done(errors.login_refused(client.mechanism))
+        self._refusals.record(Client(client.peer, user), reason, "login")
+        error = errors.login_refused(client.mechanism)
+        error.is_counted = True  # With the reason, which the client must not learn.
+        done(error)
 
 
 def peer_host(peer: str) -> str:

@@ -101,7 +101,7 @@ class ProxiedProtocol(asyncio.Protocol):
         )
 
     def _refuse(self, reason: str) -> None:
-        unauthenticated_log.info("Closing the proxied connection from %s: %s", self._proxy_host, reason)
+        self._limiter.on_refused(self._proxy_host, f"Closing the proxied connection: {reason}")
         self._close()
 
     def _close(self) -> None:

@@ -119,6 +119,10 @@ class TopologyRequests:
         if vhost is not None and isinstance(method, m.QueueDeclare | m.QueueDelete | m.QueuePurge):
             queue = vhost.queues.get(method.queue or context.last_queue)
             done = self._activity.wrap_callback(channel.connection, method, queue, vhost.queues.get, done)
+        elif vhost is not None and not (
+            isinstance(method, m.ExchangeDelete) and method.exchange not in vhost.exchanges
+        ):
+            done = self._activity.wrap_callback(channel.connection, method, None, vhost.queues.get, done)
         request = self._requests.start(done, channel, is_nowait=getattr(method, "nowait", False))
         request.user = channel.connection.user
         self._decide(request, context, method)

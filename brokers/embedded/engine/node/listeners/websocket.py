@@ -24,6 +24,12 @@ MAX_FRAMES_PER_BATCH: Final = 256
 """Maximum WebSocket frames decoded in one step. One read can hold 40,000, which would block the event loop."""
 MAX_REQUEST_BYTES: Final = 16 << 10
 MAX_REQUEST_LINES: Final = 100
+_ERROR_CODES = (
+    CloseReason.PROTOCOL_ERROR,
+    CloseReason.UNSUPPORTED_DATA,
+    CloseReason.INVALID_FRAME_PAYLOAD_DATA,
+    CloseReason.MESSAGE_TOO_BIG,
+)
 _END_OF_REQUEST: Final = re.compile(rb"\n\r?\n")
 _LONG_HOST: Final = re.compile(rb"\nhost:(?:.|\n[ \t]){300}", re.IGNORECASE)
 """Matches an overlong Host header, even over several lines. wsproto needs quadratic time to decode it."""
@@ -105,7 +111,7 @@ class WebSocketClient(AmqpSocket):
         except (RemoteProtocolError, ValueError) as error:
             response = error.event_hint if isinstance(error, RemoteProtocolError) else None
             self._control_output.append(handshake.send(response or events.RejectConnection()))
-            self.connection.end(f"WebSocket upgrade refused: {error!s:.200}")
+            self.connection.drop(f"WebSocket upgrade refused: {error!s:.200}")
         else:
             offered = (name for name in self._endpoint.subprotocols if name in request.subprotocols)
             self._control_output.append(handshake.send(events.AcceptConnection(next(offered, None))))
@@ -181,7 +187,8 @@ class WebSocketClient(AmqpSocket):
     def _take_output(self) -> list[bytes | memoryview]:
         connection, frames, close = self.connection, self._frames, self._close
         if close is not None and not (connection.is_stalled or connection.has_waiting_input):
-            connection.end(f"WebSocket closed with code {close.code:d} {close.reason!r}")
+            end = connection.drop if close.code in _ERROR_CODES else connection.end
+            end(f"WebSocket closed with code {close.code:d} {close.reason!r}")
         output, self._control_output = self._control_output, []
         packets = connection.take_output()
         if frames is None:

@@ -37,6 +37,7 @@ class SessionExpiry:
         self._wills = Wills(
             cluster,
             queues,
+            sessions.refusals,
             sessions.start_task,
             lambda: bool(self._live_boots) and cluster.lease.is_valid(),
             self._on_will_done,

@@ -115,6 +115,7 @@ class MqttSessions:
         """The last time (ms) at which each process had a lease, by the prefix of its connection IDs."""
         self._first_checked_at = self._checked_at = 0
         self._retained = RetainedCopies(cluster, lost_nodes, self.start_task)
+        self.refusals = messaging.broker.refusals
         self._expiry = SessionExpiry(cluster, queues, lost_nodes, self)
         self._orphans = Orphans(cluster, queues)
         listener.front_ends["mqtt"] = self.create_front_end

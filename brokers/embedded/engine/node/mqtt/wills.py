@@ -23,6 +23,7 @@ from brokers.embedded.engine.core.mqtt.versions import WILL_SEQUENCE, Version
 from brokers.embedded.engine.core.queue_protocol.proxy import QueueProxy
 from brokers.embedded.engine.core.routing.consistent_hash import lazy_headers
 from brokers.embedded.engine.core.routing.router import route as find_queues
+from brokers.embedded.engine.node.listeners.refusals import Client, Refusals, classify
 from brokers.embedded.engine.node.queues.forwarder import Attempt, Forwarder
 
 if TYPE_CHECKING:
@@ -65,12 +66,14 @@ class Wills(Forwarder[DueWill]):
         self,
         cluster: ClusterComponents,
         queues: Queues,
+        refusals: Refusals,
         start_task: Callable[[Coroutine[None, None, None]], None],
         has_duties: Callable[[], bool],
         on_done: Callable[[DueWill, bool], None],
     ) -> None:
         super().__init__(self._on_stored, self._retry_later, frees_space=False)
         self._cluster, self._queues, self._start_task = cluster, queues, start_task
+        self._refusals = refusals
         self._has_duties, self._on_done = has_duties, on_done
 
     def publish(self, due: DueWill) -> None:
@@ -116,7 +119,9 @@ class Wills(Forwarder[DueWill]):
                     f"the will is not among the client's {MAX_RETRIED_WILLS} latest due wills"
                 )
         except AmqpError as error:
-            _log.warning("%s is dropped: %s", due, error.text)
+            owner = Client("", will.owner, due.vhost.name, due.client_id)
+            text = f"{due} is dropped: {error.text}"
+            self._refusals.record(owner, text, classify(error.text), ("exchange", will.exchange))
             self._on_done(due, True)
             return
         by_group = metadata.state.by_group

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
+from brokers.domain.refusals import Refusal
 from tests.console.alerts.catalog.entry import URGENT_S, Entry, Expected
 from tests.console.fakes.cluster import FakeCluster, node, queue
 
@@ -27,6 +28,18 @@ def take_over_session(count: Callable[[int], int]) -> Script:
         "totals": {"connections_opened": count(max(0, at))},
         "session_takeovers": {"sensor-7": count(at)} if at > 0 else {},
     })  # fmt: skip
+
+
+def refuse_each_minute(at: int) -> dict[str, object]:
+    ages = tuple(at - start for start in range(0, at, 60))
+    error = "404 NOT_FOUND - no exchange 'invoices' in vhost '/'"
+    return {
+        "refusals": (
+            Refusal(
+                "shop", "/", "not_found", "exchange", "invoices", burst_ages=ages, is_fault=True, text=error
+            ),
+        )
+    }
 
 
 def leak_queues(fake: FakeCluster, at: int) -> None:
@@ -93,6 +106,11 @@ ENTRIES: Final = (
         [Expected("authentication-failures", "Logins", "credentials", URGENT_S)],
         script=all_nodes(lambda at: {"totals": {"logins_failed": 260 * at}}), end_s=120,
         brokers=("embedded", "prometheus"),
+    ),
+    Entry(
+        "publishes-to-deleted-exchange", "A job publishes to a deleted exchange once a minute.", "issue 83",
+        [Expected("clients-refused", "refused", "correct the")], script=first_node(refuse_each_minute),
+        end_s=240, step_s=30, brokers=("embedded", "prometheus"),
     ),
     Entry(
         "mqtt-device-reconnects", "A device on a poor network takes over its own session seven times.", "",

@@ -1,0 +1,58 @@
+"""Real nodes report their refusals with the target, and with a change that was made through another node."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+from pika.exceptions import AMQPError
+
+from brokers.domain.refusals import Refusal, list_refusals
+from brokers.embedded.engine.control.rows import Node, parse_row
+from tests.cluster.clients import channel_on
+from tests.cluster.harness import Cluster
+
+
+def test_refusals_are_reported_and_logged(cluster: Cluster) -> None:
+    with channel_on(cluster, "node2") as other:
+        other.exchange_declare("refused-gone")
+        other.exchange_delete("refused-gone")
+        other.queue_declare(
+            "refused-full", durable=True, arguments={"x-max-length": 1, "x-overflow": "reject-publish"}
+        )
+        other.queue_declare("refused-work", durable=True)
+    requests: dict[tuple[str, str, bool], Callable[[Any], object]] = {
+        ("not_found", "refused-gone", True): lambda ch: ch.basic_publish("refused-gone", "", b""),
+        ("probe", "refused-absent", False): lambda ch: ch.queue_declare("refused-absent", passive=True),
+        ("inequivalent", "refused-full", True): lambda ch: ch.queue_declare("refused-full", durable=True),
+        ("rejected", "refused-full", False): lambda ch: [
+            ch.basic_publish("", "refused-full", b"") for _ in range(9)
+        ],
+        ("delivery_tag", "refused-work", True): lambda ch: (
+            ch.basic_consume("refused-work", print),
+            ch.basic_ack(7),
+            ch.basic_qos(),
+        ),
+    }
+    with channel_on(cluster, "node1") as first:
+        for request in requests.values():
+            channel = first.connection.channel()
+            channel.confirm_delivery()
+            with pytest.raises(AMQPError):
+                request(channel)
+        first.basic_consume("refused-work", print)
+        first.queue_delete("refused-work")
+
+    def reported() -> dict[tuple[str, str, bool], Refusal]:
+        rows = list_refusals(parse_row(Node, node) for node in cluster.snapshot()["nodes"])
+        return {(row.reason, row.target, row.is_fault): row for row in rows}
+
+    canceled = "canceled", "refused-work", False
+    cluster.wait_for(lambda: reported().keys() >= {*requests, canceled}, "all refusals are reported")
+    for key in (canceled, ("not_found", "refused-gone", True)):
+        change = reported()[key].change
+        assert change is not None
+        assert (change.act, change.target, change.user) == ("deleted", key[1], "guest")
+    log = cluster.log_path("node1").read_text()
+    assert all(f"reason {reason}, target '{target}'" in log for reason, target, _ in requests)
