@@ -27,8 +27,9 @@ MAX_ENTRIES, MAX_REPORTED_ENTRIES = 1024, 40
 QUOTAS: Final = (8, 16, 64)
 """Max entries with one reason for a connection, an application and a user. Further targets share one entry."""
 MAX_TEXT_CHARS: Final = 255
+MAX_QUEUES: Final = 10
 MAX_EXAMPLES: Final = 5
-"""Max bursts, connections and queues of an entry, and its max log lines in ``LOG_INTERVAL_S``."""
+"""Max bursts and connections of an entry, and its max log lines in ``LOG_INTERVAL_S``."""
 LOG_INTERVAL_S: Final = 60.0
 RETENTION_S: Final = 900.0
 
@@ -107,7 +108,7 @@ class Refusals:
     ) -> None:
         """Record an error of any protocol. Call this before the consumers are released."""
         channels = islice(connection.channels.values(), 100) if channel is None else (channel,)
-        queues = [(connection.vhost, name) for item in channels for name in item.sample_queues(MAX_EXAMPLES)]
+        queues = [(connection.vhost, name) for item in channels for name in item.sample_queues(MAX_QUEUES)]
         reason = "probe" if error.is_probe else classify(error.text)
         target = error.target
         if match := _TARGET.search(error.text[: 3 * MAX_TEXT_CHARS]):
@@ -156,7 +157,7 @@ class Refusals:
             reason = "handshake"  # Port scanners and the health checks of load balancers.
         client, text = Client(*map(_clean, client)), _clean(text)
         host = client.address.partition(" -> ")[0].rpartition(":")[0]
-        entry = self._find_entry(client, host, reason, *target)
+        entry = self._find_entry(client, host, reason, *(target if client.user else ("host", host)))
         row = entry.row
         change = self._activity.find_change(reason, row["user"], row["vhost"], row["resource"], row["target"])
         if not row["count"] or (change is not None and change is not row["change"]):
@@ -171,8 +172,8 @@ class Refusals:
         is_new_text = text != row["text"]
         row.update(count=row["count"] + count, last_at=now, text=text, client=client.name or host)
         row["is_fault"] |= is_fault
-        keys = [(_clean(vhost), _clean(name)) for vhost, name in (queues or ())[:MAX_EXAMPLES]]
-        row["queues"] = tuple(dict.fromkeys((*keys, *row["queues"])))[:MAX_EXAMPLES]
+        keys = [(_clean(vhost), _clean(name)) for vhost, name in (queues or ())[:MAX_QUEUES]]
+        row["queues"] = tuple(dict.fromkeys((*keys, *row["queues"])))[:MAX_QUEUES]
         row["connections"] = tuple(dict.fromkeys((client.id, *row["connections"])))[:MAX_EXAMPLES]
         if now - entry.logged_since >= LOG_INTERVAL_S:
             entry.logged_since, entry.log_lines = now, 0
