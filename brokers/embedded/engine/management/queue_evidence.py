@@ -93,7 +93,10 @@ class EvidenceSampler:
         self._sample_arrivals(vhost, name, now)
         times = [arrivals.at + ARRIVAL_WINDOW_S for arrivals in self._arrivals]
         # The ages count from these times, so they are more precise than the age of the oldest message.
-        starts = chain(*[(message.due_at, message.expires_at, message.since) for message in self._backlog])
+        starts = [message.expires_at for message in self._backlog if message.expires_at < MAX_EXPIRY_S]
+        for message in self._backlog:
+            if message.annotations.due_at or message.position < state.settled.ceiling:
+                starts += (message.due_at, message.since)
         times += (max(start, now + SAMPLE_INTERVAL_S, now + (now - start) / 8) for start in starts)
         return min(times) - now if times else None
 
