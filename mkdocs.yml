@@ -63,6 +63,7 @@ nav:
           - live-tail.md
           - history.md
           - dead-letters.md
+          - celery.md
       - Deployment:
           - production.md
           - protocol-listeners.md

@@ -755,6 +755,62 @@ class Demo(models.Model):
         return Backup.objects.filter(name=self.backup_name).first()
 
 
+class TaskSubscription(models.Model):
+    """A virtual host whose Celery task events the collector follows."""
+
+    cluster = models.ForeignKey(Cluster, on_delete=models.CASCADE, related_name="task_subscriptions")
+    vhost = NameField(max_length=255)
+    statistics = EscapedJSONField(default=dict)
+    error = TranslatableTextField(blank=True, help_text="Why the collector is not connected.")
+    lease = models.CharField(max_length=32, blank=True)
+    leased_until = models.DateTimeField(null=True)
+
+    class Meta:
+        default_permissions = ()
+        constraints = (models.UniqueConstraint(fields=("cluster", "vhost"), name="one_task_subscription"),)
+
+    def __str__(self) -> str:
+        return f"task events of {self.vhost!r} in {self.cluster}"
+
+
+class FailedTask(models.Model):
+    """The latest failure of a Celery task. Show it to users only through ``TaskRecords``, which masks it."""
+
+    class State(models.TextChoices):
+        FAILED = "failed"
+        RETRIED = "retried"
+        SUCCEEDED = "succeeded"
+
+    subscription = models.ForeignKey(TaskSubscription, on_delete=models.CASCADE, related_name="failures")
+    queue = NameField(max_length=255)
+    other_queues = EscapedJSONField(null=True, help_text="The alternatives, if the queue is uncertain.")
+    task_id = models.CharField(max_length=200)
+    name = models.CharField(max_length=200, blank=True)
+    exception_type = models.CharField(max_length=100, blank=True)
+    state = models.CharField(max_length=10, choices=State.choices, default=State.FAILED)
+    failed = models.DateTimeField(default=timezone.now, db_index=True)
+    worker = models.CharField(max_length=200, blank=True)
+    retries = models.PositiveIntegerField(null=True)
+    args = models.TextField(blank=True)
+    kwargs = models.TextField(blank=True)
+    exception = models.TextField(blank=True)
+    traceback = models.TextField(blank=True)
+
+    class Meta:
+        default_permissions = ()
+        ordering = ("-pk",)
+        constraints = (
+            models.UniqueConstraint(fields=("subscription", "task_id"), name="one_failure_per_task"),
+        )
+
+    def __str__(self) -> str:
+        return f"failed task {self.pk}"
+
+    @property
+    def queues(self) -> list[str]:
+        return [self.queue, *(self.other_queues or ())]
+
+
 class Retention(models.Model):
     """The retention period for one type of data. See ``brokers.features.retention.operations``."""
 

@@ -7,6 +7,7 @@ from brokers.features.clusters.views.overview import HomeView
 _cluster_pages = [
     path("", include("brokers.features.access.urls")),
     path("", include("brokers.features.backups.urls")),
+    path("", include("brokers.features.celery_tasks.urls")),
     path("", include("brokers.features.clusters.urls")),
     path("", include("brokers.features.connections.urls")),
     path("", include("brokers.features.dead_letters.urls")),

@@ -16,7 +16,7 @@ from brokers.features.messages import uploads
 from brokers.features.messages.operations import export
 from brokers.features.retention.operations import retention_period
 from brokers.framework.db.batches import delete_in_batches
-from brokers.models import Event
+from brokers.models import Event, FailedTask
 from monitoring import heartbeats
 from monitoring.alerts import evaluation, schedule
 from monitoring.models import Alert, AlertChange, MaintenanceWindow, Silence
@@ -72,11 +72,12 @@ def deliver_notifications() -> None:
 
 @shared_task
 def delete_expired_records() -> None:
-    """Delete expired exports, uploads, events, alerts, notifications, silences and maintenance windows."""
+    """Delete expired exports, uploads, events, failed tasks, alerts, notifications, silences and windows."""
     logger.info("deleted %d old exports", export.delete_expired())
     before = timezone.now() - retention_period("events")
     for expired in (
         Event.objects.filter(started__lt=before),
+        FailedTask.objects.filter(failed__lt=timezone.now() - retention_period("failed_tasks")),
         Alert.objects.filter(resolved__lt=before),
         sender.expired_notifications(before),
         _superseded_changes(before),

@@ -36,8 +36,8 @@ from brokers.adapters.proxy import override
 from brokers.domain.content import SourceKey
 from brokers.domain.errors import RequestRejected
 from brokers.domain.types import QueueKey
+from brokers.embedded.engine.control.dead_letter_causes import EXCEPTION_HEADERS as EXCEPTION_HEADERS
 from brokers.embedded.engine.control.dead_letter_causes import (
-    EXCEPTION_HEADERS,
     MAX_SHAPE_KEY_CHARS,
     MAX_TEXT_LENGTH,
     cause_details,

@@ -64,6 +64,7 @@ Capability = Literal[
 ]
 Fault = Literal["kill", "pause", "resume"]
 
+TASK_EVENT_QUEUE_PREFIX: Final = "celeryev.mqconsole-"
 MAX_INSPECTED_MESSAGES = 20
 """A queue still counts as unconsumed after users have fetched and requeued up to this many messages."""
 _PARKING_LOT_NAME = re.compile(
@@ -125,6 +126,11 @@ class Queue(rows.Queue):
         return self.vhost == CONSOLE_VHOST
 
     @property
+    def is_task_event_queue(self) -> bool:
+        """True if the console reads Celery's task events from this queue."""
+        return self.exclusive and self.name.startswith(TASK_EVENT_QUEUE_PREFIX)
+
+    @property
     def mqtt_role(self) -> Literal["sessions", "retained", ""]:
         """The part of MQTT's state that the queue stores. On RabbitMQ, these names belong to ordinary queues."""
         if self.group is None or not is_mqtt_queue(self.name):
@@ -160,6 +166,8 @@ class Queue(rows.Queue):
             "maxlen": self.max_length in (0, 1),  # The queue holds only the latest value.
             "expired": self.exclusive or self.auto_delete or bool(self.mqtt_role),  # Such as Celery's events.
         }
+        if self.is_task_event_queue:
+            return {}  # The task pages show these losses as gaps.
         by_count = sorted(self.discarded.items(), key=lambda item: -item[1])
         return {reason: count for reason, count in by_count if not is_intended.get(reason)}
 

@@ -267,6 +267,16 @@ groups:
         annotations:
           summary: "Queue {{ $labels.queue }} (vhost {{ $labels.vhost }}, cluster {{ $labels.cluster }}) is still paused and will not resume automatically."
           runbook_url: https://mq.example.org/runbooks/pause-forgotten/
+      - alert: MqconsoleTasksFailing
+        expr: max by (cluster, vhost, queue) (mqconsole_queue_task_failure_ratio) > 0.25
+        for: 30s
+        keep_firing_for: 1m
+        labels:
+          severity: warning
+          rule: tasks-failing
+        annotations:
+          summary: "A Celery task in queue {{ $labels.queue }} (vhost {{ $labels.vhost }}, cluster {{ $labels.cluster }}) fails in {{ $value | humanizePercentage }} of its runs."
+          runbook_url: https://mq.example.org/runbooks/tasks-failing/
       - alert: MqconsoleBreakerOpen
         expr: >-
           max by (cluster, vhost, queue) (mqconsole_queue_breaker_open) == 1

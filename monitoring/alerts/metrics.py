@@ -21,6 +21,7 @@ from monitoring import heartbeats
 from monitoring.alerts.rules.evaluate import MetricsSnapshot
 from monitoring.timeseries import backups, store
 from monitoring.timeseries.live import affected_objects, compute_metrics, site_role_values
+from monitoring.timeseries.metric import TASK_METRICS
 from monitoring.timeseries.site import site_metrics
 from monitoring.timeseries.subject import Subject
 
@@ -35,7 +36,7 @@ SITE_TIMEOUT_S: Final = 1.0
 SUBJECT_KINDS: Final = ("cluster", "node", "queue")
 
 COLLECTOR_ONLY_METRICS: Final = frozenset(
-    ("elections", "connection_rate", "login_failure_rate", "dead_letters")
+    ("elections", "connection_rate", "login_failure_rate", "dead_letters", *TASK_METRICS)
 )
 """Metrics that only the collector provides. They are missing when a cluster is polled directly."""
 

@@ -32,6 +32,7 @@ from monitoring.diagnosis.causes import Diagnosis
 from monitoring.diagnosis.report import Report
 from monitoring.models import Alert, AlertChange, MaintenanceWindow, Notification, Rule, Silence
 from monitoring.models.alerts import Severity, Suppression
+from monitoring.timeseries.metric import TASK_METRICS
 from monitoring.timeseries.subject import queue_of_subject
 
 VALUE_REFRESH_INTERVAL: Final = timedelta(seconds=15)
@@ -203,7 +204,8 @@ class AlertWriter:
         if affected != alert.affected:
             self._set(alert, affected=affected)
             self._set_value(alert, finding)
-        if has_new_failure:
+        # The tasks of a broken application cross the threshold one by one, but they are one incident.
+        if has_new_failure and rule.metric not in TASK_METRICS:
             self._refire(alert)
 
     def _refire_on_new_cause(self, alert: Alert, cause: str) -> None:

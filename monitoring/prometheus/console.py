@@ -18,9 +18,15 @@ from monitoring import heartbeats
 from monitoring.models.alerts import Alert, Severity
 from monitoring.models.channels import Notification
 from monitoring.timeseries import store
+from monitoring.timeseries.celery_tasks import read_task_metrics
+from monitoring.timeseries.subject import queue_of_subject
 from monitoring.websockets.hub import hub
 
 DAY_S: Final = 86_400
+_TASK_METRICS: Final = (
+    ("task_failure_rate", "queue_task_failures_per_second", "Rate of failed Celery tasks over 5 minutes"),
+    ("task_failure_share", "queue_task_failure_ratio", "Highest failure ratio of a repeatedly failing task"),
+)
 _COLLECTED_METRICS: Final = {
     "cluster": (
         ("dead_letters", "dead_letter_messages", "Messages in dead-letter queues", 1),
@@ -84,6 +90,16 @@ def add_stored_metrics(exposition: Exposition, clusters: Collection[Cluster]) ->
     _add_alerts(exposition, clusters)
     _add_notifications(exposition)
     _add_collected_metrics(exposition, clusters)
+    _add_task_metrics(exposition, clusters)
+
+
+def _add_task_metrics(exposition: Exposition, clusters: Collection[Cluster]) -> None:
+    for cluster in clusters:
+        for subject, metrics in read_task_metrics(cluster, time.time()).items():
+            vhost, queue = queue_of_subject(subject)
+            labels = {"cluster": cluster.slug, "vhost": vhost, "queue": queue}
+            for metric, name, help in _TASK_METRICS if cluster.scope.includes(vhost, queue) else ():
+                exposition.add_sample(CONSOLE_PREFIX + name, help, metrics.values[metric], labels)
 
 
 def _add_heartbeat_ages(exposition: Exposition) -> None:

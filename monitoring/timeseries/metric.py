@@ -54,6 +54,8 @@ PERCENTILE_METRICS: Final = {
     measure: (f"{measure}_p50", f"{measure}_p95", f"{measure}_p99") for measure in MEASURES
 }
 """The metric names of each histogram. A queue has them only while it has recent messages."""
+TASK_METRICS: Final = ("task_failure_rate", "task_failure_share")
+"""A queue has these metrics only while the console receives events of its Celery tasks."""
 
 
 def _percentiles(first_code: int, measure: str, title: str | Promise, unit: Unit) -> Iterator[Metric]:
@@ -92,6 +94,8 @@ _METRICS: Final = (
     Metric(27, "delivery_rate_limit", _("Delivery rate limit"), "messages/s", _QUEUE, worst="min"),
     Metric(120, "backlog", _("Has a backlog"), "flag", _QUEUE),
     Metric(121, "failure_share", _("Dead letter ratio"), "share", _QUEUE),
+    Metric(170, "task_failure_rate", _("Failed tasks"), "count/s", _QUEUE),
+    Metric(171, "task_failure_share", _("Highest failure ratio of a task"), "share", _QUEUE),
     *_percentiles(100, "time_in_queue", _("Time in queue"), "seconds"),
     *_percentiles(103, "processing_time", _("Processing time with prefetch wait"), "seconds"),
     *_percentiles(106, "confirm_latency", _("Confirm latency"), "seconds"),

@@ -8,7 +8,7 @@ from ninja import NinjaAPI, Router
 from ninja.operation import Operation
 
 from mqconsole.accounts.models import ApiToken
-from mqconsole.api import alerts, operations, reauthentication, uploads, views
+from mqconsole.api import alerts, celery_tasks, operations, reauthentication, uploads, views
 from mqconsole.api.base import BearerToken
 from mqconsole.api.errors import HANDLED_EXCEPTIONS, JsonObjectParser, error_response
 
@@ -44,7 +44,14 @@ api: Final = ConsoleApi(
     openapi_url=None,
     docs_url=None,
 )
-for _router in (views.router, operations.router, uploads.router, alerts.router, reauthentication.router):
+for _router in (
+    views.router,
+    celery_tasks.router,
+    operations.router,
+    uploads.router,
+    alerts.router,
+    reauthentication.router,
+):
     api.add_router("", _router)
 for _exception in HANDLED_EXCEPTIONS:
     api.add_exception_handler(_exception, error_response)

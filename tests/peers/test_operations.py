@@ -14,6 +14,7 @@ from io import BytesIO
 from typing import Any, Final
 from urllib.parse import quote
 
+import pika
 import pytest
 from django.test import override_settings
 from pika.exceptions import (
@@ -247,6 +248,24 @@ def _(trial: Trial) -> None:
     trial.declare("copies")
     trial.run(vhost=VHOST, name=trial.kind, to_queue="copies")
     assert trial.count("copies") == COUNT
+
+
+@example("follow-tasks")
+def _(trial: Trial) -> None:
+    trial.run(vhost=VHOST)
+    trial.run(vhost=VHOST, follow=False)
+
+
+@example("retry-tasks")
+def _(trial: Trial) -> None:
+    _fill_with_history(trial)
+    with trial.channel() as channel:
+        channel.basic_publish(trial.kind, "", b"[]", pika.BasicProperties(headers={"task": "t", "id": "1"}))
+    retained = trial.adapter.retained()
+    until(lambda: retained.page(trial.queue, first=0, at=None, count=1).end > COUNT, "the task is retained")
+    trial.row.task_subscriptions.create(vhost=VHOST).failures.create(queue=trial.kind, task_id="1")
+    trial.run(vhost=VHOST, name=trial.kind)
+    assert trial.count() == COUNT + 2
 
 
 @example("move-queue")

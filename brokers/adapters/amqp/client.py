@@ -229,9 +229,12 @@ class AmqpClient:
 
     # -- Queues --
 
-    def declare(self, queue: str, arguments: dict[str, object]) -> None:
-        """Declare a durable queue."""
-        self.call(methods.QueueDeclare(queue, durable=True, arguments=arguments), methods.QueueDeclareOk)
+    def declare(self, queue: str, arguments: dict[str, object], *, is_exclusive: bool = False) -> None:
+        """Declare a durable queue, or an exclusive one that is deleted with this connection."""
+        method = methods.QueueDeclare(
+            queue, durable=not is_exclusive, exclusive=is_exclusive, arguments=arguments
+        )
+        self.call(method, methods.QueueDeclareOk)
 
     def declare_exchange(self, exchange: str, exchange_type: str, arguments: dict[str, object]) -> None:
         """Declare a durable exchange."""

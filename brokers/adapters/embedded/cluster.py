@@ -13,6 +13,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
+from kombu.exceptions import OperationalError
+
 from brokers.adapters.amqp.client import AmqpClient, connect_to_first
 from brokers.adapters.control.logs import Logs
 from brokers.adapters.control.mqtt import Mqtt
@@ -87,7 +89,7 @@ from brokers.embedded.engine.control.rows import Row, parse_row
 from brokers.embedded.engine.core.metadata.authorization import CONSOLE_USER
 from brokers.embedded.engine.plugins import active_plugins
 from brokers.embedded.engine.processes import node_name
-from brokers.embedded.supervisor import amqp_tunnel, console_host
+from brokers.embedded.supervisor import amqp_tunnel, console_host, task_broker
 from brokers.embedded.supervisor.attach import is_attached
 from brokers.text.translatable import gettext as _
 from brokers.text.translatable import gettext_noop
@@ -326,6 +328,12 @@ class EmbeddedCluster(Adapter):
         return lambda: connect_to_first(
             partial(_connect_to_node, config, node, vhost, connection_name) for node in nodes
         )
+
+    def celery_broker_url(self, vhost: str) -> str:
+        try:
+            return task_broker.broker_url(self._home, vhost)
+        except OperationalError as error:
+            raise ClusterUnavailable(str(error)) from error
 
     def signal_unsupported_reason(self, node: Node, fault: Fault) -> str:
         if node.pid is not None and node_name(self._home, node.pid) == node.name:

@@ -249,6 +249,10 @@ class Cluster(ABC):
         """
         raise RequestRejected(_("this cluster type does not support AMQP connections from the console"))
 
+    def celery_broker_url(self, vhost: str) -> str:
+        """Return a broker URL with the console's password, for the demo's Celery application."""
+        raise RequestRejected(self.unsupported_capabilities["demo"])
+
     def signal_unsupported_reason(self, node: Node, fault: Fault) -> str:
         """Return why the console cannot kill or pause (``fault``) ``node``, or an empty string if it can."""
         return _("The console cannot signal node processes of this cluster type.")

@@ -12,7 +12,7 @@ from brokers.embedded.engine.core.metadata.topology import CONSOLE_VHOST
 from brokers.embedded.supervisor import amqp_tunnel
 
 
-def broker_url(home: Path) -> str:
+def broker_url(home: Path, vhost: str = CONSOLE_VHOST) -> str:
     """Return a Celery broker URL with this machine's nodes, or with the tunnel to all nodes if it has none.
 
     Raises ``OperationalError`` without a cluster.
@@ -23,4 +23,4 @@ def broker_url(home: Path) -> str:
         ports = [amqp_tunnel.port(home)] if config.is_attached else [node.amqp for node in config.local_nodes]
     except ConfigError as error:
         raise OperationalError(f"{error}. Start the cluster, or set MQ_CELERY_BROKER.") from error
-    return ";".join(f"amqp://{login}@{LOOPBACK}:{port}/{CONSOLE_VHOST}" for port in ports)
+    return ";".join(f"amqp://{login}@{LOOPBACK}:{port}/{vhost}" for port in ports)

@@ -6,6 +6,7 @@ import base64
 import json
 import logging
 from collections.abc import Iterable, Iterator, Sequence
+from functools import partial
 from typing import Any, Final
 
 from django.http import Http404, HttpRequest, HttpResponse, QueryDict
@@ -26,9 +27,10 @@ from brokers.adapters.interfaces.messages import body_of
 from brokers.domain.counts import Count
 from brokers.domain.errors import ClusterError, NotFound
 from brokers.domain.types import Queue, QueueKey
+from brokers.features.celery_tasks.views import task_part, task_sections
 from brokers.features.dead_letters.operations import Discard, Redrive
 from brokers.features.messages.operations.export import Export
-from brokers.framework.live.page import PollingPage
+from brokers.framework.live.page import Context, Part, PollingPage, Rows
 from brokers.framework.live.state import Delta, State
 from brokers.framework.live.watcher import get_state
 from brokers.framework.message_audit import record_message_access
@@ -96,7 +98,11 @@ class DeadLettersPage(PollingPage):
             if scope.includes(*row.key)
         ]
         rows.sort(key=lambda row: (-Count.estimated(row["messages"]).known_part, row["name"]))
-        return {**result, "rows": rows}
+        return {**result, "rows": rows, "task_sections": partial(task_sections, self.cluster, state)}
+
+    def parts(self, context: Context) -> Iterator[Part | Rows]:
+        yield from super().parts(context)
+        yield task_part(self)
 
     @staticmethod
     def _row(row: DeadLetterQueue, queue: Queue | None, sources: list[str]) -> dict[str, Any]:

@@ -85,6 +85,7 @@ class StartDemo(DemoOperation):
             _("Creates the virtual host %(vhost)s with the exchanges and queues of a small online shop.")
             % {"vhost": shop.VHOST},
             _("Runs seven AMQP clients that process about eight orders per second until you stop the demo."),
+            _("Runs a Celery worker, and follows its task events."),
             _("Masks its card numbers and email addresses for users without the permission unmask_messages."),
             _("Saves a backup of the queue %(queue)s in %(store)s.")
             % {"queue": shop.INVOICES, "store": Store().url},
@@ -137,6 +138,7 @@ class StartDemo(DemoOperation):
         )
         with closing(traffic.connect(cluster, "demo-setup")) as client:
             shop.set_up(client)
+        demo.cluster.task_subscriptions.get_or_create(vhost=shop.VHOST)
         report(40, _("Saving a backup"))
         _back_up_invoices(demo)
         report(70, _("Waiting for the demo's clients"))
@@ -163,7 +165,10 @@ class StopDemo(DemoOperation):
                 _("Deletes the virtual host %(vhost)s with all of its exchanges, queues and messages.")
                 % {"vhost": shop.VHOST}
             )
-            names = {queue.name for queue in cluster.snapshot().queues if queue.vhost == shop.VHOST}
+            queues = cluster.snapshot().queues
+            names = {
+                queue.name for queue in queues if queue.vhost == shop.VHOST and not queue.is_task_event_queue
+            }
             if foreign_queues := sorted(names - shop.QUEUES.keys()):
                 warnings.append(
                     _("This also deletes queues that the demo did not create: %(queues).500s")
@@ -411,6 +416,8 @@ def _remove(cluster: Cluster, demo: models.Demo) -> None:
     # The backup goes before the virtual host: deleting it fails during a restore, which would recreate queues.
     if (backup := demo.backup) is not None:
         deletion.delete(backup, force=True)
+    if has_vhost or find_vhost(cluster, shop.VHOST) is None:
+        demo.cluster.task_subscriptions.filter(vhost=shop.VHOST).delete()
     if has_vhost:
         cluster.administration().delete_vhost(shop.VHOST)
     # The row goes last, so that the console offers "Stop demo" until nothing is left.

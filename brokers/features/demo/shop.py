@@ -48,6 +48,7 @@ DEPLOYMENTS: Final = "deployments"
 EMAILS: Final = "emails"
 DEAD_EMAILS: Final = "emails.dead"
 INVOICES: Final = "invoices"
+RECEIPTS: Final = "receipts"
 
 SEEDED_ORDERS: Final = range(4681, 4741)
 """Order numbers that are published at the start, so that no page is empty."""
@@ -96,6 +97,7 @@ QUEUES: Final = {
     DEAD_EMAILS: _Queue(),
     DEAD_SHIPMENTS: _Queue(),
     DEPLOYMENTS: _Queue(),
+    RECEIPTS: _Queue(),  # The queue of celery_app.
     # No application uses this queue, so it stays deleted until the user restores it.
     INVOICES: _Queue(),
 }
@@ -125,7 +127,7 @@ def request_bad_release(client: AmqpClient) -> None:
 def set_up(client: AmqpClient) -> None:
     """Declare the topology and publish the initial orders and invoices. Raises ``ClusterError``."""
     client.enable_confirms()
-    _declare(client, *QUEUES)
+    declare(client, *QUEUES)
     for number in SEEDED_ORDERS:
         order = _order(number)
         client.publish_json(EXCHANGE, "order.created", order)
@@ -195,7 +197,7 @@ def _check_out(numbers: Iterator[int], stop: threading.Event, client: AmqpClient
 
 
 def _consume(queue: str, handle: Handler, work_s: float, stop: threading.Event, client: AmqpClient) -> None:
-    _declare(client, queue)
+    declare(client, queue)
     client.consume(queue, _PREFETCH)
     while not stop.is_set():
         message = client.next(_POLL_INTERVAL_S)
@@ -271,7 +273,7 @@ def _order(number: int) -> dict[str, Any]:
     }
 
 
-def _declare(client: AmqpClient, *queues: str) -> None:
+def declare(client: AmqpClient, *queues: str) -> None:
     client.declare_exchange(EXCHANGE, "topic", {})
     client.declare_exchange(RETRY_EXCHANGE, "x-delayed-message", {"x-delayed-type": "topic"})
     for name in queues:

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import logging
+import os
+import subprocess
+import sys
 import threading
-from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, closing
 from datetime import timedelta
 from functools import partial
+from pathlib import Path
 from typing import Final
 
 from django.db import DatabaseError, connection
@@ -16,7 +19,7 @@ from django.utils import timezone
 from brokers.adapters.amqp.client import AmqpClient
 from brokers.adapters.interfaces.administration import VHost
 from brokers.adapters.interfaces.cluster import Cluster
-from brokers.domain.errors import NotFound
+from brokers.domain.errors import ClusterError, NotFound
 from brokers.features.demo import shop
 from brokers.framework.db import leases
 from brokers.models import Demo
@@ -43,19 +46,10 @@ def connect(cluster: Cluster, connection_name: str) -> AmqpClient:
     return cluster.connector(vhost=shop.VHOST, connection_name=connection_name)()
 
 
-@contextmanager
-def run_demo_applications() -> Iterator[None]:
+def run_demo_applications() -> AbstractContextManager[None]:
     """Run the applications of every started demo in background threads for the duration of the ``with`` block."""
-    stop = threading.Event()
     demos = Demo.objects.filter(started__isnull=False).select_related("cluster")
-    arguments = (demos, _serve, stop, POLL_INTERVAL_S, lambda demo: demo.started)
-    thread = threading.Thread(target=leases.run_per_row, args=arguments, name="demo", daemon=True)
-    thread.start()
-    try:
-        yield
-    finally:
-        stop.set()
-        thread.join()
+    return leases.run_in_background(demos, _serve, POLL_INTERVAL_S, lambda demo: demo.started)
 
 
 def _serve(demo: Demo, stop: threading.Event) -> None:
@@ -65,15 +59,63 @@ def _serve(demo: Demo, stop: threading.Event) -> None:
         token = leases.acquire(queryset, LEASE_DURATION)
         if not token:
             return
-        with shop.running(partial(connect, demo.cluster.adapter()), _first_unused_order(demo)):
+        cluster = demo.cluster.adapter()
+        with (
+            shop.running(partial(connect, cluster), _first_unused_order(demo)),
+            closing(_CeleryProcess(cluster)) as celery,
+        ):
+            celery.ensure_running()
             while not stop.wait(LEASE_DURATION.total_seconds() / 3):
                 if not leases.renew(queryset, LEASE_DURATION, token):
                     return
+                celery.ensure_running()
         leases.release(queryset, token)
     except DatabaseError as error:
         logger.warning("the demo's traffic is paused until the database is available: %s", error)
     finally:
         connection.close()
+
+
+class _CeleryProcess:
+    """Runs ``celery_app``. A worker has global state, so it cannot share a process with the console's worker."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
+        self._process: subprocess.Popen[bytes] | None = None
+
+    def ensure_running(self) -> None:
+        if self._process is not None:
+            if self._process.poll() is None:
+                return
+            logger.info("the demo's Celery application exited with status %s", self._process.returncode)
+            self.close()
+        try:
+            with closing(connect(self._cluster, "demo-setup")) as client:
+                shop.declare(client, shop.RECEIPTS)
+            url = self._cluster.celery_broker_url(shop.VHOST)
+        except ClusterError as error:
+            logger.debug("the demo's Celery application waits for the broker: %s", error)
+            return
+        command = [
+            sys.executable,
+            "-P",
+            "-W",
+            "ignore",
+            str(Path(__file__).with_name("celery_app.py")),
+            shop.RECEIPTS,
+        ]
+        environment = {
+            name: value for name, value in os.environ.items() if not name.startswith(("CELERY_", "DJANGO_"))
+        }
+        self._process = subprocess.Popen(command, bufsize=0, stdin=subprocess.PIPE, env=environment)  # noqa: S603
+        if self._process.stdin:
+            self._process.stdin.write(f"{url}\n".encode())
+
+    def close(self) -> None:
+        if self._process is not None:
+            self._process.kill()
+            self._process.communicate()
+            self._process = None
 
 
 def _first_unused_order(demo: Demo) -> int:

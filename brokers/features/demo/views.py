@@ -8,6 +8,7 @@ from django.urls import reverse
 from django.utils.translation import gettext_lazy
 
 from brokers.features.backups.operations.restore import Restore
+from brokers.features.celery_tasks.operations import RetryTasks
 from brokers.features.dead_letters.operations import Redrive
 from brokers.features.demo import shop
 from brokers.features.demo.operations import DeployBadRelease, LosePrimary, StartDemo, StopDemo
@@ -54,6 +55,7 @@ class DemoGuide:
     backup_name: str
     """Empty if the demo's backup does not exist."""
     redrive: Operation | None
+    task_retry: Operation | None
     drill: Operation | None
     restore: Operation | None
     bad_release: Operation | None
@@ -72,6 +74,7 @@ def demo_guide(cluster: Cluster) -> DemoGuide | None:
         is_started=demo.started is not None,
         backup_name="" if demo.backup is None else demo.backup_name,
         redrive=completed.filter(kind=Redrive.name, params__vhost=shop.VHOST).first(),
+        task_retry=completed.filter(kind=RetryTasks.name, params__vhost=shop.VHOST).first(),
         drill=completed.filter(kind=Drill.name, params__vhost=shop.VHOST).first(),
         restore=completed.filter(kind=Restore.name, params__backup=demo.backup_name).first(),
         bad_release=completed.filter(kind=DeployBadRelease.name).first(),

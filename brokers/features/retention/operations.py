@@ -65,6 +65,10 @@ RULES: Final[dict[str, RetentionRule]] = {
         gettext_lazy("Resolved problems"),
         timedelta(days=90), timedelta(days=1), timedelta(days=3660),
     ),
+    "failed_tasks": RetentionRule(
+        gettext_lazy("Failed Celery tasks"),
+        timedelta(days=7), timedelta(hours=1), timedelta(days=90),
+    ),
 }  # fmt: skip
 """The rule for each kind of data. Metrics are ordered from the finest resolution to the coarsest."""
 
@@ -134,6 +138,9 @@ class RetentionParameters(Parameters):
         default=None, description="Retention of message export files, in seconds."
     )
     events: Seconds | None = Field(default=None, description="Retention of resolved problems, in seconds.")
+    failed_tasks: Seconds | None = Field(
+        default=None, description="Retention of failed Celery tasks, in seconds."
+    )
 
     def changes(self) -> dict[str, int]:
         """Return the retention periods that were given, in seconds, by the keys of ``RULES``."""

@@ -139,6 +139,25 @@ def run_per_row(
         connection.close()
 
 
+@contextmanager
+def run_in_background(
+    queryset: QuerySet[Row],
+    work: Callable[[Row, threading.Event], None],
+    poll_interval_s: float,
+    restart_key: Callable[[Row], object] = lambda row: None,
+) -> Iterator[None]:
+    """Call ``run_per_row`` in a thread for the duration of the ``with`` block."""
+    stop = threading.Event()
+    arguments = (queryset, work, stop, poll_interval_s, restart_key)
+    thread = threading.Thread(target=run_per_row, args=arguments, name=queryset.model.__name__, daemon=True)
+    thread.start()
+    try:
+        yield
+    finally:
+        stop.set()
+        thread.join()
+
+
 def release(queryset: QuerySet[Row], token: str, **changes: Any) -> bool:
     """Release the lease and apply ``changes``. Return whether it was still held."""
     return bool(queryset.filter(lease=token).update(lease="", leased_until=None, **changes))

@@ -14,7 +14,7 @@ from typing import Final
 from monitoring.models import Rule
 from monitoring.timeseries.buckets import Points
 from monitoring.timeseries.live import METRICS_AGGREGATED_BY_MAX, SUMMED_METRICS, TRAFFIC_CONTROL_METRICS
-from monitoring.timeseries.metric import PERCENTILE_METRICS
+from monitoring.timeseries.metric import PERCENTILE_METRICS, TASK_METRICS
 
 NEVER: Final = math.inf
 """The forecast time for a metric whose current trend never reaches the limit."""
@@ -56,6 +56,7 @@ _OPTIONAL_METRICS: Final = {
         "discarded",
         "consumers",
         *TRAFFIC_CONTROL_METRICS,
+        *TASK_METRICS,
         *chain(*PERCENTILE_METRICS.values()),
     ),
     "node": ("certificate_days", "elections"),

@@ -144,6 +144,13 @@ _BUILTIN_RULES: Final = (
         message=_("{subject} is still paused and will not resume automatically."),
     ),
     _builtin(
+        "tasks-failing", "queue", "task_failure_share", threshold=0.25, clear_threshold=0.15, duration=30,
+        keep_firing=MINUTE, name=_("Tasks failing"),
+        description=_("A Celery task fails repeatedly. Workers acknowledge failed tasks, so the queue has no "
+            "backlog."),
+        message=_("Celery tasks in {subject} are failing, in up to {value} of their runs."),
+    ),
+    _builtin(
         "breaker-open", "queue", "breaker_open", threshold=0, keep_firing=30, severity="critical",
         name=_("Circuit breaker open"),
         description=_("Consumers rejected too many messages. The queue delivers only probe messages until "

@@ -24,6 +24,7 @@ from monitoring.alerts.rules.condition import (
 )
 from monitoring.models import Rule
 from monitoring.timeseries.buckets import Points
+from monitoring.timeseries.metric import TASK_METRICS
 
 Values = Mapping[str, float]
 WindowReader = Callable[[Rule, Collection[str]], Mapping[str, Points]]
@@ -98,6 +99,10 @@ def evaluate(
             for node, owners in snapshot.affected.get(rule.metric, {}).items():
                 if node in findings:
                     findings[node] = findings[node]._replace(owners=json.loads(owners))
+        elif rule.metric in TASK_METRICS:
+            for queue, tasks in snapshot.affected.get("failing_tasks", {}).items():
+                if queue in findings:
+                    findings[queue] = findings[queue]._replace(affected=json.loads(tasks))
     if is_explained_by_restart(rule, snapshot.values.get("cluster", {}).get("", {})):
         findings = {
             subject: finding for subject, finding in findings.items() if subject in open_alerts.firing

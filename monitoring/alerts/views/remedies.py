@@ -63,6 +63,7 @@ _LINKS_BY_RULE: Final = {
         _RemedyLink(_("View messages"), "queue-messages", takes_subject=True),
         _POLICIES,
     ),
+    "tasks-failing": (_RemedyLink(_("Failed tasks"), "failed-tasks", takes_subject=True), _QUEUE),
     "pause-forgotten": (_QUEUE, _RESUME),
     "breaker-open": (_QUEUE, _CONSUMERS, _RESUME),
     "unroutable-messages": (_RemedyLink(_("View exchanges"), "exchanges", query="?sort=-dropped"),),

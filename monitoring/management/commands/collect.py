@@ -8,6 +8,7 @@ from typing import Any
 from django.core.management.base import BaseCommand
 
 from brokers.features.backups.archive.runner import follow_archives
+from brokers.features.celery_tasks.follower import follow_task_events
 from brokers.features.demo import traffic
 from brokers.management.common import run_until_signal
 from brokers.system.allocator import start_trimming
@@ -30,5 +31,5 @@ class Command(BaseCommand):
 def collect(stop: threading.Event) -> None:
     """Run the collector until ``stop`` is set."""
     # Every deployment runs a collector, so the demo's clients and the archive's status need no other service.
-    with traffic.run_demo_applications(), follow_archives():
+    with traffic.run_demo_applications(), follow_archives(), follow_task_events():
         runner.run(stop)

@@ -19,6 +19,7 @@ from brokers.models import Cluster
 from monitoring import heartbeats
 from monitoring.models.series import LatestValues
 from monitoring.timeseries import backups
+from monitoring.timeseries.celery_tasks import read_task_metrics
 from monitoring.timeseries.collector import events, lease
 from monitoring.timeseries.collector.downsampling import Downsampler
 from monitoring.timeseries.collector.outages import OutageTracker
@@ -217,9 +218,11 @@ class Collector:
         count = dead_letters.count(changes)
         if count is not None:
             metrics["dead_letters"] = float(count)
+        task_metrics = read_task_metrics(self._cluster, time.time())
         heartbeat_ages = heartbeats.ages(now)
         with self._lock:
             self._sampler.set_extra_metrics(metrics)
+            self._sampler.set_task_metrics(task_metrics)
             self._sampler.set_heartbeat_ages(heartbeat_ages, now)
 
     def _fetch_client_actions(self, now: float) -> Sequence[ClientAction]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import threading
 from collections import defaultdict, deque
 from collections.abc import Iterable, Mapping
@@ -15,6 +16,7 @@ from brokers.framework.live.state import Delta, State, merge
 from brokers.framework.live.watcher import ClusterWatcher
 from monitoring.timeseries.block import Grid
 from monitoring.timeseries.block_builder import AGE_METRICS, BlockBuilder, from_stored, to_stored
+from monitoring.timeseries.celery_tasks import TaskMetrics
 from monitoring.timeseries.collector.losses import RetainedLosses
 from monitoring.timeseries.collector.restarts import PlannedRestarts
 from monitoring.timeseries.latest import Columns
@@ -29,6 +31,7 @@ from monitoring.timeseries.live import (
     queue_values,
     site_role_values,
 )
+from monitoring.timeseries.metric import TASK_METRICS
 from monitoring.timeseries.subject import Subject, subject_of_queue
 from monitoring.timeseries.tiers import TIERS
 
@@ -82,6 +85,8 @@ class Sampler:
         self._last_tick = 0
         """The Unix time of the latest sample, in whole seconds."""
         self._extra_metrics: dict[str, float] = {}
+        self._task_values: dict[Subject, Values] = {}
+        self._failing_tasks: dict[str, str] = {}
         self._heartbeat_times: dict[str, float] = {}
         self._new_exclusive_queues: dict[Subject, float] = {}
         self._counters: dict[tuple[str, str], deque[tuple[float, int]]] = {}
@@ -103,6 +108,15 @@ class Sampler:
         """Set the cluster metrics that come from other sources, such as backups."""
         self._extra_metrics = dict(values)
 
+    def set_task_metrics(self, metrics: Mapping[str, TaskMetrics]) -> None:
+        """Set the metrics from Celery's task events, by the subject name of their queue."""
+        # An empty entry makes the next sample remove the earlier values.
+        self._task_values = {subject: {} for subject, values in self._task_values.items() if values}
+        self._task_values |= {Subject("queue", name): queue.values for name, queue in metrics.items()}
+        self._failing_tasks = {
+            name: json.dumps(queue.failing) for name, queue in metrics.items() if queue.failing
+        }
+
     def set_heartbeat_ages(self, ages: Values, at: float) -> None:
         """Set the heartbeat age in seconds of each console service, as of time ``at``."""
         self._heartbeat_times = {name: at - seconds if seconds > 0 else 0.0 for name, seconds in ages.items()}
@@ -111,6 +125,8 @@ class Sampler:
         """Record ``sample`` for second ``at``."""
         self._complete_blocks(at)
         self.affected = sample.affected
+        if self._failing_tasks:
+            self.affected = {**self.affected, "failing_tasks": self._failing_tasks}
         if sample.connection_error is not None:
             self._mark_unreachable(at)
             self._put(at, CLUSTER, {"reachable": 0.0, **self._extra_metrics})
@@ -195,7 +211,15 @@ class Sampler:
                 self._internal.add(subject)
             if queue.exclusive and subject not in self._current:
                 self._new_exclusive_queues[subject] = at
-            self._put(at, subject, queue_values(queue, len(self._nodes), drained))
+            values = queue_values(queue, len(self._nodes), drained)
+            self._put(at, subject, {**values, **self._task_values.get(subject, {})})
+        # Task metrics also change while the broker reports no change of the queue.
+        for subject in (self._task_values.keys() & self._current.keys()) - sample.queues.keys():
+            stored = self._current[subject].items()
+            values = {
+                name: from_stored(name, value, at) for name, value in stored if name not in TASK_METRICS
+            }
+            self._put(at, subject, {**values, **self._task_values[subject]})
         for subject in [
             subject
             for subject, since in self._new_exclusive_queues.items()

@@ -101,6 +101,13 @@ class VirtualHost:
             "get_messages", name="consumed", count=MESSAGES_PER_QUEUE, outcome="ack", actor={"user": "guest"}
         )
 
+    def _create_failed_task(self) -> None:
+        (queue,) = self._queues
+        self._fill(queue, properties={"headers": {"task": "charge", "id": "1"}})
+        subscription, _ = self._site.row.task_subscriptions.get_or_create(vhost=self.name)
+        subscription.failures.all().delete()
+        subscription.failures.create(queue=queue, task_id="1", name="charge")
+
     def _create_paused(self) -> None:
         for queue in self._queues:
             self._call("pause_queue", name=queue)

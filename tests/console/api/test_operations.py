@@ -58,6 +58,8 @@ SAMPLE_PARAMS: Final[dict[str, dict[str, Any]]] = {
     "roll-back-migration": {},
     "finish-migration": {},
     "convert-to-quorum": {"queues": [["/", "hello"]]},
+    "follow-tasks": {"vhost": "/"},
+    "retry-tasks": HELLO,
     "keep-history": {**HELLO, "keep": False},
     "remove-node": {"node": "node1"},
     "upgrade": {},

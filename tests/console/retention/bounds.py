@@ -16,6 +16,7 @@ EXPIRING: Final = {
     "sessions.Session": "delete_expired_sign_in_records",
     "brokers.Backup": "run_scheduled_backups",
     "brokers.BackupQueue": "run_scheduled_backups",
+    "brokers.FailedTask": "delete_expired_records",
     "brokers.Event": "delete_expired_records",
     "monitoring.Alert": "delete_expired_records",
     "monitoring.AlertChange": "delete_expired_records",
@@ -40,7 +41,7 @@ BOUNDED: Final = {
         "An administrator creates and deletes each row.": (
             "accounts.User auth.Group brokers.Archive brokers.Cluster brokers.MaskingRule brokers.MessageSchema "
             "brokers.RoleLimit monitoring.Channel monitoring.Route monitoring.Rule socialaccount.SocialApp "
-            "django_celery_beat.ClockedSchedule django_celery_beat.CrontabSchedule "
+            "brokers.TaskSubscription django_celery_beat.ClockedSchedule django_celery_beat.CrontabSchedule "
             "django_celery_beat.IntervalSchedule django_celery_beat.PeriodicTask django_celery_beat.SolarSchedule"
         ),
         "A limited number of rows per user.": (

@@ -154,6 +154,8 @@ class ConsoleSimulation:
         self.collector.downsample(now)
         token = self.collector.lease_token
         downsampling.Downsampler(self._cluster.pk, token, threading.Event()).delete_unused_series()
+        subscription, _ = self._cluster.task_subscriptions.get_or_create(vhost="/")
+        subscription.failures.get_or_create(queue="celery", task_id=str(now))
 
     def _send_task(self, name: str, args: Any = None, kwargs: Any = None, **options: Any) -> None:
         self._task_queue.append((name, args or (), kwargs or {}))

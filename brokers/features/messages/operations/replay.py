@@ -380,7 +380,7 @@ class ReplayOperation(QueueOperation[ReplayParameters], MessageTransfer[ReplayPa
         )
 
     def steps(self, cluster: Cluster, job: Job[ReplayParameters]) -> Generator[Step, None, dict[str, Any]]:
-        monitor, destinations = _ReplayMonitor(cluster, job), _destinations(cluster, job.params)
+        monitor, destinations = ReplayMonitor(cluster, job), _destinations(cluster, job.params)
         destinations.start(job)
         try:
             while True:
@@ -432,7 +432,7 @@ class ReplayOperation(QueueOperation[ReplayParameters], MessageTransfer[ReplayPa
         return text
 
 
-class _ReplayMonitor:
+class ReplayMonitor:
     """Starts a replay on a node, polls its progress, and restarts it on another node if that node fails."""
 
     def __init__(self, cluster: Cluster, job: Job[ReplayParameters]) -> None:

@@ -1,0 +1,1 @@
+"""Celery task events: statistics by task name, failed tasks and their retry. See docs/celery.md."""

@@ -1,0 +1,153 @@
+"""Finds the queue and the message of a task. A worker's events name neither."""
+
+from __future__ import annotations
+
+import logging
+import math
+import re
+import time
+from collections import defaultdict
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Final, NamedTuple
+
+from brokers.adapters.interfaces.cluster import Cluster
+from brokers.adapters.interfaces.messages import DEFAULT_PREVIEW_BYTES, CeleryTask, Message, parse_task
+from brokers.adapters.interfaces.retained import HistoryNotEnabled, OutcomeFilter
+from brokers.adapters.listing import all_rows
+from brokers.domain.errors import ClusterError, NotFound
+from brokers.features.celery_tasks.events import TaskRun
+from brokers.framework.db.leases import MAX_CLOCK_SKEW
+
+logger = logging.getLogger(__name__)
+
+CONTROL_QUEUE_SUFFIX: Final = ".celery.pidbox"
+MAX_CANDIDATE_QUEUES: Final = 20
+MAX_ROUTES: Final = 10_000
+REFRESH_INTERVAL_S: Final = 60.0
+SEARCH_BUDGET_S: Final = 0.5
+"""The time that one batch of events may spend on searching histories."""
+_KOMBU_CONSUMER_TAG: Final = re.compile(r"None\d+")
+
+
+class TaskMessage(NamedTuple):
+    queue: str
+    message: Message
+    task: CeleryTask
+
+
+def find_message(
+    cluster: Cluster, vhost: str, queues: Sequence[str], task_id: str, finished_at: float, deadline: float
+) -> TaskMessage | None:
+    """Return the last attempt of a task from the histories of ``queues``, unmasked, or None if they lack it.
+
+    Raises ``TimeoutError`` at the monotonic time ``deadline``, and ``ClusterError``.
+    """
+    retained = cluster.unmasked().retained()
+    # An ID can contain the syntax of a search, so search for a plain part of it and compare the result.
+    search = OutcomeFilter(search="id=*{}*".format(max(re.split(r"[^A-Za-z0-9_-]", task_id), key=len)))
+    latest = finished_at + MAX_CLOCK_SKEW.total_seconds()
+    # The queues take turns, so that a long history without the task cannot use up the time.
+    pending: list[tuple[str, int | None]] = [(queue, None) for queue in queues]
+    while pending:
+        if time.monotonic() > deadline:
+            raise TimeoutError
+        queue, before = pending.pop(0)
+        key = vhost, queue
+        try:
+            if before is None and latest < time.time():
+                before = retained.page(key, first=None, at=latest, count=1).first
+            page = retained.page(
+                key,
+                first=None,
+                at=None,
+                count=1,
+                before=before,
+                outcome=search,
+                max_bytes=DEFAULT_PREVIEW_BYTES,
+            )
+        except (NotFound, HistoryNotEnabled):
+            continue  # The queue has no history, so it does not have the task.
+        for message in page.messages:
+            if (task := parse_task(message["headers"], message["payload"])) and task.id == task_id:
+                return TaskMessage(queue, message, task)
+        if page.first > page.oldest:
+            pending.append((queue, page.first))
+    return None
+
+
+class QueueFinder:
+    """Assigns task runs to the queues of one virtual host, without sending anything to the workers."""
+
+    def __init__(self, cluster: Cluster, vhost: str) -> None:
+        self._cluster, self._vhost = cluster, vhost
+        self._queues: list[str] = []
+        """All queues that can hold tasks, the most likely first."""
+        self._queues_by_worker: dict[str, list[str]] = {}
+        self._routes: dict[tuple[str, str], str] = {}
+        """The queue whose history had a task, by worker and task name."""
+        self._searched: set[tuple[str, str]] = set()
+        self._refreshed_at = self._deadline = -math.inf
+
+    def start_batch(self, runs: Sequence[TaskRun]) -> None:
+        """Prepare for the assignment of ``runs``."""
+        workers = {run.worker for run in runs}
+        is_outdated = time.monotonic() - self._refreshed_at > REFRESH_INTERVAL_S
+        if is_outdated or len(self._searched) > MAX_ROUTES:
+            self._searched.clear()
+        if len(self._routes) > MAX_ROUTES:
+            self._routes.clear()
+        if workers and (is_outdated or not workers <= self._queues_by_worker.keys()):
+            try:
+                self._refresh(workers)
+            except ClusterError as error:
+                logger.warning("Cannot list the Celery workers of %r, will retry: %s", self._vhost, error)
+        self._deadline = time.monotonic() + SEARCH_BUDGET_S
+
+    def _refresh(self, workers: set[str]) -> None:
+        clients = self._cluster.clients()
+        consumers = all_rows(lambda query: clients.consumers(replace(query, vhost=self._vhost)))
+        likely = {consumer.queue for consumer in consumers if _KOMBU_CONSUMER_TAG.fullmatch(consumer.tag)}
+        names = (
+            queue.name
+            for queue in self._cluster.status().queues
+            if queue.vhost == self._vhost and queue.expects_consumers and not queue.is_helper
+        )
+        self._queues = sorted(names, key=lambda name: (name not in likely, name != "celery", name))
+        by_connection = defaultdict(set)
+        for consumer in consumers:
+            by_connection[consumer.connection].add(consumer.queue)
+        # A worker consumes its control queue, which has its name, on the same connection as its tasks.
+        self._queues_by_worker = {worker: self._queues_by_worker.get(worker, []) for worker in workers} | {
+            consumer.queue.removesuffix(CONTROL_QUEUE_SUFFIX): [
+                name for name in self._queues if name in by_connection[consumer.connection]
+            ]
+            for consumer in consumers
+            if consumer.connection and consumer.queue.endswith(CONTROL_QUEUE_SUFFIX)
+        }
+        self._refreshed_at = time.monotonic()
+
+    def list_candidates(self, run: TaskRun) -> list[str]:
+        """Return the queues that ``run`` can have come from, starting with the usual one for its name."""
+        if run.queue and run.queue in self._queues:
+            return [run.queue]
+        queues = (self._queues_by_worker.get(run.worker) or self._queues)[:MAX_CANDIDATE_QUEUES]
+        route = run.worker, run.name
+        is_new = self._routes.get(route) not in queues and route not in self._searched
+        if len(queues) > 1 and is_new and time.monotonic() < self._deadline:
+            self._searched.add(route)
+            if original := self.search(run, queues):
+                self._routes[route] = original.queue
+        return sorted(queues, key=lambda name: name != self._routes.get(route))
+
+    def search(self, run: TaskRun, queues: Sequence[str]) -> TaskMessage | None:
+        """Return the message of ``run``, if it can be found in the time that this batch has left."""
+        if time.monotonic() > self._deadline:
+            return None
+        # A search that has started gets time for all queues.
+        deadline = self._deadline + 10 * SEARCH_BUDGET_S
+        try:
+            return find_message(self._cluster, self._vhost, queues, run.id, time.time(), deadline)
+        except (TimeoutError, ClusterError) as error:
+            logger.debug("The queue of a task in %r remains uncertain: %r", self._vhost, error)
+            return None

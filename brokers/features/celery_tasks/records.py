@@ -1,0 +1,130 @@
+"""Reads stored task statistics and failures for a user. They are scoped and masked like message bodies."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+from typing import Any, Final
+
+import msgspec
+from django.db.models import Count, Max, Q, QuerySet
+
+from brokers.adapters.masked import EXCEPTION_HEADERS
+from brokers.domain.types import QueueKey
+from brokers.features.celery_tasks.events import TRUNCATION_MARK
+from brokers.features.celery_tasks.statistics import TaskStatistics, TaskSummary
+from brokers.models import Cluster, FailedTask, TaskSubscription
+from brokers.text.bodies.masking import MASK, Mask
+
+MAX_FAILURES: Final = 10_000
+"""Failed tasks that are stored for one virtual host. The oldest are deleted first."""
+MAX_GROUPS: Final = 100
+_HEADERS_BY_FIELD: Final = {
+    "task_id": ("id",),
+    "name": ("task",),
+    "args": ("argsrepr", "args"),
+    "kwargs": ("kwargsrepr", "kwargs"),
+    "worker": (),
+    **dict.fromkeys(("exception_type", "exception", "traceback"), (*EXCEPTION_HEADERS, "traceback")),
+}
+"""The texts that come from events, and the headers whose masking rules hide each of them entirely."""
+
+
+def load_statistics(subscription: TaskSubscription) -> TaskStatistics:
+    return msgspec.convert(subscription.statistics, TaskStatistics)
+
+
+def _mask_fields(mask: Mask, values: dict[str, Any]) -> dict[str, Any]:
+    return values | {
+        field: MASK
+        if any(map(mask.hides_header, headers))
+        else mask.apply_to_text(text, is_truncated=text.endswith(TRUNCATION_MARK))
+        for field, headers in _HEADERS_BY_FIELD.items()
+        if mask and (text := values.get(field))
+    }
+
+
+def summarize_tasks(statistics: TaskStatistics, queue: str, mask: Mask) -> list[TaskSummary]:
+    """Return the masked statistics of a queue's tasks, those with the most failures first."""
+    return [
+        replace(task, **_mask_fields(mask, {"name": task.name, "exception_type": task.exception_type}))
+        for task in sorted(statistics.summarize(queue), key=lambda task: (-task.failed, task.name))
+    ]
+
+
+def in_group(failures: QuerySet[FailedTask], group: int | None) -> QuerySet[FailedTask]:
+    """Return the ``failures`` with the task name and exception type of the one with the ID ``group``, or all.
+
+    A filter by text would let users guess masked values.
+    """
+    if group is None:
+        return failures
+    example = failures.filter(pk=group).values("name", "exception_type").first()
+    return failures.filter(**example) if example else failures.none()
+
+
+@dataclass(frozen=True)
+class TaskRecords:
+    """The records of one virtual host that the principal of ``cluster`` may read."""
+
+    cluster: Cluster
+    vhost: str
+    subscription: TaskSubscription | None
+    statistics: TaskStatistics
+
+    @classmethod
+    def load(cls, cluster: Cluster, vhost: str) -> TaskRecords:
+        subscription = cluster.task_subscriptions.filter(vhost=vhost).first()
+        return cls(
+            cluster, vhost, subscription, load_statistics(subscription) if subscription else TaskStatistics()
+        )
+
+    @property
+    def is_receiving(self) -> bool:
+        return bool(
+            self.subscription and not self.subscription.error and self.statistics.is_current(time.time())
+        )
+
+    def _can_read(self, key: QueueKey) -> bool:
+        return self.cluster.scope.includes(*key) and self.cluster.read_scope.includes(*key)
+
+    def _select(self, queue: str | None) -> QuerySet[FailedTask]:
+        if self.subscription is None:
+            return FailedTask.objects.none()
+        failures = self.subscription.failures.all()
+        names = failures.order_by().values_list("queue", flat=True).distinct() if queue is None else [queue]
+        failures = failures.filter(queue__in=[name for name in names if self._can_read((self.vhost, name))])
+        if self.cluster.read_scope.includes_vhost(self.vhost):
+            return failures
+        return failures.filter(other_queues__isnull=True)  # The others may be from a queue outside the scope.
+
+    def list_tasks(self, queue: str) -> list[TaskSummary] | None:
+        """Return the statistics of a queue's tasks, or None if they are unknown or outside the scope."""
+        if not (self.is_receiving and self._can_read((self.vhost, queue))):
+            return None
+        return summarize_tasks(self.statistics, queue, self.cluster.masking.mask_for(self.vhost))
+
+    def list_groups(self, queue: str | None = None) -> Iterator[dict[str, Any]]:
+        """Yield the failures by queue, task name and exception type, the largest groups first."""
+        is_open, mask = Q(state=FailedTask.State.FAILED), self.cluster.masking.mask_for(self.vhost)
+        groups = (
+            self._select(queue)
+            .values("queue", "name", "exception_type")
+            .annotate(
+                open=Count("pk", filter=is_open),
+                retried=Count("pk", filter=~is_open),
+                last_id=Max("pk"),
+                newest=Max("failed"),
+            )
+        )
+        return (_mask_fields(mask, dict(group)) for group in groups.order_by("-open", "name")[:MAX_GROUPS])
+
+    def list_failures(
+        self, queue: str, group: int | None, before: int | None, count: int
+    ) -> list[dict[str, Any]]:
+        """Return up to ``count`` failures with IDs below ``before``, newest first."""
+        failures, mask = in_group(self._select(queue), group), self.cluster.masking.mask_for(self.vhost)
+        if before is not None:
+            failures = failures.filter(pk__lt=before)
+        return [_mask_fields(mask, dict(values)) for values in failures.values()[:count]]
