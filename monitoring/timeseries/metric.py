@@ -96,6 +96,8 @@ _METRICS: Final = (
     Metric(121, "failure_share", _("Dead letter ratio"), "share", _QUEUE),
     Metric(170, "task_failure_rate", _("Failed tasks"), "count/s", _QUEUE),
     Metric(171, "task_failure_share", _("Highest failure ratio of a task"), "share", _QUEUE),
+    Metric(150, "lag", _("Lag"), "seconds", _CLUSTER_AND_QUEUE, is_age=True),
+    Metric(151, "error_queue_share", _("Error queue ratio"), "share", _QUEUE),
     *_percentiles(100, "time_in_queue", _("Time in queue"), "seconds"),
     *_percentiles(103, "processing_time", _("Processing time with prefetch wait"), "seconds"),
     *_percentiles(106, "confirm_latency", _("Confirm latency"), "seconds"),

@@ -90,9 +90,19 @@ def test_the_first_screen_shows_the_cluster_and_leads_to_the_tour(overview: Page
     expect(page.locator(".demo-steps")).to_be_in_viewport(ratio=1)
 
 
+def test_a_failed_celery_task_is_retried(stack: Stack, overview: Page) -> None:
+    page = overview
+    page.get_by_role("link", name="Show tasks").click()
+    page.get_by_role("row", name="TimeoutError").get_by_role("link", name="Retry tasks…").click()
+    page.get_by_role("button", name="Retry tasks").click()
+    stack.cluster.wait_for(
+        lambda: stack.rows("SELECT id FROM brokers_failedtask WHERE state = 'succeeded'"), "the task succeeds"
+    )
+
+
 def test_the_first_five_suggested_steps(stack: Stack, overview: Page) -> None:
     page, steps = overview, overview.locator(".demo-steps > li")
-    assert "follow the seven steps" in stack.run.output_path.read_text()
+    assert "follow the eight steps" in stack.run.output_path.read_text()
 
     page.get_by_role("link", name="Show consumers").click()
     expect(page.get_by_role("row", name="payments-worker-2")).to_contain_text("stuck")
@@ -133,7 +143,7 @@ def test_the_first_five_suggested_steps(stack: Stack, overview: Page) -> None:
     confirm(page, "Start drill")
     page.wait_for_url("**/operations/*/")
     page.goto(stack.url)
-    expect(steps.nth(3).locator(".demo-result")).to_contain_text(re.compile(r"Unavailable for .*; 0 of "))
+    expect(steps.nth(4).locator(".demo-result")).to_contain_text(re.compile(r"Unavailable for .*; 0 of "))
     assert sum(stack.pid(name) != pid for name, pid in pids.items()) == 1
 
     page.get_by_role("button", name="Delete queue…").click()
@@ -144,7 +154,7 @@ def test_the_first_five_suggested_steps(stack: Stack, overview: Page) -> None:
     confirm(page, "Restore")
     page.wait_for_url("**/operations/*/")
     page.goto(stack.url)
-    expect(steps.nth(4).locator(".demo-result")).to_contain_text(f"{len(shop.SEEDED_ORDERS)} messages")
+    expect(steps.nth(5).locator(".demo-result")).to_contain_text(f"{len(shop.SEEDED_ORDERS)} messages")
     stack.cluster.wait_for(
         lambda: stack.cluster.queue(shop.INVOICES, shop.VHOST)["messages"] == len(shop.SEEDED_ORDERS),
         "the invoices are restored",

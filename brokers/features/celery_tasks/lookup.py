@@ -16,18 +16,17 @@ from brokers.adapters.interfaces.messages import DEFAULT_PREVIEW_BYTES, CeleryTa
 from brokers.adapters.interfaces.retained import HistoryNotEnabled, OutcomeFilter
 from brokers.adapters.listing import all_rows
 from brokers.domain.errors import ClusterError, NotFound
+from brokers.domain.types import CELERY_CONSUMER_TAG, CELERY_CONTROL_SUFFIX
 from brokers.features.celery_tasks.events import TaskRun
 from brokers.framework.db.leases import MAX_CLOCK_SKEW
 
 logger = logging.getLogger(__name__)
 
-CONTROL_QUEUE_SUFFIX: Final = ".celery.pidbox"
 MAX_CANDIDATE_QUEUES: Final = 20
 MAX_ROUTES: Final = 10_000
 REFRESH_INTERVAL_S: Final = 60.0
 SEARCH_BUDGET_S: Final = 0.5
 """The time that one batch of events may spend on searching histories."""
-_KOMBU_CONSUMER_TAG: Final = re.compile(r"None\d+")
 
 
 class TaskMessage(NamedTuple):
@@ -107,7 +106,7 @@ class QueueFinder:
     def _refresh(self, workers: set[str]) -> None:
         clients = self._cluster.clients()
         consumers = all_rows(lambda query: clients.consumers(replace(query, vhost=self._vhost)))
-        likely = {consumer.queue for consumer in consumers if _KOMBU_CONSUMER_TAG.fullmatch(consumer.tag)}
+        likely = {consumer.queue for consumer in consumers if CELERY_CONSUMER_TAG.fullmatch(consumer.tag)}
         names = (
             queue.name
             for queue in self._cluster.status().queues
@@ -119,11 +118,11 @@ class QueueFinder:
             by_connection[consumer.connection].add(consumer.queue)
         # A worker consumes its control queue, which has its name, on the same connection as its tasks.
         self._queues_by_worker = {worker: self._queues_by_worker.get(worker, []) for worker in workers} | {
-            consumer.queue.removesuffix(CONTROL_QUEUE_SUFFIX): [
+            consumer.queue.removesuffix(CELERY_CONTROL_SUFFIX): [
                 name for name in self._queues if name in by_connection[consumer.connection]
             ]
             for consumer in consumers
-            if consumer.connection and consumer.queue.endswith(CONTROL_QUEUE_SUFFIX)
+            if consumer.connection and consumer.queue.endswith(CELERY_CONTROL_SUFFIX)
         }
         self._refreshed_at = time.monotonic()
 

@@ -200,9 +200,7 @@ class RetryTasks(QueueOperation[RetryTasksParameters], MessageTransfer[RetryTask
         )
         lines = (
             _("Failed tasks to retry: %s.") % f"{sample.total:,}",
-            _(
-                "The last attempt of each task is published again from the history, with its ID and its exact arguments."
-            ),
+            _("The last attempt of each task is replayed from the history, with its ID and exact arguments."),
             _("The retry count is not reset. A task that has used up max_retries runs once more."),
         )
         if cluster.histories() is not None:

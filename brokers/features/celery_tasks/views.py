@@ -9,8 +9,7 @@ from typing import Any, Final
 from django.http import HttpRequest, HttpResponse
 from django.utils.translation import gettext_lazy
 
-from brokers.domain.types import Queue, QueueKey
-from brokers.features.celery_tasks.lookup import CONTROL_QUEUE_SUFFIX
+from brokers.domain.types import CELERY_CONTROL_SUFFIX, Queue, QueueKey
 from brokers.features.celery_tasks.operations import FollowTasks, RetryTasks
 from brokers.features.celery_tasks.records import TaskRecords
 from brokers.framework.live.page import Page, Part
@@ -60,7 +59,7 @@ def task_sections(cluster: Cluster, state: State, key: QueueKey | None = None) -
 
 def _reveals_celery(queue: Queue) -> bool:
     has_tasks = queue.evidence.framework == "celery"
-    return has_tasks or queue.name == "celery" or queue.name.endswith(CONTROL_QUEUE_SUFFIX)
+    return has_tasks or queue.name == "celery" or queue.name.endswith(CELERY_CONTROL_SUFFIX)
 
 
 class FailedTasksView(QueueView):
