@@ -99,7 +99,7 @@ class RunReceiver(EventReceiver):
     def _on_finished(self, event: Mapping[str, Any]) -> None:
         task_id, outcome = _read_name(event, "uuid"), event["type"].removeprefix("task-")
         run = self._open.get(task_id, TaskRun(task_id))
-        if outcome != "retried":  # Another worker may have announced the next attempt already.
+        if outcome == "succeeded":  # Otherwise another worker may have announced the next attempt already.
             self._open.pop(task_id, None)
         if outcome == "failed":
             exception = _read_text(event, "exception")

@@ -82,6 +82,7 @@ class QueueFinder:
         self._cluster, self._vhost = cluster, vhost
         self._queues: list[str] = []
         """All queues that can hold tasks, the most likely first."""
+        self._consumed_queues: set[str] = set()
         self._queues_by_worker: dict[str, list[str]] = {}
         self._routes: dict[tuple[str, str], str] = {}
         """The queue whose history had a task, by worker and task name."""
@@ -90,41 +91,46 @@ class QueueFinder:
 
     def start_batch(self, runs: Sequence[TaskRun]) -> None:
         """Prepare for the assignment of ``runs``."""
-        workers = {run.worker for run in runs}
         is_outdated = time.monotonic() - self._refreshed_at > REFRESH_INTERVAL_S
         if is_outdated or len(self._searched) > MAX_ROUTES:
             self._searched.clear()
         if len(self._routes) > MAX_ROUTES:
             self._routes.clear()
-        if workers and (is_outdated or not workers <= self._queues_by_worker.keys()):
+        # A worker can restart with other queues, and the queue of a failure decides who may read it.
+        if any(
+            is_outdated or run.outcome == "failed" or run.worker not in self._queues_by_worker for run in runs
+        ):
             try:
-                self._refresh(workers)
+                self._refresh({run.worker for run in runs}, is_outdated)
             except ClusterError as error:
                 logger.warning("Cannot list the Celery workers of %r, will retry: %s", self._vhost, error)
         self._deadline = time.monotonic() + SEARCH_BUDGET_S
 
-    def _refresh(self, workers: set[str]) -> None:
+    def _refresh(self, workers: set[str], is_outdated: bool) -> None:
         clients = self._cluster.clients()
         consumers = all_rows(lambda query: clients.consumers(replace(query, vhost=self._vhost)))
         likely = {consumer.queue for consumer in consumers if CELERY_CONSUMER_TAG.fullmatch(consumer.tag)}
-        names = (
-            queue.name
-            for queue in self._cluster.status().queues
-            if queue.vhost == self._vhost and queue.expects_consumers and not queue.is_helper
-        )
-        self._queues = sorted(names, key=lambda name: (name not in likely, name != "celery", name))
-        by_connection = defaultdict(set)
+        if is_outdated or likely != self._consumed_queues:
+            names = (
+                queue.name
+                for queue in self._cluster.status().queues
+                if queue.vhost == self._vhost and queue.expects_consumers and not queue.is_helper
+            )
+            self._queues = sorted(names, key=lambda name: (name not in likely, name != "celery", name))
+            self._consumed_queues, self._refreshed_at = likely, time.monotonic()
+        by_connection, by_worker = defaultdict[str, set[str]](set), defaultdict[str, set[str]](set)
         for consumer in consumers:
             by_connection[consumer.connection].add(consumer.queue)
         # A worker consumes its control queue, which has its name, on the same connection as its tasks.
+        for consumer in consumers:
+            if consumer.connection and consumer.queue.endswith(CELERY_CONTROL_SUFFIX):
+                by_worker[consumer.queue.removesuffix(CELERY_CONTROL_SUFFIX)] |= by_connection[
+                    consumer.connection
+                ]
         self._queues_by_worker = {worker: self._queues_by_worker.get(worker, []) for worker in workers} | {
-            consumer.queue.removesuffix(CELERY_CONTROL_SUFFIX): [
-                name for name in self._queues if name in by_connection[consumer.connection]
-            ]
-            for consumer in consumers
-            if consumer.connection and consumer.queue.endswith(CELERY_CONTROL_SUFFIX)
+            worker: [name for name in self._queues if name in consumed]
+            for worker, consumed in by_worker.items()
         }
-        self._refreshed_at = time.monotonic()
 
     def list_candidates(self, run: TaskRun) -> list[str]:
         """Return the queues that ``run`` can have come from, starting with the usual one for its name."""

@@ -314,7 +314,11 @@ def _find_original(
     except TimeoutError:
         return "timeout"
     # A forged event must not make an operator run another task than the one that is shown.
-    if original is None or failure.name not in ("", original.task.name):
+    if original is None or failure.name not in (
+        "",
+        original.task.name,
+        original.message["headers"].get("shadow"),
+    ):
         return "missing"
     expires = original.task.expires
     return "expired" if expires and expires.timestamp() <= time.time() else original
