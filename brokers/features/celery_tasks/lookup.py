@@ -6,23 +6,26 @@ import logging
 import math
 import re
 import time
-from collections import defaultdict
-from collections.abc import Sequence
+from collections import defaultdict, deque
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import Final, NamedTuple
 
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.messages import DEFAULT_PREVIEW_BYTES, CeleryTask, Message, parse_task
-from brokers.adapters.interfaces.retained import HistoryNotEnabled, OutcomeFilter
+from brokers.adapters.interfaces.retained import HistoryNotEnabled, Retained, Selection
 from brokers.adapters.listing import all_rows
 from brokers.domain.errors import ClusterError, NotFound
-from brokers.domain.types import CELERY_CONSUMER_TAG, CELERY_CONTROL_SUFFIX
+from brokers.domain.types import CELERY_CONSUMER_TAG, CELERY_CONTROL_SUFFIX, QueueKey
 from brokers.features.celery_tasks.events import TaskRun
 from brokers.framework.db.leases import MAX_CLOCK_SKEW
 
 logger = logging.getLogger(__name__)
 
 MAX_CANDIDATE_QUEUES: Final = 20
+MIN_SEARCH_MESSAGES: Final = 500
+MAX_SEARCH_MESSAGES: Final = 32_000
+MAX_MATCHES: Final = 20
 MAX_ROUTES: Final = 10_000
 REFRESH_INTERVAL_S: Final = 60.0
 SEARCH_BUDGET_S: Final = 0.5
@@ -43,36 +46,44 @@ def find_message(
     Raises ``TimeoutError`` at the monotonic time ``deadline``, and ``ClusterError``.
     """
     retained = cluster.unmasked().retained()
-    # An ID can contain the syntax of a search, so search for a plain part of it and compare the result.
-    search = OutcomeFilter(search="id=*{}*".format(max(re.split(r"[^A-Za-z0-9_-]", task_id), key=len)))
-    latest = finished_at + MAX_CLOCK_SKEW.total_seconds()
     # The queues take turns, so that a long history without the task cannot use up the time.
-    pending: list[tuple[str, int | None]] = [(queue, None) for queue in queues]
-    while pending:
+    searches = deque(_search_backward(retained, (vhost, queue), task_id, finished_at) for queue in queues)
+    while searches:
         if time.monotonic() > deadline:
             raise TimeoutError
-        queue, before = pending.pop(0)
-        key = vhost, queue
         try:
-            if before is None and latest < time.time():
-                before = retained.page(key, first=None, at=latest, count=1).first
-            page = retained.page(
-                key,
-                first=None,
-                at=None,
-                count=1,
-                before=before,
-                outcome=search,
-                max_bytes=DEFAULT_PREVIEW_BYTES,
-            )
-        except (NotFound, HistoryNotEnabled):
-            continue  # The queue has no history, so it does not have the task.
-        for message in page.messages:
-            if (task := parse_task(message["headers"], message["payload"])) and task.id == task_id:
-                return TaskMessage(queue, message, task)
-        if page.first > page.oldest:
-            pending.append((queue, page.first))
+            if original := next(searches[0]):
+                return original
+            searches.rotate(-1)
+        except (StopIteration, NotFound, HistoryNotEnabled):
+            searches.popleft()
     return None
+
+
+def _search_backward(
+    retained: Retained, queue: QueueKey, task_id: str, finished_at: float
+) -> Iterator[TaskMessage | None]:
+    """Yield the attempts of a task, newest first, and None between two ranges of the history."""
+    # An ID can contain the syntax of a search, so match it loosely and compare the result.
+    search = "id=" + re.sub(r"[^A-Za-z0-9_.:-](.*[^A-Za-z0-9_.:-])?", "*", task_id)
+    at = finished_at + MAX_CLOCK_SKEW.total_seconds()
+    is_recent = at > time.time()
+    page = retained.page(queue, first=None, at=None if is_recent else at, count=1)
+    end, length = page.end if is_recent else page.first, MIN_SEARCH_MESSAGES
+    while end > page.oldest:
+        first = max(page.oldest, end - length)
+        matches = retained.find(queue, Selection(first, end, search=search), None, MAX_MATCHES)
+        if matches.count > MAX_MATCHES:  # Only the oldest ones were returned.
+            length = (end - first) // 2
+        else:
+            for message in reversed(matches.messages):
+                if "task" not in message["headers"]:  # Protocol 1 describes the task in the body.
+                    message = retained.message(queue, message["position"], DEFAULT_PREVIEW_BYTES)
+                if (task := parse_task(message["headers"], message["payload"])) and task.id == task_id:
+                    yield TaskMessage(queue[1], message, task)
+            end, length = first, min(4 * length, MAX_SEARCH_MESSAGES)
+        if end > page.oldest:
+            yield None
 
 
 class QueueFinder:
@@ -154,5 +165,6 @@ class QueueFinder:
         try:
             return find_message(self._cluster, self._vhost, queues, run.id, time.time(), deadline)
         except (TimeoutError, ClusterError) as error:
+            self._searched.discard((run.worker, run.name))  # The next batch tries again.
             logger.debug("The queue of a task in %r remains uncertain: %r", self._vhost, error)
             return None
