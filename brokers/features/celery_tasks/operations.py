@@ -49,7 +49,7 @@ from brokers.framework.operations.readback import differences, verify_deleted
 from brokers.text.translatable import gettext as _
 from brokers.text.translatable import gettext_lazy, gettext_noop, join_texts
 
-PLAN_TIMEOUT_S: Final = 2.0
+PLAN_TIMEOUT_S: Final = 4.0
 SEARCH_TIMEOUT_S: Final = 30.0
 POLL_INTERVAL_S: Final = 0.02
 _SKIP_REASONS: Final = {

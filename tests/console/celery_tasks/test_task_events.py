@@ -153,7 +153,7 @@ def test_failures_are_masked_and_scoped(row: Cluster, login_as: Callable[[str], 
     MaskingRule.objects.create(kind="path", value="$.ssn")
     RoleLimit.objects.create(role=Group.objects.get(name="operator"), queues="hello")
     words = ("visible ", "canary", "foreign.")
-    for role, expected in (("admin", words), ("operator", words[:1]), ("viewer", ())):
+    for role, expected in (("admin", words), ("operator", words[:1]), ("observer", ())):
         client = login_as(role)
         _, key = ApiToken.issue(
             User.objects.get(username=f"the-{role}"), "t", "read", timezone.now() + timedelta(1)
