@@ -11,6 +11,7 @@ from typing import Any, Final
 
 from celery import Celery
 from celery.events.receiver import EventReceiver
+from kombu import Exchange
 
 from brokers.text.naming import replace_unprintable
 
@@ -56,6 +57,9 @@ class RunReceiver(EventReceiver):
     Kombu's consumer has no prefetch limit here, and decompresses a body before it checks the content type.
     """
 
+    exchange: Exchange
+    routing_key: str
+
     def __init__(self) -> None:
         handlers = {
             **dict.fromkeys(("task-sent", "task-received"), self._on_announced),
@@ -75,7 +79,8 @@ class RunReceiver(EventReceiver):
             content = json.loads(body) if is_acceptable else None
         except (ValueError, RecursionError):
             content = None
-        for event in content if isinstance(content, list) else [content]:
+        events: list[Any] = content if isinstance(content, list) else [content]
+        for event in events:
             match event:
                 case {"type": str(event_type), "uuid": str(task_id)} if task_id:
                     self.process(event_type, event)
