@@ -13,8 +13,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-from kombu.exceptions import OperationalError
-
 from brokers.adapters.amqp.client import AmqpClient, connect_to_first
 from brokers.adapters.control.logs import Logs
 from brokers.adapters.control.mqtt import Mqtt
@@ -89,7 +87,7 @@ from brokers.embedded.engine.control.rows import Row, parse_row
 from brokers.embedded.engine.core.metadata.authorization import CONSOLE_USER
 from brokers.embedded.engine.plugins import active_plugins
 from brokers.embedded.engine.processes import node_name
-from brokers.embedded.supervisor import amqp_tunnel, console_host, task_broker
+from brokers.embedded.supervisor import amqp_tunnel, console_host
 from brokers.embedded.supervisor.attach import is_attached
 from brokers.text.translatable import gettext as _
 from brokers.text.translatable import gettext_noop
@@ -330,6 +328,11 @@ class EmbeddedCluster(Adapter):
         )
 
     def celery_broker_url(self, vhost: str) -> str:
+        # Kombu is slow to import, and a promotion must not wait for it.
+        from kombu.exceptions import OperationalError
+
+        from brokers.embedded.supervisor import task_broker
+
         try:
             return task_broker.broker_url(self._home, vhost)
         except OperationalError as error:
