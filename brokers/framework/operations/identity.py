@@ -10,8 +10,8 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Final
 
+from django.apps import apps
 from django.conf import settings
-from django.contrib.sessions.models import Session
 from django.db import connection, transaction
 from django.db.models import F, Max, QuerySet
 from django.utils import timezone
@@ -80,7 +80,8 @@ def check_database(restored_from: str = "") -> None:
         last_id += SKIPPED_OPERATION_IDS
         _set_last_operation_id(last_id)
         _stop_operations(Operation.objects.all())
-        Session.objects.all().delete()  # Their users may have signed out since.
+        # Commands that run without the console import this module, and lack the sessions app.
+        apps.get_model("sessions", "Session").objects.all().delete()  # Their users may have signed out since.
         # The retention limits may have been raised since, so only an operator deletes these backups.
         Backup.objects.update(scheduled=False)
     # The time also exceeds the generations that other consoles have seen, so they do not handle the restore again.
