@@ -9,6 +9,8 @@ from typing import Literal, Self
 from brokers.domain.counts import UNKNOWN, Count
 from brokers.domain.health import Health
 from brokers.embedded.engine.control import rows
+from brokers.embedded.engine.control.frameworks import CELERY_CONSUMER_TAG as CELERY_CONSUMER_TAG
+from brokers.embedded.engine.control.frameworks import CELERY_CONTROL_SUFFIX as CELERY_CONTROL_SUFFIX
 from brokers.embedded.engine.control.frameworks import DEAD_LETTER_NAME, FRAMEWORKS, is_helper_name
 from brokers.embedded.engine.control.frameworks import error_queue_stem as error_queue_stem
 from brokers.embedded.engine.control.gate_rows import DeliveryGate as DeliveryGate
@@ -65,6 +67,7 @@ Capability = Literal[
 ]
 Fault = Literal["kill", "pause", "resume"]
 
+TASK_EVENT_QUEUE_PREFIX = "celeryev.mqconsole-"
 MAX_INSPECTED_MESSAGES = 20
 """A queue still counts as unconsumed after users have fetched and requeued up to this many messages."""
 
@@ -121,6 +124,11 @@ class Queue(rows.Queue):
     def is_internal(self) -> bool:
         """True if the queue is in the console's reserved virtual host, and therefore hidden from lists."""
         return self.vhost == CONSOLE_VHOST
+
+    @property
+    def is_task_event_queue(self) -> bool:
+        """True if the console reads Celery's task events from this queue."""
+        return self.exclusive and self.name.startswith(TASK_EVENT_QUEUE_PREFIX)
 
     @property
     def mqtt_role(self) -> Literal["sessions", "retained", ""]:
@@ -197,6 +205,8 @@ class Queue(rows.Queue):
             "maxlen": self.max_length in (0, 1),  # The queue holds only the latest value.
             "expired": self.exclusive or self.auto_delete or bool(self.mqtt_role),  # Such as Celery's events.
         }
+        if self.is_task_event_queue:
+            return {}  # The task pages show these losses as gaps.
         by_count = sorted(self.discarded.items(), key=lambda item: -item[1])
         return {reason: count for reason, count in by_count if not is_intended.get(reason)}
 

@@ -327,6 +327,17 @@ class EmbeddedCluster(Adapter):
             partial(_connect_to_node, config, node, vhost, connection_name) for node in nodes
         )
 
+    def celery_broker_url(self, vhost: str) -> str:
+        # Kombu is slow to import, and a promotion must not wait for it.
+        from kombu.exceptions import OperationalError
+
+        from brokers.embedded.supervisor import task_broker
+
+        try:
+            return task_broker.broker_url(self._home, vhost)
+        except OperationalError as error:
+            raise ClusterUnavailable(str(error)) from error
+
     def signal_unsupported_reason(self, node: Node, fault: Fault) -> str:
         if node.pid is not None and node_name(self._home, node.pid) == node.name:
             return ""
