@@ -7,11 +7,12 @@ import time
 from collections.abc import Iterable, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from concurrent.futures import TimeoutError as FutureTimeoutError
+from contextlib import suppress
 from dataclasses import replace
 from datetime import datetime
 from typing import Final
 
-from brokers.domain.errors import ClusterError
+from brokers.domain.errors import ClusterError, TemporarilyUnavailable
 from brokers.domain.health import Health
 from brokers.domain.types import ClusterUpdate
 from brokers.framework.db import leases
@@ -134,7 +135,11 @@ def _poll_clusters(clusters: list[Cluster], at: float) -> dict[int, MetricsSnaps
 
 
 def _fetch_state(cluster: Cluster) -> ClusterUpdate:
-    return statistics_of(cluster).latest_snapshot()
+    snapshot = statistics_of(cluster).latest_snapshot()
+    if not snapshot.queues:  # A node that is joining knows none yet, which would resolve all their alerts.
+        with suppress(TemporarilyUnavailable):  # Without a majority, missing queues keep their alerts.
+            return cluster.adapter().snapshot()
+    return snapshot
 
 
 def _fetch_health(cluster: Cluster) -> Health | None:
