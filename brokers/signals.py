@@ -13,3 +13,6 @@ It is sent inside the action's transaction with ``kind`` (for example "alerts.ac
 optionally ``cluster`` (slug), ``operation`` (ID) and ``details``. ``user`` identifies the actor outside an
 HTTP request.
 """
+
+queue_conditions_requested = Signal()
+"""Sent with a live ``page`` and its ``state``. A receiver returns a ``Condition`` for each queue with an alert."""

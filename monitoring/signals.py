@@ -11,6 +11,7 @@ from django.db import transaction
 from django.db.models.signals import m2m_changed, post_delete, post_save
 
 from brokers.models import Event, MaskingRule, Operation, RoleLimit
+from brokers.signals import queue_conditions_requested
 from monitoring.broadcast import FEED, PERMISSIONS, broadcaster
 from monitoring.models import Alert
 
@@ -27,12 +28,20 @@ def connect() -> None:
     for relation in (user.groups, user.user_permissions, Group.permissions):
         name = f"live.rights.{relation.through.__name__}"
         m2m_changed.connect(_on_permissions_changed, sender=relation.through, dispatch_uid=name)
+    queue_conditions_requested.connect(_list_conditions, dispatch_uid="live.conditions")
     user_logged_out.connect(_on_permissions_changed, dispatch_uid="live.rights.logout")
 
 
 def notify_feed_changed() -> None:
     """Refresh live pages after the commit. Call this after writes that bypass ``save()``."""
     transaction.on_commit(lambda: broadcaster.send(FEED))
+
+
+def _list_conditions(**kwargs: Any) -> object:
+    # Only processes that render pages need to import the views.
+    from monitoring.alerts.views.conditions import list_conditions
+
+    return list_conditions(**kwargs)
 
 
 def _on_feed_changed(**kwargs: Any) -> None:

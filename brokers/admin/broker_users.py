@@ -11,17 +11,23 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
+from django import forms
 from django.contrib import admin, messages
+from django.contrib.admin.helpers import AdminForm
 from django.core.paginator import Paginator
 from django.http import HttpRequest, HttpResponse
 from django.shortcuts import redirect, render
+from django.utils.decorators import method_decorator
 from django.utils.functional import Promise
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy as lazy
+from django.views.decorators.debug import sensitive_post_parameters
 
 from brokers.adapters.interfaces.administration import User
 from brokers.adapters.listing import search_matcher
 from brokers.domain.errors import ClusterError
+from brokers.features.access.operations import MATCH_ALL_PATTERN, PERMISSION_PATTERNS, find_vhost
+from brokers.features.access.views.actions import parse_name, parse_pattern
 from brokers.framework.operations import OPERATION_TYPES, runner
 from brokers.framework.operations.base import Plan
 from brokers.framework.permissions.authorization import MANAGE
@@ -106,9 +112,30 @@ The cluster and tag filters are derived from the listed users.
 """
 
 
+class AddBrokerUserForm(forms.Form):
+    cluster = forms.ModelChoiceField(Cluster.objects.all(), label=lazy("Cluster"), empty_label=None)
+    user = forms.CharField(label=lazy("Username"))
+    password = forms.CharField(
+        label=lazy("Password"),
+        max_length=1024,
+        strip=False,
+        widget=forms.PasswordInput({"autocomplete": "new-password"}),
+    )
+    vhost = forms.CharField(
+        label=lazy("Virtual host"),
+        help_text=lazy(
+            "The user can access only this virtual host, and only the names that match these regular expressions."
+        ),
+    )
+    configure = forms.CharField(label=lazy("Configure"), initial=MATCH_ALL_PATTERN, required=False)
+    write = forms.CharField(label=lazy("Write"), initial=MATCH_ALL_PATTERN, required=False)
+    read = forms.CharField(label=lazy("Read"), initial=MATCH_ALL_PATTERN, required=False)
+    reason = forms.CharField(label=lazy("Reason"), max_length=MAX_REASON_LENGTH, required=False)
+
+
 @admin.register(BrokerUser)
 class BrokerUserAdmin(admin.ModelAdmin):
-    """List broker users and run bulk actions. Permissions are edited on the console's own pages."""
+    """List and add broker users, and run bulk actions. Existing permissions are edited in the console."""
 
     def has_view_permission(self, request: HttpRequest, obj: Any = None) -> bool:
         return request.user.has_perm(MANAGE)
@@ -117,7 +144,7 @@ class BrokerUserAdmin(admin.ModelAdmin):
         return request.user.has_perm(MANAGE)
 
     def has_add_permission(self, request: HttpRequest) -> bool:
-        return False
+        return request.user.has_perm(MANAGE)
 
     def has_change_permission(self, request: HttpRequest, obj: Any = None) -> bool:
         return False
@@ -126,8 +153,22 @@ class BrokerUserAdmin(admin.ModelAdmin):
         return False
 
     def get_urls(self) -> list[Any]:
-        """Register only the list view. The console has its own page for each user."""
-        return [url for url in super().get_urls() if url.name and url.name.endswith("_changelist")]
+        """Register only the list and add views. The console has its own page for each user."""
+        return [url for url in super().get_urls() if url.name and url.name.endswith(("_changelist", "_add"))]
+
+    @method_decorator(sensitive_post_parameters("password"))
+    def add_view(self, request: HttpRequest, form_url: str = "", extra_context: Any = None) -> HttpResponse:
+        """Create a user that has permissions in one virtual host."""
+        form = AddBrokerUserForm(request.POST or None)
+        if form.is_valid():
+            try:
+                _add_user(request, form.cleaned_data)
+                return redirect("admin:brokers_brokeruser_changelist")
+            except (ValueError, ClusterError, runner.AlreadyInProgress) as error:
+                form.add_error(None, str(error))
+        fieldsets = AdminForm(form, [(None, {"fields": list(form.fields)})], {})
+        context = {"title": _("Add a broker user"), "fieldsets": fieldsets}
+        return self._render(request, "admin/broker_users_add.html", context)
 
     def changelist_view(
         self, request: HttpRequest, extra_context: dict[str, Any] | None = None
@@ -163,7 +204,6 @@ class BrokerUserAdmin(admin.ModelAdmin):
                 (name, value) for name, value in request.GET.items() if name not in ("q", "p")
             ],
             "actions": ACTIONS.values(),
-            "clusters": Cluster.objects.all(),
             "columns": (_("User"), _("Cluster"), _("Tags"), _("Password"), _("Connections")),
         }
         return self._render(request, "admin/broker_users.html", context)
@@ -224,6 +264,28 @@ class BrokerUserAdmin(admin.ModelAdmin):
     def _render(self, request: HttpRequest, template: str, context: dict[str, Any]) -> HttpResponse:
         opts = self.model._meta
         return render(request, template, {**self.admin_site.each_context(request), "opts": opts, **context})
+
+
+def _add_user(request: HttpRequest, data: Mapping[str, Any]) -> None:
+    """Create the user, and then set its permissions. Check the input first, so that a typo creates no user."""
+    cluster, user = data["cluster"], parse_name(request.POST, "user", _("Enter a username."))
+    cluster.principal = session_principal(request)
+    patterns = {name: parse_pattern(request.POST, name) for name in PERMISSION_PATTERNS}
+    if find_vhost(cluster.adapter(), data["vhost"]) is None:
+        raise ValueError(_("Virtual host %s does not exist.") % data["vhost"])
+    for kind, params, secret in (
+        (OPERATION_TYPES["set-broker-user"], {"password": True, "new": True}, data["password"]),
+        (OPERATION_TYPES["set-permission"], {"vhost": data["vhost"], **patterns}, ""),
+    ):
+        plan = kind.plan(cluster, cluster.adapter(), kind.load({"user": user, **params}))
+        if plan.refusal:
+            raise ValueError(plan.refusal)
+        operation = runner.start(
+            kind, cluster, plan, created_by=request.user, reason=data["reason"], secret=secret
+        )
+        if operation.state != Operation.State.DONE:
+            raise ValueError(operation.error)
+        messages.success(request, operation.step)
 
 
 def fetch_all_users() -> tuple[list[UserRow], dict[str, str]]:

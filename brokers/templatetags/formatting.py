@@ -25,6 +25,7 @@ from brokers.text import naming, plurals
 from brokers.text.formatting import (
     UNKNOWN,
     abbreviate,
+    age,
     duration,
     latency,
     millis,
@@ -45,6 +46,7 @@ register.filter(rate_limit)
 register.filter(size)
 register.filter(percent)
 register.filter(millis)
+register.filter(age)
 register.filter(duration)
 register.filter(latency)
 register.filter("message_count", plurals.messages)

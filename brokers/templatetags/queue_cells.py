@@ -10,17 +10,19 @@ from collections.abc import Callable, Hashable, Sequence
 from typing import Any, Final
 
 from django import template
+from django.urls import reverse
 from django.utils.html import format_html, format_html_join
 from django.utils.safestring import SafeString, mark_safe
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
 from brokers.domain.types import Queue
+from brokers.framework.live.conditions import Condition, DeadLetterCount
 from brokers.framework.live.page import row_cache
 from brokers.framework.ui.labels import CONSUMER_STATUSES
 from brokers.templatetags.components import sparkline
 from brokers.templatetags.formatting import replicas, status, status_badge
-from brokers.text.formatting import UNKNOWN, abbreviate, duration, rate, size
+from brokers.text.formatting import UNKNOWN, abbreviate, age, rate, size
 
 register = template.Library()
 
@@ -53,9 +55,23 @@ def _queue_type(queue: Queue) -> SafeString:
     return _text(", ".join(labels))
 
 
+def _condition(slug: str, condition: Condition) -> SafeString:
+    badge = status(condition.status, condition.label)
+    if condition.alert:
+        badge = format_html('<a href="{}">{}</a>', reverse("alert", args=(slug, condition.alert)), badge)
+    return format_html('<td class="condition">{}</td>', badge)
+
+
+def _dead_letters(slug: str, dead_letters: DeadLetterCount) -> SafeString:
+    count, queue = dead_letters.count.value, dead_letters.queue
+    if not (count and queue):
+        return _number(count)
+    url, bound = reverse("dead-letter-queue", args=(slug, *queue)), "≤ " if dead_letters.is_shared else ""
+    return _numeric(format_html('<a href="{}" title="{}">{}{}</a>', url, queue[1], bound, abbreviate(count)))
+
+
 _CELLS: Final[dict[str, Callable[[Queue], SafeString]]] = {
     "vhost": lambda queue: _text(queue.vhost),
-    "state": lambda queue: _text(status(queue.display_state)),
     "type": _queue_type,
     "messages": lambda queue: _number(queue.messages),
     "ready": lambda queue: _number(queue.ready),
@@ -66,7 +82,7 @@ _CELLS: Final[dict[str, Callable[[Queue], SafeString]]] = {
     "dead": lambda queue: _rate(queue.dead_letter_rate),
     "consumers": lambda queue: _number(queue.consumer_count.value),
     "oldest": lambda queue: _numeric(
-        duration(queue.oldest_age) if queue.messages else UNKNOWN, not queue.messages
+        age(queue.oldest_age) if queue.messages else UNKNOWN, not queue.messages
     ),
     "size": lambda queue: _numeric(size(queue.bytes), not queue.bytes),
     "policy": lambda queue: _text(queue.policy or UNKNOWN),
@@ -96,12 +112,18 @@ def setting_origin(name: str) -> Any:
 
 
 @register.simple_tag
-def queue_cells(row: Any, columns: Sequence[str]) -> SafeString:
+def queue_cells(slug: str, row: Any, columns: Sequence[str]) -> SafeString:
     """Render all cells of a row except the first."""
     cells = []
     for name in columns[1:]:
         if name == "trend":
             cells.append(_numeric(sparkline(row.depths, _sparkline_label(row.depths))))
+        elif name == "state":
+            cells.append(_condition(slug, row.condition))
+        elif name == "overdue":
+            cells.append(_numeric(age(row.lag), not row.lag))
+        elif name == "dead_letters":
+            cells.append(_dead_letters(slug, row.dead_letters))
         else:
             cells.append(_CELLS[name](row.queue))
     return format_html_join("", "{}", ((cell,) for cell in cells)) if cells else mark_safe("")

@@ -5,6 +5,7 @@ from __future__ import annotations
 from datetime import UTC, datetime
 from typing import Final
 
+from brokers.text.ages import round_age
 from brokers.text.translatable import gettext_lazy
 
 UNKNOWN: Final = "\N{EN DASH}"
@@ -93,6 +94,12 @@ def duration(seconds: float | None) -> str:
             major = f"{whole} " + str(_UNITS[unit])
             return major + f" {remainder // part} " + str(_UNITS[lower]) if remainder // part else major
     raise AssertionError(f"no unit for {seconds} seconds")
+
+
+def age(seconds: float | None) -> str:
+    """Format the time for which a message has waited or been held, at the resolution of queue statistics."""
+    # A value that is already rounded, such as 0.3, must not lose another step to floating-point error.
+    return duration(seconds and round_age(seconds + 1e-6))
 
 
 def latency(seconds: float) -> str:

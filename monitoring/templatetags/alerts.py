@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from typing import Any, Final, TypeVar
 from zoneinfo import ZoneInfo
 
@@ -26,6 +27,7 @@ from brokers.models import Cluster
 from monitoring.alerts.descriptions import describe
 from monitoring.alerts.evaluation import is_overdue
 from monitoring.alerts.views import filters, live
+from monitoring.alerts.views.conditions import find_queue_alerts, status_of
 from monitoring.alerts.views.remedies import remedies_for
 from monitoring.alerts.views.rule_descriptions import (
     condition,
@@ -35,6 +37,8 @@ from monitoring.alerts.views.rule_descriptions import (
     rule_name,
     scope,
 )
+from monitoring.diagnosis.report import Report
+from monitoring.diagnosis.sources import diagnose_subjects
 from monitoring.models import Alert, MaintenanceWindow, Rule
 from monitoring.models.alerts import Severity, SubjectKind, Suppression
 from monitoring.timeseries.subject import queue_of_subject, subject_of_queue
@@ -48,13 +52,13 @@ from monitoring.timeseries.views.events import (
 
 register = template.Library()
 T = TypeVar("T")
-for formatter in (condition, format_metric_value, rule_name, scope, format_rule_value):
+for formatter in (condition, format_metric_value, rule_name, scope, format_rule_value, status_of):
     register.filter(formatter.__name__, formatter)
 
 TONES: Final = {Severity.CRITICAL: "bad", Severity.WARNING: "warn", Severity.INFO: "plain"}
 SYMBOLS: Final = {"bad": "■", "warn": "▲", "plain": "●"}
-MAX_OVERVIEW_ALERTS: Final = 3
-"""Maximum alerts on the overview. More would push the nodes and the charts off a laptop's screen."""
+MAX_OVERVIEW_ALERTS: Final = 6
+"""Maximum alerts on the overview. More would not fit on a laptop's screen."""
 MAX_TIMELINE_ENTRIES: Final = 12
 OVERDUE_CACHE_S: Final = 5
 
@@ -77,14 +81,25 @@ class HealthSummary:
     """The cluster's current problems as the overview shows them, most severe first."""
 
     groups: Sequence[filters.AlertGroup]
-    omitted_count: int
-    """The number of alert groups omitted from ``groups``."""
-    count: int
-    """The number of groups that are not silenced, recovering or informational."""
-    severity: str
-    """The highest severity among the counted groups, or empty if there are none."""
+    omitted: Sequence[filters.AlertGroup]
     problems: Sequence[Problem]
-    """Problems that are not alerts. The cluster is healthy only if this and ``severity`` are both empty."""
+    """Problems that are not alerts."""
+    other_count: int
+    """The number of groups that are silenced, recovering or informational, and therefore not listed."""
+    has_silenced_queues: bool
+
+    @property
+    def count(self) -> int:
+        return len(self.groups) + len(self.omitted) + len(self.problems)
+
+    @property
+    def is_critical(self) -> bool:
+        return any(group.alert.severity == Severity.CRITICAL for group in (*self.groups, *self.omitted))
+
+    @property
+    def omitted_page(self) -> str:
+        """The URL name of the page that lists the omitted problems."""
+        return "queues" if all(group.alert.subject_kind == "queue" for group in self.omitted) else "alerts"
 
 
 @register.filter
@@ -175,25 +190,46 @@ def health_summary(context: template.Context, cluster: Cluster, state: State) ->
     }
     stored_keys = {_key(group) for group in stored_groups}
     groups = [*(group for key, group in live_groups.items() if key not in stored_keys), *stored_groups]
-    severities = [
-        group.alert.severity
+    current = [
+        group
         for group in groups
         if group.alert.severity != Severity.INFO
         and (not (group.alert.silenced or group.alert.clear_since) or _key(group) in live_groups)
     ]
-    worst = next(
-        (severity for severity in (Severity.CRITICAL, Severity.WARNING) if severity in severities), ""
-    )
-    if not cluster.can_view_all(VIEW_ALERTS):
-        groups = stored_groups  # The severity remains, because the user can see the live state.
-    problems = [*find_problems(state), *_evaluation_problems()]
+    other_count = len(groups) - len(current)
+    queue_alerts = find_queue_alerts(context["page"], state).values()
+    live_subjects = {
+        alert.subject for group in live_groups.values() for alert in (group.alert, *group.effects)
+    }
+    current += [
+        filters.AlertGroup(alert)
+        for alert in sorted(queue_alerts, key=lambda alert: alert.subject)
+        if status_of(alert) == "pending" and not alert.cause_id and alert.subject not in live_subjects
+    ]
+    # Problems that the user may not read are still counted, because the user can see the live state.
+    can_view_all = cluster.can_view_all(VIEW_ALERTS)
+    listed = [group for group in current if group.alert.pk or can_view_all][:MAX_OVERVIEW_ALERTS]
+    _diagnose_unsaved(context["page"], [group.alert for group in listed])
     return HealthSummary(
-        groups[:MAX_OVERVIEW_ALERTS],
-        max(0, len(groups) - MAX_OVERVIEW_ALERTS),
-        len(severities),
-        worst,
-        problems,
+        listed,
+        [group for group in current if group not in listed],
+        [*find_problems(state), *_evaluation_problems()],
+        other_count,
+        any(alert.silenced and not alert.clear_since for alert in queue_alerts),
     )
+
+
+def _diagnose_unsaved(page: Page, alerts: Sequence[Alert]) -> None:
+    """Add the cause to the alerts of growing backlogs that no evaluation has stored yet."""
+    if unsaved := {
+        alert.subject: alert for alert in alerts if not alert.pk and status_of(alert) == "pending"
+    }:
+        result = page.query_cluster(
+            ("diagnoses", *unsaved), lambda: diagnose_subjects(page.cluster, unsaved, time.time())
+        )
+        for subject, diagnosis in (result["query_result"] or {}).items():
+            unsaved[subject].diagnosis = asdict(diagnosis)
+            unsaved[subject].text = describe(unsaved[subject])
 
 
 def _evaluation_problems() -> list[Problem]:
@@ -211,10 +247,22 @@ def _key(group: filters.AlertGroup) -> tuple[str, str]:
 
 @register.simple_tag
 def alert_url(cluster: Cluster, alert: Alert) -> str:
-    """Return the URL of the alert, or of its runbook if the alert is not saved yet."""
+    """Return the URL of the alert, or of its queue or runbook if the alert is not saved yet."""
+    if not alert.pk and status_of(alert) == "pending":
+        return subject_url_for(cluster.slug, alert)
     if not alert.pk:
         return reverse("runbook", args=(alert.rule.slug,))
     return reverse("alert", args=(cluster.slug, alert.pk))
+
+
+@register.simple_tag
+def next_step(cluster: Cluster, alert: Alert) -> tuple[str, list[SuggestedAction]]:
+    """Return the advice of the alert's diagnosis, if it has one, and the most useful action."""
+    advice, actions = "", remedies(alert, cluster)
+    if report := Report.from_json(alert.diagnosis):
+        advice = report.explain(is_about_dead_letters=alert.rule.metric == "dead_letter_rate")[1]
+        actions = report.actions(cluster, queue_of_subject(alert.subject)) or actions
+    return advice, actions[:1]
 
 
 @register.filter

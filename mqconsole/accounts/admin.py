@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from typing import Any
 
+from django import forms
 from django.contrib import admin, messages
 from django.contrib.auth.admin import UserAdmin
+from django.contrib.auth.forms import AdminUserCreationForm, UserChangeForm
 from django.contrib.auth.models import Group
 from django.db.models import QuerySet
 from django.http import HttpRequest, HttpResponse
@@ -16,14 +18,51 @@ from django.utils.translation import gettext_lazy as lazy
 from brokers.admin import ReadOnlyAdmin
 from mqconsole.accounts import user_management
 from mqconsole.accounts.models import ApiToken, User
+from mqconsole.accounts.views.roles import limit_role
 
 _SUPERUSER_ONLY_FIELDS = ("is_superuser", "user_permissions")
+
+
+class VHostLimitForm(forms.ModelForm):
+    """Limits a user to virtual hosts, by replacing the selected roles with limited copies."""
+
+    editor: Any
+    vhosts = forms.CharField(
+        label=lazy("Limit to virtual hosts"),
+        required=False,
+        help_text=lazy(
+            "Names or patterns, separated by commas. Each selected role is replaced by a limited copy, "
+            "such as “operator (shop)”."
+        ),
+    )
+
+    def clean(self) -> None:
+        super().clean()
+        data, user = self.cleaned_data, self.instance
+        if not data.get("vhosts"):
+            return
+        has_permissions = data.get("user_permissions", user.pk and user.user_permissions.exists())
+        if data.get("is_superuser") or has_permissions or not data.get("groups"):
+            raise forms.ValidationError(
+                _("A limited user needs a role, and cannot have superuser status or direct permissions.")
+            )
+        data["role_forms"] = [limit_role(self.editor, role, data["vhosts"]) for role in data["groups"]]
+
+
+class AddUserForm(VHostLimitForm, AdminUserCreationForm):
+    pass
+
+
+class ChangeUserForm(VHostLimitForm, UserChangeForm):
+    pass
 
 
 @admin.register(User)
 class ConsoleUserAdmin(UserAdmin):
     """Users, their roles, and whether they may sign in."""
 
+    form = ChangeUserForm
+    add_form = AddUserForm
     list_display = ("username", "full_name", "email", "roles", "is_active", "last_login")
     list_filter = ("is_active", "groups", "last_login")
     search_fields = ("username", "first_name", "last_name", "email")
@@ -36,19 +75,31 @@ class ConsoleUserAdmin(UserAdmin):
         (
             "Access",
             {
-                "fields": ("is_active", "groups", "is_superuser", "user_permissions"),
+                "fields": ("is_active", "groups", "vhosts", "is_superuser", "user_permissions"),
                 "description": "Observers see metrics, viewers also see messages, operators run operations, "
                 "and admins manage users.",
             },
         ),
         ("Important dates", {"fields": ("last_login", "date_joined")}),
     )
-    add_fieldsets = ((None, {"fields": ("username", "usable_password", "password1", "password2", "groups")}),)
+    add_fieldsets = (
+        (None, {"fields": ("username", "usable_password", "password1", "password2", "groups", "vhosts")}),
+    )
     filter_horizontal = ("groups", "user_permissions")
     readonly_fields = ("last_login", "date_joined")
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[User]:
         return super().get_queryset(request).prefetch_related("groups")
+
+    def get_form(self, request: HttpRequest, *args: Any, **kwargs: Any) -> Any:
+        form: Any = super().get_form(request, *args, **kwargs)
+        form.editor = request.user  # Django creates this class for each request.
+        return form
+
+    def save_related(self, request: HttpRequest, form: Any, formsets: Any, change: bool) -> None:
+        if role_forms := form.cleaned_data.get("role_forms"):
+            form.cleaned_data["groups"] = [role_form.save() for role_form in role_forms]
+        super().save_related(request, form, formsets, change)
 
     def get_readonly_fields(self, request: HttpRequest, obj: User | None = None) -> Any:
         """Let only superusers edit superuser status and direct permissions, to prevent privilege escalation."""
@@ -143,7 +194,7 @@ if admin.site.is_registered(Group):
 
 @admin.register(Group)
 class RoleAdmin(admin.ModelAdmin):
-    list_display = ("name", "user_count")
+    list_display = ("name", "limit__vhosts", "user_count")
     search_fields = ("name",)
     filter_horizontal = ("permissions",)
 

@@ -83,6 +83,7 @@ class ConsoleAdminSite(AdminSite):
 _NON_RESUBMITTABLE_FORMS: Final = (
     "accounts_user_add",
     "auth_user_password_change",
+    "brokers_brokeruser_add",
     "brokers_cluster_add",
     "brokers_cluster_change",
     "brokers_messageschema_add",

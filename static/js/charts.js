@@ -1,7 +1,7 @@
 // Interactive charts with uPlot: tooltips, drag to zoom, time ranges, comparison with an earlier period, event
 // markers and PNG export. The server renders an SVG first, which remains as the fallback without uPlot. Live values
-// arrive with the page's WebSocket updates. A chart is either fixed to the time range in its data URL or has range
-// buttons.
+// arrive with the page's WebSocket updates. A chart is either fixed to the time range in its data URL or follows
+// the page's range buttons.
 (() => {
   "use strict";
 
@@ -76,7 +76,6 @@
       this.plot = null;
       this.timer = 0;
       for (const control of figure.querySelectorAll(".chart-actions, [data-png]")) control.hidden = false;
-      figure.querySelector(".chart-ranges")?.addEventListener("click", ({ target }) => target.value && setRangeOfAllCharts(target.value));
       for (const button of figure.querySelectorAll("[data-compare]")) button.addEventListener("click", () => this.toggleComparison(button.dataset.compare));
       figure.querySelector("[data-png]")?.addEventListener("click", () => this.downloadPng());
       this.table.hidden = false;
@@ -90,7 +89,8 @@
 
     setRange(range) {
       this.range = this.figure.dataset.range = range;
-      for (const button of this.figure.querySelectorAll(".chart-ranges button")) button.setAttribute("aria-pressed", String(button.value === range));
+      for (const button of document.querySelectorAll(".chart-ranges button")) button.setAttribute("aria-pressed", String(button.value === range));
+      this.isZoomed = false;
       clearInterval(this.timer);
       this.updateLinks();
       if (range === "live") this.show(this.readLiveData());
@@ -104,7 +104,7 @@
     toggleComparison(compare) {
       this.compare = this.compare === compare ? "" : compare;
       for (const button of this.figure.querySelectorAll("[data-compare]")) button.setAttribute("aria-pressed", String(button.dataset.compare === this.compare));
-      this.setRange(this.range === "live" ? "1h" : this.range);
+      setRangeOfAllCharts(this.range === "live" ? "1h" : this.range);
     }
 
     get dataUrl() {
@@ -227,21 +227,22 @@
             ...this.data.series.filter(({ earlier }) => earlier).map(({ name, css: className }) => ({ label: name, stroke: resolveColor(className), width: 1.25, dash: [6, 4], alpha: 0.8, spanGaps: false, points: { show: false } })),
             ...this.extremes().map(({ name, css: className }) => ({ label: name, stroke: resolveColor(className), width: 1, alpha: EXTREMES_ALPHA, spanGaps: false, points: { show: false } })),
           ],
-          hooks: { draw: [(plot) => this.drawMarkers(plot)], setCursor: [(plot) => this.updateTooltip(plot)], setSelect: [() => (this.isZoomed = true)] },
+          hooks: { draw: [(plot) => this.drawMarkers(plot)], setCursor: [(plot) => this.updateTooltip(plot)], setSelect: [() => charts.forEach((chart) => (chart.isZoomed = true))] },
         },
         columns,
         this.container,
       );
-      this.isZoomed = false;
-      this.plot.setScale("x", { min: this.data.from, max: this.data.to });
-      this.plot.over.addEventListener("dblclick", () => {
-        this.isZoomed = false;
-        this.plot.setScale("x", { min: this.data.from, max: this.data.to });
-      });
+      this.resetZoom();
+      this.plot.over.addEventListener("dblclick", () => charts.forEach((chart) => chart.resetZoom()));
       this.tooltip = document.createElement("div");
       this.tooltip.className = "chart-tip";
       this.tooltip.hidden = true;
       this.container.append(this.tooltip);
+    }
+
+    resetZoom() {
+      this.isZoomed = false;
+      this.plot?.setScale("x", { min: this.data.from, max: this.data.to });
     }
 
     // Draw a dashed line and a link for each event. Events that are closer together than the minimum touch target
@@ -390,6 +391,10 @@
   }, { rootMargin: "300px" });
   const figures = document.querySelectorAll("figure[data-chart]");
   if (!figures.length) return;
+  for (const ranges of document.querySelectorAll(".chart-ranges")) {
+    ranges.hidden = false;
+    ranges.addEventListener("click", ({ target }) => target.value && setRangeOfAllCharts(target.value));
+  }
   for (const figure of figures) {
     if (figure.dataset.fixedRange === undefined) charts.push(new RangeChart(figure));
     else visibilityObserver.observe(figure);

@@ -12,7 +12,7 @@ WINDOW_S: Final = 300.0
 SAMPLE_INTERVAL_S: Final = 2.0
 SPARKLINE_POINTS: Final = 20
 """The number of points in a table row's sparkline."""
-_SPARKLINE_STEP_S: Final = WINDOW_S / SPARKLINE_POINTS
+SPARKLINE_STEP_S: Final = WINDOW_S / SPARKLINE_POINTS
 
 
 class Sample(NamedTuple):
@@ -78,9 +78,9 @@ class RecentSamples:
         samples = list(self)
         if not samples or not samples[-1].has_depth:
             return ()
-        last = int(now / _SPARKLINE_STEP_S)
+        last = int(now / SPARKLINE_STEP_S)
         bucket_ends = [
-            (last - SPARKLINE_POINTS + 2 + step) * _SPARKLINE_STEP_S for step in range(SPARKLINE_POINTS)
+            (last - SPARKLINE_POINTS + 2 + step) * SPARKLINE_STEP_S for step in range(SPARKLINE_POINTS)
         ]
         values = [0] * SPARKLINE_POINTS
         index, depth, first = 0, 0, 0

@@ -177,11 +177,11 @@ class Page:
         self._memo.clear()
         self.feed_version += 1
 
-    def memoize(self, name: object, compute: Callable[[], T]) -> T:
-        """Return ``compute()``, cached until operations, events or alerts are next written."""
-        if name not in self._memo:
-            self._memo[name] = compute()
-        return cast(T, self._memo[name])
+    def memoize(self, name: object, compute: Callable[[], T], depends_on: object = None) -> T:
+        """Return ``compute()``, cached until ``depends_on`` or the operations, events or alerts change."""
+        if name not in self._memo or self._memo[name][0] != depends_on:
+            self._memo[name] = depends_on, compute()
+        return cast(T, self._memo[name][1])
 
     def records(self, state: State) -> Iterable[Any]:
         """Return all rows that match the table's filters, sorted and without pagination.

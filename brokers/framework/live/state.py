@@ -186,7 +186,7 @@ class State:
         self._unreachable_since = time.time()
         self._unreachable_at = self._updated_at = clock()
         self._unsampled: set[QueueKey] = set()
-        self._derived: dict[object, tuple[int, object]] = {}
+        self._derived: dict[object, tuple[object, object]] = {}
         self._change_log: deque[tuple[int, frozenset[QueueKey]]] = deque(maxlen=CHANGE_LOG_LENGTH)
         self._sequence = 0
         self.queue_index = QueueIndex(self)
@@ -371,9 +371,9 @@ class State:
         """True if updates have stopped although the cluster is not known to be unreachable."""
         return self._clock() - self._updated_at > STALE_AFTER_S
 
-    def derive(self, name: object, compute: Callable[[], T]) -> T:
-        """Return ``compute()``, cached under ``name`` until the state changes."""
-        version = self.version
+    def derive(self, name: object, compute: Callable[[], T], depends_on: object = None) -> T:
+        """Return ``compute()``, cached under ``name`` until ``depends_on`` changes, or by default the state."""
+        version = self.version if depends_on is None else depends_on
         cached = self._derived.get(name)
         if cached is not None and cached[0] == version:
             return cast(T, cached[1])

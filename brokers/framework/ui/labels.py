@@ -56,6 +56,8 @@ STATUS_STYLES: Final = {
     "pending": StatusStyle("warn", "◐", lazy("pending")),
     "acknowledged": StatusStyle("plain", "◐", lazy("acknowledged")),
     "recovering": StatusStyle("good", "◐", lazy("recovering")),
+    "silenced": StatusStyle("plain", "○", lazy("silenced")),
+    "degraded": StatusStyle("warn", "▲", lazy("degraded")),
     "resolved": StatusStyle("good", "●", lazy("resolved")),
     "delivered": StatusStyle("good", "●", lazy("delivered")),
     "waiting": StatusStyle("plain", "○", lazy("waiting")),

@@ -59,8 +59,9 @@ CHECKBOX_LABELS: Final = {
     "dead_lettered": _("has dead letters"),
     "behind": _("lagging replicas"),
 }
+HELPER_LABELS: Final = {"show": _("all helper queues"), "hide": _("no helper queues")}
 WITHOUT_POLICY: Final = "-"
-FILTER_PARAMS: Final = ("q", "vhost", "state", "type", "delivery", "policy", *CHECKBOX_PREDICATES)
+FILTER_PARAMS: Final = ("q", "vhost", "state", "type", "delivery", "policy", "helpers", *CHECKBOX_PREDICATES)
 
 
 def parse_queue_filters(query: QueryDict) -> dict[str, str]:
@@ -74,6 +75,7 @@ def parse_queue_filters(query: QueryDict) -> dict[str, str]:
         state=STATES,
         type=TYPE_PREDICATES,
         delivery=DELIVERY_PREDICATES,
+        helpers=HELPER_LABELS,
         **checkboxes,
     )
 
@@ -88,6 +90,8 @@ def queue_predicates(params: Mapping[str, str]) -> Iterator[Callable[[Queue], bo
         yield TYPE_PREDICATES[queue_type]
     if delivery := params.get("delivery"):
         yield DELIVERY_PREDICATES[delivery]
+    if params.get("helpers") == "hide":
+        yield lambda queue: not queue.is_helper
     if policy := params.get("policy"):
         name = None if policy == WITHOUT_POLICY else policy
         yield lambda queue: queue.policy == name

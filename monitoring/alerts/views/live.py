@@ -12,7 +12,7 @@ from brokers.models import Cluster
 from monitoring.alerts import descriptions
 from monitoring.alerts.metrics import group_by_kind
 from monitoring.alerts.rules.defaults import BUILTIN_RULES
-from monitoring.alerts.rules.evaluate import Finding, MetricsSnapshot, OpenAlerts, evaluate
+from monitoring.alerts.rules.evaluate import MetricsSnapshot, OpenAlerts, evaluate
 from monitoring.alerts.rules.grouping import find_causes
 from monitoring.alerts.views.filters import AlertGroup
 from monitoring.alerts.writer import to_group_member
@@ -44,7 +44,7 @@ def find_live_alerts(cluster: Cluster, state: State) -> list[AlertGroup]:
     )
     snapshot = MetricsSnapshot(time.time(), state.connection_error is None, metrics)
     alerts = [
-        _unsaved_alert(cluster, builtin.rule, finding)
+        build_unsaved_alert(cluster, builtin.rule, finding.subject, finding.value)
         for builtin in BUILTIN_RULES.values()
         if builtin.rule.severity == Severity.CRITICAL or builtin.rule.slug in IMMEDIATE_WARNINGS
         for finding in evaluate(builtin.rule, snapshot, OpenAlerts(), lambda rule, names: {})
@@ -58,14 +58,16 @@ def find_live_alerts(cluster: Cluster, state: State) -> list[AlertGroup]:
     return [AlertGroup(alerts[index], related, len(related)) for index, related in effects.items()]
 
 
-def _unsaved_alert(cluster: Cluster, rule: Rule, finding: Finding) -> Alert:
+def build_unsaved_alert(cluster: Cluster, rule: Rule, subject: str, value: float | None) -> Alert:
     alert = Alert(
         rule=rule,
         cluster=cluster,
         subject_kind=rule.subject_kind,
-        subject=finding.subject,
+        subject=subject,
+        state=Alert.State.FIRING,
+        labels=rule.labels,
         severity=rule.severity,
-        value=finding.value,
+        value=value,
     )
     alert.text = descriptions.stored_text(alert)
     return alert

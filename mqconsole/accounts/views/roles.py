@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from functools import cached_property
 from typing import Any, Final
+from urllib.parse import urlencode
 
 from django import forms
 from django.contrib.auth.models import Group
@@ -115,6 +116,23 @@ class RoleForm(forms.Form):
         else:
             RoleLimit.objects.update_or_create(role=role, defaults=patterns)
         return role
+
+
+def limit_role(editor: Any, role: Group, vhosts: str) -> RoleForm:
+    """Return a valid form that saves a copy of ``role`` limited to ``vhosts``. Raises ``ValidationError``."""
+    if hasattr(role, "limit") or permissions_named([MANAGE]).filter(group=role).exists():
+        raise forms.ValidationError(
+            _("Role %s manages users or is already limited. Select another role.") % role
+        )
+    name, permissions = f"{role.name} ({vhosts})", _optional_permissions(role)
+    data = QueryDict(urlencode({"name": name, "vhosts": vhosts, "permissions": permissions}, doseq=True))
+    # Reuse only an identical copy. Saving any other role of that name would change the access of its users.
+    scope = {"limit__clusters": EVERYTHING, "limit__vhosts": vhosts, "limit__queues": EVERYTHING}
+    copy = user_management.grantable_roles(editor).filter(name=name, **scope).first()
+    form = RoleForm(editor, copy if copy and _optional_permissions(copy) == permissions else None, data)
+    if not form.is_valid():
+        raise forms.ValidationError([f"{name}: {errors[0]}" for errors in form.errors.values()])
+    return form
 
 
 class RoleView(FormView):

@@ -53,13 +53,13 @@ from brokers.embedded.engine.node.listeners.counters import QueueCounts, Rates, 
 from brokers.embedded.engine.node.queues.fences import QueueFaultGuard
 from brokers.embedded.engine.node.queues.replicas import DurableReplica, QueueReplica
 from brokers.embedded.engine.node.scheduler import Sweep
+from brokers.text.ages import age_resolution, round_age
 
 MAX_LOG_SAMPLES = 256
-AGE_RESOLUTIONS = ((1.0, 0.1), (5.0, 1.0), (60.0, 5.0), (600.0, 60.0), (3600.0, 300.0), (86_400.0, 600.0))
-"""Pairs of (age limit, resolution) in seconds.
+AGING_ROWS_PER_S = 10
+"""Every change of a rounded age rebuilds the row and sends it to all nodes, even if the queue is idle.
 
-Every change of a rounded age rebuilds the row and sends it to all nodes, even if nothing else happened to the
-queue.
+With more than 600 such queues on a node, old ages are therefore refreshed less often than they change.
 """
 
 
@@ -90,20 +90,6 @@ class LogGrowth:
             return 0, 0.0
         at = bisect_right(self._points, match, key=itemgetter(0))
         return size - self._points[max(0, at - 1)][1], now - self._points[at][2]
-
-
-def age_resolution(seconds: float) -> float:
-    """Return the rounding step in seconds for a message age or replica lag.
-
-    The step grows with the age, so that the statistics of an idle queue rarely change.
-    """
-    return next((step for limit, step in AGE_RESOLUTIONS if seconds < limit), 3600.0)
-
-
-def round_age(seconds: float) -> float:
-    """Round a message age or replica lag in seconds down to a multiple of ``age_resolution``."""
-    size = age_resolution(seconds)
-    return round(seconds // size * size, 1)
 
 
 _log = logging.getLogger(__name__)
@@ -462,7 +448,11 @@ class QueueRows(Component):
             lifetimes.append(DECAY_INTERVAL_S)
         if stats.oldest is not None:
             age_s = max(0.0, replica.clock() / 1000 - stats.oldest[1])
-            lifetimes.append(age_resolution(age_s) - age_s % age_resolution(age_s))
+            step_s = age_resolution(age_s)
+            skipped_steps = (
+                min(len(self._refresh_at) / AGING_ROWS_PER_S, age_s / 5) // step_s if age_s >= 60 else 0.0
+            )
+            lifetimes.append((1 + skipped_steps) * step_s - age_s % step_s)
         elif replica.state.messages:
             lifetimes.append(DECAY_INTERVAL_S)  # The oldest message is being repaired.
         return now + min(lifetimes) if lifetimes else None

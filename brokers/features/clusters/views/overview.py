@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import datetime
 from functools import partial
-from typing import Any
+from typing import Any, Final
 from urllib.parse import urlencode
 
 from django.contrib.auth.mixins import PermissionRequiredMixin
@@ -22,8 +22,8 @@ from brokers.features.demo import shop
 from brokers.features.demo.views import demo_guide
 from brokers.features.nodes.operations.maintenance import DrainNode
 from brokers.features.nodes.views.nodes import is_unresponsive
-from brokers.features.queues.views.lag import longest_waiting
 from brokers.framework.live import charts, placement
+from brokers.framework.live.conditions import find_dead_letters
 from brokers.framework.live.page import Context, Page, Part, RecentActivity, Rows
 from brokers.framework.live.ranking import QueueFilter
 from brokers.framework.live.state import State
@@ -31,6 +31,8 @@ from brokers.framework.permissions.authorization import VIEW
 from brokers.framework.ui import navigation
 from brokers.framework.ui.queue_filters import DELIVERY_PREDICATES
 from brokers.models import Cluster
+
+MAY_LAG: Final = QueueFilter("may lag", (lambda queue: bool(queue.messages) or queue.lacks_statistics,))
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,6 +57,7 @@ class OverviewPage(Page):
     permission = VIEW
     template = "clusters/overview/page.html"
     section = "overview"
+    poll_interval_s = 15.0
 
     def context(self, state: State) -> dict[str, Any]:
         nodes = tuple(state.nodes.copy().values())
@@ -81,7 +84,7 @@ class OverviewPage(Page):
             "has_invoices": (shop.VHOST, shop.INVOICES) in state.queues,
             "rates": partial(draw, _("Messages per second"), "/s", charts.RATE_CURVES),
             "depth": partial(draw, _("Messages in queues"), "", charts.DEPTH_CURVES),
-            "backlogs": longest_waiting(state),
+            "tiles": self._tiles(state),
         }
 
     def parts(self, context: Context) -> Iterator[Part | Rows]:
@@ -90,16 +93,32 @@ class OverviewPage(Page):
         yield Part("demo/_guide.html", depends_on=(self.feed_version, context["has_invoices"]))
         start_version = context["is_empty"], context["demo"] is None, state.client_address
         yield Part("clusters/overview/_getting_started.html", depends_on=start_version)
-        yield Part("clusters/overview/_totals.html", depends_on=context["totals"])
+        yield Part("clusters/overview/_totals.html", depends_on=(context["totals"], context["tiles"]))
         chart_version = self.feed_version, state.sampled
         yield Part("clusters/overview/_rates.html", depends_on=chart_version)
         yield Part("clusters/overview/_depth.html", depends_on=chart_version)
         yield Rows("nodes/_rows.html", "nodes/_row.html", "node", context["nodes"], key=lambda node: node.id)
-        yield Part(
-            "clusters/overview/_backlogs.html",
-            depends_on=(context["backlogs"], state.totals.without_statistics),
-        )
         yield Part("clusters/overview/_events.html", depends_on=self.feed_version)
+
+    def _tiles(self, state: State) -> dict[str, Any]:
+        """Return the totals of replicas, lag and dead letters."""
+        index, dead_letters = state.queue_index, find_dead_letters(self, state)
+        replicas = index.count_by("replicas", lambda queue: (queue.online_replica_count, len(queue.replicas)))
+        backlogs = [queue for queue in index.all(MAY_LAG) if dead_letters.can_lag(queue)]
+        slowest = max(
+            backlogs, key=lambda queue: (queue.lag or 0.0, queue.ready_count.known_part), default=None
+        )
+        targets = [queue for queue in dead_letters.targets.values() if queue.messages]
+        return {
+            "online_replicas": sum(online * count for (online, _total), count in replicas.items()),
+            "replicas": sum(total * count for (_online, total), count in replicas.items()),
+            "degraded_count": index.count(QueueFilter("degraded", (placement.is_degraded,))),
+            "slowest": slowest,
+            "lag": slowest.lag if slowest else 0.0,
+            "is_lag_partial": not state.nodes or any(queue.lag is None for queue in backlogs),
+            "dead_letters": dead_letters.total,
+            "dead_letter_queues": sorted(targets, key=lambda queue: queue.message_count.known_part)[-1:],
+        }
 
     def _unresponsive_notices(self, state: State) -> Iterator[Notice]:
         for name in state.nodes.copy():

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import heapq
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
@@ -13,7 +12,7 @@ from django.utils.translation import gettext_lazy as _
 
 from brokers.adapters.listing import search_matcher
 from brokers.domain.types import Queue, QueueKey, Replica
-from brokers.framework.live.history import RecentSamples
+from brokers.framework.live.history import SPARKLINE_STEP_S, RecentSamples
 from brokers.framework.live.page import Context, Page, Part, Rows
 from brokers.framework.live.ranking import QueueFilter
 from brokers.framework.live.state import State
@@ -30,7 +29,9 @@ MAX_REPLICAS_SHOWN: Final = 50
 HAS_READY_MESSAGES: Final = QueueFilter(
     "waiting", (lambda queue: bool(queue.ready) and queue.expects_consumers,)
 )
-MAX_OVERVIEW_QUEUES: Final = 6
+MIN_GROWTH: Final = 5
+MIN_LAG_S: Final = 10.0
+"""A backlog grows steadily only if it has gained ``MIN_GROWTH`` messages, and they wait this long."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,6 +90,7 @@ TABLE: Final = Table[Lag](
     (
         Column("name", _("Queue"), lambda lag: (lag.queue.name.casefold(), lag.queue.name, lag.queue.vhost)),
         Column("depth", _("Messages"), lambda lag: lag.queue.message_count.known_part, numeric=True),
+        Column("overdue", _("Lag"), lambda lag: lag.queue.lag or 0.0, numeric=True),
         Column("oldest", _("Oldest"), lambda lag: lag.queue.oldest_age or 0.0, numeric=True),
         Column("trend", _("Trend"), lambda lag: lag.growth or 0.0, numeric=True),
         Column("drains", _("Estimated time to drain"), lambda lag: lag.drains_in, numeric=True),
@@ -96,7 +98,7 @@ TABLE: Final = Table[Lag](
         Column("ack", _("Ack rate"), lambda lag: lag.queue.ack_rate or 0.0, numeric=True),
         Column("consumers", _("Consumers"), lambda lag: lag.queue.consumer_count.known_part, numeric=True),
     ),
-    sort="-oldest",
+    sort="-overdue",
 )
 
 
@@ -173,20 +175,31 @@ def queue_lags(state: State) -> list[Lag]:
     ]
 
 
-def longest_waiting(state: State) -> list[Lag]:
-    """Return the queues with the oldest waiting messages. Ties go to the queue with more ready messages."""
+def find_growing(state: State) -> dict[QueueKey, float]:
+    """Return the steadily growing backlogs, with their growth in messages per second."""
 
-    def compute() -> list[Lag]:
-        worst = heapq.nlargest(
-            MAX_OVERVIEW_QUEUES,
-            state.queue_index.all(HAS_READY_MESSAGES),
-            key=lambda queue: (queue.oldest_age or 0.0, queue.ready),
-        )
-        return [
-            Lag(queue, growth_rate(queue, state.histories.get(queue.key), state.sampled)) for queue in worst
-        ]
+    def compute() -> Iterator[tuple[QueueKey, float]]:
+        for queue in state.queue_index.all(HAS_READY_MESSAGES):
+            is_late = queue.ready_count.known_part > MIN_LAG_S * (queue.deliver_rate or 0.0)
+            if not is_late or queue.lag == 0 or queue.is_delay_queue or queue.is_paused:
+                continue
+            if rate := steady_growth_rate(state.depths(queue.key)[:-1]):  # The last step is incomplete.
+                yield queue.key, rate
 
-    return state.derive("longest waiting", compute)
+    return state.derive("growing", lambda: dict(compute()), state.sampled // SPARKLINE_STEP_S)
+
+
+def steady_growth_rate(depths: Sequence[int]) -> float | None:
+    """Return the growth per second of a sparkline that has risen three times in a row and is near its peak.
+
+    The longer strides find slow or uneven growth. A single burst rises at most twice.
+    """
+    for stride in (1, 3, 6):
+        if len(depths) > 3 * stride and depths[-1] >= 0.9 * max(depths[-3 * stride :]):
+            first, second, third, last = depths[-1 - 3 * stride :: stride]
+            if first < second < third < last and last - first >= MIN_GROWTH:
+                return (last - first) / (3 * stride * SPARKLINE_STEP_S)
+    return None
 
 
 def growth_rate(queue: Queue, history: RecentSamples | None, now: float) -> float | None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from operator import attrgetter
@@ -21,6 +21,13 @@ from brokers.domain.errors import NotFound
 from brokers.domain.types import Queue, QueueKey, list_restrictions
 from brokers.features.topology.views.pages import unbind_query
 from brokers.framework.live import charts
+from brokers.framework.live.conditions import (
+    Condition,
+    DeadLetterCount,
+    condition_of,
+    find_alert_conditions,
+    find_dead_letters,
+)
 from brokers.framework.live.page import Context, Page, Part, PollingPage, RecentActivity, Rows
 from brokers.framework.live.problems import has_data_loss
 from brokers.framework.live.ranking import QueueFilter, Sort
@@ -32,6 +39,7 @@ from brokers.framework.ui.queue_filters import (
     CHECKBOX_LABELS,
     DELIVERY_LABELS,
     FILTER_PARAMS,
+    HELPER_LABELS,
     RABBITMQ_TYPE_LABELS,
     STATES,
     TYPE_LABELS,
@@ -42,11 +50,16 @@ from brokers.framework.ui.queue_filters import (
 from brokers.models import Cluster
 from brokers.text.naming import queue_name
 
+NOTICEABLE_LAG_S: Final = 60.0
 TABLE: Final = Table[Queue](
     (
         Column("name", gettext_lazy("Queue"), lambda queue: (queue.name.casefold(), queue.name, queue.vhost)),
         Column("vhost", gettext_lazy("Virtual host"), lambda queue: queue.vhost, shown=False),
-        Column("state", gettext_lazy("State"), lambda queue: queue.display_state),
+        Column("state", gettext_lazy("Condition"), lambda queue: _urgency(queue)),
+        Column("overdue", gettext_lazy("Lag"), lambda queue: _sort_value(queue.lag), numeric=True),
+        Column(
+            "dead_letters", gettext_lazy("Dead letters"), lambda queue: 0, numeric=True
+        ),  # See _list_queues.
         Column("type", gettext_lazy("Type"), lambda queue: queue.type, shown=False),
         Column(
             "messages",
@@ -66,6 +79,7 @@ TABLE: Final = Table[Queue](
             gettext_lazy("Deliver / get"),
             lambda queue: _sort_value(queue.deliver_rate),
             numeric=True,
+            shown=False,
         ),
         Column(
             "ack", gettext_lazy("Ack"), lambda queue: _sort_value(queue.ack_rate), numeric=True, shown=False
@@ -85,14 +99,14 @@ TABLE: Final = Table[Queue](
             "size", gettext_lazy("Size"), lambda queue: _sort_value(queue.bytes), numeric=True, shown=False
         ),
         Column("policy", gettext_lazy("Policy"), lambda queue: queue.policy or "", shown=False),
-        Column("leader", gettext_lazy("Leader"), lambda queue: queue.leader or ""),
+        Column("leader", gettext_lazy("Leader"), lambda queue: queue.leader or "", shown=False),
         Column(
             "lag",
             gettext_lazy("Replicas"),
             lambda queue: (len(queue.replicas) - queue.online_replica_count, queue.max_replica_lag or 0),
         ),
     ),
-    sort="name",
+    sort="state",
 )
 PRESET_VIEWS: Final[tuple[tuple[str | Promise, dict[str, str]], ...]] = (
     (gettext_lazy("All"), {}),
@@ -116,16 +130,28 @@ def _sort_value(count: float | None) -> float:
     return -1 if count is None else count
 
 
+def _urgency(queue: Queue, alert: Condition | None = None) -> tuple[int, bool]:
+    """Return the default sort key, worst first. It is coarse, so that the order rarely changes."""
+    return condition_of(queue, alert).rank, (queue.lag or 0.0) < NOTICEABLE_LAG_S
+
+
+def _is_folded(queue: Queue) -> bool:
+    return queue.is_helper and not condition_of(queue).needs_attention
+
+
 def _age(queue: Queue) -> float:
     return (queue.oldest_age or 0.0) if queue.messages else -1.0
 
 
 @dataclass(frozen=True, slots=True)
 class QueueRow:
-    """A row of the queue list: a queue and its recent message counts, for the sparkline."""
+    """A row of the queue list. ``depths`` are recent message counts, for the sparkline."""
 
     queue: Queue
     depths: tuple[int, ...]
+    condition: Condition
+    lag: float | None
+    dead_letters: DeadLetterCount
 
     @property
     def key(self) -> QueueKey:
@@ -150,21 +176,34 @@ class QueuesPage(Page):
         return TABLE.clean(query) | parse_queue_filters(query)
 
     def records(self, state: State) -> Sequence[Queue]:
-        return state.queue_index.get_page(self._sort(), self._queue_filter(), 0, len(state.queues))
+        alerts = find_alert_conditions(self, state)
+        return self._list_queues(state, alerts, self._queue_filter(), 0, len(state.queues))
 
     def context(self, state: State) -> dict[str, Any]:
-        sort, queue_filter, queue_index = self._sort(), self._queue_filter(), state.queue_index
+        alerts, dead_letters = find_alert_conditions(self, state), find_dead_letters(self, state)
+        listed = matching = self._queue_filter()
+        filters = {name: self.params[name] for name in FILTER_PARAMS if name in self.params}
+        if filters.keys() <= {"vhost"}:  # A search or any other filter also finds helper queues.
+            exempt = frozenset(key for key in alerts if (queue := state.queues.get(key)) and queue.is_helper)
+            predicates = (*matching.predicates, lambda queue: queue.key in exempt or not _is_folded(queue))
+            listed = QueueFilter((matching.name, exempt), predicates)
+        count = state.queue_index.count(listed)
+        folded_count = max(0, state.queue_index.count(matching) - count)
         page_slice = paginate_with(
-            queue_index.count(queue_filter),
-            partial(queue_index.get_page, sort, queue_filter),
-            self.params,
-            len(state.queues),
+            count, partial(self._list_queues, state, alerts, listed), self.params, len(state.queues)
         )
         visible_columns = TABLE.visible_columns(self.params)
         shows_trend = "trend" in visible_columns
         return {
             "rows": [
-                QueueRow(queue, state.depths(queue.key) if shows_trend else ()) for queue in page_slice.rows
+                QueueRow(
+                    queue,
+                    state.depths(queue.key) if shows_trend else (),
+                    condition_of(queue, alerts.get(queue.key)),
+                    queue.lag if dead_letters.can_lag(queue) else None,
+                    dead_letters.count_for(queue),
+                )
+                for queue in page_slice.rows
             ],
             "slice": page_slice,
             "queue_count": len(state.queues),
@@ -175,14 +214,52 @@ class QueuesPage(Page):
             "filters": partial(self._filters, state),
             "views": self._preset_views,
             "shown": urlencode(self.view_params),
-            "filter_query": urlencode(
-                {name: self.params[name] for name in FILTER_PARAMS if name in self.params}
-            ),
-            "is_filtered": any(name in self.params for name in FILTER_PARAMS),
+            "folded_count": folded_count,
+            # A bulk operation must not include queues that the list hides.
+            "filter_query": urlencode(filters | ({"helpers": "hide"} if folded_count else {})),
+            "is_filtered": bool(filters),
+            "has_more_filters": bool(filters.keys() - {"q", "vhost"}),
         }
+
+    def _list_queues(
+        self,
+        state: State,
+        alerts: Mapping[QueueKey, Condition],
+        queue_filter: QueueFilter,
+        start: int,
+        limit: int,
+    ) -> Sequence[Queue]:
+        """Return a page of queues in the requested order.
+
+        The shared index sorts by a queue's own fields. The few queues whose position also depends on alerts or on
+        other queues are merged into its result.
+        """
+        sort, dead_letters = self._sort(), find_dead_letters(self, state)
+        overrides: dict[str, tuple[Collection[QueueKey], Callable[[Queue], Any]]] = {
+            "state": (alerts, lambda queue: _urgency(queue, alerts.get(queue.key))),
+            "overdue": (
+                dead_letters.targets,
+                lambda queue: (
+                    -1 if queue.key in dead_letters.targets and not queue.consumers else sort.key(queue)
+                ),
+            ),
+            "dead_letters": (
+                {*dead_letters.targets, *dead_letters.routes},
+                lambda queue: dead_letters.count_for(queue).count.known_part,
+            ),
+        }
+        keys, sort_key = overrides.get(sort.name, ((), sort.key))
+        if not keys:
+            return state.queue_index.get_page(sort, queue_filter, start, limit)
+        indexed = state.queue_index.get_page(sort, queue_filter, 0, start + limit + len(keys))
+        queues = [queue for queue in indexed if queue.key not in keys]
+        queues += [queue for key in keys if (queue := state.queues.get(key)) and queue_filter.matches(queue)]
+        by_name = TABLE.sorted(queues, {"sort": "name"})
+        return sorted(by_name, key=sort_key, reverse=sort.descending)[start : start + limit]
 
     def parts(self, context: Context) -> Iterator[Part | Rows]:
         yield Part("components/_count.html", depends_on=replace(context["slice"], rows=()))
+        yield Part("queues/_folded.html", depends_on=context["folded_count"])
         visible_columns = tuple(context["visible_columns"])
         yield Rows(
             "queues/_rows.html",
@@ -202,6 +279,7 @@ class QueuesPage(Page):
             "vhosts": vhosts if len(vhosts) > 1 or "vhost" in self.params else (),
             "policies": policy_labels if policies or "policy" in self.params else {},
             "states": STATES,
+            "helpers": HELPER_LABELS,
             "deliveries": {} if "control_traffic" in unsupported else DELIVERY_LABELS,
             "types": RABBITMQ_TYPE_LABELS if self.cluster.kind == Cluster.Kind.RABBITMQ else TYPE_LABELS,
             "checkboxes": [(name, label, name in self.params) for name, label in CHECKBOX_LABELS.items()],

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from brokers.embedded.engine.management.queue_stats import MAX_LOG_SAMPLES, LogGrowth, round_age
+from brokers.embedded.engine.management.queue_stats import MAX_LOG_SAMPLES, LogGrowth
+from brokers.text.ages import round_age
 
 
 def test_lag_is_measured_from_when_the_replica_was_last_caught_up() -> None:
@@ -40,6 +41,8 @@ def test_long_history_is_pruned_and_stays_ordered() -> None:
         (3.27, 3.0),
         (59.9, 55.0),
         (61.0, 60.0),
+        (24 * 60 + 30.0, 24 * 60.0),
+        (84 * 60 + 30.0, 84 * 60.0),
         (3601.0, 3600.0),
         (90_000.0, 90_000.0),
     ],
