@@ -120,3 +120,30 @@ def test_other_roles_are_denied(
         client.post(LIST_URL, {"action": "disable", "selected": "local/guest"}, follow=True).status_code
         == 403
     )
+
+
+NEW_USER = {
+    "user": "app",
+    "password": " a secret ",
+    "vhost": "/",
+    "configure": "",
+    "write": ".*",
+    "read": "^app",
+}
+
+
+def test_added_user_is_limited_to_one_virtual_host(admin: Client, row: Cluster, fake: FakeCluster) -> None:
+    assert admin.post(f"{LIST_URL}add/", {**NEW_USER, "cluster": row.pk}).headers["Location"] == LIST_URL
+    assert fake.administration().passwords["app"] == " a secret "
+    (permission,) = fake.administration().permissions(user="app")
+    assert (permission.vhost, permission.configure, permission.read) == ("/", "", "^app")
+    assert set(Operation.objects.values_list("kind", flat=True)) == {"set-broker-user", "set-permission"}
+    assert "a secret" not in str([*Operation.objects.values(), *Event.objects.values()])
+
+
+@pytest.mark.parametrize("mistake", [{"vhost": "typo"}, {"read": "("}, {"user": "shop"}])
+def test_invalid_new_user_changes_nothing(admin: Client, row: Cluster, mistake: dict[str, str]) -> None:
+    html = admin.post(f"{LIST_URL}add/", {**NEW_USER, "cluster": row.pk, **mistake}).content.decode()
+    assert "errornote" in html
+    assert "a secret" not in html
+    assert not Operation.objects.exists()
