@@ -180,7 +180,7 @@ def diagnose(queue: Queue, consumers: Sequence[Consumer] | None, history: Histor
         redeliver_rate=queue.redeliver_rate or None,
         rate_limit=queue.delivery_rate_limit,
         prefetch=max((consumer.prefetch for consumer in active), default=0) or None,
-        stuck_consumer=_describe_stuck(stuck[0]) if stuck else None,
+        stuck_consumer=_describe_stuck(stuck[0], queue) if stuck else None,
         stuck_count=len(stuck) or None,
         is_single_active=queue.arguments.get("x-single-active-consumer") is True
         or any(consumer.exclusive for consumer in active),
@@ -419,10 +419,10 @@ def _max_processing_s(consumer: Consumer) -> float:
     return min(from_rate_s, consumer.processing_time.p95 if consumer.processing_time else math.inf)
 
 
-def _describe_stuck(consumer: Consumer) -> StuckConsumer:
-    held_s = max(
-        consumer.oldest_age or 0.0, consumer.processing_time.p50 if consumer.processing_time else 0.0
-    )
+def _describe_stuck(consumer: Consumer, queue: Queue) -> StuckConsumer:
+    # The median describes settled messages, which can have been older than any that the queue still has.
+    median_s = consumer.processing_time.p50 if consumer.processing_time else 0.0
+    held_s = max(consumer.oldest_age or 0.0, min(median_s, queue.oldest_age or math.inf))
     # Clients choose these names, and one that the database rejects would stop every evaluation.
     return StuckConsumer(
         escape_for_storage(consumer.label),

@@ -15,7 +15,7 @@ from django.utils.translation import gettext_noop as _
 from brokers.domain.types import DiscardReason, QueueKey
 from brokers.features.clusters.views.overview import SuggestedAction
 from brokers.models import Cluster
-from brokers.text.formatting import duration, number, rate, rate_limit
+from brokers.text.formatting import age, duration, number, rate, rate_limit
 from monitoring.diagnosis.causes import HEALTHY_CAUSES, Cause, Diagnosis
 
 logger = logging.getLogger(__name__)
@@ -195,8 +195,8 @@ def _per_second(value: float) -> str:
 _EVIDENCE: Final[tuple[tuple[str, str, Callable[[Any], str]], ...]] = (
     ("name", _("Stuck consumer"), str),
     ("unacked", _("Messages it holds"), number),
-    ("held_s", _("Held for at least (includes prefetch wait)"), duration),
-    ("lag_s", _("Lag"), duration),
+    ("held_s", _("Held for at least (includes prefetch wait)"), age),
+    ("lag_s", _("Lag"), age),
     ("error_queue_share", _("Error queue ratio"), "{:.0%}".format),
     ("retry_share", _("Retries among new messages"), "{:.0%}".format),
     ("max_retries", _("Most retries of a message"), number),

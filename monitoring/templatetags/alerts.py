@@ -10,13 +10,14 @@ from zoneinfo import ZoneInfo
 
 from django import template
 from django.core.cache import caches
+from django.http import QueryDict
 from django.urls import reverse
 from django.utils import timezone
 from django.utils.formats import date_format
 from django.utils.translation import get_language
 from django.utils.translation import gettext as _
 
-from brokers.features.clusters.views.overview import SuggestedAction
+from brokers.features.clusters.views.overview import OverviewPage, SuggestedAction
 from brokers.framework.live.charts import Annotation, Chart
 from brokers.framework.live.page import Page
 from brokers.framework.live.problems import Problem, find_problems
@@ -197,7 +198,10 @@ def health_summary(context: template.Context, cluster: Cluster, state: State) ->
         and (not (group.alert.silenced or group.alert.clear_since) or _key(group) in live_groups)
     ]
     other_count = len(groups) - len(current)
-    queue_alerts = find_queue_alerts(context["page"], state).values()
+    page = context.get("page") or OverviewPage(
+        cluster, "", {}, QueryDict()
+    )  # The list of clusters has no page.
+    queue_alerts = find_queue_alerts(page, state).values()
     live_subjects = {
         alert.subject for group in live_groups.values() for alert in (group.alert, *group.effects)
     }
@@ -209,7 +213,7 @@ def health_summary(context: template.Context, cluster: Cluster, state: State) ->
     # Problems that the user may not read are still counted, because the user can see the live state.
     can_view_all = cluster.can_view_all(VIEW_ALERTS)
     listed = [group for group in current if group.alert.pk or can_view_all][:MAX_OVERVIEW_ALERTS]
-    _diagnose_unsaved(context["page"], [group.alert for group in listed])
+    _diagnose_unsaved(page, [group.alert for group in listed])
     return HealthSummary(
         listed,
         [group for group in current if group not in listed],

@@ -204,6 +204,7 @@ ADMIN_URLS: Final = (
     "/admin/accounts/apitoken/",
     "/admin/auth/group/",
     "/admin/brokers/brokeruser/",
+    "/admin/brokers/brokeruser/add/",
     "/admin/brokers/cluster/",
     "/admin/brokers/messageschema/",
     "/admin/brokers/operation/",

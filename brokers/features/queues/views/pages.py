@@ -55,7 +55,7 @@ TABLE: Final = Table[Queue](
     (
         Column("name", gettext_lazy("Queue"), lambda queue: (queue.name.casefold(), queue.name, queue.vhost)),
         Column("vhost", gettext_lazy("Virtual host"), lambda queue: queue.vhost, shown=False),
-        Column("state", gettext_lazy("Condition"), lambda queue: _urgency(queue)),
+        Column("state", gettext_lazy("Health"), lambda queue: _urgency(queue)),
         Column("overdue", gettext_lazy("Lag"), lambda queue: _sort_value(queue.lag), numeric=True),
         Column(
             "dead_letters", gettext_lazy("Dead letters"), lambda queue: 0, numeric=True
