@@ -59,7 +59,7 @@ def _condition(slug: str, condition: Condition) -> SafeString:
     badge = status(condition.status, condition.label)
     if condition.alert:
         badge = format_html('<a href="{}">{}</a>', reverse("alert", args=(slug, condition.alert)), badge)
-    return format_html('<td class="condition">{}</td>', badge)
+    return format_html('<td><span class="name condition" title="{}">{}</span></td>', condition.label, badge)
 
 
 def _dead_letters(slug: str, dead_letters: DeadLetterCount) -> SafeString:

@@ -58,7 +58,7 @@ for formatter in (condition, format_metric_value, rule_name, scope, format_rule_
 
 TONES: Final = {Severity.CRITICAL: "bad", Severity.WARNING: "warn", Severity.INFO: "plain"}
 SYMBOLS: Final = {"bad": "■", "warn": "▲", "plain": "●"}
-MAX_OVERVIEW_ALERTS: Final = 6
+MAX_OVERVIEW_ALERTS: Final = 5
 """Maximum alerts on the overview. More would not fit on a laptop's screen."""
 MAX_TIMELINE_ENTRIES: Final = 12
 OVERDUE_CACHE_S: Final = 5
@@ -88,6 +88,7 @@ class HealthSummary:
     other_count: int
     """The number of groups that are silenced, recovering or informational, and therefore not listed."""
     has_silenced_queues: bool
+    """If no problem is listed: whether a queue has one that is silenced, itself or through its cause."""
 
     @property
     def count(self) -> int:
@@ -205,10 +206,13 @@ def health_summary(context: template.Context, cluster: Cluster, state: State) ->
     live_subjects = {
         alert.subject for group in live_groups.values() for alert in (group.alert, *group.effects)
     }
+    firing_pks = {group.alert.pk for group in stored_groups}
     current += [
         filters.AlertGroup(alert)
         for alert in sorted(queue_alerts, key=lambda alert: alert.subject)
-        if status_of(alert) == "pending" and not alert.cause_id and alert.subject not in live_subjects
+        if status_of(alert) == "pending"
+        and alert.cause_id not in firing_pks
+        and alert.subject not in live_subjects
     ]
     # Problems that the user may not read are still counted, because the user can see the live state.
     can_view_all = cluster.can_view_all(VIEW_ALERTS)
@@ -219,7 +223,7 @@ def health_summary(context: template.Context, cluster: Cluster, state: State) ->
         [group for group in current if group not in listed],
         [*find_problems(state), *_evaluation_problems()],
         other_count,
-        any(alert.silenced and not alert.clear_since for alert in queue_alerts),
+        any(alert.status not in ("info", "recovering") for alert in queue_alerts),
     )
 
 
@@ -264,8 +268,14 @@ def next_step(cluster: Cluster, alert: Alert) -> tuple[str, list[SuggestedAction
     """Return the advice of the alert's diagnosis, if it has one, and the most useful action."""
     advice, actions = "", remedies(alert, cluster)
     if report := Report.from_json(alert.diagnosis):
-        advice = report.explain(is_about_dead_letters=alert.rule.metric == "dead_letter_rate")[1]
-        actions = report.actions(cluster, queue_of_subject(alert.subject)) or actions
+        is_about_dead_letters = alert.rule.metric == "dead_letter_rate"
+        advice = report.explain(is_about_dead_letters=is_about_dead_letters)[1]
+        queue = queue_of_subject(alert.subject)
+        if is_about_dead_letters and (names := report.diagnosis.dead_letter_queues):
+            url = reverse("dead-letter-queue", args=(cluster.slug, queue[0], names[0]))
+            actions = [SuggestedAction(_("View dead letters"), url)]
+        elif report.has_cause:
+            actions = report.actions(cluster, queue) or actions
     return advice, actions[:1]
 
 

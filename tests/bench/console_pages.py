@@ -149,7 +149,8 @@ def latencies(
 
 _MESSAGES = re.compile(r'id="queue-messages"[^>]*>([^<]*)<')
 _ALL_ROWS = '<tbody id="queue-rows"'
-_ROW = re.compile(r'<tr id="([^"]+)".*?<td class="num[^"]*">([^<]*)</td>', re.DOTALL)
+_ROW = re.compile(r'<tr id="([^"]+)"(?:.*?<td class="num[^"]*">){3}([^<]*)</td>', re.DOTALL)
+"""A row's ID and its ready messages, which follow the lag and the dead letters."""
 
 
 def _rows(text: str, by_id: dict[str, str]) -> Iterator[tuple[str, int]]:

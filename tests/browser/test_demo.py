@@ -82,10 +82,10 @@ def test_the_first_screen_shows_the_cluster_and_leads_to_the_tour(overview: Page
     page = overview
     page.set_viewport_size({"width": 1280, "height": 800})
     tour = page.get_by_role("link", name="Take the tour")
-    for element in (tour, page.locator("#totals"), page.get_by_role("group", name="Nodes table")):
+    for element in (tour, page.locator("#totals"), page.locator("#health-summary")):
         expect(element).to_be_in_viewport(ratio=1)
     expect(page.get_by_role("columnheader", name="Replicas")).to_be_in_viewport()
-    expect(page.locator("[data-chart=rates]")).to_be_in_viewport(ratio=0.5)
+    expect(page.locator("#totals dt")).to_have_text(["Queues", "Replicas", "Lag", "Dead letters"])
     tour.click()
     expect(page.locator(".demo-steps")).to_be_in_viewport(ratio=1)
 

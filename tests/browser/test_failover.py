@@ -181,7 +181,7 @@ def test_focus_and_selection_survive_live_updates(console: Console, page: Page) 
     page.goto(f"{console.url}/clusters/local/queues/?q=focus")
     link = page.get_by_role("link", name="focus", exact=True)
     link.focus()
-    cell = page.locator("#queue-rows td.num").first
+    cell = page.locator("#queue-rows td.num").nth(2)
     with Publisher(port, "focus"):
         expect(cell).not_to_have_text("0")
         shown = cell.inner_text()
@@ -210,7 +210,7 @@ def test_search_as_you_type_keeps_focus_and_updates_results_live(console: Consol
     expect(page).to_have_url(re.compile(r"\?q=zebra.t"))
     # Live updates now follow the new view.
     with Publisher(port, "zebra.two"):
-        expect(rows.locator("td.num").first).not_to_have_text("0")
+        expect(rows.locator("td.num").nth(2)).not_to_have_text("0")
     declare(port, "zebra.three")
     expect(rows).to_have_count(2)
 

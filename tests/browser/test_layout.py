@@ -77,7 +77,7 @@ def test_rows_are_not_reordered_while_the_pointer_is_over_the_table(console: Con
     expect(names).to_have_text(["rows.first", "rows.second"])
     names.first.hover()
     with Publisher(port, "rows.second"):
-        expect(page.locator("#queue-rows tr").nth(1).locator("td.num").first).not_to_have_text("0")
+        expect(page.locator("#queue-rows tr").nth(1).locator("td.num").nth(2)).not_to_have_text("0")
         expect(names).to_have_text(["rows.first", "rows.second"])
         page.get_by_role("heading", name="Queues").hover()
         expect(names).to_have_text(["rows.second", "rows.first"])

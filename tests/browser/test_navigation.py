@@ -90,12 +90,13 @@ def test_charts_become_interactive_and_update_live(console: Console, page: Page)
     end = chart.locator(".plot svg").get_attribute("data-end")
     expect(chart.locator(".plot svg")).not_to_have_attribute("data-end", end or "")
     with page.expect_response(re.compile(r"series\.json\?.*range=1h")):
-        chart.get_by_role("button", name="1 h").click()
+        page.get_by_role("button", name="1 h").click()
     chart.get_by_text("Show as table").click()
     expect(chart.locator("table")).to_contain_text("Published", ignore_case=True)
     page.reload()  # the selected range must be in the URL
     for figure in (chart, page.locator("figure[data-chart=depth]")):
-        expect(figure.get_by_role("button", name="1 h")).to_have_attribute("aria-pressed", "true")
+        expect(figure).to_have_attribute("data-range", "1h")
+    expect(page.get_by_role("button", name="1 h")).to_have_attribute("aria-pressed", "true")
 
 
 def test_mobile_layout_has_a_menu_button_and_no_horizontal_overflow(

@@ -193,7 +193,8 @@ def test_the_collector_drops_a_metric_that_becomes_unknown() -> None:
 
 def test_pages_and_metrics_show_no_false_zero(viewer: Client, fake: FakeCluster) -> None:
     fake.queues = {("/", "hello"): without_statistics("hello")}
-    assert "<dt>Consumers</dt><dd>\N{EN DASH}</dd>" in page(viewer)
+    assert page(viewer).count("<dd>\N{EN DASH}</dd>") == 2  # The lag and the dead letters.
+    assert "Ready \N{EN DASH}" in page(viewer)
     assert "no consumers." not in page(viewer, CONSUMERS_PATH)
     assert "backlogs are unknown" in page(viewer, "lag/")
     assert "hello" in page(viewer, "queues/?sort=-consumers")

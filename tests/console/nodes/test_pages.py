@@ -183,13 +183,13 @@ def test_overview_reports_unbalanced_leaders(viewer: Client, fake: FakeCluster) 
     assert "node1 7, node2 1, node3 1" in get_html(viewer, "")
 
 
-def test_backlogs_are_sorted_by_oldest_message(viewer: Client, fake: FakeCluster) -> None:
+def test_overview_shows_the_longest_lag(viewer: Client, fake: FakeCluster) -> None:
     fake.put(
         queue("young", ready=900, messages=900, oldest_age=2.0, consumers=1, ack_rate=10.0),
-        queue("old", ready=3, oldest_age=7300.0),
+        queue("old", ready=3, messages=3, oldest_age=7300.0),
+        queue("old.dead", ready=3, messages=3, oldest_age=9000.0),
     )
-    html = get_html(viewer, "").split('id="backlogs"')[1].split("</section>")[0]
-    assert html.index("old") < html.index("young")
-    assert "no consumers" in html
-    assert "1 min 30 s" in html
+    html = get_html(viewer, "").split('id="totals"')[1].split("</dl>")[0]
+    assert ">old</a>" in html
+    assert "2 h 1 min" in html
     assert Lag(queue("x", messages=5, publish_rate=2.0), 2.0).drains_in == math.inf

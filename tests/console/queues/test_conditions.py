@@ -30,7 +30,9 @@ def get_summary(client: Client) -> str:
 
 
 def list_names(client: Client, query: str = "") -> list[str]:
-    return re.findall(r'<a class="name"[^>]*>([^<]+)', client.get(f"{URL}queues/?{query}").content.decode())
+    return re.findall(
+        r'<a class="name".*?>([^<>]+)</a>', client.get(f"{URL}queues/?{query}").content.decode()
+    )
 
 
 def test_problem_count_equals_listed_plus_omitted(viewer: Client, row: Cluster) -> None:
@@ -38,8 +40,8 @@ def test_problem_count_equals_listed_plus_omitted(viewer: Client, row: Cluster) 
         create_lagging_alert(row, f"queue{number}", silenced=number < 2)
     html = get_summary(viewer)
     assert "8 problems" in html
-    assert html.count('class="problem"') == 6
-    assert "Show 2 more" in html
+    assert html.count('class="problem"') == 5
+    assert "Show 3 more" in html
 
 
 def test_pending_alert_is_listed_with_its_action(viewer: Client, row: Cluster) -> None:

@@ -69,7 +69,7 @@ def test_selected_columns_are_shown_and_preserved(viewer: Client, fake: FakeClus
     fake.put(queue("hello", bytes=4096, policy="ha", messages=3, oldest_age=61.0, exclusive=True))
     html = get_html(viewer, "queues", query="?columns=name.size.policy.oldest.type.vhost&q=hello")
     assert "4.0 KiB" in html
-    assert "1 min 1 s" in html
+    assert ">1 min<" in html
     assert ">ha<" in html
     assert "replicated, exclusive" in html
     # the selection includes vhost

@@ -143,7 +143,7 @@ def test_queue_page_shows_metrics_replicas_and_the_last_failover(viewer: Client,
     ):
         assert metric in text
     assert "Size 5.0 MiB" in text
-    assert "Oldest 1 min 15 s" in text
+    assert "Oldest 1 min" in text
     assert "1,234 entries" in text
     assert "node3 ■ down unknown" in text
     assert "Last leader change: node2 → node1 (crash)" in text

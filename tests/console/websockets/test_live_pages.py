@@ -137,7 +137,7 @@ def test_queue_page_is_affected_only_by_its_own_queue(row: Cluster, fake: FakeCl
 
 
 def test_equivalent_views_have_the_same_canonical_url(row: Cluster) -> None:
-    assert queues_page(row, "page=1&sort=name&q=+&x=y").url == "/clusters/local/queues/"
+    assert queues_page(row, "page=1&sort=state&q=+&x=y").url == "/clusters/local/queues/"
     assert queues_page(row, "sort=-ready&q=a b").url == queues_page(row, "q=a+b&sort=-ready&page=01").url
 
 

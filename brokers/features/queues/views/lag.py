@@ -181,7 +181,7 @@ def find_growing(state: State) -> dict[QueueKey, float]:
     def compute() -> Iterator[tuple[QueueKey, float]]:
         for queue in state.queue_index.all(HAS_READY_MESSAGES):
             is_late = queue.ready_count.known_part > MIN_LAG_S * (queue.deliver_rate or 0.0)
-            if not is_late or queue.lag == 0 or queue.is_delay_queue or queue.is_paused:
+            if not is_late or queue.lag == 0 or queue.is_delay_queue:
                 continue
             if rate := steady_growth_rate(state.depths(queue.key)[:-1]):  # The last step is incomplete.
                 yield queue.key, rate

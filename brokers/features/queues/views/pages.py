@@ -69,10 +69,20 @@ TABLE: Final = Table[Queue](
             shown=False,
         ),
         Column("ready", gettext_lazy("Ready"), lambda queue: _sort_value(queue.ready), numeric=True),
-        Column("unacked", gettext_lazy("Unacked"), lambda queue: _sort_value(queue.unacked), numeric=True),
+        Column(
+            "unacked",
+            gettext_lazy("Unacked"),
+            lambda queue: _sort_value(queue.unacked),
+            numeric=True,
+            shown=False,
+        ),
         Column("trend", gettext_lazy("Last 5 min"), lambda queue: _sort_value(queue.messages), numeric=True),
         Column(
-            "publish", gettext_lazy("Incoming"), lambda queue: _sort_value(queue.publish_rate), numeric=True
+            "publish",
+            gettext_lazy("Incoming"),
+            lambda queue: _sort_value(queue.publish_rate),
+            numeric=True,
+            shown=False,
         ),
         Column(
             "deliver",
