@@ -134,8 +134,8 @@ def test_actions_of_a_long_problem_stay_on_one_line(console: Console, page: Page
     sign_in(page, console, "operator")
     page.locator("main").evaluate(
         "(main, html) => main.insertAdjacentHTML('afterbegin', html)",
-        f"<ul id=long class=problems><li><span>warning</span><a>{'A long description. ' * 20}</a>"
-        "<span class=since>since 2026-01-01 00:00:00 UTC</span>"
+        "<ul id=long class=problems><li class=problem><span>warning</span>"
+        f"<div class=problem-text><a>{'A long description. ' * 20}</a></div>"
         "<a class=button>View consumers</a><a class=button>Acknowledge…</a></li></ul>",
     )
     first, last = page.locator("#long .button").evaluate_all("(all) => all.map((link) => link.offsetTop)")

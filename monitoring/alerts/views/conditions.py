@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
+from django.db.models import Q
 from django.utils import timezone
 
 from brokers.domain.types import QueueKey
@@ -44,9 +45,10 @@ def find_queue_alerts(page: Page, state: State) -> dict[QueueKey, Alert]:
 def _read_alerts(cluster: Cluster) -> dict[QueueKey, Alert]:
     alerts = Alert.objects.visible_in(cluster).filter(resolved=None, subject_kind="queue")
     alerts = alerts.exclude(state=Alert.State.PENDING, rule__duration__gt=MAX_PENDING_S)
-    # A node failure raises these for thousands of queues, whose own state already shows it.
+    # Elections and node failures raise these for thousands of queues, whose own state is more current.
     alerts = alerts.exclude(
-        cause__isnull=False, rule__metric__in=("has_leader", "replicas_missing", "replica_lag_seconds")
+        Q(cause__isnull=False) | Q(state=Alert.State.PENDING),
+        rule__metric__in=("has_leader", "replicas_missing", "replica_lag_seconds"),
     )
     worst_last = sorted(
         alerts.prefetch_related("rule"), key=lambda alert: (-RANKS[status_of(alert)], not alert.cause_id)

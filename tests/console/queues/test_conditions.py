@@ -46,6 +46,7 @@ def test_problem_count_equals_listed_plus_omitted(viewer: Client, row: Cluster) 
 
 def test_pending_alert_is_listed_with_its_action(viewer: Client, row: Cluster) -> None:
     create_alert(row, "queue-without-consumers", "hello", "queue", "Idle.", state="pending", fired=None)
+    create_alert(row, "queue-without-leader", "orders", "queue", "Electing.", state="pending", fired=None)
     assert "Cluster is healthy" in get_summary(viewer)
     diagnosis = {"cause": "too_few_consumers", "at": 0}
     create_alert(
