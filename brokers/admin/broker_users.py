@@ -159,7 +159,7 @@ class BrokerUserAdmin(admin.ModelAdmin):
     @method_decorator(sensitive_post_parameters("password"))
     def add_view(self, request: HttpRequest, form_url: str = "", extra_context: Any = None) -> HttpResponse:
         """Create a user that has permissions in one virtual host."""
-        form = AddBrokerUserForm(request.POST or None)
+        form: Any = AddBrokerUserForm(request.POST or None)  # The stubs of AdminForm require a ModelForm.
         if form.is_valid():
             try:
                 _add_user(request, form.cleaned_data)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Final
+from typing import Any, Final
 
 from brokers.adapters.interfaces.dead_letters import DeadLetterQueue
 from brokers.domain.counts import UNKNOWN, ZERO, Count
@@ -46,7 +46,7 @@ class Condition:
 
 
 def find_alert_conditions(page: Page, state: State) -> dict[QueueKey, Condition]:
-    responses = queue_conditions_requested.send(Page, page=page, state=state)
+    responses: list[tuple[Any, Any]] = queue_conditions_requested.send(Page, page=page, state=state)
     return {key: condition for _, conditions in responses for key, condition in conditions.items()}
 
 
