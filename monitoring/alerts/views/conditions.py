@@ -7,6 +7,7 @@ from typing import Any, Final
 from django.db.models import Q
 from django.utils import timezone
 
+from brokers.adapters.interfaces.dead_letters import DeadLetterQueue
 from brokers.domain.types import QueueKey
 from brokers.features.queues.views.lag import find_growing
 from brokers.framework.live.conditions import RANKS, Condition, find_dead_letters
@@ -39,7 +40,9 @@ def find_queue_alerts(page: Page, state: State) -> dict[QueueKey, Alert]:
     explained = {row.key for key in alerts for row in routes.get(key, ())}
     explained |= {key for key, alert in alerts.items() if alert.status not in ("info", "recovering")}
     rates = {key: rate for key, rate in growing.items() if key not in explained}
-    return alerts | page.memoize("growth alerts", lambda: _build_growth_alerts(page.cluster, rates), rates)
+    return alerts | page.memoize(
+        "growth alerts", lambda: _build_growth_alerts(page.cluster, rates, routes), rates
+    )
 
 
 def _read_alerts(cluster: Cluster) -> dict[QueueKey, Alert]:
@@ -56,9 +59,21 @@ def _read_alerts(cluster: Cluster) -> dict[QueueKey, Alert]:
     return {queue_of_subject(alert.subject): alert for alert in worst_last}
 
 
-def _build_growth_alerts(cluster: Cluster, rates: dict[QueueKey, float]) -> dict[QueueKey, Alert]:
+def _build_growth_alerts(
+    cluster: Cluster, rates: dict[QueueKey, float], routes: dict[QueueKey, list[DeadLetterQueue]]
+) -> dict[QueueKey, Alert]:
     rule, now = BUILTIN_RULES["queue-growing"].rule, timezone.now()
-    silences = Silence.objects.visible_in(cluster).filter(ends__gt=now)
+    silences = (
+        Silence.objects.visible_in(cluster).filter(starts__lte=now, ends__gt=now).select_related("rule")
+    )
+    # Several rules report a backlog. Silencing one for a specific queue accepts its growth and its dead letters.
+    accepted = {item.subject for item in silences if item.rule and item.rule.needs_diagnosis}
+    accepted |= {
+        subject_of_queue(*row.key)
+        for key in routes
+        if subject_of_queue(*key) in accepted
+        for row in routes[key]
+    }
     suppressions = [*silences, *MaintenanceWindow.objects.visible_in(cluster)]
     rule = Rule.objects.visible_in(cluster).filter(slug=rule.slug).first() or rule
     alerts = {
@@ -66,7 +81,9 @@ def _build_growth_alerts(cluster: Cluster, rates: dict[QueueKey, float]) -> dict
     }
     for alert in alerts.values():
         alert.state = Alert.State.PENDING
-        alert.silenced = any(item.is_active(now) and item.covers(alert) for item in suppressions)
+        alert.silenced = alert.subject in accepted or any(
+            item.is_active(now) and item.covers(alert) for item in suppressions
+        )
     return alerts
 
 

@@ -19,7 +19,7 @@ from brokers.models import Cluster
 from brokers.text.ages import round_age
 from brokers.text.formatting import age
 from monitoring.models import Silence
-from tests.console.alert_factories import create_alert, create_lagging_alert
+from tests.console.alert_factories import create_alert, create_lagging_alert, get_builtin_rule
 from tests.console.fakes.cluster import FakeCluster, queue
 
 URL = "/clusters/local/"
@@ -68,7 +68,9 @@ def test_growing_backlog_is_a_problem_without_an_alert(
         state.sample()
     assert re.search("orders is growing.*no consumers", get_summary(viewer))
     assert list_names(viewer)[0] == "orders"
-    Silence.objects.create(subject="orders", ends=timezone.now() + timedelta(hours=1))
+    Silence.objects.create(
+        rule=get_builtin_rule("queue-backlog"), subject="orders", ends=timezone.now() + timedelta(hours=1)
+    )
     assert "No unexpected problems" in get_summary(viewer)
 
 
