@@ -73,7 +73,7 @@ def test_rows_are_not_reordered_while_the_pointer_is_over_the_table(console: Con
     declare(port, "rows.second")
     sign_in(page, console, "viewer")
     page.goto(f"{console.url}/clusters/local/queues/?q=rows.&sort=-ready")
-    names = page.locator("#queue-rows .name")
+    names = page.locator("#queue-rows th .name")
     expect(names).to_have_text(["rows.first", "rows.second"])
     names.first.hover()
     with Publisher(port, "rows.second"):
@@ -103,7 +103,7 @@ def test_columns_keep_their_width_while_values_change(console: Console, page: Pa
     page.set_viewport_size({"width": 1920, "height": 900})
     sign_in(page, console, "viewer")
     page.goto(f"{console.url}/clusters/local/queues/?q=steady&columns=name.ready.oldest.size")
-    expect(page.locator("#queue-rows .name")).to_have_text("steady")
+    expect(page.locator("#queue-rows th .name")).to_have_text("steady")
     widths = page.evaluate(COLUMN_WIDTHS_SCRIPT)
     # One update fills the empty "Oldest" column and makes the size wider than its heading.
     with channel_on(console.cluster, "node1") as channel:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from heapq import nlargest
+from operator import itemgetter
 from typing import Any, Final
 
 from django.db.models import Q
@@ -20,6 +22,8 @@ from monitoring.alerts.views.rule_descriptions import rule_name
 from monitoring.models import Alert, MaintenanceWindow, Rule, Silence
 from monitoring.timeseries.subject import queue_of_subject, subject_of_queue
 
+MAX_GROWTH_ALERTS: Final = 100
+"""Every page load builds these alerts, so slower backlogs beyond this number wait for the rule evaluation."""
 MAX_PENDING_S: Final = 600
 """A rule that waits longer describes a state that is normal for a while, so its pending alerts are not shown."""
 
@@ -39,7 +43,8 @@ def find_queue_alerts(page: Page, state: State) -> dict[QueueKey, Alert]:
     routes = find_dead_letters(page, state).routes
     explained = {row.key for key in alerts for row in routes.get(key, ())}
     explained |= {key for key, alert in alerts.items() if alert.status not in ("info", "recovering")}
-    rates = {key: rate for key, rate in growing.items() if key not in explained}
+    unexplained = (item for item in growing.items() if item[0] not in explained)
+    rates = dict(nlargest(MAX_GROWTH_ALERTS, unexplained, key=itemgetter(1)))
     return alerts | page.memoize(
         "growth alerts", lambda: _build_growth_alerts(page.cluster, rates, routes), rates
     )
