@@ -61,7 +61,7 @@ def test_dead_letter_queues_and_causes_are_listed(viewer: Client, dead_letters: 
     html = viewer.get(DEAD_LETTERS_URL).content.decode()
     assert f'href="{QUEUE_URL}"' in html
     assert "orders" in html
-    assert "1 min 30 s" in html
+    assert ">1 min<" in html
     html = viewer.get(QUEUE_URL).content.decode()
     assert "?preview=1" in html
     assert "<b>8</b> messages with <b>2</b> causes" in html

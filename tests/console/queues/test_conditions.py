@@ -104,7 +104,7 @@ def test_only_helper_queues_without_problems_are_folded(
     assert {name for _, name in fake.queues} - set(list_names(operator)) == {"celeryev.a"}
     assert all("celeryev.a" in list_names(operator, query) for query in ("q=celery", "helpers=show"))
     assert 'name="filters" value="helpers=hide"' in operator.get(f"{URL}queues/").content.decode()
-    plan = operator.get(f"{URL}queues/purge/", {"all": "1", "filters": "helpers=hide"}).content.decode()
+    plan = operator.get(f"{URL}queues/delete/", {"all": "1", "filters": "helpers=hide"}).content.decode()
     assert "hello" in plan
     assert "celeryev" not in plan
 

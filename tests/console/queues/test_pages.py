@@ -142,7 +142,7 @@ def test_consumer_page_identifies_stuck_consumers(viewer: Client, fake: FakeClus
     fake.put(queue("hello", messages=13, unacked=13, consumers=2))
     text = plain_text(get_html(viewer, "queue-consumers", "/", "hello"))
     assert "Diagnosis: Consumer dead-slow is stuck." in text
-    assert "dead-slow ■ stuck 10 of 10 \N{EN DASH} 1 min 15 s" in text
+    assert "dead-slow ■ stuck 10 of 10 \N{EN DASH} 1 min" in text
     assert text.index("dead-slow") < text.index("quick")
     assert "elsewhere" not in text
     assert "This queue has no consumers" in plain_text(
