@@ -417,6 +417,7 @@ def _to_group_member(key: int, alert: Alert, cause_key: int | None) -> GroupMemb
         fired=_to_timestamp(alert.refired or alert.fired),
         cleared=_to_timestamp(alert.clear_since or alert.resolved),
         is_flapping=alert.flapping,
+        refusals=descriptions.list_alert_refusals(alert),
         vhost=alert.vhost,
         queue=alert.queue,
         diagnosis=report.diagnosis if report else None,
