@@ -43,7 +43,7 @@ def fill(console: Console) -> None:
 def test_dead_letters_are_grouped_escaped_and_exported(console: Console, page: Page, tmp_path: Path) -> None:
     fill(console)
     sign_in(page, console, "operator")
-    page.get_by_role("link", name="Dead letters", exact=True).click()
+    page.get_by_role("link", name="Dead letters", exact=True).first.click()
     page.get_by_role("link", name="crates.dead", exact=True).click()
     groups = page.locator("#dead-letter-groups tbody tr")
     expect(groups).to_have_count(2)

@@ -30,7 +30,7 @@ def leader(page: Page) -> str:
 
 
 def open_queue(page: Page, console: Console, name: str) -> None:
-    page.get_by_role("link", name="Queues", exact=True).click()
+    page.get_by_role("link", name="Queues", exact=True).first.click()
     page.get_by_role("link", name=name, exact=True).click()
     expect(page.get_by_role("heading", name=name, exact=True)).to_be_visible()
     # A reload would remove this marker: the page must update in place from here on.
@@ -195,7 +195,7 @@ def test_search_as_you_type_keeps_focus_and_updates_results_live(console: Consol
     for name in ("zebra.one", "zebra.two"):
         declare(port, name)
     sign_in(page, console, "viewer")
-    page.get_by_role("link", name="Queues", exact=True).click()
+    page.get_by_role("link", name="Queues", exact=True).first.click()
     rows = page.locator("#queue-rows tr")
     # A key pressed before the page has loaded would go to the previous page.
     expect(page.get_by_role("heading", name="Queues", exact=True)).to_be_visible()

@@ -68,7 +68,7 @@ def test_find_a_message_and_redrive_one_customers_dead_letters(
     expect(rows.filter(has_text="dead-lettered")).to_contain_text("c-23")
     assert take_click_count() <= MAX_CLICKS
 
-    page.get_by_role("link", name="Dead letters", exact=True).click()
+    page.get_by_role("link", name="Dead letters", exact=True).first.click()
     page.get_by_role("link", name="till.dead", exact=True).click()
     page.get_by_label("Search messages").fill("customer=c-23")
     page.keyboard.press("Enter")
@@ -85,7 +85,7 @@ def test_find_a_message_and_redrive_one_customers_dead_letters(
         assert take_click_count() <= MAX_CLICKS
 
         page.goto(f"{console.url}/clusters/local/")
-        page.get_by_role("link", name="Dead letters", exact=True).click()
+        page.get_by_role("link", name="Dead letters", exact=True).first.click()
         page.get_by_role("link", name="till.dead", exact=True).click()
         page.get_by_role("link", name="Edit or redrive…").first.click()
         page.locator("[name=payload]").fill('{"customer": "c-23"}')

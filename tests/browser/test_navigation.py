@@ -108,7 +108,7 @@ def test_mobile_layout_has_a_menu_button_and_no_horizontal_overflow(
     sign_in(page, console, "viewer")
     expect(page.locator("#sidebar")).to_be_hidden()
     page.get_by_role("button", name="Menu").click()
-    page.get_by_role("link", name="Queues", exact=True).click()
+    page.get_by_role("link", name="Queues", exact=True).first.click()
     expect(page.get_by_role("heading", name="Queues", exact=True)).to_be_visible()
     assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")
     expect(page.locator("html")).to_have_attribute("data-zone", "Asia/Shanghai")

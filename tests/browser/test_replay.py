@@ -35,7 +35,7 @@ def fill(console: Console) -> None:
 def test_history_replay_and_drill(console: Console, page: Page) -> None:
     fill(console)
     sign_in(page, console, "operator")
-    page.get_by_role("link", name="Queues", exact=True).click()
+    page.get_by_role("link", name="Queues", exact=True).first.click()
     page.get_by_role("link", name=QUEUE, exact=True).click()
 
     page.get_by_role("link", name="History", exact=True).click()

@@ -22,7 +22,7 @@ def test_find_the_failing_task_and_its_trace(console: Console, page: Page) -> No
     dead_letter_tasks(console.cluster.node("node1").amqp, "tasks", "tasks.dead")
     sign_in(page, console, "viewer")
     with at_most_clicks(page, 4):
-        page.get_by_role("link", name="Dead letters", exact=True).click()
+        page.get_by_role("link", name="Dead letters", exact=True).first.click()
         page.get_by_role("link", name="tasks.dead", exact=True).click()
         groups = page.locator("#dead-letter-groups tbody tr")
         expect(groups).to_contain_text(["shop.v2.charge", "shop.mail"])
@@ -54,7 +54,7 @@ def test_find_the_exception_in_an_error_queue(console: Console, page: Page) -> N
         channel.basic_publish("", "sales.error", b"{}", pika.BasicProperties(headers=headers))
     sign_in(page, console, "viewer")
     with at_most_clicks(page, 3):
-        page.get_by_role("link", name="Dead letters", exact=True).click()
+        page.get_by_role("link", name="Dead letters", exact=True).first.click()
         page.get_by_role("link", name="sales.error", exact=True).click()
         expect(page.locator("#dead-letter-groups")).to_contain_text(
             "System.TimeoutException: <b>no answer</b>"

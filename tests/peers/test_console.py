@@ -52,7 +52,7 @@ def _operate(console: Console, rabbit: RabbitCluster) -> None:
 
         page.get_by_title("Switch to another cluster").click()
         page.get_by_role("link", name="Shop").first.click()
-        page.get_by_role("link", name="Queues", exact=True).click()
+        page.get_by_role("link", name="Queues", exact=True).first.click()
         page.get_by_role("link", name=QUEUE).click()
         messages = page.locator(".stat", has_text="Ready").locator("dd")
         expect(messages).to_have_text("0")
