@@ -124,7 +124,7 @@ def test_pages_work_without_javascript(console: Console, chromium: Browser) -> N
     page.locator("[name=password]").fill("a password for tests alone")
     page.locator("main [type=submit]").first.click()
     expect(page.locator("#health-summary")).to_contain_text("集群运行正常")
-    page.get_by_role("link", name="队列", exact=True).click()
+    page.get_by_role("link", name="队列", exact=True).first.click()
     page.locator("#search").fill("nothing.is.called.so")
     page.locator("#search").press("Enter")
     expect(page).to_have_url(re.compile(r"q=nothing"))

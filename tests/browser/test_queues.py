@@ -53,7 +53,7 @@ def test_queue_lifecycle_from_declare_to_delete(console: Console, page: Page) ->
     expect(page.locator("#queue-bindings")).to_contain_text("(default)")
 
     page.locator("#sidebar").get_by_role("link", name="Queues").click()
-    page.get_by_role("link", name="Lag", exact=True).click()
+    page.get_by_role("link", name="Lag", exact=True).first.click()
     expect(page.locator("#lag-rows")).to_contain_text(QUEUE)
     page.get_by_role("link", name=QUEUE, exact=True).click()
 
