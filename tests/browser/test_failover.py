@@ -30,7 +30,7 @@ def leader(page: Page) -> str:
 
 
 def open_queue(page: Page, console: Console, name: str) -> None:
-    page.get_by_role("link", name="Queues", exact=True).click()
+    page.get_by_role("link", name="Queues", exact=True).first.click()
     page.get_by_role("link", name=name, exact=True).click()
     expect(page.get_by_role("heading", name=name, exact=True)).to_be_visible()
     # A reload would remove this marker: the page must update in place from here on.
@@ -181,7 +181,7 @@ def test_focus_and_selection_survive_live_updates(console: Console, page: Page) 
     page.goto(f"{console.url}/clusters/local/queues/?q=focus")
     link = page.get_by_role("link", name="focus", exact=True)
     link.focus()
-    cell = page.locator("#queue-rows td.num").first
+    cell = page.locator("#queue-rows td.num").nth(2)
     with Publisher(port, "focus"):
         expect(cell).not_to_have_text("0")
         shown = cell.inner_text()
@@ -195,7 +195,7 @@ def test_search_as_you_type_keeps_focus_and_updates_results_live(console: Consol
     for name in ("zebra.one", "zebra.two"):
         declare(port, name)
     sign_in(page, console, "viewer")
-    page.get_by_role("link", name="Queues", exact=True).click()
+    page.get_by_role("link", name="Queues", exact=True).first.click()
     rows = page.locator("#queue-rows tr")
     # A key pressed before the page has loaded would go to the previous page.
     expect(page.get_by_role("heading", name="Queues", exact=True)).to_be_visible()
@@ -210,7 +210,7 @@ def test_search_as_you_type_keeps_focus_and_updates_results_live(console: Consol
     expect(page).to_have_url(re.compile(r"\?q=zebra.t"))
     # Live updates now follow the new view.
     with Publisher(port, "zebra.two"):
-        expect(rows.locator("td.num").first).not_to_have_text("0")
+        expect(rows.locator("td.num").nth(2)).not_to_have_text("0")
     declare(port, "zebra.three")
     expect(rows).to_have_count(2)
 

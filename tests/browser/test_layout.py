@@ -73,11 +73,11 @@ def test_rows_are_not_reordered_while_the_pointer_is_over_the_table(console: Con
     declare(port, "rows.second")
     sign_in(page, console, "viewer")
     page.goto(f"{console.url}/clusters/local/queues/?q=rows.&sort=-ready")
-    names = page.locator("#queue-rows .name")
+    names = page.locator("#queue-rows th .name")
     expect(names).to_have_text(["rows.first", "rows.second"])
     names.first.hover()
     with Publisher(port, "rows.second"):
-        expect(page.locator("#queue-rows tr").nth(1).locator("td.num").first).not_to_have_text("0")
+        expect(page.locator("#queue-rows tr").nth(1).locator("td.num").nth(2)).not_to_have_text("0")
         expect(names).to_have_text(["rows.first", "rows.second"])
         page.get_by_role("heading", name="Queues").hover()
         expect(names).to_have_text(["rows.second", "rows.first"])
@@ -103,7 +103,7 @@ def test_columns_keep_their_width_while_values_change(console: Console, page: Pa
     page.set_viewport_size({"width": 1920, "height": 900})
     sign_in(page, console, "viewer")
     page.goto(f"{console.url}/clusters/local/queues/?q=steady&columns=name.ready.oldest.size")
-    expect(page.locator("#queue-rows .name")).to_have_text("steady")
+    expect(page.locator("#queue-rows th .name")).to_have_text("steady")
     widths = page.evaluate(COLUMN_WIDTHS_SCRIPT)
     # One update fills the empty "Oldest" column and makes the size wider than its heading.
     with channel_on(console.cluster, "node1") as channel:
@@ -134,8 +134,8 @@ def test_actions_of_a_long_problem_stay_on_one_line(console: Console, page: Page
     sign_in(page, console, "operator")
     page.locator("main").evaluate(
         "(main, html) => main.insertAdjacentHTML('afterbegin', html)",
-        f"<ul id=long class=problems><li><span>warning</span><a>{'A long description. ' * 20}</a>"
-        "<span class=since>since 2026-01-01 00:00:00 UTC</span>"
+        "<ul id=long class=problems><li class=problem><span>warning</span>"
+        f"<div class=problem-text><a>{'A long description. ' * 20}</a></div>"
         "<a class=button>View consumers</a><a class=button>Acknowledge…</a></li></ul>",
     )
     first, last = page.locator("#long .button").evaluate_all("(all) => all.map((link) => link.offsetTop)")

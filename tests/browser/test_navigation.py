@@ -90,12 +90,13 @@ def test_charts_become_interactive_and_update_live(console: Console, page: Page)
     end = chart.locator(".plot svg").get_attribute("data-end")
     expect(chart.locator(".plot svg")).not_to_have_attribute("data-end", end or "")
     with page.expect_response(re.compile(r"series\.json\?.*range=1h")):
-        chart.get_by_role("button", name="1 h").click()
+        page.get_by_role("button", name="1 h").click()
     chart.get_by_text("Show as table").click()
     expect(chart.locator("table")).to_contain_text("Published", ignore_case=True)
     page.reload()  # the selected range must be in the URL
     for figure in (chart, page.locator("figure[data-chart=depth]")):
-        expect(figure.get_by_role("button", name="1 h")).to_have_attribute("aria-pressed", "true")
+        expect(figure).to_have_attribute("data-range", "1h")
+    expect(page.get_by_role("button", name="1 h")).to_have_attribute("aria-pressed", "true")
 
 
 def test_mobile_layout_has_a_menu_button_and_no_horizontal_overflow(
@@ -107,7 +108,7 @@ def test_mobile_layout_has_a_menu_button_and_no_horizontal_overflow(
     sign_in(page, console, "viewer")
     expect(page.locator("#sidebar")).to_be_hidden()
     page.get_by_role("button", name="Menu").click()
-    page.get_by_role("link", name="Queues", exact=True).click()
+    page.get_by_role("link", name="Queues", exact=True).first.click()
     expect(page.get_by_role("heading", name="Queues", exact=True)).to_be_visible()
     assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")
     expect(page.locator("html")).to_have_attribute("data-zone", "Asia/Shanghai")
@@ -123,7 +124,7 @@ def test_pages_work_without_javascript(console: Console, chromium: Browser) -> N
     page.locator("[name=password]").fill("a password for tests alone")
     page.locator("main [type=submit]").first.click()
     expect(page.locator("#health-summary")).to_contain_text("集群运行正常")
-    page.get_by_role("link", name="队列", exact=True).click()
+    page.get_by_role("link", name="队列", exact=True).first.click()
     page.locator("#search").fill("nothing.is.called.so")
     page.locator("#search").press("Enter")
     expect(page).to_have_url(re.compile(r"q=nothing"))

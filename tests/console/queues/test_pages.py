@@ -69,7 +69,7 @@ def test_selected_columns_are_shown_and_preserved(viewer: Client, fake: FakeClus
     fake.put(queue("hello", bytes=4096, policy="ha", messages=3, oldest_age=61.0, exclusive=True))
     html = get_html(viewer, "queues", query="?columns=name.size.policy.oldest.type.vhost&q=hello")
     assert "4.0 KiB" in html
-    assert "1 min 1 s" in html
+    assert ">1 min<" in html
     assert ">ha<" in html
     assert "replicated, exclusive" in html
     # the selection includes vhost
@@ -142,7 +142,7 @@ def test_consumer_page_identifies_stuck_consumers(viewer: Client, fake: FakeClus
     fake.put(queue("hello", messages=13, unacked=13, consumers=2))
     text = plain_text(get_html(viewer, "queue-consumers", "/", "hello"))
     assert "Diagnosis: Consumer dead-slow is stuck." in text
-    assert "dead-slow ■ stuck 10 of 10 \N{EN DASH} 1 min 15 s" in text
+    assert "dead-slow ■ stuck 10 of 10 \N{EN DASH} 1 min" in text
     assert text.index("dead-slow") < text.index("quick")
     assert "elsewhere" not in text
     assert "This queue has no consumers" in plain_text(
