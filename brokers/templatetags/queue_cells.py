@@ -66,7 +66,7 @@ def _dead_letters(slug: str, dead_letters: DeadLetterCount) -> SafeString:
     count, queue = dead_letters.count.value, dead_letters.queue
     if not (count and queue):
         return _number(count)
-    url, bound = reverse("dead-letter-queue", args=(slug, *queue)), "≤ " if dead_letters.is_shared else ""
+    url, bound = reverse(dead_letters.url_name, args=(slug, *queue)), "≤ " if dead_letters.is_shared else ""
     return _numeric(format_html('<a href="{}" title="{}">{}{}</a>', url, queue[1], bound, abbreviate(count)))
 
 

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Final
+
+from django.db import models
 
 from brokers.adapters.interfaces.dead_letters import DeadLetterQueue
 from brokers.domain.counts import UNKNOWN, ZERO, Count
@@ -13,6 +16,7 @@ from brokers.framework.live.page import Page
 from brokers.framework.live.placement import is_degraded
 from brokers.framework.live.query_cache import query_cache
 from brokers.framework.live.state import State
+from brokers.models import FailedTask
 from brokers.signals import queue_conditions_requested
 
 RANKS: Final = {
@@ -24,6 +28,7 @@ RANKS: Final = {
 """The statuses of a condition, worst first. Any other status has ``NORMAL_RANK``."""
 NORMAL_RANK: Final = 4
 ROUTES_MAX_AGE_S: Final = 30.0
+TASKS_MAX_AGE_S: Final = 5.0
 MAX_AWAITED_QUEUES: Final = 2000
 """A page load waits for the dead letter routes of at most this many queues. Otherwise, a live update adds them."""
 
@@ -65,12 +70,21 @@ class DeadLetterCount:
     count: Count
     queue: QueueKey | None = None
     is_shared: bool = False
+    url_name: str = "dead-letter-queue"
 
 
 class DeadLetters:
-    """The dead-letter queues and error queues in a state, which limits them to the user's scope."""
+    """The dead-letter queues, error queues and failed tasks in a state, which limits them to the user's scope."""
 
-    def __init__(self, rows: Sequence[DeadLetterQueue] | None, state: State) -> None:
+    def __init__(
+        self,
+        rows: Sequence[DeadLetterQueue] | None,
+        state: State,
+        failed_tasks: Sequence[tuple[str, str, int]] = (),
+    ) -> None:
+        self.failed_tasks = {
+            (vhost, name): count for vhost, name, count in failed_tasks if (vhost, name) in state.queues
+        }
         self._is_known = rows is not None
         self.targets: dict[QueueKey, Queue] = {}
         self.routes: dict[QueueKey, list[DeadLetterQueue]] = {}
@@ -83,7 +97,8 @@ class DeadLetters:
 
     @property
     def total(self) -> Count:
-        return count_messages(self.targets.values()) if self._is_known else UNKNOWN
+        tasks = Count.estimated(sum(self.failed_tasks.values()))
+        return count_messages(self.targets.values()) + tasks if self._is_known else UNKNOWN
 
     def can_lag(self, queue: Queue) -> bool:
         """Return False if no consumer is meant to take the queue's messages, so that they are never overdue."""
@@ -91,6 +106,15 @@ class DeadLetters:
         return queue.expects_consumers and not is_parked
 
     def count_for(self, queue: Queue) -> DeadLetterCount:
+        messages, tasks = self._count_messages(queue), self.failed_tasks.get(queue.key, 0)
+        total = replace(messages, count=messages.count + Count.exact(tasks))
+        return (
+            replace(total, queue=queue.key, url_name="failed-tasks")
+            if tasks > messages.count.known_part
+            else total
+        )
+
+    def _count_messages(self, queue: Queue) -> DeadLetterCount:
         if queue.key in self.targets:
             return DeadLetterCount(queue.message_count, queue.key)
         if not (rows := self.routes.get(queue.key)):
@@ -122,4 +146,10 @@ def find_dead_letters(page: Page, state: State) -> DeadLetters:
     if result is None and page.is_blocking and is_responsive and len(state.queues) <= MAX_AWAITED_QUEUES:
         result = query_cache.get(key, fetch)
     rows = result.value if result else None
-    return state.derive("dead letters", lambda: DeadLetters(rows, state), (state.version, rows))
+    tasks = page.memoize("failed tasks", lambda: _count_failed_tasks(page), time.time() // TASKS_MAX_AGE_S)
+    return state.derive("dead letters", lambda: DeadLetters(rows, state, tasks), (state.version, rows, tasks))
+
+
+def _count_failed_tasks(page: Page) -> list[tuple[str, str, int]]:
+    failures = FailedTask.objects.filter(subscription__cluster=page.cluster, state=FailedTask.State.FAILED)
+    return list(failures.order_by().values_list("subscription__vhost", "queue").annotate(models.Count("pk")))

@@ -117,6 +117,7 @@ class OverviewPage(Page):
             "lag": slowest.lag if slowest else 0.0,
             "is_lag_partial": not state.nodes or any(queue.lag is None for queue in backlogs),
             "dead_letters": dead_letters.total,
+            "failed_tasks": sum(dead_letters.failed_tasks.values()),
             "dead_letter_queues": sorted(targets, key=lambda queue: queue.message_count.known_part)[-1:],
         }
 

@@ -255,7 +255,7 @@ class QueuesPage(Page):
                 ),
             ),
             "dead_letters": (
-                {*dead_letters.targets, *dead_letters.routes},
+                {*dead_letters.targets, *dead_letters.routes, *dead_letters.failed_tasks},
                 lambda queue: dead_letters.count_for(queue).count.known_part,
             ),
         }
