@@ -48,9 +48,14 @@
   const probe = document.createElement("span");
   probe.hidden = true;
   document.body.append(probe);
+  // Each lookup forces a style recalculation, and every live update needs the color of every event marker.
+  const colors = new Map();
   function resolveColor(className) {
-    probe.className = className;
-    return getComputedStyle(probe).color;
+    if (!colors.has(className)) {
+      probe.className = className;
+      colors.set(className, getComputedStyle(probe).color);
+    }
+    return colors.get(className);
   }
 
   // All charts on a page share one time range. It is stored in the URL so that links can be shared.
@@ -402,7 +407,10 @@
   document.addEventListener("htmx:wsAfterMessage", () => charts.forEach((chart) => chart.refreshLive()));
   document.addEventListener("updates-resumed", () => charts.forEach((chart) => REFRESH_INTERVAL_MS[chart.range] && chart.fetch()));
   // A canvas does not follow the theme, so redraw it when the theme changes.
-  const repaint = () => charts.forEach((chart) => chart.repaint());
+  const repaint = () => {
+    colors.clear();
+    charts.forEach((chart) => chart.repaint());
+  };
   new MutationObserver(repaint).observe(document.documentElement, { attributeFilter: ["data-theme"] });
   matchMedia("(prefers-color-scheme: dark)").addEventListener("change", repaint);
 })();
