@@ -21,6 +21,8 @@ CAUSE_GRACE_S: Final = 45.0
 
 Also the maximum time between the starts of two alerts that begin together.
 """
+RETRY_GRACE_S: Final = 150.0
+"""Retries continue after the failures have ended, and then stay in a queue's sample for over a minute."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -240,7 +242,9 @@ def _is_present(cause: GroupMember, effect: GroupMember, now: float) -> bool:
     # Replicas begin to catch up only when the cause has ended.
     is_aftermath = effect.started <= cause.cleared or effect.symptom in _REPLICATION
     is_new = effect.fired is not None and effect.fired > cause.cleared
-    return is_aftermath and not is_new and abs(now - cause.cleared) < CAUSE_GRACE_S
+    is_retrying = effect.diagnosis is not None and effect.diagnosis.cause == "retrying"
+    grace_s = RETRY_GRACE_S if is_retrying else CAUSE_GRACE_S
+    return is_aftermath and not is_new and abs(now - cause.cleared) < grace_s
 
 
 def _is_cause_of(cause: GroupMember, effect: GroupMember) -> bool:

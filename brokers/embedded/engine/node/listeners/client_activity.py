@@ -36,7 +36,7 @@ DEDUPLICATION_WINDOW_S: Final = 60.0
 """A repeated action of a client is not recorded within this time. Some clients resubscribe for every message."""
 MAX_CHANGE_AGE_S: Final = 86_400.0
 """An older change does not explain a refusal."""
-RESTART_WINDOW_S: Final = 180.0
+RESTART_WINDOW_S: Final = 60.0
 """A client that has stopped consuming within this time is assumed to be trying to resume."""
 
 Key = tuple[QueueAction, Hashable, str, str]
@@ -106,7 +106,7 @@ class ClientActivity:
         latest = max(changes, key=lambda row: row["at"], default=None)
         return latest if latest and self._clock() / 1000 - latest["at"] < MAX_CHANGE_AGE_S else None
 
-    def list_left_queues(self, user: str, host: str, name: str) -> list[tuple[str, str]]:
+    def list_left_queues(self, user: str, vhost: str, host: str, name: str) -> list[tuple[str, str]]:
         """Return the queues that a client has just stopped consuming from. Without ``name``, match its host."""
         since = self._clock() / 1000 - RESTART_WINDOW_S
         return [
@@ -115,6 +115,7 @@ class ClientActivity:
             if row["at"] >= since
             and key[0] == "left"
             and key[2] == user
+            and vhost in ("", row["vhost"])
             and (row["name"] == name if name else key[3] == host)
         ]
 

@@ -164,9 +164,11 @@ class Refusals:
             row.update(first_at=round(now, 3), count=0, change=change)
         is_fault = not (is_harmless or reason in _HARMLESS_REASONS)
         if not entry.bursts or now - entry.bursts[0] >= REFUSAL_BURST_S:
-            if is_fault and queues is not None and len(entry.bursts) < MAX_EXAMPLES:
+            if is_fault and queues is not None and len(entry.bursts) < 2:
                 # A consumer that is refused at its login or its declarations has not named its queues yet.
-                queues = queues or self._activity.list_left_queues(client.user, host, client.name)
+                queues = queues or self._activity.list_left_queues(
+                    client.user, client.vhost, host, client.name
+                )
             entry.bursts = [now, *entry.bursts][:MAX_EXAMPLES]
         self.total += count
         is_new_text = text != row["text"]
