@@ -32,7 +32,7 @@ def remove_expected(
         for index, finding in enumerate(findings.get(rule.pk, ()) if names else ()):
             others = {name: reason for name, reason in finding.affected.items() if name not in names}
             if finding.subject in names or (not others and 0 < len(finding.affected) <= MAX_COMPLETE_OBJECTS):
-                findings[rule.pk][index] = Finding(finding.subject, None, False, is_deleted=True)
+                findings[rule.pk][index] = Finding(finding.subject, None, False, is_expected=True)
             else:
                 findings[rule.pk][index] = finding._replace(affected=others)
 

@@ -128,6 +128,9 @@ class AlertWriter:
         alert = self._open_alerts.get(key)
         if alert is None and not finding.is_met:
             return
+        if alert is not None and finding.is_expected:
+            self._resolve(alert, " It was marked as expected, and the problem may persist.")
+            return
         before = _lifecycle_of(alert) if alert is not None else None
         after = advance(
             before,

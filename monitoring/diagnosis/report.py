@@ -25,7 +25,7 @@ _MESSAGES: Final = (_("View messages"), "queue-messages")
 _RESUME: Final = (_("Resume…"), "queue-resume")
 _FIX_CONSUMERS: Final = _("Read the errors of the failed messages. Fix the consumers or their dependency.")
 _TEXTS: Final[Mapping[Cause, tuple[str, str, tuple[str, str] | None]]] = {
-    "none": (_("No backlog. Consumers are keeping up."), "", None),
+    "none": (_("No backlog."), "", None),
     "draining": (_("The consumers are catching up."), "", None),
     "unknown": (
         _("The cause is unknown."), _("The available statistics do not show why messages wait."), _CONSUMERS,
@@ -188,6 +188,10 @@ def _join(*texts: str) -> str:
     return " ".join(gettext(text) for text in texts if text)
 
 
+def _percent(share: float) -> str:
+    return f"{100 * share:.0f} %"
+
+
 def _per_second(value: float) -> str:
     return f"{rate(value)}/s"
 
@@ -197,8 +201,8 @@ _EVIDENCE: Final[tuple[tuple[str, str, Callable[[Any], str]], ...]] = (
     ("unacked", _("Messages it holds"), number),
     ("held_s", _("Held for at least (includes prefetch wait)"), age),
     ("lag_s", _("Lag"), age),
-    ("error_queue_share", _("Error queue ratio"), "{:.0%}".format),
-    ("retry_share", _("Retries among new messages"), "{:.0%}".format),
+    ("error_queue_share", _("Failed deliveries in the last minutes"), _percent),
+    ("retry_share", _("Retries among new messages"), _percent),
     ("max_retries", _("Most retries of a message"), number),
     ("ready", _("Ready"), number),
     ("publish_rate", _("Publish rate"), _per_second),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections import defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass
 from typing import Any, Final, TypeVar
@@ -209,13 +210,17 @@ def health_summary(context: template.Context, cluster: Cluster, state: State) ->
         alert.subject for group in live_groups.values() for alert in (group.alert, *group.effects)
     }
     firing_pks = {group.alert.pk for group in stored_groups}
-    current += [
-        filters.AlertGroup(alert)
+    pending = [
+        alert
         for alert in sorted(queue_alerts, key=lambda alert: alert.subject)
         if status_of(alert) == "pending"
         and alert.cause_id not in firing_pks
         and alert.subject not in live_subjects
     ]
+    by_cause: dict[object, list[Alert]] = defaultdict(list)
+    for alert in sorted(pending, key=lambda alert: bool(alert.cause_id)):
+        by_cause[alert.cause_id or alert.pk or alert.subject].append(alert)
+    current += [filters.AlertGroup(first, effects) for first, *effects in by_cause.values()]
     # Problems that the user may not read are still counted, because the user can see the live state.
     can_view_all = cluster.can_view_all(VIEW_ALERTS)
     listed = [group for group in current if group.alert.pk or can_view_all][:MAX_OVERVIEW_ALERTS]

@@ -131,12 +131,12 @@ DEAD_LETTERS: Final = "dead-letters-arriving"
 FAILING: Final = "messages-failing"
 INCIDENTS: Final = (
     Incident("celery-fails", "celery", failing_dependency, BACKLOG, "fail and are retried", "dependency"),
-    Incident("dramatiq-fails", "dramatiq", failing_dependency, DEAD_LETTERS, "reject", "Fix"),
+    Incident("dramatiq-fails", "dramatiq", failing_dependency, DEAD_LETTERS, "reject", "roll back"),
     Incident("pika-fails", "pika", failing_dependency, DEAD_LETTERS, "reject every message", "dependency"),
     Incident(
         "symfony-fails", "symfony", failing_dependency, FAILING, "jobs are.* in symfony.failed", "dependency"
     ),
-    Incident("rascal-fails", "rascal", failing_dependency, DEAD_LETTERS, "reject", "Fix"),
+    Incident("rascal-fails", "rascal", failing_dependency, DEAD_LETTERS, "reject", "roll back"),
     Incident(
         "masstransit-fails", "masstransit-imitation", failing_dependency, FAILING,
         "jobs are.* in masstransit-jobs_error", "dependency",

@@ -33,6 +33,8 @@ def test_evidence(cluster: Cluster) -> None:
     }
     with channel_on(cluster, "node1") as channel:
         channel.confirm_delivery()
+        channel.queue_declare("mail@host.celery.pidbox", exclusive=True)
+        channel.basic_consume("mail@host.celery.pidbox", lambda *_: None)
         for name, properties in messages.items():
             channel.queue_declare(name, durable=True, arguments={"x-dead-letter-exchange": "amq.fanout"})
             for fields in properties:
@@ -54,4 +56,4 @@ def test_evidence(cluster: Cluster) -> None:
         assert holder is not None
         assert holder[1] == first.consumer_tag
     queue = wait_for("sample-eta", lambda queue: queue.evidence.consumers_left_at)
-    assert queue.evidence.applications == ("guest@127.0.0.1",)
+    assert queue.evidence.applications == ("mail@host",)

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field, replace
 
 from brokers.adapters.listing import ALL, Listing, Query
 from brokers.domain.types import QueueKey
-from brokers.embedded.engine.control.frameworks import CELERY_CONSUMER_TAG, CELERY_CONTROL_SUFFIX
+from brokers.embedded.engine.control.frameworks import CELERY_CONSUMER_TAG, CELERY_CONTROL_SUFFIX, name_worker
 from brokers.embedded.engine.control.rows import SLOW_AFTER_S as SLOW_AFTER_S
 from brokers.embedded.engine.control.rows import STUCK_AFTER_S as STUCK_AFTER_S
 from brokers.embedded.engine.control.rows import Channel, Client, ClientAction, Connection, Consumer
@@ -83,10 +83,6 @@ class Clients(ABC):
         if all(row.name or not CELERY_CONSUMER_TAG.fullmatch(row.tag) for row in listing.rows):
             return listing
         control = self.consumers(replace(ALL, vhost=queue[0], search=CELERY_CONTROL_SUFFIX)).rows
-        workers = {
-            row.connection: name
-            for row in control
-            if not (name := row.queue.removesuffix(CELERY_CONTROL_SUFFIX)).endswith(".reply")
-        }
+        workers = {row.connection: name for row in control if (name := name_worker(row.queue))}
         rows = tuple(replace(row, name=row.name or workers.get(row.connection, "")) for row in listing.rows)
         return replace(listing, rows=rows)

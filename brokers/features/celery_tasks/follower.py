@@ -73,6 +73,7 @@ class Follower:
         self._statistics = load_statistics(subscription)
         self._failed_ids = set(subscription.failures.values_list("task_id", flat=True))
         self._reconnect_delay_s = 1.0
+        self._located_id = 0
 
     def run(self) -> None:
         vhost = self._subscription.vhost
@@ -110,6 +111,7 @@ class Follower:
         total = count + len(client.buffered) + client.count(queue)[0]
         usage = max(total / MAX_QUEUE_MESSAGES, total * size / max(1, count) / MAX_QUEUE_BYTES)
         self._save("overflow" if usage >= 0.9 else None)
+        self._locate_failures()
         self._reconnect_delay_s = 1.0
 
     def _read_batch(self, client: AmqpClient) -> tuple[int, int]:
@@ -160,6 +162,14 @@ class Follower:
                     stored.filter(pk__lte=newest_excess).delete()
                 self._failed_ids = set(stored.values_list("task_id", flat=True))
             stored.filter(task_id__in=recovered_ids).update(state=FailedTask.State.SUCCEEDED)
+
+    def _locate_failures(self) -> None:
+        """Use the rest of the batch's time to find the queues of failures that arrived in a burst."""
+        uncertain = self._subscription.failures.filter(other_queues__isnull=False).order_by("pk")
+        while self._finder.has_time and (failure := uncertain.filter(pk__gt=self._located_id).first()):
+            self._located_id = failure.pk
+            if original := self._finder.search(TaskRun(failure.task_id), failure.queues):
+                uncertain.filter(pk=failure.pk).update(queue=original.queue, other_queues=None)
 
     def _build_failure(self, run: TaskRun, queues: Sequence[str]) -> FailedTask:
         if (len(queues) > 1 or not run.args) and (original := self._finder.search(run, queues)):

@@ -117,6 +117,10 @@ class QueueFinder:
                 logger.warning("Cannot list the Celery workers of %r, will retry: %s", self._vhost, error)
         self._deadline = time.monotonic() + SEARCH_BUDGET_S
 
+    @property
+    def has_time(self) -> bool:
+        return time.monotonic() < self._deadline
+
     def _refresh(self, workers: set[str], is_outdated: bool) -> None:
         clients = self._cluster.clients()
         consumers = all_rows(lambda query: clients.consumers(replace(query, vhost=self._vhost)))
@@ -150,7 +154,7 @@ class QueueFinder:
         queues = (self._queues_by_worker.get(run.worker) or self._queues)[:MAX_CANDIDATE_QUEUES]
         route = run.worker, run.name
         is_new = self._routes.get(route) not in queues and route not in self._searched
-        if len(queues) > 1 and is_new and time.monotonic() < self._deadline:
+        if len(queues) > 1 and is_new and self.has_time:
             self._searched.add(route)
             if original := self.search(run, queues):
                 self._routes[route] = original.queue
@@ -158,7 +162,7 @@ class QueueFinder:
 
     def search(self, run: TaskRun, queues: Sequence[str]) -> TaskMessage | None:
         """Return the message of ``run``, if it can be found in the time that this batch has left."""
-        if time.monotonic() > self._deadline:
+        if not self.has_time:
             return None
         # A search that has started gets time for all queues.
         deadline = self._deadline + 10 * SEARCH_BUDGET_S

@@ -209,7 +209,7 @@ class RetryTasks(QueueOperation[RetryTasksParameters], MessageTransfer[RetryTask
             )
         criteria = (
             (params.failure, _("Only the failure %s")),
-            (params.group, _("Only the failure %s, and earlier ones with its task name and exception type")),
+            (params.group, _("Only the selected task name and exception type, up to failure %s")),
         )
         effect = Effect("republish", "message", params.vhost, params.name, Count.exact(len(failures)))
         return Plan(

@@ -135,7 +135,7 @@ _BUILTIN_RULES: Final = (
         "messages-failing", "queue", "error_queue_share", threshold=MIN_ERROR_QUEUE_SHARE, duration=20,
         keep_firing=2 * MINUTE, name=_("Messages failing"),
         description=_("Consumers fail to process messages, which arrive in an error queue."),
-        message=_("Messages in {subject} are failing ({value} of its recent deliveries)."),
+        message=_("Messages in {subject} are failing."),
     ),
     _builtin(
         "redelivery-storm", "queue", "redeliver_share", threshold=0.5, clear_threshold=0.25,

@@ -64,6 +64,7 @@ class Finding(NamedTuple):
     affected: Mapping[str, str] = {}
     owners: Sequence[Mapping[str, object]] = ()
     """The fields of each ``ResourceOwner`` that explains a node's metric."""
+    is_expected: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -80,6 +80,12 @@ _ERROR_NAME: Final = re.compile(
 )
 
 
+def name_worker(queue: str) -> str:
+    """Return the name of the worker whose control queue this is, or "" for any other queue."""
+    name = queue.removesuffix(CELERY_CONTROL_SUFFIX)
+    return "" if name == queue or name.endswith(".reply") else name
+
+
 def is_helper_name(queue: str) -> bool:
     """Return whether a framework uses the queue for control, events, replies or delays."""
     return _HELPER_QUEUE.fullmatch(queue) is not None

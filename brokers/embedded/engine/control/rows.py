@@ -666,7 +666,7 @@ class Consumer:
     oldest_age: float | None = None
     """Seconds since the later of its oldest unacked delivery and its last acknowledgment.
 
-    This is an upper bound on the time spent on the current message. None without unacked messages.
+    This is an upper bound on the time spent on the current message. None if no unacked message is due.
     """
     processing_time: Percentiles | None = None
     """Seconds from delivery to settlement, or None if no recent message was measured."""

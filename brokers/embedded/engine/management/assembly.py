@@ -76,7 +76,7 @@ class ManagementAssembly:
         self.view = view = ClusterRows(*layers, statistics, QueueRows(*layers))
         self.console_tokens = ConsoleTokens(*layers)
         cluster.scheduler.on_tick(Phase.CONSOLE_TOKENS, self.console_tokens.tick)
-        client_rows, traffic = ClientRows(*layers), TrafficApi(*layers)
+        client_rows, traffic = ClientRows(*layers, view.row_of_queue), TrafficApi(*layers)
         nodes = NodesApi(*layers, machines, draining, Balancer(cluster, queues, base.disks), view)
         scrub = Scrub(cluster, queues, maintenance.replica_store, maintenance.memberships)
         surplus = SurplusReplicas(cluster, queues, maintenance.replica_store)

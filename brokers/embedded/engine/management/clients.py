@@ -21,7 +21,7 @@ from brokers.embedded.engine.core.amqp.channel import Channel
 from brokers.embedded.engine.core.amqp.connection import Connection
 from brokers.embedded.engine.core.amqp.consumer import Consumer
 from brokers.embedded.engine.core.client import ClientConnection
-from brokers.embedded.engine.core.metadata.topology import CONSOLE_VHOST
+from brokers.embedded.engine.core.metadata.topology import CONSOLE_VHOST, QueueInfo
 from brokers.embedded.engine.core.queue.consumers import ConsumerKey
 from brokers.embedded.engine.core.queue_protocol.proxy_consumers import consumer_number
 from brokers.embedded.engine.management.base import Component, ManagementApi
@@ -92,8 +92,14 @@ class ConnectionRates:
 class ClientRows(Component):
     """Builds the connection, channel and consumer rows of this node."""
 
-    def __init__(self, cluster: ClusterComponents, messaging: MessagingComponents) -> None:
+    def __init__(
+        self,
+        cluster: ClusterComponents,
+        messaging: MessagingComponents,
+        row_of_queue: Callable[[QueueInfo], rows.Row],
+    ) -> None:
         super().__init__(cluster, messaging)
+        self._row_of_queue = row_of_queue
         self._traffic = self._broker.traffic
         self._meters: WeakKeyDictionary[AmqpSocket, ConnectionRates] = WeakKeyDictionary()
         self._last_request_at = 0.0
@@ -194,6 +200,12 @@ class ClientRows(Component):
         delivered, acked = meter.rates_of((channel.number, consumer.tag), 2)
         now = self._scheduler.running_time()
         busy = round(max(0.0, now - consumer.busy_since), 1) if consumer.unsettled else None
+        if (
+            busy
+            and info is not None
+            and self._row_of_queue(info).get("evidence", {}).get("holds_only_scheduled")
+        ):
+            busy = None
         settled = consumer.last_settled
         return rows.Consumer(
             **_common_fields(self._local.me.name, connection),

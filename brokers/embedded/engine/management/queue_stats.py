@@ -590,6 +590,7 @@ def leaderless_row(
         consumers=0,
         consumer_utilisation=None,
         oldest_age=None,
+        evidence=EMPTY_ROW["evidence"],
         **QueueHistograms().row_fields(0.0),
     )
     # Messages may have arrived after the last report, so a count of 0 is no longer known.

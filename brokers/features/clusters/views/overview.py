@@ -104,7 +104,12 @@ class OverviewPage(Page):
         """Return the totals of replicas, lag and dead letters."""
         index, dead_letters = state.queue_index, find_dead_letters(self, state)
         replicas = index.count_by("replicas", lambda queue: (queue.online_replica_count, len(queue.replicas)))
-        backlogs = [queue for queue in index.all(MAY_LAG) if dead_letters.can_lag(queue)]
+        backlogs = [
+            queue
+            for queue in index.all(MAY_LAG)
+            if dead_letters.can_lag(queue)
+            and not (queue.is_helper and (queue.exclusive or queue.auto_delete))
+        ]
         slowest = max(
             backlogs, key=lambda queue: (queue.lag or 0.0, queue.ready_count.known_part), default=None
         )

@@ -6,6 +6,7 @@ from collections import OrderedDict, defaultdict, deque
 from collections.abc import Callable, Hashable
 from typing import Any, Final
 
+from brokers.embedded.engine.control.frameworks import name_worker
 from brokers.embedded.engine.control.rows import (
     ChangeAction,
     ChangedResource,
@@ -196,6 +197,9 @@ class ClientActivity:
     def record(
         self, action: QueueAction, connection: ClientConnection, queue: QueueInfo, messages: int | None = None
     ) -> None:
+        if action == "consumes" and (worker := name_worker(queue.name)):
+            # Celery does not name its connections. This name then appears in all lists, traces and alerts.
+            connection.client_properties = {"connection_name": worker, **connection.client_properties}
         if not _is_temporary(queue):
             self._store(action, connection, queue.group, queue.name, messages=messages)
 
