@@ -60,6 +60,8 @@ def _compare_settings(
     old, new, backlog = before.settings, after.settings, queue.message_count
     if backlog.is_known and not new.stream:  # RabbitMQ can confirm only the ready messages.
         backlog = Count(backlog.known_part, queue.ready_count.accuracy)
+    if queue.exact_counts == "probably-empty":  # Otherwise, any limit for an idle queue would be a risk.
+        backlog = ZERO
     drops_head = new.overflow is Overflow.DROP_HEAD
     # RabbitMQ trims a classic queue to a new limit even with reject-publish.
     if drops_head or queue.type == "classic":

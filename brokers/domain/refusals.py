@@ -51,4 +51,8 @@ def label_target(refusal: Refusal) -> str:
     """Return the name under which an alert lists the refusal, such as ``exchange orders`` or ``user shop``."""
     if refusal.target:
         return f"{refusal.resource} {queue_name(refusal.vhost or '/', refusal.target)}"
+    if refusal.reason == "login" and refusal.change is None:
+        return (
+            f"host {refusal.client}"  # Anyone can invent user names, and each new label sends a notification.
+        )
     return f"user {refusal.user}" if refusal.user else "unidentified clients"

@@ -85,8 +85,11 @@ class Queue(rows.Queue):
     """True if leadership cannot be transferred, so rebalancing ignores the queue."""
     gets: int | None = None
     """The calls of ``basic.get``, even those that returned no message. None if they are not counted."""
-    exact_counts: Literal["none", "ready", "all"] = field(default="none", compare=False)
-    """The counts that the leader has just confirmed. The others come from periodic statistics."""
+    exact_counts: Literal["none", "probably-empty", "ready", "all"] = field(default="none", compare=False)
+    """The counts that the leader has just confirmed. The others come from periodic statistics.
+
+    With "probably-empty", RabbitMQ has promptly reported an ambiguous zero, and the statistics agree.
+    """
 
     @property
     def message_count(self) -> Count:
@@ -201,7 +204,9 @@ class Queue(rows.Queue):
         """The ``discarded`` counts that the queue's settings do not show to be intentional, largest first."""
         framework = FRAMEWORKS.get(self.evidence.framework)
         is_intended = {
-            "rejected": framework is not None and framework.rejects_after_copy,
+            "rejected": framework is not None
+            and bool(framework.copy_queues)
+            and not self.evidence.lacks_copies,
             "maxlen": self.max_length in (0, 1),  # The queue holds only the latest value.
             "expired": self.exclusive or self.auto_delete or bool(self.mqtt_role),  # Such as Celery's events.
         }

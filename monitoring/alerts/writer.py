@@ -39,6 +39,7 @@ VALUE_REFRESH_INTERVAL: Final = timedelta(seconds=15)
 """The interval at which the value of an otherwise unchanged alert is updated."""
 MAX_EFFECT_REFRESHES: Final = 200
 """The maximum number of related alerts whose value one evaluation updates. A root cause can have thousands."""
+TASK_ONSET: Final = timedelta(minutes=5)
 BATCH_SIZE: Final = 500
 """Rows per SQL statement."""
 MAX_NEW_ALERTS_PER_RULE: Final = 1000
@@ -204,11 +205,14 @@ class AlertWriter:
     def _track_affected(self, alert: Alert, rule: Rule, finding: Finding) -> None:
         """Update an alert's failing objects (such as shovels). A new one refires even an acknowledged alert."""
         affected, has_new_failure = track(alert, rule, finding.affected, self._now.timestamp())
+        if has_new_failure and rule.metric in TASK_METRICS and alert.fired:
+            # The tasks of a broken application cross the threshold one by one, with the same exception.
+            has_one_exception = len(set(finding.affected.values())) == 1
+            has_new_failure = not has_one_exception or self._now - alert.fired > TASK_ONSET
         if affected != alert.affected:
             self._set(alert, affected=affected)
             self._set_value(alert, finding)
-        # The tasks of a broken application cross the threshold one by one, but they are one incident.
-        if has_new_failure and rule.metric not in TASK_METRICS:
+        if has_new_failure:
             self._refire(alert)
 
     def _refire_on_new_cause(self, alert: Alert, cause: str) -> None:

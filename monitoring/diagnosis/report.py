@@ -156,7 +156,11 @@ _DISCARD_TEXTS: Final[Mapping[DiscardReason | None, tuple[str, str]]] = {
         _("Raise Max length, and make sure that publishers retry after a negative confirm."),
     ),
     "expired": (_("Messages expire and are discarded."), _("Raise Message TTL, or set a dead letter exchange.")),
-    "rejected": (_("Consumers reject messages, which are discarded."), _ADD_DEAD_LETTER_EXCHANGE),
+    "rejected": (
+        _("Consumers reject messages, which are discarded."),
+        _("Find the error in the consumers' logs, such as an unregistered task or an unknown message type. Set a "
+          "dead letter exchange with a policy to retain the messages."),
+    ),
     "delivery_limit": (_("Messages exceed the delivery limit and are discarded."), _ADD_DEAD_LETTER_EXCHANGE),
     "no_route": (
         _("Dead letters reach no queue and are discarded."),

@@ -220,7 +220,10 @@ def health_summary(context: template.Context, cluster: Cluster, state: State) ->
     by_cause: dict[object, list[Alert]] = defaultdict(list)
     for alert in sorted(pending, key=lambda alert: bool(alert.cause_id)):
         by_cause[alert.cause_id or alert.pk or alert.subject].append(alert)
-    current += [filters.AlertGroup(first, effects) for first, *effects in by_cause.values()]
+    current += [
+        filters.AlertGroup(first, effects[:MAX_OVERVIEW_ALERTS], len(effects))
+        for first, *effects in by_cause.values()
+    ]
     # Problems that the user may not read are still counted, because the user can see the live state.
     can_view_all = cluster.can_view_all(VIEW_ALERTS)
     listed = [group for group in current if group.alert.pk or can_view_all][:MAX_OVERVIEW_ALERTS]

@@ -84,10 +84,11 @@ class QueueCounts:
             return queue.without_counts()
         # At-least-once dead letters that wait for their target appear only in the total.
         held = queue.message_count.known_part - (queue.ready_count + queue.unacked_count).known_part
-        # A prompt reply of zero is ambiguous only if the leader's own last report contradicts it.
-        is_exact = ready.accuracy == "exact" or (queue.led and queue.messages == 0)
+        was_empty = queue.led and queue.messages == 0
         queue = queue.with_counts(ready.known_part, consumers, max(0, held))
-        return replace(queue, exact_counts="ready" if is_exact else "none")
+        if ready.accuracy == "exact":
+            return replace(queue, exact_counts="ready")
+        return replace(queue, exact_counts="probably-empty" if was_empty else "none")
 
     def _declare_passively(self, key: QueueKey, queue_type: str = "quorum") -> tuple[Count, int] | None:
         """Return the numbers of ready messages and consumers, or None if AMQP cannot be used."""

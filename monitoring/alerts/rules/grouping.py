@@ -252,7 +252,7 @@ def _is_cause_of(cause: GroupMember, effect: GroupMember) -> bool:
     is_same_subject = (effect.subject_kind, effect.subject) == (cause.subject_kind, cause.subject)
     return effect.severity <= cause.severity and (
         effect.symptom in effects.anywhere
-        or any(_is_explained_by(refusal, effect) for refusal in cause.refusals)
+        or (not cause.is_silenced and any(_is_explained_by(refusal, effect) for refusal in cause.refusals))
         or (effect.symptom in effects.same_subject and is_same_subject)
         or (effect.symptom in effects.at_onset and abs(effect.started - cause.started) < CAUSE_GRACE_S)
     )
@@ -263,4 +263,5 @@ def _is_explained_by(refusal: Refusal, effect: GroupMember) -> bool:
         return refusal.reason == "login" and effect.symptom in ("login_failure_rate", "connection_rate")
     queue = queue_of_subject(effect.subject)
     is_target = (refusal.resource, refusal.vhost, refusal.target) == ("queue", *queue)
+    is_target &= effect.application_fault not in ("stuck", "slow")  # These consumers have not been refused.
     return effect.symptom in (*_STALL, "redeliver_share") and (is_target or queue in refusal.queues)

@@ -18,6 +18,8 @@ MIN_FAILURES: Final = 2.2
 """The decayed count of three failures within two minutes."""
 MAX_QUIET_S: Final = 150.0
 """The failures have ended if none has arrived for this long."""
+MAX_GUESSES: Final = 20
+"""Each guess visits all queues of a virtual host. Further error queues are reported under their own names."""
 UPDATE_INTERVAL_S: Final = 5
 
 
@@ -100,18 +102,24 @@ class ErrorQueues:
 
     def _count_failures(self, at: float) -> dict[Subject, Failures]:
         shares: dict[Subject, dict[str, float]] = defaultdict(lambda: defaultdict(float))
+        guess_count = 0
         for (vhost, name), (_, origins) in self._last_arrivals.items():
             queues = self._vhosts[vhost]
             target = queues[name].advance(at)
             for origin, weight in origins.items() if target.arrived >= MIN_FAILURES else ():
                 source = queues.get(origin) or queues.get(error_queue_stem(name) or "")
-                sources = [item.advance(at) for item in ([source] if source else _guess(target, queues))]
+                sources = [source] if source else []
+                if not sources and weight and (guess_count := guess_count + 1) <= MAX_GUESSES:
+                    source, sources = _guess(target, queues)
+                sources = [item.advance(at) for item in sources]
                 # The dead letters that the broker has counted have their own alert.
                 count = weight * target.arrived - sum(item.dead_lettered for item in sources)
                 if count >= MIN_FAILURES:
                     # If the source is unknown, a busy queue must not hide the failures of a quiet one.
                     total = min((item.delivered for item in sources if item.delivered > count / 2), default=0)
-                    subject = (sources[0] if len(sources) == 1 else target).subject
+                    # A queue that delivers far fewer messages cannot be the source, unless they expire there.
+                    is_plausible = source and (total or source.queue.dead_letter_exchange is not None)
+                    subject = (source if source and is_plausible else target).subject
                     shares[subject][name] += count / max(count, total)
         return {
             subject: Failures(round(min(1.0, sum(by_name.values())), 2), tuple(sorted(by_name)))
@@ -119,8 +127,8 @@ class ErrorQueues:
         }
 
 
-def _guess(target: _Traffic, queues: Mapping[str, _Traffic]) -> list[_Traffic]:
-    """Return the queues from which messages without a recorded origin can have come to ``target``."""
+def _guess(target: _Traffic, queues: Mapping[str, _Traffic]) -> tuple[_Traffic | None, list[_Traffic]]:
+    """Return the evident source of the messages that have no recorded origin, if any, and all possible ones."""
     stem, framework = error_queue_stem(target.queue.name), target.queue.evidence.framework
     candidates = [
         item
@@ -133,5 +141,7 @@ def _guess(target: _Traffic, queues: Mapping[str, _Traffic]) -> list[_Traffic]:
         lambda queue: stem and queue.name.startswith(stem),
     )
     for hint in hints:
-        candidates = [item for item in candidates if hint(item.queue)] or candidates
-    return candidates
+        if len(matches := [item for item in candidates if hint(item.queue)]) == 1:
+            return matches[0], matches
+        candidates = matches or candidates
+    return None, candidates

@@ -49,6 +49,12 @@ def test_cause_and_lag(
     assert diagnosis.estimated_extra_consumers is None
 
 
+def test_a_rejection_is_a_loss_unless_the_framework_has_copied_the_message() -> None:
+    queue = replace(QUEUE, discarded={"rejected": 1}, evidence=Evidence("symfony"))
+    assert not queue.losses
+    assert replace(queue, evidence=Evidence("symfony", lacks_copies=True)).losses
+
+
 def test_a_generated_tag_does_not_name_a_consumer() -> None:
     assert WORKER.label == "shop@10.0.0.7"
     assert replace(WORKER, tag="mailer").label == "mailer"

@@ -34,8 +34,8 @@ class Framework(NamedTuple):
     polling_marker: bytes = b""
     """Marks a message whose retries are not failures."""
     failure_marker: bytes = b""
-    rejects_after_copy: bool = False
-    """True if a worker publishes a copy of a failed message, and then rejects the original."""
+    copy_queues: str = ""
+    """A worker copies a failed message to such a queue or to an error queue, and then rejects the original."""
 
 
 FRAMEWORKS: Final = {
@@ -52,7 +52,7 @@ FRAMEWORKS: Final = {
         Framework(
             "symfony", b"Messenger\\", re.compile(rb'retryCount(?:\\?";i|"):(\d{1,9})'),
             helper_queues=r"delay_.*_\d+(_delay|_retry)?", failure_marker=b"SentToFailureTransportStamp",
-            rejects_after_copy=True,
+            copy_queues=r"delay_.*_\d+(_retry)?",
         ),
         Framework("rascal", b"\x06rascalF", "rascal/recovery/*/republished"),
         Framework("masstransit", b"MT-Redelivery-Count", "MT-Redelivery-Count", helper_queues=r".+_bus_\w{26}"),

@@ -416,6 +416,8 @@ class Evidence:
     origins: Mapping[str, int] = field(default_factory=dict)
     """The part of ``arrivals`` that has failed in another queue, by that queue's name, or "" if it is unknown."""
     max_retries: int = 0
+    lacks_copies: bool = False
+    """True if the framework copies a message before it rejects it, but there was no queue for such a copy."""
     overdue_s: float | None = None
     """The time since the first message became due. None if all messages were due on arrival."""
     overtaken_s: float = 0.0
@@ -738,7 +740,7 @@ class Refusal:
     reason: str
     """A reason from docs/runbooks/clients-refused.md. A later release can add more."""
     resource: str = ""
-    """``queue``, ``exchange``, ``vhost``, or ``host`` before a login. Empty for no ``target``, or too many."""
+    """``queue``, ``exchange``, ``vhost``, ``client``, or ``host`` before a login. Empty without a target."""
     target: str = ""
     count: int = 0
     first_at: float = 0.0

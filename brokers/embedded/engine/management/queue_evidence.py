@@ -5,6 +5,7 @@ Sampling is part of building a queue's statistics, so it adds nothing to the pat
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from itertools import chain, islice, starmap
@@ -12,7 +13,12 @@ from operator import attrgetter
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from brokers.embedded.engine.control.error_headers import Failure
-from brokers.embedded.engine.control.frameworks import Annotations, read_annotations
+from brokers.embedded.engine.control.frameworks import (
+    FRAMEWORKS,
+    Annotations,
+    error_queue_stem,
+    read_annotations,
+)
 from brokers.embedded.engine.control.rows import SLOW_AFTER_S, Evidence, Row, name_application, row_of
 from brokers.embedded.engine.core.metadata.vhost import VHost
 from brokers.embedded.engine.core.queue.entries import Run
@@ -31,6 +37,7 @@ MAX_ROUND_BYTES: Final = 1 << 20
 """A round reads no further log entry after this many bytes."""
 MAX_SKIPPED_RUNS: Final = 256
 ARRIVAL_WINDOW_S: Final = 75.0
+MAX_SEARCHED_QUEUES: Final = 1000
 MAX_NAMES: Final = 4
 MAX_EXPIRY_S: Final = 1e12
 """A later Unix time means that the message does not expire."""
@@ -58,14 +65,14 @@ class EvidenceSampler:
     """The samples of one queue during one leadership."""
 
     __slots__ = (
-        "_applications", "_arrivals", "_backlog", "_framework", "_leader", "_left_at", "_next_position",
+        "_applications", "_arrivals", "_backlog", "_dropped_at", "_framework", "_leader", "_left_at", "_next_position",
         "_replica", "_sampled_at",
     )  # fmt: skip
 
     def __init__(self, replica: QueueReplica, leader: QueueLeader, *, is_first_leader: bool) -> None:
         self._replica, self._leader = replica, leader
         self._next_position = 0 if is_first_leader else replica.state.next_position
-        self._sampled_at = self._left_at = 0.0
+        self._sampled_at = self._dropped_at = self._left_at = 0.0
         self._framework = ""
         self._applications: tuple[str, ...] = ()
         self._backlog: list[_Message] = []
@@ -99,6 +106,18 @@ class EvidenceSampler:
                 starts += (message.due_at, message.since)
         times += (max(start, now + SAMPLE_INTERVAL_S, now + (now - start) / 8) for start in starts)
         return min(times) - now if times else None
+
+    def on_rejections(self, vhost: VHost) -> None:
+        """Check whether the consumers can have copied the messages that they have just discarded."""
+        framework = FRAMEWORKS.get(self._framework)
+        if framework is not None and framework.copy_queues:
+            # A retry queue is declared just before the rejection, so it is among the newest.
+            names = islice(reversed(vhost.queues), MAX_SEARCHED_QUEUES)
+            if not any(
+                re.fullmatch(framework.copy_queues, name) or error_queue_stem(name) is not None
+                for name in names
+            ):
+                self._dropped_at = self._replica.clock() / 1000
 
     def _identify_consumers(self) -> None:
         attached = islice(self._leader.dispatcher.attached.values(), SAMPLE_SIZE)
@@ -158,12 +177,20 @@ class EvidenceSampler:
     def row(self, round_age: Callable[[float], float]) -> Row:
         """Return the ``Evidence``, without the fields that have their defaults."""
         row = row_of(Evidence, framework=self._framework, applications=self._applications)
+        if self._dropped_at:
+            row |= row_of(
+                Evidence, lacks_copies=self._replica.clock() / 1000 - self._dropped_at < ARRIVAL_WINDOW_S
+            )
         if self._applications:
             row |= row_of(Evidence, consumers_left_at=self._left_at)
         if self._arrivals or self._backlog:
             counts = self._replica.state.counts
             retries = list(chain(*[arrivals.retries for arrivals in self._arrivals]))
-            waiting = [max(item.annotations.retries, counts.get(item.position, 0)) for item in self._backlog]
+            waiting = [
+                max(item.annotations.retries, counts.get(item.position, 0))
+                for item in self._backlog
+                if item.due_at <= self._sampled_at
+            ]
             origins = list(chain(*[arrivals.origins for arrivals in self._arrivals]))
             row |= row_of(
                 Evidence,

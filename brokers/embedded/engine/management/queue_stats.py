@@ -369,6 +369,8 @@ class QueueRows(Component):
         if dead_letter_rate:
             rate, reason = max(zip(rates[len(COUNTER_NAMES) :], DEAD_LETTER_REASONS, strict=True))
             stats.dead_letter_reason = reason if rate else stats.dead_letter_reason  # Rates are rounded.
+        if "rejected" in leader.limits.discards:
+            stats.evidence.on_rejections(self._metadata.state.vhosts[info.vhost])
         while leader.limits.discards:
             stats.losses.add(*leader.limits.discards.popitem(), now)
         discarded: Any = stats.losses.report(now)

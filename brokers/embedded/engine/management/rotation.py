@@ -186,15 +186,15 @@ class RotationApi(ManagementApi):
         if credential is not Credential.CONSOLE_PASSWORD:
             # The holder of an old credential could have created one, and would receive the new secret with it.
             self._machines.revoke_invitations()
-            # The standby's invitation is replicated, so one node revokes it for all.
-            site = self._metadata.state.site
-            if site.invitation_key and self._local.me.id == min(self._metadata.state.nodes):
-                await self._committer.commit(commands.change_site(site.version, {"invitation_key": ""}))
         for peer in self._peers.revoked_connections():
             peer.close()
         await self._control.close_revoked_connections()
         for connection in self._broker.logins.revoked_connections():
             connection.close_soon("the console's password was rotated")
+        # The standby's invitation is replicated, so one node revokes it. That can fail, so it comes last.
+        site, is_first = self._metadata.state.site, self._local.me.id == min(self._metadata.state.nodes)
+        if site.invitation_key and is_first and credential is not Credential.CONSOLE_PASSWORD:
+            await self._committer.commit(commands.change_site(site.version, {"invitation_key": ""}))
         _log.info("Credential rotation: the old %s can no longer be used", credential)
 
     async def do_rotation_note(self, command: api.RotationNote) -> None:

@@ -20,11 +20,14 @@ def test_batch_opens_one_connection_per_vhost_and_closes_it() -> None:
     assert connect.call_count == client.close.call_count == 2
 
 
-def test_zero_is_exact_only_if_the_statistics_agree() -> None:
+def test_an_ambiguous_zero_is_never_exact() -> None:
     client = Mock(closed=False, count=Mock(return_value=(0, 0)), measure_round_trip=lambda: float("inf"))
     counts = QueueCounts(FakeManagementApi({}).management, Mock(return_value=client))
-    assert counts.refresh(Queue("/", "q", leader="a")).ready_count.is_zero
-    assert not counts.refresh(Queue("/", "q", leader="a", messages=5, ready=5)).ready_count.is_zero
+    idle, stale = (
+        counts.refresh(Queue("/", "q", leader="a", messages=count, ready=count)) for count in (0, 5)
+    )
+    assert (idle.exact_counts, stale.exact_counts) == ("probably-empty", "none")
+    assert not idle.ready_count.is_zero
 
 
 def test_unreachable_amqp_port_is_tried_once() -> None:

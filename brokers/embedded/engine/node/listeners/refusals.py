@@ -43,7 +43,7 @@ _REASONS: Final = {
     "in_use": r"RESOURCE_LOCKED|.*' (in exclusive use|in use|not empty)$",
     "rejected": r"PRECONDITION_FAILED - (a queue has rejected|partial tx)|Message rejected",
     "inequivalent": r"PRECONDITION_FAILED - inequivalent",
-    "delivery_tag": r"PRECONDITION_FAILED - unknown delivery tag",
+    "delivery_tag": r"PRECONDITION_FAILED - unknown delivery tag|Message not found",
     "ack_timeout": r"PRECONDITION_FAILED - delivery acknowledgement",
     "too_large": r"PRECONDITION_FAILED - message size|PACKET_TOO_LARGE",
     "heartbeat": r"missed heartbeats|KEEP_ALIVE_TIMEOUT",
@@ -107,7 +107,7 @@ class Refusals:
         rejecting_queue: str,
     ) -> None:
         """Record an error of any protocol. Call this before the consumers are released."""
-        channels = islice(connection.channels.values(), 100) if channel is None else (channel,)
+        channels = list(islice(connection.channels.values(), 100)) if channel is None else [channel]
         queues = [(connection.vhost, name) for item in channels for name in item.sample_queues(MAX_QUEUES)]
         reason = "probe" if error.is_probe else classify(error.text)
         target = error.target
@@ -121,6 +121,9 @@ class Refusals:
         is_harmless = not connection.mechanism or (
             reason == "heartbeat" and not (queues and connection.protocol == AMQP_PROTOCOL)
         )
+        if reason == "heartbeat" and connection.client_id and any(item.unacked for item in channels):
+            # One subscriber that repeatedly times out with unacked messages blocks in its callback.
+            target, is_harmless = ("client", connection.client_id), False
         name = connection.client_properties.get("connection_name")
         client = Client(
             connection.peer,
@@ -162,6 +165,7 @@ class Refusals:
         change = self._activity.find_change(reason, row["user"], row["vhost"], row["resource"], row["target"])
         if not row["count"] or (change is not None and change is not row["change"]):
             row.update(first_at=round(now, 3), count=0, change=change)
+        is_harmless |= target[0] == "client" and not row["target"]  # Many devices share this entry.
         is_fault = not (is_harmless or reason in _HARMLESS_REASONS)
         if not entry.bursts or now - entry.bursts[0] >= REFUSAL_BURST_S:
             if is_fault and queues is not None and len(entry.bursts) < 2:
