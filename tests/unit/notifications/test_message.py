@@ -127,7 +127,7 @@ def test_dead_letters_name_their_reason_and_queue(reason: str, cause: str) -> No
 
 def test_the_action_for_discarded_messages_has_each_step_once() -> None:
     text = compose_for_queue("messages-discarded", cause="discarding", discard_reason="rejected")
-    assert "1. Set a dead letter exchange with a policy to retain them.\n2. Replay" in text
+    assert "Set a dead letter exchange with a policy to retain the messages.\n2. Replay" in text
 
 
 def test_a_diagnosis_of_another_release_is_replaced_by_the_runbook() -> None:

@@ -65,8 +65,8 @@ class EvidenceSampler:
     """The samples of one queue during one leadership."""
 
     __slots__ = (
-        "_applications", "_arrivals", "_backlog", "_dropped_at", "_framework", "_leader", "_left_at", "_next_position",
-        "_replica", "_sampled_at",
+        "_applications", "_arrivals", "_backlog", "_dropped_at", "_framework", "_leader", "_left_at",
+        "_next_position", "_replica", "_sampled_at",
     )  # fmt: skip
 
     def __init__(self, replica: QueueReplica, leader: QueueLeader, *, is_first_leader: bool) -> None:
