@@ -58,6 +58,8 @@ def _advance_lifecycles(
             else:
                 has_new_failure = True
         affected[name] = asdict(after)
+    for name in failing if has_new_failure else ():
+        affected[name]["state"] = "firing"  # The notification names the pending objects too.
     return affected, has_new_failure
 
 
