@@ -88,7 +88,7 @@ class Queue(rows.Queue):
     exact_counts: Literal["none", "probably-empty", "ready", "all"] = field(default="none", compare=False)
     """The counts that the leader has just confirmed. The others come from periodic statistics.
 
-    With "probably-empty", RabbitMQ has promptly reported an ambiguous zero, and the statistics agree.
+    With "probably-empty", RabbitMQ has promptly reported an ambiguous zero, and no statistics contradict it.
     """
 
     @property

@@ -68,7 +68,7 @@ def test_queues_are_reported(
     reported = until(queue_if_filled, f"the {kind} queue has three messages")
     assert (reported.type, reported.replicated, reported.state) == (kind, kind != "classic", "running")
     assert (reported.leader, reported.max_bytes) == (rabbit.node(0), 10_000)
-    expected_nodes = rabbit.node(0), *(rabbit.node(1) for _ in rabbit.ports[1:] if reported.replicated)
+    expected_nodes = map(rabbit.node, range(len(rabbit.ports) if reported.replicated else 1))
     assert {replica.node: replica.role == "leader" for replica in reported.replicas} == {
         node: node == reported.leader for node in expected_nodes
     }

@@ -84,7 +84,7 @@ class QueueCounts:
             return queue.without_counts()
         # At-least-once dead letters that wait for their target appear only in the total.
         held = queue.message_count.known_part - (queue.ready_count + queue.unacked_count).known_part
-        was_empty = queue.led and queue.messages == 0
+        was_empty = queue.led and queue.messages in (0, None)  # A new queue has no statistics yet.
         queue = queue.with_counts(ready.known_part, consumers, max(0, held))
         if ready.accuracy == "exact":
             return replace(queue, exact_counts="ready")

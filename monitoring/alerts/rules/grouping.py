@@ -218,7 +218,9 @@ def _is_same_incident(first: GroupMember, later: GroupMember) -> bool:
         return later.queue in first.diagnosis.dead_letter_queues
     if first.is_silenced:
         return False
-    if later.cause_key == first.key and (is_alike or later.application_fault == "slow"):
+    # Queues are diagnosed in turns, so a recovery appears in one of them first.
+    is_outdated = first.diagnosis and later.diagnosis and later.diagnosis.at < first.diagnosis.at
+    if later.cause_key == first.key and (is_alike or is_outdated or later.application_fault == "slow"):
         return True  # This includes the time in which the application catches up.
     left_at, later_left_at = (item.diagnosis and item.diagnosis.consumers_left_at for item in (first, later))
     if (

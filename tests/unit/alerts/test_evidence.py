@@ -96,3 +96,5 @@ def test_the_queues_of_one_stopped_application_share_an_alert() -> None:
     others = [stopped(3, "mail"), stopped(4, left_at=900), replace(stopped(5), vhost="other")]
     assert find_causes([stopped(1), stopped(2), *others], 3000) == {2: 1}
     assert find_causes([replace(stopped(1), is_silenced=True), stopped(2)], 3000) == {}
+    recovering = replace(stopped(1), diagnosis=Diagnosis("draining", 5))
+    assert find_causes([recovering, replace(stopped(2), cause_key=1)], 3000) == {2: 1}
