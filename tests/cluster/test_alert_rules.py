@@ -143,7 +143,7 @@ def test_queue_growth_age_dead_letter_and_forecast_alerts(
     three_nodes: ConfigurableCluster, alerting: AlertHarness
 ) -> None:
     Rule.objects.filter(slug="oldest-message-too-old").update(
-        threshold=1.0, clear_threshold=None, only_metric=""
+        threshold=1.0, clear_threshold=None, only_metric="", diagnosis_filter=""
     )
     with channel_on(three_nodes, "node1") as channel, channel_on(three_nodes, "node2") as consumer:
         channel.queue_declare("graves.dlq", durable=True)

@@ -217,7 +217,7 @@ def test_a_partition_is_distinguished_from_a_node_that_is_down(
         )
         pair.stop_node(1, signal.SIGKILL)
         until(has_partitions, "only a node is down")
-        assert [node.status for node in adapter.snapshot().nodes] == ["running", "down"]
+        assert [node.status for node in adapter.status().nodes] == ["running", "down"]
 
 
 def test_a_policy_with_an_undefined_upstream_is_a_problem(api: Management, viewer: Client) -> None:
