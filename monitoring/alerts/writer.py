@@ -430,6 +430,7 @@ def _to_group_member(key: int, alert: Alert, cause_key: int | None) -> GroupMemb
         vhost=alert.vhost,
         queue=alert.queue,
         diagnosis=report.diagnosis if report else None,
+        labels=alert.labels,
         is_silenced=alert.silenced,
         cause_key=cause_key,
     )

@@ -131,6 +131,7 @@ class GroupMember:
     vhost: str = ""
     queue: str = ""
     diagnosis: Diagnosis | None = None
+    labels: Mapping[str, object] | None = None
     is_silenced: bool = False
     cause_key: int | None = None
     """The root cause at the previous evaluation."""
@@ -209,7 +210,7 @@ def _group_by_application(members: Sequence[GroupMember], now: float) -> dict[in
 
 def _is_same_incident(first: GroupMember, later: GroupMember) -> bool:
     is_alike = first.application_fault == later.application_fault
-    if later.severity > first.severity:
+    if later.severity > first.severity or later.labels != first.labels:  # It may be routed to another team.
         return False
     if first.subject == later.subject:
         # ``_EFFECTS`` relates the symptoms of a backlog. Here, failures join each other and their backlog.
@@ -222,6 +223,12 @@ def _is_same_incident(first: GroupMember, later: GroupMember) -> bool:
     is_outdated = first.diagnosis and later.diagnosis and later.diagnosis.at < first.diagnosis.at
     if later.cause_key == first.key and (is_alike or is_outdated or later.application_fault == "slow"):
         return True  # This includes the time in which the application catches up.
+    if (
+        later.application_fault == "slow"
+    ):  # Other causes, such as a pause or a rate limit, belong to one queue.
+        is_alike = all(
+            item.diagnosis and item.diagnosis.cause == "too_few_consumers" for item in (first, later)
+        )
     left_at, later_left_at = (item.diagnosis and item.diagnosis.consumers_left_at for item in (first, later))
     if (
         left_at and later_left_at
