@@ -198,7 +198,7 @@ def test_stop_removes_everything_and_the_button_starts_it_again(stack: Stack, ov
 
     page.get_by_role("button", name="Start demo…").click()
     page.get_by_role("button", name="Start demo", exact=True).click()
-    expect(page.locator(".demo-steps > li")).to_have_count(7)
+    expect(page.locator(".demo-steps > li")).to_have_count(8)
     assert run_demo_command(stack, "stop").returncode == 0
     assert vhost_names(stack) == ["/"]
 

@@ -17,6 +17,7 @@ from contextlib import closing
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Any
+from urllib.error import HTTPError
 
 import httpx
 import pytest
@@ -131,7 +132,7 @@ def eventually(check: Callable[[], None]) -> None:
     while time.monotonic() < deadline:
         try:
             return check()
-        except (AssertionError, LookupError):
+        except (AssertionError, LookupError, HTTPError):  # A new queue has no page until the console sees it.
             time.sleep(0.2)
     return check()
 

@@ -13,6 +13,7 @@ from brokers.domain.health import Health, Link
 from brokers.domain.types import Queue
 from brokers.models import Cluster
 from monitoring.alerts import actions, descriptions, writer
+from monitoring.alerts.judgment import MAX_DIAGNOSIS_AGE_S
 from monitoring.alerts.rules.condition import find_trend_start
 from monitoring.alerts.rules.defaults import BUILTIN_RULES
 from monitoring.models import Alert, Channel, Notification, Route, Rule, Silence
@@ -139,6 +140,9 @@ def test_an_alert_outlasts_a_failed_diagnosis(
     monkeypatch.setattr("monitoring.diagnosis.sources.list_consumers", lambda *_: 1 / 0)
     alert = set_depth(fake, clock, 600)
     assert alert.diagnosis is not None
+    assert (alert.state, alert.value, alert.diagnosis["cause"]) == ("firing", 600, "no_consumers")
+    clock.evaluate(MAX_DIAGNOSIS_AGE_S)
+    alert.refresh_from_db()
     assert (alert.state, alert.value, alert.diagnosis["cause"]) == ("firing", 600, "unknown")
 
 

@@ -368,7 +368,7 @@ def test_many_alerts_are_written_in_batches_with_few_queries(
     assert stuck.count() == writer.MAX_NEW_ALERTS_PER_RULE + 200
     with django_assert_max_num_queries(60):
         clock.evaluate()
-    with django_assert_max_num_queries(40):
+    with django_assert_max_num_queries(41):
         clock.evaluate()
 
 

@@ -21,7 +21,7 @@ from brokers.embedded.engine.control.frameworks import (
 )
 from brokers.embedded.engine.control.rows import SLOW_AFTER_S, Evidence, Row, name_application, row_of
 from brokers.embedded.engine.core.metadata.vhost import VHost
-from brokers.embedded.engine.core.queue.entries import Run
+from brokers.embedded.engine.core.queue.entries import EntryLost, Run
 from brokers.embedded.engine.core.queue_protocol.leader import QueueLeader
 from brokers.embedded.engine.core.queue_protocol.recorder import decode_identity
 from brokers.embedded.engine.core.raft.records import UnreadableRecord
@@ -162,8 +162,8 @@ class EvidenceSampler:
                 continue
             try:
                 messages = self._replica.read(entry)
-            except UnreadableRecord:
-                continue  # The read has started the repair.
+            except (EntryLost, UnreadableRecord):
+                continue  # The history has a gap, or the read has started the repair.
             read_bytes[entry] = len(messages.payload)
             annotations = read_annotations(name, *messages.message(position - base)[1:])
             if failure := annotations.failure:  # A sample retains no content.
