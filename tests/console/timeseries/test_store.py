@@ -216,7 +216,7 @@ def test_cluster_metrics_aggregate_queue_metrics(row: Cluster) -> None:
     live = compute_metrics(tuple(NODES.values()), queues.values())[CLUSTER]
     del live["queues_at_risk"]  # supplied with each poll, not summed from the queues' metrics
     del live["queues_without_statistics"]  # likewise
-    del live["oldest_age"]  # keeps growing for queues that were not sampled
+    del live["oldest_age"], live["lag"]  # ages keep growing for queues that were not sampled
     assert live.items() <= store.latest(row.pk, "cluster").values[""].items()
 
 
