@@ -102,7 +102,9 @@ def deleted_exchange(fleet: Fleet, stack: Stack) -> Iterator[None]:
     with _open_channel(fleet) as channel:
         channel.exchange_delete("rascal")
     yield
-    with _open_channel(fleet) as channel:
+    # A job between the declaration and the binding would be unroutable, which is another incident.
+    with fleet.traffic(), _open_channel(fleet) as channel:
+        fleet.wait_until_published()
         channel.exchange_declare("rascal", "topic", durable=True)
         channel.queue_bind("rascal.jobs", "rascal", "#")
 
