@@ -196,7 +196,7 @@ class EvidenceSampler:
                 Evidence,
                 arrivals=len(retries),
                 retried=len(retries) - retries.count(0),
-                max_retries=max(retries + waiting),
+                max_retries=max(retries + waiting, default=0),
                 origins=dict(Counter(origins).most_common(MAX_NAMES)) if origins else {},
             )
         row = {name: value for name, value in row.items() if value}
