@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Final, Literal, NotRequired, TypedDict
+from typing import Annotated, ClassVar, Final, Literal, NotRequired, TypedDict
 
 import msgspec
 
@@ -30,6 +30,8 @@ from brokers.embedded.engine.control.message_rows import (
     TailBatch,
     TimelineBucket,
 )
+from brokers.embedded.engine.control.message_selection import MessageSelection
+from brokers.embedded.engine.core.formats import Since
 
 DEFAULT_MAX_BODY_BYTES: Final = 64 * 1024
 DEFAULT_PREVIEW_BYTES: Final = 256
@@ -93,7 +95,8 @@ class GetMessages(VhostCommand[Fetched]):
 class Selection(QueueCommand[Result], kw_only=True):
     """Selects the messages at positions [``first``, ``until``) that match each of the other given criteria.
 
-    ``groups`` are IDs of dead-letter causes, and ``search`` is a search expression.
+    ``groups`` are IDs of dead-letter causes, and ``search`` is a search expression. ``selection`` replaces all
+    criteria except ``first``, which a caller advances from batch to batch.
     """
 
     first: Natural = msgspec.field(default=0, name="from")
@@ -101,6 +104,57 @@ class Selection(QueueCommand[Result], kw_only=True):
     positions: Sequence[Natural] | None = None
     groups: Sequence[str] = ()
     search: str = ""
+    selection: Annotated[MessageSelection | None, Since(18)] = None
+
+
+@declare("bound_selection", "read", "queue leader", timeout_s=_HISTORY_TIMEOUT_S)
+class BoundSelection(QueueCommand[MessageSelection]):
+    """Return the selection with ``first``, ``end``, ``cursor`` and ``snapshot`` set, so that it can only shrink."""
+
+    SINCE_FORMAT: ClassVar[int] = 18
+    selection: MessageSelection
+
+
+class ReplaySummary(TypedDict):
+    inspected: int
+    counts: Mapping[str, int]
+    sizes: Mapping[str, int]
+    priorities: list[int]
+    has_deduplication_header: bool
+
+
+class Scanned(TypedDict):
+    """The matches in the positions [``first``, ``end``), which were searched except for ``search_gaps``.
+
+    ``count``, ``bytes`` (of bodies) and ``summary`` cover all of these matches. ``remaining`` is the number of
+    positions that are still to be searched: those below ``first`` or from ``end`` on, by the direction.
+    """
+
+    messages: list[Message]
+    first: int
+    end: int
+    remaining: int
+    count: int
+    bytes: int
+    summary: ReplaySummary
+    search_gaps: SearchGaps
+
+
+@declare("scan_messages", "read", "queue leader", timeout_s=COMMIT_TIMEOUT_S)
+class ScanMessages(QueueCommand[Scanned]):
+    """Search the oldest or newest part of a selection for a short time. Narrow its range to continue.
+
+    The search ends early at ``limit`` matches. Only ``with_rows`` returns the messages, with their state and
+    dead-letter cause, and with their trace unless ``wire_headers`` requests an export.
+    """
+
+    SINCE_FORMAT: ClassVar[int] = 18
+    selection: MessageSelection
+    newest_first: bool = False
+    limit: Positive | None = None
+    with_rows: bool = True
+    max_bytes: Natural = DEFAULT_PREVIEW_BYTES
+    wire_headers: bool = False
 
 
 @declare("queue_cursor", "read", "queue leader")
@@ -325,14 +379,8 @@ class ReplayRequest(QueueCommand[Result], kw_only=True):
     to_exchange: str | None = None
     to_routing_key: str | None = None
     is_readdressed: bool = False
-
-
-class ReplaySummary(TypedDict):
-    inspected: int
-    counts: Mapping[str, int]
-    sizes: Mapping[str, int]
-    priorities: list[int]
-    has_deduplication_header: bool
+    selection: Annotated[MessageSelection | None, Since(18)] = None
+    """Replaces ``match_key``, ``match_headers`` and ``search``."""
 
 
 class ReplayPlan(TypedDict):

@@ -1,0 +1,38 @@
+"""The one description of a set of messages, which lists, plans and actions share."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MessageSelection:
+    """Selects the messages of a queue that meet all given criteria. The default selects its current messages."""
+
+    history: bool = False
+    """True to include the retained messages that have left the queue."""
+    outcomes: tuple[str, ...] = ()
+    """Any of these states or final outcomes (see ``OUTCOMES``)."""
+    consumer: str = ""
+    """A substring of the tag, connection, address, user or node of a consumer that received the message."""
+    causes: tuple[str, ...] = ()
+    """Any of these IDs of dead-letter causes."""
+    since: float | None = None
+    until: float | None = None
+    """The half-open range of the Unix times at which the messages arrived in the queue."""
+    first: int = 0
+    end: int | None = None
+    """The half-open range of positions."""
+    positions: tuple[int, ...] | None = None
+    """The chosen rows. An empty tuple selects nothing."""
+    search: str = ""
+    """A query for the content. See ``MessageSearch``."""
+    routing_key: str = ""
+    """A topic pattern."""
+    headers: Mapping[str, str] = field(default_factory=dict)
+    """Exact header values, compared as strings."""
+    cursor: str = ""
+    """Identifies the queue's history, so that the positions cannot come to mean other messages."""
+    snapshot: str = ""
+    """Identifies the point in time at which ``outcomes`` and ``consumer`` are evaluated. Empty means now."""
