@@ -23,5 +23,9 @@ class TemporarilyUnavailable(RequestRejected):
     """The cluster cannot serve the request now, because it has no leader or is overloaded."""
 
 
+class UpgradeRequired(RequestRejected):
+    """The request needs a newer release on all nodes."""
+
+
 class OutcomeUnknown(ClusterError):
     """The connection was lost before the reply, so the request may or may not have taken effect."""

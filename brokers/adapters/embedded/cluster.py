@@ -19,6 +19,7 @@ from brokers.adapters.control.mqtt import Mqtt
 from brokers.adapters.control.standby import Standby
 from brokers.adapters.control.traffic_control import TrafficControl
 from brokers.adapters.embedded.administration import EmbeddedAdministration
+from brokers.adapters.embedded.browser import EmbeddedBrowser
 from brokers.adapters.embedded.clients import EmbeddedClients
 from brokers.adapters.embedded.content import EmbeddedContent
 from brokers.adapters.embedded.dead_letters import EmbeddedDeadLetters
@@ -32,6 +33,7 @@ from brokers.adapters.embedded.texts import translatable
 from brokers.adapters.embedded.topology import EmbeddedTopology
 from brokers.adapters.installation import Installation, is_loopback
 from brokers.adapters.interfaces.administration import Administration
+from brokers.adapters.interfaces.browser import MessageBrowser
 from brokers.adapters.interfaces.clients import Clients
 from brokers.adapters.interfaces.cluster import Adapter
 from brokers.adapters.interfaces.content import Content
@@ -48,6 +50,7 @@ from brokers.domain.errors import (
     OutcomeUnknown,
     RequestRejected,
     TemporarilyUnavailable,
+    UpgradeRequired,
 )
 from brokers.domain.health import LINK_CHECKS, Health
 from brokers.domain.types import (
@@ -81,6 +84,8 @@ from brokers.embedded.engine.control.protocol import (
     OUTCOME_UNKNOWN,
     TIMEOUT,
     UNAVAILABLE,
+    UNKNOWN_METHOD,
+    VERSION_MISMATCH,
     ControlError,
 )
 from brokers.embedded.engine.control.rows import Row, parse_row
@@ -107,6 +112,8 @@ _ERRORS: Final[Mapping[str, type[ClusterError]]] = {
     CONFLICT: RequestRejected,
     CONSOLE_REPLACED: RequestRejected,
     NO_QUORUM: TemporarilyUnavailable,
+    VERSION_MISMATCH: UpgradeRequired,
+    UNKNOWN_METHOD: UpgradeRequired,
     BUSY: TemporarilyUnavailable,
 }
 
@@ -305,6 +312,9 @@ class EmbeddedCluster(Adapter):
 
     def content(self) -> Content:
         return EmbeddedContent(self._call)
+
+    def browser(self) -> MessageBrowser:
+        return EmbeddedBrowser(self._call)
 
     def dead_letters(self) -> DeadLetters:
         return EmbeddedDeadLetters(self._call)

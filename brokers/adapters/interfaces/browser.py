@@ -3,13 +3,62 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Set as AbstractSet
+from dataclasses import dataclass, field, fields, replace
+from typing import Any, Final, Self
 
+from brokers.adapters.republishing import MessageSummary
 from brokers.domain.content import SourceKey
+from brokers.domain.errors import RequestRejected
 from brokers.domain.stream_gaps import Gap
+from brokers.embedded.engine.control.message_outcomes import OUTCOMES
 from brokers.embedded.engine.control.message_rows import Message
 from brokers.embedded.engine.control.message_selection import MessageSelection as MessageSelection
+from brokers.embedded.engine.core.messages.search import MessageSearch
+from brokers.text.translatable import gettext as _
+from brokers.text.translatable import gettext_noop
+
+# Each broker and operation lists the criteria that it honors, so that a new field is refused by default.
+RANGE_CRITERIA: Final = frozenset({"history", "since", "until", "first", "end", "cursor"})
+CONTENT_CRITERIA: Final = frozenset({"search", "routing_key", "headers"})
+ALL_CRITERIA: Final = (
+    RANGE_CRITERIA | CONTENT_CRITERIA | {"positions", "causes", "outcomes", "consumer", "snapshot"}
+)
+FORMAT_17_QUEUE_CRITERIA: Final = frozenset({"end", "positions", "causes", "search", "cursor"})
+FORMAT_17_REPLAY_CRITERIA: Final = CONTENT_CRITERIA | {"history", "first", "end", "cursor"}
+COUNT_PAGE_SIZE: Final = 500
+_UNSUPPORTED: Final = gettext_noop("This action does not support these filters: %s. Remove them.")
+
+
+def criteria_of(selection: MessageSelection) -> set[str]:
+    """Return the names of the fields that differ from their defaults."""
+    default, names = MessageSelection(), (item.name for item in fields(selection))
+    return {name for name in names if getattr(selection, name) != getattr(default, name)}
+
+
+def check_selection(
+    selection: MessageSelection, supported: AbstractSet[str], error_text: str = _UNSUPPORTED
+) -> None:
+    """Raise ``RequestRejected`` if a criterion is invalid or is not ``supported``."""
+    if unsupported := criteria_of(selection) - supported:
+        raise RequestRejected(_(error_text) % ", ".join(sorted(unsupported)))
+    if not set(selection.outcomes) <= set(OUTCOMES):
+        raise RequestRejected(_("The outcome must be one of: %s.") % ", ".join(OUTCOMES))
+    try:
+        MessageSearch.parse(selection.search)
+    except ValueError as error:
+        raise RequestRejected(str(error)) from error
+
+
+def remainder(selection: MessageSelection, resume_at: int | None, newest_first: bool) -> MessageSelection:
+    """Return the part of ``selection`` that a scan of ordered positions has not reached yet."""
+    if resume_at is None:
+        return selection
+    if newest_first:
+        return replace(selection, end=resume_at if selection.end is None else min(resume_at, selection.end))
+    return replace(selection, first=max(resume_at, selection.first))
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,6 +76,40 @@ class ScanPage:
     gaps: Sequence[Gap] = ()
     """The ranges of a RabbitMQ stream that could not be read."""
 
+    @classmethod
+    def of_range(
+        cls,
+        rows: Sequence[Message],
+        searched: range,
+        span: range,
+        newest_first: bool,
+        search_gaps: Mapping[str, int],
+    ) -> Self:
+        """Return the page for the ascending ``rows`` in the part ``searched`` of the positions ``span``."""
+        position = searched.start if newest_first else searched.stop
+        rest = range(span.start, position) if newest_first else range(position, span.stop)
+        rows = rows[::-1] if newest_first else rows
+        return cls(rows, position if rest else None, len(searched), len(rest), search_gaps)
+
+
+@dataclass(slots=True)
+class MessageCount:
+    """The totals of a selection. For the gaps, see ``ScanPage``."""
+
+    messages: int = 0
+    body_bytes: int = 0
+    search_gaps: Counter[str] = field(default_factory=Counter)
+    gaps: list[Gap] = field(default_factory=list)
+    summary: MessageSummary = field(default_factory=MessageSummary)
+    """Statistics by routing key, for a replay. They omit the messages that were counted without being read."""
+    end: int | None = None
+    """With a limit, the position before which that many messages match, if positions are ordered."""
+
+    def extrapolate(self, unread: int) -> None:
+        """Add ``unread`` messages of the average size."""
+        self.body_bytes += self.body_bytes * unread // max(1, self.messages)
+        self.messages += unread
+
 
 class MessageBrowser(ABC):
     """Finds messages without removing them.
@@ -34,6 +117,10 @@ class MessageBrowser(ABC):
     All methods raise ``ClusterError``: ``NotFound`` for a missing or replaced queue, and ``RequestRejected`` for
     a criterion that the broker cannot evaluate. No criterion is ever ignored.
     """
+
+    @abstractmethod
+    def criteria(self, history: bool) -> frozenset[str]:
+        """Return the fields of ``MessageSelection`` that the broker honors, for a history or a queue."""
 
     @abstractmethod
     def bound(self, queue: SourceKey, selection: MessageSelection) -> MessageSelection:
@@ -50,4 +137,26 @@ class MessageBrowser(ABC):
         newest_first: bool = False,
         resume_at: int | None = None,
     ) -> ScanPage:
-        """Search for a short time, and return up to ``count`` matches with ``max_bytes`` of each body."""
+        """Search for a short time, and return up to ``count`` matches with ``max_bytes`` of each body.
+
+        A queue that can be read only from its head, as on RabbitMQ, is always listed oldest first.
+        """
+
+    def pages(self, queue: SourceKey, selection: MessageSelection, **options: Any) -> Iterator[ScanPage]:
+        """Repeat ``scan`` until the end of the selection."""
+        yield (page := self.scan(queue, selection, **options))
+        while page.resume_at is not None:
+            yield (page := self.scan(queue, selection, **options | {"resume_at": page.resume_at}))
+
+    def count(self, queue: SourceKey, selection: MessageSelection, limit: int | None = None) -> MessageCount:
+        """Count the selected messages, or the oldest ``limit`` of them. This may read all of them."""
+        total = MessageCount()
+        for page in self.pages(queue, selection, count=COUNT_PAGE_SIZE, max_bytes=0):
+            total.search_gaps.update(page.search_gaps)
+            total.gaps += page.gaps
+            for row in page.messages:
+                total.messages += 1
+                total.body_bytes += row["payload_bytes"]
+                if total.messages == limit:
+                    return replace(total, end=row["position"] + 1)
+        return total

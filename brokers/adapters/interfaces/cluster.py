@@ -12,6 +12,7 @@ from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from brokers.adapters.interfaces.browser import MessageBrowser
 from brokers.adapters.interfaces.statistics import Statistics
 from brokers.domain.counts import Count
 from brokers.domain.errors import NotFound, RequestRejected
@@ -182,6 +183,9 @@ class Cluster(ABC):
     def content(self) -> Content:
         """Return the interface for backups and restores."""
         raise RequestRejected(_("this cluster type does not support queue backups"))
+
+    def browser(self) -> MessageBrowser:
+        raise RequestRejected(_("this cluster type does not support browsing messages"))
 
     def dead_letters(self) -> DeadLetters:
         raise RequestRejected(_("this cluster type does not support browsing dead letters"))

@@ -24,10 +24,12 @@ from brokers.framework.live.query_cache import query_cache
 from brokers.framework.operations import OPERATION_TYPES, guard, runner
 from brokers.framework.operations.base import BackgroundOperation, OperationType, Plan
 from brokers.framework.operations.risks import RISK_LABELS, RISK_TYPES, describe_effects, risk_id, types_of
+from brokers.framework.operations.selection import PARAMETER_NAMES, MessageParameters
 from brokers.framework.permissions.authorization import AccessDenied, Requirement
 from brokers.framework.ui.base import ClusterView
 from brokers.framework.ui.form_values import parse_whole_number
 from brokers.framework.ui.parameter_forms import Input, build_parameters, inputs_of, read_form
+from brokers.framework.ui.selection_query import selection_from_query
 from brokers.models import Operation
 from brokers.text.operation_labels import format_target
 
@@ -93,7 +95,8 @@ class OperationView(ClusterView):
         """Return the values for the parameter model. Raises ``ValueError``.
 
         Each field comes from the first of these sources that has it: ``fixed_params``, the URL, the view's method
-        ``clean_<field>(form)``, the input with the field's name, and ``get_initial()``.
+        ``clean_<field>(form)``, the input with the field's name, and ``get_initial()``. A selection of
+        messages is always read with ``selection_from_query``.
         """
         if not self.is_submitted(form):
             raise FormNotSubmitted
@@ -105,6 +108,13 @@ class OperationView(ClusterView):
             name: self.names[name] for name in model.public_fields() if name in self.names
         }
         values |= {name: self.names[kwarg] for name, kwarg in self.url_params.items()}
+        if issubclass(model, MessageParameters):
+            query = form.copy()
+            for name in self.hidden_inputs:  # The ``group`` of failed tasks is not a dead-letter cause.
+                query.pop(name, None)
+            # None selects the default. In a form, ``until`` is a time and not the parameter of that name.
+            values |= dict.fromkeys((*PARAMETER_NAMES.values(), "until"))
+            values |= model.values_of(selection_from_query(query))
         values |= self.fixed_params
         for name in model.model_fields:
             if name not in values and (clean := getattr(self, f"clean_{name}", None)):

@@ -7,7 +7,8 @@ from typing import Any
 
 from django.core.management.base import CommandError
 
-from brokers.features.messages.operations.replay import ReplayOperation, parse_headers
+from brokers.features.messages.operations.replay import ReplayOperation
+from brokers.framework.operations.selection import parse_headers
 from brokers.management.common import QueueCommand, add_time_option, run_and_report
 from brokers.management.options import add_parameter_options
 from brokers.models import Cluster

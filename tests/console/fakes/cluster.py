@@ -23,6 +23,7 @@ from brokers.domain.types import (
     SiteRole,
 )
 from tests.console.fakes.administration import FakeAdministration
+from tests.console.fakes.browser import FakeBrowser
 from tests.console.fakes.clients import FakeClients
 from tests.console.fakes.messages import FakeMessages
 from tests.console.fakes.mqtt import FakeMqtt
@@ -149,6 +150,9 @@ class FakeCluster(Adapter):
 
     def standby(self) -> FakeStandby:
         return self._standby
+
+    def browser(self) -> FakeBrowser:
+        return FakeBrowser(self)
 
     def messages(self) -> FakeMessages:
         return self._messages

@@ -28,9 +28,10 @@ from brokers.adapters.interfaces.retained import (
 )
 from brokers.domain.errors import ClusterUnavailable, NotFound
 from brokers.domain.types import QueueKey
-from brokers.features.messages.operations.replay import ReplayOperation, parse_headers
+from brokers.features.messages.operations.replay import ReplayOperation
 from brokers.framework.operations import worker
 from brokers.framework.operations.filters import filter_lines
+from brokers.framework.operations.selection import parse_headers
 from brokers.models import Cluster, Operation
 from tests.console.dialogs import confirm
 from tests.console.fakes.cluster import FakeCluster

@@ -609,17 +609,6 @@ def replay_target(params: ReplayParameters) -> ReplayTarget:
     return replace(target, queue=params.to_queue or params.name)
 
 
-def parse_headers(text: str) -> dict[str, str]:
-    """Parse lines of ``name=value``. Raises ``ValueError`` for any other line."""
-    headers = {}
-    for line in filter(None, (line.strip() for line in text.splitlines())):
-        name, equals, value = line.partition("=")
-        if not equals or not name.strip():
-            raise ValueError(_("a header filter must have the form name=value, not %s") % line[:80])
-        headers[name.strip()] = value.strip()
-    return headers
-
-
 def _replay_filters(params: ReplayParameters) -> Iterator[Filter]:
     yield from message_filters(search=params.search, since=params.since, until=params.until)
     if params.key:

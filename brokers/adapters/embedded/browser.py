@@ -1,0 +1,174 @@
+"""Finds messages on the embedded cluster, through its nodes' control API."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any, Final, TypeVar
+
+from brokers.adapters.control.calls import ControlCalls, queue_params
+from brokers.adapters.interfaces.browser import (
+    ALL_CRITERIA,
+    FORMAT_17_QUEUE_CRITERIA,
+    FORMAT_17_REPLAY_CRITERIA,
+    RANGE_CRITERIA,
+    MessageBrowser,
+    MessageCount,
+    MessageSelection,
+    ScanPage,
+    check_selection,
+    criteria_of,
+    remainder,
+)
+from brokers.adapters.interfaces.dead_letters import END_POSITION, WHOLE_MESSAGE_BYTES
+from brokers.adapters.republishing import INSPECTION_TIMEOUT_S
+from brokers.domain.content import SourceKey
+from brokers.domain.errors import UpgradeRequired
+from brokers.embedded.engine.control import api
+from brokers.text.translatable import gettext_noop
+
+SelectionCommand = TypeVar("SelectionCommand", bound=api.Selection[Any])
+ReplayCommand = TypeVar("ReplayCommand", bound=api.ReplayRequest[Any])
+
+_UPGRADE_REQUIRED: Final = gettext_noop("These filters are unavailable until all nodes are upgraded: %s.")
+
+
+class EmbeddedBrowser(ControlCalls, MessageBrowser):
+    """Until the cluster has format 18, each method falls back to older commands, which support fewer criteria."""
+
+    def criteria(self, history: bool) -> frozenset[str]:
+        return ALL_CRITERIA
+
+    def bound(self, queue: SourceKey, selection: MessageSelection) -> MessageSelection:
+        check_selection(selection, ALL_CRITERIA)
+        with suppress(UpgradeRequired):
+            bound = self._call(api.BoundSelection(selection, **queue_params(queue)))
+            # Without a snapshot that no criterion needs, an older worker can run the operation.
+            return bound if bound.outcomes or bound.consumer else replace(bound, snapshot="")
+        if selection.history:
+            check_selection(selection, FORMAT_17_REPLAY_CRITERIA | RANGE_CRITERIA, _UPGRADE_REQUIRED)
+            since, until = (
+                None if at is None else round(at * 1000) for at in (selection.since, selection.until)
+            )
+            plan = self._call(
+                api.PlanReplay(selection.first, selection.end, since, until, **queue_params(queue))
+            )
+            selection = replace(selection, first=plan["first"], end=plan["end"], since=None, until=None)
+        else:
+            check_selection(selection, FORMAT_17_QUEUE_CRITERIA | {"first"}, _UPGRADE_REQUIRED)
+            end = self._call(api.Browse(1, 0, **queue_params(queue)))["end"]
+            selection = replace(selection, end=end if selection.end is None else min(end, selection.end))
+        return replace(selection, cursor=selection.cursor or self._call(api.GetCursor(**queue_params(queue))))
+
+    def scan(
+        self,
+        queue: SourceKey,
+        selection: MessageSelection,
+        *,
+        count: int,
+        max_bytes: int,
+        newest_first: bool = False,
+        resume_at: int | None = None,
+    ) -> ScanPage:
+        check_selection(selection, ALL_CRITERIA)
+        rest, is_export = remainder(selection, resume_at, newest_first), max_bytes >= WHOLE_MESSAGE_BYTES
+        with suppress(UpgradeRequired):
+            part = self._call(
+                api.ScanMessages(rest, newest_first, count, True, max_bytes, is_export, **queue_params(queue))
+            )
+            rows = sorted(part["messages"], key=lambda row: row["position"], reverse=newest_first)
+            resume_at = (part["first"] if newest_first else part["end"]) if part["remaining"] else None
+            return ScanPage(
+                rows, resume_at, part["end"] - part["first"], part["remaining"], part["search_gaps"]
+            )
+        if selection.history:
+            check_selection(rest, set() if is_export else RANGE_CRITERIA | {"search"}, _UPGRADE_REQUIRED)
+            return self._read_history(queue, self.bound(queue, rest), count, max_bytes, newest_first)
+        command = api.Browse(count, max_bytes, wire_headers=is_export, **queue_params(queue))
+        page = self._call(select(command, self.bound(queue, selection), resume_at or 0))
+        remaining = 0 if page["next"] is None else page["end"] - page["next"]
+        return ScanPage(page["messages"], page["next"], len(page["messages"]), remaining, page["search_gaps"])
+
+    def _read_history(
+        self, queue: SourceKey, bound: MessageSelection, count: int, max_bytes: int, newest_first: bool
+    ) -> ScanPage:
+        span = range(bound.first, bound.end or 0)
+        command = api.ReadHistory(
+            None if newest_first else span.start, None, span.stop, count, max_bytes, **queue_params(queue)
+        )
+        command.search, command.cursor = (
+            bound.search or "exchange=*",
+            bound.cursor,
+        )  # Only a search runs backward.
+        page = self._call(command)
+        rows = [row for row in page["messages"] if row["position"] in span]
+        return ScanPage.of_range(
+            rows, range(page["first"], page["next"]), span, newest_first, page["search_gaps"]
+        )
+
+    def count(self, queue: SourceKey, selection: MessageSelection, limit: int | None = None) -> MessageCount:
+        total, deadline = MessageCount(), time.monotonic() + INSPECTION_TIMEOUT_S
+        selection = self.bound(queue, selection)
+        is_contiguous = selection.history and criteria_of(selection) <= RANGE_CRITERIA and limit is None
+        total.end, end = selection.first, selection.end or 0
+        while total.end < end and total.messages != limit:
+            if is_contiguous and total.messages and time.monotonic() > deadline:
+                total.extrapolate(end - total.end)
+                break
+            part, position = self._count_part(
+                queue, replace(selection, first=total.end), limit and limit - total.messages
+            )
+            total.end = end if position is None else position
+            total.messages += part["count"]
+            total.body_bytes += part["bytes"]
+            total.search_gaps.update(part["search_gaps"])
+            if summary := part.get("summary"):
+                total.summary.inspected += summary["inspected"]
+                total.summary.counts.update(summary["counts"])
+                total.summary.sizes.update(summary["sizes"])
+                total.summary.priorities.update(summary["priorities"])
+                total.summary.has_deduplication_header |= summary["has_deduplication_header"]
+        return total
+
+    def _count_part(
+        self, queue: SourceKey, rest: MessageSelection, limit: int | None
+    ) -> tuple[Mapping[str, Any], int | None]:
+        """Return a node's counts for the oldest part of ``rest``, and the position of the next part."""
+        with suppress(UpgradeRequired):
+            part = self._call(api.ScanMessages(rest, limit=limit, with_rows=False, **queue_params(queue)))
+            return part, part["end"] if part["remaining"] else None
+        if rest.history:
+            command = api.PlanReplay(rest.first, rest.end, inspect=True, **queue_params(queue))
+            plan = self._call(select_retained(command, rest))
+            return plan, plan["counted_to"]
+        counted = self._call(select(api.BrowseCount(limit, **queue_params(queue)), rest, 0))
+        return counted, counted["next"]
+
+
+def select(command: SelectionCommand, selection: MessageSelection, first: int) -> SelectionCommand:
+    """Make ``command`` select from the position ``first`` on, with the fields of format 17 if they suffice."""
+    check_selection(selection, ALL_CRITERIA - {"history"})
+    command.first, command.cursor = max(first, selection.first), selection.cursor
+    command.until = END_POSITION if selection.end is None else selection.end
+    if criteria_of(selection) <= FORMAT_17_QUEUE_CRITERIA | {"first"}:
+        command.positions, command.groups, command.search = (
+            selection.positions,
+            selection.causes,
+            selection.search,
+        )
+    else:
+        command.selection = selection
+    return command
+
+
+def select_retained(command: ReplayCommand, selection: MessageSelection) -> ReplayCommand:
+    """Set the filter of a replay, with the fields of format 17 if they suffice."""
+    command.cursor = selection.cursor
+    if selection.history and criteria_of(selection) <= FORMAT_17_REPLAY_CRITERIA:
+        command.match_key, command.match_headers = selection.routing_key, selection.headers
+        command.search = selection.search
+    else:
+        command.selection = selection
+    return command

@@ -1,0 +1,70 @@
+"""Converts between a selection of messages and the query string of pages, dialogs and the REST API."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from datetime import UTC, datetime
+from typing import Final
+from urllib.parse import quote, unquote
+
+from django.http import QueryDict
+
+from brokers.adapters.interfaces.browser import MessageSelection, criteria_of
+from brokers.domain.types import QueueKey
+from brokers.framework.operations.selection import parse_headers
+from brokers.framework.ui.form_values import (
+    parse_position,
+    parse_search,
+    parse_selection,
+    parse_timestamp,
+    parse_whole_number,
+)
+
+_KEYS: Final = {
+    "outcomes": "outcome",
+    "causes": "group",
+    "positions": "position",
+    "routing_key": "key",
+    "headers": "header",
+}
+
+
+def selection_from_query(query: QueryDict) -> MessageSelection:
+    """Parse the criteria in ``query``. Raises a translated ``ValueError``."""
+    positions, causes = parse_selection(query)
+    return MessageSelection(
+        history=bool(parse_whole_number(query.get("history", ""), "history", 1)),
+        outcomes=tuple(filter(None, query.getlist("outcome"))),
+        consumer=query.get("consumer", "").strip(),
+        causes=tuple(causes),
+        since=parse_timestamp(query.get("since", "").strip()),
+        until=parse_timestamp(query.get("until", "").strip()),
+        first=parse_position(query.get("first", "")) or 0,
+        end=parse_position(query.get("end", "")),
+        positions=None if positions is None else tuple(positions),
+        search=parse_search(query),
+        routing_key=query.get("key", "").strip(),
+        headers=parse_headers("\n".join(query.getlist("header"))),
+        cursor=query.get("cursor", ""),
+        snapshot=query.get("snapshot", ""),
+    )
+
+
+def queues_from_query(query: QueryDict) -> list[QueueKey]:
+    parts = (text.partition("/") for text in dict.fromkeys(query.getlist("queue")) if text)
+    return [(unquote(vhost), name) for vhost, _slash, name in parts]
+
+
+def selection_to_query(selection: MessageSelection, queues: Iterable[QueueKey] = ()) -> list[tuple[str, str]]:
+    """Return the keys and values of a query string or of hidden inputs."""
+    pairs = [("queue", f"{quote(vhost, safe='')}/{name}") for vhost, name in queues]
+    for name in sorted(criteria_of(selection)):
+        value = getattr(selection, name)
+        if name in ("since", "until"):
+            value = datetime.fromtimestamp(value, UTC).isoformat()
+        elif name == "headers":
+            value = tuple(map("=".join, value.items()))
+        # An empty choice of rows needs a key too, or it would select everything.
+        values = (value or ("",)) if isinstance(value, tuple) else (1 if value is True else value,)
+        pairs += [(_KEYS.get(name, name), str(item)) for item in values]
+    return pairs
