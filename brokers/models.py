@@ -312,6 +312,8 @@ class Operation(models.Model):
         PAUSE = "pause"
         CANCEL = "cancel"
 
+    VARIANT_SUFFIX = "-selected"
+    """Ends the ``kind`` of an operation that older workers must not run. See ``MessageOperation``."""
     OPEN_STATES = (State.PLANNED, State.CONFIRMED, State.RUNNING, State.PAUSED)
     """The states of an operation that has not finished."""
 
@@ -386,6 +388,14 @@ class Operation(models.Model):
             super().save(*args, **kwargs)
             if fields is None or "state" in fields:
                 operation_state_changed.send(sender=Operation, pks=[self.pk])
+
+    @classmethod
+    def kinds_of(cls, type_name: str) -> tuple[str, str]:
+        return type_name, type_name + cls.VARIANT_SUFFIX
+
+    @property
+    def type_name(self) -> str:
+        return self.kind.removesuffix(self.VARIANT_SUFFIX)
 
     @property
     def title(self) -> str:

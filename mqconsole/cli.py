@@ -65,6 +65,7 @@ GROUPS: Final[dict[str, tuple[Subcommand, ...]]] = {
         Subcommand("adopt", "Assess a live RabbitMQ cluster, and migrate it", needs_database=False),
     ),
     "Messages and operations": (
+        Subcommand("messages", "List or search the messages of queues"),
         Subcommand("redrive", "List, redrive or discard dead letters"),
         Subcommand("replay", "Publish messages from a queue's history again"),
         Subcommand("export", "Export a queue's messages as JSON Lines"),

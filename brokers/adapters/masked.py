@@ -10,18 +10,28 @@ import re
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import asdict, dataclass, replace
-from functools import partial
+from functools import cache, partial
 from time import monotonic
 from typing import Any, Final
 
+from django.utils.crypto import salted_hmac
+
 from brokers.adapters.control.mqtt import RETAINED_QUEUE, Mqtt, MqttSessionDetails, RetainedPage
 from brokers.adapters.control.traffic_control import MessageGroup, MessageGroups, TrafficControl
+from brokers.adapters.interfaces.browser import (
+    RANGE_CRITERIA,
+    MessageBrowser,
+    MessageCount,
+    MessageSelection,
+    ScanPage,
+    criteria_of,
+)
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.dead_letters import (
+    DeadLetterGroup,
     DeadLetters,
     DeadLetterSummary,
     MessagePage,
-    MessageSelector,
 )
 from brokers.adapters.interfaces.messages import (
     DEFAULT_PREVIEW_BYTES,
@@ -30,7 +40,7 @@ from brokers.adapters.interfaces.messages import (
     MessageSearch,
     SearchGap,
 )
-from brokers.adapters.interfaces.retained import History, OutcomeFilter, Retained, Selection, SelectionResult
+from brokers.adapters.interfaces.retained import Retained
 from brokers.adapters.interfaces.tails import Tail, TailBatch, TailSource
 from brokers.adapters.proxy import override
 from brokers.domain.content import SourceKey
@@ -50,20 +60,24 @@ from brokers.text.bodies.masking import MASK, Mask
 from brokers.text.bodies.message_body import CONTROL_CHARACTERS, DecodedBody
 from brokers.text.translatable import gettext as _
 
-SEARCH_TIMEOUT_S: Final = 2.0
-"""Time after which a search returns the matches so far, with the position at which it can be continued."""
 BATCH_SIZE: Final = 25
 """Messages that are decoded together. Avro and Protobuf bodies of one batch share a limit on CPU time."""
 MAX_SEARCH_PAGE_SIZE: Final = 50
 """Messages that a search reads at a time, so that they are masked within ``Masker.timeout_s``."""
+_MASKED_CRITERIA: Final = RANGE_CRITERIA | {
+    "positions",
+    "outcomes",
+    "consumer",
+    "snapshot",
+    "causes",
+    "search",
+}
 _UNDECODED: Final = DecodedBody("binary", None)
 _SCHEMA_CONTENT_TYPE: Final = re.compile("proto|avro", re.IGNORECASE)
 _LONG_WORD: Final = re.compile(r"[A-Za-z0-9+/#]{16,}")
 _TRUNCATED_KEY: Final = re.compile(rf"[^,{{}} ][^,{{}}]{{{MAX_SHAPE_KEY_CHARS - 1},}}")
 _ENCODED_GROUP_NAME: Final = re.compile(r".:[0-9a-f]+")
 """The name of a message group whose header is a table or an array. No rule can see the values in it."""
-_MATCH_ALL: Final = "exchange=*"
-"""A search that matches every message. Adapters read backward and report unread messages only in a search."""
 
 
 @dataclass(frozen=True)
@@ -81,22 +95,10 @@ class Masker:
         """Return ``cluster`` with masked reads. Redrives, replays and backups still transfer the originals."""
         return override(
             cluster,
-            messages=lambda cluster: override(
-                cluster.messages(),
-                peek=self._peek,
-                body=self._body,
-                peek_delayed=partial(self._page, "peek_delayed"),
-            ),
-            dead_letters=lambda cluster: override(
-                cluster.dead_letters(),
-                groups=self._causes,
-                page=partial(self._page, "page"),
-                count=partial(self._without_search, "count"),
-                end_of_oldest=partial(self._without_search, "end_of_oldest"),
-            ),
-            retained=lambda cluster: override(
-                cluster.retained(), page=self._history, message=self._retained_message, find=self._find
-            ),
+            browser=partial(_MaskedBrowser, self),
+            messages=lambda cluster: override(cluster.messages(), peek=self._peek, body=self._body),
+            dead_letters=lambda cluster: override(cluster.dead_letters(), groups=self._causes),
+            retained=lambda cluster: override(cluster.retained(), message=self._retained_message),
             traffic_control=lambda cluster: override(cluster.traffic_control(), message_groups=self._groups),
             mqtt=lambda cluster: override(
                 cluster.mqtt(), session=self._session, retained_messages=self._last_values
@@ -118,7 +120,7 @@ class Masker:
             for row in rows
         ]
 
-    def _search(
+    def search(
         self, queue: QueueKey, rows: Sequence[Message], query: str, gaps: Counter[str]
     ) -> list[Message]:
         """Return the masked ``rows`` that match ``query``. Count the incompletely searched ones in ``gaps``."""
@@ -147,38 +149,7 @@ class Masker:
             )
         return messages.body(queue, position)
 
-    def _page(
-        self,
-        method: str,
-        adapter: object,
-        queue: QueueKey,
-        selector: MessageSelector,
-        first: int,
-        count: int,
-        max_bytes: int,
-    ) -> MessagePage:
-        read: Callable[..., MessagePage] = getattr(adapter, method)
-        if not (selector.search and self.mask_for(queue[0])):
-            page = read(queue, selector, first, count, max_bytes)
-            return replace(page, messages=self.mask_messages(queue, page.messages))
-        matches: list[Message] = []
-        gaps, deadline = Counter[str](), monotonic() + SEARCH_TIMEOUT_S
-        count = min(count, MAX_SEARCH_PAGE_SIZE)
-        while True:
-            page = read(queue, replace(selector, search=_MATCH_ALL), first, count, DEFAULT_PREVIEW_BYTES)
-            gaps.update(page.search_gaps)
-            matches += self._search(queue, page.messages, selector.search, gaps)
-            if page.next_position is None or len(matches) >= count or monotonic() > deadline:
-                return replace(page, messages=matches, search_gaps=dict(gaps))
-            first = page.next_position
-
-    def _without_search(
-        self, method: str, adapter: DeadLetters, queue: QueueKey, selector: MessageSelector, *args: object
-    ) -> object:
-        self._reject_filter(queue, selector.search)
-        return getattr(adapter, method)(queue, selector, *args)
-
-    def _reject_filter(self, queue: QueueKey, content_filter: object) -> None:
+    def reject_filter(self, queue: QueueKey, content_filter: object) -> None:
         if content_filter and self.mask_for(queue[0]):
             raise RequestRejected(
                 _(
@@ -191,47 +162,19 @@ class Masker:
         summary = dead_letters.groups(queue)
         if not (mask := self.mask_for(queue[0])):
             return summary
-        groups = (replace(group, **_mask_cause(mask, asdict(group))) for group in summary.groups)
-        return replace(summary, groups=tuple(groups))
+        return replace(summary, groups=tuple(_mask_group(mask, group) for group in summary.groups))
 
-    def _history(
-        self, retained: Retained, queue: QueueKey, *, outcome: OutcomeFilter | None = None, **options: Any
-    ) -> History:
-        if not (outcome and outcome.search and self.mask_for(queue[0])):
-            page = retained.page(queue, outcome=outcome, **options)
-            return replace(page, messages=self.mask_messages(queue, page.messages))
-        read = partial(
-            retained.page, queue, outcome=replace(outcome, search=_MATCH_ALL), max_bytes=DEFAULT_PREVIEW_BYTES
-        )
-        is_backward = options["first"] is None and options["at"] is None
-        gaps, deadline = Counter[str](), monotonic() + SEARCH_TIMEOUT_S
-        pages: list[History] = []
-        matches: list[Message] = []
-        while True:
-            page = read(**options)
-            matches += self._search(queue, page.messages, outcome.search, gaps)
-            pages.append(replace(page, messages=()))
-            is_last = page.first <= page.oldest if is_backward else page.next >= page.end
-            if is_last or len(matches) >= options["count"] or monotonic() > deadline:
-                break
-            options |= {"before": page.first} if is_backward else {"first": page.next, "at": None}
-        return replace(
-            page,
-            first=min(page.first, pages[0].first),
-            next=max(page.next, pages[0].next),
-            messages=sorted(matches, key=lambda row: row["position"]),
-            complete=all(page.complete for page in pages),
-            search_gaps=dict(gaps),
-            gaps=[gap for page in pages for gap in page.gaps],
-        )
+    def original_causes(self, cluster: Cluster, queue: QueueKey, causes: tuple[str, ...]) -> tuple[str, ...]:
+        """Translate the IDs of causes that the user sees to those of the unmasked ``cluster``."""
+        if not (causes and (mask := self.mask_for(queue[0]))):
+            return causes
+        ids = {_mask_group(mask, group).id: group.id for group in cluster.dead_letters().groups(queue).groups}
+        if not ids.keys() >= set(causes):
+            raise RequestRejected(_("The selected cause is no longer listed. Select a cause again."))
+        return tuple(ids[cause] for cause in causes)
 
     def _retained_message(self, retained: Retained, queue: QueueKey, *args: int) -> Message:
         return self.mask_messages(queue, [retained.message(queue, *args)])[0]
-
-    def _find(self, retained: Retained, queue: QueueKey, selection: Selection, *args: Any) -> SelectionResult:
-        self._reject_filter(queue, selection.search or selection.headers or selection.key)
-        result = retained.find(queue, selection, *args)
-        return replace(result, messages=self.mask_messages(queue, result.messages))
 
     def _groups(self, control: TrafficControl, queue: QueueKey) -> MessageGroups:
         groups = control.message_groups(queue)
@@ -254,7 +197,7 @@ class Masker:
         return replace(details, will_topic=self.mask_for(vhost).apply_to_text(details.will_topic))
 
     def _last_values(self, mqtt: Mqtt, vhost: str, topic_filter: str, *args: int) -> RetainedPage:
-        self._reject_filter((vhost, RETAINED_QUEUE), topic_filter)
+        self.reject_filter((vhost, RETAINED_QUEUE), topic_filter)
         page = mqtt.retained_messages(vhost, topic_filter, *args)
         return {**page, "messages": self.mask_messages((vhost, RETAINED_QUEUE), page["messages"])}
 
@@ -265,12 +208,61 @@ class Masker:
 
         def read(tail: Tail) -> TailBatch:
             batch, gaps = tail.read(), Counter[str]()
-            matches = self._search(queue, batch.messages, source.search, gaps)
+            matches = self.search(queue, batch.messages, source.search, gaps)
             return replace(
                 batch, messages=matches, unmatched=len(batch.messages) - len(matches), search_gaps=gaps
             )
 
         return override(cluster.tail(replace(source, search="")), read=read)
+
+
+class _MaskedBrowser(MessageBrowser):
+    """Evaluates a search on masked messages, so that neither matches nor progress depend on hidden values."""
+
+    def __init__(self, masker: Masker, cluster: Cluster) -> None:
+        self._masker, self._browser = masker, cluster.browser()
+        self._original_causes = cache(partial(masker.original_causes, cluster))
+
+    def criteria(self, history: bool) -> frozenset[str]:
+        return self._browser.criteria(history)
+
+    def bound(self, queue: SourceKey, selection: MessageSelection) -> MessageSelection:
+        bound = self._browser.bound(queue, self._for_broker(queue, selection))
+        return replace(bound, search=selection.search, causes=selection.causes)
+
+    def scan(self, queue: SourceKey, selection: MessageSelection, **options: Any) -> ScanPage:
+        key, sent = (queue[0], queue[1]), self._for_broker(queue, selection)
+        if sent.search == selection.search:
+            page = self._browser.scan(queue, sent, **options)
+            return replace(page, messages=self._masker.mask_messages(key, page.messages))
+        options |= {"count": min(options["count"], MAX_SEARCH_PAGE_SIZE), "max_bytes": DEFAULT_PREVIEW_BYTES}
+        page = self._browser.scan(queue, sent, **options)
+        gaps = Counter(page.search_gaps)
+        return replace(
+            page, messages=self._masker.search(key, page.messages, selection.search, gaps), search_gaps=gaps
+        )
+
+    def count(self, queue: SourceKey, selection: MessageSelection, limit: int | None = None) -> MessageCount:
+        if (sent := self._for_broker(queue, selection)).search == selection.search:
+            return self._browser.count(queue, sent, limit)
+        return super().count(queue, selection, limit)
+
+    def _for_broker(self, queue: SourceKey, selection: MessageSelection) -> MessageSelection:
+        if not self._masker.mask_for(queue[0]):
+            return selection
+        key = queue[0], queue[1]
+        self._masker.reject_filter(key, criteria_of(selection) - _MASKED_CRITERIA)
+        return replace(selection, search="", causes=self._original_causes(key, selection.causes))
+
+
+def _mask_group(mask: Mask, group: DeadLetterGroup) -> DeadLetterGroup:
+    masked = replace(group, **_mask_cause(mask, asdict(group)))
+    # The ID is a plain hash of the texts, with which a user could verify a guess.
+    return (
+        group
+        if masked == group
+        else replace(masked, id=salted_hmac("cause-id", group.id, algorithm="sha256").hexdigest()[:16])
+    )
 
 
 def _mask_message(mask: Mask, row: Message, body: DecodedBody) -> Message:
@@ -300,6 +292,8 @@ def _mask_message(mask: Mask, row: Message, body: DecodedBody) -> Message:
     if cause := row.get("cause"):
         details = cause_details(masked["headers"], masked["routing_key"])
         masked["cause"] = {**cause, **_mask_cause(mask, dict(cause)), **details}
+        if masked["cause"] != cause:
+            masked["group"] = ""  # See ``_mask_group``.
     return {**masked, "masked": True}
 
 

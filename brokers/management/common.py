@@ -9,6 +9,7 @@ import threading
 from argparse import ArgumentParser, ArgumentTypeError
 from collections.abc import Callable, Mapping, Sequence
 from datetime import UTC, datetime
+from functools import partial
 from typing import Any, Final
 
 from django.core.management.base import BaseCommand, CommandError
@@ -19,6 +20,7 @@ from brokers.framework.operations.base import BackgroundOperation, OperationType
 from brokers.framework.operations.filters import filter_lines
 from brokers.framework.operations.parameters import P, parse_parameters
 from brokers.framework.operations.risks import describe_effects
+from brokers.framework.operations.selection import MessageParameters, parse_headers
 from brokers.management.interruption import (
     DEFAULT_CLUSTER,
     Interrupted,
@@ -26,7 +28,7 @@ from brokers.management.interruption import (
     is_resumable,
     run_interruptibly,
 )
-from brokers.management.options import read_parameter_options
+from brokers.management.options import DEST_PREFIX, add_parameter_options, read_parameter_options
 from brokers.management.subcommands import Subcommands
 from brokers.models import Cluster, Operation
 from brokers.system.secret_url import SecretUrl
@@ -241,6 +243,25 @@ def print_notices(command: BaseCommand, operation: Operation) -> None:
     """Print the accepted risks and the warnings of a plan that the user has not seen."""
     for text in (*(risk["text"] for risk in operation.plan["risks"]), *operation.plan["warnings"]):
         command.stderr.write(f"Warning: {text}")
+
+
+def add_selection_options(
+    parser: ArgumentParser, model: type[MessageParameters], exclude: Sequence[str] = (), **flags: str
+) -> None:
+    """Add the options of ``model``, with times in ISO 8601 and a repeatable ``--header``."""
+    add_parameter_options(
+        parser, model, exclude=("vhost", "name", "since", "before", "headers", *exclude), flags=flags
+    )
+    add_time = partial(parser.add_argument, type=parse_time, metavar="TIME")
+    add_time("--since", dest=DEST_PREFIX + "since", help="only messages from this time on (ISO 8601, UTC)")
+    aliases = () if "until" in model.model_fields else ("--until",)
+    add_time("--before", *aliases, dest=DEST_PREFIX + "before", help="only messages before this time")
+    help_text = "only messages with this header (repeatable; all must match)"
+    parser.add_argument("--header", action="append", default=[], metavar="NAME=VALUE", help=help_text)
+
+
+def read_header_options(options: Mapping[str, Any]) -> dict[str, str]:
+    return parse_headers("\n".join(options["header"]))
 
 
 def add_time_option(parser: ArgumentParser, flag: str, help_text: str) -> None:

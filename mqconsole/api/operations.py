@@ -191,7 +191,7 @@ def list_operations(request: ApiRequest, cluster: str, filters: Query[OperationF
     """List operations, newest first."""
     operations = visible_operations(request.auth.cluster).select_related("created_by")
     if filters.type:
-        operations = operations.filter(kind=filters.type)
+        operations = operations.filter(kind__in=Operation.kinds_of(filters.type))
     if filters.state:
         operations = operations.filter(state=filters.state)
     if filters.before is not None:
@@ -346,7 +346,7 @@ def _plan_detail(plan: Mapping[str, Any], *, with_content: bool = False) -> Plan
 def _operation_detail(operation: Operation) -> OperationDetail:
     return OperationDetail.from_row(
         operation,
-        type=operation.kind,
+        type=operation.type_name,
         plan=_plan_detail(operation.plan),
         # "originals" holds message content, which needs its own permission check and audit event.
         result={name: value for name, value in operation.result.items() if name != "originals"}

@@ -45,8 +45,11 @@ class EmbeddedBrowser(ControlCalls, MessageBrowser):
         check_selection(selection, ALL_CRITERIA)
         with suppress(UpgradeRequired):
             bound = self._call(api.BoundSelection(selection, **queue_params(queue)))
-            # Without a snapshot that no criterion needs, an older worker can run the operation.
-            return bound if bound.outcomes or bound.consumer else replace(bound, snapshot="")
+            # Omit the bounds that have no effect, so that a worker of an older release can run the operation.
+            first = bound.first if selection.history or selection.since else selection.first
+            return replace(
+                bound, first=first, snapshot=bound.snapshot if bound.outcomes or bound.consumer else ""
+            )
         if selection.history:
             check_selection(selection, FORMAT_17_REPLAY_CRITERIA | RANGE_CRITERIA, _UPGRADE_REQUIRED)
             since, until = (

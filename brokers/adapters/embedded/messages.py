@@ -6,8 +6,11 @@ import base64
 from collections.abc import Iterator, Mapping
 
 from brokers.adapters.control.calls import ControlCalls, queue_params
-from brokers.adapters.embedded.dead_letters import message_page, select
-from brokers.adapters.interfaces.dead_letters import BatchResult, MessageSelector
+from brokers.adapters.embedded.browser import select
+from brokers.adapters.interfaces.browser import (
+    MessageSelection,
+)
+from brokers.adapters.interfaces.dead_letters import BatchResult
 from brokers.adapters.interfaces.messages import (
     DEFAULT_PREVIEW_BYTES,
     DelayedSummary,
@@ -15,7 +18,7 @@ from brokers.adapters.interfaces.messages import (
     Messages,
     PublishResult,
 )
-from brokers.domain.content import DELAYED, SourceKey
+from brokers.domain.content import SourceKey
 from brokers.domain.errors import TemporarilyUnavailable
 from brokers.domain.types import QueueKey
 from brokers.embedded.engine.control import api
@@ -33,9 +36,8 @@ class EmbeddedMessages(ControlCalls, Messages):
         max_bytes: int = DEFAULT_PREVIEW_BYTES,
         ready_only: bool = False,
     ) -> MessagePage:
-        return message_page(
-            self._call(api.Browse(count, max_bytes, ready_only, first=first, **queue_params(queue)))
-        )
+        page = self._call(api.Browse(count, max_bytes, ready_only, first=first, **queue_params(queue)))
+        return MessagePage(page["messages"], page["next"], page["end"])
 
     def body(self, queue: SourceKey, position: int) -> Iterator[bytes]:
         offset, size = 0, 1
@@ -52,17 +54,11 @@ class EmbeddedMessages(ControlCalls, Messages):
             # An operator must still be able to view and delete an exchange that is fenced or has no leader.
             return DelayedSummary(None, unreadable_reason=str(error))
 
-    def peek_delayed(
-        self, exchange: QueueKey, selector: MessageSelector, first: int, count: int, max_bytes: int
-    ) -> MessagePage:
-        command = api.Browse(count, max_bytes, **queue_params((*exchange, DELAYED)))
-        return message_page(self._call(select(command, selector, first)))
-
     def release_delayed(
-        self, exchange: QueueKey, selector: MessageSelector, first: int, count: int, *, discard: bool
+        self, exchange: QueueKey, selection: MessageSelection, first: int, count: int, *, discard: bool
     ) -> BatchResult:
         command = api.ReleaseDelayed(vhost=exchange[0], name=exchange[1], count=count, discard=discard)
-        response = self._call(select(command, selector, first))
+        response = self._call(select(command, selection, first))
         return BatchResult(response["next"], response["done"], {"in flight": response["left"]})
 
     def publish(

@@ -1,13 +1,15 @@
-"""The adapter interface for listing, grouping, redriving and discarding dead letters."""
+"""The adapter interface for grouping, redriving and discarding dead letters."""
 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, ClassVar, Final, NamedTuple
+from typing import Any, ClassVar, Final
 
-from brokers.domain.content import SourceKey
+from brokers.adapters.interfaces.browser import (
+    MessageSelection,
+)
 from brokers.domain.types import QueueKey
 from brokers.embedded.engine.control.message_rows import Bucket as Bucket
 from brokers.embedded.engine.control.message_rows import DeadLetterGroup as DeadLetterGroup
@@ -20,24 +22,6 @@ WHOLE_MESSAGE_BYTES: Final = 1 << 40
 
 END_POSITION: Final = 1 << 52
 """A message position that is greater than any real one, meaning "up to the end of the queue"."""
-
-
-@dataclass(frozen=True, slots=True)
-class MessageSelector:
-    """Selects the messages of a queue to view, redrive or discard.
-
-    Only messages before the queue offset ``until`` are included.
-
-    ``positions`` limits the selection to individual messages, ``groups`` to dead-letter causes (such as
-    rejected or expired), and ``search`` to the matches of a query (see ``engine.core.messages.search``). For
-    ``cursor``, see ``DeadLetters.cursor``.
-    """
-
-    until: int
-    positions: tuple[int, ...] | None = None
-    groups: tuple[str, ...] = ()
-    search: str = ""
-    cursor: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,19 +69,6 @@ class MessagePage:
     messages: Sequence[Message]
     next_position: int | None
     end: int
-    search_gaps: Mapping[str, int] = field(default_factory=dict)
-    """The number of messages that the search could not examine completely, keyed by the reason (``SearchGap``)."""
-
-
-class SelectionSize(NamedTuple):
-    """The number and total body size of the messages selected for a redrive or discard.
-
-    It also counts the messages whose content the search query could not examine completely.
-    """
-
-    messages: int
-    body_bytes: int
-    search_gaps: Mapping[str, int]
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,7 +95,7 @@ class BatchResult:
 
 
 class DeadLetters(ABC):
-    """Reads, redrives and discards dead letters.
+    """Groups, redrives and discards dead letters.
 
     All methods raise ``ClusterError`` and its subclasses, including ``NotFound`` for a missing queue.
     """
@@ -138,54 +109,25 @@ class DeadLetters(ABC):
     def queues(self) -> tuple[DeadLetterQueue, ...]:
         """Return all dead-letter queues."""
 
-    def cursor(self, queue: SourceKey) -> str:
-        """Return the text to store with positions of ``queue``, or "" if the broker does not identify its history.
-
-        A selection with this text raises ``NotFound`` after the queue was replaced or rolled back.
-        """
-        return ""
-
     @abstractmethod
     def groups(self, queue: QueueKey) -> DeadLetterSummary:
         """Return a queue's dead letters, grouped by why they were dead-lettered (such as rejected or expired)."""
 
     @abstractmethod
-    def page(
-        self, queue: QueueKey, selector: MessageSelector, first: int, count: int, max_bytes: int
-    ) -> MessagePage:
-        """Return dead letters from queue offset ``first``, with up to ``max_bytes`` of their bodies.
-
-        See ``Messages.peek``. A page may be short or empty although more messages follow, so check
-        ``next_position``.
-        """
-
-    @abstractmethod
-    def count(self, queue: QueueKey, selector: MessageSelector) -> SelectionSize:
-        """Return the number and body size of the selected messages. Scans them all, so it may be slow."""
-
-    def remaining(self, queue: QueueKey, run: str, selector: MessageSelector, removed: int | None) -> int:
+    def remaining(self, queue: QueueKey, run: str, selection: MessageSelection, removed: int | None) -> int:
         """Count the selected dead letters that are still in the queue after a redrive or discard operation.
 
         Later arrivals are ignored. ``run`` is the operation's ID.
 
         ``removed`` is the number that it removed, or None if an interruption may have undone removals.
         """
-        return self.count(queue, selector)[0]
-
-    def end_of_oldest(self, queue: QueueKey, selector: MessageSelector, count: int) -> int:
-        """Return the queue offset after the oldest ``count`` selected messages, to redrive or discard only those.
-
-        If positions are unordered, as on RabbitMQ, return the end of the selection; the caller must then
-        enforce the count.
-        """
-        return selector.until
 
     @abstractmethod
     def redrive(
         self,
         queue: QueueKey,
         run: str,
-        selector: MessageSelector,
+        selection: MessageSelection,
         first: int,
         count: int,
         target: RedriveTarget,
@@ -213,6 +155,6 @@ class DeadLetters(ABC):
 
     @abstractmethod
     def discard(
-        self, queue: QueueKey, run: str, selector: MessageSelector, first: int, count: int
+        self, queue: QueueKey, run: str, selection: MessageSelection, first: int, count: int
     ) -> BatchResult:
         """Delete a batch of dead letters. Arguments, retries and errors are as in ``redrive``."""

@@ -8,7 +8,10 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import ClassVar, Final
 
-from brokers.adapters.interfaces.dead_letters import BatchResult, MessagePage, MessageSelector
+from brokers.adapters.interfaces.browser import (
+    MessageSelection,
+)
+from brokers.adapters.interfaces.dead_letters import BatchResult, MessagePage
 from brokers.domain.content import SourceKey
 from brokers.domain.errors import RequestRejected
 from brokers.domain.types import QueueKey
@@ -87,14 +90,8 @@ class Messages(ABC):
     def delayed_summary(self, exchange: QueueKey) -> DelayedSummary:
         """Return a summary of the messages in a delayed exchange."""
 
-    def peek_delayed(
-        self, exchange: QueueKey, selector: MessageSelector, first: int, count: int, max_bytes: int
-    ) -> MessagePage:
-        """Return the selected messages of a delayed exchange, as ``peek`` does for a queue."""
-        raise RequestRejected(_("this broker does not support access to the messages in a delayed exchange"))
-
     def release_delayed(
-        self, exchange: QueueKey, selector: MessageSelector, first: int, count: int, *, discard: bool
+        self, exchange: QueueKey, selection: MessageSelection, first: int, count: int, *, discard: bool
     ) -> BatchResult:
         """Route a batch of delayed messages immediately, or discard it, starting at position ``first``."""
         raise RequestRejected(_("this broker does not support access to the messages in a delayed exchange"))

@@ -25,15 +25,14 @@ from brokers.adapters.interfaces.administration import Administration
 from brokers.adapters.interfaces.clients import Clients
 from brokers.adapters.interfaces.cluster import Adapter
 from brokers.adapters.interfaces.content import Content
-from brokers.adapters.interfaces.dead_letters import DeadLetters
 from brokers.adapters.interfaces.histories import Histories
 from brokers.adapters.interfaces.messages import Messages
 from brokers.adapters.interfaces.nodes import Nodes
-from brokers.adapters.interfaces.retained import Retained
 from brokers.adapters.interfaces.shovels import Shovels
 from brokers.adapters.interfaces.tails import Tail, TailSource
 from brokers.adapters.rabbitmq import connection_test
 from brokers.adapters.rabbitmq.administration import RabbitMQAdministration
+from brokers.adapters.rabbitmq.browser import RabbitMQBrowser
 from brokers.adapters.rabbitmq.clients import RabbitMQClients
 from brokers.adapters.rabbitmq.content import RabbitMQContent
 from brokers.adapters.rabbitmq.counts import QueueCounts
@@ -352,12 +351,15 @@ class RabbitMQCluster(Adapter):
             raise RequestRejected(self.unsupported_capabilities["tail_queue"])
         return RabbitMQTail(self.topology(), partial(self._connect_amqp, source.vhost), source)
 
-    def dead_letters(self) -> DeadLetters:
+    def browser(self) -> RabbitMQBrowser:
+        return RabbitMQBrowser(self.dead_letters(), self.retained())
+
+    def dead_letters(self) -> RabbitMQDeadLetters:
         return RabbitMQDeadLetters(
             self._management, self._connect_amqp, self.client_publisher(), self._summaries
         )
 
-    def retained(self) -> Retained:
+    def retained(self) -> RabbitMQRetained:
         return RabbitMQRetained(
             self._management, self._connect_amqp, self._open_stream, self.client_publisher(), self._replays
         )

@@ -51,6 +51,7 @@ class ReplayOptions:
     message_filter: HistoryFilter
     target: ReplayTarget
     rate: int
+    positions: tuple[int, ...] | None = None
 
 
 class ActiveReplay:
@@ -157,6 +158,8 @@ class ActiveReplay:
         for item in items:
             if isinstance(item, Gap):
                 self._gaps.append(item)
+            elif self._options.positions is not None and item.position not in self._options.positions:
+                continue
             elif self._options.message_filter.matches(item.route, item.header, item.body):
                 if not self._options.target.allows_alteration:
                     self._alterations = self._publisher.alterations(properties_of(item.header))

@@ -6,38 +6,45 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import closing
+from dataclasses import replace
 from functools import partial
 from typing import Final
 
 from brokers.adapters.amqp.client import AmqpClient
+from brokers.adapters.interfaces.browser import (
+    CONTENT_CRITERIA,
+    RANGE_CRITERIA,
+    MessageCount,
+    MessageSelection,
+    ScanPage,
+    criteria_of,
+    remainder,
+)
+from brokers.adapters.interfaces.dead_letters import WHOLE_MESSAGE_BYTES
 from brokers.adapters.interfaces.retained import (
-    PREVIEW_BYTES,
     UNREPORTED_OUTCOME,
-    History,
     HistoryNotEnabled,
     Message,
-    OutcomeFilter,
     Replay,
     ReplayTarget,
     Retained,
-    Selection,
-    SelectionResult,
     TimelineBucket,
 )
+from brokers.adapters.rabbitmq.dead_letters.scan import build_filter
 from brokers.adapters.rabbitmq.histories import RabbitMQHistories
 from brokers.adapters.rabbitmq.management import Management
 from brokers.adapters.rabbitmq.replay import ActiveReplay, ReplayOptions
 from brokers.adapters.rabbitmq.stream import MAX_UNCONVERTIBLE_PER_PAGE, Stream, StreamMessage, offset_after
-from brokers.adapters.republishing import INSPECTION_TIMEOUT_S, ClientPublisher, MessageSummary, properties_of
+from brokers.adapters.republishing import INSPECTION_TIMEOUT_S, ClientPublisher, properties_of
 from brokers.domain.errors import NotFound, RequestRejected
 from brokers.domain.stream_gaps import Gap, clip, describe_gaps, merge
 from brokers.domain.types import QueueKey
-from brokers.embedded.engine.control.history_filter import HistoryFilter
-from brokers.embedded.engine.control.message_codec import message_to_json
+from brokers.embedded.engine.control.message_codec import message_to_json, wire_headers_of
 from brokers.embedded.engine.core.amqp.routes import split_route
-from brokers.embedded.engine.core.messages.search import MessageSearch
+from brokers.embedded.engine.core.messages.search import NO_MATCH, SearchResult
 from brokers.text.translatable import gettext as _
 
+STREAM_CRITERIA: Final = CONTENT_CRITERIA | {"history", "since", "until", "first", "end", "positions"}
 SEARCH_TIMEOUT_S: Final = 2.0
 """The time that one page may spend searching."""
 SEARCH_CHUNK_MESSAGES: Final = 1000
@@ -46,6 +53,8 @@ MAX_COUNTED_MESSAGES: Final = 100_000
 """The maximum number of messages that are read to count the matches of a filter."""
 TIMELINE_BUCKETS: Final = 12
 """The number of time buckets in the history chart. Each boundary costs RabbitMQ one search of the stream."""
+
+Matcher = Callable[[StreamMessage], SearchResult]
 
 
 class RabbitMQRetained(Retained):
@@ -81,50 +90,38 @@ class RabbitMQRetained(Retained):
                 )
             ) from error
 
-    def page(
+    def bound(self, queue: QueueKey, selection: MessageSelection) -> MessageSelection:
+        build_filter(selection, STREAM_CRITERIA)
+        with self._open_history(queue) as stream:
+            span = _find_offsets(stream, selection)
+        return replace(selection, first=span.start, end=span.stop, since=None, until=None)
+
+    def scan(
         self,
         queue: QueueKey,
+        selection: MessageSelection,
         *,
-        first: int | None,
-        at: float | None,
         count: int,
-        before: int | None = None,
-        outcome: OutcomeFilter | None = None,
-        max_bytes: int = PREVIEW_BYTES,
-    ) -> History:
+        max_bytes: int,
+        newest_first: bool = False,
+        resume_at: int | None = None,
+    ) -> ScanPage:
         """Return a page of messages. A search covers only as much as can be read in ``SEARCH_TIMEOUT_S``."""
-        if outcome and (outcome.outcome or outcome.consumer):
-            raise RequestRejected(
-                _(
-                    "RabbitMQ does not report a message's outcome (such as acked or rejected) or consumer, "
-                    "so these filters are unavailable"
-                )
-            )
-        search = MessageSearch.parse(outcome.search if outcome else "")
-        message_filter = HistoryFilter(search=search)
-        gaps: dict[int, str] = {}
+        examine, gaps = _build_matcher(selection), dict[int, str]()
         with self._open_history(queue) as stream:
             stream.max_unconvertible = MAX_UNCONVERTIBLE_PER_PAGE
-            if at is not None:
-                first = stream.offsets_at([int(at)])[0]
-            if search and first is None:
-                start, end, items = _search_backward(stream, message_filter, before, count, gaps)
+            span = _find_offsets(stream, remainder(selection, resume_at, newest_first))
+            start, end = span.start, span.stop
+            if newest_first:
+                chunk = count if criteria_of(selection) <= RANGE_CRITERIA else SEARCH_CHUNK_MESSAGES
+                start, items = _search_backward(stream, examine, span, chunk, count, gaps)
             else:
-                start = min(max(stream.end - count if first is None else first, stream.first), stream.end)
-                end = stream.end if search else min(stream.end, start + count)
-                end, items = _scan(stream, message_filter, range(start, end), count, gaps)
+                end, items = _scan(stream, examine, span, count, gaps)
             counts = Counter(gap for position, gap in gaps.items() if start <= position < end)
             messages, unreadable = _split_messages_and_gaps(items)
             rows = _to_messages(stream, messages, max_bytes)
-            return History(
-                stream.first,
-                stream.end,
-                start,
-                end,
-                rows,
-                search_gaps=dict(counts),
-                gaps=clip(unreadable, start, end),
-            )
+        page = ScanPage.of_range(rows, range(start, end), span, newest_first, counts)
+        return replace(page, gaps=clip(unreadable, start, end))
 
     def message(self, queue: QueueKey, position: int, max_bytes: int) -> Message:
         with self._open_history(queue) as stream:
@@ -151,69 +148,48 @@ class RabbitMQRetained(Retained):
             for number in range(TIMELINE_BUCKETS)
         ]
 
-    def find(
-        self, queue: QueueKey, selection: Selection, target: ReplayTarget | None, preview: int
-    ) -> SelectionResult:
-        if target is not None:
-            resource, name = (
-                ("exchanges", target.exchange or "amq.default")
-                if target.queue is None
-                else ("queues", target.queue)
-            )
-            try:
-                self._api.get(resource, target.vhost, name, columns="name")
-            except NotFound as error:
-                raise NotFound(
-                    _("%(name)s does not exist in virtual host %(vhost)s")
-                    % {"vhost": target.vhost, "name": name}
-                ) from error
-        message_filter = _build_filter(selection)
+    def check_target(self, queue: QueueKey, target: ReplayTarget) -> None:
+        resource, name = (
+            ("exchanges", target.exchange or "amq.default")
+            if target.queue is None
+            else ("queues", target.queue)
+        )
+        try:
+            self._api.get(resource, target.vhost, name, columns="name")
+        except NotFound as error:
+            raise NotFound(
+                _("%(name)s does not exist in virtual host %(vhost)s") % {"vhost": target.vhost, "name": name}
+            ) from error
+
+    def count(self, queue: QueueKey, selection: MessageSelection) -> MessageCount:
+        examine, is_contiguous = _build_matcher(selection), criteria_of(selection) <= RANGE_CRITERIA
         with self._open_history(queue) as stream:
-            first, end = max(selection.first or 0, stream.first), min(selection.end or stream.end, stream.end)
-            if selection.since is not None:
-                first = max(first, stream.offsets_at([int(selection.since)])[0])
-            if selection.until is not None:
-                end = min(end, stream.offsets_at([int(selection.until)])[0])
-            end = max(first, end)
-            if not message_filter.matches_all and end - first > MAX_COUNTED_MESSAGES:
+            offsets = _find_offsets(stream, selection)
+            if not is_contiguous and len(offsets) > MAX_COUNTED_MESSAGES:
                 raise RequestRejected(
                     _(
                         "counting the matches would require reading %(count)s messages, but the limit is "
                         "%(max)s. Choose a shorter time range or fewer positions."
                     )
-                    % {"count": f"{end - first:,}", "max": f"{MAX_COUNTED_MESSAGES:,}"}
+                    % {"count": f"{len(offsets):,}", "max": f"{MAX_COUNTED_MESSAGES:,}"}
                 )
-            return self._inspect(stream, message_filter, range(first, end), preview)
-
-    def _inspect(
-        self, stream: Stream, message_filter: HistoryFilter, offsets: range, preview: int
-    ) -> SelectionResult:
-        summary, search_gaps = MessageSummary(), Counter[str]()
-        previewed: list[StreamMessage] = []
-        unreadable: list[Gap] = []
-        deadline, unread = time.monotonic() + INSPECTION_TIMEOUT_S, 0
-        with closing(stream.read(offsets.start, offsets.stop)) as items:
-            for item in items:
-                if isinstance(item, Gap):
-                    unreadable.append(item)
-                else:
-                    is_match, gap = message_filter.examine(item.route, item.header, item.body)
-                    if gap is not None:
-                        search_gaps[gap] += 1
-                    if is_match:
+            total, deadline = MessageCount(), time.monotonic() + INSPECTION_TIMEOUT_S
+            with closing(stream.read(offsets.start, offsets.stop)) as items:
+                for item in items:
+                    if isinstance(item, Gap):
+                        total.gaps.append(item)
+                    elif (result := examine(item)).is_match:
+                        total.messages += 1
+                        total.body_bytes += len(item.body)
                         key = split_route(item.route)[1]
-                        summary.add(key, len(item.body), properties_of(item.header), self._publisher)
-                        previewed += [item] if len(previewed) < preview else []
-                # Without a filter, the offsets show how many messages remain.
-                if message_filter.matches_all and len(previewed) >= preview and time.monotonic() > deadline:
-                    unread = offsets.stop - offset_after(item)
-                    break
-        count = summary.inspected + unread
-        size = summary.sizes.total() * count // max(1, summary.inspected)
-        rows, gaps = _to_messages(stream, previewed, PREVIEW_BYTES), merge(unreadable)
-        return SelectionResult(
-            offsets.start, offsets.stop, stream.first, count, size, rows, dict(search_gaps), gaps, summary
-        )
+                        total.summary.add(key, len(item.body), properties_of(item.header), self._publisher)
+                    elif result.gap is not None:
+                        total.search_gaps[result.gap] += 1
+                    # Without a filter, the offsets show how many messages remain.
+                    if is_contiguous and time.monotonic() > deadline:
+                        total.extrapolate(offsets.stop - offset_after(item))
+                        break
+        return replace(total, gaps=merge(total.gaps))
 
     # -- Replay: runs in the console, so the ``node`` argument is ignored --
 
@@ -222,13 +198,21 @@ class RabbitMQRetained(Retained):
         job: str,
         queue: QueueKey,
         position_range: tuple[int, int],
-        selection: Selection,
+        selection: MessageSelection,
         target: ReplayTarget,
         rate: int,
     ) -> Replay:
         replay = self._replays.get(job)
         if replay is None or replay.status().state != "running":
-            options = ReplayOptions(job, queue, *position_range, _build_filter(selection), target, rate)
+            options = ReplayOptions(
+                job,
+                queue,
+                *position_range,
+                build_filter(selection, STREAM_CRITERIA - {"since", "until"}),
+                target,
+                rate,
+                selection.positions,
+            )
             replay = ActiveReplay(
                 options, self._open_history(queue), partial(self._connect, target.vhost), self._publisher
             )
@@ -253,11 +237,26 @@ class RabbitMQRetained(Retained):
         return status
 
 
-def _build_filter(selection: Selection) -> HistoryFilter:
-    try:
-        return HistoryFilter(selection.key, selection.headers, MessageSearch.parse(selection.search))
-    except ValueError as error:
-        raise RequestRejected(str(error)) from error
+def _build_matcher(selection: MessageSelection) -> Matcher:
+    content, positions = build_filter(selection, STREAM_CRITERIA), selection.positions
+    return lambda item: (
+        content.examine(item.route, item.header, item.body)
+        if positions is None or item.position in positions
+        else NO_MATCH
+    )
+
+
+def _find_offsets(stream: Stream, selection: MessageSelection) -> range:
+    """Return the smallest range of stored offsets that contains ``selection``."""
+    first = max(selection.first, stream.first)
+    end = stream.end if selection.end is None else min(selection.end, stream.end)
+    if (positions := selection.positions) is not None:
+        first, end = max(first, min(positions, default=0)), min(end, max(positions, default=-1) + 1)
+    if selection.since is not None:
+        first = max(first, stream.offsets_at([int(selection.since)])[0])
+    if selection.until is not None:
+        end = min(end, stream.offsets_at([int(selection.until)])[0])
+    return range(first, max(first, end))
 
 
 def _split_messages_and_gaps(items: Iterable[StreamMessage | Gap]) -> tuple[list[StreamMessage], list[Gap]]:
@@ -267,7 +266,7 @@ def _split_messages_and_gaps(items: Iterable[StreamMessage | Gap]) -> tuple[list
 
 
 def _scan(
-    stream: Stream, message_filter: HistoryFilter, positions: range, count: int, search_gaps: dict[int, str]
+    stream: Stream, examine: Matcher, positions: range, count: int, search_gaps: dict[int, str]
 ) -> tuple[int, list[StreamMessage | Gap]]:
     """Search a range of stream offsets. Return the offset reached, and the matches and unreadable ranges in order.
 
@@ -283,7 +282,7 @@ def _scan(
                 if item.cause == "unconvertible":
                     continue  # A timeout here would let the next request crash as many connections again.
             else:
-                is_match, gap = message_filter.examine(item.route, item.header, item.body)
+                is_match, gap = examine(item)
                 if is_match:
                     items.append(item)
                     matches += 1
@@ -295,23 +294,22 @@ def _scan(
 
 
 def _search_backward(
-    stream: Stream, message_filter: HistoryFilter, before: int | None, count: int, search_gaps: dict[int, str]
-) -> tuple[int, int, list[StreamMessage | Gap]]:
-    """Search a stream backward from offset ``before`` for ``count`` matches.
+    stream: Stream, examine: Matcher, span: range, chunk: int, count: int, search_gaps: dict[int, str]
+) -> tuple[int, list[StreamMessage | Gap]]:
+    """Search the offsets ``span`` backward for ``count`` matches, in steps of ``chunk`` messages.
 
-    Return the first and the end offset of the searched range, and the matches and unreadable ranges within it.
+    Return the first offset of the searched range, and the matches and unreadable ranges within it.
     """
-    end = first = stream.end if before is None else max(stream.first, min(before, stream.end))
+    end = first = span.stop
     matches: list[StreamMessage] = []
     gaps: list[Gap] = []
     deadline = time.monotonic() + SEARCH_TIMEOUT_S
-    chunk = SEARCH_CHUNK_MESSAGES
-    while first > stream.first and len(matches) < count:
+    while first > span.start and len(matches) < count:
         if first < end and time.monotonic() >= deadline and not stream.is_abandoned:
             break
         # One gap then covers the rest of the stream, so that no further request continues the search.
-        start = stream.first if stream.is_abandoned else max(stream.first, first - chunk)
-        reached, items = _scan(stream, message_filter, range(start, first), chunk, search_gaps)
+        start = span.start if stream.is_abandoned else max(span.start, first - chunk)
+        reached, items = _scan(stream, examine, range(start, first), chunk, search_gaps)
         if reached < first:
             # The searched range must be contiguous, so an unfinished chunk is repeated with a smaller size.
             chunk = max(1, min((reached - start) // 2, chunk // 8))
@@ -321,7 +319,7 @@ def _search_backward(
     if len(matches) > count:
         matches = matches[-count:]
         first = matches[0].position
-    return first, end, [*matches, *gaps]
+    return first, [*matches, *gaps]
 
 
 def _to_messages(stream: Stream, messages: Iterable[StreamMessage], max_body_bytes: int) -> list[Message]:
@@ -334,6 +332,7 @@ def _to_messages(stream: Stream, messages: Iterable[StreamMessage], max_body_byt
     return [
         {
             **message_to_json(message.route, message.header, message.body, max_body_bytes),
+            **(wire_headers_of(message.header) if max_body_bytes >= WHOLE_MESSAGE_BYTES else Message()),
             "position": message.position,
             "at": times.get(message.position),
             "state": "settled",

@@ -11,9 +11,13 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import Final, NamedTuple
 
+from brokers.adapters.interfaces.browser import (
+    MessageBrowser,
+    MessageSelection,
+)
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.messages import DEFAULT_PREVIEW_BYTES, CeleryTask, Message, parse_task
-from brokers.adapters.interfaces.retained import HistoryNotEnabled, Retained, Selection
+from brokers.adapters.interfaces.retained import HistoryNotEnabled
 from brokers.adapters.listing import all_rows
 from brokers.domain.errors import ClusterError, NotFound
 from brokers.domain.types import CELERY_CONSUMER_TAG, CELERY_CONTROL_SUFFIX, QueueKey
@@ -45,9 +49,9 @@ def find_message(
 
     Raises ``TimeoutError`` at the monotonic time ``deadline``, and ``ClusterError``.
     """
-    retained = cluster.unmasked().retained()
+    browser = cluster.unmasked().browser()
     # The queues take turns, so that a long history without the task cannot use up the time.
-    searches = deque(_search_backward(retained, (vhost, queue), task_id, finished_at) for queue in queues)
+    searches = deque(_search_backward(browser, (vhost, queue), task_id, finished_at) for queue in queues)
     while searches:
         if time.monotonic() > deadline:
             raise TimeoutError
@@ -61,28 +65,26 @@ def find_message(
 
 
 def _search_backward(
-    retained: Retained, queue: QueueKey, task_id: str, finished_at: float
+    browser: MessageBrowser, queue: QueueKey, task_id: str, finished_at: float
 ) -> Iterator[TaskMessage | None]:
     """Yield the attempts of a task, newest first, and None between two ranges of the history."""
     # An ID can contain the syntax of a search, so match it loosely and compare the result.
     search = "id=" + re.sub(r"[^A-Za-z0-9_.:-](.*[^A-Za-z0-9_.:-])?", "*", task_id)
     at = finished_at + MAX_CLOCK_SKEW.total_seconds()
-    is_recent = at > time.time()
-    page = retained.page(queue, first=None, at=None if is_recent else at, count=1)
-    end, length = page.end if is_recent else page.first, MIN_SEARCH_MESSAGES
-    while end > page.oldest:
-        first = max(page.oldest, end - length)
-        matches = retained.find(queue, Selection(first, end, search=search), None, MAX_MATCHES)
-        if matches.count > MAX_MATCHES:  # Only the oldest ones were returned.
-            length = (end - first) // 2
-        else:
-            for message in reversed(matches.messages):
-                if "task" not in message["headers"]:  # Protocol 1 describes the task in the body.
-                    message = retained.message(queue, message["position"], DEFAULT_PREVIEW_BYTES)
-                if (task := parse_task(message["headers"], message["payload"])) and task.id == task_id:
-                    yield TaskMessage(queue[1], message, task)
-            end, length = first, min(4 * length, MAX_SEARCH_MESSAGES)
-        if end > page.oldest:
+    selection = browser.bound(
+        queue, MessageSelection(history=True, search=search, until=at if at < time.time() else None)
+    )
+    end, length = selection.end or 0, MIN_SEARCH_MESSAGES
+    while end > selection.first:
+        part = replace(selection, first=max(selection.first, end - length), end=end)
+        page = browser.scan(
+            queue, part, count=MAX_MATCHES, max_bytes=DEFAULT_PREVIEW_BYTES, newest_first=True
+        )
+        for message in page.messages:
+            if (task := parse_task(message["headers"], message["payload"])) and task.id == task_id:
+                yield TaskMessage(queue[1], message, task)
+        end, length = page.resume_at or part.first, min(4 * length, MAX_SEARCH_MESSAGES)
+        if end > selection.first:
             yield None
 
 

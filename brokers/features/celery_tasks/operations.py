@@ -18,7 +18,7 @@ from brokers.domain.counts import UNKNOWN, Count
 from brokers.domain.effects import Effect
 from brokers.domain.types import QueueKey
 from brokers.features.celery_tasks.lookup import TaskMessage, find_message
-from brokers.features.celery_tasks.records import in_group
+from brokers.features.celery_tasks.records import FAILURE_CRITERIA, in_group, in_selection
 from brokers.features.messages.operations.replay import ReplayMonitor, ReplayParameters
 from brokers.framework.operations.base import (
     WRITES_CLUSTER,
@@ -27,7 +27,6 @@ from brokers.framework.operations.base import (
     OperationType,
     Plan,
     PreconditionFailed,
-    QueueOperation,
     Report,
     Step,
 )
@@ -38,7 +37,7 @@ from brokers.framework.operations.destinations import (
     Sample,
     destination_params,
 )
-from brokers.framework.operations.filters import Filter
+from brokers.framework.operations.filters import Filter, message_filters
 from brokers.framework.operations.parameters import (
     ClusterParameters,
     Internal,
@@ -46,6 +45,10 @@ from brokers.framework.operations.parameters import (
     VHostParameters,
 )
 from brokers.framework.operations.readback import differences, verify_deleted
+from brokers.framework.operations.selection import (
+    MessageOperation,
+    MessageParameters,
+)
 from brokers.text.translatable import gettext as _
 from brokers.text.translatable import gettext_lazy, gettext_noop, join_texts
 
@@ -134,7 +137,12 @@ def _history_notes(cluster: Cluster) -> tuple[str, ...]:
     return () if cluster.histories() is None else (note,)
 
 
-class RetryTasksParameters(DestinationParameters, ClusterParameters):
+class RetryTasksParameters(MessageParameters, DestinationParameters, ClusterParameters):
+    """The positions are IDs of failures."""
+
+    criteria = FAILURE_CRITERIA
+    released_criteria = frozenset({"end"})  # as ``last_id``
+
     failure: NonNegativeInt | None = Field(default=None, description="Retry only the failure with this ID.")
     group: NonNegativeInt | None = Field(
         default=None,
@@ -150,7 +158,9 @@ class RetryTasksParameters(DestinationParameters, ClusterParameters):
         failures = models.FailedTask.objects.filter(
             subscription__cluster__slug=self.cluster, subscription__vhost=self.vhost, queue=self.name
         )
-        failures = in_group(failures, self.group).filter(state=models.FailedTask.State.FAILED)
+        failures = in_selection(in_group(failures, self.group), self.selection).filter(
+            state=models.FailedTask.State.FAILED
+        )
         if self.failure is not None:
             failures = failures.filter(pk=self.failure)
         if last_id := self.last_id or self.group:
@@ -158,7 +168,7 @@ class RetryTasksParameters(DestinationParameters, ClusterParameters):
         return failures.only("task_id", "name", "queue", "other_queues", "failed").order_by("pk")
 
 
-class RetryTasks(QueueOperation[RetryTasksParameters], MessageTransfer[RetryTasksParameters]):
+class RetryTasks(MessageOperation[RetryTasksParameters], MessageTransfer[RetryTasksParameters]):
     """Retries failed Celery tasks of a queue, by replaying the last attempt of each from the message history."""
 
     name: ClassVar[str] = "retry-tasks"
@@ -194,6 +204,7 @@ class RetryTasks(QueueOperation[RetryTasksParameters], MessageTransfer[RetryTask
         volumes = sample.volumes_by_key(name for failure in failures for name in failure.queues)
         resolved = params.replace(
             count=len(failures),
+            end=failures[-1].pk + 1,
             last_id=failures[-1].pk,
             replay=secrets.token_hex(6),
             **destination_params(volumes, sample, volumes),
@@ -217,7 +228,10 @@ class RetryTasks(QueueOperation[RetryTasksParameters], MessageTransfer[RetryTask
             (*warnings, *sample.warnings(cluster)),
             params=resolved,
             effects=[effect, *sample.alteration_risks(cluster, params)],
-            filters=tuple(Filter(text=text % value) for value, text in criteria if value is not None),
+            filters=(
+                *(Filter(text=text % value) for value, text in criteria if value is not None),
+                *message_filters(params.selection),
+            ),
         )
 
     def transfers(

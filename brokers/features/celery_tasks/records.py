@@ -5,11 +5,16 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
+from datetime import UTC, datetime
 from typing import Any, Final
 
 import msgspec
 from django.db.models import Count, Max, Q, QuerySet
 
+from brokers.adapters.interfaces.browser import (
+    MessageSelection,
+    check_selection,
+)
 from brokers.adapters.masked import EXCEPTION_HEADERS
 from brokers.domain.types import QueueKey
 from brokers.features.celery_tasks.events import TRUNCATION_MARK
@@ -51,6 +56,26 @@ def summarize_tasks(statistics: TaskStatistics, queue: str, mask: Mask) -> list[
         replace(task, **_mask_fields(mask, {"name": task.name, "exception_type": task.exception_type}))
         for task in sorted(statistics.summarize(queue), key=lambda task: (-task.failed, task.name))
     ]
+
+
+FAILURE_CRITERIA: Final = frozenset({"since", "until", "first", "end", "positions"})
+
+
+def in_selection(failures: QuerySet[FailedTask], selection: MessageSelection) -> QuerySet[FailedTask]:
+    """Filter ``failures`` by their time, and by their IDs as positions. Raises ``RequestRejected``."""
+    check_selection(selection, FAILURE_CRITERIA)
+    since, until = (
+        None if at is None else datetime.fromtimestamp(at, UTC) for at in (selection.since, selection.until)
+    )
+    lookups = {
+        "failed__gte": since,
+        "failed__lt": until,
+        "pk__lt": selection.end,
+        "pk__in": selection.positions,
+    }
+    return failures.filter(
+        pk__gte=selection.first, **{name: value for name, value in lookups.items() if value is not None}
+    )
 
 
 def in_group(failures: QuerySet[FailedTask], group: int | None) -> QuerySet[FailedTask]:

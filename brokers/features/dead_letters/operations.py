@@ -13,15 +13,18 @@ from typing import Any, ClassVar, Final, TypeVar
 from pydantic import Field
 
 from brokers import models
+from brokers.adapters.interfaces.browser import (
+    MessageBrowser,
+    MessageSelection,
+    criteria_of,
+)
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.dead_letters import (
-    END_POSITION,
     REDRIVE_ID_HEADER,
     BatchResult,
     DeadLetters,
     DeadLetterSummary,
     Message,
-    MessageSelector,
     RedriveTarget,
     edited_properties,
 )
@@ -38,7 +41,6 @@ from brokers.framework.operations.base import (
     Job,
     Plan,
     PreconditionFailed,
-    QueueOperation,
     Step,
     refuse_if,
 )
@@ -53,18 +55,21 @@ from brokers.framework.operations.destinations import (
 )
 from brokers.framework.operations.filters import Filter, message_filters
 from brokers.framework.operations.parameters import (
-    MAX_LIST_LENGTH,
     Internal,
     JsonObject,
     Name,
-    Names,
     NonNegativeInt,
-    Positions,
-    QueueParameters,
 )
 from brokers.framework.operations.risks import allows_alteration
 from brokers.framework.operations.routing_access import has_routing_headers
 from brokers.framework.operations.search_gaps import describe_search_gaps
+from brokers.framework.operations.selection import (
+    MessageOperation,
+    QueuedMessageParameters,
+    bind_selection,
+    count_selection,
+    preview_selection,
+)
 from brokers.framework.permissions.authorization import CLUSTER, SELECTED_QUEUES, Access, Resource
 from brokers.text import plurals
 from brokers.text.naming import queue_name
@@ -87,29 +92,18 @@ class TooManyDeadLetteredAgain(ClusterError):
     """More redriven messages were dead-lettered again than ``stop_after`` allows."""
 
 
-ORIGIN_SAMPLE_SIZE: Final = 100
-"""Number of messages that are sampled to find their original queues."""
 MIN_INSPECTED_MESSAGES: Final = 10_000
 """Messages that a redrive preview inspects even after its timeout, so that warnings do not vary with load."""
 INSPECTION_PAGE_SIZE: Final = 500
-MASKED_SEARCH_TIMEOUT_S: Final = 10.0
 
 
-class SelectionParameters(QueueParameters):
+class SelectionParameters(QueuedMessageParameters):
     """A selection of the messages in a queue. Without criteria, all messages are selected."""
 
-    positions: Positions | None = Field(default=None, description="Select the messages at these positions.")
-    groups: Names = Field(default=[], description="Select the dead letters in the groups with these IDs.")
-    search: str = Field(default="", description="Select only the messages that match this search query.")
     oldest: NonNegativeInt | None = Field(
         default=None, description="Select at most this many messages, oldest first."
     )
-    until: NonNegativeInt | None = Field(
-        default=None, description="Select only the messages before this position."
-    )
-    cursor: Internal[str] = Field(default="", description="History to which the positions belong.")
     run: Internal[str] = Field(default="", description="ID of the run, which makes retries idempotent.")
-    count: Internal[int] = Field(default=0, description="Number of selected messages.")
     watch: Internal[int | None] = Field(
         default=None, description="Position from which messages that are dead-lettered again are counted."
     )
@@ -117,20 +111,10 @@ class SelectionParameters(QueueParameters):
         default=0,
         description="Number of matching messages that stay in the queue because of the oldest limit.",
     )
-    search_gaps: Internal[dict[str, int]] = Field(
-        default={}, description="Number of messages that could not be searched, by cause."
-    )
-    masking_rules: Internal[list[str]] = Field(
-        default=[], description="Masking rules of the requesting user."
-    )
-
-    @property
-    def is_search(self) -> bool:
-        return bool(self.search)
 
     @property
     def is_whole_queue(self) -> bool:
-        return not (self.positions or self.groups or self.search or self.oldest)
+        return criteria_of(self.selection) <= {"end", "cursor"} and not self.oldest
 
 
 class RedriveParameters(SelectionParameters, DestinationParameters):
@@ -158,7 +142,7 @@ class RedriveParameters(SelectionParameters, DestinationParameters):
 AnySelection = TypeVar("AnySelection", bound=SelectionParameters)
 
 
-class Redrive(QueueOperation[RedriveParameters], MessageTransfer[RedriveParameters]):
+class Redrive(MessageOperation[RedriveParameters], MessageTransfer[RedriveParameters]):
     """Republishes selected dead letters to their original queues, another queue or an exchange.
 
     A plan that returns messages to their original queues sets ``origins`` and ``is_confined``.
@@ -185,7 +169,13 @@ class Redrive(QueueOperation[RedriveParameters], MessageTransfer[RedriveParamete
     def plan(
         self, row: models.Cluster, cluster: Cluster, params: RedriveParameters
     ) -> Plan[RedriveParameters]:
-        resolved, origin_queues, filters = resolve_selection(row, params, cluster.dead_letters())
+        if params.edit and len(params.positions or ()) != 1:
+            raise PreconditionFailed(_("Only a single message can be edited."))
+        resolved, origin_queues, filters = resolve_selection(row, cluster, params)
+        sample, origins = _inspect(cluster, resolved, origin_queues)
+        origin_queues = origin_queues or sorted(origins - {""})
+        if cluster.dead_letters().preserves_order:
+            resolved = resolved.replace(watch=cluster.browser().bound(params.source, MessageSelection()).end)
         if params.queue is None and params.exchange is None:
             # ``origin_queues`` comes from a sample, and any publisher can write x-death. The run is therefore
             # confined to the queues that were authorized, unless the user may write to all of them.
@@ -193,7 +183,6 @@ class Redrive(QueueOperation[RedriveParameters], MessageTransfer[RedriveParamete
         if params.queue == params.name:
             raise PreconditionFailed(_("The messages are already in that queue. Choose another destination."))
         queue = cluster.queue(params.vhost, params.name)
-        sample, origins = _inspect(cluster, resolved, origin_queues)
         # A queue is an origin of the whole selection only if no other queue dead-lettered any of it.
         returns_to = origins if params.queue is None or len(origins) == 1 else ()
         resolved = resolved.replace(
@@ -256,6 +245,7 @@ class Redrive(QueueOperation[RedriveParameters], MessageTransfer[RedriveParamete
             {"until": resolved.until},
             resolved,
             effects=effects,
+            messages=preview_selection(row, cluster, resolved),
             filters=filters,
         )
 
@@ -294,9 +284,7 @@ class Redrive(QueueOperation[RedriveParameters], MessageTransfer[RedriveParamete
             allowed,
             allows_alteration=allows_alteration(params),
         )
-        counts = RedriveCounts(
-            job.cursor, message_selection(params).until if params.watch is None else params.watch
-        )
+        counts = RedriveCounts(job.cursor, (params.until or 0) if params.watch is None else params.watch)
         counts.resume(job)
         destinations = Destinations(cluster, params.vhost, params)
         destinations.start(job)
@@ -312,7 +300,7 @@ class Redrive(QueueOperation[RedriveParameters], MessageTransfer[RedriveParamete
                 batch = dead_letters.redrive(
                     queue,
                     params.run,
-                    message_selection(params),
+                    params.selection,
                     at,
                     job.batch_size(min(max_messages, left)),
                     redrive_target,
@@ -363,7 +351,7 @@ class Redrive(QueueOperation[RedriveParameters], MessageTransfer[RedriveParamete
         result |= destinations.as_json()
         return result | {
             "death_cause": _find_death_cause(
-                dead_letters, queue[0], dead_lettered_again_in(params.name, result), params.run
+                cluster, queue[0], dead_lettered_again_in(params.name, result), params.run
             )
         }
 
@@ -450,15 +438,16 @@ def search_query_for_run(run: str) -> str:
     return f"{REDRIVE_ID_HEADER}={run}"
 
 
-def _find_death_cause(
-    dead_letters: DeadLetters, vhost: str, names: Iterable[str], run: str
-) -> dict[str, str] | None:
+def _find_death_cause(cluster: Cluster, vhost: str, names: Iterable[str], run: str) -> dict[str, str] | None:
     """Return the reason and queue of one message that was dead-lettered again, if one can be read."""
     for name in names:
         with suppress(ClusterError):
-            messages = dead_letters.page(
-                (vhost, name), MessageSelector(END_POSITION, search=search_query_for_run(run)), 0, 1, 0
-            ).messages
+            selection = MessageSelection(search=search_query_for_run(run))
+            messages = (
+                cluster.browser()
+                .scan((vhost, name), selection, count=1, max_bytes=0, newest_first=True)
+                .messages
+            )
             if messages:
                 return {part: messages[0]["cause"][part] for part in ("reason", "queue")}
     return None
@@ -581,94 +570,45 @@ class RedriveCounts:
         }
 
 
-def _resolve_masked_search(params: AnySelection, dead_letters: DeadLetters) -> AnySelection:
-    """Replace a search with the positions that match after masking, so that it cannot match hidden values."""
-    selection = message_selection(params.replace(until=params.until or END_POSITION))
-    gaps, deadline = Counter[str](), time.monotonic() + MASKED_SEARCH_TIMEOUT_S
-    positions: list[int] = []
-    at: int | None = 0
-    while at is not None and len(positions) != params.oldest:
-        page = dead_letters.page((params.vhost, params.name), selection, at, INSPECTION_PAGE_SIZE, 0)
-        at = page.next_position
-        positions = [*positions, *(row["position"] for row in page.messages)][: params.oldest]
-        gaps.update(page.search_gaps)
-        if len(positions) > MAX_LIST_LENGTH or (at is not None and time.monotonic() > deadline):
-            raise PreconditionFailed(
-                _(
-                    "With masking, a search can select at most %(count)s messages within %(seconds)d s. Set a max "
-                    "number of messages, or select them by cause."
-                )
-                % {"count": f"{MAX_LIST_LENGTH:,}", "seconds": MASKED_SEARCH_TIMEOUT_S}
-            )
-    if not positions:
-        no_match = _("None of the selected messages are in the queue anymore.")
-        raise PreconditionFailed(join_texts(" ", (no_match, *describe_search_gaps(gaps))))
-    return params.replace(search="", positions=positions, search_gaps=dict(gaps))
-
-
 def resolve_selection(
-    row: models.Cluster, params: AnySelection, dead_letters: DeadLetters
+    row: models.Cluster, cluster: Cluster, params: AnySelection
 ) -> tuple[AnySelection, list[str], tuple[Filter, ...]]:
     """Resolve the selection to a message count and an end position.
 
-    Return the resolved parameters, a sample of the queues that dead-lettered the messages, and the filters. Raises
+    Return the resolved parameters, the queues that the summary of causes names as origins, and the filters. Raises
     ``PreconditionFailed`` if the selection cannot be processed.
     """
-    queue = params.vhost, params.name
-    requested = params
-    if mask := row.masking.mask_for(params.vhost):
-        params = params.replace(masking_rules=sorted(mask.rules))
-        if params.search:
-            params = _resolve_masked_search(params, dead_letters)
-    resolved = params.replace(run=params.run or secrets.token_hex(8))
-    groups = params.groups
-    if params.positions is not None or params.search:
-        selection = message_selection(params.replace(until=params.until or END_POSITION))
-        page = dead_letters.page(queue, selection, 0, ORIGIN_SAMPLE_SIZE, 0)
-        end = page.end
-        until = min(selection.until, end)
-        count, gaps = len(page.messages), page.search_gaps
-        if page.next_position is not None:
-            count, _bytes, gaps = dead_letters.count(queue, replace(selection, until=until))
-        resolved = resolved.replace(until=until, search_gaps={**params.search_gaps, **gaps})
-        unavailable_reason = empty_reason = ""
-        grouping = dead_letters.groups(queue) if groups else None
-        origin_queues = {message["cause"]["queue"] for message in page.messages}
-    else:
-        grouping = dead_letters.groups(queue)
-        unavailable_reason, empty_reason = (
-            grouping.unreadable_reason,
-            "" if grouping.messages else _("The queue is empty."),
-        )
-        end = grouping.end
-        until = min(params.until or end, end)
-        resolved = resolved.replace(until=until)
-        # The groups' totals are unusable if they are incomplete, or include messages newer than the preview.
-        if ((groups and grouping.counted < grouping.messages) or until < end) and not unavailable_reason:
-            count = dead_letters.count(queue, message_selection(resolved))[0]
-        else:
-            count = (
-                sum(group.count for group in grouping.groups if group.id in groups)
-                if groups
-                else grouping.messages
-            )
-        origin_queues = {group.queue for group in grouping.groups if not groups or group.id in groups}
-    resolved = resolved.replace(count=count, watch=end)
-    if (oldest := params.oldest) is not None and oldest < resolved.count:
-        # Limit by position, because a run that resumes after a lost response cannot count its progress.
-        until = dead_letters.end_of_oldest(queue, message_selection(resolved), oldest)
-        # Where positions have no order, the selection still matches the newer messages, which must stay.
-        excluded = resolved.count - oldest if until == resolved.until else 0
-        resolved = resolved.replace(count=oldest, until=until, excluded=excluded)
-    if isinstance(params, RedriveParameters) and params.edit and len(params.positions or ()) != 1:
-        unavailable_reason = unavailable_reason or _("Only a single message can be edited.")
-    no_match = join_texts(
-        " ", (_("None of the selected messages are in the queue anymore."), *search_warnings(resolved))
+    queue, unmasked = (params.vhost, params.name), cluster.unmasked()
+    resolved = bind_selection(row, cluster, params, params.oldest).replace(
+        run=params.run or secrets.token_hex(8)
     )
-    # The count of a queue that cannot be browsed comes from statistics, and does not prove that it is empty.
-    refuse_if(unavailable_reason or empty_reason or ("" if resolved.count else no_match))
-    resolved = resolved.replace(cursor=params.cursor or dead_letters.cursor(queue))
-    return resolved, sorted(origin_queues - {""}), tuple(_filters(requested, grouping))
+    selection, count, origin_queues = resolved.selection, None, set[str]()
+    if criteria_of(selection) <= {"end", "cursor", "causes"}:
+        grouping = unmasked.dead_letters().groups(queue)
+        # The count of a queue that cannot be browsed comes from statistics, and does not prove that it is empty.
+        refuse_if(grouping.unreadable_reason or ("" if grouping.messages else _("The queue is empty.")))
+        groups = [group for group in grouping.groups if not selection.causes or group.id in selection.causes]
+        origin_queues = {group.queue for group in groups}
+        is_complete = grouping.counted == grouping.messages and len(groups) == len(selection.causes)
+        # The groups' totals are unusable if they are incomplete, or include messages newer than the preview.
+        if grouping.end <= (selection.end or 0) and (is_complete or not selection.causes):
+            count = sum(group.count for group in groups) if selection.causes else grouping.messages
+            resolved = resolved.replace(count=count).with_selection(replace(selection, end=grouping.end))
+    if count is None:
+        total = count_selection(cluster, resolved)
+        resolved = resolved.replace(count=total.messages, search_gaps=dict(total.search_gaps))
+    if (oldest := params.oldest) is not None and oldest < resolved.count:
+        if unmasked.dead_letters().preserves_order:
+            # Limit by position, because a run that resumes after a lost response cannot count its progress.
+            end = unmasked.browser().count(queue, selection, oldest).end
+            resolved = resolved.replace(count=oldest).with_selection(replace(selection, end=end))
+        else:  # The selection still matches the newer messages, which must stay.
+            resolved = resolved.replace(count=oldest, excluded=resolved.count - oldest)
+    if not resolved.count:
+        no_match = _("None of the selected messages are in the queue anymore.")
+        raise PreconditionFailed(join_texts(" ", (no_match, *search_warnings(resolved))))
+    filters = _filters(params, cluster.dead_letters().groups(queue) if params.groups else None)
+    return resolved, sorted(origin_queues - {""}), tuple(filters)
 
 
 def _filters(params: SelectionParameters, grouping: DeadLetterSummary | None) -> Iterator[Filter]:
@@ -685,7 +625,7 @@ def _filters(params: SelectionParameters, grouping: DeadLetterSummary | None) ->
             },
             content="; ".join(filter(None, (cause.routing_key, cause.exception, cause.task or cause.shape))),
         )
-    yield from message_filters(positions=params.positions, search=params.search)
+    yield from message_filters(replace(params.selection, causes=()))
     if params.oldest is not None:
         yield Filter(text=_("Only the oldest messages, at most %s") % f"{params.oldest:,}")
 
@@ -693,17 +633,6 @@ def _filters(params: SelectionParameters, grouping: DeadLetterSummary | None) ->
 def search_warnings(resolved: SelectionParameters) -> tuple[str, ...]:
     """Return warnings about messages that were not selected because their content could not be searched."""
     return describe_search_gaps(resolved.search_gaps)
-
-
-def message_selection(params: SelectionParameters) -> MessageSelector:
-    positions = params.positions
-    return MessageSelector(
-        params.until or 0,
-        None if positions is None else tuple(positions),
-        tuple(params.groups),
-        params.search,
-        params.cursor,
-    )
 
 
 def _next_batch(done: int, limit: int | None) -> tuple[int, bool]:
@@ -754,7 +683,7 @@ def _count_remaining_selected(
     removed = None if result["may_have_lost_acks"] else result["done"]
     queue = (params.vhost, params.name)
     try:
-        remaining = cluster.dead_letters().remaining(queue, params.run, message_selection(params), removed)
+        remaining = cluster.dead_letters().remaining(queue, params.run, params.selection, removed)
     except NotFound:  # the queue was deleted after the run
         return 0
     return int(max(0, remaining - sum(result["kept"].values()) - params.excluded))
@@ -769,7 +698,7 @@ def _inspect(
     """
     summary, origins, publisher = MessageSummary(), set(origin_queues), cluster.client_publisher()
     group_by, edit = "queue" if params.exchange is None else "routing_key", params.edit
-    for message in _first_messages(cluster.unmasked().dead_letters(), params):
+    for message in _first_messages(cluster.unmasked().browser(), params):
         origins.add(message["cause"]["queue"])
         size = message["payload_bytes"]
         if edit and edit.get("payload") is not None:
@@ -779,16 +708,15 @@ def _inspect(
     return Sample(params.count, summary), origins
 
 
-def _first_messages(dead_letters: DeadLetters, params: SelectionParameters) -> Iterator[Message]:
+def _first_messages(browser: MessageBrowser, params: SelectionParameters) -> Iterator[Message]:
     """Yield the selected messages without their bodies, until ``INSPECTION_TIMEOUT_S`` has passed."""
-    queue, selection, count = (params.vhost, params.name), message_selection(params), params.count
-    deadline = time.monotonic() + INSPECTION_TIMEOUT_S
-    at: int | None = 0
-    while at is not None and count > 0:
-        page = dead_letters.page(queue, selection, at, min(count, INSPECTION_PAGE_SIZE), 0)
-        yield from page.messages
-        at, count = page.next_position, count - len(page.messages)
-        if params.count - count >= MIN_INSPECTED_MESSAGES and time.monotonic() > deadline:
+    left, deadline = params.count, time.monotonic() + INSPECTION_TIMEOUT_S
+    for page in browser.pages(
+        params.source, params.selection, count=min(left, INSPECTION_PAGE_SIZE), max_bytes=0
+    ):
+        yield from page.messages[:left]
+        left -= len(page.messages)
+        if left <= 0 or (params.count - left >= MIN_INSPECTED_MESSAGES and time.monotonic() > deadline):
             return
 
 
@@ -832,7 +760,7 @@ def _describe_destination(params: RedriveParameters, origin_queues: list[str]) -
     return _("published to %(exchange)s with %(key)s") % {"exchange": exchange_text, "key": key_text}
 
 
-class Discard(QueueOperation[SelectionParameters], BackgroundOperation[SelectionParameters]):
+class Discard(MessageOperation[SelectionParameters], BackgroundOperation[SelectionParameters]):
     """Permanently removes the selected messages from a queue."""
 
     name: ClassVar[str] = "discard"
@@ -844,7 +772,7 @@ class Discard(QueueOperation[SelectionParameters], BackgroundOperation[Selection
     def plan(
         self, row: models.Cluster, cluster: Cluster, params: SelectionParameters
     ) -> Plan[SelectionParameters]:
-        resolved, _origin_queues, filters = resolve_selection(row, params, cluster.dead_letters())
+        resolved, _origin_queues, filters = resolve_selection(row, cluster, params)
         effects = [Effect("delete", "message", params.vhost, params.name, Count.estimated(resolved.count))]
         return Plan(
             (
@@ -858,6 +786,7 @@ class Discard(QueueOperation[SelectionParameters], BackgroundOperation[Selection
             ),
             {"until": resolved.until},
             resolved,
+            messages=preview_selection(row, cluster, resolved),
             filters=filters,
             effects=effects,
         )
@@ -865,11 +794,11 @@ class Discard(QueueOperation[SelectionParameters], BackgroundOperation[Selection
     def steps(self, cluster: Cluster, job: Job[SelectionParameters]) -> Generator[Step, None, dict[str, Any]]:
         params = job.params
         queue, dead_letters = (params.vhost, params.name), cluster.dead_letters()
-        counts = RedriveCounts(job.cursor, message_selection(params).until)
+        counts = RedriveCounts(job.cursor, (params.until or 0))
         counts.resume(job)
         while counts.at is not None and (left := counts.remaining(params)):
             size = job.batch_size(min(MAX_BATCH_MESSAGES, left))
-            batch = dead_letters.discard(queue, params.run, message_selection(params), counts.at, size)
+            batch = dead_letters.discard(queue, params.run, params.selection, counts.at, size)
             counts.add(batch)
             note = _("%s discarded") % f"{counts.done:,}"
             yield Step(counts.as_json(), counts.handled, params.count, batch.count, note)

@@ -73,8 +73,10 @@ def demo_guide(cluster: Cluster) -> DemoGuide | None:
     return DemoGuide(
         is_started=demo.started is not None,
         backup_name="" if demo.backup is None else demo.backup_name,
-        redrive=completed.filter(kind=Redrive.name, params__vhost=shop.VHOST).first(),
-        task_retry=completed.filter(kind=RetryTasks.name, params__vhost=shop.VHOST).first(),
+        redrive=completed.filter(kind__in=Operation.kinds_of(Redrive.name), params__vhost=shop.VHOST).first(),
+        task_retry=completed.filter(
+            kind__in=Operation.kinds_of(RetryTasks.name), params__vhost=shop.VHOST
+        ).first(),
         drill=completed.filter(kind=Drill.name, params__vhost=shop.VHOST).first(),
         restore=completed.filter(kind=Restore.name, params__backup=demo.backup_name).first(),
         bad_release=completed.filter(kind=DeployBadRelease.name).first(),

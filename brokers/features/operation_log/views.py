@@ -69,7 +69,10 @@ def filter_operations(cluster: Cluster, filters: Mapping[str, str]) -> QuerySet[
             if user == SYSTEM_USER_FILTER
             else operations.filter(created_by__username=user)
         )
-    operations = operations.filter(**{name: filters[name] for name in ("kind", "state") if name in filters})
+    if "kind" in filters:
+        operations = operations.filter(kind__in=Operation.kinds_of(filters["kind"]))
+    if "state" in filters:
+        operations = operations.filter(state=filters["state"])
     operations = operations.filter(search_filter(filters.get("q", ""), "target", "reason", "error", "step"))
     return operations.filter(date_range_filter("created", filters))
 
@@ -77,7 +80,8 @@ def filter_operations(cluster: Cluster, filters: Mapping[str, str]) -> QuerySet[
 def operation_filter_choices(cluster: Cluster) -> dict[str, Any]:
     """Return the options of the filters ``kind``, ``state`` and ``user``, as template context."""
     operations = visible_operations(cluster)
-    kinds = operations.order_by("kind").values_list("kind", flat=True).distinct()
+    stored = operations.order_by("kind").values_list("kind", flat=True).distinct()
+    kinds = sorted({kind.removesuffix(Operation.VARIANT_SUFFIX) for kind in stored})
     user_operations = operations.exclude(created_by=None).order_by("created_by__username")
     usernames = user_operations.values_list("created_by__username", "created_by__username").distinct()
     return {
@@ -112,7 +116,7 @@ class OperationPage(Page):
         is_readable = operation is not None and self.cluster.read_scope.includes(
             operation.params.get("vhost") or "", operation.params.get("name") or ""
         )
-        redrive = operation if operation is not None and operation.kind == Redrive.name else None
+        redrive = operation if operation is not None and operation.type_name == Redrive.name else None
         return {
             "operation": operation,
             "missing": operation is None,
@@ -133,7 +137,7 @@ class OperationPage(Page):
             else (),
             "run_search": search_query_for_run(redrive.params.get("run", "")) if redrive else "",
             "is_finished_export": operation is not None
-            and operation.kind == Export.name
+            and operation.type_name == Export.name
             and operation.state in export.DOWNLOADABLE_STATES
             and export.can_download(self.cluster, operation),
             "has_export_file": operation is not None and export.export_path(operation.pk).exists(),
@@ -191,7 +195,7 @@ class ExportDownloadView(ClusterView):
 
     def get(self, request: HttpRequest, **kwargs: str) -> HttpResponseBase:
         operations = visible_operations(self.cluster).filter(
-            kind=Export.name, state__in=export.DOWNLOADABLE_STATES
+            kind__in=Operation.kinds_of(Export.name), state__in=export.DOWNLOADABLE_STATES
         )
         operation = get_object_or_404(operations, pk=self.names["pk"])
         self.cluster.authorize(requirements_of(operation))

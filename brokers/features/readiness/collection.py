@@ -162,7 +162,7 @@ def _evidence(
     if is_standby and (rehearsal := finished.filter(kind=Rehearse.name).first()):
         yield "standby", _to_evidence(rehearsal, rehearsal.result.get("promotion_s"))
     # A replay usually fails because of its destination, which says nothing about the history.
-    if replay := finished.filter(kind=ReplayOperation.name, state=State.DONE).first():
+    if replay := finished.filter(kind__in=Operation.kinds_of(ReplayOperation.name), state=State.DONE).first():
         yield "replay", _to_evidence(replay, replay.seconds)
     whole = finished.filter(state=State.DONE, params__queues=None)
     if restore := _last_restore(finished, whole.filter(kind=BackUp.name)):

@@ -9,8 +9,10 @@ from typing import Any, ClassVar, Final, Literal
 from pydantic import Field
 
 from brokers import models
+from brokers.adapters.interfaces.browser import (
+    CONTENT_CRITERIA,
+)
 from brokers.adapters.interfaces.cluster import Cluster
-from brokers.adapters.interfaces.dead_letters import MessageSelector
 from brokers.adapters.interfaces.topology import (
     DELAYED_EXCHANGE_TYPE,
     Binding,
@@ -21,7 +23,7 @@ from brokers.adapters.interfaces.topology import (
 )
 from brokers.adapters.listing import Query, all_rows
 from brokers.adapters.policy_effect import matching_queues
-from brokers.domain.content import DELAYED
+from brokers.domain.content import DELAYED, SourceKey
 from brokers.domain.counts import Count
 from brokers.domain.effects import Action, Effect
 from brokers.domain.errors import NotFound
@@ -33,23 +35,27 @@ from brokers.framework.operations.base import (
     OperationType,
     Plan,
     PreconditionFailed,
-    QueueOperation,
     Report,
     Step,
+    refuse_if,
 )
 from brokers.framework.operations.filters import message_filters
 from brokers.framework.operations.parameters import (
-    Internal,
     JsonObject,
     Name,
-    NonNegativeInt,
     P,
-    Positions,
     QueueParameters,
     VHostParameters,
 )
 from brokers.framework.operations.readback import METADATA_TIMEOUT_S, differences, verify_deleted
 from brokers.framework.operations.routing_access import forwards_messages, starts_federation
+from brokers.framework.operations.selection import (
+    MessageOperation,
+    QueuedMessageParameters,
+    bind_selection,
+    count_selection,
+    describe_omissions,
+)
 from brokers.framework.operations.side_effects import (
     auto_delete_effects,
     displacement_risks,
@@ -538,24 +544,17 @@ class DeletePolicy(TopologyOperation[PolicyParameters]):
 MAX_BATCH_MESSAGES: Final = 2000
 
 
-class DelayedMessagesParameters(ExchangeParameters):
-    positions: Positions | None = Field(
-        default=None, description="Positions of the messages. Default: all messages."
-    )
-    until: NonNegativeInt | None = Field(
-        default=None, description="Select only the messages before this position."
-    )
-    count: Internal[int] = Field(default=0, description="Number of selected messages.")
-    cursor: Internal[str] = Field(default="", description="History to which the positions belong.")
+class DelayedMessagesParameters(ExchangeParameters, QueuedMessageParameters):
+    criteria = CONTENT_CRITERIA | {"since", "until", "first", "end", "positions", "cursor"}
+    released_criteria = frozenset({"end", "positions", "cursor"})
 
     @property
-    def selection(self) -> MessageSelector:
-        positions = None if self.positions is None else tuple(self.positions)
-        return MessageSelector(self.until or 0, positions, cursor=self.cursor)
+    def source(self) -> SourceKey:
+        return self.vhost, self.name, DELAYED
 
 
 class ReleaseDelayed(
-    QueueOperation[DelayedMessagesParameters], BackgroundOperation[DelayedMessagesParameters]
+    MessageOperation[DelayedMessagesParameters], BackgroundOperation[DelayedMessagesParameters]
 ):
     """Routes messages in a delayed exchange immediately, without waiting for their delay."""
 
@@ -567,24 +566,28 @@ class ReleaseDelayed(
     can_be_partial = True
     verify_timeout_s = 5.0
 
+    def extra_access(self, row: models.Cluster, params: DelayedMessagesParameters) -> Iterator[Access]:
+        if params.is_search:  # A role's pattern for queues does not apply to an exchange.
+            yield READS_CLUSTER
+
     def plan(
         self, row: models.Cluster, cluster: Cluster, params: DelayedMessagesParameters
     ) -> Plan[DelayedMessagesParameters]:
         delayed = cluster.messages().delayed_summary((params.vhost, params.name))
-        positions, until = params.positions, min(params.until or delayed.end, delayed.end)
-        count = delayed.messages if positions is None else len(positions)
-        if delayed.unreadable_reason or not count:
+        if delayed.unreadable_reason or not delayed.messages:
             raise PreconditionFailed(delayed.unreadable_reason or _("This exchange has no delayed messages."))
-        cursor = params.cursor or cluster.dead_letters().cursor((params.vhost, params.name, DELAYED))
-        resolved = params.replace(until=until, count=count, cursor=cursor)
-        lines, warnings = self.describe(plurals.messages(count), params.name)
+        resolved = bind_selection(row, cluster, params)
+        total = count_selection(cluster, resolved)
+        refuse_if("" if total.messages else _("None of the selected messages are in the queue anymore."))
+        resolved = resolved.replace(count=total.messages)
+        lines, warnings = self.describe(plurals.messages(total.messages), params.name)
         effects = [Effect(self.action, "message", params.vhost, params.name, Count.estimated(resolved.count))]
         return Plan(
             lines,
-            warnings,
-            {"until": until},
+            warnings + describe_omissions(total),
+            {"until": resolved.until},
             resolved,
-            filters=tuple(message_filters(positions=positions)),
+            filters=tuple(message_filters(params.selection)),
             effects=effects,
         )
 
@@ -637,14 +640,7 @@ class ReleaseDelayed(
     def verify_result(
         self, cluster: Cluster, params: DelayedMessagesParameters, result: Mapping[str, Any]
     ) -> Iterable[str]:
-        exchange, waiting = (params.vhost, params.name), 0
-        position: int | None = 0
-        while position is not None:
-            page = cluster.messages().peek_delayed(
-                exchange, params.selection, position, MAX_BATCH_MESSAGES, 0
-            )
-            position, waiting = page.next_position, waiting + len(page.messages)
-        if waiting:
+        if waiting := count_selection(cluster, params).messages:
             yield _("%(queue)s still holds %(messages)s of the selection.") % {
                 "queue": params.name,
                 "messages": plurals.messages(waiting),

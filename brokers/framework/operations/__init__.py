@@ -27,6 +27,7 @@ from brokers.adapters.interfaces.messages import Message
 from brokers.domain.types import QueueKey
 from brokers.framework.operations.base import BackgroundOperation, OperationType
 from brokers.framework.operations.bulk import BackgroundBulkOperation, BulkOperation
+from brokers.framework.operations.selection import MessageOperation
 from brokers.framework.permissions.authorization import (
     CLUSTER,
     SELECTED_QUEUES,
@@ -48,6 +49,8 @@ def _discover_types(kind: type[OperationType] = OperationType) -> Iterator[Opera
         yield (instance := kind())
         if isinstance(instance, BulkOperation):
             yield BackgroundBulkOperation(instance)
+        if isinstance(instance, MessageOperation):
+            yield instance.variant()
     for subclass in kind.__subclasses__():
         yield from _discover_types(subclass)
 

@@ -10,11 +10,14 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
+from brokers.adapters.interfaces.browser import (
+    MessageSelection,
+)
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.content import Content
-from brokers.adapters.interfaces.dead_letters import BatchResult, DeadLetters, MessageSelector, RedriveTarget
+from brokers.adapters.interfaces.dead_letters import BatchResult, DeadLetters, RedriveTarget
 from brokers.adapters.interfaces.messages import Messages, PublishResult
-from brokers.adapters.interfaces.retained import Replay, ReplayTarget, Retained, Selection
+from brokers.adapters.interfaces.retained import Replay, ReplayTarget, Retained
 from brokers.adapters.proxy import override
 from brokers.domain.content import BatchPosition, SourceKey
 from brokers.domain.entries import BlockReader, readdress_block
@@ -75,7 +78,7 @@ class _ConfinedWriter:
         dead_letters: DeadLetters,
         queue: QueueKey,
         run: str,
-        selector: MessageSelector,
+        selection: MessageSelection,
         first: int,
         count: int,
         target: RedriveTarget,
@@ -86,7 +89,7 @@ class _ConfinedWriter:
         _require(names is not None and all((queue[0], name) in self.queues for name in names))
         _require(not has_routing_headers((options.get("edit") or {}).get("properties") or {}))
         target = replace(target, is_readdressed=not target.is_return)
-        return dead_letters.redrive(queue, run, selector, first, count, target, **options)
+        return dead_letters.redrive(queue, run, selection, first, count, target, **options)
 
     def replay(
         self,
@@ -94,7 +97,7 @@ class _ConfinedWriter:
         job: str,
         queue: QueueKey,
         position_range: tuple[int, int],
-        selection: Selection,
+        selection: MessageSelection,
         target: ReplayTarget,
         rate: int,
     ) -> Replay:

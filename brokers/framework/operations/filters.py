@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from typing import Any, NotRequired, TypedDict
 
+from brokers.adapters.interfaces.browser import MessageSelection
 from brokers.text.formatting import format_utc
 from brokers.text.translatable import gettext as _
 
@@ -25,14 +26,15 @@ def filter_lines(plan: Mapping[str, Any], *, with_content: bool = False) -> list
     ]
 
 
-def message_filters(
-    *,
-    positions: Sequence[int] | None = None,
-    search: str = "",
-    since: float | None = None,
-    until: float | None = None,
-) -> Iterator[Filter]:
-    """Yield the filters that several operations share. ``since`` and ``until`` are Unix timestamps."""
+def message_filters(selection: MessageSelection) -> Iterator[Filter]:
+    """Yield the filters of a selection as it was requested, before a plan has bounded it."""
+    positions, search, since, until = selection.positions, selection.search, selection.since, selection.until
+    for cause in selection.causes:
+        yield Filter(text=_("Only the cause with ID %s") % cause)
+    if selection.outcomes:
+        yield Filter(text=_("Only messages with the outcome %s") % ", ".join(selection.outcomes))
+    if selection.consumer:
+        yield Filter(text=_("Only messages that a matching consumer received"), content=selection.consumer)
     if positions is not None:
         yield Filter(text=_("Only individually selected messages (%s)") % f"{len(positions):,}")
     if search:
@@ -41,3 +43,11 @@ def message_filters(
         yield Filter(text=_("Only messages published since %s") % format_utc(since))
     if until is not None:
         yield Filter(text=_("Only messages published before %s") % format_utc(until))
+    if selection.routing_key:
+        yield Filter(
+            text=_("Only messages whose routing key matches a pattern"), content=selection.routing_key
+        )
+    for name, value in selection.headers.items():
+        yield Filter(text=_("Only messages with a header value"), content=f"{name}={value}")
+    if selection.first and not selection.history:
+        yield Filter(text=_("Only messages from position %s") % f"{selection.first:,}")

@@ -27,6 +27,7 @@ from brokers.framework.operations.base import BackgroundOperation, OperationType
 from brokers.framework.operations.bulk import BACKGROUND_TYPE_SUFFIX
 from brokers.framework.operations.confinement import adapter_for
 from brokers.framework.operations.parameters import Parameters
+from brokers.framework.operations.selection import MessageOperation
 from brokers.framework.operations.verification import verify_outcome
 from brokers.framework.permissions.authorization import OPERATE, Principal, authorize
 from brokers.models import Cluster, Operation
@@ -85,11 +86,15 @@ def confirm(
     guard.authorize_effects(principal, plan.effects)
     if principal is not None and not principal.scope(OPERATE, cluster.slug).is_whole_cluster:
         plan = replace(plan, params=plan.params.replace(is_confined=True))
-    kind = kind.executor_for(plan.params)
+    names, kind = Operation.kinds_of(kind.name), kind.executor_for(plan.params)
     with translation.override("en"):  # stored in English; ``format_target`` translates it
         target = kind.target(plan.params)
     cluster_uid = identity.read_cluster_uid(cluster)
     fail_abandoned(cluster=cluster, kind=kind.name, target=target)
+    # The unique constraint does not relate a type to its variant.
+    others = cluster.operations.filter(kind__in=names, target=target, state__in=Operation.OPEN_STATES)
+    if isinstance(kind, MessageOperation) and (other := others.exclude(kind=kind.name).first()):
+        raise AlreadyInProgress.from_operation(other)
     is_inline = not isinstance(kind, BackgroundOperation)
     try:
         with transaction.atomic():
@@ -173,7 +178,10 @@ def find_by_idempotency_key(
     operation = Operation.objects.filter(created_by=created_by, request=request).first() if request else None
     if operation is None:
         return None
-    if operation.cluster_id != cluster.pk or operation.kind.removesuffix(BACKGROUND_TYPE_SUFFIX) != kind.name:
+    if (
+        operation.cluster_id != cluster.pk
+        or operation.type_name.removesuffix(BACKGROUND_TYPE_SUFFIX) != kind.name
+    ):
         raise IdempotencyKeyReused(
             _("The idempotency key %r was used for a different operation. Send a new key.") % request
         )

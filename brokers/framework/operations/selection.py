@@ -2,27 +2,46 @@
 
 from __future__ import annotations
 
+import time
+from collections import Counter
+from collections.abc import Sequence
+from copy import copy
 from dataclasses import replace
-from typing import Annotated, Any, ClassVar, Final, Self
+from itertools import islice
+from typing import Annotated, Any, ClassVar, Final, Self, TypeVar
 
 from pydantic import ConfigDict, Field
 from pydantic.fields import FieldInfo
 
+from brokers import models
 from brokers.adapters.interfaces.browser import (
     ALL_CRITERIA,
+    COUNT_PAGE_SIZE,
     FORMAT_17_QUEUE_CRITERIA,
+    MessageBrowser,
+    MessageCount,
     MessageSelection,
+    ScanPage,
+    check_selection,
     criteria_of,
 )
+from brokers.adapters.interfaces.cluster import Cluster
+from brokers.adapters.interfaces.retained import PREVIEW_BYTES, Message
+from brokers.domain.content import SourceKey
+from brokers.domain.errors import RequestRejected, TemporarilyUnavailable
+from brokers.domain.stream_gaps import describe_gaps
+from brokers.framework.operations.base import OperationType, PreconditionFailed, QueueOperation
 from brokers.framework.operations.parameters import (
+    MAX_LIST_LENGTH,
     Internal,
-    JsonObject,
     Name,
     Names,
     NonNegativeInt,
     Positions,
     QueueParameters,
 )
+from brokers.framework.operations.search_gaps import describe_search_gaps
+from brokers.framework.permissions.authorization import Access, Resource
 from brokers.text.translatable import gettext as _
 
 PARAMETER_NAMES: Final = {name: name for name in sorted(ALL_CRITERIA)} | {
@@ -31,6 +50,7 @@ PARAMETER_NAMES: Final = {name: name for name in sorted(ALL_CRITERIA)} | {
     "until": "before",
 }
 """The parameter for each criterion. In a redrive, ``routing_key`` and ``until`` already had other meanings."""
+MASKED_SEARCH_TIMEOUT_S: Final = 10.0
 UnixTime = Annotated[float, Field(ge=0, le=1 << 37)]
 
 
@@ -63,7 +83,7 @@ class MessageParameters(QueueParameters):
     positions: Positions | None = Field(default=None, description="Only the messages at these positions.")
     search: str = Field(default="", description="Only messages that match this search query.")
     key: Name = Field(default="", description="Only messages whose routing key matches this pattern.")
-    headers: JsonObject = Field(default={}, description="Only messages with these header values.")
+    headers: dict[str, str] = Field(default={}, description="Only messages with these header values.")
     cursor: Name = Field(
         default="", description="History to which the positions belong, from a message list."
     )
@@ -97,6 +117,10 @@ class MessageParameters(QueueParameters):
         return MessageSelection(**values)
 
     @property
+    def source(self) -> SourceKey:
+        return self.vhost, self.name
+
+    @property
     def bound(self) -> dict[str, Any]:
         """The values that limit a repeated request to the messages of this plan."""
         return {name: value for name in ("end", "cursor", "snapshot") if (value := getattr(self, name))}
@@ -121,6 +145,98 @@ class QueuedMessageParameters(MessageParameters):
     def selection(self) -> MessageSelection:
         ends = (end for end in (self.end, self.until) if end is not None)
         return replace(super().selection, end=min(ends, default=None))
+
+
+Selecting = TypeVar("Selecting", bound=MessageParameters)
+
+
+class MessageOperation(QueueOperation[Selecting]):
+    """An operation on a selection of messages."""
+
+    def executor_for(self, params: Selecting) -> OperationType[Selecting]:
+        return self if criteria_of(params.selection) <= params.released_criteria else self.variant()
+
+    def variant(self) -> Self:
+        """Return this type under a name that older workers do not run, because they would ignore a criterion."""
+        variant = copy(self)
+        vars(variant).update(name=self.name + models.Operation.VARIANT_SUFFIX, public=False)
+        return variant
+
+
+def bind_selection(
+    row: models.Cluster, cluster: Cluster, params: Selecting, limit: int | None = None
+) -> Selecting:
+    """Limit ``params`` to the messages that the user's list shows now. Raises ``PreconditionFailed``.
+
+    The result selects the same messages without masking, as in the run. ``limit`` can end a masked search early.
+    """
+    browser, mask = cluster.browser(), row.masking.mask_for(params.vhost)
+    try:
+        check_selection(params.selection, params.criteria)
+        params = params.with_selection(browser.bound(params.source, params.selection))
+    except TemporarilyUnavailable:
+        raise
+    except RequestRejected as error:
+        raise PreconditionFailed(str(error)) from error
+    if not mask:
+        return params
+    if params.search:
+        params = _resolve_masked_search(browser, params, limit)
+    causes = row.masking.masker.original_causes(
+        cluster.unmasked(), (params.vhost, params.name), tuple(params.groups)
+    )
+    return params.replace(groups=causes, masking_rules=sorted(mask.rules))
+
+
+def _resolve_masked_search(browser: MessageBrowser, params: Selecting, limit: int | None) -> Selecting:
+    """Replace a search with the positions that match after masking, so that it cannot match hidden values."""
+    gaps, deadline = Counter[str](), time.monotonic() + MASKED_SEARCH_TIMEOUT_S
+    positions: list[int] = []
+    for page in browser.pages(params.source, params.selection, count=COUNT_PAGE_SIZE, max_bytes=0):
+        positions = [*positions, *(row["position"] for row in page.messages)][:limit]
+        gaps.update(page.search_gaps)
+        if len(positions) > MAX_LIST_LENGTH or (page.resume_at is not None and time.monotonic() > deadline):
+            raise PreconditionFailed(
+                _(
+                    "With masking, a search can select at most %(count)s messages within %(seconds)d s. Set a max "
+                    "number of messages, or select them by cause."
+                )
+                % {"count": f"{MAX_LIST_LENGTH:,}", "seconds": MASKED_SEARCH_TIMEOUT_S}
+            )
+        if len(positions) == limit:
+            break
+    return params.replace(search="", positions=positions, search_gaps=dict(gaps))
+
+
+def count_selection(cluster: Cluster, resolved: MessageParameters) -> MessageCount:
+    """Count the messages of a result of ``bind_selection``."""
+    total = cluster.unmasked().browser().count(resolved.source, resolved.selection)
+    total.search_gaps.update(resolved.search_gaps)
+    return total
+
+
+def preview_selection(
+    row: models.Cluster, cluster: Cluster, resolved: MessageParameters
+) -> Sequence[Message]:
+    """Return the first messages of a counted selection, if the user may read them."""
+    queue, count, rows = (
+        (resolved.vhost, resolved.name),
+        min(resolved.preview, resolved.count),
+        list[Message](),
+    )
+    if count and row.allows(Access(reads=(Resource(queue),))):
+        pages = (
+            cluster.unmasked()
+            .browser()
+            .pages(queue, resolved.selection, count=count, max_bytes=PREVIEW_BYTES)
+        )
+        rows += islice((message for page in pages for message in page.messages), count)
+    return row.masking.masker.mask_messages(queue, rows)
+
+
+def describe_omissions(result: MessageCount | ScanPage) -> tuple[str, ...]:
+    """Return sentences about the messages that could not be searched or read."""
+    return describe_search_gaps(result.search_gaps) + ((describe_gaps(result.gaps),) if result.gaps else ())
 
 
 def parse_headers(text: str) -> dict[str, str]:

@@ -11,8 +11,13 @@ from django.core.management import CommandError
 
 from brokers.features.messages.operations import export
 from brokers.features.messages.operations.export import Export
-from brokers.management.common import QueueCommand, print_result, run_operation
-from brokers.management.options import add_parameter_options
+from brokers.management.common import (
+    QueueCommand,
+    add_selection_options,
+    print_result,
+    read_header_options,
+    run_operation,
+)
 from brokers.models import Cluster, Operation
 from brokers.system.files import open_output
 
@@ -23,7 +28,7 @@ class Command(QueueCommand):
     def add_arguments(self, parser: ArgumentParser) -> None:
         super().add_arguments(parser)
         parser.add_argument("queue", help="queue to export")
-        add_parameter_options(parser, Export.parameter_model, exclude=("vhost", "name"))
+        add_selection_options(parser, Export.parameter_model)
         parser.add_argument(
             "--output",
             type=Path,
@@ -33,7 +38,7 @@ class Command(QueueCommand):
 
     def handle_cluster(self, cluster: Cluster, options: dict[str, Any]) -> None:
         kind = Export()
-        params = self.queue_parameters(kind, options)
+        params = self.queue_parameters(kind, options, headers=read_header_options(options))
         operation = self.confirm_or_preview(kind, cluster, params, options, ("until", "count"))
         if operation is None:
             return

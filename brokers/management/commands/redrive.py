@@ -10,8 +10,7 @@ from django.core.management.base import CommandError
 
 from brokers.features.dead_letters.operations import Discard, Redrive
 from brokers.framework.operations.base import OperationType
-from brokers.management.common import QueueCommand, run_and_report
-from brokers.management.options import add_parameter_options
+from brokers.management.common import QueueCommand, add_selection_options, read_header_options, run_and_report
 from brokers.models import Cluster
 
 
@@ -23,9 +22,7 @@ class Command(QueueCommand):
         parser.add_argument(
             "queue", nargs="?", help="dead-letter queue; omit it to list all dead-letter queues"
         )
-        add_parameter_options(
-            parser, Redrive.parameter_model, exclude=("vhost", "name"), flags={"queue": "--to-queue"}
-        )
+        add_selection_options(parser, Redrive.parameter_model, queue="--to-queue")
         parser.add_argument(
             "--list",
             action="store_true",
@@ -78,7 +75,7 @@ class Command(QueueCommand):
                 f"To confirm, --discard must repeat the queue's name, {options['queue']!r}. Nothing was changed."
             )
         kind: OperationType[Any] = Redrive() if options["discard"] is None else Discard()
-        params = self.queue_parameters(kind, options)
+        params = self.queue_parameters(kind, options, headers=read_header_options(options))
         operation = self.confirm_or_preview(kind, cluster, params, options, ("until", "count"))
         if operation is not None:
             run_and_report(self, operation, options["json"])

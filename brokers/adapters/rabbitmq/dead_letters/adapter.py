@@ -15,12 +15,18 @@ import weakref
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
+from dataclasses import replace
 from functools import partial
 from typing import Any, ClassVar, Final, Protocol
 
 from brokers.adapters.amqp.amqp10 import UnconvertibleMessage
 from brokers.adapters.amqp.client import AmqpClient
 from brokers.adapters.compat.rows import Row, as_table
+from brokers.adapters.interfaces.browser import (
+    MessageCount,
+    MessageSelection,
+    ScanPage,
+)
 from brokers.adapters.interfaces.dead_letters import (
     END_POSITION,
     BatchResult,
@@ -28,10 +34,7 @@ from brokers.adapters.interfaces.dead_letters import (
     DeadLetters,
     DeadLetterSummary,
     Message,
-    MessagePage,
-    MessageSelector,
     RedriveTarget,
-    SelectionSize,
 )
 from brokers.adapters.interfaces.messages import BrowseRefused
 from brokers.adapters.rabbitmq.browse import check_browsable
@@ -39,7 +42,7 @@ from brokers.adapters.rabbitmq.consume import QueueReader, read_constraints
 from brokers.adapters.rabbitmq.dead_letters.identity import QueueEnd, UnackedMessage, encode_redrive_id_header
 from brokers.adapters.rabbitmq.dead_letters.queues import DeadLetterQueues
 from brokers.adapters.rabbitmq.dead_letters.redrive import Republisher, SendOptions, with_possible_duplicates
-from brokers.adapters.rabbitmq.dead_letters.scan import MessageScan
+from brokers.adapters.rabbitmq.dead_letters.scan import QUEUE_CRITERIA, MessageScan, build_filter
 from brokers.adapters.rabbitmq.dead_letters.summary import CachedSummary, SummaryCache, summarize_dead_letters
 from brokers.adapters.rabbitmq.management import Management, expect_rabbitmq_response
 from brokers.adapters.republishing import ClientPublisher, describe_stop
@@ -142,35 +145,56 @@ class RabbitMQDeadLetters(DeadLetters):
         self._summaries.add(queue, CachedSummary(groups, counters, now, now - started_at))
         return groups
 
-    def page(
-        self, queue: QueueKey, selector: MessageSelector, first: int, count: int, max_bytes: int
-    ) -> MessagePage:
-        scan = self._resume_scan("page", queue, selector, first)
+    def bound(self, queue: QueueKey, selection: MessageSelection) -> MessageSelection:
+        """Implement ``MessageBrowser.bound``. Chosen rows need no cutoff."""
+        has_filter = not build_filter(selection, QUEUE_CRITERIA).matches_all
+        if selection.end is not None or selection.positions is not None:
+            return replace(selection, end=END_POSITION) if selection.end is None else selection
+        if has_filter:  # A search lists messages that are newer than the cached summary.
+            self._summaries.entries.pop(queue, None)
+        summary = self.groups(queue)
+        if summary.unreadable_reason:
+            raise BrowseRefused(summary.unreadable_reason, summary.remedy_policy)
+        return replace(selection, end=summary.end)
+
+    def scan(
+        self,
+        queue: QueueKey,
+        selection: MessageSelection,
+        *,
+        count: int,
+        max_bytes: int,
+        newest_first: bool = False,
+        resume_at: int | None = None,
+    ) -> ScanPage:
+        first = resume_at or 0
+        scan = self._resume_scan("page", queue, selection, first)
         if scan is None:
-            scan = self._start_scan("page", queue, selector)
-            if first and selector.positions is None and not scan.skip_to(first):
+            scan = self._start_scan("page", queue, selection)
+            if first and not scan.skip_to(first):
                 # The queue has changed before the cursor. Restart at the head, so that no message is skipped.
-                scan = self._start_scan("page", queue, selector)
+                scan = self._start_scan("page", queue, selection)
         messages = scan.take_batch(count, PAGE_BYTES)
         next_message = scan.peek() if messages else None
         scan.next_position = next_message.cursor if next_message is not None else None
         if next_message is None:
             self._release()
         rows = [message.to_message(max_bytes) for message in messages]
-        return MessagePage(rows, scan.next_position, END_POSITION, scan.pop_search_gaps())
+        remaining = max(1, scan.reader.ready - next_message.queue_index + 1) if next_message else 0
+        return ScanPage(rows, scan.next_position, len(rows), remaining, scan.pop_search_gaps())
 
-    def count(self, queue: QueueKey, selector: MessageSelector) -> SelectionSize:
-        scan = self._start_scan("count", queue, selector)
+    def count(self, queue: QueueKey, selection: MessageSelection) -> MessageCount:
+        scan = self._start_scan("count", queue, selection)
         sizes = [len(message.delivery.body) for message in iter(scan.take, None)]
         self._release()
-        return SelectionSize(len(sizes), sum(sizes), scan.pop_search_gaps())
+        return MessageCount(len(sizes), sum(sizes), Counter(scan.pop_search_gaps()))
 
-    def remaining(self, queue: QueueKey, run: str, selector: MessageSelector, removed: int | None) -> int:
-        if removed is not None and selector.until >= END_POSITION:
-            # A search has no cutoff, and identical messages inherit each other's IDs. The matches could be
+    def remaining(self, queue: QueueKey, run: str, selection: MessageSelection, removed: int | None) -> int:
+        if removed is not None and selection.end in (None, END_POSITION):
+            # Chosen rows have no cutoff, and identical messages inherit each other's IDs. The matches could be
             # messages that were never selected, which is worth reporting only after an interruption.
             return 0
-        end, scan = QueueEnd.parse(selector.until), self._start_scan(run, queue, selector)
+        end, scan = QueueEnd.parse(selection.end), self._start_scan(run, queue, selection)
         try:
             if removed is None:
                 scan.reader.confirm_empty()
@@ -187,7 +211,7 @@ class RabbitMQDeadLetters(DeadLetters):
         self,
         queue: QueueKey,
         run: str,
-        selector: MessageSelector,
+        selection: MessageSelection,
         first: int,
         count: int,
         target: RedriveTarget,
@@ -196,7 +220,7 @@ class RabbitMQDeadLetters(DeadLetters):
         is_possible_duplicate: bool = False,
         edit: Mapping[str, Any] | None = None,
     ) -> BatchResult:
-        with self._batch(queue, run, selector, first) as scan:
+        with self._batch(queue, run, selection, first) as scan:
             has_restarted, deadline = scan.next_position is None, time.monotonic() + MAX_SKIP_TIME_S
             options, skipped = SendOptions(queue[1], run, target, is_possible_duplicate, edit), Counter[str]()
             originals: list[Message] = []
@@ -236,9 +260,9 @@ class RabbitMQDeadLetters(DeadLetters):
         )
 
     def discard(
-        self, queue: QueueKey, run: str, selector: MessageSelector, first: int, count: int
+        self, queue: QueueKey, run: str, selection: MessageSelection, first: int, count: int
     ) -> BatchResult:
-        with self._batch(queue, run, selector, first) as scan:
+        with self._batch(queue, run, selection, first) as scan:
             has_restarted = scan.next_position is None
             scan.reject_partial_duplicates()
             messages = scan.take_batch(count, BATCH_BYTES)
@@ -296,30 +320,31 @@ class RabbitMQDeadLetters(DeadLetters):
         )
 
     def _start_scan(
-        self, purpose: str, queue: QueueKey, selector: MessageSelector, removed_count: int = 0
+        self, purpose: str, queue: QueueKey, selection: MessageSelection, removed_count: int = 0
     ) -> MessageScan:
         """Start reading a queue from its head.
 
         ``removed_count`` is the number of messages the operation already removed.
         """
         self._release()
+        build_filter(selection, QUEUE_CRITERIA)  # Refuse before any message is delivered.
         reader = self._open_reader(queue, self._fetch_queue_row(queue), removed_count)
         self._resources.append(reader)
-        self._scan = MessageScan(purpose, queue, selector, reader)
+        self._scan = MessageScan(purpose, queue, selection, reader)
         return self._scan
 
     def _resume_scan(
-        self, purpose: str, queue: QueueKey, selector: MessageSelector, first: int
+        self, purpose: str, queue: QueueKey, selection: MessageSelection, first: int
     ) -> MessageScan | None:
         """Return the open queue reader if its next page or batch starts at ``first``, or else None."""
         scan = self._scan
-        if scan is None or (scan.purpose, scan.queue, scan.selector) != (purpose, queue, selector):
+        if scan is None or (scan.purpose, scan.queue, scan.selection) != (purpose, queue, selection):
             return None
         return scan if scan.next_position == first else None
 
     @contextmanager
     def _batch(
-        self, queue: QueueKey, run: str, selector: MessageSelector, first: int
+        self, queue: QueueKey, run: str, selection: MessageSelection, first: int
     ) -> Iterator[MessageScan]:
         """Provide the queue reader for the next batch of a redrive or discard, resuming the open one if possible.
 
@@ -327,13 +352,13 @@ class RabbitMQDeadLetters(DeadLetters):
         unacked messages are requeued and the next batch starts at the head.
         """
         self._summaries.entries.pop(queue, None)
-        scan = self._resume_scan(run, queue, selector, first)
+        scan = self._resume_scan(run, queue, selection, first)
         if scan is not None and not scan.reader.is_valid:
             # The scan's messages may have been redelivered to other consumers, and would be sent twice.
             scan = None
         try:
             if scan is None:
-                scan = self._start_scan(run, queue, selector, max(0, first - 1))
+                scan = self._start_scan(run, queue, selection, max(0, first - 1))
                 scan.reader.confirm_empty()
             yield scan
         except BaseException:

@@ -161,9 +161,9 @@ class QueueEnd:
         return cls(latest if are_all_dated and latest else max(latest, int(time.time())), messages)
 
     @classmethod
-    def parse(cls, number: int) -> QueueEnd:
+    def parse(cls, number: int | None) -> QueueEnd:
         """Decode the cutoff between a queue's existing and later messages from its integer form (``number``)."""
-        if number >= END_POSITION:
+        if number is None or number >= END_POSITION:
             return cls(1 << 62, 1 << 62)
         queue_index = number & _MAX_ENCODED_INDEX
         return cls(

@@ -3,39 +3,54 @@
 from __future__ import annotations
 
 from collections import Counter
+from typing import Final
 
-from brokers.adapters.interfaces.dead_letters import MessageSelector
+from brokers.adapters.interfaces.browser import (
+    CONTENT_CRITERIA,
+    MessageSelection,
+    check_selection,
+)
 from brokers.adapters.rabbitmq.consume import QueueReader
 from brokers.adapters.rabbitmq.dead_letters.identity import QueueEnd, UnackedMessage, encode_redrive_id_header
 from brokers.domain.errors import RequestRejected
 from brokers.domain.types import QueueKey
+from brokers.embedded.engine.control.history_filter import HistoryFilter
 from brokers.embedded.engine.core.messages.search import MessageSearch
 from brokers.embedded.engine.core.messages.searchable_body import SearchGap
 from brokers.text.translatable import gettext as _
+from brokers.text.translatable import gettext_noop
+
+QUEUE_CRITERIA: Final = CONTENT_CRITERIA | {"end", "positions", "causes"}
+_UNSUPPORTED: Final = gettext_noop("RabbitMQ does not report the data for these filters: %s. Remove them.")
+
+
+def build_filter(selection: MessageSelection, supported: frozenset[str]) -> HistoryFilter:
+    """Return the filter for the content. Raises ``RequestRejected`` for a criterion that is not ``supported``."""
+    check_selection(selection, supported, _UNSUPPORTED)
+    return HistoryFilter(selection.routing_key, selection.headers, MessageSearch.parse(selection.search))
 
 
 class MessageScan:
-    """Iterates over the messages of a queue that match ``selector``.
+    """Iterates over the messages of a queue that match ``selection``.
 
     ``purpose`` is the ID of the redrive or discard operation, or a label such as "page".
     """
 
-    def __init__(self, purpose: str, queue: QueueKey, selector: MessageSelector, reader: QueueReader) -> None:
+    def __init__(
+        self, purpose: str, queue: QueueKey, selection: MessageSelection, reader: QueueReader
+    ) -> None:
         self.purpose = purpose
         self.queue = queue
-        self.selector = selector
+        self.selection = selection
         self.reader = reader
         self.next_position: int | None = None
         """The position with which the next page or batch is requested."""
         self.returned_count = 0
         """The number of messages seen that this same redrive had already sent and that were dead-lettered again."""
         self._run_marker = encode_redrive_id_header(purpose)
-        try:
-            self._search = MessageSearch.parse(selector.search)
-        except ValueError as error:
-            raise RequestRejected(str(error)) from error
-        self._end = QueueEnd.parse(selector.until)
-        self._remaining_positions = None if selector.positions is None else set(selector.positions)
+        self._filter = build_filter(selection, QUEUE_CRITERIA)
+        self._end = QueueEnd.parse(selection.end)
+        self._remaining_positions = None if selection.positions is None else set(selection.positions)
         self._lookahead: list[UnackedMessage] = []
         self._gaps: Counter[str] = Counter()
 
@@ -46,7 +61,8 @@ class MessageScan:
         while self._remaining_positions is None or self._remaining_positions:
             message = self.reader.next()
             if message is None:
-                if self._search and (unread := self.reader.unread):
+                unread = min(self.reader.ready, self._end.queue_index) - self.reader.delivered_count
+                if unread > 0 and (unread := min(unread, self.reader.unread)):
                     self._gaps[SearchGap.NOT_READ] = unread
                 break
             if self._run_marker in message.delivery.header:
@@ -100,7 +116,7 @@ class MessageScan:
         After a crash, it would be unknown whether the selected ones are gone, and others could be removed
         instead.
         """
-        if self.selector.positions is None or self._lookahead:
+        if self.selection.positions is None or self._lookahead:
             return
         while (message := self.reader.next()) is not None:
             if self._is_selected(message):
@@ -119,16 +135,16 @@ class MessageScan:
                 )
 
     def _is_selected(self, message: UnackedMessage) -> bool:
-        selector = self.selector
+        selection = self.selection
         return (
             (self._remaining_positions is None or message.position in self._remaining_positions)
-            and (not selector.groups or message.cause.identity in selector.groups)
+            and (not selection.causes or message.cause.identity in selection.causes)
             and self._end.includes(message)
             and self._matches_search(message)
         )
 
     def _matches_search(self, message: UnackedMessage) -> bool:
-        is_match, gap = self._search.examine(message.route, message.delivery.header, message.delivery.body)
+        is_match, gap = self._filter.examine(message.route, message.delivery.header, message.delivery.body)
         if gap is not None:
             self._gaps[gap] += 1
         return is_match

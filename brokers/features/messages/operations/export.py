@@ -20,6 +20,9 @@ from django.utils import timezone
 
 from brokers import models
 from brokers.adapters.compat.definitions import for_rabbitmq
+from brokers.adapters.interfaces.browser import (
+    ALL_CRITERIA,
+)
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.dead_letters import WHOLE_MESSAGE_BYTES, Message
 from brokers.adapters.interfaces.messages import Messages
@@ -30,12 +33,7 @@ from brokers.domain.counts import Count
 from brokers.domain.definition_items import without_link_resources
 from brokers.domain.effects import Effect
 from brokers.domain.errors import NotFound, RequestRejected, TemporarilyUnavailable
-from brokers.features.dead_letters.operations import (
-    SelectionParameters,
-    message_selection,
-    resolve_selection,
-    search_warnings,
-)
+from brokers.features.dead_letters.operations import SelectionParameters, resolve_selection, search_warnings
 from brokers.features.retention.operations import RULES, retention_period
 from brokers.framework.db.encrypted_fields import mask_secrets
 from brokers.framework.operations import identity
@@ -44,8 +42,12 @@ from brokers.framework.operations.base import (
     Job,
     Plan,
     PreconditionFailed,
-    QueueOperation,
     Step,
+)
+from brokers.framework.operations.selection import (
+    MessageOperation,
+    count_selection,
+    preview_selection,
 )
 from brokers.framework.permissions.authorization import SELECTED_QUEUES, Access
 from brokers.models import Operation
@@ -64,24 +66,26 @@ DOWNLOADABLE_STATES: Final = (Operation.State.DONE, Operation.State.PARTIAL)
 """The states of an export whose file can be downloaded."""
 
 
-class Export(QueueOperation[SelectionParameters], BackgroundOperation[SelectionParameters]):
+class ExportParameters(SelectionParameters):
+    criteria = ALL_CRITERIA
+
+
+class Export(MessageOperation[ExportParameters], BackgroundOperation[ExportParameters]):
     """Writes the selected messages to a file without removing them from the queue."""
 
     name: ClassVar[str] = "export"
     title = gettext_lazy("Export")
     access = Access(reads=(SELECTED_QUEUES,), writes=(SELECTED_QUEUES,), exports=(SELECTED_QUEUES,))
-    parameter_model = SelectionParameters
+    parameter_model = ExportParameters
     can_be_partial = True
 
-    def plan(
-        self, row: models.Cluster, cluster: Cluster, params: SelectionParameters
-    ) -> Plan[SelectionParameters]:
+    def plan(self, row: models.Cluster, cluster: Cluster, params: ExportParameters) -> Plan[ExportParameters]:
         queue, dead_letters = cluster.queue(params.vhost, params.name), cluster.dead_letters()
-        resolved, _origin_queues, filters = resolve_selection(row, params, dead_letters)
+        resolved, _origin_queues, filters = resolve_selection(row, cluster, params)
         unreadable, required_bytes = 0, queue.byte_count.value
         if required_bytes is None or not params.is_whole_queue:
-            required_bytes = dead_letters.count(queue.key, message_selection(resolved))[1]
-        if not dead_letters.can_read_beyond_summary and params.positions is None:
+            required_bytes = count_selection(cluster, resolved).body_bytes
+        if not dead_letters.can_read_beyond_summary and params.positions is None and not params.history:
             grouping = dead_letters.groups(queue.key)
             unreadable = grouping.messages - grouping.counted
             resolved = resolved.replace(count=min(resolved.count, grouping.counted))
@@ -124,16 +128,17 @@ class Export(QueueOperation[SelectionParameters], BackgroundOperation[SelectionP
             (warnings if unreadable else ()) + search_warnings(resolved),
             {"until": resolved.until},
             resolved,
+            messages=preview_selection(row, cluster, resolved),
             filters=filters,
             effects=[Effect("read", "message", *queue.key, Count.estimated(resolved.count))],
         )
 
-    def steps(self, cluster: Cluster, job: Job[SelectionParameters]) -> Generator[Step, None, dict[str, Any]]:
+    def steps(self, cluster: Cluster, job: Job[ExportParameters]) -> Generator[Step, None, dict[str, Any]]:
         params, cursor = job.params, job.cursor
-        queue, selection = (params.vhost, params.name), message_selection(params)
+        queue, selection = (params.vhost, params.name), params.selection
         mask = Mask(frozenset(params.masking_rules))
-        cluster = Masker(lambda _vhost: mask, models.MessageSchema.decode, timeout_s=math.inf).wrap(cluster)
-        dead_letters, messages = cluster.dead_letters(), cluster.messages()
+        masker = Masker(lambda _vhost: mask, models.MessageSchema.decode, timeout_s=math.inf)
+        browser, messages = cluster.browser(), masker.wrap(cluster).messages()
         with ResumableFile(export_path(job.pk), cursor.get("size", 0)) as file:
             if not file.is_intact:
                 cursor = {}
@@ -147,21 +152,18 @@ class Export(QueueOperation[SelectionParameters], BackgroundOperation[SelectionP
                     raise RequestRejected(
                         _("The space for exports is full. Export fewer messages at a time.")
                     )
-                page = dead_letters.page(
-                    queue,
-                    selection,
-                    position,
-                    job.batch_size(min(PAGE_SIZE, max_messages - done)),
-                    WHOLE_MESSAGE_BYTES,
+                count = job.batch_size(min(PAGE_SIZE, max_messages - done))
+                page = browser.scan(
+                    queue, selection, count=count, max_bytes=WHOLE_MESSAGE_BYTES, resume_at=position
                 )
-                for message in page.messages:
+                for message in masker.mask_messages(queue, page.messages):
                     try:
                         file.add(_json_line(message, messages, queue))
                     except NotFound:
                         continue  # removed from the queue since the page was read
                     done += 1
                     body_bytes += message["payload_bytes"]
-                position = page.next_position
+                position = page.resume_at
                 if (
                     position is None
                     or done >= max_messages
@@ -181,7 +183,7 @@ class Export(QueueOperation[SelectionParameters], BackgroundOperation[SelectionP
         }
 
     def verify_result(
-        self, cluster: Cluster, params: SelectionParameters, result: Mapping[str, Any]
+        self, cluster: Cluster, params: ExportParameters, result: Mapping[str, Any]
     ) -> Iterable[str]:
         path = export_directory() / result["file"]
         try:

@@ -12,9 +12,16 @@ from typing import Any, ClassVar, Final
 from pydantic import Field
 
 from brokers import models
+from brokers.adapters.interfaces.browser import (
+    FORMAT_17_REPLAY_CRITERIA,
+    RANGE_CRITERIA,
+    MessageCount,
+    MessageSelection,
+    criteria_of,
+)
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.histories import Histories, HistoryLimits, HistorySources
-from brokers.adapters.interfaces.retained import Replay, ReplayTarget, Selection, SelectionResult
+from brokers.adapters.interfaces.retained import Replay, ReplayTarget
 from brokers.adapters.interfaces.topology import ResourceKind
 from brokers.domain.counts import UNKNOWN, Count
 from brokers.domain.effects import Effect
@@ -25,7 +32,6 @@ from brokers.domain.errors import (
     RequestRejected,
     TemporarilyUnavailable,
 )
-from brokers.domain.stream_gaps import describe_gaps
 from brokers.domain.types import Queue
 from brokers.framework.operations.base import (
     WRITES_QUEUES,
@@ -48,16 +54,22 @@ from brokers.framework.operations.destinations import (
     destination_params,
     predict_routed_volumes,
 )
-from brokers.framework.operations.filters import Filter, message_filters
+from brokers.framework.operations.filters import message_filters
 from brokers.framework.operations.parameters import (
     Internal,
-    JsonObject,
     Name,
     NonNegativeInt,
     QueueParameters,
 )
 from brokers.framework.operations.risks import allows_alteration
-from brokers.framework.operations.search_gaps import describe_search_gaps
+from brokers.framework.operations.selection import (
+    MessageOperation,
+    MessageParameters,
+    bind_selection,
+    count_selection,
+    describe_omissions,
+    preview_selection,
+)
 from brokers.framework.permissions.authorization import CLUSTER, SELECTED_QUEUES, Access, Resource
 from brokers.text import plurals
 from brokers.text.formatting import duration, size
@@ -249,16 +261,10 @@ COUNTER_NAMES: Final = ("published", "unroutable", "gone", "unreadable")
 """The counters in a replay's stored result. ``gone`` counts messages that retention removed before the replay."""
 
 
-class ReplayParameters(DestinationParameters):
-    first: NonNegativeInt | None = Field(default=None, description="Position of the first message to replay.")
-    end: NonNegativeInt | None = Field(default=None, description="Position after the last message to replay.")
-    key: Name | None = Field(
-        default=None, description="Replay only the messages whose routing key matches this pattern."
-    )
-    headers: JsonObject | None = Field(
-        default=None, description="Replay only the messages with these header values."
-    )
-    search: str = Field(default="", description="Replay only the messages that match this search query.")
+class ReplayParameters(MessageParameters, DestinationParameters):
+    released_criteria = FORMAT_17_REPLAY_CRITERIA
+
+    history: bool = Field(default=True, description="Include the messages that have left the queue.")
     to_vhost: Name | None = Field(
         default=None, description="Destination virtual host. Default: the same virtual host."
     )
@@ -267,19 +273,7 @@ class ReplayParameters(DestinationParameters):
     to_key: Name | None = Field(
         default=None, description="Routing key for the exchange. Default: the original key of each message."
     )
-    since: Internal[float | None] = Field(
-        default=None, description="Start of the time range, as a Unix timestamp."
-    )
-    until: Internal[float | None] = Field(
-        default=None, description="End of the time range, as a Unix timestamp."
-    )
-    cursor: Internal[str] = Field(default="", description="History to which the positions belong.")
-    preview: Internal[int] = Field(default=0, description="Number of messages to return with the plan.")
     replay: Internal[str] = Field(default="", description="ID of the replay in the headers of the messages.")
-
-    @property
-    def is_search(self) -> bool:
-        return bool(self.search or self.headers)
 
     @property
     def has_exchange(self) -> bool:
@@ -288,10 +282,10 @@ class ReplayParameters(DestinationParameters):
     @property
     def span(self) -> tuple[int, int]:
         """The half-open range of message positions to replay. Valid after ``plan()`` has resolved the selection."""
-        return self.first or 0, self.end or 0
+        return self.first, self.end or 0
 
 
-class ReplayOperation(QueueOperation[ReplayParameters], MessageTransfer[ReplayParameters]):
+class ReplayOperation(MessageOperation[ReplayParameters], MessageTransfer[ReplayParameters]):
     """Republishes messages from a queue's history. Planning resolves the filters to a range of positions.
 
     A node does the work (``engine/management/replay.py``) and the worker monitors it. If the worker dies, the next
@@ -318,48 +312,47 @@ class ReplayOperation(QueueOperation[ReplayParameters], MessageTransfer[ReplayPa
                 _("This queue exists only in the memory of one node and does not retain settled messages.")
             )
         refuse_if_unmasking(row, (row.slug, params.vhost), (row.slug, replay_target(params).vhost))
-        count = params.preview if row.allows(Access(reads=(Resource(queue.key),))) else 0
-        try:
-            matches = cluster.retained().find(
-                queue.key, replay_selection(params), replay_target(params), count
+        if not params.history:
+            raise PreconditionFailed(
+                _("A replay reads the history. To replay waiting messages, select the outcome ready.")
             )
+        try:
+            cluster.retained().check_target(queue.key, replay_target(params))
+            resolved = bind_selection(row, cluster, params)
+            matches = count_selection(cluster, resolved)
         except (NotFound, RequestRejected) as error:
             raise PreconditionFailed(str(error)) from error
-        resolved = params.replace(
-            first=matches.first,
-            end=matches.end,
-            since=None,
-            until=None,
-            preview=0,
-            cursor=params.cursor or cluster.dead_letters().cursor(queue.key),
-            count=matches.count,
-            replay=params.replay or secrets.token_hex(6),
-        )
-        gaps = describe_search_gaps(matches.search_gaps) + (
-            (describe_gaps(matches.gaps),) if matches.gaps else ()
-        )
-        if not matches.count:
+        resolved = resolved.replace(count=matches.messages, replay=params.replay or secrets.token_hex(6))
+        gaps = describe_omissions(matches)
+        if not matches.messages:
+            oldest = cluster.browser().bound(queue.key, MessageSelection(history=True)).first
             no_match = _("No messages match. The queue retains messages from position %s.")
-            raise PreconditionFailed(join_texts(" ", (no_match % f"{matches.oldest:,}", *gaps)))
+            raise PreconditionFailed(join_texts(" ", (no_match % f"{oldest:,}", *gaps)))
         basis = {"first": resolved.first, "end": resolved.end, "count": resolved.count}
         warnings = _replay_warnings(params, queue.consumers) + gaps
         if cluster.histories() is not None:
             warnings += (
                 _("Table and array headers are missing, because RabbitMQ streams do not store them."),
             )
-        target, sample = replay_target(params), Sample(matches.count, matches.summary, matches.bytes)
+        target, sample = replay_target(params), Sample(matches.messages, matches.summary, matches.body_bytes)
         warnings += tuple(sample.warnings(cluster))
         origins = [queue.name] if target.vhost == queue.vhost else []
         resolved = resolved.replace(
             **destination_params(
-                _estimate_volume_by_queue(cluster, target, sample, matches.bytes), sample, origins
+                _estimate_volume_by_queue(cluster, target, sample, matches.body_bytes), sample, origins
             )
         )
-        lines, risks = _replay_lines(matches, params), sample.alteration_risks(cluster, params)
-        filters = tuple(_replay_filters(params))
-        effects = [Effect("republish", "message", *queue.key, Count.exact(matches.count)), *risks]
+        lines, risks = _replay_lines(matches, resolved), sample.alteration_risks(cluster, params)
+        filters = tuple(message_filters(params.selection))
+        effects = [Effect("republish", "message", *queue.key, Count.exact(matches.messages)), *risks]
         return Plan(
-            lines, warnings, basis, resolved, messages=matches.messages, filters=filters, effects=effects
+            lines,
+            warnings,
+            basis,
+            resolved,
+            messages=preview_selection(row, cluster, resolved),
+            filters=filters,
+            effects=effects,
         )
 
     def transfers(
@@ -506,7 +499,7 @@ class ReplayMonitor:
         span = (self._position, params.span[1])
         # An earlier attempt may have started the replay without receiving the response.
         self._status = (self._find_running() if self._was_interrupted else None) or self._retained.replay(
-            self._name, queue, span, replay_selection(params), replay_target(params), self._rate
+            self._name, queue, span, params.selection, replay_target(params), self._rate
         )
         self._was_interrupted = False
         self._node, self._unreachable_since, self._has_started = self._status.node, None, True
@@ -581,23 +574,10 @@ def _skips_only_tracking_entries(
     Without a filter, the planned count is a number of stream offsets, which includes tracking entries. The other
     possible cause, which this function rules out, is that retention removed messages before they were replayed.
     """
-    if cluster.histories() is None or params.key or params.is_search:
+    if cluster.histories() is None or criteria_of(params.selection) - RANGE_CRITERIA:
         return False
-    history = cluster.retained().page((params.vhost, params.name), first=0, at=None, count=1)
-    return bool(history.oldest <= params.span[0] + result["gone"])
-
-
-def replay_selection(params: ReplayParameters) -> Selection:
-    return Selection(
-        params.first,
-        params.end,
-        params.since,
-        params.until,
-        params.key or "",
-        params.headers or {},
-        params.search or "",
-        params.cursor,
-    )
+    history = cluster.browser().bound(params.source, MessageSelection(history=True))
+    return bool(history.first <= params.span[0] + result["gone"])
 
 
 def replay_target(params: ReplayParameters) -> ReplayTarget:
@@ -609,15 +589,7 @@ def replay_target(params: ReplayParameters) -> ReplayTarget:
     return replace(target, queue=params.to_queue or params.name)
 
 
-def _replay_filters(params: ReplayParameters) -> Iterator[Filter]:
-    yield from message_filters(search=params.search, since=params.since, until=params.until)
-    if params.key:
-        yield Filter(text=_("Only messages whose routing key matches a pattern"), content=params.key)
-    for name, value in (params.headers or {}).items():
-        yield Filter(text=_("Only messages with a header value"), content=f"{name}={value}")
-
-
-def _replay_lines(matches: SelectionResult, params: ReplayParameters) -> tuple[str, ...]:
+def _replay_lines(matches: MessageCount, params: ReplayParameters) -> tuple[str, ...]:
     target = replay_target(params)
     if target.queue is not None:
         destination = (
@@ -633,10 +605,10 @@ def _replay_lines(matches: SelectionResult, params: ReplayParameters) -> tuple[s
         )
         destination = _("exchange %(name)s %(key)s") % {"name": target.exchange or "(default)", "key": key}
     values = {
-        "messages": plurals.messages(matches.count),
-        "size": size(matches.bytes),
-        "first": f"{matches.first:,}",
-        "last": f"{matches.end - 1:,}",
+        "messages": plurals.messages(matches.messages),
+        "size": size(matches.body_bytes),
+        "first": f"{params.first:,}",
+        "last": f"{params.span[1] - 1:,}",
         "destination": destination,
     }
     return (

@@ -1,0 +1,101 @@
+"""The endpoint that lists and searches messages."""
+
+from __future__ import annotations
+
+import time
+from typing import Any, Final
+from urllib.parse import urlencode
+
+from ninja import Query, Router
+from pydantic import BaseModel, Field
+
+from brokers.adapters.interfaces.messages import DEFAULT_PREVIEW_BYTES
+from brokers.framework.message_audit import record_message_access
+from brokers.framework.operations.selection import MessageParameters, describe_omissions
+from brokers.framework.permissions.authorization import Access, Resource
+from brokers.framework.ui.selection_query import queues_from_query, selection_from_query, selection_to_query
+from mqconsole.api.base import DEFAULT_PAGE_SIZE, MAX_ID, MAX_PAGE_SIZE, ApiError, ApiRequest, ResponseSchema
+from mqconsole.api.views import READ_QUEUES
+
+SEARCH_TIMEOUT_S: Final = 5.0
+
+router: Final = Router(tags=["Clusters"])
+
+
+class MessageFilter(BaseModel):
+    queue: list[str] = Field(description="`VHOST/NAME`, with a percent-encoded virtual host.")
+    history: int = Field(0, description="1 includes the messages that have left the queue.")
+    outcome: list[str] = []
+    consumer: str = ""
+    group: list[str] = []
+    since: str = Field("", description="ISO 8601.")
+    until: str = Field("", description="ISO 8601.")
+    first: int = 0
+    end: int | None = None
+    position: list[str] = []
+    search: str = ""
+    key: str = ""
+    header: list[str] = Field([], description="`NAME=VALUE`.")
+    cursor: str = ""
+    snapshot: str = ""
+    limit: int = Field(DEFAULT_PAGE_SIZE, ge=1, le=MAX_PAGE_SIZE)
+    resume_at: int | None = Field(None, ge=0, le=MAX_ID, description="Set by `next`.")
+
+
+class QueueMessages(ResponseSchema):
+    params: dict[str, Any] = Field(
+        description="The parameters of an operation on all of this queue's matches."
+    )
+    messages: list[dict[str, Any]] = Field(description="Newest first, except in a RabbitMQ queue.")
+    warnings: list[str] = Field(description="Describes the messages that could not be searched.")
+
+
+class MessageList(ResponseSchema):
+    queues: list[QueueMessages]
+    next: list[str] = Field(
+        description="The query strings that continue the search. Empty if it is complete."
+    )
+
+
+@router.get("/clusters/{slug:cluster}/messages", auth=READ_QUEUES, response=MessageList)
+def list_messages(request: ApiRequest, cluster: str, filters: Query[MessageFilter]) -> MessageList:
+    """List the selected messages of one or more queues. Requires the permission to read messages."""
+    row, queues = request.auth.cluster, queues_from_query(request.GET)
+    try:
+        selection = selection_from_query(request.GET)
+    except ValueError as error:
+        raise ApiError(422, "validation-error", str(error)) from None
+    if unknown := request.GET.keys() - MessageFilter.model_fields.keys():
+        raise ApiError(422, "validation-error", f"Unknown parameter {min(unknown)!a:.60}")
+    resources, browser = tuple(map(Resource, queues)), row.adapter().browser()
+    is_requeuing = not selection.history and row.adapter().messages().peek_requeues
+    row.authorize(Access(reads=resources, writes=resources if is_requeuing else ()))
+    results, queries, limit, deadline = [], [], filters.limit, time.monotonic() + SEARCH_TIMEOUT_S
+    while queues and limit > 0 and time.monotonic() < deadline:
+        queue = queues.pop(0)
+        record_message_access(row, "searched" if selection.search or selection.headers else "viewed", queue)
+        bound = browser.bound(queue, selection)
+        page = browser.scan(
+            queue,
+            bound,
+            count=limit,
+            max_bytes=DEFAULT_PREVIEW_BYTES,
+            newest_first=True,
+            resume_at=filters.resume_at,
+        )
+        limit -= len(page.messages)
+        params = {"vhost": queue[0], "name": queue[1], **MessageParameters.values_of(bound)}
+        results.append(
+            QueueMessages(
+                params=params,
+                messages=list(map(dict, page.messages)),
+                warnings=list(describe_omissions(page)),
+            )
+        )
+        if page.resume_at is not None:
+            queries.append([*selection_to_query(bound, [queue]), ("resume_at", str(page.resume_at))])
+    if queues:
+        queries.append(selection_to_query(selection, queues))
+    return MessageList(
+        queues=results, next=[f"{urlencode(query)}&limit={filters.limit}" for query in queries]
+    )
