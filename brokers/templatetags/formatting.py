@@ -20,7 +20,7 @@ from brokers.domain.types import Queue
 from brokers.framework.live.owners import describe_owner, describe_restriction
 from brokers.framework.live.state import Totals
 from brokers.framework.ui.labels import SITE_ROLE_STYLES, STATUS_STYLES, StatusStyle
-from brokers.framework.ui.message_display import decode_table_value
+from brokers.framework.ui.message_display import decode_table_value, mark_matches
 from brokers.text import naming, plurals
 from brokers.text.formatting import (
     UNKNOWN,
@@ -96,6 +96,12 @@ def timestamp(value: datetime | float | None) -> str | SafeString:
     # Label UTC explicitly, so that it is not mistaken for local time.
     zone = " UTC" if local_time.tzname() == "UTC" else ""
     return _time_element(local_time, local_time.strftime("%H:%M:%S" if today else "%Y-%m-%d %H:%M:%S") + zone)
+
+
+@register.simple_tag(takes_context=True)
+def marked(context: template.Context, text: object) -> SafeString:
+    """Render ``text`` with the matches of the page's message ``search`` highlighted."""
+    return mark_matches(text, context.get("search") or "")
 
 
 @register.filter

@@ -341,8 +341,8 @@
     }
     updateSelection(form);
   });
-  // A live update may have removed selected rows.
-  document.addEventListener("htmx:wsAfterMessage", () => {
-    for (const form of document.querySelectorAll("form:has([data-picked])")) updateSelection(form);
-  });
+  // A live update may have removed selected rows, and a search adds rows that are not selected.
+  for (const eventName of ["htmx:wsAfterMessage", "htmx:afterSwap"]) {
+    document.addEventListener(eventName, () => document.querySelectorAll("form:has([data-picked])").forEach(updateSelection));
+  }
 })();

@@ -1,5 +1,5 @@
 // Keyboard shortcuts: "/" focuses search, "g" and a letter opens a section, "?" shows help, "p" pauses live updates,
-// and "j" and "k" move between rows. Each shortcut uses a link, field or button of the page.
+// "j" and "k" move between rows, and "x" selects one. Each shortcut uses a link, field or button of the page.
 (() => {
   "use strict";
 
@@ -24,7 +24,7 @@
     links[next].scrollIntoView({ block: "nearest" });
   }
 
-  const rowLinks = () => [...document.querySelectorAll("main .table tbody tr")].map((row) => row.querySelector("a")).filter(Boolean);
+  const rowLinks = () => [...document.querySelectorAll("main .table tbody tr:not(.message-detail)")].map((row) => row.querySelector("a")).filter(Boolean);
 
   function handleShortcut(event) {
     const { key } = event;
@@ -51,6 +51,11 @@
         const button = document.getElementById("pause-updates");
         if (button?.offsetParent) button.click();
         return Boolean(button);
+      }
+      case "x": {
+        const checkbox = document.activeElement.closest("tr")?.querySelector("[data-pick]");
+        checkbox?.click();
+        return Boolean(checkbox);
       }
       case "j":
       case "k":

@@ -62,7 +62,7 @@
     if (containerWidth > 0) pinWidths(table, headings);
   }
 
-  const fitAllTables = () => document.querySelectorAll("table.table").forEach(fitColumns);
+  const fitAllTables = () => document.querySelectorAll("table.table:not(.messages)").forEach(fitColumns);
   const resizeObserver = new ResizeObserver((entries) => {
     for (const { target } of entries) if (!target.isConnected) resizeObserver.unobserve(target);
     // Wait for the next frame, because an observer must not resize the elements that it observes.

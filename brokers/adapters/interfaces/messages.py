@@ -20,6 +20,7 @@ from brokers.embedded.engine.control.message_rows import DelayedSummary
 from brokers.embedded.engine.control.message_rows import Message as Message
 from brokers.embedded.engine.core.messages.search import MAX_JSON_BYTES as MAX_JSON_BYTES
 from brokers.embedded.engine.core.messages.search import MessageSearch as MessageSearch
+from brokers.embedded.engine.core.messages.search import find_fields as find_fields
 from brokers.embedded.engine.core.messages.searchable_body import MAX_DECODED_BYTES as MAX_DECODED_BYTES
 from brokers.embedded.engine.core.messages.searchable_body import SearchGap as SearchGap
 from brokers.text.translatable import gettext as _

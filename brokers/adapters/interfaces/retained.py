@@ -15,6 +15,7 @@ from brokers.domain.errors import RequestRejected
 from brokers.domain.stream_gaps import Gap
 from brokers.domain.types import QueueKey
 from brokers.embedded.engine.control.message_outcomes import OUTCOMES as OUTCOMES
+from brokers.embedded.engine.control.message_outcomes import UNSETTLED_STATES as UNSETTLED_STATES
 from brokers.embedded.engine.control.message_rows import Message, Replay, TimelineBucket
 from brokers.embedded.engine.control.message_rows import Receiver as Receiver
 

@@ -4,7 +4,7 @@ from django.urls import path
 
 from brokers.features.clusters.views.overview import OverviewPage
 from brokers.features.clusters.views.saved_views import SavedViewsView
-from brokers.features.clusters.views.search import MessageSearchView, SearchView
+from brokers.features.clusters.views.search import SearchView
 from brokers.features.clusters.views.settings import (
     ClusterFormView,
     ClustersPage,
@@ -16,7 +16,6 @@ from brokers.framework.ui.base import view_for_page
 urlpatterns = [
     path("", view_for_page(OverviewPage), name="overview"),
     path("search/", SearchView.as_view(), name="search"),
-    path("search/messages/", MessageSearchView.as_view(), name="message-search"),
     path("views/", SavedViewsView.as_view(), name="saved-views"),
     path("settings/", view_for_page(SettingsPage), name="settings"),
     path("settings/clusters/", view_for_page(ClustersPage), name="settings-clusters"),

@@ -22,7 +22,7 @@ urlpatterns = [
     ),
     path(
         f"{_DEAD_LETTER_QUEUE_PATH}/messages/<int:position>/",
-        views.DeadLetterMessageView.as_view(),
+        views.DeadLetterMessagesView.as_view(),
         name="dead-letter-message",
     ),
     path(f"{_DEAD_LETTER_QUEUE_PATH}/redrive/", views.RedriveView.as_view(), name="redrive"),

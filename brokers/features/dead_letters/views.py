@@ -5,53 +5,42 @@ from __future__ import annotations
 import base64
 import json
 import logging
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from functools import partial
 from typing import Any, Final
 
-from django.http import Http404, HttpRequest, HttpResponse, QueryDict
-from django.http.response import HttpResponseBase
+from django.http import HttpRequest, HttpResponse, QueryDict
 from django.shortcuts import render
 from django.urls import reverse
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
+from brokers.adapters.interfaces.browser import MessageSelection
 from brokers.adapters.interfaces.dead_letters import (
-    END_POSITION,
     DeadLetterQueue,
     DeadLetterSummary,
     Message,
-    MessageSelector,
 )
 from brokers.adapters.interfaces.messages import body_of
 from brokers.domain.counts import Count
-from brokers.domain.errors import ClusterError, NotFound
+from brokers.domain.errors import ClusterError
 from brokers.domain.types import Queue, QueueKey
 from brokers.features.celery_tasks.views import task_part, task_sections
 from brokers.features.dead_letters.operations import Discard, Redrive
 from brokers.features.messages.operations.export import Export
+from brokers.features.messages.views.browser import DISCARD, EXPORT, Action, MessageBrowserView
 from brokers.framework.live.page import Context, Part, PollingPage, Rows
 from brokers.framework.live.state import Delta, State
 from brokers.framework.live.watcher import get_state
 from brokers.framework.message_audit import record_message_access
-from brokers.framework.operations.search_gaps import describe_search_gaps
 from brokers.framework.permissions.authorization import VIEW
-from brokers.framework.ui.base import ClusterView, QueueView
-from brokers.framework.ui.downloads import body_download
+from brokers.framework.ui.base import ClusterView
 from brokers.framework.ui.form_values import (
     definition_text,
-    parse_search,
-    parse_selection,
     parse_whole_number,
 )
-from brokers.framework.ui.message_display import (
-    MAX_LISTED_BODY_BYTES,
-    MAX_SHOWN_BODY_BYTES,
-    MESSAGES_PER_PAGE,
-    message_details,
-    with_previews,
-)
-from brokers.framework.ui.queue_dialogs import QueueOperationView
+from brokers.framework.ui.message_dialogs import MessageOperationView
+from brokers.framework.ui.selection_query import selection_from_query
 from brokers.text.bodies.editable_body import (
     MAX_TEXT_BYTES,
     EditableBody,
@@ -152,6 +141,7 @@ class DeadLetterQueuePage(PollingPage):
             "title": queue_name(*self.key),
             "queue": queue,
             "missing": queue is None and state.connection_error is None,
+            "counts_all": self.cluster.adapter().dead_letters().can_read_beyond_summary,
             "max_count": max((bucket.count for bucket in groups.over_time), default=0) if groups else 0,
             "suggested_policy": definition_text(groups.remedy_policy) if groups else "",
         }
@@ -192,62 +182,29 @@ def dead_letter_links(key: QueueKey, queues: Iterable[DeadLetterQueue]) -> dict[
     }
 
 
-PREVIEW_MESSAGE_COUNT: Final = 10
-"""The number of oldest messages shown below the table of causes."""
-
-
-class DeadLetterMessagesView(QueueView):
-    """A page of dead letters, optionally filtered to the group of messages with one cause."""
-
+class DeadLetterMessagesView(MessageBrowserView):
     template = "dead_letters/messages.html"
     section = "dead-letters"
+    list_url_name, message_url_name = "dead-letter-messages", "dead-letter-message"
+    status_heading = gettext_lazy("Cause")
+    actions = (Action(gettext_lazy("Redrive…"), "redrive", "primary"), EXPORT, DISCARD)
 
     @property
-    def base_context(self) -> dict[str, Any]:
-        return {**super().base_context, "group": self.request.GET.get("group", "")[:64]}
+    def criteria(self) -> Collection[str]:
+        return self.browser.criteria(False) - {"outcomes", "consumer"}
 
-    def get(self, request: HttpRequest, **kwargs: str) -> HttpResponseBase:
-        group, first = self.base_context["group"], request.GET.get("from", "0")
-        if not (first.isascii() and first.isdecimal() and len(first) < 16):
-            raise Http404("the position must be an integer")
-        selection = MessageSelector(
-            END_POSITION, groups=(group,) if group else (), search=parse_search(request.GET)
+    def list_context(self) -> dict[str, Any]:
+        # This comes first, because on RabbitMQ an unfinished scan still holds its messages.
+        groups = (
+            () if "resume" in self.query else self.cluster.adapter().dead_letters().groups(self.key).groups
         )
-        limit = PREVIEW_MESSAGE_COUNT if "preview" in request.GET else MESSAGES_PER_PAGE
-        page = (
-            self.cluster.adapter()
-            .dead_letters()
-            .page(self.key, selection, int(first), limit, MAX_LISTED_BODY_BYTES)
-        )
-        rows = with_previews(page.messages, self.key[1])
-        return self.show(
-            rows=rows,
-            next_position=page.next_position,
-            end=page.end,
-            first=int(first),
-            search_gaps=describe_search_gaps(page.search_gaps),
-        )
-
-
-class DeadLetterMessageView(QueueView):
-    """Show one dead letter. With ``download``, return its body as a file."""
-
-    template = "dead_letters/message.html"
-    section = "dead-letters"
-
-    def get(self, request: HttpRequest, **kwargs: str) -> HttpResponseBase:
-        position, is_download = int(self.names["position"]), "download" in request.GET
-        limit, selection = (
-            END_POSITION if is_download else MAX_SHOWN_BODY_BYTES,
-            MessageSelector(END_POSITION, (position,)),
-        )
-        page = self.cluster.adapter().dead_letters().page(self.key, selection, position, 1, limit)
-        if not page.messages:
-            raise NotFound(_("This message is no longer in the queue."))
-        row = page.messages[0]
-        if is_download:
-            return body_download(request, self.cluster.adapter(), self.key, row)
-        return self.show(message=message_details([row], self.key[1])[0], number=row.get("place", position))
+        causes = {
+            group.id: " · ".join(
+                filter(None, (group.exception or group.reason, group.routing_key, group.task or group.shape))
+            )
+            for group in groups
+        }
+        return super().list_context() | {"causes": causes, "shows_causes": True}
 
 
 MAX_EDITABLE_BODY_BYTES: Final = 4 << 20
@@ -258,39 +215,18 @@ DEATH_HEADER_PREFIXES: Final = ("x-death", "x-first-death-", "x-last-death-")
 """Headers that record the dead-lettering history. They cannot be edited."""
 
 
-class DeadLetterOperationView(QueueOperationView):
+class DeadLetterOperationView(MessageOperationView):
     """Base view for operations on a queue's messages: selected ones, those with a cause, search results, or all."""
 
     fields_template = "dead_letters/_selection.html"
-    has_live_preview = True
-
-    def clean_positions(self, form: QueryDict) -> list[int] | None:
-        return parse_selection(form)[0]
-
-    def clean_groups(self, form: QueryDict) -> list[str]:
-        return parse_selection(form)[1]
-
-    def clean_search(self, form: QueryDict) -> str:
-        """Return the search, which applies only if no message is selected."""
-        return "" if self.clean_positions(form) else parse_search(form)
 
     def clean_oldest(self, form: QueryDict) -> int | None:
         return parse_whole_number(form.get("oldest", ""), _("the number of messages"))
 
-    def clean_until(self, form: QueryDict) -> int | None:
-        return parse_whole_number(form.get("until", ""), _("the end position"))
-
-    def extra_context(self, form: QueryDict) -> dict[str, Any]:
-        positions, groups = parse_selection(form)
-        return {
-            "positions": positions,
-            "groups": groups,
-            "search": self.clean_search(form),
-            "of_queue": self.is_from_queue_page,
-        }
-
     def back_url(self) -> str:
         page = "queue-messages" if self.is_from_queue_page else "dead-letter-queue"
+        if self.request.GET.get("history") or self.request.POST.get("history"):
+            page = "queue-history"
         return reverse(page, args=(self.cluster.slug, self.names["vhost"], self.names["name"]))
 
     @property
@@ -401,15 +337,17 @@ class RedriveView(DeadLetterOperationView):
 
     def _editable_message(self, form: QueryDict) -> Message | None:
         """Return the selected message if exactly one is selected and it is small enough to edit."""
-        positions, _groups = parse_selection(form)
+        positions = selection_from_query(form).positions
         if positions is None or len(positions) != 1 or not self.cluster.read_scope.includes(**self.names):
             return None
         if self._selected_messages is None:
             key = (self.names["vhost"], self.names["name"])
-            dead_letters = self.cluster.adapter().dead_letters()
-            self._selected_messages = dead_letters.page(
-                key, MessageSelector(END_POSITION, tuple(positions)), positions[0], 1, MAX_TEXT_BYTES
-            ).messages
+            pages = (
+                self.cluster.adapter()
+                .browser()
+                .pages(key, MessageSelection(positions=positions), count=1, max_bytes=MAX_TEXT_BYTES)
+            )
+            self._selected_messages = [row for page in pages for row in page.messages]
         return (
             self._selected_messages[0]
             if self._selected_messages

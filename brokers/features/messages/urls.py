@@ -2,16 +2,17 @@
 
 from django.urls import path
 
-from brokers.features.messages.views import browse, history, imports, publish, tail
+from brokers.features.messages.views import browse, history, imports, publish, search, tail
 from brokers.framework.ui.base import view_for_page
 
 _QUEUE = "queues/<name:vhost>/<name:name>"
 _EXCHANGE = "topology/exchanges/of/<name:vhost>/<name:name>"
 
 urlpatterns = [
+    path("search/messages/", search.MessageSearchView.as_view(), name="message-search"),
     path(f"{_QUEUE}/messages/", browse.MessagesView.as_view(), name="queue-messages"),
     path(f"{_QUEUE}/messages/get/", browse.GetAndRequeueView.as_view(), name="queue-fetch-messages"),
-    path(f"{_QUEUE}/messages/<int:position>/", browse.QueueMessageView.as_view(), name="queue-message"),
+    path(f"{_QUEUE}/messages/<int:position>/", browse.MessagesView.as_view(), name="queue-message"),
     path(f"{_QUEUE}/tail/", view_for_page(tail.QueueTailPage), name="queue-tail"),
     path(f"{_EXCHANGE}/tail/", view_for_page(tail.ExchangeTailPage), name="exchange-tail"),
     path(f"{_QUEUE}/publish/", publish.PublishView.as_view(), name="queue-publish"),
@@ -19,7 +20,7 @@ urlpatterns = [
     path(f"{_QUEUE}/upload/", imports.UploadMessagesView.as_view(), name="queue-upload"),
     path(f"{_QUEUE}/import/", imports.ImportMessagesView.as_view(), name="queue-import"),
     path(f"{_QUEUE}/history/", history.QueueHistoryView.as_view(), name="queue-history"),
-    path(f"{_QUEUE}/history/<int:position>/", history.RetainedMessageView.as_view(), name="retained-message"),
+    path(f"{_QUEUE}/history/<int:position>/", history.QueueHistoryView.as_view(), name="retained-message"),
     path(f"{_QUEUE}/history/enable/", history.EnableHistoryView.as_view(), name="history-enable"),
     path(f"{_QUEUE}/history/disable/", history.DisableHistoryView.as_view(), name="history-disable"),
     path(f"{_QUEUE}/replay/", history.ReplayView.as_view(), name="replay"),

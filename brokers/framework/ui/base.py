@@ -180,7 +180,7 @@ class QueueView(ClusterView):
             "cluster": self.cluster,
             **self.names,
             "active_section": self.section,
-            "title": queue_name(*self.key),
+            "title": queue_name(*self.key) if self.names else "",
             "search": search,
             "search_gaps": (),
         }

@@ -3,19 +3,27 @@
 from __future__ import annotations
 
 import base64
+import html
+import json
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
+from functools import lru_cache
 from typing import Any, Final
 
 from django.conf import settings
 from django.utils import timezone
+from django.utils.html import conditional_escape, escape
+from django.utils.safestring import SafeString
 
 from brokers.adapters.interfaces.messages import (
     CeleryTask,
     Failure,
     Message,
+    MessageSearch,
     body_of,
+    find_fields,
     parse_task,
     recorded_failure,
 )
@@ -31,7 +39,9 @@ MESSAGES_PER_PAGE: Final = 50
 MAX_LISTED_BODY_BYTES: Final = 1024
 MAX_SHOWN_BODY_BYTES: Final = 64 * 1024
 MAX_HEX_DUMP_BYTES: Final = 4 * 1024
-MAX_PREVIEW_CHARS: Final = 120
+MAX_PREVIEW_CHARS: Final = 300
+MATCH_CONTEXT_CHARS: Final = 40
+"""The length of the text that a preview shows before a match that would otherwise be out of view."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,16 +96,69 @@ class ListedMessage(Message, total=False):
     brief: str
     """A one-line preview of the body."""
     task: CeleryTask | None
-    message: MessageDetails
-    """The full message, if it cannot be fetched again for a detail view."""
+    cells: list[object]
+    """The values of the columns that the user has added."""
 
 
-def with_previews(rows: Sequence[Message], queue: str) -> list[ListedMessage]:
-    """Add a one-line body preview and the Celery task to each control API message."""
+def with_previews(
+    rows: Sequence[Message], queue: str, search: str = "", columns: Sequence[str] = ()
+) -> list[ListedMessage]:
+    """Add a body preview around the match of ``search``, the Celery task and ``columns`` to each message."""
     return [
-        {**row, "brief": _body_preview(row, decoded), "task": _task(row, decoded)}
+        {
+            **row,
+            "brief": _body_preview(row, decoded, search),
+            "task": _task(row, decoded),
+            "cells": _column_values(row, decoded, columns) if columns else [],
+        }
         for row, decoded in zip(rows, MessageSchema.decode(rows, queue), strict=True)
     ]
+
+
+def _column_values(row: Message, decoded: DecodedBody, columns: Sequence[str]) -> list[object]:
+    """Look up each name as a search does. A missing field is "–", or "?" if the body was not read completely."""
+    missing = "?" if row["truncated"] or not decoded.is_complete else "–"
+    try:
+        body = json.loads(decoded.text or "", parse_int=str, parse_float=str) if decoded.is_json else None
+    except (ValueError, RecursionError):
+        body, missing = None, "?"
+    route = {"exchange": row["exchange"], "routing_key": row["routing_key"]}
+    sources = route, row["properties"], row["headers"], body
+    return [
+        next(
+            (value for source in sources for value in find_fields(source, name.encode().lower().decode())),
+            missing,
+        )
+        for name in columns
+    ]
+
+
+@lru_cache(maxsize=64)
+def _match_pattern(search: str) -> re.Pattern[str]:
+    """Return a pattern for the literal parts of a query. It has no wildcards, so that it cannot backtrack."""
+    try:
+        terms = MessageSearch.parse(search).terms
+    except ValueError:  # The list reports an invalid query.
+        terms = ()
+    alternatives = []
+    for term in terms:
+        start, end = (
+            boundary if term.value[edge].isascii() and term.value[edge].isalnum() else ""
+            for edge, boundary in ((slice(1), r"(?<![a-z0-9])"), (slice(-1, None), r"(?![a-z0-9])"))
+        )
+        alternatives.append(start + "|".join(map(re.escape, filter(None, term.value.split("*")))) + end)
+    return re.compile(f"({'|'.join(filter(None, alternatives)) or '(?!)'})", re.IGNORECASE | re.ASCII)
+
+
+def mark_matches(text: object, search: str) -> SafeString:
+    """Return ``text``, which may be safe HTML, as HTML with the terms of the query ``search`` highlighted."""
+    if not search:
+        return conditional_escape(text)
+    parts = re.split(r"(<[^>]*>)", conditional_escape(text))
+    for index in range(0, len(parts), 2):
+        pieces = map(escape, _match_pattern(search).split(html.unescape(parts[index])))
+        parts[index] = "".join(f"<mark>{piece}</mark>" if n % 2 else piece for n, piece in enumerate(pieces))
+    return SafeString("".join(parts))
 
 
 def _task(row: Message, decoded: DecodedBody) -> CeleryTask | None:
@@ -107,8 +170,10 @@ def _display_property(name: str, value: object) -> object:
     return {"$time": value} if name == "timestamp" and isinstance(value, int) else value
 
 
-def _body_preview(row: Message, decoded: DecodedBody) -> str:
+def _body_preview(row: Message, decoded: DecodedBody, search: str) -> str:
     text = body_of(row)[:MAX_PREVIEW_CHARS].hex(" ") if decoded.text is None else decoded.text
+    if search and (match := _match_pattern(search).search(text)) and match.start() > 2 * MATCH_CONTEXT_CHARS:
+        text = "…" + text[match.start() - MATCH_CONTEXT_CHARS :]
     line = " ".join(text[: 4 * MAX_PREVIEW_CHARS].split())
     return line if len(line) <= MAX_PREVIEW_CHARS and not row["truncated"] else line[:MAX_PREVIEW_CHARS] + "…"
 

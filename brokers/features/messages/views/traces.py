@@ -10,7 +10,13 @@ from django.utils.html import format_html
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, pgettext_lazy
 
-from brokers.adapters.interfaces.retained import OUTCOMES, UNREPORTED_OUTCOME, Message, Receiver
+from brokers.adapters.interfaces.retained import (
+    OUTCOMES,
+    UNREPORTED_OUTCOME,
+    UNSETTLED_STATES,
+    Message,
+    Receiver,
+)
 
 Label = str | Promise
 
@@ -98,9 +104,11 @@ CURRENT_STATE_STYLES: Final[Mapping[str, TraceStyle]] = {
 """The style of the last line in a message's trace, by state, if no final event such as an ack was recorded."""
 
 
-def outcome_choices() -> list[tuple[str, Label]]:
-    """Return the (value, label) choices for filtering the history by message outcome, such as acked or expired."""
-    return [(outcome, OUTCOME_STYLES[outcome].label) for outcome in OUTCOMES]
+def outcome_choices(is_history: bool) -> list[tuple[str, Label]]:
+    """Return the (value, label) choices for filtering by state and, in a history, by outcome."""
+    return [
+        (outcome, OUTCOME_STYLES[outcome].label) for outcome in (OUTCOMES if is_history else UNSETTLED_STATES)
+    ]
 
 
 def describe_consumer(receiver: Receiver | None) -> dict[str, str] | None:
@@ -123,23 +131,24 @@ def describe_consumer(receiver: Receiver | None) -> dict[str, str] | None:
 
 
 def outcome_summary(row: Message) -> dict[str, Any]:
-    """Return the template context for a message's outcome: its style, reason, time, consumer and delivery count."""
-    outcome = row["outcome"]
-    reason = row["reason"]
-    receivers = [step["by"] for step in row["steps"] if step["by"] is not None]
+    """Return the template context for a message's outcome: its style, reason, consumer and delivery count."""
+    outcome = row.get("outcome") or row.get("state", "ready")
+    reason, steps = row.get("reason"), row.get("steps", ())
+    receivers = [step["by"] for step in steps if step["by"] is not None]
     return {
         "style": OUTCOME_STYLES.get(outcome, OUTCOME_STYLES["unknown"]),
         "reason": OUTCOME_STYLES[reason].label if reason and reason in OUTCOME_STYLES else "",
-        "at": row["settled_at"],
         "by": describe_consumer(
-            row["held_by"] or row["settled_by"] or (receivers[-1] if receivers else None)
+            row.get("held_by") or row.get("settled_by") or (receivers[-1] if receivers else None)
         ),
-        "delivery_count": sum(1 for step in row["steps"] if step["event"] in ("delivered", "redelivered")),
+        "delivery_count": sum(1 for step in steps if step["event"] in ("delivered", "redelivered")),
     }
 
 
 def trace_lines(row: Message) -> list[dict[str, Any]]:
     """Return a message's trace, from its publication to its outcome or its current state."""
+    if row.get("outcome", UNREPORTED_OUTCOME) == UNREPORTED_OUTCOME:
+        return []
     published_at = row["at"]
     lines = [_line(EVENT_STYLES["published"], None, published_at)]
     for step in row["steps"]:

@@ -131,7 +131,7 @@ class Term:
 
     def matches_field(self, value: object) -> bool:
         """Return whether ``value`` contains a matching field at any depth."""
-        return any(map(self.matches_value, _find_fields(value, self.name)))
+        return any(map(self.matches_value, find_fields(value, self.name)))
 
 
 @dataclass(frozen=True)
@@ -353,7 +353,7 @@ def _merge_duplicates(pairs: list[tuple[str, object]]) -> dict[str, object]:
     return dict(merged)
 
 
-def _find_fields(value: object, name: str) -> Iterator[object]:
+def find_fields(value: object, name: str) -> Iterator[object]:
     """Yield the value of every field called ``name`` at any depth, treating dots as path separators.
 
     Bodies are untrusted and may be deeply nested, so this is iterative and visits each value once.

@@ -1,0 +1,71 @@
+"""The inputs of a message selection, and the base view for operations on one."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
+from typing import Any, ClassVar, Final
+
+from django.http import QueryDict
+
+from brokers.adapters.interfaces.messages import Message
+from brokers.framework.message_audit import record_message_access
+from brokers.framework.operations.base import Plan
+from brokers.framework.ui.form_values import format_timestamp, parse_timestamp
+from brokers.framework.ui.message_display import with_previews
+from brokers.framework.ui.queue_dialogs import QueueOperationView
+
+PREVIEW_MESSAGE_COUNT: Final = 5
+_CRITERIA_BY_PARAMETER: Final = {
+    **{name: name for name in ("search", "consumer", "since", "until", "first", "end")},
+    "outcome": "outcomes",
+    "group": "causes",
+    "key": "routing_key",
+    **dict.fromkeys(("position", "header", "queue", "cursor", "snapshot", "history", "listed"), ""),
+}
+"""The field of ``MessageSelection`` that a URL parameter sets, if there is an input for it."""
+
+
+def selection_inputs(query: QueryDict, criteria: Collection[str]) -> dict[str, Any]:
+    """Split the selection in ``query``, which may be invalid, so that a form submits all of it again.
+
+    ``filters`` has the value of the input for each of ``criteria``. ``other_filters`` has the remaining pairs.
+    """
+    filters: dict[str, str] = {}
+    other_filters: list[tuple[str, str]] = []
+    for name, criterion in _CRITERIA_BY_PARAMETER.items():
+        values = list(dict.fromkeys(filter(None, query.getlist(name))))
+        if criterion in criteria and len(values) <= 1:
+            filters[name] = "".join(values)
+        else:
+            other_filters += [(name, value) for value in values]
+    for name in filters.keys() & {"since", "until"}:
+        with suppress(ValueError):  # Parsing the selection reports the error.
+            filters[name] = format_timestamp(parse_timestamp(filters[name]))
+    return {"filters": filters, "other_filters": other_filters}
+
+
+class MessageOperationView(QueueOperationView):
+    """Base view for operations on a selection. A selection from the browser (``listed``) cannot be edited."""
+
+    fields_template = "messages/browser/_selection.html"
+    details_template = "messages/browser/_plan_preview.html"
+    has_live_preview = True
+    fixed_params: ClassVar[Mapping[str, Any]] = {"preview": PREVIEW_MESSAGE_COUNT}
+    editable_criteria: ClassVar[Collection[str]] = ("search",)
+    _preview: Sequence[Message] = ()
+
+    def plan(self, form: QueryDict) -> Plan:
+        plan = super().plan(form)
+        self._preview = plan.messages
+        return plan
+
+    def extra_context(self, form: QueryDict) -> dict[str, Any]:
+        queue = self.names["vhost"], self.names["name"]
+        context = selection_inputs(
+            form, () if "listed" in form or "position" in form else self.editable_criteria
+        )
+        if self._preview and self.cluster.read_scope.includes(*queue):
+            record_message_access(self.cluster, "viewed", queue, preview=self.kind.name)
+            context["rows"] = with_previews(self._preview, queue[1], form.get("search", ""))
+        return context
