@@ -316,6 +316,7 @@ class Report:
         actions = []
         if link := _TEXTS[self.diagnosis.cause][2]:
             url = reverse(link[1], args=(cluster.slug, *queue))
+            url += "?order=oldest" if link == _MESSAGES else ""  # The cause is at the head of the queue.
             actions.append(SuggestedAction(gettext(link[0]), url, is_operation=link == _RESUME))
         if self.diagnosis.cause in ("failing", "failures_arriving"):
             name = next(iter(self.diagnosis.dead_letter_queues), queue[1])

@@ -30,7 +30,7 @@ from monitoring.alerts.descriptions import describe
 from monitoring.alerts.evaluation import is_overdue
 from monitoring.alerts.views import filters, live
 from monitoring.alerts.views.conditions import find_queue_alerts, status_of
-from monitoring.alerts.views.remedies import remedies_for
+from monitoring.alerts.views.remedies import link_to_messages, remedies_for
 from monitoring.alerts.views.rule_descriptions import (
     condition,
     format_labels,
@@ -280,12 +280,8 @@ def next_step(cluster: Cluster, alert: Alert) -> tuple[str, list[SuggestedAction
     if report := Report.from_json(alert.diagnosis):
         is_about_dead_letters = alert.rule.metric == "dead_letter_rate"
         advice = report.explain(is_about_dead_letters=is_about_dead_letters)[1]
-        queue = queue_of_subject(alert.subject)
-        if is_about_dead_letters and (names := report.diagnosis.dead_letter_queues):
-            url = reverse("dead-letter-queue", args=(cluster.slug, queue[0], names[0]))
-            actions = [SuggestedAction(_("View dead letters"), url)]
-        elif report.has_cause:
-            actions = report.actions(cluster, queue) or actions
+        if report.has_cause and not link_to_messages(alert, cluster.slug):
+            actions = report.actions(cluster, queue_of_subject(alert.subject)) or actions
     return advice, actions[:1]
 
 

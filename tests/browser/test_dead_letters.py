@@ -52,12 +52,12 @@ def test_dead_letters_are_grouped_escaped_and_exported(console: Console, page: P
     groups.nth(1).get_by_role("link", name="View messages").click()
     page.get_by_role("link", name="0", exact=True).click()
     expect(page.locator(".message pre").first).to_be_attached()
-    expect(page.get_by_text(XSS_PAYLOAD).first).to_be_visible()
+    expect(page.locator(".message").get_by_text(XSS_PAYLOAD).first).to_be_visible()
     assert "owned" not in page.title()
     page.get_by_role("link", name="crates.dead", exact=True).click()
 
     with run_worker(console, tmp_path):
-        page.locator("#export-all").click()
+        page.get_by_role("button", name="Export…").click()
         dialog = page.get_by_role("dialog")
         expect(dialog.get_by_text(f"{COUNT} messages in crates.dead")).to_be_visible()
         dialog.get_by_role("button", name="Export").click()
@@ -97,7 +97,8 @@ def test_dead_letters_can_be_selected_edited_throttled_and_discarded(
         # Redrive a group slowly enough to change its rate, pause it and cancel it.
         page.goto(queue_url)
         torn = page.locator("#dead-letter-groups tbody tr", has_text="torn")
-        torn.get_by_role("link", name="Redrive…").click()
+        torn.get_by_role("link", name="View messages").click()
+        page.get_by_role("button", name="Redrive…").click()
         expect(page.locator("#plan")).to_contain_text("600 messages")
         page.get_by_label("Max rate (messages/s)").fill("1")
         page.get_by_role("button", name="Redrive", exact=True).click()
@@ -138,7 +139,7 @@ def test_dead_letters_can_be_selected_edited_throttled_and_discarded(
 
         # Discard the rest.
         page.goto(queue_url)
-        page.get_by_role("button", name="Discard all…").click()
+        page.get_by_role("button", name="Discard…").click()
         dialog.locator("[name=typed]").fill("sacks.dead")
         dialog.get_by_label("Reason").fill("a test")
         if (password_field := dialog.locator("[name=reauthentication_password]")).count():

@@ -30,7 +30,7 @@ def test_an_untouched_body_is_not_an_edit(console: Console, page: Page) -> None:
     expect(page.get_by_text("zipped: 1 message was not fully searched")).to_be_visible()
     page.goto(f"{console.url}/clusters/local/dead-letters/~2F/zipped/messages/0/")
     expect(page.locator(".json-number")).to_have_text(["4711", "19.90", "12345678901234567.89"])
-    page.locator("#redrive-one").click()
+    page.get_by_role("button", name="Edit or redrive…").click()
     dialog = page.get_by_role("dialog")
     dialog.get_by_label("Another queue").check()
     dialog.locator("[name=to_queue]").fill("zipped.target")

@@ -63,7 +63,7 @@ def test_find_a_message_and_redrive_one_customers_dead_letters(
     take_click_count()
     page.locator("#global-search").fill("order=4123")
     page.get_by_role("link", name="Messages containing “order=4123”").click()
-    rows = page.locator("#matching-messages tbody tr")
+    rows = page.locator(".message-row")
     expect(rows.filter(has_text="till.dead")).to_contain_text("ready")
     expect(rows.filter(has_text="dead-lettered")).to_contain_text("c-23")
     assert take_click_count() <= MAX_CLICKS
@@ -72,7 +72,7 @@ def test_find_a_message_and_redrive_one_customers_dead_letters(
     page.get_by_role("link", name="till.dead", exact=True).click()
     page.get_by_label("Search messages").fill("customer=c-23")
     page.keyboard.press("Enter")
-    expect(page.locator("tbody tr")).to_have_count(ORDER_COUNT // CUSTOMER_COUNT)
+    expect(page.locator(".message-row")).to_have_count(ORDER_COUNT // CUSTOMER_COUNT)
     page.get_by_role("button", name="Redrive…").click()
     expect(page.locator("#plan")).to_contain_text(
         f"{ORDER_COUNT // CUSTOMER_COUNT} messages in till.dead will be returned to"
@@ -87,7 +87,8 @@ def test_find_a_message_and_redrive_one_customers_dead_letters(
         page.goto(f"{console.url}/clusters/local/")
         page.get_by_role("link", name="Dead letters", exact=True).first.click()
         page.get_by_role("link", name="till.dead", exact=True).click()
-        page.get_by_role("link", name="Edit or redrive…").first.click()
+        rows.first.get_by_role("link").press("Enter")
+        page.get_by_role("button", name="Edit or redrive…").click()
         page.locator("[name=payload]").fill('{"customer": "c-23"}')
         page.get_by_role("button", name="Redrive", exact=True).click()
         expect(page.locator("#operation")).to_contain_text("Redrove 1 message")

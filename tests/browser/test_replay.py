@@ -40,35 +40,45 @@ def test_history_replay_and_drill(console: Console, page: Page) -> None:
 
     page.get_by_role("link", name="History", exact=True).click()
     expect(page.locator("#timeline")).to_be_visible()
-    rows = page.locator("#history-rows tbody tr")
+    rows = page.locator(".message-row")
     expect(rows).to_have_count(30)
-    expect(rows.first).to_contain_text("acknowledged")
-    expect(rows.first).to_contain_text("basic.get")
-    expect(rows.last).to_contain_text("ready")
-    rows.nth(7).get_by_role("link").click()
-    dialog = page.get_by_role("dialog")
-    expect(dialog).to_contain_text('"parcel": 7')
-    expect(dialog.locator("img")).to_have_count(0)
-    expect(dialog.locator(".message-trace li")).to_contain_text(
+    expect(rows.last).to_contain_text("acknowledged")
+    expect(rows.last).to_contain_text("basic.get")
+    expect(rows.first).to_contain_text("ready")
+    page.get_by_label("Search messages").fill("parity=1")
+    page.get_by_label("Add column").fill("parcel")
+    page.get_by_label("Outcome").select_option("acked")
+    expect(rows).to_have_count(10)
+    expect(rows.first.get_by_role("cell", name="19", exact=True)).to_be_visible()
+
+    page.wait_for_load_state()
+    for key in ("j", "j", "Enter", "x"):
+        page.keyboard.press(key)
+    message = page.locator(".message")
+    expect(message).to_contain_text('"parcel": 17')
+    expect(message.locator("img")).to_have_count(0)
+    expect(message.locator("mark").first).to_have_text("1")
+    expect(message.locator(".message-trace li")).to_contain_text(
         ["Published", "Delivered to", "Acknowledged by"]
     )
-    dialog.get_by_role("button", name="Close").click()
-    page.get_by_label("Outcome").select_option("ready")
-    page.get_by_role("button", name="Go").click()
-    expect(rows).to_have_count(10)
+    replay = page.locator(".bulk").get_by_role("button", name="Replay…")
+    replay.click()
+    expect(page.locator(".plan-preview li")).to_contain_text(['"parcel": 17'])
+    expect(page.locator("#plan")).to_contain_text("1 message")
+    page.keyboard.press("Escape")
+    rows.nth(1).get_by_role("checkbox").uncheck()
 
-    page.get_by_role("link", name="Replay…").click()
-    page.get_by_label("Only messages matching").fill("parity=1")
+    replay.click()
     page.get_by_label("Another queue").check()
     page.get_by_label("Target queue").fill("parcels-again")
-    expect(page.locator("#plan")).to_contain_text("15 messages")
+    expect(page.locator("#plan")).to_contain_text("10 messages")
     page.get_by_label("Reason").fill("a test")
     page.get_by_role("button", name="Replay", exact=True).click()
     page.wait_for_url("**/operations/*/")
     console.run_code(RUN_WORKER_SCRIPT)
-    expect(page.get_by_text("Replayed 15 messages.").first).to_be_visible()
+    expect(page.get_by_text("Replayed 10 messages.").first).to_be_visible()
     console.cluster.wait_for(
-        lambda: console.cluster.queue("parcels-again")["messages"] == 15,
+        lambda: console.cluster.queue("parcels-again")["messages"] == 10,
         "the replayed messages are in the destination queue",
     )
 

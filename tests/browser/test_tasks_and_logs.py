@@ -27,9 +27,9 @@ def test_find_the_failing_task_and_its_trace(console: Console, page: Page) -> No
         groups = page.locator("#dead-letter-groups tbody tr")
         expect(groups).to_contain_text(["shop.v2.charge", "shop.mail"])
         expect(groups.locator("td.num")).to_have_text(["3", "1"])
-        rows = page.locator("#dead-letter-messages tbody tr")
-        expect(rows).to_contain_text(["retry 2", "[4712]", "[4713]", "shop.mail"])
-        expect(page.locator(".bulk.below")).to_be_hidden()  # A viewer has no bulk actions.
+        rows = page.locator(".message-row")
+        expect(rows).to_contain_text(["shop.mail", "[4713]", "[4712]", "retry 2"])
+        expect(page.locator(".bulk")).to_be_hidden()  # A viewer has no bulk actions.
         page.get_by_role("searchbox", name="Search messages").fill("task=shop.v2.charge customer=c-42")
         page.keyboard.press("Enter")
         expect(rows).to_have_count(1)
@@ -59,7 +59,7 @@ def test_find_the_exception_in_an_error_queue(console: Console, page: Page) -> N
         expect(page.locator("#dead-letter-groups")).to_contain_text(
             "System.TimeoutException: <b>no answer</b>"
         )
-        page.locator("#dead-letter-messages").get_by_role("link", name="0", exact=True).click()
+        page.locator("#messages").get_by_role("link", name="0", exact=True).click()
         expect(page.locator(".message-failure")).to_contain_text("Sales")
 
 

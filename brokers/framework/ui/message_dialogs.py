@@ -34,7 +34,8 @@ def selection_inputs(query: QueryDict, criteria: Collection[str]) -> dict[str, A
     filters: dict[str, str] = {}
     other_filters: list[tuple[str, str]] = []
     for name, criterion in _CRITERIA_BY_PARAMETER.items():
-        values = list(dict.fromkeys(filter(None, query.getlist(name))))
+        # An empty position selects nothing, whereas no position selects everything.
+        values = [value for value in dict.fromkeys(query.getlist(name)) if value or name == "position"]
         if criterion in criteria and len(values) <= 1:
             filters[name] = "".join(values)
         else:

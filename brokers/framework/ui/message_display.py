@@ -116,8 +116,8 @@ def with_previews(
 
 
 def _column_values(row: Message, decoded: DecodedBody, columns: Sequence[str]) -> list[object]:
-    """Look up each name as a search does. A missing field is "–", or "?" if the body was not read completely."""
-    missing = "?" if row["truncated"] or not decoded.is_complete else "–"
+    """Look up each name as a search does. A missing field is a dash, or "?" if the body was not read completely."""
+    missing = "?" if row["truncated"] or not decoded.is_complete else "\N{EN DASH}"
     try:
         body = json.loads(decoded.text or "", parse_int=str, parse_float=str) if decoded.is_json else None
     except (ValueError, RecursionError):

@@ -5,12 +5,15 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Final
+from urllib.parse import urlencode
 
 from django.urls import NoReverseMatch, reverse
 from django.utils.functional import Promise
 from django.utils.translation import gettext_lazy as _
 
 from brokers.features.clusters.views.overview import SuggestedAction
+from brokers.models import Cluster
+from monitoring.diagnosis.report import Report
 from monitoring.models import Alert
 from monitoring.models.alerts import SubjectKind
 from monitoring.timeseries.subject import queue_of_subject
@@ -61,7 +64,7 @@ _LINKS_BY_RULE: Final = {
     "messages-failing": (_QUEUE, _RemedyLink(_("Dead letters"), "dead-letters")),
     "redelivery-storm": (
         _CONSUMERS,
-        _RemedyLink(_("View messages"), "queue-messages", takes_subject=True),
+        _RemedyLink(_("View messages"), "queue-messages", takes_subject=True, query="?order=oldest"),
         _POLICIES,
     ),
     "tasks-failing": (_RemedyLink(_("Failed tasks"), "failed-tasks", takes_subject=True), _QUEUE),
@@ -135,8 +138,40 @@ _LINKS_BY_RULE: Final = {
 _LINKS_BY_KIND: Final = {SubjectKind.NODE: (_NODE,), SubjectKind.QUEUE: (_QUEUE,)}
 
 
+_LOST_OUTCOMES: Final = ("rejected", "expired", "dropped", "delivery_limit")
+
+
+def link_to_messages(alert: Alert, slug: str) -> list[SuggestedAction]:
+    """Return the link to the lost or dead-lettered messages that ``alert`` is about, if they can be listed."""
+    if alert.subject_kind != SubjectKind.QUEUE:
+        return []
+    queue, report = queue_of_subject(alert.subject), Report.from_json(alert.diagnosis)
+    if alert.rule.metric == "dead_letter_rate" and report and (names := report.diagnosis.dead_letter_queues):
+        return [
+            SuggestedAction(
+                _("View dead letters"), reverse("dead-letter-queue", args=(slug, queue[0], names[0]))
+            )
+        ]
+    reason = report.diagnosis.discard_reason if report else None
+    is_retained = alert.rule.metric == "discarded" and reason not in ("refused", "overtaken")
+    if not is_retained or alert.cluster.kind != Cluster.Kind.EMBEDDED:
+        return []
+    query = [
+        ("outcome", outcome) for outcome in (("dead_lettered",) if reason == "no_route" else _LOST_OUTCOMES)
+    ]
+    # The range has no start, because a message can have arrived at any time before it was lost.
+    if alert.resolved:
+        query.append(("until", alert.resolved.isoformat(timespec="seconds")))
+    return [
+        SuggestedAction(
+            _("View lost messages"), f"{reverse('queue-history', args=(slug, *queue))}?{urlencode(query)}"
+        )
+    ]
+
+
 def remedies_for(alert: Alert, slug: str) -> Iterator[SuggestedAction]:
     """Yield the suggested remedies for ``alert`` in the cluster ``slug``."""
+    yield from link_to_messages(alert, slug)
     kind = SubjectKind(alert.subject_kind)
     subject: tuple[str, ...] = ()
     if kind == SubjectKind.NODE:

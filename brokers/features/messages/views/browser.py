@@ -75,7 +75,8 @@ class Progress:
     searched: int = 0
     percent: int = 0
     is_page_full: bool = False
-    search_gaps: dict[str, int] = field(default_factory=dict)
+    search_gaps: dict[str, dict[str, int]] = field(default_factory=dict)
+    """The counts by queue and ``SearchGap``. Queues beyond ``MAX_WARNINGS`` share the name "…"."""
     warnings: list[str] = field(default_factory=list)
     omitted_warnings: int = 0
 
@@ -90,7 +91,9 @@ class Progress:
 
     def add(self, page: ScanPage, queue: str) -> None:
         self.searched += page.searched
-        self.search_gaps = dict(Counter(self.search_gaps) + Counter(page.search_gaps))
+        if counts := +Counter(page.search_gaps):
+            name = queue if queue in self.search_gaps or len(self.search_gaps) < MAX_WARNINGS else "…"
+            self.search_gaps[name] = dict(counts + Counter(self.search_gaps.get(name)))
         if page.gaps:
             self.warn(f"{queue}: {describe_gaps(page.gaps)}")
 
@@ -199,7 +202,12 @@ class MessageBrowserView(QueueView):
         return {
             "rows": rows,
             "progress": progress,
-            "search_gaps": [*progress.warnings, *describe_search_gaps(progress.search_gaps)],
+            "search_gaps": progress.warnings
+            + [
+                f"{queue}: {text}"
+                for queue, counts in progress.search_gaps.items()
+                for text in describe_search_gaps(counts)
+            ],
             "next_query": "" if progress.resume_at is None else urlencode(next_query),
             "actions": self._action_links(selection),
             "picked_query": self._action_query(replace(selection, positions=None)),

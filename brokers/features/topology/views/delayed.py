@@ -9,6 +9,7 @@ from django.utils.translation import gettext_lazy
 from brokers.domain.content import DELAYED, SourceKey
 from brokers.features.messages.views.browser import DISCARD, Action, MessageBrowserView
 from brokers.features.topology.operations import DiscardDelayed, ReleaseDelayed
+from brokers.features.topology.views.actions import ExchangeOperationView
 from brokers.framework.ui.message_dialogs import MessageOperationView
 
 
@@ -32,7 +33,7 @@ class DelayedView(MessageBrowserView):
         return {*super().criteria} - {"outcomes", "consumer"}
 
 
-class ReleaseDelayedView(MessageOperationView):
+class ReleaseDelayedView(MessageOperationView, ExchangeOperationView):
     """Release the selected delayed messages, or all of them, before they are due."""
 
     kind = ReleaseDelayed()
