@@ -16,6 +16,7 @@ from brokers.adapters.interfaces.browser import (
 from brokers.domain.errors import RequestRejected
 from brokers.domain.types import QueueKey
 from brokers.embedded.engine.control.message_outcomes import OUTCOMES as OUTCOMES
+from brokers.embedded.engine.control.message_outcomes import UNSETTLED_STATES as UNSETTLED_STATES
 from brokers.embedded.engine.control.message_rows import Message, Replay, TimelineBucket
 from brokers.embedded.engine.control.message_rows import Receiver as Receiver
 
