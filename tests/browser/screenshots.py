@@ -179,7 +179,7 @@ def capture_docs_images(browser: Browser, console: Console, out: Path) -> None:
         if response is None or not response.ok:
             raise RuntimeError(f"Cannot capture {image}: {page.url} did not load.")
         page.wait_for_timeout(2_000)  # Charts load after the page.
-        expect(page.get_by_text("Searching…")).to_have_count(0, timeout=60_000)
+        expect(page.locator("#scan-stop")).to_be_hidden(timeout=60_000)
         page.screenshot(path=out / image)
     page.close()
 

@@ -146,10 +146,16 @@ class TaskRecords:
         return (_mask_fields(mask, dict(group)) for group in groups.order_by("-open", "name")[:MAX_GROUPS])
 
     def list_failures(
-        self, queue: str, group: int | None, before: int | None, count: int
+        self,
+        queue: str,
+        group: int | None,
+        before: int | None,
+        count: int,
+        selection: MessageSelection | None = None,
     ) -> list[dict[str, Any]]:
         """Return up to ``count`` failures with IDs below ``before``, newest first."""
         failures, mask = in_group(self._select(queue), group), self.cluster.masking.mask_for(self.vhost)
+        failures = in_selection(failures, selection or MessageSelection())
         if before is not None:
             failures = failures.filter(pk__lt=before)
         return [_mask_fields(mask, dict(values)) for values in failures.values()[:count]]

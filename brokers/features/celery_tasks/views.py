@@ -3,26 +3,36 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Collection
+from dataclasses import replace
+from functools import cached_property
 from types import MappingProxyType
 from typing import Any, Final
 
-from django.http import HttpRequest, HttpResponse
+from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
+from brokers.adapters.interfaces.browser import MessageSelection
 from brokers.domain.types import CELERY_CONTROL_SUFFIX, Queue, QueueKey
 from brokers.features.celery_tasks.operations import FollowTasks, RetryTasks
-from brokers.features.celery_tasks.records import TaskRecords
+from brokers.features.celery_tasks.records import FAILURE_CRITERIA, TaskRecords
+from brokers.features.messages.views.browser import Action, MessageBrowserView, Progress, Row
+from brokers.features.messages.views.traces import TraceStyle
 from brokers.framework.live.page import Page, Part
 from brokers.framework.live.state import State
-from brokers.framework.ui.base import QueueView
 from brokers.framework.ui.form_values import parse_whole_number
+from brokers.framework.ui.message_dialogs import MessageOperationView
 from brokers.framework.ui.operation_dialog import OperationView
-from brokers.framework.ui.queue_dialogs import QueueOperationView
 from brokers.models import Cluster
 
 REFRESH_INTERVAL_S: Final = 5
 FAILURES_PER_PAGE: Final = 20
 MAX_ID: Final = 10**15
+_STATE_STYLES: Final = {
+    "failed": TraceStyle("bad", "■", gettext_lazy("Not retried")),
+    "retried": TraceStyle("plain", "○", gettext_lazy("Retried")),
+    "succeeded": TraceStyle("good", "●", gettext_lazy("Retried successfully")),
+}
 
 
 def task_part(page: Page) -> Part:
@@ -62,23 +72,70 @@ def _reveals_celery(queue: Queue) -> bool:
     return has_tasks or queue.name == "celery" or queue.name.endswith(CELERY_CONTROL_SUFFIX)
 
 
-class FailedTasksView(QueueView):
+class FailedTasksView(MessageBrowserView):
+    """The stored failures of a queue. A position is a failure's ID, and a cause is the ID of its newest failure."""
+
     template = "celery_tasks/failures.html"
     section = "dead-letters"
+    list_url_name = "failed-tasks"
+    is_sortable = False
+    actions = (Action(gettext_lazy("Retry tasks…"), "tasks-retry", "primary"),)
 
-    def get(self, request: HttpRequest, **kwargs: str) -> HttpResponse:
-        group, before = (
-            parse_whole_number(request.GET.get(name, ""), name, MAX_ID) or None
-            for name in ("group", "before")
+    @property
+    def criteria(self) -> Collection[str]:
+        return FAILURE_CRITERIA | {"causes"}
+
+    @cached_property
+    def records(self) -> TaskRecords:
+        return TaskRecords.load(self.cluster, self.key[0])
+
+    @property
+    def group(self) -> int | None:
+        return parse_whole_number(",".join(self.query.getlist("group")), "group", MAX_ID)
+
+    def list_context(self) -> dict[str, Any]:
+        groups = list(self.records.list_groups(self.key[1]))
+        return super().list_context() | {
+            "records": self.records,
+            "groups": groups,
+            "causes": {
+                str(group["last_id"]): f"{group['name']} · {group['exception_type']}" for group in groups
+            },
+            "route_heading": _("Exception"),
+        }
+
+    def _list_failures(self, selection: MessageSelection, before: int | None, count: int) -> list[Row]:
+        return self.records.list_failures(
+            self.key[1], self.group, before, count, replace(selection, causes=())
         )
-        records = TaskRecords.load(self.cluster, self.key[0])
-        rows = records.list_failures(self.key[1], group, before, FAILURES_PER_PAGE + 1)
-        return self.show(
-            records=records,
-            groups=list(records.list_groups(self.key[1])),
-            rows=rows[:FAILURES_PER_PAGE],
-            next_before=rows[-2]["id"] if len(rows) > FAILURES_PER_PAGE else None,
-        )
+
+    def bound(self, selection: MessageSelection) -> MessageSelection:
+        newest = self._list_failures(selection, self.group and self.group + 1, 1)
+        return replace(selection, end=newest[0]["id"] + 1 if newest else 0)
+
+    def find_rows(self, selection: MessageSelection, progress: Progress) -> list[Row]:
+        failures = self._list_failures(selection, progress.resume_at, FAILURES_PER_PAGE + 1)
+        progress.is_page_full = len(failures) > FAILURES_PER_PAGE
+        progress.resume_at = failures.pop()["id"] + 1 if progress.is_page_full else None
+        progress.listed += len(failures)
+        return [
+            failure
+            | {
+                "id": f"failure-{failure['id']}",
+                "position": failure["id"],
+                "at": failure["failed"],
+                "routing_key": failure["exception_type"],
+                "summary": {"style": _STATE_STYLES[failure["state"]], "by": {"name": failure["worker"]}},
+                "task": {
+                    "name": failure["name"],
+                    "id": failure["task_id"],
+                    "arguments": f"{failure['args']} {failure['kwargs']}",
+                },
+                "cells": [str(failure.get(name, "\N{EN DASH}")) for name in self.columns],
+                "detail_template": "celery_tasks/_failure.html",
+            }
+            for failure in failures
+        ]
 
 
 class FollowTasksView(OperationView):
@@ -94,8 +151,10 @@ class UnfollowTasksView(FollowTasksView):
     fixed_params = MappingProxyType({"follow": False})
 
 
-class RetryTasksView(QueueOperationView):
+class RetryTasksView(MessageOperationView):
     kind = RetryTasks()
     title = gettext_lazy("Retry failed tasks of %s")
     parent = "failed-tasks", "vhost", "name"
     hidden_inputs = ("failure", "group")
+    editable_criteria = ()
+    has_live_preview = False

@@ -21,7 +21,9 @@ _CRITERIA_BY_PARAMETER: Final = {
     "outcome": "outcomes",
     "group": "causes",
     "key": "routing_key",
-    **dict.fromkeys(("position", "header", "queue", "cursor", "snapshot", "history", "listed"), ""),
+    **dict.fromkeys(
+        ("position", "failure", "header", "queue", "cursor", "snapshot", "history", "listed"), ""
+    ),
 }
 """The field of ``MessageSelection`` that a URL parameter sets, if there is an input for it."""
 

@@ -15,7 +15,7 @@ from django.urls import reverse
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext
 
-from brokers.adapters.interfaces.browser import MessageSelection
+from brokers.adapters.interfaces.browser import MessageSelection, check_selection
 from brokers.adapters.interfaces.messages import Message
 from brokers.domain.errors import ClusterError
 from brokers.domain.types import QueueKey
@@ -96,6 +96,7 @@ class MessageSearchView(MessageBrowserView):
         return super().list_context() if self._has_searched else {}
 
     def bound(self, selection: MessageSelection) -> MessageSelection:
+        check_selection(selection, self.browser.criteria(True))
         return selection  # Positions differ by queue. An action starts from one queue's list.
 
     def _list_queues(self, progress: Progress) -> list[QueueKey]:
