@@ -1,4 +1,4 @@
-"""Finds messages on RabbitMQ: in a queue by consuming and requeuing them, and in a history by reading its stream."""
+"""Finds messages on RabbitMQ: in a queue by consuming and requeuing them, and in a history from its stream."""
 
 from __future__ import annotations
 

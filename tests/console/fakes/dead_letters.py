@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from brokers.adapters.interfaces.browser import MessageSelection
 from brokers.adapters.interfaces.dead_letters import (
     BatchResult,
     Bucket,
@@ -13,13 +14,11 @@ from brokers.adapters.interfaces.dead_letters import (
     DeadLetters,
     DeadLetterSummary,
     Message,
-    MessagePage,
-    MessageSelector,
     RedriveTarget,
-    SelectionSize,
 )
 from brokers.domain.errors import NotFound
 from brokers.domain.types import QueueKey
+from tests.console.fakes.browser import is_selected
 
 KEY = ("/", "orders.dead")
 
@@ -91,22 +90,14 @@ class FakeDeadLetters(DeadLetters):
             rows, len(rows), classified, count, end, (Bucket(1_700_000_000.0, 60.0, count),)
         )
 
-    def page(
-        self, queue: QueueKey, selector: MessageSelector, first: int, count: int, max_bytes: int
-    ) -> MessagePage:
-        selected = self._select(selector, first)
-        next_position = selected[count]["position"] if len(selected) > count else None
-        return MessagePage(selected[:count], next_position, max(self.messages, default=0) + 1)
-
-    def count(self, queue: QueueKey, selector: MessageSelector) -> SelectionSize:
-        selected = self._select(selector, 0)
-        return SelectionSize(len(selected), sum(message["payload_bytes"] for message in selected), {})
+    def remaining(self, queue: QueueKey, run: str, selection: MessageSelection, removed: int | None) -> int:
+        return len(self._select(selection, 0))
 
     def redrive(
         self,
         queue: QueueKey,
         run: str,
-        selector: MessageSelector,
+        selection: MessageSelection,
         first: int,
         count: int,
         target: RedriveTarget,
@@ -124,7 +115,7 @@ class FakeDeadLetters(DeadLetters):
                 "watch": watch,
             }
         )
-        taken = self._take(selector, first, min(count, 2))
+        taken = self._take(selection, first, min(count, 2))
         returned, self.dead_lettered_again = self.dead_lettered_again, 0
         originals = taken if edit else []
         next_position = taken[-1]["position"] + 1 if taken else None
@@ -144,24 +135,22 @@ class FakeDeadLetters(DeadLetters):
         return max(0, total - max(0, watched)), total
 
     def discard(
-        self, queue: QueueKey, run: str, selector: MessageSelector, first: int, count: int
+        self, queue: QueueKey, run: str, selection: MessageSelection, first: int, count: int
     ) -> BatchResult:
-        taken = self._take(selector, first, count)
+        taken = self._take(selection, first, count)
         return BatchResult(None, len(taken), {"held by consumers": 1})
 
-    def _take(self, selector: MessageSelector, first: int, count: int) -> list[Message]:
+    def _take(self, selection: MessageSelection, first: int, count: int) -> list[Message]:
         if self.errors:
             raise self.errors.pop()
-        taken = self._select(selector, first)[:count]
+        taken = self._select(selection, first)[:count]
         for message in taken:
             del self.messages[message["position"]]
         return taken
 
-    def _select(self, selector: MessageSelector, first: int) -> list[Message]:
+    def _select(self, selection: MessageSelection, first: int) -> list[Message]:
         return [
             message
             for position, message in sorted(self.messages.items())
-            if first <= position < selector.until
-            and (selector.positions is None or position in selector.positions)
-            and (not selector.groups or message["group"] in selector.groups)
+            if first <= position and is_selected(selection, message)
         ]

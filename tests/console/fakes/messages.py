@@ -7,7 +7,8 @@ import time
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Final, Literal, cast
 
-from brokers.adapters.interfaces.dead_letters import BatchResult, MessageSelector
+from brokers.adapters.interfaces.browser import MessageSelection
+from brokers.adapters.interfaces.dead_letters import BatchResult
 from brokers.adapters.interfaces.messages import (
     DEFAULT_PREVIEW_BYTES,
     DelayedSummary,
@@ -19,6 +20,7 @@ from brokers.adapters.interfaces.messages import (
 from brokers.domain.content import DELAYED, SourceKey
 from brokers.domain.errors import NotFound
 from brokers.domain.types import QueueKey
+from tests.console.fakes.browser import is_selected, truncate
 
 if TYPE_CHECKING:
     from tests.console.fakes.cluster import FakeCluster
@@ -76,7 +78,7 @@ class FakeMessages(Messages):
             for row in messages
             if row["position"] >= first and (not ready_only or row["state"] == "ready")
         ]
-        page_rows = [_truncate(row, max_bytes) for row in rows[:count]]
+        page_rows = [truncate(row, max_bytes) for row in rows[:count]]
         next_position = rows[count]["position"] if len(rows) > count else None
         return MessagePage(
             page_rows, next_position, 1 + max((row["position"] for row in messages), default=-1)
@@ -97,29 +99,11 @@ class FakeMessages(Messages):
         end = 1 + max((row["position"] for row in messages), default=-1)
         return DelayedSummary(len(messages), 0, end, min(due, default=None), max(due, default=None))
 
-    def peek_delayed(
-        self, exchange: QueueKey, selector: MessageSelector, first: int, count: int, max_bytes: int
-    ) -> MessagePage:
-        messages = self.stored.get((*exchange, DELAYED), [])
-        rows = [
-            row
-            for row in messages
-            if first <= row["position"] < selector.until and selector.search in row["payload"]
-        ]
-        rows = [row for row in rows if selector.positions is None or row["position"] in selector.positions]
-        next_position = rows[count]["position"] if len(rows) > count else None
-        return MessagePage([_truncate(row, max_bytes) for row in rows[:count]], next_position, len(messages))
-
     def release_delayed(
-        self, exchange: QueueKey, selector: MessageSelector, first: int, count: int, *, discard: bool
+        self, exchange: QueueKey, selection: MessageSelection, first: int, count: int, *, discard: bool
     ) -> BatchResult:
         messages = self.stored[*exchange, DELAYED]
-        selected = [
-            row
-            for row in messages
-            if first <= row["position"] < selector.until
-            and (selector.positions is None or row["position"] in selector.positions)
-        ]
+        selected = [row for row in messages if first <= row["position"] and is_selected(selection, row)]
         removed = selected[:count]
         messages[:] = [row for row in messages if row not in removed]
         if not discard:
@@ -140,8 +124,3 @@ class FakeMessages(Messages):
             messages = self.stored.setdefault((vhost, reached.queue), [])
             messages.append(message(len(messages), body, exchange=exchange, routing_key=routing_key))
         return PublishResult(tuple(reached.queue for reached in routed.reached))
-
-
-def _truncate(row: Message, max_bytes: int) -> Message:
-    payload = row["payload"]
-    return {**row, "payload": payload[:max_bytes], "truncated": len(payload) > max_bytes}

@@ -14,16 +14,13 @@ from django.core.management import CommandError, call_command
 from django.test import Client
 from django.urls import reverse
 
+from brokers.adapters.interfaces.browser import MessageSelection
 from brokers.adapters.interfaces.retained import (
-    History,
     Message,
-    OutcomeFilter,
     Receiver,
     Replay,
     ReplayTarget,
     Retained,
-    Selection,
-    SelectionResult,
     TimelineBucket,
 )
 from brokers.domain.errors import ClusterUnavailable, NotFound
@@ -89,34 +86,6 @@ class FakeRetained(Retained):
         self.running: dict[str, Replay] = {}
         self.started: list[tuple[int, int, ReplayTarget, int]] = []
         self.status_error: Exception | None = None
-        self.page_requests: list[tuple[int | None, int | None, OutcomeFilter | None]] = []
-        self.times: list[float | None] = []
-
-    def page(
-        self,
-        queue: QueueKey,
-        *,
-        first: int | None,
-        at: float | None,
-        count: int,
-        before: int | None = None,
-        outcome: OutcomeFilter | None = None,
-        max_bytes: int = 0,
-    ) -> History:
-        self.page_requests.append((first, before, outcome))
-        self.times.append(at)
-        if outcome:
-            return History(
-                0,
-                100,
-                20,
-                90,
-                [retained_message(n) for n in (30, 31)] if outcome.outcome else [],
-                complete=False,
-            )
-        start = 50 if first is None else first
-        end = min(100, start + count)
-        return History(0, 100, start, end, [retained_message(n) for n in range(start, end)])
 
     def message(self, queue: QueueKey, position: int, max_bytes: int) -> Message:
         if position >= 100:
@@ -126,28 +95,16 @@ class FakeRetained(Retained):
     def timeline(self, queue: QueueKey) -> Sequence[TimelineBucket]:
         return [TimelineBucket(0.0, 1.0, 0, 40, 40), TimelineBucket(1.0, 2.0, 40, 100, 10)]
 
-    def find(
-        self, queue: QueueKey, selection: Selection, target: ReplayTarget | None, preview: int
-    ) -> SelectionResult:
-        self.times += [selection.since, selection.until]
-        if target is not None and target.queue == "nowhere":
+    def check_target(self, queue: QueueKey, target: ReplayTarget) -> None:
+        if target.queue == "nowhere":
             raise NotFound("there is no queue 'nowhere' in vhost '/'")
-        first, end = selection.first or 0, min(100, selection.end or 100)
-        return SelectionResult(
-            first,
-            end,
-            0,
-            max(0, end - first),
-            1000,
-            [retained_message(n) for n in range(first, end)][:preview],
-        )
 
     def replay(
         self,
         job: str,
         queue: QueueKey,
         position_range: tuple[int, int],
-        selection: Selection,
+        selection: MessageSelection,
         target: ReplayTarget,
         rate: int,
     ) -> Replay:
@@ -184,6 +141,7 @@ class FakeRetained(Retained):
 @pytest.fixture
 def retained(fake: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> FakeRetained:
     fake_retained = FakeRetained()
+    fake.messages().stored["/", "hello"] = [retained_message(position) for position in range(100)]
     monkeypatch.setattr(fake, "retained", lambda: fake_retained, raising=False)
     monkeypatch.setattr(fake, "dead_letters", lambda *_: FakeDeadLetters())
     monkeypatch.setattr(worker, "enqueue", lambda pk: None)

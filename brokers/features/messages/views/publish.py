@@ -12,9 +12,9 @@ from django.utils.translation import gettext_lazy
 from brokers.adapters.interfaces.messages import body_of
 from brokers.domain.errors import ClusterError
 from brokers.features.messages.operations.publish import PublishMessage
-from brokers.features.messages.operations.replay import parse_headers
 from brokers.framework.message_audit import record_message_access
 from brokers.framework.operations.base import WRITES_CLUSTER
+from brokers.framework.operations.selection import parse_headers
 from brokers.framework.permissions.authorization import Access, Requirement, Resource
 from brokers.framework.ui.form_values import MAX_NAME_LENGTH, parse_position, parse_whole_number
 from brokers.framework.ui.queue_dialogs import QueueOperationView, parse_json_object
