@@ -1,43 +1,28 @@
-"""Message search across all queues, and operations on the messages of one queue."""
+"""The message browser for one queue and for all, and operations on the messages of one queue."""
 
 from __future__ import annotations
 
 import re
+from collections.abc import Iterator
 from html import unescape
-from typing import Any
 from unittest.mock import Mock
 
 import pytest
 from django.test import Client
 
+from brokers.adapters.interfaces.browser import ScanPage
 from brokers.adapters.interfaces.dead_letters import RedriveTarget
-from brokers.adapters.interfaces.retained import History, OutcomeFilter
-from brokers.domain.types import QueueKey
-from brokers.embedded.engine.control.message_rows import Message
-from brokers.features.clusters.views import search
+from brokers.domain.errors import ClusterError
 from brokers.features.dead_letters.operations import Redrive
+from brokers.features.messages.views import browser, search
 from brokers.models import Cluster
+from tests.console.fakes.browser import FakeBrowser
 from tests.console.fakes.cluster import FakeCluster, queue
 from tests.console.fakes.dead_letters import FakeDeadLetters, make_dead_letter
-from tests.console.messages.test_replay import XSS_PAYLOAD, FakeRetained, retained_message
+from tests.console.messages.test_replay import XSS_PAYLOAD, retained_message
 
 SEARCH_URL = "/clusters/local/search/messages/"
-NEXT_REQUEST = r'hx-get="(/clusters/local/search/messages/[^"]+)"'
-
-
-class SearchableHistory(FakeRetained):
-    """Every queue returns one empty page, then a page with one matching message."""
-
-    def page(self, queue: QueueKey, **options: object) -> History:
-        assert options["outcome"] == OutcomeFilter(search="order=4711")
-        if options["before"] is None:
-            return History(0, 100, 50, 100, [])
-        return History(0, 100, 0, 50, [self.message(queue, 7, 0)])
-
-    def message(self, queue: QueueKey, position: int, max_bytes: int) -> Message:
-        return retained_message(position, payload=f"in {queue[1]}")
-
-
+HISTORY_URL = "/clusters/local/queues/~2F/b/history/"
 PUBLISH_TIMES: dict[str, list[float | None]] = {
     "a": [1, 4, 5, 5, 5, 5, 5, 20],
     "b": [2, 5, 5, 30, 31, 32, 33, 34, 35],
@@ -45,39 +30,54 @@ PUBLISH_TIMES: dict[str, list[float | None]] = {
 }
 
 
-class InterleavedHistory(FakeRetained):
-    """Every message matches, and a page has at most two."""
-
-    def page(self, queue: QueueKey, **options: Any) -> History:
-        count = len(PUBLISH_TIMES.get(queue[1], ()))
-        end = count if options["before"] is None else options["before"]
-        first = max(0, end - 2)
-        return History(0, count, first, end, [self._message(queue, n) for n in range(first, end)])
-
-    def message(self, queue: QueueKey, position: int, max_bytes: int) -> Message:
-        return self._message(queue, position)
-
-    def _message(self, queue: QueueKey, position: int) -> Message:
-        return retained_message(
-            position, at=PUBLISH_TIMES[queue[1]][position], payload=f"id-{queue[1]}{position}"
-        )
-
-
 @pytest.fixture
 def searchable_cluster(fake: FakeCluster, row: Cluster, monkeypatch: pytest.MonkeyPatch) -> FakeCluster:
-    for name in ("a", "b", "c"):
+    """Every message matches "id", and each request scans at most two."""
+    stored, scan = fake.messages().stored, FakeBrowser.scan
+    for name, times in PUBLISH_TIMES.items():
         fake.put(queue(name))
-    monkeypatch.setattr(fake, "retained", SearchableHistory, raising=False)
+        stored["/", name] = [
+            retained_message(n, at=at, payload=f"id m-{name}{n}") for n, at in enumerate(times)
+        ]
+    retained = Mock(timeline=lambda _key: (), message=lambda key, position, _size: stored[key][position])
+    monkeypatch.setattr(fake, "retained", lambda: retained, raising=False)
+    monkeypatch.setattr(
+        FakeBrowser, "scan", lambda *args, count, **options: scan(*args, count=min(count, 2), **options)
+    )
+    for module in (browser, search):
+        monkeypatch.setattr(module, "SEARCH_TIME_BUDGET_S", 0)
     return fake
 
 
-def test_search_covers_the_whole_history_of_all_queues(
-    viewer: Client, searchable_cluster: FakeCluster
-) -> None:
-    html = viewer.get(SEARCH_URL, {"search": "order=4711"}).content.decode()
-    assert all(f"in {name}" in html for name in ("a", "b", "c"))
-    assert "queues were searched" in html
-    assert XSS_PAYLOAD not in html
+def follow(client: Client, url: str, *, has_htmx: bool = True) -> Iterator[str]:
+    """Yield the response to ``url`` and to each link that continues the list."""
+    for _ in range(200):
+        yield (html := client.get(url, headers={"HX-Request": "true"} if has_htmx else {}).text)
+        if not (link := re.search(r'rel="next" href="([^"]+)"', html)):
+            return
+        url = unescape(link[1])
+    pytest.fail("the list does not end")
+
+
+def listed(client: Client, url: str) -> list[str]:
+    """Return the messages in the order in which htmx leaves their rows."""
+    table: dict[str, str] = {}
+    for html in follow(client, url):
+        for attribute, row_id, content in re.findall(
+            r'<tbody ([\w-]+)="([^"]+)"(.*?)</tbody>', html, re.DOTALL
+        ):
+            if "hx-preserve" in content:
+                table[row_id] = table.pop(row_id)
+            elif attribute == "data-displaces":
+                del table[row_id]
+            else:
+                assert row_id not in table
+                table[row_id] = re.findall(r"m-([abc]\d)", content)[0]
+        assert table, "the first response already has rows"
+        assert XSS_PAYLOAD not in html
+    assert f"{len(table)} messages" in html
+    assert "Everything was searched" in html
+    return list(table.values())
 
 
 @pytest.mark.parametrize("budget_s", [0, 60])
@@ -89,58 +89,86 @@ def test_results_are_newest_first_across_queues_requests_and_pages(
     budget_s: int,
     page_size: int,
 ) -> None:
-    monkeypatch.setattr(searchable_cluster, "retained", InterleavedHistory)
-    monkeypatch.setattr(search, "SEARCH_TIME_BUDGET_S", budget_s)
-    monkeypatch.setattr(search, "BATCH_SIZE", page_size)
-    monkeypatch.setattr(InterleavedHistory, "message", lambda *_args: pytest.fail("a match was read again"))
-    table: dict[str, str] = {}  # The message of each row ID, in the order in which htmx leaves the rows.
-    urls = [f"{SEARCH_URL}?search=id"]
-    while urls:
-        html = viewer.get(unescape(urls[0]), headers={"HX-Request": "true"}).content.decode()
-        for row_id, content in re.findall(r'<tr id="(hit-[^"]+)"(.*?)</tr>', html, re.DOTALL):
-            if "hx-preserve" in content:
-                table[row_id] = table.pop(row_id)
-            elif 'hx-swap-oob="delete"' in content:
-                del table[row_id]
-            else:
-                assert row_id not in table
-                table[row_id] = re.findall(r"id-([abc]\d)", content)[0]
-        assert table, "the first response already has rows"
-        urls = re.findall(NEXT_REQUEST, html)
-    ids = list(table.values())
+    for module in (browser, search):
+        monkeypatch.setattr(module, "SEARCH_TIME_BUDGET_S", budget_s)
+        monkeypatch.setattr(module, "MESSAGES_PER_PAGE", page_size)
+    monkeypatch.setattr(
+        searchable_cluster.retained(), "message", lambda *_args: pytest.fail("a match was read again")
+    )
+    ids = listed(viewer, f"{SEARCH_URL}?search=id")
     assert " ".join(ids[:11]) == "b8 b7 b6 b5 b4 b3 c4 c3 a7 c2 c1"
     assert " ".join(sorted(ids[11:18])) == "a2 a3 a4 a5 a6 b1 b2"
     assert " ".join(ids[18:]) == "a1 c0 b0 a0"
-    assert "<html" not in html or page_size == 50
-
-
-def test_older_messages_are_searched_from_the_last_listed_match(
-    viewer: Client, searchable_cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    history = Mock(wraps=InterleavedHistory())
-    monkeypatch.setattr(searchable_cluster, "retained", lambda: history)
-    monkeypatch.setattr(search, "SEARCH_TIME_BUDGET_S", 60)
-    monkeypatch.setattr(search, "BATCH_SIZE", 3)
-    (url,) = re.findall(NEXT_REQUEST, viewer.get(f"{SEARCH_URL}?search=id").content.decode())
-    history.reset_mock()
-    viewer.get(unescape(url), headers={"HX-Request": "true"})
-    assert next(call.kwargs["before"] for call in history.page.mock_calls if call.args[0][1] == "b") == 6
+    for url in (HISTORY_URL, f"{SEARCH_URL}?queue=%252F/b"):
+        assert listed(viewer, url) == [f"b{n}" for n in reversed(range(9))]
+    assert listed(viewer, f"{HISTORY_URL}?from=4") == [f"b{n}" for n in range(4, 9)]
 
 
 def test_a_search_without_javascript_repeats_the_earlier_rows(
-    viewer: Client, searchable_cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+    viewer: Client, searchable_cluster: FakeCluster
 ) -> None:
-    monkeypatch.setattr(searchable_cluster, "retained", InterleavedHistory)
-    monkeypatch.setattr(search, "SEARCH_TIME_BUDGET_S", 0)
-    urls = [f"{SEARCH_URL}?search=id"]
-    while urls:
-        html = viewer.get(unescape(urls[0])).content.decode()
-        urls = re.findall(NEXT_REQUEST, html)
-    assert len(set(re.findall(r"id-[abc]\d", html))) == sum(map(len, PUBLISH_TIMES.values()))
+    *_, html = follow(viewer, f"{SEARCH_URL}?search=id", has_htmx=False)
+    assert len(set(re.findall(r"m-[abc]\d", html))) == sum(map(len, PUBLISH_TIMES.values()))
 
 
-def test_an_invalid_link_is_reported(viewer: Client, searchable_cluster: FakeCluster) -> None:
-    assert viewer.get(SEARCH_URL, {"search": "id", "hit": "1.2"}).status_code == 400
+@pytest.mark.parametrize("url", [SEARCH_URL, HISTORY_URL])
+@pytest.mark.parametrize(
+    ("first_result", "warning"),
+    [
+        (ScanPage([], 5, 4, 5), ""),
+        (ScanPage([], 5, 4, 5, {"too_large": 3}), "3 messages were not fully searched"),
+        (ClusterError("no leader"), "no leader"),
+    ],
+)
+def test_no_match_is_reported_only_if_everything_was_searched(
+    viewer: Client,
+    searchable_cluster: FakeCluster,
+    monkeypatch: pytest.MonkeyPatch,
+    url: str,
+    first_result: object,
+    warning: str,
+) -> None:
+    monkeypatch.setattr(
+        FakeBrowser, "scan", Mock(side_effect=[first_result, *[ScanPage([], None, 5, 0)] * 10])
+    )
+    *earlier, last = follow(viewer, f"{url}?search=absent")
+    assert not any("No matching" in html for html in earlier)
+    assert ("No matching" in last) == (not warning)
+    assert warning in last
+
+
+def test_an_action_carries_the_listed_selection(operator: Client, searchable_cluster: FakeCluster) -> None:
+    rows = searchable_cluster.messages().stored["/", "b"]
+    rows[2]["outcome"], rows[5]["outcome"] = "rejected", "expired"
+    html = operator.get(f"{HISTORY_URL}?outcome=rejected&outcome=expired&search=id").text
+    rows.append(retained_message(9, outcome="rejected", payload="id m-b9"))
+    (link,) = re.findall(r'href="([^"]*/replay/[^"]*)"', html)
+    dialog = operator.get(unescape(link)).text
+    fields = re.findall(r'type="hidden" name="(\w+)" value="([^"]*)"', dialog)
+    resubmitted = operator.get(link.partition("?")[0], fields).text
+    assert re.findall(r"m-b\d", dialog) == re.findall(r"m-b\d", resubmitted) == ["m-b2", "m-b5"]
+
+
+def test_rows_show_the_match_and_added_columns(viewer: Client, searchable_cluster: FakeCluster) -> None:
+    body = '{"note": "%s", "customer": {"id": "<amp>"}, "total": 19.90}' % ("x" * 2000)
+    searchable_cluster.messages().stored["/", "b"] = [
+        retained_message(0, payload=body, headers={"tenant": "a&b"})
+    ]
+    html = viewer.get(HISTORY_URL, {"search": "amp", "column": ["customer.id", "Tenant", "total"]}).text
+    assert re.findall(r'<td><span class="clip">(.*?)</span>', html) == [
+        "&lt;<mark>amp</mark>&gt;",
+        "a&amp;b",
+        "19.90",
+    ]
+    assert html.count("<mark>") == 2
+
+
+@pytest.mark.parametrize("url", [SEARCH_URL, HISTORY_URL])
+@pytest.mark.parametrize("query", ["resume=1.2", "outcome=lost", "since=soon", "first=-1", "queue=a/b"])
+def test_an_invalid_filter_is_an_error(
+    viewer: Client, searchable_cluster: FakeCluster, url: str, query: str
+) -> None:
+    assert viewer.get(f"{url}?search=id&{query}").status_code == 400
 
 
 def test_invalid_search_is_reported(viewer: Client, searchable_cluster: FakeCluster) -> None:
