@@ -40,6 +40,12 @@ def _reason(gap: str) -> str:
             return _("in MessagePack, Avro and Protobuf bodies only strings are found, not numbers or fields")
         case SearchGap.MASKED:
             return _("with masking, only the beginning of a large body is searched, and no binary body")
+        case SearchGap.DAMAGED:
+            return _("the stored copy is damaged or missing; search again after it has been repaired")
+        case SearchGap.REMOVED:
+            return _("retention has removed that part of the history in the meantime")
+        case SearchGap.NO_TRACE:
+            return _("the outcome and the consumer were not recorded")
         case SearchGap.NOT_READ:
             return _("the console reads only the oldest messages of a long RabbitMQ queue")
     return _("the body is corrupt or its content encoding is not supported, so it was skipped")

@@ -6,14 +6,16 @@ import json
 import re
 from collections import Counter
 from collections.abc import Iterator, Mapping
+from functools import lru_cache
 from hashlib import blake2b
 from typing import NamedTuple
 
 from brokers.embedded.engine.control.celery_tasks import task_name
 from brokers.embedded.engine.control.error_headers import recorded_failure
 from brokers.embedded.engine.control.message_rows import Bucket, DeadLetterGroup, DeadLetterSummary
-from brokers.embedded.engine.core.amqp.properties import decode_properties
+from brokers.embedded.engine.core.amqp.properties import HEADERS, property_offset
 from brokers.embedded.engine.core.amqp.routes import split_route
+from brokers.embedded.engine.core.amqp.table import decode_table
 from brokers.text.content_encoding import ContentEncoding, DecompressionError
 
 EXCEPTION_HEADERS = (
@@ -33,6 +35,7 @@ TASK_SHAPE = "Celery task"
 MAX_PARSED_BODY_BYTES = 64 * 1024
 """Larger bodies are not parsed to determine their format (see ``body_shape``)."""
 MAX_TASK_PREFIX_BYTES = 4096
+MAX_CACHED_TABLE_BYTES = 4096
 MAX_TEXT_LENGTH = 200
 MAX_SHAPE_KEYS = 8
 MAX_SHAPE_KEY_CHARS = 40
@@ -65,29 +68,58 @@ class Cause(NamedTuple):
     @property
     def identity(self) -> str:
         """A hash of the cause that is stable across nodes and processes."""
-        # Stored operations select by this hash, so it must stay the same for causes without a task.
-        text = json.dumps(self if self.task else self[:-1], ensure_ascii=True).encode()
-        return blake2b(text, digest_size=8).hexdigest()
+        return _hash_cause(self)
+
+
+@lru_cache(maxsize=1024)
+def _hash_cause(cause: Cause) -> str:
+    # Stored operations select by this hash, so it must stay the same for causes without a task.
+    text = json.dumps(cause if cause.task else cause[:-1], ensure_ascii=True).encode()
+    return blake2b(text, digest_size=8).hexdigest()
 
 
 def cause_of(route: bytes, header: bytes, body: bytes) -> Cause:
     """Return the cause of a dead letter. The reason is empty if no death is recorded."""
-    return cause_from_headers(decode_properties(header).headers or {}, split_route(route)[1], body)
+    return classify(route, header, body)[0]
+
+
+def classify(route: bytes, header: bytes, body: bytes) -> tuple[Cause, str]:
+    """Return the cause of a dead letter, and its exception text with the numbers and IDs."""
+    table = b""
+    if (start := property_offset(header, HEADERS)) is not None:
+        table = header[start : start + 4 + int.from_bytes(header[start : start + 4])]
+    parse = _classify_table if len(table) <= MAX_CACHED_TABLE_BYTES else _classify_table.__wrapped__
+    cause, exception = parse(route, table)
+    return _add_shape(cause, body), exception
+
+
+@lru_cache(maxsize=256)
+def _classify_table(route: bytes, table: bytes) -> tuple[Cause, str]:
+    return _classify_headers(decode_table(table, 0, len(table))[0] if table else {}, split_route(route)[1])
 
 
 def cause_from_headers(headers: Mapping[str, object], key: str, body: bytes) -> Cause:
     """Like ``cause_of``, for a message with decoded ``headers`` and the routing key ``key``."""
+    return _add_shape(_classify_headers(headers, key)[0], body)
+
+
+def _classify_headers(headers: Mapping[str, object], key: str) -> tuple[Cause, str]:
     death = last_death(headers)
     details = cause_details(headers, key)
-    task = task_name(headers, b"") or task_name({}, _decompressed_prefix(body))
-    return Cause(
+    cause = Cause(
         death.reason if death is not None else "",
         death.queue if death is not None else "",
         _mask_variable_parts(details["routing_key"]),
         _mask_variable_parts(details["exception"]),
-        TASK_SHAPE if task else body_shape(body),
-        task,
+        "",
+        task_name(headers, b""),
     )
+    return cause, details["exception"][:MAX_TEXT_LENGTH]
+
+
+def _add_shape(cause: Cause, body: bytes) -> Cause:
+    task = cause.task or task_name({}, _decompressed_prefix(body))
+    return Cause(*cause[:4], TASK_SHAPE if task else body_shape(body), task)
 
 
 def _decompressed_prefix(body: bytes) -> bytes:
@@ -186,6 +218,11 @@ def _sanitize(text: str) -> str:
 
 
 def _mask_variable_parts(text: str) -> str:
+    return _mask_short_text(text[: 8 * MAX_TEXT_LENGTH])
+
+
+@lru_cache(maxsize=1024)
+def _mask_short_text(text: str) -> str:
     return _VARIABLE_PARTS.sub("#", _sanitize(text))[:MAX_TEXT_LENGTH]
 
 

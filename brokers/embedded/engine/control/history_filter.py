@@ -29,11 +29,6 @@ class HistoryFilter:
     def matches_all(self) -> bool:
         return not self.routing_key and not self.headers and not self.search
 
-    @property
-    def is_expensive(self) -> bool:
-        """True if matching can take more than linear time in the size of a message's routing key and headers."""
-        return bool(self.search) or "#." in self.routing_key
-
     @cached_property
     def _routing_key_trie(self) -> TopicTrie[int]:
         trie: TopicTrie[int] = TopicTrie()

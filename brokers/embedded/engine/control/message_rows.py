@@ -128,7 +128,7 @@ class Bucket:
 
 @dataclass(frozen=True, slots=True)
 class DeadLetterSummary:
-    """The most common dead-letter causes in a queue, computed from its ``counted`` oldest messages.
+    """The most common dead-letter causes in a queue, computed from its ``counted`` messages.
 
     ``end`` is the queue offset of the next message to arrive.
     """
@@ -143,6 +143,8 @@ class DeadLetterSummary:
     """Why the messages cannot be read or selected, or an empty string if they can."""
     remedy_policy: Mapping[str, Any] = field(default_factory=dict)
     """The policy keys that would make the messages readable. Empty if no policy helps."""
+    is_counting: bool = False
+    """True if a later call will cover more messages."""
 
 
 @dataclass(frozen=True, slots=True)

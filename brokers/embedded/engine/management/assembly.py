@@ -31,6 +31,7 @@ from brokers.embedded.engine.management.node_stats import Statistics, UsageMeter
 from brokers.embedded.engine.management.nodes import NodesApi
 from brokers.embedded.engine.management.overview import OverviewApi
 from brokers.embedded.engine.management.queue_stats import QueueRows
+from brokers.embedded.engine.management.reading.api import ReadingComponents
 from brokers.embedded.engine.management.redrive import RedriveApi
 from brokers.embedded.engine.management.replay import ReplayApi, RetentionLeaseApi
 from brokers.embedded.engine.management.rotation import RotationApi
@@ -89,6 +90,7 @@ class ManagementAssembly:
             lookup_secret=lambda hello: lookup_secret(hello) or machines.lookup_invitation_secret(hello),
         )
         attachments = AttachmentsApi(*layers, credentials)
+        reading = ReadingComponents()
         for api in (
             *(
                 self.api,
@@ -106,12 +108,12 @@ class ManagementAssembly:
             ArchiveLeaseApi(*layers),
             AuthenticationApi(*layers),
             BackupApi(*layers, view),
-            BrowseApi(*layers),
+            BrowseApi(*layers, reading),
             ClientDetailsApi(*layers, clients.ack_timeouts, client_rows),
             ClientsApi(*layers, client_rows),
             ConsoleHostApi(*layers),
-            DeadLetterSummaryApi(*layers),
-            DelayedApi(*layers, maintenance.delays),
+            DeadLetterSummaryApi(*layers, reading),
+            DelayedApi(*layers, reading, maintenance.delays),
             DiscoveryApi(cluster.metadata, cluster.local, cluster.peers, cluster.lease),
             ForcedRecoveryApi(*layers, maintenance.replica_store),
             HistoryApi(*layers),
@@ -121,8 +123,8 @@ class ManagementAssembly:
             MqttApi(*layers),
             NodeLogsApi(*layers),
             OverviewApi(*layers, clients.listener, view),
-            RedriveApi(*layers),
-            ReplayApi(*layers),
+            RedriveApi(*layers, reading),
+            ReplayApi(*layers, reading),
             RetentionLeaseApi(*layers),
             RotationApi(*layers, credentials, machines, self.control, attachments),
             SalvageApi(*layers, repairs),

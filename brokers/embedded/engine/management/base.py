@@ -66,14 +66,15 @@ class LeaderQueue(NamedTuple):
     leader: QueueLeader
 
 
-def _check_cursor(command: api.QueueCommand[Any], history: TermHistory) -> None:
+def check_cursor(name: str, cursor: str, history: TermHistory) -> None:
+    """Raise ControlError ``not-found`` if the positions of ``cursor`` may mean other messages by now."""
     try:
-        stored = TermHistory.from_cursor(command.cursor)
+        stored = TermHistory.from_cursor(cursor)
     except ValueError as error:
         raise bad_params(str(error)) from error
     if (shared_end := stored.shared_end(history)) < stored.end:
         raise not_found(
-            f"queue {command.name!r} was replaced or rolled back after the messages were selected, so the "
+            f"queue {name!r} was replaced or rolled back after the messages were selected, so the "
             f"positions from {shared_end} on may mean other messages; select the messages again"
         )
 
@@ -126,7 +127,7 @@ class ManagementApi(Component, Api):
             replica = self._queues.replicas.get(info.group)
             if replica is not None and replica.leader is not None:
                 if command.cursor:
-                    _check_cursor(command, replica.state.term_history)
+                    check_cursor(command.name, command.cursor, replica.state.term_history)
                 return command.encode_result(
                     await handler(command, LeaderQueue(info, replica, replica.leader))
                 )

@@ -3,38 +3,33 @@
 from __future__ import annotations
 
 import asyncio
-from collections import OrderedDict
 from dataclasses import replace
 from itertools import chain
+from operator import attrgetter
+from time import monotonic
 from typing import TYPE_CHECKING
 
 from brokers.embedded.engine.control import api
-from brokers.embedded.engine.control.dead_letter_causes import (
-    Cause,
-    cause_from_headers,
-    group_by_cause,
-    update_exceptions,
-)
 from brokers.embedded.engine.control.error_headers import ENCODED_MARKERS
 from brokers.embedded.engine.control.frameworks import error_queue_stem
 from brokers.embedded.engine.control.message_rows import DeadLetterQueue, DeadLetterSummary
-from brokers.embedded.engine.core.amqp.properties import decode_properties
-from brokers.embedded.engine.core.amqp.routes import split_route
 from brokers.embedded.engine.core.metadata.topology import CONSOLE_VHOST, DELAY_QUEUE
-from brokers.embedded.engine.core.queue_protocol.leader import QueueLeader
 from brokers.embedded.engine.core.routing.router import dead_letter_targets
-from brokers.embedded.engine.management.base import LeaderQueue, ManagementApi
-from brokers.embedded.engine.management.browse import BrowseSelection, scan
-from brokers.embedded.engine.management.history import StoredMessage
+from brokers.embedded.engine.management.base import LeaderQueue
+from brokers.embedded.engine.management.reading.api import ReadingApi, ReadingComponents
+from brokers.embedded.engine.management.reading.causes import CauseIndex
 from brokers.embedded.engine.node.layers import ClusterComponents, MessagingComponents
 from brokers.embedded.engine.node.pacing import Pacer
 
 if TYPE_CHECKING:
     from brokers.embedded.engine.node.queues.replicas import QueueReplica
 
-MAX_COUNTED_MESSAGES = 50_000
-"""Only this many of the oldest messages in a queue are counted by cause."""
-MAX_CACHED_COUNTERS = 4
+MAX_INDEX_BYTES = 32 << 20
+"""The memory of all cause indexes of a node. It covers about 10 million messages with ten causes."""
+MIN_BACKGROUND_MESSAGES = 5000
+"""Fewer new dead letters are counted only when a page asks for them."""
+COUNT_WAIT_S = 1.5
+"""The time for which a call waits for the count that it has started."""
 MAX_HEAD_READS = 500
 """Maximum number of queues whose oldest message is read per call. The others use cached results."""
 MAX_LISTED_SOURCES = 20
@@ -42,15 +37,16 @@ MAX_LISTED_SOURCES = 20
 _DEATH_MARKERS = (b"\x07x-deathA", *ENCODED_MARKERS)
 
 
-class DeadLetterSummaryApi(ManagementApi):
+class DeadLetterSummaryApi(ReadingApi):
     """Control API methods that find dead-letter queues and count their messages by cause.
 
     Results are cached, because an open console page requests them repeatedly.
     """
 
-    def __init__(self, cluster: ClusterComponents, messaging: MessagingComponents) -> None:
-        super().__init__(cluster, messaging)
-        self._cause_counters: OrderedDict[int, CauseCounter] = OrderedDict()
+    def __init__(
+        self, cluster: ClusterComponents, messaging: MessagingComponents, reading: ReadingComponents
+    ) -> None:
+        super().__init__(cluster, messaging, reading)
         self._heads: dict[int, tuple[int, bool]] = {}
 
     async def do_dead_letter_queues(self, command: api.ListDeadLetterQueues) -> api.DeadLetterQueues:
@@ -79,7 +75,8 @@ class DeadLetterSummaryApi(ManagementApi):
 
     async def do_dead_letter_heads(self, command: api.DeadLetterHeads) -> list[tuple[str, str]]:
         queue_keys: list[tuple[str, str]] = []
-        reads = 0
+        reads, pacer = 0, Pacer()
+        await self._prune_indexes()
         by_group = self._state.by_group
         for replica, leader in self._queues.leaders.all():
             info = by_group.get(replica.group)
@@ -91,78 +88,61 @@ class DeadLetterSummaryApi(ManagementApi):
             head = self._heads.get(replica.group)
             if (head is None or head[0] != first) and reads < MAX_HEAD_READS:
                 reads += 1
-                async for message in scan(replica, BrowseSelection(first, first + 1)):
-                    is_dead = any(marker in message.header for marker in _DEATH_MARKERS)
-                    head = self._heads[replica.group] = (first, is_dead)
+                entry, base, _ = state.locate(first)
+                _, header, _ = replica.read(entry).message(first - base)
+                head = self._heads[replica.group] = (
+                    first,
+                    any(marker in header for marker in _DEATH_MARKERS),
+                )
+                await pacer.pace()
             is_parking_lot = error_queue_stem(info.name) is not None and not leader.settlements.acked
             if (head is not None and head[1]) or (is_parking_lot and not leader.attachments.consumer_count):
                 queue_keys.append((info.vhost, info.name))
+                # Messages only pass through a queue with consumers, or one that delays retries.
+                is_accumulating = (
+                    not leader.attachments.consumer_count and not replica.message_counts.dead_lettered
+                )
+                if is_accumulating and state.messages >= MIN_BACKGROUND_MESSAGES and replica.leader is leader:
+                    index = self._index_of(replica)
+                    if state.next_position - index.end >= MIN_BACKGROUND_MESSAGES:
+                        index.start_update()
         return queue_keys
 
     async def do_dead_letter_groups(
         self, command: api.GroupDeadLetters, queue: LeaderQueue
     ) -> DeadLetterSummary:
-        group = queue.info.group
-        counter = self._cause_counters.get(group)
-        if counter is None or counter.leader is not queue.leader:
-            counter = self._cause_counters[group] = CauseCounter(queue.replica, queue.leader)
-        self._cause_counters.move_to_end(group)
-        while len(self._cause_counters) > MAX_CACHED_COUNTERS:
-            self._cause_counters.popitem(last=False)
-        await counter.refresh()
-        return counter.result()
+        index = self._index_of(queue.replica)
+        index.requested_at, running = monotonic(), index.task
+        update = index.start_update()
+        await asyncio.wait([update], timeout=COUNT_WAIT_S / 10 if update is running else COUNT_WAIT_S)
+        if update.done():
+            update.result()
+        return await index.summarize()
 
+    def _index_of(self, replica: QueueReplica) -> CauseIndex:
+        index = self._reading.cause_indexes.get(replica.group)
+        if index is None or index.leader is not replica.leader:
+            index = self._reading.cause_indexes[replica.group] = CauseIndex(
+                self._source(replica), self._make_room
+            )
+        return index
 
-class CauseCounter:
-    """Counts the messages of one dead-letter queue by cause. A refresh reads only the newly added messages."""
+    def _make_room(self, growing: CauseIndex) -> bool:
+        """Return whether an index may grow. One that a page shows displaces the others."""
+        indexes = self._reading.cause_indexes
+        while sum(index.memory_bytes for index in indexes.values()) >= MAX_INDEX_BYTES:
+            oldest = min(indexes.values(), key=attrgetter("requested_at"))
+            if oldest.is_watched or not growing.is_watched:
+                return False
+            del indexes[oldest.replica.group]
+        return indexes.get(growing.replica.group) is growing
 
-    def __init__(self, replica: QueueReplica, leader: QueueLeader) -> None:
-        self.leader = leader
-        self._replica = replica
-        self._lock = asyncio.Lock()
-        self._next_position = 0
-        self._settled_total = 0
-        self._labels: dict[int, tuple[Cause, int]] = {}
-        """The cause and the arrival time (ms) of each message, by position."""
-        self._causes: dict[Cause, Cause] = {}
-        self._exceptions: dict[Cause, str] = {}
-
-    async def refresh(self) -> None:
-        """Drop the messages that have left the queue, and classify the new ones."""
-        async with self._lock:
-            state = self._replica.state
-            if self._settled_total != state.settled_total:
-                self._settled_total = state.settled_total
-                await self._drop_settled()
-            if len(self._labels) >= MAX_COUNTED_MESSAGES:
-                return
-            async for message in scan(self._replica, BrowseSelection(self._next_position)):
-                self._record_cause(message)
-                if len(self._labels) >= MAX_COUNTED_MESSAGES:
-                    break
-
-    async def _drop_settled(self) -> None:
-        settled = self._replica.state.settled
-        for number, position in enumerate(tuple(self._labels)):
-            if position in settled:
-                del self._labels[position]
-            if number % 1000 == 999:
-                await asyncio.sleep(0)
-
-    def _record_cause(self, message: StoredMessage) -> None:
-        headers, key = decode_properties(message.header).headers or {}, split_route(message.route)[1]
-        cause = cause_from_headers(headers, key, message.body)
-        update_exceptions(self._exceptions, cause, headers)
-        cause = self._causes.setdefault(cause, cause)
-        self._labels[message.position] = (cause, message.stamp)
-        self._next_position = message.position + 1
-
-    def result(self) -> DeadLetterSummary:
-        """Return the message count of each dead-letter cause, largest first, and a histogram of arrival times."""
-        self._causes = {cause: cause for cause, _ in self._labels.values()}
-        self._exceptions = {cause: self._exceptions[cause] for cause in self._causes}
-        state = self._replica.state
-        return group_by_cause(self._labels, self._exceptions, state.messages, state.next_position)
+    async def _prune_indexes(self) -> None:
+        for group, index in tuple(self._reading.cause_indexes.items()):
+            if index.leader is not index.replica.leader or not index.replica.state.messages:
+                self._reading.cause_indexes.pop(group, None)
+            else:
+                await index.drop_settled()
 
 
 def _empty_row(vhost: str, name: str) -> DeadLetterQueue:

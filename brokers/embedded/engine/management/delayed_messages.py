@@ -8,24 +8,30 @@ from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.message_rows import DelayedSummary
 from brokers.embedded.engine.control.protocol import no_quorum
 from brokers.embedded.engine.core.metadata.topology import QueueInfo
-from brokers.embedded.engine.management.base import LeaderQueue, ManagementApi
-from brokers.embedded.engine.management.browse import BrowseSelection
+from brokers.embedded.engine.management.base import LeaderQueue
+from brokers.embedded.engine.management.reading.api import ReadingApi, ReadingComponents, selection_of
+from brokers.embedded.engine.management.reading.sinks import MessageBatch
 from brokers.embedded.engine.management.redrive import (
     BATCH_TIMEOUT_S,
     MAX_BATCH_MESSAGES,
     POLL_INTERVAL_S,
     check_leader,
-    collect_batch,
 )
 from brokers.embedded.engine.node.layers import ClusterComponents, MessagingComponents
 from brokers.embedded.engine.node.queues.delays import DelayReleaser, Delays
 
 
-class DelayedApi(ManagementApi):
+class DelayedApi(ReadingApi):
     """Control API methods for the messages that wait in delayed exchanges."""
 
-    def __init__(self, cluster: ClusterComponents, messaging: MessagingComponents, delays: Delays) -> None:
-        super().__init__(cluster, messaging)
+    def __init__(
+        self,
+        cluster: ClusterComponents,
+        messaging: MessagingComponents,
+        reading: ReadingComponents,
+        delays: Delays,
+    ) -> None:
+        super().__init__(cluster, messaging, reading)
         self._delays = delays
 
     async def do_waiting(self, command: api.CountWaiting, queue: LeaderQueue) -> DelayedSummary:
@@ -44,7 +50,8 @@ class DelayedApi(ManagementApi):
         info, replica, leader = queue
         releaser = self._releaser(info)
         count = min(command.count, MAX_BATCH_MESSAGES)
-        messages, next_position = await collect_batch(replica, BrowseSelection.parse(command), count)
+        scanner = self._scanner(queue, selection_of(command))
+        messages = (await scanner.fill(MessageBatch(count))).messages
         check_leader(replica, leader)
         positions = [message.position for message in messages]
         if command.discard:
@@ -60,7 +67,7 @@ class DelayedApi(ManagementApi):
             await asyncio.sleep(POLL_INTERVAL_S)
             check_leader(replica, leader)
         done = len(positions) - remaining
-        return {"next": next_position, "done": done, "left": len(messages) - done}
+        return {"next": scanner.next_position, "done": done, "left": len(messages) - done}
 
     def _releaser(self, info: QueueInfo) -> DelayReleaser:
         releaser = self._delays.releaser(info.group)

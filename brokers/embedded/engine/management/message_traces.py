@@ -1,17 +1,15 @@
 """Message traces: the events in the life of a message (delivered, requeued, acked, ...).
 
 They are reconstructed from *journals*: Raft log entries in which a queue's leader records a batch of such events.
-Journals are cached, so that paging through the history decodes each one once. Reading runs in time slices and
-stops after one second, in which case the result is marked incomplete.
 """
 
 from __future__ import annotations
 
-from collections import OrderedDict
-from collections.abc import AsyncIterator, Iterable, Mapping
+from bisect import bisect_left
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from time import perf_counter
-from typing import Final, Literal, NamedTuple
+from functools import partial
+from typing import TYPE_CHECKING, Final, Literal, NamedTuple
 
 from brokers.embedded.engine.control import message_rows
 from brokers.embedded.engine.control.message_outcomes import EVENT_NAMES, TERMINAL_EVENTS, UNKNOWN
@@ -21,18 +19,15 @@ from brokers.embedded.engine.core.queue.journal import (
     JournalRecord,
     MessageEvent,
     Receiver,
-    decode_journal,
 )
 from brokers.embedded.engine.core.queue.state import QueueState
 from brokers.embedded.engine.core.queue_protocol.recorder import RESOLUTION_MS, decode_identity
-from brokers.embedded.engine.node.pacing import Pacer
-from brokers.embedded.engine.node.queues.replicas import QueueReplica
+from brokers.embedded.engine.management.reading import masks
+from brokers.embedded.engine.management.reading.jobs import SELECTED
 
-MAX_CACHED_JOURNALS: Final = 64
-"""Maximum number of decoded journals in the cache, across all queues."""
-RECORD_BYTES: Final = 250
-"""The memory of a decoded journal record."""
-READ_TIME_LIMIT_S: Final = 1.0
+if TYPE_CHECKING:
+    from brokers.embedded.engine.node.queues.replicas import QueueReplica
+
 MAX_STEPS: Final = 1000
 """Maximum number of events per message. Beyond that, the first and the last ones are retained."""
 
@@ -54,14 +49,14 @@ class TraceStep(NamedTuple):
 
 
 class MessageTraces:
-    """The event histories of the messages at positions [first, end).
+    """The event histories of the messages at the ascending ``positions``.
 
     ``complete`` is false if any event is missing.
     """
 
-    def __init__(self, first: int, end: int) -> None:
-        self.first = first
-        self.end = end
+    def __init__(self, positions: Sequence[int]) -> None:
+        self._positions = positions
+        self.first, self.end = positions[0], positions[-1] + 1
         self.complete = True
         self._steps: dict[int, list[TraceStep]] = {}
 
@@ -75,15 +70,85 @@ class MessageTraces:
             self.complete = False
         new_steps: dict[int, list[TraceStep]] = {}
         for record in journal.records:
-            for position in record.positions_in(self.first, self.end):
-                new_steps.setdefault(position, []).append(_step(journal, record))
+            low = bisect_left(self._positions, record.first)
+            high = bisect_left(self._positions, record.first + record.size * record.stride, low)
+            for position in self._positions[low:high]:
+                if (position - record.first) % record.stride == 0:
+                    new_steps.setdefault(position, []).append(_step(journal, record))
         for position, steps in new_steps.items():
             trace = self._steps.setdefault(position, [])
             held = bool(trace) and trace[-1].event in _ACQUIRE_EVENTS
             trace.extend(clamp_times(order_steps(steps, held=held), trace[-1].at if trace else 0))
-            if len(trace) > MAX_STEPS:
-                del trace[MAX_STEPS // 2 : -MAX_STEPS // 2]
-                self.complete = False
+            self._limit(trace)
+
+    def add_older(self, journals: Iterable[Journal]) -> None:
+        newer, self._steps = self._steps, {}
+        for journal in journals:
+            self.add(journal)
+        for position, steps in newer.items():
+            trace = self._steps.setdefault(position, [])
+            trace += steps
+            self._limit(trace)
+
+    def _limit(self, trace: list[TraceStep]) -> None:
+        if len(trace) > MAX_STEPS:
+            del trace[MAX_STEPS // 2 : -MAX_STEPS // 2]
+            self.complete = False
+
+
+class OutcomeLabels:
+    """The result of ``trace_end`` for each position in [first, end), computed for whole ranges of messages.
+
+    Events after the time ``until`` (ms) select no message. ``received`` is the mask of the messages delivered to
+    a consumer whose identity contains the lowercase ``consumer``.
+    """
+
+    _TOO_LATE: Final = 255
+
+    def __init__(
+        self, first: int, end: int, until: float, consumer: str, node_names: Mapping[int, str]
+    ) -> None:
+        self.first, self.end, self.complete = first, end, True
+        self.received = bytearray(end - first if consumer else 0)
+        self._until, self._consumer, self._node_names = until, consumer, node_names
+        self._events = bytes(end - first)
+        """The last final event of each message, or 0."""
+
+    def select(self, outcomes: Collection[str]) -> bytes:
+        """Return the mask of the messages with one of the ``outcomes``, if they have left the queue."""
+        names = {0: UNKNOWN} | {int(event): EVENT_NAMES[event] for event in TERMINAL_EVENTS}
+        return masks.select(self._events, {label for label, name in names.items() if name in outcomes})
+
+    def add_older(self, journals: Iterable[Journal]) -> None:
+        events = bytearray(self.end - self.first)
+        for journal in journals:
+            receivers = dict(enumerate(map(self._describe, journal.receivers)))
+            for record in sorted(journal.records, key=partial(_final_order, journal)):
+                if not (positions := record.positions_in(self.first, self.end)):
+                    continue
+                part = slice(positions.start - self.first, positions.stop - self.first, positions.step)
+                is_selected, auto_ack = receivers.get(record.receiver, (False, False))
+                is_late = journal.event_time(record) > self._until
+                event = MessageEvent.ACKED if auto_ack and record.event in _DELIVERIES else record.event
+                if event in TERMINAL_EVENTS:
+                    events[part] = bytes([self._TOO_LATE if is_late else event]) * len(positions)
+                if is_selected and record.event in _ACQUIRE_EVENTS and not is_late:
+                    self.received[part] = bytes([SELECTED]) * len(positions)
+        self._events = masks.unite(self._events, masks.intersect(events, masks.select(self._events, {0})))
+
+    def _describe(self, receiver: Receiver) -> tuple[bool, bool]:
+        """Return whether a consumer matches the filter, and whether its deliveries count as acknowledged."""
+        identity = decode_identity(receiver[1])
+        texts = self._node_names.get(receiver[0], f"node{receiver[0]}"), *(identity or ())[:4]
+        is_selected = bool(self._consumer) and any(self._consumer in text.lower() for text in texts)
+        return is_selected, identity is not None and identity.auto_ack
+
+
+def _final_order(journal: Journal, record: JournalRecord) -> tuple[int, int]:
+    """Return the key that sorts a message's final events as ``order_steps`` does."""
+    return journal.event_time(
+        record
+    ) // RESOLUTION_MS, -1 if record.event is MessageEvent.REJECTED else record.event
 
 
 def _step(journal: Journal, record: JournalRecord) -> TraceStep:
@@ -134,69 +199,6 @@ def clamp_times(steps: list[TraceStep], since: int) -> list[TraceStep]:
     return clamped
 
 
-class TraceReader:
-    """Builds message traces from the journals (log entries that record message events) of a node's queues."""
-
-    def __init__(self) -> None:
-        self._cache: OrderedDict[tuple[int, int], Journal] = OrderedDict()
-
-    async def read(
-        self, replica: QueueReplica, first: int, end: int, deadline: float | None = None
-    ) -> MessageTraces:
-        """Return the traces of the messages at positions [first, end), including events that are not yet logged.
-
-        Reading from the log stops at ``deadline`` (``perf_counter``).
-        """
-        traces = MessageTraces(first, end)
-        async for journal in self._journals(replica, traces, deadline or perf_counter() + READ_TIME_LIMIT_S):
-            traces.add(journal)
-        if replica.leader is not None:
-            for journal in replica.leader.recorder.pending(replica.clock()):
-                traces.add(journal)
-        return traces
-
-    async def _journals(
-        self, replica: QueueReplica, traces: MessageTraces, deadline: float
-    ) -> AsyncIterator[Journal]:
-        pacer = Pacer()
-        for index_range in replica.state.journals.find_ranges(traces.first, traces.end):
-            journals: list[Journal] = []
-            at = index_range.last
-            while at >= index_range.first and at:
-                journal = self._journal(replica, at)
-                if journal is None or perf_counter() > deadline:
-                    traces.complete = False
-                    break
-                journals.append(journal)
-                at = journal.previous
-                await pacer.pace()
-            for journal in reversed(journals):
-                yield journal
-
-    def _journal(self, replica: QueueReplica, index: int) -> Journal | None:
-        key = (replica.group, index)
-        journal = self._cache.get(key)
-        if journal is None:
-            payload = replica.journal(index)
-            if payload is None:
-                return None
-            journal = self._cache[key] = decode_journal(payload)
-            if len(self._cache) > MAX_CACHED_JOURNALS:
-                self._cache.popitem(last=False)
-            records = sum(len(cached.records) for cached in self._cache.values())
-            replica.pool.account(self._cache.clear, records * RECORD_BYTES)
-        else:
-            self._cache.move_to_end(key)
-        return journal
-
-
-def receivers(steps: Iterable[TraceStep]) -> list[Receiver]:
-    """Return the distinct consumers that received a message, in order."""
-    return list(
-        dict.fromkeys(step.by for step in steps if step.by is not None and step.event in _ACQUIRE_EVENTS)
-    )
-
-
 MAX_DISPLAYED_STEPS: Final = 200
 """Maximum number of steps returned per message. Beyond that, the first and the last ones are returned."""
 
@@ -227,8 +229,9 @@ def trace_end(steps: list[TraceStep]) -> TraceEnd:
             if step.event is MessageEvent.DEAD_LETTERED and last is not None:
                 reason = EVENT_NAMES[last.event]
             last = step
-    if last is None:
-        return _settled_by_delivery(steps)
+    after_last = steps if last is None else steps[len(steps) - steps[::-1].index(last) :]
+    if (by_delivery := _settled_by_delivery(after_last)).outcome != UNKNOWN or last is None:
+        return by_delivery
     return TraceEnd(EVENT_NAMES[last.event], reason, last.at, last.by)
 
 
@@ -256,6 +259,13 @@ class MessageOutcomes:
     def _holder(self, position: int) -> Receiver | None:
         return None if self._dispatcher is None else self._dispatcher.find_holder(position)
 
+    def state(self, position: int) -> Literal["settled", "dying", "unacked", "ready"]:
+        if position in self._state.settled:
+            return "settled"
+        if position in self._state.dying:
+            return "dying"
+        return "unacked" if self._dispatcher is not None and position in self._dispatcher.held else "ready"
+
     def describe(self, position: int, published: int, steps: list[TraceStep]) -> Message:
         """Return the state, outcome and trace of a message that was ``published`` at that time (ms)."""
         steps = clamp_times(steps, published)
@@ -282,9 +292,7 @@ class MessageOutcomes:
                 "settled_by": self.describe_receiver(end.by),
             }
             return row
-        present: Literal["dying", "unacked", "ready"] = (
-            "dying" if position in state.dying else "unacked" if holder is not None else "ready"
-        )
+        present = self.state(position)
         row |= {
             "state": present,
             "outcome": present,
@@ -294,27 +302,6 @@ class MessageOutcomes:
             "redelivered": returned is not None or position < state.redelivered_below,
         }
         return row
-
-    def outcome(self, position: int, steps: list[TraceStep]) -> str:
-        """Return the current state or the final outcome of a message, one of ``OUTCOMES``."""
-        if position in self._state.settled:
-            return trace_end(steps).outcome
-        if position in self._state.dying:
-            return "dying"
-        return "unacked" if self._holder(position) is not None else "ready"
-
-    def was_delivered_to(self, position: int, steps: list[TraceStep], pattern: str) -> bool:
-        """Return whether a consumer whose identity contains ``pattern`` (lowercase) received the message."""
-        consumers = receivers(steps)
-        holder = self._holder(position)
-        if holder is not None:
-            consumers.append(holder)
-        return any(pattern in text for receiver in consumers for text in self._searchable_fields(receiver))
-
-    def _searchable_fields(self, receiver: Receiver) -> list[str]:
-        identity = decode_identity(receiver[1])
-        texts = [self._name(receiver[0])] if identity is None else [self._name(receiver[0]), *identity[:4]]
-        return [text.lower() for text in texts]
 
     def describe_receiver(self, receiver: Receiver | None) -> message_rows.Receiver | None:
         return None if receiver is None else describe_consumer(self._name(receiver[0]), receiver[1])

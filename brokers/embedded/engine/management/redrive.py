@@ -12,12 +12,12 @@ import asyncio
 from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from time import perf_counter
 from typing import TYPE_CHECKING
 
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.dead_letter_causes import last_death
 from brokers.embedded.engine.control.message_rows import Message
+from brokers.embedded.engine.control.message_selection import MessageSelection
 from brokers.embedded.engine.control.protocol import (
     ControlError,
     bad_params,
@@ -36,7 +36,6 @@ from brokers.embedded.engine.control.text_codes import TextCode, code_fields, co
 from brokers.embedded.engine.core.amqp.errors import WorkLimitExceeded
 from brokers.embedded.engine.core.amqp.properties import decode_properties
 from brokers.embedded.engine.core.amqp.routes import join_route, split_route
-from brokers.embedded.engine.core.amqp.table import encode_field
 from brokers.embedded.engine.core.metadata.topology import DEFAULT_EXCHANGE, DELAY_QUEUE, QueueInfo
 from brokers.embedded.engine.core.queue.consumers import ConsumerState
 from brokers.embedded.engine.core.queue.entries import SettleOutcome
@@ -46,15 +45,12 @@ from brokers.embedded.engine.core.queue_protocol.leader import QueueLeader
 from brokers.embedded.engine.core.routing.consistent_hash import MessageHeaders
 from brokers.embedded.engine.core.routing.router import dead_letter_targets
 from brokers.embedded.engine.core.routing.router import route as find_queues
-from brokers.embedded.engine.management.base import LeaderQueue, ManagementApi
-from brokers.embedded.engine.management.browse import (
-    MAX_SCANNED_MESSAGES,
-    BrowseSelection,
-    is_search_over,
-    scan,
-)
-from brokers.embedded.engine.management.history import StoredMessage, position_at
+from brokers.embedded.engine.management.base import LeaderQueue
+from brokers.embedded.engine.management.history import position_at
 from brokers.embedded.engine.management.publisher import ConfirmedPublisher
+from brokers.embedded.engine.management.reading.api import ReadingApi, ReadingComponents, selection_of
+from brokers.embedded.engine.management.reading.scanner import Scanner
+from brokers.embedded.engine.management.reading.sinks import MessageBatch, Sink, StoredMessage
 from brokers.embedded.engine.node.cluster.rpc import check_exists
 from brokers.embedded.engine.node.layers import ClusterComponents, MessagingComponents
 from brokers.embedded.engine.node.pacing import Pacer
@@ -63,8 +59,6 @@ if TYPE_CHECKING:
     from brokers.embedded.engine.node.queues.replicas import QueueReplica
 
 MAX_BATCH_MESSAGES = 2000
-MAX_BATCH_BYTES = 4 << 20
-"""Approximate limit of the total body size of a batch."""
 BATCH_TIMEOUT_S = 4.0
 """The time that a call waits for its batch. The caller can then repeat the call."""
 POLL_INTERVAL_S = 0.002
@@ -83,18 +77,20 @@ class RedriveBatch:
     task: asyncio.Task[api.Batch] = field(init=False)
 
 
-class RedriveApi(ManagementApi):
+class RedriveApi(ReadingApi):
     """Redrive methods. They run on the leader, because only the leader can reserve messages."""
 
-    def __init__(self, cluster: ClusterComponents, messaging: MessagingComponents) -> None:
-        super().__init__(cluster, messaging)
+    def __init__(
+        self, cluster: ClusterComponents, messaging: MessagingComponents, reading: ReadingComponents
+    ) -> None:
+        super().__init__(cluster, messaging, reading)
         self._batches: dict[int, RedriveBatch] = {}
         """The latest batch of each queue that this node leads."""
         self._reservations = 0
 
     async def do_redrive(self, command: api.Redrive, queue: LeaderQueue) -> api.Batch:
         check_exists(self._vhost(command.vhost), queue=command.to_queue, exchange=command.exchange or None)
-        if command.edit is not None and len(command.positions or ()) != 1:
+        if command.edit is not None and len(selection_of(command).positions or ()) != 1:
             raise bad_params("only a single message can be edited; specify exactly one position")
         return await self._run_batch(command, queue)
 
@@ -103,8 +99,13 @@ class RedriveApi(ManagementApi):
 
     async def do_count_returned(self, command: api.CountReturned, queue: LeaderQueue) -> api.Returned:
         first = command.first if command.first >= 0 else position_at(queue.replica, command.since)
-        count, watched = await _count_returned(queue.replica, first, command.run)
+        count, watched = await self._count_returned(queue, first, command.run)
         return {"returned": count, "watched": watched}
+
+    async def _count_returned(self, queue: LeaderQueue, first: int, run: str) -> tuple[int, int]:
+        """Count the messages from position ``first`` on with the redrive ID ``run``. Also return where it ended."""
+        scanner = self._scanner(queue, MessageSelection(first=first, headers={REDRIVE_ID_HEADER: run}))
+        return (await scanner.fill(Sink())).count, max(first, scanner.first)
 
     async def _run_batch(self, command: api.Discard, queue: LeaderQueue) -> api.Batch:
         info, replica, leader = queue
@@ -113,7 +114,7 @@ class RedriveApi(ManagementApi):
                 "the messages of a delayed exchange cannot be redriven; use the control call 'release_delayed' to "
                 "release them"
             )
-        selection = BrowseSelection.parse(command)
+        scanner = self._scanner(queue, selection_of(command))
         batch = self._batches.get(info.group)
         if batch is not None and batch.leader is not leader:
             batch = None
@@ -122,7 +123,7 @@ class RedriveApi(ManagementApi):
                 raise too_busy(f"another redrive of queue {info.name!r} is in progress; try again shortly")
             count = min(command.count, MAX_BATCH_MESSAGES)
             batch = RedriveBatch(command, leader)
-            work = self._process(batch, info, replica, selection, count)
+            work = self._process(batch, info, replica, scanner, count)
             batch.task = asyncio.get_running_loop().create_task(work)
             self._batches[info.group] = batch
         done, _ = await asyncio.wait([batch.task], timeout=BATCH_TIMEOUT_S)
@@ -137,7 +138,9 @@ class RedriveApi(ManagementApi):
             del self._batches[info.group]
             raise
         if command.watch >= 0:
-            result["returned"], result["watched"] = await _count_returned(replica, command.watch, command.run)
+            result["returned"], result["watched"] = await self._count_returned(
+                queue, command.watch, command.run
+            )
         return result
 
     # -- batches --------------------------------------------------------------------------------------
@@ -147,10 +150,10 @@ class RedriveApi(ManagementApi):
         batch: RedriveBatch,
         info: QueueInfo,
         replica: QueueReplica,
-        selection: BrowseSelection,
+        scanner: Scanner,
         count: int,
     ) -> api.Batch:
-        messages, next_position = await collect_batch(replica, selection, count)
+        messages = (await scanner.fill(MessageBatch(count))).messages
         self._reservations += 1
         key = (self._local.me.id, -self._reservations)
         leader, redrive = batch.leader, batch.command if isinstance(batch.command, api.Redrive) else None
@@ -174,7 +177,7 @@ class RedriveApi(ManagementApi):
                 leader.dispatcher.detach(key)
                 self._queues.leaders.schedule(replica)
         return {
-            "next": next_position,
+            "next": scanner.next_position,
             "done": len(done),
             "kept": {reason: number for reason, number in skipped.items() if number},
             "kept_codes": {reason: code_fields(reason) for reason in +skipped},
@@ -338,43 +341,3 @@ def check_leader(replica: QueueReplica, leader: QueueLeader) -> None:
         raise outcome_unknown(
             "the queue's leader has changed; the operation in progress may or may not have taken effect"
         )
-
-
-async def collect_batch(
-    replica: QueueReplica, selection: BrowseSelection, count: int
-) -> tuple[list[StoredMessage], int | None]:
-    """Return the next selected messages, and the position to continue from, or None at the end."""
-    messages: list[StoredMessage] = []
-    size = scanned = 0
-    started_at = perf_counter()
-    async for message in scan(replica, selection):
-        scanned += 1
-        is_out_of_time = is_search_over(selection, scanned, started_at)
-        if (
-            len(messages) >= count
-            or size >= MAX_BATCH_BYTES
-            or scanned > MAX_SCANNED_MESSAGES
-            or is_out_of_time
-        ):
-            return messages, message.position
-        if await selection.matches(message):
-            messages.append(message)
-            size += len(message.body)
-    return messages, None
-
-
-async def _count_returned(replica: QueueReplica, first: int, run: str) -> tuple[int, int]:
-    """Count the messages from position ``first`` on that carry the redrive ID ``run``.
-
-    Return the count and the position reached.
-    """
-    mark = encode_field(REDRIVE_ID_HEADER, run)
-    count = scanned = 0
-    position = first
-    async for message in scan(replica, BrowseSelection(first)):
-        scanned += 1
-        if scanned > MAX_SCANNED_MESSAGES:
-            break
-        count += mark in message.header
-        position = message.position + 1
-    return count, position

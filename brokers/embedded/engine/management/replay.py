@@ -10,16 +10,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections import Counter
-from dataclasses import dataclass, field
+from dataclasses import dataclass, replace
 from functools import partial
-from time import perf_counter
 from typing import Any, Final, Literal
 
 from brokers.embedded.engine.control import api
-from brokers.embedded.engine.control.history_filter import HistoryFilter
-from brokers.embedded.engine.control.message_codec import message_to_json, parse_search
-from brokers.embedded.engine.control.message_rows import Message, Replay
+from brokers.embedded.engine.control.message_rows import Replay
+from brokers.embedded.engine.control.message_selection import MessageSelection
 from brokers.embedded.engine.control.protocol import (
     ControlError,
     bad_params,
@@ -29,27 +26,28 @@ from brokers.embedded.engine.control.protocol import (
 )
 from brokers.embedded.engine.control.republishing import REPLAYED_FROM, readdress_to_queue
 from brokers.embedded.engine.core.amqp.errors import WorkLimitExceeded
-from brokers.embedded.engine.core.amqp.properties import property_offset
 from brokers.embedded.engine.core.amqp.routes import join_route, split_route
 from brokers.embedded.engine.core.amqp.table import Timestamp, encode_field
 from brokers.embedded.engine.core.messages.dead_lettering import mark_republished, rewrite_header
+from brokers.embedded.engine.core.messages.searchable_body import SearchGap
 from brokers.embedded.engine.core.metadata.topology import DEFAULT_EXCHANGE, QueueInfo
 from brokers.embedded.engine.core.metadata.vhost import VHost
 from brokers.embedded.engine.core.mqtt.messages import EXPIRES_AT_HEADER
 from brokers.embedded.engine.core.mqtt.topics import RETAINED_QUEUE
-from brokers.embedded.engine.core.queue.deduplication import DEDUPLICATION_HEADER, DEDUPLICATION_HEADERS
+from brokers.embedded.engine.core.queue.deduplication import DEDUPLICATION_HEADERS
 from brokers.embedded.engine.core.queue.forwarding import StoredCopies
-from brokers.embedded.engine.core.queue.priorities import PRIORITY_FLAG
 from brokers.embedded.engine.core.routing.consistent_hash import lazy_headers
 from brokers.embedded.engine.core.routing.router import route as find_queues
 from brokers.embedded.engine.management.base import Component, LeaderQueue, ManagementApi
+from brokers.embedded.engine.management.browse import summarize
 from brokers.embedded.engine.management.history import (
-    HistoryScan,
-    StoredMessage,
     oldest_position,
     position_at,
 )
 from brokers.embedded.engine.management.publisher import ConfirmedPublisher
+from brokers.embedded.engine.management.reading.api import ReadingApi, ReadingComponents
+from brokers.embedded.engine.management.reading.scanner import Scanner
+from brokers.embedded.engine.management.reading.sinks import MessageBatch, Rows, StoredMessage, Totals
 from brokers.embedded.engine.node.cluster.rpc import RpcDispatcher, check_exists
 from brokers.embedded.engine.node.layers import ClusterComponents, MessagingComponents
 from brokers.embedded.engine.node.pacing import Pacer
@@ -97,6 +95,8 @@ UNPOLLED_TIMEOUT_S = 60.0
 POLL_INTERVAL_S = 0.25
 """Interval between checks of whether publishing is still blocked."""
 
+READ_BATCH_MESSAGES = 2000
+
 JobState = Literal["running", "done", "failed", "cancelled"]
 
 _log = logging.getLogger(__name__)
@@ -137,17 +137,16 @@ class ReplayJob(Component):
         job_id: str,
         source: QueueInfo,
         replica: QueueReplica,
-        selection: tuple[int, int, HistoryFilter],
+        scanner: Scanner,
         destination: Destination,
         rate: float,
         stopped: ReplayJob | None,
     ) -> None:
-        """Create a job. ``selection`` is (first position, end position, filter). ``rate`` is per second, or 0.
+        """Create a job. ``rate`` is per second, or 0.
 
         A job that resumes a ``stopped`` one omits the copies which that one has stored beyond its cursor.
         """
         super().__init__(cluster, messaging)
-        first, end, criteria = selection
         self.id = job_id
         self.state: JobState = "running"
         self.error = ""
@@ -157,8 +156,9 @@ class ReplayJob(Component):
         self.ended_at = 0.0
         self._source = source
         self._replica = replica
-        self._scan = HistoryScan(replica, first, end, criteria)
-        self._read_position = first
+        self._scan = scanner
+        self._end_position = scanner.end
+        self._read_position = scanner.first
         """All messages before this position have been published or skipped. Some may be unconfirmed."""
         self._destination = destination
         self._rate = rate
@@ -188,10 +188,10 @@ class ReplayJob(Component):
             node=self._local.me.name,
             state=self.state,
             cursor=self.cursor,
-            end=self._scan.end,
+            end=self._end_position,
             published=self._publisher.confirmed,
             unroutable=self.unroutable,
-            gone=self._scan.gone,
+            gone=self._scan.gaps[SearchGap.REMOVED] + self._scan.gaps[SearchGap.DAMAGED],
             waiting=self.waiting,
             error=self.error,
         )
@@ -215,6 +215,8 @@ class ReplayJob(Component):
             await self._publisher.drain()
         except LookupError as error:
             self._fail(str(error.args[0]))
+        except ControlError as error:
+            self._fail(error.text)
         except WorkLimitExceeded as error:
             self._fail(f"cannot replay the message at position {self._read_position}: {error.text}")
         except Exception:
@@ -258,7 +260,8 @@ class ReplayJob(Component):
         started_at = self._scheduler.now()
         sent = 0
         pacer = Pacer()
-        async for messages in self._scan.entries():
+        while not self._scan.is_done:
+            messages = (await self._scan.fill(MessageBatch(READ_BATCH_MESSAGES), 0)).messages
             for message in messages:
                 self._read_position = message.position
                 await pacer.pace()
@@ -271,13 +274,13 @@ class ReplayJob(Component):
                 self._read_position = message.position + 1
             if self._should_stop:
                 return
-            self._read_position = self._scan.position
+            self._read_position = self._scan.first
             if self._queues.replicas.get(self._replica.group) is not self._replica:
                 raise LookupError(
                     "the queue was deleted, or its replica was removed from this node; resume the "
                     "replay if the queue still exists"
                 )
-        self._read_position = self._scan.end
+        self._read_position = self._end_position
 
     @property
     def _should_stop(self) -> bool:
@@ -334,59 +337,52 @@ class ReplayJob(Component):
         self.state, self.waiting, self.ended_at = state, "", self._scheduler.now()
 
 
-PLAN_TIME_LIMIT_S = 1.5
-"""Time limit of one planning call. The caller continues from the returned position."""
 MAX_PREVIEW = 100
-MAX_SUMMARY_KEYS = 1000
-"""Maximum number of distinct routing keys in one response, which bounds its size."""
 MAX_FINISHED_JOBS = 200
 """Number of finished jobs whose status can still be requested."""
 CANCEL_TIMEOUT_S = 4.0
 """The time that a canceled job waits for the confirms of its in-flight messages."""
 
 
-class ReplayApi(ManagementApi):
+class ReplayApi(ReadingApi):
     """Replay methods. A job starts on the queue's leader, and stays on that node if the leader changes."""
 
-    def __init__(self, cluster: ClusterComponents, messaging: MessagingComponents) -> None:
-        super().__init__(cluster, messaging)
+    def __init__(
+        self, cluster: ClusterComponents, messaging: MessagingComponents, reading: ReadingComponents
+    ) -> None:
+        super().__init__(cluster, messaging, reading)
         self._new_job = partial(ReplayJob, cluster, messaging)
         self._jobs: dict[str, ReplayJob] = {}
 
     # -- methods --------------------------------------------------------------------------------------
 
     async def do_replay_plan(self, command: api.PlanReplay, queue: LeaderQueue) -> api.ReplayPlan:
-        criteria = _filter(command)
         if command.to_queue is not None or command.to_exchange is not None:
             self._destination(command)
         replica = queue.replica
         first, end = _range(replica, command)
-        begin = max(first, command.resume_at)
-        preview = min(command.preview, MAX_PREVIEW)
-        gaps: dict[int, str] = {}
-        summary, reads_all = _Summary(), command.inspect or not criteria.matches_all
-        history = HistoryScan(replica, begin, end, criteria, gaps)
-        previews = await _scan(history, summary, preview, reads_all=reads_all)
-        count, size, at = summary.inspected, summary.bytes, history.position
-        if not reads_all:
-            # Positions are dense, so the remaining messages can be counted without reading them.
-            count, at = end - max(begin, oldest_position(replica.state)), end
-            size = round(size * count / max(summary.inspected, 1))
+        selection = _selection_of(command, max(first, command.resume_at), end)
+        scanner = self._scanner(queue, selection)
+        totals = await scanner.fill(Totals())
+        preview = Rows(
+            min(command.preview, totals.count, MAX_PREVIEW), max_body_bytes=api.DEFAULT_PREVIEW_BYTES
+        )
+        if preview.limit:
+            preview = await self._scanner(queue, selection).fill(preview)
         return {
             "oldest": oldest_position(replica.state),
             "first": first,
             "end": end,
-            "counted_to": at,
-            "count": count,
-            "bytes": size,
-            "messages": previews,
-            "search_gaps": Counter(gaps.values()),
-            "summary": summary.as_json(),
+            "counted_to": end if scanner.is_done else scanner.first,
+            "count": totals.count,
+            "bytes": totals.body_bytes,
+            "messages": preview.rows,
+            "search_gaps": +scanner.gaps,
+            "summary": summarize(totals),
         }
 
     async def do_replay_start(self, command: api.StartReplay, queue: LeaderQueue) -> Replay:
         info, replica, _ = queue
-        criteria = _filter(command)
         job_id = command.id
         destination = self._destination(command)
         rate = command.rate
@@ -400,10 +396,11 @@ class ReplayApi(ManagementApi):
                 f"'end' is {end}, but queue {info.name!r} has received only "
                 f"{replica.state.next_position} messages"
             )
+        scanner = self._scanner(queue, _selection_of(command, first, end))
+        if command.selection is None or not command.selection.snapshot:
+            scanner.first = scanner.expected_from = min(_selection_of(command, first, end).first, scanner.end)
         self._prune_finished_jobs()
-        job = self._jobs[job_id] = self._new_job(
-            job_id, info, replica, (first, end, criteria), destination, rate, stopped
-        )
+        job = self._jobs[job_id] = self._new_job(job_id, info, replica, scanner, destination, rate, stopped)
         return job.report()
 
     async def do_replay_status(self, command: api.GetReplayStatus) -> Replay:
@@ -447,55 +444,15 @@ class ReplayApi(ManagementApi):
             del self._jobs[job.id]
 
 
-@dataclass(slots=True)
-class _Summary:
-    """The routing keys, sizes and priorities of the messages that were read to preview a replay."""
-
-    inspected: int = 0
-    bytes: int = 0
-    counts: Counter[str] = field(default_factory=Counter)
-    sizes: Counter[str] = field(default_factory=Counter)
-    priorities: set[int] = field(default_factory=set)
-    has_deduplication_header: bool = False
-
-    def add(self, message: StoredMessage) -> None:
-        self.inspected += 1
-        self.bytes += len(message.body)
-        key = split_route(message.route)[1].encode("utf-8", "surrogateescape").decode("utf-8", "replace")
-        if key in self.counts or len(self.counts) < MAX_SUMMARY_KEYS:
-            self.counts[key] += 1
-            self.sizes[key] += len(message.body)
-        # Decoding every header would keep the node's event loop busy for much longer.
-        place = property_offset(message.header, PRIORITY_FLAG)
-        self.priorities.add(0 if place is None else message.header[place])
-        self.has_deduplication_header |= DEDUPLICATION_HEADER.encode() in message.header
-
-    def as_json(self) -> api.ReplaySummary:
-        return {
-            "inspected": self.inspected,
-            "counts": self.counts,
-            "sizes": self.sizes,
-            "priorities": sorted(self.priorities),
-            "has_deduplication_header": self.has_deduplication_header,
-        }
-
-
-async def _scan(history: HistoryScan, summary: _Summary, preview: int, *, reads_all: bool) -> list[Message]:
-    """Add messages to ``summary`` for up to ``PLAN_TIME_LIMIT_S``, and return the first ``preview`` messages."""
-    previews: list[Message] = []
-    started_at = perf_counter()
-    async for messages in history.entries():
-        for message in messages:
-            summary.add(message)
-        previews += [_preview(message) for message in messages[: preview - len(previews)]]
-        if perf_counter() - started_at > PLAN_TIME_LIMIT_S or (not reads_all and len(previews) >= preview):
-            break
-    return previews
-
-
-def _preview(message: StoredMessage) -> Message:
-    row = message_to_json(message.route, message.header, message.body, api.DEFAULT_PREVIEW_BYTES)
-    return {**row, "position": message.position, "at": message.stamp / 1000}
+def _selection_of(command: api.ReplayRequest[Any], first: int, end: int) -> MessageSelection:
+    selection = command.selection or MessageSelection(
+        history=True, routing_key=command.match_key, headers=command.match_headers, search=command.search
+    )
+    return replace(
+        selection,
+        first=max(first, selection.first),
+        end=end if selection.end is None else min(end, selection.end),
+    )
 
 
 def _range(replica: QueueReplica, command: api.PlanReplay) -> tuple[int, int]:
@@ -509,7 +466,3 @@ def _range(replica: QueueReplica, command: api.PlanReplay) -> tuple[int, int]:
         end = min(end, position_at(replica, command.until))
     first = max(low, min(first, high))
     return first, max(first, min(end, high))
-
-
-def _filter(command: api.ReplayRequest[Any]) -> HistoryFilter:
-    return HistoryFilter(command.match_key, command.match_headers, parse_search(command.search))

@@ -27,9 +27,9 @@ from brokers.embedded.engine.storage.reclaim import Reclaimer
 from brokers.embedded.engine.storage.recovery import build_image, recover, restore_essential_records
 from brokers.embedded.engine.storage.repair import Repairer
 from brokers.embedded.engine.storage.reserve import ReserveFile
-from brokers.embedded.engine.storage.search import search_entries
 from brokers.embedded.engine.storage.segment import Segment
 from brokers.embedded.engine.storage.sync_marker import ZERO_POSITION, Position
+from brokers.embedded.engine.storage.view import LogView
 from brokers.embedded.engine.storage.writer import Writer, WriteRequest
 from brokers.system.directories import create_directory
 from brokers.system.hardware import disk_name
@@ -209,13 +209,9 @@ class Log:
         """
         return read_entries(self._catalog, group, low, high, max_bytes)
 
-    def search(self, group: int, low: int, high: int, terms: Sequence[bytes]) -> tuple[list[int], int]:
-        """Search entries ``low`` to ``high`` for any of the lowercase ``terms``, ignoring case.
-
-        Return the indexes of possible matches and the first index not yet searched. One call searches a few
-        megabytes and blocks on disk reads, so do not call it on an event loop thread.
-        """
-        return search_entries(self._catalog, group, low, high, terms)
+    def add_to_view(self, view: LogView, indexes: range) -> int:
+        """Add the leading ``indexes`` to ``view``, and return their number."""
+        return view.add(self._catalog, indexes)
 
     def snapshot(self, group: int) -> Snapshot:
         """Return the group's latest snapshot.

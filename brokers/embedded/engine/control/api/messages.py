@@ -304,7 +304,7 @@ class DeadLetterHeads(Command[list[tuple[str, str]]]):
 
 @declare("dead_letter_groups", "read", "queue leader", timeout_s=_BATCH_TIMEOUT_S)
 class GroupDeadLetters(QueueCommand[DeadLetterSummary]):
-    """Count the oldest messages of a queue by dead-letter cause."""
+    """Count the messages of a queue by dead-letter cause. A long count continues in the background."""
 
 
 class Returned(TypedDict):

@@ -19,21 +19,13 @@ MIN_DECODED_BYTES: Final = 256 << 10
 """The search always covers as much of a body as the viewer shows."""
 MAX_COMPRESSION_RATIO: Final = 1100
 """The max expansion of a body, which keeps the work proportional to its size. gzip cannot exceed 1032:1."""
-MAX_DECLARATION_BYTES: Final = 12 + 2 + 2 * 256
-"""The fixed part of a content header, its flags, ``content_type`` and ``content_encoding``."""
 
 _FLAGS_OFFSET: Final = 12
 _CONTENT_TYPE, _CONTENT_ENCODING = 0x80, 0x40
 _BINARY_FORMATS: Final = re.compile("msgpack|messagepack|avro|protobuf", re.IGNORECASE)
 _COMPRESSED_TYPES: Final = re.compile("zip|zlib|zstd|deflate|brotli|snappy|lz4|lzma|compress", re.IGNORECASE)
-_COMPRESSION_HEADER: Final = b"\x0bcompressionS"
+COMPRESSION_HEADER: Final = b"\x0bcompressionS"
 """Celery's ``compression`` header in a field table. It is the only sign of Brotli, which has no magic bytes."""
-_SHORT_STRING: Final = b"(?:%s)" % b"|".join(b"\\x%02x.{%d}" % (length, length) for length in range(256))
-# Class 60, weight 0 and a body size below 4 GiB; then the flags and the one or two strings that they announce.
-# The lookahead keeps a false match inside a body from consuming the start of the next real header.
-_DECLARATION: Final = re.compile(
-    rb"<\x00\x00\x00\x00\x00\x00(?=.{4}([\x40-\xbf].%s|[\xc0-\xff].%s%s))" % ((_SHORT_STRING,) * 3), re.DOTALL
-)
 
 
 class SearchGap(StrEnum):
@@ -46,6 +38,9 @@ class SearchGap(StrEnum):
     BINARY_FORMAT = "binary-format"
     NOT_READ = "not-read"
     MASKED = "masked"
+    DAMAGED = "damaged"
+    REMOVED = "removed"
+    NO_TRACE = "no-trace"
 
 
 class SearchableBody(NamedTuple):
@@ -67,7 +62,7 @@ def needs_decoding(header: bytes, body: bytes) -> bool:
     return (
         _declaration_of(header) is not None
         or COMPRESSION_MAGIC.match(body) is not None
-        or _COMPRESSION_HEADER in header
+        or COMPRESSION_HEADER in header
     )
 
 
@@ -87,7 +82,7 @@ def decode_body(header: bytes, body: bytes) -> SearchableBody:
     if declaration.is_binary_format:
         return SearchableBody(data, SearchGap.BINARY_FORMAT)
     has_unknown_compression = not encoding.compressions and (
-        declaration.has_compressed_type or _COMPRESSION_HEADER in header
+        declaration.has_compressed_type or COMPRESSION_HEADER in header
     )
     if not _is_utf8(encoding.charset) or encoding.unknown or has_unknown_compression:
         # Like the viewer, accept an unknown encoding name if the body is valid text.
@@ -102,24 +97,22 @@ def decode_body(header: bytes, body: bytes) -> SearchableBody:
     return SearchableBody(data, None if is_complete else SearchGap.TOO_LARGE)
 
 
-def find_encoding_markers(data: bytes) -> set[bytes]:
-    """Return lowercase byte strings that mark the messages in ``data`` (raw log bytes) that need decoding.
-
-    The stored bytes of these messages do not contain the search terms, so a prefilter must not skip them.
-    """
-    markers = {raw for raw in set(_DECLARATION.findall(data)) if _parse(raw) is not None}
-    markers.update(COMPRESSION_MAGIC.findall(data))
-    if _COMPRESSION_HEADER in data:
-        markers.add(_COMPRESSION_HEADER)
-    return {marker.lower() for marker in markers}
+def plain_declaration(header: bytes) -> bytes:
+    """Return the encoded flags, content type and content encoding, or b"" unless they declare plain UTF-8."""
+    raw = _raw_declaration(header)
+    return raw if raw[0] & (_CONTENT_TYPE | _CONTENT_ENCODING) and _parse(raw) is None else b""
 
 
 def _declaration_of(header: bytes) -> _Declaration | None:
+    return _parse(_raw_declaration(header))
+
+
+def _raw_declaration(header: bytes) -> bytes:
     end = _FLAGS_OFFSET + 2
     for flag in (_CONTENT_TYPE, _CONTENT_ENCODING):
         if header[_FLAGS_OFFSET] & flag:
             end += 1 + header[end]
-    return _parse(header[_FLAGS_OFFSET:end])
+    return header[_FLAGS_OFFSET:end]
 
 
 @lru_cache(maxsize=1024)

@@ -177,6 +177,23 @@ class IntervalSet:
         if start < end:
             yield start, end
 
+    def count(self, start: int, end: int) -> int:
+        """Return the number of members in [start, end)."""
+        first_bounds, total = self._first_bounds, 0
+        for block in self._blocks[
+            bisect_right(first_bounds, start, 1) - 1 : bisect_right(first_bounds, end, 1)
+        ]:
+            low, high = bisect_left(block, start), bisect_right(block, end)
+            bounds = [start] * (low % 2) + block[low:high] + [end] * (high % 2)
+            total += sum(bounds[1::2]) - sum(bounds[::2])
+        return total
+
+    def previous_bound(self, position: int) -> int:
+        """Return the last start or end of an interval below ``position``, or 0."""
+        block = self._blocks[bisect_left(self._first_bounds, position, 1) - 1]
+        offset = bisect_left(block, position)
+        return block[offset - 1] if offset else 0
+
     def next_gap(self, start: int, end: int) -> tuple[int, int]:
         """Return the first interval within [start, end) that is not in the set, or (end, end) if there is none."""
         first_bounds = self._first_bounds

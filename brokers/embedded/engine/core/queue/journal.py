@@ -154,6 +154,12 @@ def journal_run(payload: bytes) -> Run:
     return low, high
 
 
+def journal_link(payload: bytes) -> tuple[int, int, int]:
+    """Return the log index of the preceding journal entry, and the result of ``journal_run``."""
+    _, _, previous, low, high, *_ = _head.unpack_from(payload)
+    return previous, low, high
+
+
 def decode_journal(payload: bytes) -> Journal:
     """Decode a delivery journal entry. Raise ``ValueError`` if it is truncated or contains an unknown event."""
     try:
@@ -191,7 +197,7 @@ def _decode_records(data: bytes) -> Iterator[JournalRecord]:
 MAX_RANGES: Final = 4096
 """The size limit of the delivery journal's index.
 
-Beyond it, adjacent ranges in the older half are merged. Lookups still succeed but read more entries.
+Beyond it, the shortest adjacent ranges are merged. Lookups still succeed but read more entries.
 """
 
 
@@ -233,12 +239,15 @@ class JournalIndex:
         ranges = self._ranges
         ranges.append(JournalRange(index, index, low, high))
         if len(ranges) > MAX_RANGES:
-            half = MAX_RANGES // 2
-            pairs = zip(ranges[0:half:2], ranges[1:half:2], strict=True)
-            ranges[:half] = [
-                JournalRange(older.first, newer.last, min(older.low, newer.low), max(older.high, newer.high))
-                for older, newer in pairs
-            ]
+            # Merging the oldest ones would make one range of most of a day, which every lookup would have to read.
+            pairs = sorted(
+                [(ranges[at + 1].last - ranges[at].first, at) for at in range(0, len(ranges) - 1, 2)]
+            )
+            for at in sorted([at for _, at in pairs[: MAX_RANGES // 4]], reverse=True):
+                older, newer = ranges[at], ranges.pop(at + 1)
+                ranges[at] = JournalRange(
+                    older.first, newer.last, min(older.low, newer.low), max(older.high, newer.high)
+                )
 
     def find_ranges(self, first: int, end: int) -> list[JournalRange]:
         """Return the ranges of journal entries that may cover message positions [first, end), in log order."""

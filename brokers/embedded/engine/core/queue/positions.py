@@ -46,6 +46,14 @@ class PositionIndex:
         columns = self._bases, self._indexes, self._strides, self._counts, self._entries
         return [value for run in zip(*(column[first:] for column in columns), strict=True) for value in run]
 
+    def columns(self, first: int, end: int) -> list[array[int]]:
+        """Return the bases, log indexes, strides, message counts and entry counts for positions [first, end)."""
+        low, high = max(0, bisect_right(self._bases, first) - 1), bisect_left(self._bases, end)
+        return [
+            column[low:high]
+            for column in (self._bases, self._indexes, self._strides, self._counts, self._entries)
+        ]
+
     def __bool__(self) -> bool:
         return bool(self._bases)
 

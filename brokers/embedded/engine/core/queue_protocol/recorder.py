@@ -137,7 +137,7 @@ class Coalescer:
     @property
     def is_empty(self) -> bool:
         """True if no event was recorded or missed."""
-        return not self._open and not self.missed
+        return not self._open and not self._done and not self.missed
 
     def add(self, key: Key, first: int, end: int, at: int) -> None:
         """Add an event for the messages at positions ``[first, end)`` at time ``at`` (ms; negative if unknown)."""
@@ -164,6 +164,10 @@ class Coalescer:
             self._done.append((key, run[0], run[1], run[3], run[4]))
         self._open[key] = [at, first, end - 1, end - first, 1]
         self.is_full = len(self) >= MAX_RECORDS
+
+    def close_ranges(self) -> None:
+        self._done += [(key, run[0], run[1], run[3], run[4]) for key, run in self._open.items()]
+        self._open.clear()
 
     def items(self) -> Iterator[tuple[Key, int, int, int, int]]:
         """Return the recorded delivery events as ``(key, time, first position, count, stride)``, oldest first.
@@ -303,6 +307,11 @@ class Recorder:
         """Mark the proposed delivery journal entry as applied."""
         self.in_flight = None
         self._update_due()
+
+    def separate_later_events(self, now: int) -> None:
+        """Keep later events from being merged with, and getting the time of, those up to ``now``."""
+        self._coalesce(now)
+        self._coalescer.close_ranges()
 
     def pending(self, now: int) -> list[Journal]:
         """Return the message events that are not in the applied log yet, as delivery journal entries."""

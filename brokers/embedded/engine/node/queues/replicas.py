@@ -6,7 +6,8 @@ import time
 from array import array
 from bisect import bisect_left
 from collections import Counter, OrderedDict, deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from enum import Enum
 from sys import getsizeof
@@ -17,7 +18,6 @@ from brokers.embedded.engine.core.memory import CachePool
 from brokers.embedded.engine.core.messages.table_values import Arguments
 from brokers.embedded.engine.core.queue.entries import (
     GAP,
-    JOURNAL,
     LOST,
     MOVE,
     PUBLISH_KINDS,
@@ -38,8 +38,8 @@ from brokers.embedded.engine.core.raft.records import (
     Entry,
     LogReader,
     Snapshot,
-    UnreadableRecord,
 )
+from brokers.embedded.engine.storage.view import LogView
 
 TRANSIENT_TERM: Final = 1
 """The term of every leader of a transient queue. Other nodes ignore a handshake with a lower one."""
@@ -47,11 +47,9 @@ MAX_CACHED_ENTRIES: Final = 16
 MAX_CACHED_BYTES: Final = 16 << 20
 """Limit of each queue's entry cache. A single entry may exceed it."""
 ENTRY_POOL_BYTES: Final = 64 << 20
-"""Size of the entry caches and decoded journals of all queues together, before scaling to the memory limit."""
+"""Size of the entry caches of all queues together, before scaling to the memory limit."""
 MAX_PACKED_BYTES: Final = 512
 """The largest object that CPython allocates in its own arenas."""
-SEARCH_BATCH_ENTRIES: Final = 1000
-"""Number of entries that one ``search`` call covers if the queue has no log."""
 RELOCATE_ABOVE_BYTES = 32 << 20
 """If a few old messages make a transient queue retain more than this, those messages are relocated."""
 
@@ -199,10 +197,6 @@ class QueueReplica:
         """Return whether messages are still retained for backups or replays whose holds have all expired."""
         return bool(self.holds) and all(until <= now for _, until in self.holds.values())
 
-    def journal(self, index: int) -> bytes | None:
-        """Return the encoded message trace events at a log index, or None if that entry is not such a journal."""
-        return None
-
     def read(self, index: int) -> EntryMessages:
         """Return the messages of the publish entry at a log index."""
         messages = self._cache.get(index)
@@ -231,10 +225,11 @@ class QueueReplica:
                 return True
         return False
 
-    def search(self, low: int, high: int, terms: Sequence[bytes]) -> tuple[Sequence[int], int]:
-        """Find the entries that may contain ``terms`` (see ``Log.search``). By default, all are candidates."""
-        end = min(high, low + SEARCH_BATCH_ENTRIES) + 1
-        return range(low, end), end
+    def add_to_view(self, view: LogView, indexes: range) -> int:
+        """Add the leading log ``indexes`` to ``view``, and return their number."""
+        with suppress(KeyError):  # Only entries with messages are stored.
+            view.add_payload(indexes[0], self._load(indexes[0]))
+        return 1
 
     def become_leader(
         self, leader_type: type[QueueLeader], term: int, nodes: Iterable[int], settings: QueueSettings
@@ -302,15 +297,8 @@ class DurableReplica(QueueReplica):
             raise EntryLost(index)
         return payload
 
-    def search(self, low: int, high: int, terms: Sequence[bytes]) -> tuple[Sequence[int], int]:
-        return self._log.search(self.group, low, high, terms)
-
-    def journal(self, index: int) -> bytes | None:
-        try:
-            entry = self._log.read(self.group, index, index, 1 << 62)[0]
-        except (LookupError, UnreadableRecord):
-            return None
-        return entry.payload if entry.kind == KIND_DATA and entry.payload[0] == JOURNAL else None
+    def add_to_view(self, view: LogView, indexes: range) -> int:
+        return self._log.add_to_view(view, indexes)
 
     def apply_entry(self, entry: Entry) -> None:
         """Apply a committed Raft entry of any kind."""
@@ -358,8 +346,8 @@ class DurableReplica(QueueReplica):
 class SearchableLog(LogReader, Protocol):
     """The part of the node's log that a replica uses."""
 
-    def search(self, group: int, low: int, high: int, terms: Sequence[bytes]) -> tuple[list[int], int]:
-        """Find the log entries that may contain ``terms``. See ``storage.Log.search``."""
+    def add_to_view(self, view: LogView, indexes: range) -> int:
+        """See ``storage.Log.add_to_view``."""
 
 
 class Consensus(Protocol):

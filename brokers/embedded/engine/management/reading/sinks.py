@@ -1,0 +1,136 @@
+"""Collects the messages that a scan selects. A sink is copied to the reader and back, so its size is bounded."""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import dataclass, field
+from typing import ClassVar, Final, NamedTuple, TypeVar
+
+from brokers.embedded.engine.control.dead_letter_causes import Cause, cause_details, classify
+from brokers.embedded.engine.control.message_codec import message_to_json, wire_headers_of
+from brokers.embedded.engine.control.message_rows import Message
+from brokers.embedded.engine.core.amqp.properties import decode_properties, property_offset
+from brokers.embedded.engine.core.amqp.routes import split_route
+from brokers.embedded.engine.core.queue.deduplication import DEDUPLICATION_HEADER
+from brokers.embedded.engine.core.queue.priorities import PRIORITY_FLAG
+
+MAX_SINK_BYTES: Final = 4 << 20
+"""The last message may exceed this."""
+MAX_SUMMARY_ROUTES: Final = 1000
+MAX_BLOCK_CAUSES: Final = 255
+"""A label is one byte, and 0 means no message."""
+_DEDUPLICATION_HEADER: Final = DEDUPLICATION_HEADER.encode()
+
+
+class StoredMessage(NamedTuple):
+    """A message that a queue holds or retains. ``stamp`` is its publish time in Unix milliseconds."""
+
+    position: int
+    stamp: int
+    route: bytes
+    header: bytes
+    body: bytes
+
+
+@dataclass
+class Sink:
+    """Counts up to ``limit`` messages."""
+
+    decodes: ClassVar[bool] = False
+    """True if adding one message can take long."""
+    limit: int = 1 << 62
+    count: int = 0
+    is_full: bool = False
+
+    def add(self, message: StoredMessage) -> None:
+        self.count += 1
+        self.is_full = self.count >= self.limit
+
+
+AnySink = TypeVar("AnySink", bound=Sink)
+
+
+@dataclass
+class MessageBatch(Sink):
+    messages: list[StoredMessage] = field(default_factory=list)
+    size_bytes: int = 0
+
+    def add(self, message: StoredMessage) -> None:
+        super().add(message)
+        self.messages.append(message)
+        self.size_bytes += len(message.header) + len(message.body)
+        self.is_full |= self.size_bytes >= MAX_SINK_BYTES
+
+
+@dataclass
+class Totals(Sink):
+    """The statistics from which a plan predicts the effect of republishing the messages."""
+
+    body_bytes: int = 0
+    counts: Counter[bytes] = field(default_factory=Counter)
+    sizes: Counter[bytes] = field(default_factory=Counter)
+    """The number of messages, and their body bytes, by route."""
+    priorities: set[int] = field(default_factory=set)
+    has_deduplication_header: bool = False
+
+    def add(self, message: StoredMessage) -> None:
+        super().add(message)
+        _, _, route, header, body = message
+        self.body_bytes += len(body)
+        if route in self.counts or len(self.counts) < MAX_SUMMARY_ROUTES:
+            self.counts[route] += 1
+            self.sizes[route] += len(body)
+        offset = property_offset(header, PRIORITY_FLAG)
+        self.priorities.add(0 if offset is None else header[offset])
+        self.has_deduplication_header |= _DEDUPLICATION_HEADER in header
+
+
+@dataclass
+class Rows(Totals):
+    """Converts the messages for the control API, except for their states, which only the node knows."""
+
+    decodes: ClassVar[bool] = True
+    max_body_bytes: int = 0
+    has_wire_headers: bool = False
+    rows: list[Message] = field(default_factory=list)
+    size_bytes: int = 0
+
+    def add(self, message: StoredMessage) -> None:
+        super().add(message)
+        position, stamp, route, header, body = message
+        cause, _ = classify(route, header, body)
+        details = cause_details(decode_properties(header).headers or {}, split_route(route)[1])
+        row = message_to_json(route, header, body, self.max_body_bytes)
+        row |= {
+            "position": position,
+            "at": stamp / 1000,
+            "group": cause.identity,
+            "cause": cause._asdict() | details,
+        }
+        if self.has_wire_headers:
+            row |= wire_headers_of(header)
+        self.rows.append(row)
+        self.size_bytes += len(row["payload"]) + len(header)
+        self.is_full |= self.size_bytes >= MAX_SINK_BYTES
+
+
+@dataclass
+class CauseLabels(Sink):
+    """Labels each position from ``first`` on with the number of its dead-letter cause. Add the newest first."""
+
+    decodes: ClassVar[bool] = True
+    first: int = 0
+    labels: bytearray = field(default_factory=bytearray)
+    causes: dict[Cause, tuple[int, str]] = field(default_factory=dict)
+    """The label of each cause, and its exception text, which is exact until two messages differ."""
+    seconds: dict[int, tuple[int, int]] = field(default_factory=dict)
+    """The position and the time (ms) of the first message that arrived in each second."""
+
+    def add(self, message: StoredMessage) -> None:
+        cause, exception = classify(*message[2:])
+        label, shared_exception = self.causes.setdefault(cause, (len(self.causes) + 1, exception))
+        if shared_exception != exception:
+            self.causes[cause] = label, cause.exception
+        self.labels[message.position - self.first] = label
+        self.seconds[message.stamp // 1000] = message[:2]
+        self.is_full = len(self.causes) == MAX_BLOCK_CAUSES
