@@ -12,7 +12,7 @@ from pika.exceptions import NackError
 
 from brokers.adapters.control.mqtt import RETAINED_QUEUE, topic_of
 from brokers.adapters.embedded.cluster import EmbeddedCluster
-from brokers.adapters.interfaces.dead_letters import END_POSITION, MessageSelector
+from brokers.adapters.interfaces.browser import MessageSelection
 from brokers.adapters.interfaces.tails import TailSource
 from brokers.adapters.listing import Query
 from brokers.domain.errors import RequestRejected
@@ -188,8 +188,8 @@ def test_dead_letters_and_replays_reach_only_their_session(site: Site) -> None:
         door.publish("home/v1.2", b"second", MessageExpiryInterval=600, **PROPERTIES)
         site.wait_for_messages("dead", 1)
         site.cluster.control.call("delete_policy", {"name": "mqtt"})
-        selector = MessageSelector(END_POSITION, search='second x-mqtt-recipient="lamp#*"')
-        assert len(site.adapter.dead_letters().page(("/", QUEUE), selector, 0, 9, 9).messages) == 1
+        selector = MessageSelection(search='second x-mqtt-recipient="lamp#*"')
+        assert len(site.adapter.browser().scan(("/", QUEUE), selector, count=9, max_bytes=9).messages) == 1
 
         with connected(site.port, NEIGHBOR, "home/#") as neighbor, connected(site.port, "lamp") as lamp:
             assert_has_properties(lamp.receive(), b"second")

@@ -15,7 +15,7 @@ from pika.adapters.blocking_connection import BlockingChannel
 
 from brokers import models
 from brokers.adapters.embedded.cluster import EmbeddedCluster
-from brokers.adapters.interfaces.dead_letters import MessageSelector
+from brokers.adapters.interfaces.browser import MessageSelection
 from brokers.adapters.interfaces.topology import PolicyRow
 from brokers.domain.errors import NotFound
 from brokers.embedded.engine.control.protocol import ControlError
@@ -266,9 +266,11 @@ def test_body_larger_than_max_response_is_read_in_chunks(cluster: Cluster) -> No
     messages: list[Any] = []
     cursor: int | None = 0
     while cursor is not None:
-        page = adapter.dead_letters().page(("/", "dead8"), MessageSelector(3), cursor, 10, 1 << 40)
+        page = adapter.browser().scan(
+            ("/", "dead8"), MessageSelection(end=3), count=10, max_bytes=1 << 40, resume_at=cursor
+        )
         messages += page.messages
-        cursor = page.next_position
+        cursor = page.resume_at
     assert [(row["payload_bytes"], row["truncated"]) for row in messages] == [
         (6, False), (len(body), True), (6, False),
     ]  # fmt: skip
@@ -276,7 +278,8 @@ def test_body_larger_than_max_response_is_read_in_chunks(cluster: Cluster) -> No
     for node in cluster.names:
         piece = call(cluster, "body", "dead8", node=node, position=1, **{"from": len(body) - 3})
         assert piece == {"data": base64.b64encode(body[-3:]).decode(), "bytes": len(body)}
-    assert adapter.dead_letters().count(("/", "dead8"), MessageSelector(2)) == (2, 6 + len(body), {})
+    total = adapter.browser().count(("/", "dead8"), MessageSelection(end=2))
+    assert (total.messages, total.body_bytes) == (2, 6 + len(body))
 
 
 def test_redrive_and_restore_bypass_deduplication(cluster: Cluster) -> None:

@@ -23,6 +23,7 @@ import pytest
 
 from brokers import adapters
 from brokers.adapters.interfaces.administration import PermissionRow
+from brokers.adapters.interfaces.browser import MessageSelection
 from brokers.adapters.interfaces.histories import HistoryLimits
 from brokers.domain.errors import ClusterError, RequestRejected
 from brokers.features.moves import shovels
@@ -209,12 +210,12 @@ def replay_scenario(chaos: Chaos) -> Iterator[None]:
     trial = chaos.trial("replays")
     trial.bind()
     trial.declare("copies")
-    histories, retained = chaos.adapter.histories(), chaos.adapter.retained()
+    histories, browser = chaos.adapter.histories(), chaos.adapter.browser()
     assert histories is not None
     histories.enable(trial.queue, HistoryLimits(100 << 20, 3600))
     fill(trial, trial.kind)
     until(
-        lambda: retained.page(trial.queue, first=0, at=None, count=1).end == MESSAGES,
+        lambda: browser.bound(trial.queue, MessageSelection(history=True)).end == MESSAGES,
         "the history has all messages",
     )
     yield

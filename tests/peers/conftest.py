@@ -61,7 +61,7 @@ def _extend_timeouts() -> Iterator[None]:
             "features.drills.stages.RECOVERY_TIMEOUT_S",
             # A plan that has not inspected all messages in time asks the user to accept a risk.
             "features.moves.inspection.PLAN_TIMEOUT_S",
-            "adapters.embedded.retained.INSPECTION_TIMEOUT_S",
+            "adapters.embedded.browser.INSPECTION_TIMEOUT_S",
             "adapters.rabbitmq.retained.INSPECTION_TIMEOUT_S",
             "features.backups.operations.restore_alterations.INSPECTION_TIMEOUT_S",
             "features.dead_letters.operations.INSPECTION_TIMEOUT_S",

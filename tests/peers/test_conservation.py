@@ -21,6 +21,7 @@ from hypothesis import HealthCheck, Phase, event, example, given, settings
 from hypothesis import strategies as st
 
 from brokers.adapters.interfaces.administration import PermissionRow
+from brokers.adapters.interfaces.browser import MessageSelection
 from brokers.adapters.interfaces.histories import HistoryLimits
 from brokers.adapters.interfaces.topology import PolicyRow
 from brokers.features.dead_letters import operations as dead_letter_operations
@@ -202,9 +203,9 @@ def fill_source(kind: str, source: VirtualHost, messages: Sequence[Message]) -> 
     source.publish(SOURCE, messages)
     until(lambda: adapter.queue(*key).ready == len(messages), "the statistics count the messages")
     if histories is not None:
-        retained = adapter.retained()
+        browser = adapter.browser()
         until(
-            lambda: retained.page(key, first=0, at=None, count=1).end == len(messages),
+            lambda: browser.bound(key, MessageSelection(history=True)).end == len(messages),
             "the history has all messages",
         )
 

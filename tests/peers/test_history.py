@@ -11,7 +11,8 @@ import pytest
 from pika.adapters.blocking_connection import BlockingChannel
 
 from brokers import tasks
-from brokers.adapters.interfaces.retained import HistoryNotEnabled, OutcomeFilter
+from brokers.adapters.interfaces.browser import MessageSelection
+from brokers.adapters.interfaces.retained import HistoryNotEnabled
 from brokers.adapters.rabbitmq import replay as rabbitmq_replay
 from brokers.features.messages.operations.replay import KeepHistory, ReplayOperation
 from brokers.framework.operations import runner, worker
@@ -67,9 +68,9 @@ def publish(channel: BlockingChannel, numbers: range, exchange: str = "shop", ke
 def publish_many(channel: BlockingChannel, row: Cluster, numbers: range) -> None:
     """Publish without individual confirms, and wait until the history has all messages."""
     publish(channel.connection.channel(), numbers)
-    retained = row.adapter().retained()
+    browser = row.adapter().browser()
     until(
-        lambda: retained.page(KEY, first=0, at=None, count=1).end >= numbers.stop,
+        lambda: (browser.bound(KEY, MessageSelection(history=True)).end or 0) >= numbers.stop,
         "the history has all messages",
     )
 
@@ -82,9 +83,9 @@ def drain(channel: BlockingChannel, queue: str) -> list[bytes]:
 
 
 def test_acknowledged_messages_can_be_browsed_and_replayed(shop: Cluster, channel: BlockingChannel) -> None:
-    retained = shop.adapter().retained()
+    retained, browser = shop.adapter().retained(), shop.adapter().browser()
     with pytest.raises(HistoryNotEnabled):
-        retained.page(KEY, first=None, at=None, count=10)
+        browser.scan(KEY, MessageSelection(history=True), count=10, max_bytes=100, newest_first=True)
     set_history(shop)
     publish(channel, range(3))
     time.sleep(1.1)  # stream timestamp offsets have a resolution of one second
@@ -92,15 +93,17 @@ def test_acknowledged_messages_can_be_browsed_and_replayed(shop: Cluster, channe
     publish_many(channel, shop, range(3, COUNT))
     assert len(drain(channel, "orders")) == COUNT
 
-    page = retained.page(KEY, first=None, at=None, count=10)
+    page = browser.scan(KEY, MessageSelection(history=True), count=10, max_bytes=100, newest_first=True)
     assert [message["payload"] for message in page.messages] == [
-        f"order {n}" for n in range(COUNT - 10, COUNT)
+        f"order {n}" for n in reversed(range(COUNT - 10, COUNT))
     ]
-    page = retained.page(KEY, first=None, at=start_time, count=2)
+    page = browser.scan(KEY, MessageSelection(history=True, since=start_time), count=2, max_bytes=0)
     assert [message["headers"] for message in page.messages] == [{"number": 3}, {"number": 4}]
     # RabbitMQ's clock follows system clock changes slowly
     assert page.messages[0]["at"] == pytest.approx(start_time, abs=60)
-    page = retained.page(KEY, first=None, at=None, count=5, outcome=OutcomeFilter(search="number=7"))
+    page = browser.scan(
+        KEY, MessageSelection(history=True, search="number=7"), count=5, max_bytes=100, newest_first=True
+    )
     assert [message["position"] for message in page.messages] == [7]
     assert sum(bucket.published for bucket in retained.timeline(KEY)) == COUNT
 
@@ -121,7 +124,11 @@ def test_a_history_follows_the_bindings_of_its_queue(shop: Cluster, channel: Blo
     publish(channel, range(1), "amq.direct", "orders")
     with pytest.raises(pika.exceptions.UnroutableError):
         publish(channel, range(1))
-    page = shop.adapter().retained().page(KEY, first=None, at=None, count=10)
+    page = (
+        shop.adapter()
+        .browser()
+        .scan(KEY, MessageSelection(history=True), count=10, max_bytes=100, newest_first=True)
+    )
     assert [message["exchange"] for message in page.messages] == ["amq.direct"]
 
 

@@ -21,9 +21,8 @@ from django.test import Client
 from django.utils import timezone
 
 from brokers.adapters.exported_messages import encode_exported
-from brokers.adapters.interfaces.dead_letters import END_POSITION, MessageSelector
+from brokers.adapters.interfaces.browser import MessageSelection
 from brokers.adapters.interfaces.messages import body_of
-from brokers.adapters.interfaces.retained import OutcomeFilter
 from brokers.adapters.interfaces.tails import TailSource
 from brokers.framework.live.page import Renderer
 from brokers.framework.operations import OPERATION_TYPES
@@ -99,7 +98,7 @@ def client_of(role: str) -> Client:
 
 def stored_messages(trial: Trial, name: str = "content") -> list[Any]:
     return list(
-        trial.adapter.dead_letters().page(("/", name), MessageSelector(END_POSITION), 0, 50, 4096).messages
+        trial.adapter.browser().scan(("/", name), MessageSelection(), count=50, max_bytes=4096).messages
     )
 
 
@@ -162,13 +161,20 @@ def test_a_right_guess_has_the_same_result_as_a_wrong_one(trial: Trial, masked: 
 
     def results(search: str) -> list[Any]:
         params = {"vhost": "/", "name": "content", "search": search, "queue": "target"}
-        outcome = OutcomeFilter(search=search)
         return [
-            adapter.dead_letters().page(trial.queue, MessageSelector(END_POSITION, search=search), 0, 5, 0),
             *(
-                adapter.retained().page(trial.queue, first=first, at=None, count=5, outcome=outcome)
-                for first in (0, None)
+                list(
+                    adapter.browser().pages(
+                        trial.queue,
+                        MessageSelection(history=history, search=search),
+                        count=5,
+                        max_bytes=0,
+                        newest_first=newest_first,
+                    )
+                )
+                for history, newest_first in ((False, False), (True, False), (True, True))
             ),
+            adapter.browser().count(trial.queue, MessageSelection(search=search)),
             *(
                 OPERATION_TYPES[kind].plan(masked, adapter, params).refusal
                 for kind in ("redrive", "discard", "export", "replay")
@@ -178,7 +184,9 @@ def test_a_right_guess_has_the_same_result_as_a_wrong_one(trial: Trial, masked: 
     wrong = results("ssn=wrong")
     for guess in ("canary", "ssn=c*", f"card={CARD[:4]}*", "x-secret=c*"):
         assert results(guess) == wrong, guess
-    assert [len(page.messages) for page in results("order=815 task=pay")[:3]] == [MATCH_COUNT] * 3
+    assert [sum(len(page.messages) for page in pages) for pages in results("order=815 task=pay")[:3]] == [
+        MATCH_COUNT
+    ] * 3
     for params in ({"key": "pay.#"}, {"headers": {"x-secret": "canary"}}):
         assert "unmask_messages" in OPERATION_TYPES["replay"].plan(masked, adapter, QUEUE | params).refusal
 

@@ -15,8 +15,7 @@ import zstandard
 from django.contrib.auth.models import Group
 from django.test import Client
 
-from brokers.adapters.interfaces.dead_letters import END_POSITION, MessageSelector
-from brokers.adapters.interfaces.retained import OutcomeFilter
+from brokers.adapters.interfaces.browser import MessageSelection
 from brokers.embedded.engine.core.messages.searchable_body import MAX_DECODED_BYTES
 from brokers.features.dead_letters import operations as dead_letter_operations
 from brokers.framework.operations import OPERATION_TYPES, worker
@@ -73,9 +72,9 @@ def trial(
         for encoding, body in MESSAGES:
             properties = pika.BasicProperties("application/json", encoding, {"tenant": "acme"}, 2)
             channel.basic_publish("amq.direct", "content", body, properties)
-    retained = trial.adapter.retained()
+    browser = trial.adapter.browser()
     until(
-        lambda: retained.page(trial.queue, first=0, at=None, count=1).end == len(MESSAGES),
+        lambda: browser.bound(trial.queue, MessageSelection(history=True)).end == len(MESSAGES),
         "all messages are retained",
     )
     yield trial
@@ -95,19 +94,19 @@ def operator(db: None) -> Client:
 
 def test_every_search_decodes_bodies_and_reports_gaps(trial: Trial, operator: Client) -> None:
     search = {"search": "order=4711"}
-    page = trial.adapter.dead_letters().page(
-        trial.queue, MessageSelector(END_POSITION, search="4711"), 0, 50, 0
-    )
+    page = trial.adapter.browser().scan(trial.queue, MessageSelection(search="4711"), count=50, max_bytes=0)
     assert (len(page.messages), page.search_gaps) == (3, GAPS)
-    size = trial.adapter.dead_letters().count(
-        trial.queue, MessageSelector(END_POSITION, search="price=19.90")
-    )
+    size = trial.adapter.browser().count(trial.queue, MessageSelection(search="price=19.90"))
     assert (size.messages, size.search_gaps) == (3, GAPS)
-    for first in (None, 0):
-        history = trial.adapter.retained().page(
-            trial.queue, first=first, at=None, count=50, outcome=OutcomeFilter(search="4711")
+    for newest_first, positions in ((False, [0, 1, 2]), (True, [2, 1, 0])):
+        history = trial.adapter.browser().scan(
+            trial.queue,
+            MessageSelection(history=True, search="4711"),
+            count=50,
+            max_bytes=0,
+            newest_first=newest_first,
         )
-        assert ([row["position"] for row in history.messages], history.search_gaps) == ([0, 1, 2], GAPS)
+        assert ([row["position"] for row in history.messages], history.search_gaps) == (positions, GAPS)
 
     for path in ("dead-letters/~2F/content/messages/", "queues/~2F/content/history/"):
         assert operator.get(f"/clusters/c/{path}", search).content.decode().count(WARNING) == 2
@@ -132,9 +131,7 @@ def test_queues_and_messages_that_were_not_read_are_reported(
 ) -> None:
     wait_for_text(operator, "/clusters/c/search/messages/?search=4711", "no history")
     monkeypatch.setattr("brokers.adapters.rabbitmq.consume.MAX_READ_MESSAGES", 2)
-    page = trial.adapter.dead_letters().page(
-        trial.queue, MessageSelector(END_POSITION, search="4711"), 0, 50, 0
-    )
+    page = trial.adapter.browser().scan(trial.queue, MessageSelection(search="4711"), count=50, max_bytes=0)
     assert page.search_gaps == {"not-read": len(MESSAGES) - 2}
 
 
@@ -142,20 +139,17 @@ def test_search_resumes_after_timeout_without_missing_messages(
     trial: Trial, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("brokers.adapters.rabbitmq.retained.SEARCH_TIMEOUT_S", 0.0)
-    retained, before, positions = trial.adapter.retained(), None, list[int]()
-    while before != 0:
-        page = retained.page(
-            trial.queue, first=None, at=None, count=2, before=before, outcome=OutcomeFilter(search="4711")
-        )
-        positions, before = [row["position"] for row in page.messages] + positions, page.first
-    assert positions == [0, 1, 2]
+    pages = trial.adapter.browser().pages(
+        trial.queue, MessageSelection(history=True, search="4711"), count=2, max_bytes=100, newest_first=True
+    )
+    assert [row["position"] for page in pages for row in page.messages] == [2, 1, 0]
 
 
 @pytest.mark.parametrize("new_number", ["4711", "4712"], ids=["header only", "body"])
 def test_a_compressed_body_is_edited_as_text(trial: Trial, operator: Client, new_number: str) -> None:
     position = (
-        trial.adapter.dead_letters()
-        .page(trial.queue, MessageSelector(END_POSITION), 0, 9, 0)
+        trial.adapter.browser()
+        .scan(trial.queue, MessageSelection(), count=9, max_bytes=0)
         .messages[0]["position"]
     )
     queue_url = "/clusters/c/dead-letters/~2F/content/"

@@ -16,8 +16,8 @@ from django.test import Client
 
 from brokers import models
 from brokers.adapters.amqp.client import AmqpClient
+from brokers.adapters.interfaces.browser import MessageSelection
 from brokers.adapters.interfaces.cluster import Cluster
-from brokers.adapters.interfaces.dead_letters import END_POSITION, MessageSelector
 from brokers.adapters.interfaces.messages import BrowseRefused
 from brokers.adapters.interfaces.topology import PolicyRow
 from brokers.adapters.rabbitmq.histories import RabbitMQHistories
@@ -157,7 +157,7 @@ def test_viewing_does_not_delete_an_auto_delete_queue(broker: Broker, cluster: C
     key = (broker.vhost, "temporary")
     assert "auto-delete" in cluster.dead_letters().groups(key).unreadable_reason
     with pytest.raises(BrowseRefused, match="auto-delete"):
-        cluster.dead_letters().page(key, MessageSelector(END_POSITION), 0, 1, 10)
+        cluster.browser().scan(key, MessageSelection(), count=1, max_bytes=10)
     assert len(cluster.messages().peek(key).messages) == 3
     until(lambda: broker.count("temporary") == 3, "the messages are requeued")
 
@@ -269,9 +269,7 @@ def test_a_redrive_that_cannot_resume_reports_possible_duplicates(
 def test_partial_redrive_is_verified_without_false_alarms(broker: Broker, cluster: Cluster) -> None:
     broker.dead_letter("orders", 12)
     first = (
-        cluster.dead_letters()
-        .page((broker.vhost, "dead"), MessageSelector(END_POSITION), 0, 1, 0)
-        .messages[0]
+        cluster.browser().scan((broker.vhost, "dead"), MessageSelection(), count=1, max_bytes=0).messages[0]
     )
     for selection in ({"positions": [first["position"]]}, {"search": "11"}, {"oldest": 3}):
         operation = broker.run("redrive", "dead", **selection)

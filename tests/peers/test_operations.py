@@ -26,6 +26,7 @@ from pika.exceptions import (
 
 from brokers import adapters
 from brokers.adapters.interfaces.administration import PermissionRow, TopicPermissionRow
+from brokers.adapters.interfaces.browser import MessageSelection
 from brokers.adapters.interfaces.histories import HistoryLimits
 from brokers.adapters.interfaces.topology import ExchangeRow, PolicyRow
 from brokers.domain.errors import NotFound, RequestRejected
@@ -234,9 +235,9 @@ def _fill_with_history(trial: Trial) -> None:
     if (histories := trial.adapter.histories()) is not None:
         histories.enable(trial.queue, HistoryLimits(100 << 20, 3600))
     trial.publish(trial.kind)
-    retained = trial.adapter.retained()
+    browser = trial.adapter.browser()
     until(
-        lambda: retained.page(trial.queue, first=0, at=None, count=1).end == COUNT,
+        lambda: browser.bound(trial.queue, MessageSelection(history=True)).end == COUNT,
         "the history has all messages",
     )
     until(lambda: trial.adapter.queue(*trial.queue).ready == COUNT, "the messages are counted")
@@ -261,8 +262,11 @@ def _(trial: Trial) -> None:
     _fill_with_history(trial)
     with trial.channel() as channel:
         channel.basic_publish(trial.kind, "", b"[]", pika.BasicProperties(headers={"task": "t", "id": "1"}))
-    retained = trial.adapter.retained()
-    until(lambda: retained.page(trial.queue, first=0, at=None, count=1).end > COUNT, "the task is retained")
+    browser = trial.adapter.browser()
+    until(
+        lambda: (browser.bound(trial.queue, MessageSelection(history=True)).end or 0) > COUNT,
+        "the task is retained",
+    )
     trial.row.task_subscriptions.create(vhost=VHOST).failures.create(queue=trial.kind, task_id="1")
     trial.run(vhost=VHOST, name=trial.kind)
     assert trial.count() == COUNT + 2

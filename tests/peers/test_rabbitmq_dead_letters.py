@@ -6,8 +6,9 @@ from collections import Counter
 
 import pytest
 
+from brokers.adapters.interfaces.browser import MessageSelection
 from brokers.adapters.interfaces.cluster import Cluster
-from brokers.adapters.interfaces.dead_letters import END_POSITION, BatchResult, MessageSelector, RedriveTarget
+from brokers.adapters.interfaces.dead_letters import BatchResult, RedriveTarget
 from brokers.adapters.rabbitmq.consume import QueueReader
 from brokers.adapters.rabbitmq.dead_letters.identity import UnackedMessage
 from brokers.domain.errors import ClusterUnavailable, RequestRejected, TemporarilyUnavailable
@@ -18,7 +19,7 @@ from tests.peers.clients import DEAD_LETTER_COUNT, FailingClients
 def redrive(
     cluster: Cluster,
     key: QueueKey,
-    chosen: MessageSelector,
+    chosen: MessageSelection,
     is_possible_duplicate: bool = False,
     switch_process: bool = False,
 ) -> list[BatchResult]:
@@ -54,26 +55,26 @@ def test_one_group_is_redriven_and_the_rest_is_discarded(cluster: Cluster, progr
         programs.mail: ("expired", DEAD_LETTER_COUNT // 2, "JSON {mail}"),
     }
 
-    page = cluster.dead_letters().page(key, MessageSelector(END_POSITION), 0, 30, 100)
-    assert page.next_position is not None
-    rest = cluster.dead_letters().page(key, MessageSelector(END_POSITION), page.next_position, 30, 100)
+    page = cluster.browser().scan(key, MessageSelection(), count=30, max_bytes=100)
+    assert page.resume_at is not None
+    rest = cluster.browser().scan(key, MessageSelection(), count=30, max_bytes=100, resume_at=page.resume_at)
     bodies = {message["payload"] for message in (*page.messages, *rest.messages)}
     assert (len(page.messages), len(rest.messages), len(bodies)) == (30, 10, DEAD_LETTER_COUNT)
 
     selected = page.messages[3]
-    single_page = cluster.dead_letters().page(
-        key, MessageSelector(END_POSITION, (selected["position"],)), 0, 1, 100
+    single_page = cluster.browser().scan(
+        key, MessageSelection(positions=(selected["position"],)), count=1, max_bytes=100
     )
     assert [message["payload"] for message in single_page.messages] == [selected["payload"]]
 
     orders = next(group.id for group in grouping.groups if group.queue == programs.orders)
-    batches = redrive(cluster, key, MessageSelector(grouping.end, groups=(orders,)))
+    batches = redrive(cluster, key, MessageSelection(end=grouping.end, causes=(orders,)))
     assert [batch.count for batch in batches] == [7, 7, 6]
     assert sorted(programs.take(programs.orders)) == [
         (number, False) for number in range(DEAD_LETTER_COUNT // 2)
     ]
 
-    done = cluster.dead_letters().discard(key, "run", MessageSelector(grouping.end), 0, 1000)
+    done = cluster.dead_letters().discard(key, "run", MessageSelection(end=grouping.end), 0, 1000)
     assert (done.count, done.next_position, programs.count(programs.dead)) == (
         DEAD_LETTER_COUNT // 2,
         None,
@@ -99,8 +100,8 @@ def test_console_crash_during_a_batch_loses_no_message(
     with monkeypatch.context() as patched:
         patched.setattr(QueueReader, "settle", crash)
         with pytest.raises(ClusterUnavailable, match="dead"):
-            redrive(cluster, key, MessageSelector(grouping.end))
-    batches = redrive(cluster, key, MessageSelector(grouping.end), is_possible_duplicate=True)
+            redrive(cluster, key, MessageSelection(end=grouping.end))
+    batches = redrive(cluster, key, MessageSelection(end=grouping.end), is_possible_duplicate=True)
     kept = sum((Counter(batch.skipped) for batch in batches), Counter())
     assert kept == {f"skipped because the source queue {programs.mail!r} was deleted": DEAD_LETTER_COUNT // 2}
     arrived = programs.take(programs.orders)
@@ -119,7 +120,7 @@ def test_redrive_skips_undeliverable_messages_when_workers_change(
     key = ("/", programs.dead)
     programs.channel.queue_delete(programs.mail)
     batches = redrive(
-        cluster, key, MessageSelector(cluster.dead_letters().groups(key).end), switch_process=True
+        cluster, key, MessageSelection(end=cluster.dead_letters().groups(key).end), switch_process=True
     )
     assert sum(batch.count for batch in batches) == DEAD_LETTER_COUNT // 2
     assert all(batch.has_restarted for batch in batches)
@@ -133,7 +134,7 @@ def test_a_confined_redrive_returns_messages_only_to_the_allowed_queues(
 ) -> None:
     programs.produce_dead_letters()
     key, onward = ("/", programs.dead), RedriveTarget(allowed_origins=frozenset({programs.orders}))
-    chosen = MessageSelector(cluster.dead_letters().groups(key).end)
+    chosen = MessageSelection(end=cluster.dead_letters().groups(key).end)
     done = cluster.dead_letters().redrive(key, "run", chosen, 0, DEAD_LETTER_COUNT, onward, watch=0)
     assert done.count == DEAD_LETTER_COUNT // 2
     assert done.skipped == {"from a queue not included in the plan": DEAD_LETTER_COUNT // 2}
@@ -151,5 +152,5 @@ def test_browsing_is_rejected_when_it_could_lose_messages(
     programs.channel.queue_declare(limited, durable=True, arguments=arguments)
     assert "more than 3 times" in cluster.dead_letters().groups(("/", limited)).unreadable_reason
     with pytest.raises(RequestRejected, match="more than 3 times"):
-        cluster.dead_letters().discard(("/", limited), "run", MessageSelector(END_POSITION), 0, 1)
+        cluster.dead_letters().discard(("/", limited), "run", MessageSelection(), 0, 1)
     programs.channel.queue_delete(limited)

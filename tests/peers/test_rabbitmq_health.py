@@ -18,6 +18,7 @@ from paho.mqtt.enums import CallbackAPIVersion
 from rstream import Consumer as StreamConsumer
 
 from brokers import adapters
+from brokers.adapters.interfaces.browser import MessageSelection
 from brokers.adapters.interfaces.cluster import Cluster as Adapter
 from brokers.adapters.listing import Query
 from brokers.adapters.rabbitmq.management import Management
@@ -175,7 +176,7 @@ def test_disabled_statistics(
             assert f"<dt>{label}</dt><dd>\N{EN DASH}" in html
         wait_for_page(viewer, ("node", rabbit.node(0)), "File descriptors")
         declare(api, "log", "stream")
-        assert cluster.retained().page((VHOST, "log"), first=None, at=None, count=1).end == 0
+        assert cluster.browser().bound((VHOST, "log"), MessageSelection(history=True)).end == 0
         for name in ("log", "orders"):
             response = viewer.get(f"/clusters/rabbit/queues/{VHOST}/{name}/history/")
             assert response.status_code == 200

@@ -11,6 +11,7 @@ import pika
 import pytest
 from pika.adapters.blocking_connection import BlockingChannel
 
+from brokers.adapters.interfaces.browser import MessageSelection
 from brokers.adapters.rabbitmq import content
 from brokers.features.backups import schedule, writer
 from brokers.features.backups.operations.restore import Restore
@@ -69,7 +70,7 @@ def test_restore_can_include_acknowledged_messages(row: Cluster, channel: Blocki
     publish(channel, range(EARLY))
     adapter = row.adapter()
     until(
-        lambda: adapter.retained().page(KEY, first=0, at=None, count=1).end == EARLY,
+        lambda: adapter.browser().bound(KEY, MessageSelection(history=True)).end == EARLY,
         "the history has the early messages",
     )
     time.sleep(1.1)  # stream timestamp offsets have a resolution of one second

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from brokers.adapters.interfaces.browser import MessageSelection
 from brokers.adapters.interfaces.cluster import Cluster
-from brokers.adapters.interfaces.dead_letters import END_POSITION, MessageSelector
 from brokers.embedded.engine.control.celery_tasks import parse_task
 from tests.bench.rabbitmq import RabbitCluster
 from tests.celery_client import dead_letter_tasks
@@ -17,8 +17,8 @@ def test_tasks_are_grouped_and_found(rabbit: RabbitCluster, cluster: Cluster) ->
     summary = dead_letters.groups(key)
     counts = [(group.task, group.count) for group in summary.groups]
     assert counts == [("shop.v2.charge", 3), ("shop.mail", 1)], summary
-    selector = MessageSelector(END_POSITION, search="task=shop.v2.* retries=2")
-    (message,) = dead_letters.page(key, selector, 0, 10, 1024).messages
+    selector = MessageSelection(search="task=shop.v2.* retries=2")
+    (message,) = cluster.browser().scan(key, selector, count=10, max_bytes=1024).messages
     task = parse_task(message["headers"], message["payload"])
     assert task is not None
     assert (task.arguments, task.eta is not None) == ("[4711] {'customer': 'c-42'}", True)

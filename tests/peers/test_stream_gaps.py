@@ -16,8 +16,8 @@ import pytest
 import rstream
 from django.core.management import CommandError, call_command
 
+from brokers.adapters.interfaces.browser import MessageSelection
 from brokers.adapters.interfaces.cluster import Cluster as Adapter
-from brokers.adapters.interfaces.retained import OutcomeFilter
 from brokers.adapters.rabbitmq import cluster as rabbitmq_cluster
 from brokers.adapters.rabbitmq.stream import MAX_UNCONVERTIBLE_PER_PAGE
 from brokers.domain.errors import RequestRejected
@@ -181,8 +181,10 @@ def test_history_search_and_replay_report_gaps(broker: Broker) -> None:
     broker.append("zptz")
     key, retained = (broker.vhost, STREAM), broker.adapter.retained()
     gaps = [Gap(0, 10, "compressed"), Gap(21, 31, "compressed")]
-    for outcome in (None, OutcomeFilter(search="message")):
-        page = retained.page(key, first=None, at=None, count=50, outcome=outcome)
+    for search in ("", "message"):
+        page = broker.adapter.browser().scan(
+            key, MessageSelection(history=True, search=search), count=50, max_bytes=100, newest_first=True
+        )
         assert (len(page.messages), page.gaps) == (BATCH, gaps)
     with pytest.raises(RequestRejected, match="compressed"):
         retained.message(key, 3, 100)
@@ -277,10 +279,10 @@ def test_a_search_abandons_a_stream_of_unconvertible_messages(
     broker.publish_amqp10(f"/queues/{STREAM}", "x" * 60)
     key = (broker.vhost, STREAM)
     until(lambda: broker.adapter.queue(*key).messages == 60, "the stream has statistics")
-    page = broker.adapter.retained().page(
-        key, first=None, at=None, count=50, outcome=OutcomeFilter(search="x")
+    page = broker.adapter.browser().scan(
+        key, MessageSelection(history=True, search="x"), count=50, max_bytes=100, newest_first=True
     )
-    assert (page.first, count_messages(page.gaps)) == (page.oldest, 60)
+    assert (page.resume_at, count_messages(page.gaps)) == (None, 60)
     assert (
         count_messages(gap for gap in page.gaps if gap.cause == "unconvertible") == MAX_UNCONVERTIBLE_PER_PAGE
     )

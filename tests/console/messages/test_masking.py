@@ -13,9 +13,12 @@ from django.contrib.auth.models import Group
 from django.test import Client
 
 from brokers.adapters.control.traffic_control import MessageGroup, MessageGroups, TrafficControl
+from brokers.adapters.interfaces.browser import MessageSelection
 from brokers.adapters.interfaces.dead_letters import DeadLetters
 from brokers.adapters.interfaces.messages import Messages
 from brokers.adapters.interfaces.retained import Retained
+from brokers.domain.errors import RequestRejected
+from brokers.features.dead_letters.operations import Discard
 from brokers.framework.operations import OPERATION_TYPES
 from brokers.framework.operations.base import PreconditionFailed, refuse_if_unmasking
 from brokers.framework.permissions.authorization import EXPORT, UNMASK, VIEW
@@ -27,6 +30,8 @@ from monitoring.websockets.hub import Hub
 from mqconsole.accounts.models import User
 from mqconsole.accounts.roles import permissions_named
 from mqconsole.audit.models import Event
+from tests.console.fakes.cluster import FakeCluster
+from tests.console.fakes.dead_letters import KEY, FakeDeadLetters, make_dead_letter
 
 pytestmark = pytest.mark.usefixtures("row")
 CreateUser = Callable[[str], User]
@@ -37,9 +42,7 @@ def cluster_of(user: User) -> Cluster:
 
 
 def test_every_adapter_method_that_returns_content_is_masked() -> None:
-    content = re.compile(
-        r"\b(Message(Page|Groups)?|History|Selection(Result|Size)|DeadLetterSummary|bytes)\b"
-    )
+    content = re.compile(r"\b(Message(Page|Groups)?|MessageCount|ScanPage|DeadLetterSummary|bytes)\b")
     cluster = Masking().masker.wrap(Mock())
     for interface, adapter in (
         (Messages, cluster.messages()),
@@ -143,3 +146,22 @@ def test_a_new_rule_reconnects_open_sockets(viewer: Client, monkeypatch: pytest.
     MaskingRule.objects.create(kind="pattern", value="card")
     sockets.check_all()
     revoke.assert_called_once_with(guard.CHECK_FAILED)
+
+
+def test_the_id_of_a_cause_cannot_verify_a_guess(
+    fake: FakeCluster, create_user: CreateUser, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    MaskingRule.objects.create(kind="pattern", value="email", vhosts="*")
+    secret = "ann@example.com"
+    letters = FakeDeadLetters(make_dead_letter(0, secret, error=secret), make_dead_letter(1))
+    monkeypatch.setattr(fake, "dead_letters", lambda: letters)
+    row = cluster_of(create_user("operator"))
+    adapter, kind = row.adapter(), Discard()
+    cause = adapter.dead_letters().groups(KEY).groups[0].id
+    (listed,) = adapter.browser().scan(KEY, MessageSelection(causes=(cause,)), count=9, max_bytes=99).messages
+    assert secret not in str((cause, listed))
+    plan = kind.plan(row, adapter, kind.load({"vhost": KEY[0], "name": KEY[1], "groups": [cause]}))
+    assert (plan.params.count, plan.params.groups) == (1, [secret])
+    for guess in (secret, "wrong"):
+        with pytest.raises(RequestRejected, match="no longer listed"):
+            adapter.browser().count(KEY, MessageSelection(causes=(guess,)))

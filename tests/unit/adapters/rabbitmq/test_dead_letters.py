@@ -9,7 +9,8 @@ from typing import Any, cast
 import pytest
 
 from brokers.adapters.amqp.client import AmqpClient, DeliveredMessage
-from brokers.adapters.interfaces.dead_letters import END_POSITION, MessageSelector
+from brokers.adapters.interfaces.browser import MessageSelection
+from brokers.adapters.interfaces.dead_letters import END_POSITION
 from brokers.adapters.rabbitmq.consume import QueueReader, ReadConstraints, read_constraints
 from brokers.adapters.rabbitmq.dead_letters.identity import MessageIdentifier
 from brokers.adapters.rabbitmq.dead_letters.scan import MessageScan
@@ -67,7 +68,7 @@ def make_consumption(
     )
 
 
-def make_scan(selection: MessageSelector, *messages: DeliveredMessage, purpose: str = "page") -> MessageScan:
+def make_scan(selection: MessageSelection, *messages: DeliveredMessage, purpose: str = "page") -> MessageScan:
     return MessageScan(purpose, KEY, selection, make_consumption(*messages))
 
 
@@ -151,13 +152,13 @@ def test_end_marker_excludes_later_messages() -> None:
         make_dead_letter(3, at=DEATH_TIME + 2),
         make_dead_letter(4, at=DEATH_TIME),
     ]
-    assert tags(selected_messages(make_scan(MessageSelector(before), *current))) == [1, 2]
-    assert tags(selected_messages(make_scan(MessageSelector(END_POSITION), *current))) == [1, 2, 3, 4]
+    assert tags(selected_messages(make_scan(MessageSelection(end=before), *current))) == [1, 2]
+    assert tags(selected_messages(make_scan(MessageSelection(), *current))) == [1, 2, 3, 4]
     # Two messages have left the queue since then.
     scan = MessageScan(
         "run",
         KEY,
-        MessageSelector(later),
+        MessageSelection(end=later),
         QueueReader(cast("AmqpClient", FakeClient(current[2:])), "dead", ReadConstraints(), 2),
     )
     assert tags(selected_messages(scan)) == [3]
@@ -165,41 +166,37 @@ def test_end_marker_excludes_later_messages() -> None:
 
 def test_redrive_skips_messages_it_already_republished() -> None:
     returned = make_dead_letter(2, headers={REDRIVE_ID_HEADER: "run1"})
-    scan = make_scan(
-        MessageSelector(END_POSITION), make_dead_letter(1), returned, make_dead_letter(3), purpose="run1"
-    )
+    scan = make_scan(MessageSelection(), make_dead_letter(1), returned, make_dead_letter(3), purpose="run1")
     assert tags(selected_messages(scan)) == [1, 3]
     assert scan.returned_count == 1
     assert tags(
-        selected_messages(
-            make_scan(MessageSelector(END_POSITION), make_dead_letter(1), returned, purpose="run2")
-        )
+        selected_messages(make_scan(MessageSelection(), make_dead_letter(1), returned, purpose="run2"))
     ) == [1, 2]
 
 
 def test_page_resumes_where_previous_page_ended() -> None:
     messages = [make_dead_letter(n, b"%d" % n) for n in range(10)]
-    scan = make_scan(MessageSelector(END_POSITION), *messages)
+    scan = make_scan(MessageSelection(), *messages)
     scan.take_batch(4, 1000)
     following = scan.peek()
     assert following is not None
     for current in (messages, messages[2:]):  # some that were read may have expired since
-        resumed = make_scan(MessageSelector(END_POSITION), *current)
+        resumed = make_scan(MessageSelection(), *current)
         assert resumed.skip_to(following.cursor)
         assert tags(selected_messages(resumed)) == [4, 5, 6, 7, 8, 9]
     for current in (messages[5:], [make_dead_letter(10, b"new"), *messages]):
-        assert not make_scan(MessageSelector(END_POSITION), *current).skip_to(following.cursor)
+        assert not make_scan(MessageSelection(), *current).skip_to(following.cursor)
 
 
 def test_discarding_only_some_identical_messages_is_refused() -> None:
     messages = [make_dead_letter(1), make_dead_letter(2), make_dead_letter(3, b"other")]
     first, second, other = (
-        letter.position for letter in selected_messages(make_scan(MessageSelector(END_POSITION), *messages))
+        letter.position for letter in selected_messages(make_scan(MessageSelection(), *messages))
     )
     with pytest.raises(RequestRejected, match="2 messages in the queue are identical"):
-        make_scan(MessageSelector(END_POSITION, (first,)), *messages).reject_partial_duplicates()
+        make_scan(MessageSelection(positions=(first,)), *messages).reject_partial_duplicates()
     for positions in ((first, second), (other,)):
-        scan = make_scan(MessageSelector(END_POSITION, positions), *messages)
+        scan = make_scan(MessageSelection(positions=positions), *messages)
         scan.reject_partial_duplicates()
         assert len(list(selected_messages(scan))) == len(positions)
 

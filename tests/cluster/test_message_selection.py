@@ -1,0 +1,206 @@
+"""For random selections, the list, the plan's count and the affected messages equal the result of a naive scan."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Collection, Iterator
+from dataclasses import dataclass, replace
+from random import Random
+from typing import Any, Final
+from urllib.parse import urlencode
+
+import pika
+import pytest
+from django.http import QueryDict
+
+from brokers import models
+from brokers.adapters.embedded.cluster import EmbeddedCluster
+from brokers.adapters.interfaces.browser import ALL_CRITERIA, MessageSelection
+from brokers.domain.errors import UpgradeRequired
+from brokers.embedded.engine.core.formats import get_required_format
+from brokers.features.messages.operations.export import export_path
+from brokers.framework.operations import OPERATION_TYPES, runner, worker
+from brokers.framework.operations.selection import MessageParameters
+from brokers.framework.ui.selection_query import selection_from_query, selection_to_query
+from tests.cluster.harness import Cluster
+from tests.peers.operation_runner import Trial
+from tests.timeouts import until
+
+COUNT: Final = 30
+ACTIONS: Final = (
+    ("replay", True),
+    ("export", True),
+    ("export", False),
+    ("redrive", False),
+    ("discard", False),
+)
+"""The operation types, and whether they read the history."""
+
+
+@dataclass(frozen=True)
+class Sent:
+    number: int
+    color: str
+    key: str
+    error: str
+    outcome: str = "ready"
+
+
+def list_rows(trial: Trial, selection: MessageSelection, **options: Any) -> dict[int, Any]:
+    pages = trial.adapter.browser().pages(trial.queue, selection, max_bytes=100, **{"count": 100} | options)
+    rows = [(json.loads(row["payload"])["number"], row) for page in pages for row in page.messages]
+    assert len(dict(rows)) == len(rows)
+    return dict(rows)
+
+
+def publish(trial: Trial, random: Random, numbers: range) -> list[Sent]:
+    choices = (("red", "blue"), ("eu.new", "us.new"), ("Timeout", "Invalid"))
+    messages = [Sent(number, *map(random.choice, choices)) for number in numbers]
+    with trial.channel() as channel:
+        for sent in messages:
+            body = json.dumps({"number": sent.number, "color": sent.color})
+            channel.basic_publish(
+                trial.kind, sent.key, body, pika.BasicProperties(headers={"error": sent.error})
+            )
+    history = MessageSelection(history=True)
+    until(lambda: trial.adapter.browser().bound(trial.queue, history).end == numbers.stop, "all are retained")
+    return messages
+
+
+def settle(trial: Trial, messages: list[Sent], random: Random) -> list[Sent]:
+    """Acknowledge or reject ``messages``, which are at the head of the queue."""
+    settled = [replace(sent, outcome=random.choice(("acked", "rejected"))) for sent in messages]
+    with trial.channel() as channel:
+        for sent in settled:
+            tag = channel.basic_get(trial.kind)[0].delivery_tag
+            if sent.outcome == "acked":
+                channel.basic_ack(tag)
+            else:
+                channel.basic_reject(tag, requeue=False)
+    until(lambda: messages[-1].number not in list_rows(trial, MessageSelection()), "the messages are settled")
+    return settled
+
+
+def choose(
+    random: Random, messages: list[Sent], rows: dict[int, Any], criteria: Collection[str]
+) -> tuple[dict[str, Any], list[int]]:
+    """Return random criteria that one of ``messages`` meets, and the numbers of all that meet them."""
+    example = random.choice(messages)
+    row, chosen = rows[example.number], {example, *random.sample(messages, 9)}
+    at = row["at"] or 0
+    candidates: dict[str, tuple[object, Any]] = {
+        "outcomes": ((example.outcome,), lambda sent: sent.outcome == example.outcome),
+        "consumer": ("", bool)
+        if example.outcome == "ready"
+        else ("guest", lambda sent: sent.outcome != "ready"),
+        "causes": ((row.get("group"),), lambda sent: (sent.key, sent.error) == (example.key, example.error)),
+        "since": (at, lambda sent: rows[sent.number]["at"] >= at),
+        "until": (round(at + 0.001, 3), lambda sent: rows[sent.number]["at"] <= at),
+        "first": (example.number, lambda sent: sent.number >= example.number),
+        "end": (example.number + 1, lambda sent: sent.number <= example.number),
+        "positions": (tuple(sorted(rows[sent.number]["position"] for sent in chosen)), chosen.__contains__),
+        "search": (f"color={example.color}", lambda sent: sent.color == example.color),
+        "routing_key": (example.key[:3] + "*", lambda sent: sent.key == example.key),
+        "headers": ({"error": example.error}, lambda sent: sent.error == example.error),
+    }
+    assert candidates.keys() == ALL_CRITERIA - {"history", "cursor", "snapshot"}
+    names = random.sample(
+        [name for name in candidates if name in criteria], random.choice((0, 1, 1, 2, 2, 3))
+    )
+    expected = [sent.number for sent in messages if all(candidates[name][1](sent) for name in names)]
+    return {name: candidates[name][0] for name in names}, expected
+
+
+def check_action(
+    trial: Trial, action: str, history: bool, criteria: Collection[str], **arguments: Any
+) -> None:
+    """Check several random selections of a new queue, and run ``action`` on the last one."""
+    random, kind, copies = (
+        Random(trial.kind),
+        OPERATION_TYPES[action],
+        replace(trial, kind=f"{trial.kind}-copies"),
+    )
+    with trial.channel() as channel:
+        channel.exchange_declare(trial.kind, "fanout")
+        for name in (trial.kind, copies.kind):
+            channel.queue_declare(name, durable=True, arguments=arguments)
+        channel.queue_bind(trial.kind, trial.kind)
+    if trial.adapter.histories() is not None:
+        trial.run("keep-history", vhost="/", name=trial.kind)
+    messages = publish(trial, random, range(COUNT))
+    settled, waiting = settle(trial, messages[:12], random), messages[12:]
+    rows = list_rows(trial, MessageSelection(history=history))
+    base = {
+        "vhost": "/",
+        "name": trial.kind,
+        "queue": copies.kind,
+        "to_queue": copies.kind,
+        "stop_after": None,
+    }
+    for _selection in range(6):
+        values, expected = choose(random, settled + waiting if history else waiting, rows, criteria)
+        selection = MessageSelection(history=history, **values)
+        assert selection_from_query(QueryDict(urlencode(selection_to_query(selection)))) == selection
+        listed = list_rows(trial, selection, count=random.randint(3, 20), newest_first=random.random() < 0.5)
+        params = kind.load(base | MessageParameters.values_of(selection))
+        plan = kind.plan(trial.row, trial.adapter, params)
+        assert (plan.refusal, sorted(listed), plan.params.count) == ("", expected, len(expected)), selection
+
+    # Neither new messages nor new outcomes may enter the selection between the plan and its confirmation.
+    waiting += publish(trial, random, range(COUNT, COUNT + 6))
+    if history:
+        settle(trial, waiting[:6], random)
+        waiting = waiting[6:]
+    operation = runner.plan_and_confirm(kind, trial.row, params.replace(**plan.params.bound))
+    worker.run_to_completion(operation)
+    assert operation.state == models.Operation.State.DONE, (selection, operation.error, operation.result)
+    removed = {sent.number for sent in waiting} - list_rows(trial, MessageSelection()).keys()
+    assert sorted(removed) == (expected if action in ("redrive", "discard") else []), selection
+    if action == "export":
+        lines = export_path(operation.pk).read_text().splitlines()
+        assert [json.loads(json.loads(line)["payload"])["number"] for line in lines] == expected, selection
+    elif action != "discard":
+        assert list(list_rows(copies, MessageSelection())) == expected, selection
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    with Cluster(tmp_path_factory.mktemp("selection") / "home", 1) as cluster:
+        yield cluster.start()
+
+
+@pytest.fixture
+def trial(node: Cluster, db: None, settings: Any, request: pytest.FixtureRequest) -> Trial:
+    settings.MQ_HOME = node.config.home
+    row = models.Cluster.objects.create(slug="c", name="C", kind=models.Cluster.Kind.EMBEDDED)
+    return Trial(request.node.callspec.id, row, row, node.config.nodes[0].amqp, vhost="/")
+
+
+@pytest.mark.parametrize(
+    "seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.extended) for seed in range(2, 20))]
+)
+@pytest.mark.parametrize(("action", "history"), ACTIONS)
+def test_an_action_affects_the_listed_messages(trial: Trial, action: str, history: bool, seed: int) -> None:
+    check_action(trial, action, history, ALL_CRITERIA)
+
+
+@pytest.mark.parametrize(("action", "history"), [("replay", True), ("redrive", False), ("export", False)])
+def test_plain_selections_work_during_an_upgrade(
+    trial: Trial, action: str, history: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    call = EmbeddedCluster._call
+
+    def call_format_17(cluster: EmbeddedCluster, command: Any, node: str | None = None) -> Any:
+        if get_required_format(command) > 17:
+            raise UpgradeRequired(command.method)
+        return call(cluster, command, node)
+
+    monkeypatch.setattr(EmbeddedCluster, "_call", call_format_17)
+    check_action(
+        trial,
+        action,
+        history,
+        {"first", "end", "search", *(("since", "until") if history else ("positions", "causes"))},
+    )
+    params = {"vhost": "/", "name": trial.kind, "outcomes": ["ready"]}
+    assert "upgraded: outcomes" in OPERATION_TYPES[action].plan(trial.row, trial.adapter, params).refusal
