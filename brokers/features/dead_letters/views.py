@@ -141,7 +141,7 @@ class DeadLetterQueuePage(PollingPage):
             "title": queue_name(*self.key),
             "queue": queue,
             "missing": queue is None and state.connection_error is None,
-            "counts_all": self.cluster.adapter().dead_letters().can_read_beyond_summary,
+            "counts_all": groups and self.cluster.adapter().dead_letters().can_read_beyond_summary,
             "max_count": max((bucket.count for bucket in groups.over_time), default=0) if groups else 0,
             "suggested_policy": definition_text(groups.remedy_policy) if groups else "",
         }
@@ -357,8 +357,7 @@ class RedriveView(DeadLetterOperationView):
 
     def extra_context(self, form: QueryDict) -> dict[str, Any]:
         queues = get_state(self.cluster).queues.copy()
-        context = {
-            **super().extra_context(form),
+        context: dict[str, Any] = {
             "stop_after": form.get("stop_after", str(DEFAULT_STOP_AFTER)),
             "to": self._destination(form),
             "confirm": _("Move messages") if self.is_from_queue_page else self.kind.title,

@@ -6,7 +6,7 @@ from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, ClassVar, Final
 
-from django.http import QueryDict
+from django.http import HttpResponse, QueryDict
 
 from brokers.adapters.interfaces.messages import Message
 from brokers.framework.message_audit import record_message_access
@@ -63,12 +63,15 @@ class MessageOperationView(QueueOperationView):
         self._preview = plan.messages
         return plan
 
-    def extra_context(self, form: QueryDict) -> dict[str, Any]:
-        queue = self.names["vhost"], self.names["name"]
-        context = selection_inputs(
+    def dialog(
+        self, template: str, context: Mapping[str, Any], status: int = 200, *, page: str = "dialog.html"
+    ) -> HttpResponse:
+        # Not in ``extra_context``, which can fail: a form without its selection would select all messages.
+        form, queue = context["form"], (self.names["vhost"], self.names["name"])
+        inputs = selection_inputs(
             form, () if "listed" in form or "position" in form else self.editable_criteria
         )
         if self._preview and self.cluster.read_scope.includes(*queue):
             record_message_access(self.cluster, "viewed", queue, preview=self.kind.name)
-            context["rows"] = with_previews(self._preview, queue[1], form.get("search", ""))
-        return context
+            inputs["rows"] = with_previews(self._preview, queue[1], form.get("search", ""))
+        return super().dialog(template, {**context, **inputs}, status, page=page)

@@ -63,7 +63,7 @@ def test_dead_letter_queues_and_causes_are_listed(viewer: Client, dead_letters: 
     assert "orders" in html
     assert ">1 min<" in html
     html = viewer.get(QUEUE_URL).content.decode()
-    assert "?preview=1" in html
+    assert f'hx-get="{QUEUE_URL}messages/?"' in html
     assert "<b>8</b> messages with <b>2</b> causes" in html
     assert "&lt;b&gt;aa&lt;/b&gt;" in html
     assert f"{QUEUE_URL}messages/?group=bb" in html
@@ -86,7 +86,7 @@ def test_messages_are_listed_and_escaped(viewer: Client, dead_letters: FakeDeadL
     assert response.headers["X-Content-Type-Options"] == "nosniff"
     assert response.headers["Content-Disposition"].startswith("attachment")
     assert viewer.get(f"{QUEUE_URL}messages/99/").status_code == 404
-    assert viewer.get(f"{QUEUE_URL}messages/?from=x").status_code == 404
+    assert viewer.get(f"{QUEUE_URL}messages/?from=x").status_code == 400
 
 
 def test_viewer_cannot_redrive_discard_or_export(viewer: Client, dead_letters: FakeDeadLetters) -> None:
@@ -142,7 +142,7 @@ def test_unreadable_queue_shows_the_reason_and_offers_a_policy(
 def test_redrive_all(operator: Client, dead_letters: FakeDeadLetters) -> None:
     html = operator.get(f"{QUEUE_URL}redrive/", headers=HTMX).content.decode()
     assert "8 messages in orders.dead will be returned to their original queues (orders)" in html
-    assert 'name="until" value="8"' in html
+    assert 'name="end" value="8"' in html
     dead_letters.messages[8] = make_dead_letter(8)
     operation = run_operation(
         operator, "redrive", {"until": "8", "to": "back", "reason": "fixed", "stop_after": "10"}
