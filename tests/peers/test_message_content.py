@@ -111,7 +111,7 @@ def test_every_search_decodes_bodies_and_reports_gaps(trial: Trial, operator: Cl
     for path in ("dead-letters/~2F/content/messages/", "queues/~2F/content/history/"):
         assert operator.get(f"/clusters/c/{path}", search).content.decode().count(WARNING) == 2
     html = wait_for_text(operator, "/clusters/c/search/messages/?search=4711", f"content: {WARNING}")
-    assert "queues were searched" not in html
+    assert "Everything was searched" not in html
 
     params = {"vhost": "/", "name": "content", **search}
     for kind, extra in (("redrive", {"queue": "target"}), ("discard", {}), ("export", {}), ("replay", {})):

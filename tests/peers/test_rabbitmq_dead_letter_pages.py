@@ -97,8 +97,8 @@ def test_dead_letters_can_be_viewed_edited_exported_discarded_and_redriven(
     groups = dict(re.findall(r'<tr id="group-(\w+)">.*?<td>(rejected|expired)</td>', html, re.DOTALL))
 
     listed = wait_for_text(operator, f"{queue}messages/", "rejected")
-    order = next(row for row in listed.split("<tr>") if "rejected" in row)
-    link, ordinal = re.findall(r'<a href="([^"]+)">([\d,]+)</a>', order)[0]
+    order = next(row for row in listed.split("<tbody")[1:] if "rejected" in row)
+    link, ordinal = re.findall(r'<a href="([^"]+)" aria-expanded="false">([\d,]+)</a>', order)[0]
     assert int(ordinal) <= DEAD_LETTER_COUNT
     message = operator.get(link).content.decode()
     assert f"Message {ordinal}" in message

@@ -145,7 +145,7 @@ def test_redrive_all(operator: Client, dead_letters: FakeDeadLetters) -> None:
     assert 'name="end" value="8"' in html
     dead_letters.messages[8] = make_dead_letter(8)
     operation = run_operation(
-        operator, "redrive", {"until": "8", "to": "back", "reason": "fixed", "stop_after": "10"}
+        operator, "redrive", {"end": "8", "to": "back", "reason": "fixed", "stop_after": "10"}
     )
     assert (operation.state, operation.reason) == ("done", "fixed")
     assert operation.step == "Redrove 8 messages."
@@ -169,7 +169,7 @@ def test_plan_counts_the_whole_group(operator: Client, dead_letters: FakeDeadLet
     html = operator.get(f"{QUEUE_URL}redrive/?group=aa", headers=HTMX).content.decode()
     assert "5 messages in orders.dead" in html
     dead_letters.messages[8] = make_dead_letter(8)
-    html = operator.get(f"{QUEUE_URL}discard/?group=aa&until=8", headers=HTMX).content.decode()
+    html = operator.get(f"{QUEUE_URL}discard/?group=aa&end=8", headers=HTMX).content.decode()
     assert "5 messages in orders.dead" in html
 
 

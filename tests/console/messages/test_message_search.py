@@ -149,6 +149,12 @@ def test_an_action_carries_the_listed_selection(operator: Client, searchable_clu
     assert re.findall(r"m-b\d", dialog) == re.findall(r"m-b\d", resubmitted) == ["m-b2", "m-b5"]
 
 
+def test_a_dialog_keeps_an_invalid_selection(operator: Client, searchable_cluster: FakeCluster) -> None:
+    html = operator.get("/clusters/local/dead-letters/~2F/b/redrive/?since=soon&position=").text
+    assert 'name="since" value="soon"' in html
+    assert 'name="position" value=""' in html
+
+
 def test_rows_show_the_match_and_added_columns(viewer: Client, searchable_cluster: FakeCluster) -> None:
     body = '{"note": "%s", "customer": {"id": "<amp>"}, "total": 19.90}' % ("x" * 2000)
     searchable_cluster.messages().stored["/", "b"] = [

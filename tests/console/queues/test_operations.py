@@ -170,11 +170,11 @@ def test_messages_are_peeked_and_escaped(viewer: Client, fake: FakeCluster) -> N
     fake.messages().stored[HELLO] = messages
     url = url_for("queue-messages", *HELLO)
     html = viewer.get(url).content.decode()
-    assert "<script>alert" not in html
-    assert "body 49" in html
-    assert "body 50" not in html
-    assert "from=50" in html
-    assert "body 1<" not in viewer.get(url + "?ready=1").content.decode()
+    assert "<script>alert" not in viewer.get(url + "?order=oldest").text
+    assert "body 10" in html
+    assert "body 9" not in html
+    assert "Show more" in html
+    assert "body 1<" not in viewer.get(url + "?ready=1&from=0").content.decode()
     assert viewer.get(url + "?from=-1").status_code == 400
     detail = viewer.get(url_for("queue-message", *HELLO, 3))
     assert "<script>alert" not in detail.content.decode()

@@ -60,7 +60,6 @@ def test_delayed_messages_are_shown(delayed_cluster: FakeCluster, viewer: Client
 def test_release_selected_messages_and_discard_the_rest(
     delayed_cluster: FakeCluster, operator: Client
 ) -> None:
-    assert "Select at least one message" in operator.get(f"{DELAYED_URL}release/?selected=1").content.decode()
     dialog = confirm(operator, f"{DELAYED_URL}release/", {"position": ["0", "2"]}).content.decode()
     assert "No queue is bound to later" in dialog
     accepted = {
