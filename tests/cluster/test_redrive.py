@@ -391,8 +391,8 @@ def test_redrive_of_oldest_selects_same_messages_after_lost_response(cluster: Cl
     adapter = EmbeddedCluster(cluster.config.home)
     selection, *_ = resolve_selection(
         models.Cluster(),
+        adapter,
         RedriveParameters(vhost="/", name="dead10", oldest=3, stop_after=None),
-        adapter.dead_letters(),
     )
     assert selection.count == 3
     job = Job(0, selection)

@@ -248,7 +248,11 @@ def set_policy(kind: str, destination: VirtualHost, queue: str, scenario: Scenar
 
 
 def test_every_message_transfer_operation_is_covered() -> None:
-    transfers = {name for name, kind in OPERATION_TYPES.items() if isinstance(kind, MessageTransfer)}
+    transfers = {
+        name.removesuffix(Operation.VARIANT_SUFFIX)
+        for name, kind in OPERATION_TYPES.items()
+        if isinstance(kind, MessageTransfer)
+    }
     migrations = {"migrate-vhost", "roll-back-migration"}  # test_migration.py keeps a ledger for these.
     transfers.remove("retry-tasks")  # So does test_failed_tasks.py.
     assert transfers - migrations == {kind for kind, _slug in CASES}

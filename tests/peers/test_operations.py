@@ -43,7 +43,7 @@ from brokers.features.migration.operations.prepare import MigrationOperation
 from brokers.features.moves import shovels
 from brokers.features.retention.operations import retention_period
 from brokers.framework.operations import OPERATION_TYPES
-from brokers.models import Backup, Cluster
+from brokers.models import Backup, Cluster, Operation
 from tests.archives import SETTINGS as ARCHIVE_SETTINGS
 from tests.archives import archive_and_delete, open_archiver
 from tests.bench.rabbitmq import OLDEST, REFERENCE, RabbitCluster, Release
@@ -862,7 +862,7 @@ def test_each_operation_has_an_example() -> None:
     A migration includes every virtual host, so test_replace_rabbitmq.py runs its steps on a separate cluster.
     """
     expected = {
-        name
+        name.removesuffix(Operation.VARIANT_SUFFIX)
         for name, kind in OPERATION_TYPES.items()
         if kind.required_capability not in ("standby", "mqtt") and not isinstance(kind, MigrationOperation)
     }

@@ -84,10 +84,8 @@ class MessageParameters(QueueParameters):
     search: str = Field(default="", description="Only messages that match this search query.")
     key: Name = Field(default="", description="Only messages whose routing key matches this pattern.")
     headers: dict[str, str] = Field(default={}, description="Only messages with these header values.")
-    cursor: Name = Field(
-        default="", description="History to which the positions belong, from a message list."
-    )
-    snapshot: Name = Field(default="", description="Point in time of the outcomes, from a message list.")
+    cursor: str = Field(default="", description="History to which the positions belong, from a message list.")
+    snapshot: str = Field(default="", description="Point in time of the outcomes, from a message list.")
     count: Internal[int] = Field(default=0, description="Number of selected messages.")
     preview: Internal[int] = Field(default=0, description="Number of messages to return with the plan.")
     search_gaps: Internal[dict[str, int]] = Field(
@@ -136,7 +134,9 @@ class QueuedMessageParameters(MessageParameters):
     criteria = ALL_CRITERIA - {"history"}
     released_criteria = FORMAT_17_QUEUE_CRITERIA
 
-    until: NonNegativeInt | None = Field(default=None, description="The former name of end.")
+    until: NonNegativeInt | None = Field(
+        default=None, description="The former name of end: a position, not a time."
+    )
 
     def with_selection(self, selection: MessageSelection) -> Self:
         return super().with_selection(selection).replace(until=selection.end)

@@ -72,7 +72,8 @@ def test_get_responses_match_the_document(api: Client, row: Cluster, document: d
     for path, methods in document["paths"].items():
         if "get" in methods:
             pk = alert.pk if "alerts" in path else operation["id"]
-            response = api.get("/api/v1" + path.format(cluster="local", vhost="~2F", name="hello", pk=pk))
+            url = "/api/v1" + path.format(cluster="local", vhost="~2F", name="hello", pk=pk)
+            response = api.get(url, {"queue": "%2F/hello"} if path.endswith("/messages") else {})
             assert response.status_code == 200, path
             validator_for(document, methods["get"]["responses"]["200"]).validate(response.json())
     error = api.get(f"{CLUSTER_URL}/operations/999999").json()

@@ -216,7 +216,11 @@ def test_messages_dead_lettered_to_another_queue_count_toward_the_limit(
     assert len(dead_letters.messages) == 6
 
 
-def test_message_dead_lettered_again_is_reported(operator: Client, dead_letters: FakeDeadLetters) -> None:
+def test_message_dead_lettered_again_is_reported(
+    operator: Client, dead_letters: FakeDeadLetters, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("secrets.token_hex", lambda length: "run1")
+    dead_letters.messages[8] = make_dead_letter(8, **{"x-redrive-id": "run1"})
     dead_letters.dead_lettered_again = 1
     operation = run_operation(operator, "redrive", {"position": "7"})
     assert operation.step == "Redrove 1 message, but 1 was dead-lettered again (rejected in orders)."
@@ -389,13 +393,11 @@ def test_redrive_command_dry_run(dead_letters: FakeDeadLetters) -> None:
 
 @pytest.mark.parametrize(("groups", "expected"), [([], 6), (["bb"], 1)])
 def test_the_plan_does_not_count_messages_that_arrived_after_the_preview(
-    dead_letters: FakeDeadLetters, groups: list[str], expected: int
+    fake: FakeCluster, dead_letters: FakeDeadLetters, groups: list[str], expected: int
 ) -> None:
     params = {"vhost": "/", "name": "orders.dead", "groups": groups, "until": 6}
     assert (
-        dead_letter_operations.resolve_selection(models.Cluster(), Redrive().load(params), dead_letters)[
-            0
-        ].count
+        dead_letter_operations.resolve_selection(models.Cluster(), fake, Redrive().load(params))[0].count
         == expected
     )
 

@@ -24,7 +24,7 @@ from mqconsole.audit.models import Event
 from tests.console.dialogs import confirm
 from tests.console.fakes.cluster import FakeCluster, queue
 from tests.console.fakes.dead_letters import KEY, FakeDeadLetters, make_dead_letter
-from tests.console.fakes.messages import message
+from tests.console.fakes.messages import FakeMessages, message
 
 pytestmark = pytest.mark.integration
 
@@ -126,11 +126,13 @@ def test_two_processes_never_write_the_same_file(dead_letters: FakeDeadLetters) 
 
 
 def test_large_body_is_exported_in_chunks(
-    operator: Client, fake: FakeCluster, dead_letters: FakeDeadLetters
+    monkeypatch: pytest.MonkeyPatch, operator: Client, fake: FakeCluster, dead_letters: FakeDeadLetters
 ) -> None:
     for position in (2, 3):
         dead_letters.messages[position] |= {"truncated": True, "payload_bytes": 16}
-    fake.messages().stored[KEY] = [message(3, "sixteen letters.")]  # 2 has left the queue
+    bodies = FakeMessages(fake)
+    bodies.stored[KEY] = [message(3, "sixteen letters.")]  # 2 has left the queue
+    monkeypatch.setattr(fake.messages(), "body", bodies.body)
     operation = run_to_end(start_export(operator))
     assert operation.result["left"] == 1
     assert "1 message left the queue before" in operation.step

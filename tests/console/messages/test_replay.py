@@ -367,6 +367,9 @@ def test_command_dry_run(row: Cluster, retained: FakeRetained) -> None:
 
 
 def test_plan_names_every_filter(row: Cluster, fake: FakeCluster, retained: FakeRetained) -> None:
+    fake.messages().stored["/", "hello"] = [
+        retained_message(0, at=1, payload="4711", routing_key="order.new", headers={"tenant": "a"})
+    ]
     kind = ReplayOperation()
     criteria = {"search": "4711", "since": 0, "until": 60, "key": "order.*", "headers": {"tenant": "a"}}
     plan = kind.plan(row, fake, kind.load({"vhost": "/", "name": "hello", **criteria}))

@@ -8,6 +8,7 @@ from typing import Any, Final
 import pytest
 
 from brokers.framework.operations import OPERATION_TYPES
+from brokers.models import Operation
 from tests.cluster.operation_safety.examples import CLUSTER_EXAMPLES, VHOST_EXAMPLES, Example
 from tests.cluster.operation_safety.inventory import Item
 from tests.cluster.operation_safety.rules import FULL_AUTHORITY, Attempt, find_violations
@@ -23,7 +24,9 @@ EFFECT: Final = {
 
 def test_every_operation_type_has_an_example() -> None:
     examples = (*VHOST_EXAMPLES, *CLUSTER_EXAMPLES)
-    assert {example.type for example in examples} == set(OPERATION_TYPES)
+    assert {example.type for example in examples} == {
+        name.removesuffix(Operation.VARIANT_SUFFIX) for name in OPERATION_TYPES
+    }
     assert len({example.name for example in examples}) == len(examples)
 
 

@@ -7,7 +7,7 @@ import time
 from collections.abc import Generator, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
-from typing import Any, ClassVar, Final
+from typing import Any, ClassVar, Final, Self
 
 from pydantic import Field
 
@@ -59,6 +59,7 @@ from brokers.framework.operations.parameters import (
     Internal,
     Name,
     NonNegativeInt,
+    Parameters,
     QueueParameters,
 )
 from brokers.framework.operations.risks import allows_alteration
@@ -274,6 +275,12 @@ class ReplayParameters(MessageParameters, DestinationParameters):
         default=None, description="Routing key for the exchange. Default: the original key of each message."
     )
     replay: Internal[str] = Field(default="", description="ID of the replay in the headers of the messages.")
+
+    @classmethod
+    def load(cls, values: Mapping[str, Any] | Parameters) -> Self:
+        """Also accept ``until``, the former name of ``before``."""
+        until = dict(values).get("until")
+        return super().load(values if until is None else {**dict(values), "before": until})
 
     @property
     def has_exchange(self) -> bool:

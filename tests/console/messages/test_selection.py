@@ -1,0 +1,108 @@
+"""One selection in the REST API, the commands and stored operations."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from io import StringIO
+from typing import Any
+
+import pytest
+from django.core.management import call_command
+from django.test import Client
+
+from brokers.adapters.interfaces.browser import MessageSelection
+from brokers.framework.operations import OPERATION_TYPES, runner
+from brokers.models import Cluster, Operation
+from mqconsole.audit.models import Event
+from tests.console.fakes.cluster import FakeCluster
+from tests.console.fakes.dead_letters import FakeDeadLetters
+from tests.console.fakes.messages import message
+from tests.console.messages.test_replay import FakeRetained
+
+URL = "/api/v1/clusters/local"
+HELLO = {"vhost": "/", "name": "hello"}
+
+
+@pytest.fixture(autouse=True)
+def _history(row: Cluster, fake: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(fake, "retained", FakeRetained)
+    monkeypatch.setattr(fake, "dead_letters", FakeDeadLetters)
+    for name in ("hello", "other"):
+        fake.messages().stored["/", name] = [
+            message(n, state="settled", outcome="acked" if n % 2 else "rejected") for n in range(6)
+        ]
+
+
+def test_the_api_lists_several_queues_and_replays_the_listed_messages(
+    token: Callable[..., str], fake: FakeCluster
+) -> None:
+    api = Client(headers={"Authorization": f"Bearer {token('operator', 'operate')}"})
+    queries, results = ["queue=%252F/hello&queue=%252F/other&history=1&outcome=rejected&limit=2"], []
+    while queries:
+        response = api.get(f"{URL}/messages?{queries.pop(0)}").json()
+        results += response["queues"]
+        queries += response["next"]
+    assert [row["position"] for result in results for row in result["messages"]] == [4, 2, 0] * 2
+    assert Event.objects.filter(kind="messages.viewed").count() == len(results)
+    fake.messages().stored["/", "hello"].append(message(6, state="settled", outcome="rejected"))
+    request = {"type": "replay", "params": results[0]["params"]}
+    assert api.post(f"{URL}/operations", request, "application/json").json()["type"] == "replay"
+    assert Operation.objects.get().params["count"] == 3
+    assert api.post(f"{URL}/operations", request | {"type": "discard"}, "application/json").status_code == 422
+    assert api.get(f"{URL}/messages?queue=%252F/hello&outcomes=acked").status_code == 422
+    assert api.get(f"{URL}/messages?queue=%252F/hello&outcome=lost").status_code == 409
+
+
+def test_the_api_requires_the_permission_to_read(token: Callable[..., str]) -> None:
+    api = Client(headers={"Authorization": f"Bearer {token('observer', 'read')}"})
+    assert api.get(f"{URL}/messages?queue=%252F/hello").status_code == 403
+
+
+def test_commands_list_and_replay_by_outcome() -> None:
+    listed, planned = StringIO(), StringIO()
+    call_command("messages", "hello", "other", "--history", "--outcome=rejected", "--limit=4", stdout=listed)
+    assert [line.split()[1] for line in listed.getvalue().splitlines()] == ["4", "2", "0", "4"]
+    call_command(
+        "replay", "hello", "--outcome=rejected", "--until=2999-01-01", "--dry-run", "--json", stdout=planned
+    )
+    assert json.loads(planned.getvalue())["count"] == 3
+
+
+@pytest.mark.parametrize(
+    ("name", "stored", "expected"),
+    [
+        (
+            "redrive",
+            {"until": 7, "groups": ["a"], "routing_key": "new"},
+            MessageSelection(end=7, causes=("a",)),
+        ),
+        ("release-delayed", {"until": 7, "positions": None}, MessageSelection(end=7)),
+        (
+            "replay",
+            {"first": 1, "end": 7, "until": None, "key": None, "headers": None},
+            MessageSelection(history=True, first=1, end=7),
+        ),
+    ],
+)
+def test_stored_operations_keep_their_meaning_and_type(
+    name: str, stored: dict[str, Any], expected: MessageSelection
+) -> None:
+    kind = OPERATION_TYPES[name]
+    params = kind.load(HELLO | stored)
+    assert (params.selection, kind.executor_for(params)) == (expected, kind)
+
+
+def test_a_new_criterion_is_stored_under_a_type_that_older_workers_do_not_run(row: Cluster) -> None:
+    kind = OPERATION_TYPES["replay"]
+    assert runner.plan_and_confirm(kind, row, {**HELLO, "outcomes": ["acked"]}).kind == "replay-selected"
+    with pytest.raises(runner.AlreadyInProgress):
+        runner.plan_and_confirm(kind, row, HELLO)
+
+
+@pytest.mark.parametrize("name", ["redrive", "discard"])
+def test_an_action_refuses_a_criterion_that_it_cannot_honor(row: Cluster, name: str) -> None:
+    assert (
+        "filters: history"
+        in OPERATION_TYPES[name].plan(row, row.adapter(), {**HELLO, "history": True}).refusal
+    )
