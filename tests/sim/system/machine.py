@@ -166,6 +166,7 @@ def _engine_patches(rng: random.Random) -> dict[str, dict[str, Any]]:
             "flock": lambda fd, operation: None,
             "disk_name": lambda folder: "",
         },
+        "management.reading.scanner": {"_is_small": lambda *job: True, "MAX_SMALL_JOB_JOURNALS": 1 << 62},
         "node.clocks": {"machine_boot_id": lambda: 1},
         "node.listeners.amqp": {
             "listening_hosts": lambda hosts, port: [*hosts],  # the original queries the real host

@@ -24,9 +24,8 @@ from brokers.embedded.engine.core.messages.searchable_body import (
     MAX_DECODED_BYTES,
     SearchGap,
     decode_body,
-    find_encoding_markers,
 )
-from brokers.embedded.engine.storage.search import CHUNK_BYTES, find_matching_ranges
+from brokers.embedded.engine.management.reading.prefilter import HyperscanPrefilter
 from brokers.text.bodies.editable_body import EditableBody, encoding_of
 from brokers.text.bodies.message_body import Body, decode_bodies
 
@@ -64,18 +63,30 @@ def test_the_decoded_body_is_searched(name: str) -> None:
     assert examine("4712", *ENCODED[name]) == NO_MATCH
 
 
+PLAIN_HEADERS = [
+    header_of("application/json", "utf-8"),
+    header_of("application/json", None),
+    header_of("text/plain; charset=UTF-8", None),
+    header_of(None, None),
+]
+
+
+def passes_prefilter(header: bytes, body: bytes) -> bool:
+    prefilter = HyperscanPrefilter()
+    for seen in (*PLAIN_HEADERS, header):
+        prefilter.learn(seen)
+    return prefilter.find((b"4711",), [header + body]) != []
+
+
 @pytest.mark.parametrize("name", ENCODED)
-@pytest.mark.parametrize("offset", [0, CHUNK_BYTES - 5, CHUNK_BYTES - 16])
-def test_the_log_prefilter_keeps_encoded_messages(name: str, offset: int) -> None:
-    data = b" " * offset + header_of(*ENCODED[name][:2]) + ENCODED[name][2]
-    assert find_matching_ranges(
-        [b"4711"], lambda size, start: data[start : start + size], [0], [len(data)]
-    ) == [0]
+def test_the_prefilter_keeps_encoded_messages(name: str) -> None:
+    assert passes_prefilter(header_of(*ENCODED[name][:2]), ENCODED[name][2])
 
 
-def test_the_log_prefilter_skips_plain_messages() -> None:
-    headers = header_of("application/json", "utf-8") + header_of("text/plain; charset=UTF-8", None)
-    assert not find_encoding_markers(headers + header_of(None, None))
+@pytest.mark.parametrize("header", PLAIN_HEADERS)
+def test_the_prefilter_skips_plain_messages_without_the_term(header: bytes) -> None:
+    assert not passes_prefilter(header, b"4712")
+    assert passes_prefilter(header, b"4711")
 
 
 @pytest.mark.parametrize(
@@ -140,4 +151,4 @@ def test_text_that_starts_like_zlib_data_is_text() -> None:
 def test_an_unsupported_celery_compression_is_reported() -> None:
     header = encode_header(BasicProperties(None, "utf-8", {"compression": "application/x-brotli"}), 2)
     assert decode_body(header, b"\x8b\xff").gap == SearchGap.UNDECODABLE
-    assert find_encoding_markers(header)
+    assert passes_prefilter(header, b"\x8b\xff")

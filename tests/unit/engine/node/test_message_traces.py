@@ -19,7 +19,7 @@ def journal(stamp: int, *events: tuple[MessageEvent, int], identity: bytes = b""
 
 
 def trace(*journals: Journal) -> list[MessageEvent]:
-    traces = MessageTraces(0, 10)
+    traces = MessageTraces(range(10))
     for item in journals:
         traces.add(item)
     assert [step.at for step in traces.steps_of(5)] == sorted(step.at for step in traces.steps_of(5))
@@ -60,7 +60,7 @@ def test_journals_are_ordered_by_log_position_regardless_of_timestamps() -> None
 
 def test_missed_events_mark_only_overlapping_traces_as_incomplete() -> None:
     for low, high, complete in ((0, 10, False), (0, 3, True), (7, 9, True)):
-        traces = MessageTraces(3, 7)
+        traces = MessageTraces(range(3, 7))
         traces.add(Journal(0, 0, low, high, 2, [], []))
         assert traces.complete is complete
 

@@ -7,7 +7,6 @@ import random
 
 import pytest
 
-from brokers.embedded.engine.control.history_filter import HistoryFilter
 from brokers.embedded.engine.core.amqp.properties import BasicProperties, encode_header
 from brokers.embedded.engine.core.memory import CachePool
 from brokers.embedded.engine.core.queue import entries, retention
@@ -15,7 +14,7 @@ from brokers.embedded.engine.core.queue.entries import EntryLost, SettleOutcome,
 from brokers.embedded.engine.core.queue.state import QueueState, Rewritten
 from brokers.embedded.engine.core.queue_protocol import compactor
 from brokers.embedded.engine.core.queue_protocol.compactor import MAX_ENTRIES_PER_ITERATION, LogCompactor
-from brokers.embedded.engine.management.history import HistoryScan, _build_timeline_buckets
+from brokers.embedded.engine.management.history import _build_timeline_buckets
 from brokers.embedded.engine.node.queues.replicas import QueueReplica
 from brokers.embedded.engine.node.queues.scrub import replicated_state
 
@@ -253,25 +252,6 @@ def test_endlessly_requeued_messages_do_not_pin_the_log() -> None:
     queue.check()
     assert max(len(replica.log) for replica in queue.replicas[::2]) < 2000
     assert queue.written < 40 * 50 * 100
-
-
-def test_history_scan_finds_moved_messages() -> None:
-    queue = Queue()
-    queue.publish(10)
-    queue.settle([1, 2, 3, 4])
-    run_traffic(queue, 100)
-    first = queue.replicas[0]
-    assert first.state.kept > 10
-
-    async def walk() -> tuple[list[int], int]:
-        walk = HistoryScan(first, 0, first.state.next_position, HistoryFilter())
-        positions = [message.position async for messages in walk.entries() for message in messages]
-        return positions, walk.gone
-
-    positions, gone = asyncio.run(walk())
-    retained = range(first.state.kept, first.state.next_position)
-    assert positions == [0, 5, 6, 7, 8, 9, *retained]
-    assert gone == first.state.kept - 6
 
 
 def test_held_messages_stay_readable_after_they_are_settled() -> None:

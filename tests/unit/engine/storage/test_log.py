@@ -236,17 +236,3 @@ def test_in_memory_index_stores_ranges_instead_of_entries(reopen):
         state = log.log._catalog.groups[1]
         assert state.cached_entries == {} or SMALL_SETTINGS.cache_bytes == 0
         assert len(state.spans) <= len(log.log._catalog.segments)
-
-
-def test_search_finds_entries_by_payload_content(reopen):
-    log = reopen()
-    entries = [entry(1, index, size=60 + index % 50) for index in range(1, 201)]
-    log.write_each([record for item in entries for record in (item, entry(2, item.index, size=300))])
-    for _ in range(2):
-        for word in (b"1/77/1", b"1/20", b"2/5/"):
-            matches, next_index = [], 1
-            while next_index <= 200:
-                batch_matches, next_index = log.log.search(1, next_index, 200, [b"nowhere", word])
-                matches += batch_matches
-            assert matches == [item.index for item in entries if word in item.payload]
-        log = reopen()

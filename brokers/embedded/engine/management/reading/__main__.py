@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import pickle
-import signal
 import socket
 from contextlib import suppress
 from pathlib import Path
@@ -27,7 +26,6 @@ def serve(connection: socket.socket) -> None:
 
 
 if __name__ == "__main__":
-    signal.signal(signal.SIGINT, signal.SIG_IGN)
     with suppress(OSError):  # If the kernel allows it, this process is killed before any node.
         Path("/proc/self/oom_score_adj").write_text("1000", encoding="ascii")
     jobs.ScanJob.prefilter = HyperscanPrefilter()

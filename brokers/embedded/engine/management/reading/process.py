@@ -32,6 +32,7 @@ NORMAL_PRIORITY_S: Final = 30.0
 """The time after which a reader that replaced a starved one gets the idle priority again."""
 JOB_TIMEOUT_S = 15.0
 IDLE_TIMEOUT_S: Final = 120.0
+MAX_NICENESS: Final = 19
 MAX_PREPARED_JOBS: Final = 2
 
 _log = logging.getLogger(__name__)
@@ -81,9 +82,8 @@ class Reader:
 
     def _exchange(self, job: Callable[[LogView], Result], view: LogView) -> Result:
         process, connection = self._child or self._start()
-        if not self.has_normal_priority:
-            # Only a privileged process could undo this, which is why a starved reader is replaced.
-            os.sched_setscheduler(process.pid, os.SCHED_IDLE, os.sched_param(0))
+        if not self.has_normal_priority and connection.gettimeout() != STARVATION_TIMEOUT_S:
+            _lower_priority(process.pid)
             connection.settimeout(STARVATION_TIMEOUT_S)
         socket.send_fds(connection, [b"j"], view.descriptors)
         connection.sendall(pickle.dumps((job, replace(view, handles=[]))))
@@ -97,6 +97,7 @@ class Reader:
                 [sys.executable, "-m", __name__.rpartition(".")[0]],
                 stdin=child_end.fileno(),
                 cwd=Path(brokers.__file__).parent.parent,
+                start_new_session=True,
             )
         self._child = process, connection
         connection.settimeout(JOB_TIMEOUT_S)
@@ -109,3 +110,14 @@ class Reader:
             process.kill()
             connection.close()
             Thread(target=process.wait, daemon=True).start()  # A starved process is slow even to exit.
+
+
+def _lower_priority(pid: int) -> None:
+    """Let a process run only on idle CPUs. Undoing this needs privileges, so a starved reader is replaced."""
+    try:
+        os.setpriority(os.PRIO_PROCESS, pid, MAX_NICENESS)
+        os.sched_setscheduler(pid, os.SCHED_IDLE, os.sched_param(0))
+        # Outside a container, a kernel with this file first shares the CPUs among sessions.
+        Path(f"/proc/{pid}/autogroup").write_text(str(MAX_NICENESS), encoding="ascii")
+    except OSError as error:
+        _log.debug("cannot lower the priority of the reader any further: %s", error)

@@ -195,6 +195,7 @@ class Scanner:
             first, mask = self._next_candidates(window)
             if not mask:
                 return sink
+            kept = self._replica.state.kept
             job = ScanJob(window.content, self._newest_first, first, mask, (), (), sink)
             view = self._read_next_entry(job) if self._is_at_unreadable_entry else self._locate(job)
             if view is None:
@@ -203,7 +204,7 @@ class Scanner:
             reached, sink, gaps = await self._source.reader.run(job, view, is_small=is_small)
         self._is_at_unreadable_entry = reached == first + len(mask) * self._newest_first
         self.gaps += gaps
-        self._advance(reached)
+        self._advance(reached, was_readable=first >= kept)
         return sink
 
     # -- candidates -----------------------------------------------------------------------------------
@@ -329,7 +330,7 @@ class Scanner:
         self._advance(first + high if self._newest_first else first + low if high else end)
         return first + low, mask[low:high]
 
-    def _advance(self, position: int) -> None:
+    def _advance(self, position: int, *, was_readable: bool = False) -> None:
         """Mark the positions up to the boundary ``position`` as searched, and count the missing messages."""
         if self._newest_first:
             low, high, self.end = position, self.end, position
@@ -340,7 +341,7 @@ class Scanner:
                 SELECTED, max(0, low - window.first), max(0, high - window.first)
             )
         low, high = max(low, self.expected_from), min(high, self._replica.state.kept)
-        if self._selection.history and low < high:
+        if self._selection.history and low < high and not was_readable:
             for first, end in [(low, high)] if self._chosen is None else self._chosen.runs(low, high):
                 self.gaps[SearchGap.REMOVED] += end - first - count_positions(self._stored_runs(first, end))
 

@@ -1,4 +1,4 @@
-"""A log search never skips an entry that contains a search term, whatever the segment layout."""
+"""A view returns the entries of the log, whatever the segment layout and whatever happens to it later."""
 
 from __future__ import annotations
 
@@ -7,23 +7,13 @@ import random
 import pytest
 
 from brokers.embedded.engine.core.raft.records import Snapshot
-from brokers.embedded.engine.storage import search
+from brokers.embedded.engine.storage.view import LogView
 from tests.unit.engine.storage.temporary_log import entry
-
-WORDS = (b"needle", b"pin")
-
-
-def payload(rng: random.Random) -> bytes:
-    """Return a random payload that often contains a term, possibly at an edge, or half of one."""
-    parts = [bytes(rng.choices(b"nedlpix", k=rng.choice((0, 3, 40, 900)))) for _ in range(2)]
-    return rng.choice((b"", b"", b"NEEdle", b"Pin", b"nee", b"dle")).join(parts) or b"x"
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_search_skips_no_matching_entry(reopen, monkeypatch, seed):
+def test_a_view_outlasts_its_entries(reopen, seed):
     rng = random.Random(seed)
-    monkeypatch.setattr(search, "CHUNK_BYTES", rng.choice((7, 64, 4096)))
-    monkeypatch.setattr(search, "MAX_SEARCH_BYTES", rng.choice((500, 5000)))
     log = reopen()
     stored: dict[int, dict[int, bytes]] = {1: {}, 2: {}}
     low = {1: 1, 2: 1}
@@ -35,7 +25,7 @@ def test_search_skips_no_matching_entry(reopen, monkeypatch, seed):
             # a follower overwrites entries that conflict with the leader's
             last = rng.randrange(low[group], last)
         new = [
-            entry(group, last + nth, 1)._replace(payload=payload(rng))
+            entry(group, last + nth, 1)._replace(payload=b"x" + rng.randbytes(rng.choice((1, 40, 900))))
             for nth in range(1, rng.randrange(2, 9))
         ]
         for index in [index for index in entries if index > last]:
@@ -54,13 +44,20 @@ def test_search_skips_no_matching_entry(reopen, monkeypatch, seed):
         if rng.random() < 0.05:
             log = reopen()
     for group, entries in stored.items():
-        cursor, last, all_matches = low[group], max(entries), set()
-        while cursor <= last:
-            matches, next_cursor = log.log.search(group, cursor, last, WORDS)
-            assert cursor < next_cursor <= last + 1
-            assert all(cursor <= index < next_cursor for index in matches)
-            all_matches.update(matches)
-            cursor = next_cursor
-        assert all_matches >= {
-            index for index, data in entries.items() if any(word in data.lower() for word in WORDS)
-        }
+        view, last = LogView(group), max(entries)
+        remaining = indexes = range(low[group], last + 1)[:: -1 if seed % 2 else 1]
+        while remaining:
+            remaining = remaining[log.log.add_to_view(view, remaining) :]
+        log.write(Snapshot(group, last, 1, b"m", b"s", last + 1))
+        log.log.release(group, last + 1)
+        log.write_each([entry(group, index, size=900) for index in range(last + 1, last + 50)])
+        assert list(view.read([*indexes, last + 1, last])) == [entries[index] for index in indexes]
+
+
+def test_reading_stops_at_a_damaged_entry(reopen):
+    log, view = reopen(), LogView(1)
+    log.write(*(entry(1, index)._replace(payload=b"entry %d" % index) for index in (1, 2, 3)))
+    assert log.log.add_to_view(view, range(1, 4)) == 3
+    path = view.handles[0].path
+    path.write_bytes(path.read_bytes().replace(b"entry 2", b"entry 7"))
+    assert list(view.read([1, 2, 3])) == [b"entry 1"]
