@@ -9,12 +9,13 @@ from typing import Any
 
 import pytest
 from django.core.management import call_command
-from django.test import Client
 
 from brokers.adapters.interfaces.browser import MessageSelection
 from brokers.framework.operations import OPERATION_TYPES, runner
 from brokers.models import Cluster, Operation
+from mqconsole.accounts.models import User
 from mqconsole.audit.models import Event
+from tests.console.accounts.test_authorization import api_of
 from tests.console.fakes.cluster import FakeCluster
 from tests.console.fakes.dead_letters import FakeDeadLetters
 from tests.console.fakes.messages import message
@@ -35,9 +36,9 @@ def _history(row: Cluster, fake: FakeCluster, monkeypatch: pytest.MonkeyPatch) -
 
 
 def test_the_api_lists_several_queues_and_replays_the_listed_messages(
-    token: Callable[..., str], fake: FakeCluster
+    create_user: Callable[[str], User], fake: FakeCluster
 ) -> None:
-    api = Client(headers={"Authorization": f"Bearer {token('operator', 'operate')}"})
+    api = api_of(create_user("operator"), "operate")
     queries, results = ["queue=%252F/hello&queue=%252F/other&history=1&outcome=rejected&limit=2"], []
     while queries:
         response = api.get(f"{URL}/messages?{queries.pop(0)}").json()
@@ -54,8 +55,8 @@ def test_the_api_lists_several_queues_and_replays_the_listed_messages(
     assert api.get(f"{URL}/messages?queue=%252F/hello&outcome=lost").status_code == 409
 
 
-def test_the_api_requires_the_permission_to_read(token: Callable[..., str]) -> None:
-    api = Client(headers={"Authorization": f"Bearer {token('observer', 'read')}"})
+def test_the_api_requires_the_permission_to_read(create_user: Callable[[str], User]) -> None:
+    api = api_of(create_user("observer"), "read")
     assert api.get(f"{URL}/messages?queue=%252F/hello").status_code == 403
 
 
