@@ -11,6 +11,7 @@ from operator import attrgetter
 from typing import Any, ClassVar, Final
 
 from brokers import models
+from brokers.adapters.interfaces.browser import MessageSelection
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.backup_storage.errors import BackupError, KeyMismatch
 from brokers.backup_storage.keys import Keys
@@ -219,7 +220,7 @@ class Restore(MessageTransfer[RestoreParameters]):
             lines,
             tuple(warnings),
             params=params.replace(grants_access=grants_access),
-            filters=tuple(message_filters(since=params.since, until=params.until)),
+            filters=tuple(message_filters(MessageSelection(since=params.since, until=params.until))),
             effects=[Effect("restore", "message", count=count), *risks],
         )
 
