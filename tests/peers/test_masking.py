@@ -226,3 +226,12 @@ def test_a_discard_by_search_selects_exactly_the_matches_of_all_pages(trial: Tri
     trial.run("discard", vhost="/", name="content", search="keep=false")
     trial.row = trial.other
     assert [json.loads(body_of(row))["keep"] for row in stored_messages(trial)] == [True] * 40
+
+
+def test_a_replay_by_search_sends_the_listed_messages(trial: Trial, masked: Cluster) -> None:
+    trial.row = masked
+    trial.run("replay", vhost="/", name="content", search="order=815", to_queue="target")
+    trial.row = trial.other
+    assert list(map(body_of, stored_messages(trial, "target"))) == [
+        body for _type, body in BODIES[:MATCH_COUNT]
+    ]
