@@ -138,6 +138,7 @@ def test_every_builtin_rule_has_an_alert_page(viewer: Client, row: Cluster) -> N
         response = viewer.get(f"{ALERTS_URL}of/{firing_alert.pk}/")
         assert response.status_code == 200, slug
         assert "Meaning" in response.content.decode(), slug
+        assert ("/invoices/history/?outcome=rejected" in response.text) == (slug == "messages-discarded")
 
 
 def test_acknowledge_alert(operator: Client, row: Cluster) -> None:

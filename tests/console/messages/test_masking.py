@@ -119,7 +119,7 @@ def test_message_group_names_are_masked(rule: str, original: str, name: str) -> 
 def test_exporting_needs_its_own_permission(operator: Client) -> None:
     Group.objects.get(name="operator").permissions.remove(*permissions_named([EXPORT]))
     assert operator.get("/clusters/local/dead-letters/~2F/hello/export/").status_code == 403
-    assert b"/export/" not in operator.get("/clusters/local/dead-letters/~2F/hello/").content
+    assert b"/export/" not in operator.get("/clusters/local/queues/~2F/hello/messages/").content
 
 
 @pytest.mark.django_db(transaction=True)

@@ -15,7 +15,7 @@ from brokers.adapters.interfaces.dead_letters import RedriveTarget
 from brokers.domain.errors import ClusterError
 from brokers.features.dead_letters.operations import Redrive
 from brokers.features.messages.views import browser, search
-from brokers.models import Cluster
+from brokers.models import Cluster, MaskingRule
 from tests.console.fakes.browser import FakeBrowser
 from tests.console.fakes.cluster import FakeCluster, queue
 from tests.console.fakes.dead_letters import FakeDeadLetters, make_dead_letter
@@ -153,6 +153,19 @@ def test_a_dialog_keeps_an_invalid_selection(operator: Client, searchable_cluste
     html = operator.get("/clusters/local/dead-letters/~2F/b/redrive/?since=soon&position=").text
     assert 'name="since" value="soon"' in html
     assert 'name="position" value=""' in html
+
+
+def test_columns_and_previews_are_masked(operator: Client, searchable_cluster: FakeCluster) -> None:
+    MaskingRule.objects.create(kind="pattern", value="email")
+    searchable_cluster.messages().stored["/", "b"] = [
+        retained_message(
+            0, payload='{"to": "ann@example.com", "n": "m-b0"}', headers={"cc": "ann@example.com"}
+        )
+    ]
+    for url in (HISTORY_URL, SEARCH_URL, HISTORY_URL.replace("history", "replay")):
+        html = operator.get(url, {"column": ["to", "cc"], "search": "to"}).text
+        assert "m-b0" in html
+        assert "ann@" not in html
 
 
 def test_rows_show_the_match_and_added_columns(viewer: Client, searchable_cluster: FakeCluster) -> None:
