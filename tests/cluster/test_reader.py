@@ -76,7 +76,7 @@ def test_damage_does_not_hide_a_match_silently(cluster: Cluster) -> None:
     leader = cluster.leader(QUEUE)
     (segment,) = (
         path
-        for path in cluster.home.rglob("*.log")
+        for path in cluster.config.home.rglob("*.log")
         if leader in path.parts and b"order-1500 needle" in path.read_bytes()
     )
     with segment.open("r+b") as file:

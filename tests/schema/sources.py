@@ -107,6 +107,7 @@ DESCRIBED_ENCODERS: Final = (
     "core.peer_messages",
     "core.queue.gate_record",
     "credentials",
+    "management.reading.snapshot",
     "node.cluster.notices",
     "node.cluster.rpc",
     "supervisor.app_control",
@@ -124,6 +125,7 @@ OUTSIDE_THE_SCHEMA: Final = {
         "core.stomp",
     ),
     "RabbitMQ's JSON": ("core.links.definitions", "core.messages.table_values"),
+    "sent only to a child of the same release": ("management.reading.process", "management.reading.__main__"),
     "text for users": ("control.celery_tasks", "control.definitions", "json_log", "supervisor.logs"),
     "only compared or hashed": (
         "backup_storage.archive.scan",

@@ -32,7 +32,7 @@ from brokers.embedded.engine.management.message_traces import (
 )
 from brokers.embedded.engine.management.messages import MAX_RESPONSE_BYTES
 from brokers.embedded.engine.management.reading.api import ReadingApi, selection_of
-from brokers.embedded.engine.management.reading.sinks import Rows, Totals
+from brokers.embedded.engine.management.reading.sinks import Rows, Sink, Totals
 from brokers.embedded.engine.node.pacing import Pacer
 
 if TYPE_CHECKING:
@@ -61,9 +61,11 @@ class BrowseApi(ReadingApi):
         first, end = scanner.first, scanner.end
         totals: Totals
         if command.with_rows:
-            totals = _create_rows(command.limit or MAX_PAGE_SIZE, command.max_bytes, command.wire_headers)
-            page = totals = await scanner.fill(totals, MAX_ROW_DELAY_S)
+            page = _create_rows(command.limit or MAX_PAGE_SIZE, command.max_bytes, command.wire_headers)
+            totals = page = await scanner.fill(page, MAX_ROW_DELAY_S)
             rows = await self._describe(queue, page)
+        elif not command.with_summary:
+            totals, rows = Totals(count=(await scanner.fill(Sink(command.limit or Sink.limit))).count), []
         else:
             totals, rows = await scanner.fill(Totals(command.limit or Totals.limit)), []
         if not scanner.is_done:
@@ -210,7 +212,7 @@ def summarize(totals: Totals) -> api.ReplaySummary:
         counts[key] += count
         sizes[key] += totals.sizes[route]
     return {
-        "inspected": totals.count,
+        "inspected": totals.count if totals.counts else 0,
         "counts": counts,
         "sizes": sizes,
         "priorities": sorted(totals.priorities),

@@ -20,9 +20,9 @@ from brokers.embedded.engine.node.cluster.rpc import Api
 
 
 def find_groups(base: type[Api]) -> Iterator[type[Api]]:
-    """Yield the subclasses that a node has imported."""
+    """Yield the subclasses that a node has imported. A dry run is imported late, and serves no calls."""
     for group in base.__subclasses__():
-        if group.__module__.startswith(str(node_process.__package__)):
+        if group.__module__.startswith(str(node_process.__package__)) and group.__name__ != "DryRun":
             yield from (group, *find_groups(group))
 
 

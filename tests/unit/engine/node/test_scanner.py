@@ -29,7 +29,7 @@ from brokers.embedded.engine.management.reading.causes import CauseIndex
 from brokers.embedded.engine.management.reading.prefilter import HyperscanPrefilter
 from brokers.embedded.engine.management.reading.process import Reader
 from brokers.embedded.engine.management.reading.scanner import Scanner, Source
-from brokers.embedded.engine.management.reading.sinks import MessageBatch, StoredMessage
+from brokers.embedded.engine.management.reading.sinks import MessageBatch, Sink, StoredMessage
 from brokers.embedded.engine.storage.view import LogView
 from tests.unit.engine.queue_protocol.test_compactor import Queue
 
@@ -182,6 +182,10 @@ def test_random_selections_equal_a_naive_scan(queue: RandomQueue) -> None:
             selection = queue.random_selection()
             expected = queue.select(selection, source.replica.state.kept)
             assert await scan(source, selection, bool(number % 2)) == (expected, {}), selection
+            counter, sink = Scanner(source, await Scanner(source, selection).bound()), Sink()
+            while not counter.is_done:
+                sink = await counter.fill(sink)
+            assert (sink.count, +counter.gaps) == (len(expected), {}), selection
 
     asyncio.run(check())
 

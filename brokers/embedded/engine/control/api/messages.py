@@ -145,7 +145,8 @@ class ScanMessages(QueueCommand[Scanned]):
     """Search the oldest or newest part of a selection for a short time. Narrow its range to continue.
 
     The search ends early at ``limit`` matches. Only ``with_rows`` returns the messages, with their state and
-    dead-letter cause, and with their trace unless ``wire_headers`` requests an export.
+    dead-letter cause, and with their trace unless ``wire_headers`` requests an export. Without rows and
+    ``with_summary``, ``bytes`` is 0, and messages are read only if the selection requires it.
     """
 
     SINCE_FORMAT: ClassVar[int] = 18
@@ -155,6 +156,7 @@ class ScanMessages(QueueCommand[Scanned]):
     with_rows: bool = True
     max_bytes: Natural = DEFAULT_PREVIEW_BYTES
     wire_headers: bool = False
+    with_summary: bool = True
 
 
 @declare("queue_cursor", "read", "queue leader")

@@ -125,7 +125,8 @@ class Scanner:
         self._source, self._replica, self._selection = source, source.replica, selection
         self._newest_first = newest_first
         self._snapshot = SelectionSnapshot.decode(selection.snapshot) if selection.snapshot else None
-        self.expected_from = state.kept if self._snapshot is None else self._snapshot.kept
+        bounded_first = selection.first if selection.cursor else state.kept
+        self.expected_from = bounded_first if self._snapshot is None else self._snapshot.kept
         """Messages that retention has removed are reported as missing from this position on."""
         self.end = state.next_position if selection.end is None else min(selection.end, state.next_position)
         oldest = min(state.settled.floor, self.expected_from) if selection.history else state.settled.floor
@@ -153,7 +154,8 @@ class Scanner:
         """Return the selection with limits that exclude all messages that do not match now."""
         await self._apply_time_range()
         replica, selection, snapshot = self._replica, self._selection, self._snapshot
-        if snapshot is None:
+        has_relocated = selection.history and self.first < self.expected_from
+        if snapshot is None and (selection.outcomes or selection.consumer or has_relocated):
             runs = list(islice(self._find_exceptions(self.first, self.end), MAX_SNAPSHOT_RUNS + 1))
             if len(runs) > MAX_SNAPSHOT_RUNS:
                 raise too_busy(
@@ -161,16 +163,16 @@ class Scanner:
                     "or do not filter by state"
                 )
             snapshot = SelectionSnapshot(
-                replica.clock() * self._needs_traces, replica.state.kept, IntervalSet(0, runs)
+                replica.clock() * self._needs_traces, self.expected_from, IntervalSet(0, runs)
             )
             if self._needs_traces and (leader := replica.leader) is not None:
                 leader.recorder.separate_later_events(snapshot.stamp)
                 await asyncio.sleep(CLOCK_TICK_S)
                 leader.recorder.separate_later_events(replica.clock())
         cursor = selection.cursor or replica.state.term_history.to_cursor()
-        if selection.snapshot and selection.end is not None:
-            return replace(selection, cursor=cursor)
-        return replace(selection, first=self.first, end=self.end, cursor=cursor, snapshot=snapshot.encode())
+        if not selection.cursor or selection.end is None:
+            selection = replace(selection, first=self.first, end=self.end, cursor=cursor)
+        return replace(selection, snapshot=snapshot.encode() if snapshot else "")
 
     async def fill(self, sink: AnySink, max_delay_s: float | None = None) -> AnySink:
         """Return ``sink`` with the next matches. If there are any, return after ``max_delay_s`` at the latest."""
@@ -194,6 +196,10 @@ class Scanner:
             # Nothing is awaited until the view exists, so compaction cannot move the messages in between.
             first, mask = self._next_candidates(window)
             if not mask:
+                return sink
+            if _is_countable(window.content, mask, sink):
+                sink.count += mask.count(SELECTED)
+                self._advance(first if self._newest_first else first + len(mask))
                 return sink
             kept = self._replica.state.kept
             job = ScanJob(window.content, self._newest_first, first, mask, (), (), sink)
@@ -395,10 +401,20 @@ def _is_at(state: QueueState, location: Location, position: int) -> bool:
     return state.locate(position) == location
 
 
+def _has_content_filter(selection: MessageSelection) -> bool:
+    return bool(selection.search or selection.causes or selection.headers or selection.routing_key)
+
+
+def _is_countable(content: MessageSelection, mask: bytes, sink: Sink) -> bool:
+    """Return whether the sink only counts, and all candidates match, so that none has to be read."""
+    is_filtered = _has_content_filter(content) or (content.since, content.until) != (None, None)
+    return type(sink) is Sink and not is_filtered and sink.count + mask.count(SELECTED) < sink.limit
+
+
 def _is_small(content: MessageSelection, mask: bytes, sink: Sink, view: LogView) -> bool:
     """Return whether a job costs the node little more than receiving its result from the reader would."""
     has_few_candidates = mask.count(SELECTED) <= MAX_SMALL_JOB_MESSAGES
-    if not (content.search or content.causes or content.headers or content.routing_key):
+    if not _has_content_filter(content):
         return has_few_candidates or sink.limit <= MAX_SMALL_JOB_MESSAGES or isinstance(sink, MessageBatch)
     return (
         has_few_candidates
