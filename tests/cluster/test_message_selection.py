@@ -16,6 +16,7 @@ from django.http import QueryDict
 from brokers import models
 from brokers.adapters.embedded.cluster import EmbeddedCluster
 from brokers.adapters.interfaces.browser import ALL_CRITERIA, MessageSelection
+from brokers.domain.content import DELAYED
 from brokers.domain.errors import UpgradeRequired
 from brokers.embedded.engine.core.formats import get_required_format
 from brokers.features.messages.operations.export import export_path
@@ -204,3 +205,18 @@ def test_plain_selections_work_during_an_upgrade(
     )
     params = {"vhost": "/", "name": trial.kind, "outcomes": ["ready"]}
     assert "upgraded: outcomes" in OPERATION_TYPES[action].plan(trial.row, trial.adapter, params).refusal
+
+
+@pytest.mark.parametrize("action", ["release-delayed", "discard-delayed"])
+def test_delayed_messages_are_selected_by_content(trial: Trial, action: str) -> None:
+    with trial.channel() as channel:
+        channel.exchange_declare(
+            action, "x-delayed-message", durable=True, arguments={"x-delayed-type": "fanout"}
+        )
+        channel.queue_declare(action, durable=True)
+        channel.queue_bind(action, action)
+    for key in ("eu.new", "us.new"):
+        trial.publish(action, key, delay=3_600_000)
+    result = trial.run(action, vhost="/", name=action, key="eu.*")
+    left = trial.adapter.browser().scan(("/", action, DELAYED), MessageSelection(), count=1000, max_bytes=0)
+    assert [row["routing_key"] for row in left.messages] == ["us.new"] * result["done"]

@@ -8,6 +8,7 @@ import json
 import re
 from collections.abc import Collection, Iterator
 from contextlib import closing, suppress
+from dataclasses import replace
 from datetime import timedelta
 from typing import Any
 
@@ -222,6 +223,8 @@ def test_a_discard_by_search_selects_exactly_the_matches_of_all_pages(trial: Tri
         channel.queue_purge("content")
         for number in range(160):
             channel.basic_publish("", "content", json.dumps(ORDER | {"keep": number % 4 == 0}))
+    assert masked.principal is not None
+    masked.principal = replace(masked.principal, step_up=lambda authority: None)
     trial.row = masked
     trial.run("discard", vhost="/", name="content", search="keep=false")
     trial.row = trial.other
