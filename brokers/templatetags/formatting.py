@@ -99,7 +99,7 @@ def timestamp(value: datetime | float | None) -> str | SafeString:
 
 
 @register.simple_tag(takes_context=True)
-def marked(context: template.Context, text: object) -> SafeString:
+def marked(context: template.Context, text: str) -> SafeString:
     """Render ``text`` with the matches of the page's message ``search`` highlighted."""
     return mark_matches(text, context.get("search") or "")
 

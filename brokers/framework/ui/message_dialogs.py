@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 from typing import Any, ClassVar, Final
 
 from django.http import HttpResponse, QueryDict
 
-from brokers.adapters.interfaces.messages import Message
 from brokers.framework.message_audit import record_message_access
 from brokers.framework.operations.base import Plan
 from brokers.framework.ui.form_values import format_timestamp, parse_timestamp
@@ -56,12 +55,6 @@ class MessageOperationView(QueueOperationView):
     has_live_preview = True
     fixed_params: ClassVar[Mapping[str, Any]] = {"preview": PREVIEW_MESSAGE_COUNT}
     editable_criteria: ClassVar[Collection[str]] = ("search",)
-    _preview: Sequence[Message] = ()
-
-    def plan(self, form: QueryDict) -> Plan:
-        plan = super().plan(form)
-        self._preview = plan.messages
-        return plan
 
     def dialog(
         self, template: str, context: Mapping[str, Any], status: int = 200, *, page: str = "dialog.html"
@@ -71,7 +64,9 @@ class MessageOperationView(QueueOperationView):
         inputs = selection_inputs(
             form, () if "listed" in form or "position" in form else self.editable_criteria
         )
-        if self._preview and self.cluster.read_scope.includes(*queue):
-            record_message_access(self.cluster, "viewed", queue, preview=self.kind.name)
-            inputs["rows"] = with_previews(self._preview, queue[1], form.get("search", ""))
+        plan: Plan | None = context.get("plan")
+        if plan and plan.messages and "editable" not in context and self.cluster.read_scope.includes(*queue):
+            if not plan.params.is_search:  # The plan has recorded a search.
+                record_message_access(self.cluster, "viewed", queue, preview=self.kind.name)
+            inputs["rows"] = with_previews(plan.messages, queue[1], form.get("search", ""))
         return super().dialog(template, {**context, **inputs}, status, page=page)

@@ -150,7 +150,7 @@ def _match_pattern(search: str) -> re.Pattern[str]:
     return re.compile(f"({'|'.join(filter(None, alternatives)) or '(?!)'})", re.IGNORECASE | re.ASCII)
 
 
-def mark_matches(text: object, search: str) -> SafeString:
+def mark_matches(text: str, search: str) -> SafeString:
     """Return ``text``, which may be safe HTML, as HTML with the terms of the query ``search`` highlighted."""
     if not search:
         return conditional_escape(text)

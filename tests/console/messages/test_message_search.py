@@ -163,8 +163,8 @@ def test_columns_and_previews_are_masked(operator: Client, searchable_cluster: F
         )
     ]
     for url in (HISTORY_URL, SEARCH_URL, HISTORY_URL.replace("history", "replay")):
-        html = operator.get(url, {"column": ["to", "cc"], "search": "to"}).text
-        assert "m-b0" in html
+        html = operator.get(url, {"column": ["to", "cc"], "key": "#"}).text
+        assert "m-b0" in html, url
         assert "ann@" not in html
 
 

@@ -15,7 +15,6 @@ from brokers.models import Cluster, Operation
 from mqconsole.accounts.models import ApiToken, User
 from tests.console.fakes.cluster import FakeCluster, queue
 from tests.console.fakes.dead_letters import KEY, FakeDeadLetters, make_dead_letter
-from tests.console.fakes.messages import message
 from tests.url_patterns import path_of, patterns
 
 pytestmark = pytest.mark.integration
@@ -32,7 +31,7 @@ QUEUE_URLS = [
 @pytest.fixture
 def _secrets(row: Cluster, fake: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     fake.put(queue(KEY[1], messages=1))
-    fake.messages().stored[KEY] = [message(1, SECRET, headers={"card": SECRET})]
+    fake.messages().stored[KEY] = [make_dead_letter(1, "aa", SECRET, card=SECRET)]
     letters = FakeDeadLetters(make_dead_letter(1, "aa", SECRET, card=SECRET))
     monkeypatch.setattr(fake, "dead_letters", lambda: letters, raising=False)
     result = {"originals": [{"payload": SECRET, "headers": {}}]}
