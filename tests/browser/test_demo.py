@@ -93,8 +93,17 @@ def test_the_first_screen_shows_the_cluster_and_leads_to_the_tour(overview: Page
 def test_a_failed_celery_task_is_retried(stack: Stack, overview: Page) -> None:
     page = overview
     page.get_by_role("link", name="Show tasks").click()
-    page.get_by_role("row", name="TimeoutError").get_by_role("link", name="Retry tasks…").click()
-    page.get_by_role("button", name="Retry tasks").click()
+    page.get_by_role("row", name="TimeoutError").filter(has_text="Retry tasks…").get_by_role(
+        "link"
+    ).first.click()
+    page.wait_for_url("**/failed-tasks/**")
+    row = page.locator(".message-row").first
+    row.get_by_role("link").click()
+    expect(page.locator(".message pre").first).to_be_visible()
+    row.get_by_role("checkbox").check()
+    page.get_by_role("button", name="Retry tasks…").click()
+    expect(page.locator("#plan")).to_contain_text("Failed tasks to retry: 1.")
+    page.get_by_role("button", name="Retry tasks", exact=True).click()
     stack.cluster.wait_for(
         lambda: stack.rows("SELECT id FROM brokers_failedtask WHERE state = 'succeeded'"), "the task succeeds"
     )
