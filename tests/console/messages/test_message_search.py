@@ -163,7 +163,7 @@ def test_columns_and_previews_are_masked(operator: Client, searchable_cluster: F
         )
     ]
     for url in (HISTORY_URL, SEARCH_URL, HISTORY_URL.replace("history", "replay")):
-        html = operator.get(url, {"column": ["to", "cc"], "outcome": "dead_lettered"}).text
+        html = "".join(follow(operator, f"{url}?column=to&column=cc&outcome=dead_lettered"))
         assert "m-b0" in html, url
         assert "ann@" not in html
 
