@@ -115,7 +115,7 @@ def test_unreadable_queue_shows_the_reason_and_offers_a_policy(
     html = operator.get(QUEUE_URL).content.decode()
     assert "<b>8</b> messages" in html
     assert "a look counts" in html
-    assert "?preview=1" not in html, "the page must not request data that the cluster rejects"
+    assert f"{QUEUE_URL}messages/" not in html, "the page must not request data that the cluster rejects"
     for action in ("redrive", "discard", "export"):
         assert "a look counts" in operator.get(f"{QUEUE_URL}{action}/").content.decode()
         assert operator.post(f"{QUEUE_URL}{action}/", {"typed": "orders.dead"}).status_code == 409

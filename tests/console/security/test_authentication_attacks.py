@@ -44,7 +44,7 @@ pytestmark = pytest.mark.integration
 
 PASSWORD = "a long password"
 DISCARD_URL = "/clusters/local/dead-letters/~2F/orders.dead/discard/"
-FORM = {"typed": KEY[1], "until": "10", "reason": "old"}
+FORM = {"typed": KEY[1], "end": "10", "reason": "old"}
 
 
 @pytest.fixture(autouse=True)
