@@ -26,7 +26,7 @@ help:
 	@echo "make lint   run the linters"
 	@echo "make bench  benchmark both builds beside RabbitMQ 4.2 (about an hour) and update the documentation; BENCH_ARGS=--help lists options"
 	@echo "make bench-startup  benchmark the first start and the idle memory"
-	@echo "make bench-console  benchmark the console with 10,000 queues and 200 open browsers"
+	@echo "make bench-console  benchmark the console with 10,000 queues, 200 open browsers and a million messages"
 	@echo "make soak   run the compiled build for two hours, and check that its resource use levels off; ARGS=--help lists options"
 	@echo "make compile  copy the checkout to build/compiled and compile its engine; needs a C compiler"
 	@echo "make lock   upgrade the pinned dependencies in requirements/*.lock"
@@ -175,10 +175,11 @@ bench: rabbitmq $(ASSETS) $(TRANSLATIONS)
 bench-startup: rabbitmq $(ASSETS) $(TRANSLATIONS)
 	$(BIN)/python -m tests.bench.startup
 
-bench-console: $(VENV)/.dev-installed
+bench-console: $(VENV)/.dev-installed $(ASSETS) $(TRANSLATIONS)
 	$(BIN)/python -m tests.bench.many_queues
 	$(BIN)/python -m tests.bench.console
 	$(BIN)/python -m tests.bench.management_api
+	$(BIN)/python -m tests.bench.browsing
 
 .PHONY: soak
 soak: $(VENV)/.dev-installed $(ASSETS) $(TRANSLATIONS)

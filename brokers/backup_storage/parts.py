@@ -95,7 +95,7 @@ def put_blocks(
         keys,
         backup,
         path,
-        b"".join(block.encode() for block in message_blocks),
+        b"".join(piece for block in message_blocks for piece in (*block.encode_header(), block.data)),
         MessageDigest(message_blocks),
     )
 

@@ -26,6 +26,7 @@ from brokers.framework.live.watcher import get_watcher
 from brokers.framework.permissions.authorization import MANAGE
 from brokers.framework.permissions.permission_scope import Scope
 from brokers.models import Event, Masking, Operation
+from brokers.system.polling import poll_interval
 from monitoring.models import Alert, Delivery, Notification
 
 logger = logging.getLogger(__name__)
@@ -39,7 +40,7 @@ MAX_CPU_PER_USER_S: Final = 0.25
 CHART_UPDATE_DIVISOR: Final = 5
 """A new sample changes the charts of all pages. To spread the load, each hub iteration renders 1/n of them."""
 FEED_POLL_INTERVAL_S: Final = 1.5
-"""The interval for polling for operations and events that other processes wrote."""
+"""The max interval for polling for operations and events that other processes wrote."""
 MAX_UNACKED_MESSAGES: Final = 8
 """A browser with this many unacknowledged messages gets no more until it is resynchronized."""
 
@@ -89,6 +90,9 @@ class Hub:
         self._thread: threading.Thread | None = None
         self._feed_version: object = None
         self._feed_due = 0.0
+        self._newest_operation: int | None = None
+        self._operation_seen_at = 0.0
+        """When the newest operation appeared. Its user is waiting for the result, so polls back off from then."""
 
     @property
     def subscriber_count(self) -> int:
@@ -181,7 +185,7 @@ class Hub:
 
     def _run(self) -> None:
         while True:
-            self._wake.wait(FEED_POLL_INTERVAL_S)
+            self._wake.wait(poll_interval(self._operation_seen_at, FEED_POLL_INTERVAL_S))
             self._wake.clear()
             started, cpu_time = time.monotonic(), time.thread_time()
             try:
@@ -196,8 +200,10 @@ class Hub:
     def _poll_feed(self, now: float) -> None:
         if now < self._feed_due or not self._views:
             return
-        self._feed_due = now + FEED_POLL_INTERVAL_S
+        self._feed_due = now + poll_interval(self._operation_seen_at, FEED_POLL_INTERVAL_S)
         close_old_connections()
+        if (newest := Operation.objects.aggregate(last=Max("pk"))["last"]) != self._newest_operation:
+            self._newest_operation, self._operation_seen_at, self._feed_due = newest, now, now
         version = (
             Operation.objects.aggregate(last=Max("changed"))["last"],
             Event.objects.aggregate(last=Max("changed"))["last"],

@@ -17,9 +17,9 @@ import struct
 import subprocess
 import tempfile
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import django
 
@@ -98,6 +98,19 @@ def time_copy(cluster: Cluster, folder: Path, total: int) -> Timing:
 
 def measure(cluster: Cluster, size: int, total: int, runs: int) -> dict[str, list[Timing]]:
     """Return the timings of all runs, by task."""
+    timings: dict[str, list[Timing]] = {"cp + sync + sha256sum": [], "backup": [], "restore": []}
+    queue = f"of-{size}"
+    fill(cluster, queue, size, total)
+    for _ in range(runs):
+        timings["cp + sync + sha256sum"].append(time_copy(cluster, cluster.config.home, total))
+        for task, timing in time_backup_and_restore(cluster, queue):
+            timings[task].append(timing)
+    cluster.control.call("delete_queue", {"name": queue})
+    return timings
+
+
+def time_backup_and_restore(cluster: Cluster, queue: str) -> Iterator[tuple[str, Timing]]:
+    """Back up a queue and restore it under another name, yielding each task's timing. Delete both results."""
     from brokers.features.backups import deletion, schedule
     from brokers.features.backups.operations.restore import Restore
     from brokers.framework.operations import runner, worker
@@ -105,42 +118,17 @@ def measure(cluster: Cluster, size: int, total: int, runs: int) -> dict[str, lis
     from brokers.models import Cluster as Row
 
     row = Row.objects.get(slug="local")
-    timings: dict[str, list[Timing]] = {"cp + sync + sha256sum": [], "backup": [], "restore": []}
-    queue = f"of-{size}"
-    fill(cluster, queue, size, total)
-    for _ in range(runs):
-        timings["cp + sync + sha256sum"].append(time_copy(cluster, cluster.config.home, total))
-        backup_operation = schedule.start(row, [["/", queue]], dispatch=False)
-        timings["backup"].append(
-            time_call(cluster, lambda pk=backup_operation.pk: _run_to_completion(worker, pk))  # type: ignore[misc]
-        )
-        backup = Backup.objects.get(operation=backup_operation)
-        params: dict[str, Any] = {
-            "backup": backup.name,
-            "definitions": False,
-            "queues": None,
-            "prefix": "again.",
-        }
-        plan = Restore().plan(row, row.adapter(), Restore().load(params))
-        restore_operation = runner.confirm(Restore(), row, plan)
-        timings["restore"].append(
-            time_call(cluster, lambda pk=restore_operation.pk: _run_to_completion(worker, pk))  # type: ignore[misc]
-        )
-        restore_operation.refresh_from_db()
-        if restore_operation.result.get("written") != backup.messages:
-            raise RuntimeError(
-                f"the restore ended in state {restore_operation.state}: "
-                f"{restore_operation.error} {restore_operation.result}"
-            )
-        cluster.control.call("delete_queue", {"name": f"again.{queue}"})
-        deletion.delete_unchecked(backup)
-    cluster.control.call("delete_queue", {"name": queue})
-    return timings
-
-
-def _run_to_completion(worker: Any, pk: int) -> None:
-    while worker.run_slice(pk):
-        pass
+    operation = schedule.start(row, [["/", queue]], dispatch=False)
+    yield "backup", time_call(cluster, lambda: worker.run_to_completion(operation))
+    backup = Backup.objects.get(operation=operation)
+    params = {"backup": backup.name, "definitions": False, "queues": None, "prefix": "again."}
+    restore = runner.plan_and_confirm(Restore(), row, params)
+    timing = time_call(cluster, lambda: worker.run_to_completion(restore))
+    if restore.result.get("written") != backup.messages:
+        raise RuntimeError(f"the restore ended in state {restore.state}: {restore.error} {restore.result}")
+    yield "restore", timing
+    cluster.control.call("delete_queue", {"name": f"again.{queue}"})
+    deletion.delete_unchecked(backup)
 
 
 def main() -> None:

@@ -14,6 +14,7 @@ from brokers.framework.operations.base import RETRYABLE_ERRORS, OperationType
 from brokers.framework.operations.parameters import P
 from brokers.framework.operations.readback import FinalProblem
 from brokers.models import Operation
+from brokers.system.polling import poll_interval
 from brokers.text.translatable import gettext as _
 from brokers.text.translatable import join_texts
 
@@ -67,7 +68,7 @@ def _read_back(kind: OperationType[P], cluster: Cluster, params: P, result: Mapp
             or time.monotonic() - started >= timeout
         ):
             return problems
-        time.sleep(POLL_INTERVAL_S)
+        time.sleep(poll_interval(started, POLL_INTERVAL_S))
 
 
 def _truncate_problems(problems: list[str]) -> list[str]:

@@ -27,6 +27,7 @@ from brokers.framework.operations.confinement import adapter_for
 from brokers.framework.operations.verification import verify_outcome
 from brokers.models import Operation
 from brokers.system import trace_context
+from brokers.system.polling import poll_interval
 from brokers.text.translatable import gettext as _
 from brokers.text.translatable import join_texts
 
@@ -44,7 +45,7 @@ SLEEP_INTERVAL_S: Final = 0.25
 AUTHORIZATION_INTERVAL_S: Final = 2.0
 """Interval at which a run checks that its user still has the permissions for it."""
 POLL_INTERVAL_S: Final = 0.5
-"""Interval at which ``run_to_completion`` polls an operation that another process runs."""
+"""Max interval at which ``run_to_completion`` polls an operation that another process runs."""
 _HAS_OUTDATED_HOLDER: Final = Q(step__regex=r"^waiting: /.* has format \d+, but this version of mqconsole")
 """After an upgrade, releases up to 1.0.0rc1 keep the lease and retry with this step, until the operation fails."""
 
@@ -184,13 +185,14 @@ def run_to_completion(operation: Operation, on_step: Callable[[Operation], None]
 
     If a worker holds the operation's lease, wait for the worker instead, and call ``on_step`` at every poll.
     """
+    started_at = time.monotonic()
     while operation.state in Operation.OPEN_STATES:
         if not run_slice(operation.pk, on_step=on_step):
             operation.refresh_from_db()
             if operation.state in Operation.OPEN_STATES:
                 if on_step is not None:
                     on_step(operation)
-                time.sleep(POLL_INTERVAL_S)
+                time.sleep(poll_interval(started_at, POLL_INTERVAL_S))
 
 
 def _request_action(queryset: Any, control_request: str) -> None:

@@ -22,7 +22,7 @@ from brokers.embedded.engine.control.dead_letter_causes import LastDeath, last_d
 from brokers.embedded.engine.control.protocol import ControlError
 from brokers.embedded.engine.control.republishing import (
     REDRIVEN_POSITION_HEADER,
-    add_redrive_headers,
+    RedriveMarker,
     apply_edit,
 )
 from brokers.embedded.engine.control.text_codes import TEMPLATES, TextCode
@@ -134,14 +134,13 @@ class Republisher:
             except ControlError as error:
                 raise RequestRejected(error.text) from error
         header = self._publisher.prepare(header, len(body))
-        header = add_redrive_headers(
-            header,
+        marker = RedriveMarker(
             options.queue,
-            message.position,
             options.run,
             may_be_duplicate=options.is_possible_duplicate,
             drop=DELIVERY_COUNT_HEADERS,
         )
+        header = marker.mark(header, message.position)[1]
         exchange, key = _exchange_and_key(message, origin, options.target)
         return self._client.publish(
             exchange, key, header, body, encode_long_field(REDRIVEN_POSITION_HEADER, message.position)

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
-from brokers.embedded.engine.control.dead_letter_causes import cause_of
+from brokers.embedded.engine.control.dead_letter_causes import FAILED, LastDeath, cause_of, last_death
 from brokers.embedded.engine.control.error_headers import ORIGIN_HEADERS
 from brokers.embedded.engine.control.message_codec import message_to_json, parse_payload, parse_properties
 from brokers.embedded.engine.control.message_rows import Message
@@ -21,6 +21,7 @@ from brokers.embedded.engine.core.amqp.routes import join_route
 from brokers.embedded.engine.core.amqp.table import encode_field
 from brokers.embedded.engine.core.amqp.table_edit import encode_edited_table
 from brokers.embedded.engine.core.messages.dead_lettering import (
+    death_fields_span,
     encode_long_field,
     mark_republished,
     rewrite_header,
@@ -45,27 +46,34 @@ _DEATH_HEADER_PREFIXES = ("x-death", "x-first-death-", "x-last-death-")
 _EMPTY_TABLE = bytes(4)
 
 
-def add_redrive_headers(
-    header: bytes,
-    queue: str,
-    position: int,
-    run: str,
-    *,
-    may_be_duplicate: bool,
-    drop: frozenset[str] = frozenset(),
-) -> bytes:
-    """Return the content header with the redrive headers added and the headers in ``drop`` removed.
+class RedriveMarker:
+    """Rewrites the headers of one batch of dead letters from ``queue``. ``run`` is the ID of the operation."""
 
-    ``run`` is the ID of the redrive operation.
-    """
-    marks = {
-        REDRIVEN_FROM_HEADER: encode_field(REDRIVEN_FROM_HEADER, queue),
-        REDRIVEN_POSITION_HEADER: encode_long_field(REDRIVEN_POSITION_HEADER, position),
-        REDRIVE_ID_HEADER: encode_field(REDRIVE_ID_HEADER, run),
-    }
-    if may_be_duplicate:
-        marks[DUPLICATE_HEADER] = encode_field(DUPLICATE_HEADER, True)
-    return rewrite_header(mark_republished(header), marks, DEDUPLICATION_HEADERS | {DUPLICATE_HEADER} | drop)
+    def __init__(
+        self, queue: str, run: str, *, may_be_duplicate: bool, drop: frozenset[str] = frozenset()
+    ) -> None:
+        self._marks = {
+            REDRIVEN_FROM_HEADER: encode_field(REDRIVEN_FROM_HEADER, queue),
+            REDRIVEN_POSITION_HEADER: b"",
+            REDRIVE_ID_HEADER: encode_field(REDRIVE_ID_HEADER, run),
+        }
+        if may_be_duplicate:
+            self._marks[DUPLICATE_HEADER] = encode_field(DUPLICATE_HEADER, True)
+        self._drop = DEDUPLICATION_HEADERS | {DUPLICATE_HEADER} | drop
+        self._deaths: dict[bytes, tuple[LastDeath | None, bytes]] = {}
+        """The origin and the republished form of death headers, which messages that failed together share."""
+
+    def mark(self, header: bytes, position: int) -> tuple[LastDeath | None, bytes]:
+        """Return a message's origin, and its content header with the redrive headers and without ``drop``."""
+        start, end = death_fields_span(header)
+        if (death := self._deaths.get(header[start:end])) is None:
+            origin = last_death(decode_properties(header).headers or {})
+            death = origin, mark_republished(header)[start:end]
+            if origin is not None and origin.reason != FAILED:  # Otherwise it depends on other headers.
+                self._deaths[header[start:end]] = death
+        origin, fields = death
+        self._marks[REDRIVEN_POSITION_HEADER] = encode_long_field(REDRIVEN_POSITION_HEADER, position)
+        return origin, rewrite_header(header[:start] + fields + header[end:], self._marks, self._drop)
 
 
 def readdress_to_queue(header: bytes, queue: str) -> tuple[bytes, bytes]:

@@ -8,7 +8,7 @@ from itertools import islice
 from typing import TYPE_CHECKING
 
 from brokers.embedded.engine.core.queue.forwarding import Forwarding, StoredCopies
-from brokers.embedded.engine.core.queue.intervals import IntervalSet
+from brokers.embedded.engine.core.queue.intervals import IntervalSet, to_runs
 from brokers.embedded.engine.node.queues.forwarder import Forwarder, PositionForwarder
 
 if TYPE_CHECKING:
@@ -55,20 +55,23 @@ class ConfirmedPublisher:
         *,
         is_copy: bool = False,
     ) -> None:
-        missing = (
-            queue for queue in targets if self.copies is None or not self.copies.has(queue.group, position)
-        )
-        proxies = [self._queues.proxy(queue) for queue in missing]
+        proxies = [
+            self._queues.proxy(queue)
+            for queue in targets
+            if self.copies is None or not self.copies.has(queue.group, position)
+        ]
         self._forwarder.forward(position, proxies, route, header, body, is_copy=is_copy)
 
     def select_receiving(
         self, targets: tuple[QueueInfo, ...], route: bytes, header: bytes
     ) -> tuple[QueueInfo, ...]:
         """Omit the MQTT session queues that would store no copy of a message. Raise ``WorkLimitExceeded``."""
-        copiers = ((queue, self._queues.proxy(queue).publishes.copier) for queue in targets)
-        return tuple(
-            queue for queue, copier in copiers if copier is None or copier.has_recipient(route, header)
-        )
+        receiving = []
+        for queue in targets:
+            copier = self._queues.proxy(queue).publishes.copier
+            if copier is None or copier.has_recipient(route, header):
+                receiving.append(queue)
+        return tuple(receiving)
 
     def first_unconfirmed(self, default: int) -> int:
         """Return the lowest position that is in flight or was rejected, or ``default`` if there is none."""
@@ -87,8 +90,8 @@ class ConfirmedPublisher:
 
     def _on_confirmed(self, positions: list[int]) -> None:
         self.confirmed += len(positions)
-        for position in positions:
-            self.confirmed_positions.add(position, position + 1)
+        for first, end in to_runs(positions):
+            self.confirmed_positions.add(first, end)
         self.changed.set()
 
     def _on_rejected(self, positions: list[int]) -> None:

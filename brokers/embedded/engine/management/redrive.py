@@ -10,13 +10,11 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Mapping
 from dataclasses import dataclass, field
 from time import perf_counter
 from typing import TYPE_CHECKING
 
 from brokers.embedded.engine.control import api
-from brokers.embedded.engine.control.dead_letter_causes import last_death
 from brokers.embedded.engine.control.message_rows import Message
 from brokers.embedded.engine.control.protocol import (
     ControlError,
@@ -27,14 +25,13 @@ from brokers.embedded.engine.control.protocol import (
 )
 from brokers.embedded.engine.control.republishing import (
     REDRIVE_ID_HEADER,
-    add_redrive_headers,
+    RedriveMarker,
     apply_edit,
     original_as_json,
     readdress_to_queue,
 )
 from brokers.embedded.engine.control.text_codes import TextCode, code_fields, coded_text
 from brokers.embedded.engine.core.amqp.errors import WorkLimitExceeded
-from brokers.embedded.engine.core.amqp.properties import decode_properties
 from brokers.embedded.engine.core.amqp.routes import join_route, split_route
 from brokers.embedded.engine.core.amqp.table import encode_field
 from brokers.embedded.engine.core.metadata.topology import DEFAULT_EXCHANGE, DELAY_QUEUE, QueueInfo
@@ -43,7 +40,7 @@ from brokers.embedded.engine.core.queue.entries import SettleOutcome
 from brokers.embedded.engine.core.queue.intervals import to_runs
 from brokers.embedded.engine.core.queue.journal import MessageEvent
 from brokers.embedded.engine.core.queue_protocol.leader import QueueLeader
-from brokers.embedded.engine.core.routing.consistent_hash import MessageHeaders
+from brokers.embedded.engine.core.routing.consistent_hash import lazy_headers
 from brokers.embedded.engine.core.routing.router import dead_letter_targets
 from brokers.embedded.engine.core.routing.router import route as find_queues
 from brokers.embedded.engine.management.base import LeaderQueue, ManagementApi
@@ -211,17 +208,19 @@ class RedriveApi(ManagementApi):
         # The copies of an earlier redrive lack this edit, so they do not count.
         copies = batch.leader.limits.forwarding if options.edit is None else None
         publisher, pacer = ConfirmedPublisher(self._queues, copies), Pacer()
+        marker = RedriveMarker(info.name, options.run, may_be_duplicate=options.may_be_duplicate)
         published = []
         for message in messages:
-            await pacer.pace()
-            check_leader(replica, batch.leader)
-            while not self._queues.leaders.can_route():
-                await asyncio.sleep(POLL_INTERVAL_S)
+            if pacer.is_due:
+                await pacer.pace()
                 check_leader(replica, batch.leader)
+                while not self._queues.leaders.can_route():
+                    await asyncio.sleep(POLL_INTERVAL_S)
+                    check_leader(replica, batch.leader)
             if options.edit is not None:
                 originals.append({**original_as_json(*message[2:]), "position": message.position})
             try:
-                queues, route, header, body = self._prepare(options, info, message)
+                queues, route, header, body = self._prepare(options, info, message, marker)
                 if not (queues := publisher.select_receiving(queues, route, header)):
                     raise _SkipMessage(coded_text(TextCode.SKIPPED_NO_RECIPIENT))
             except _SkipMessage as reason:
@@ -231,7 +230,8 @@ class RedriveApi(ManagementApi):
                 skipped[coded_text(TextCode.SKIPPED_WORK_LIMIT)] += 1
                 continue
             published.append(message.position)
-            batch.target_groups.update(queue.group for queue in queues)
+            for queue in queues:
+                batch.target_groups.add(queue.group)
             publisher.publish(message.position, queues, route, header, body)
         self._scheduler.wake()
         while publisher.in_flight:
@@ -244,20 +244,15 @@ class RedriveApi(ManagementApi):
         return [position for position in published if position not in publisher.rejected]
 
     def _prepare(
-        self, options: api.Redrive, info: QueueInfo, message: StoredMessage
+        self, options: api.Redrive, info: QueueInfo, message: StoredMessage, marker: RedriveMarker
     ) -> tuple[tuple[QueueInfo, ...], bytes, bytes, bytes]:
         """Return a message's target queues, route, header and body. Raise ``_SkipMessage`` if it has none."""
         vhost = self._state.vhosts[info.vhost]
-        properties = decode_properties(message.header)
-        headers: Mapping[str, object] = properties.headers or {}
-        origin = last_death(headers)
-        header, body = message.header, message.body
+        origin, header = marker.mark(message.header, message.position)
+        unmarked, body = message.header, message.body
         if options.edit is not None:
-            header, body = apply_edit(options.edit, header, body)
-            properties = decode_properties(header)
-        header = add_redrive_headers(
-            header, info.name, message.position, options.run, may_be_duplicate=options.may_be_duplicate
-        )
+            unmarked, body = apply_edit(options.edit, unmarked, body)
+            _, header = marker.mark(unmarked, message.position)
         if options.exchange is None:
             name = options.to_queue if options.to_queue is not None else (origin and origin.queue) or None
             if name is None:
@@ -282,11 +277,7 @@ class RedriveApi(ManagementApi):
         if options.exchange != DEFAULT_EXCHANGE and options.exchange not in vhost.exchanges:
             raise _SkipMessage(coded_text(TextCode.SKIPPED_EXCHANGE_DELETED))
         queues = find_queues(
-            vhost,
-            options.exchange,
-            key,
-            lambda: MessageHeaders(properties, properties.headers or {}),
-            origin=(info.group, message.position),
+            vhost, options.exchange, key, lazy_headers(unmarked), origin=(info.group, message.position)
         )
         if not queues:
             raise _SkipMessage(coded_text(TextCode.SKIPPED_UNROUTABLE))

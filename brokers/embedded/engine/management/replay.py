@@ -96,6 +96,7 @@ UNPOLLED_TIMEOUT_S = 60.0
 """A job stops if its status is not requested for this long, because its initiator is gone or has paused it."""
 POLL_INTERVAL_S = 0.25
 """Interval between checks of whether publishing is still blocked."""
+_DROPPED_HEADERS: Final = DEDUPLICATION_HEADERS | {EXPIRES_AT_HEADER}
 
 JobState = Literal["running", "done", "failed", "cancelled"]
 
@@ -162,6 +163,7 @@ class ReplayJob(Component):
         """All messages before this position have been published or skipped. Some may be unconfirmed."""
         self._destination = destination
         self._rate = rate
+        self._origin_key, self._origin_prefix = (0, 0), b""
         self._publisher: ConfirmedPublisher = (
             stopped._publisher.resume()
             if stopped is not None and stopped._source.group == source.group
@@ -261,10 +263,12 @@ class ReplayJob(Component):
         async for messages in self._scan.entries():
             for message in messages:
                 self._read_position = message.position
-                await pacer.pace()
-                await self._wait_until_publishable(started_at, sent)
-                if self._should_stop:
-                    return
+                has_room = self._publisher.has_room(self._destination.vhost)
+                if message is messages[0] or self._rate or pacer.is_due or not has_room:
+                    await pacer.pace()
+                    await self._wait_until_publishable(started_at, sent)
+                    if self._should_stop:
+                        return
                 if message.position not in self._publisher.confirmed_positions:
                     self._publish(message)
                     sent += 1
@@ -307,17 +311,10 @@ class ReplayJob(Component):
         if queues and self._destination.is_readdressed:
             route, header = readdress_to_queue(message.header, queues[0].name)
             message = message._replace(header=header)
-        origin = {
-            "vhost": self._source.vhost,
-            "queue": self._source.name,
-            "position": message.position,
-            "time": Timestamp(message.stamp // 1000),
-            "replay": self.id,
-        }
-        mark = {REPLAYED_FROM: encode_field(REPLAYED_FROM, origin)}
+        mark = {REPLAYED_FROM: self._encode_origin(message)}
         # A replay restarts the TTL. Only a retained message depends on the header, and would never expire.
-        is_retained = any(queue.name == RETAINED_QUEUE for queue in queues)
-        dropped = DEDUPLICATION_HEADERS if is_retained else DEDUPLICATION_HEADERS | {EXPIRES_AT_HEADER}
+        is_retained = RETAINED_QUEUE in [queue.name for queue in queues]
+        dropped = DEDUPLICATION_HEADERS if is_retained else _DROPPED_HEADERS
         header = rewrite_header(mark_republished(message.header), mark, dropped)
         if not (queues := self._publisher.select_receiving(queues, route, header)):
             self.unroutable += 1
@@ -325,6 +322,23 @@ class ReplayJob(Component):
         if self._destination.queue is None:
             self._queues.exchange_taps.observe(vhost, route, header, message.body)
         self._publisher.publish(message.position, queues, route, header, message.body)
+
+    def _encode_origin(self, message: StoredMessage) -> bytes:
+        """Return the ``x-replayed-from`` field. Within one second, only its last bytes differ: the position."""
+        seconds, width = message.stamp // 1000, 4 if message.position < 2**31 else 8
+        if self._origin_key != (seconds, width):
+            origin = {
+                "vhost": self._source.vhost,
+                "queue": self._source.name,
+                "time": Timestamp(seconds),
+                "replay": self.id,
+                "position": message.position,
+            }
+            self._origin_key, self._origin_prefix = (
+                (seconds, width),
+                encode_field(REPLAYED_FROM, origin)[:-width],
+            )
+        return self._origin_prefix + message.position.to_bytes(width, "big")
 
     def _fail(self, reason: str) -> None:
         self.error = reason

@@ -33,6 +33,11 @@ class Pacer:
     def __init__(self) -> None:
         self._until = 0.0
 
+    @property
+    def is_due(self) -> bool:
+        """True if ``pace`` might wait. Until then, a loop need not recheck state that only other tasks change."""
+        return (lane := current_lane.get()) is None or lane.scheduler.slice.clock() >= self._until
+
     async def pace(self) -> None:
         """Wait in the ``current_lane`` if the time slice is used up. The caller may then run for ``STEP_S``."""
         if (lane := current_lane.get()) is None:

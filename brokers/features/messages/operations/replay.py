@@ -59,6 +59,7 @@ from brokers.framework.operations.parameters import (
 from brokers.framework.operations.risks import allows_alteration
 from brokers.framework.operations.search_gaps import describe_search_gaps
 from brokers.framework.permissions.authorization import CLUSTER, SELECTED_QUEUES, Access, Resource
+from brokers.system.polling import poll_interval
 from brokers.text import plurals
 from brokers.text.formatting import duration, size
 from brokers.text.translatable import gettext as _
@@ -242,7 +243,7 @@ def _history_warnings(name: str, sources: HistorySources) -> Iterator[str]:
 
 
 POLL_INTERVAL_S: Final = 0.5
-"""Interval between polls of the node that runs the replay."""
+"""Max interval between polls of the node that runs the replay."""
 NODE_TIMEOUT_S: Final = 10.0
 """Time for which the node that runs a replay may be unreachable before another node takes over."""
 COUNTER_NAMES: Final = ("published", "unroutable", "gone", "unreadable")
@@ -382,6 +383,7 @@ class ReplayOperation(QueueOperation[ReplayParameters], MessageTransfer[ReplayPa
     def steps(self, cluster: Cluster, job: Job[ReplayParameters]) -> Generator[Step, None, dict[str, Any]]:
         monitor, destinations = ReplayMonitor(cluster, job), _destinations(cluster, job.params)
         destinations.start(job)
+        started_at = time.monotonic()
         try:
             while True:
                 destinations.recheck(monitor.count_handled)
@@ -390,7 +392,7 @@ class ReplayOperation(QueueOperation[ReplayParameters], MessageTransfer[ReplayPa
                 yield replace(step, cursor={**step.cursor, **destinations.as_json()})
                 if monitor.is_finished:
                     return {**monitor.result(), **destinations.as_json()}
-                time.sleep(POLL_INTERVAL_S)
+                time.sleep(poll_interval(started_at, POLL_INTERVAL_S))
         finally:
             monitor.stop()
 

@@ -18,11 +18,17 @@ from brokers.embedded.engine.control.dead_letter_causes import cause_of, last_de
 from brokers.embedded.engine.control.history_filter import HistoryFilter
 from brokers.embedded.engine.control.message_codec import message_to_json, parse_properties
 from brokers.embedded.engine.control.protocol import ControlError
-from brokers.embedded.engine.control.republishing import add_redrive_headers, apply_edit, original_as_json
+from brokers.embedded.engine.control.republishing import RedriveMarker, apply_edit, original_as_json
 from brokers.embedded.engine.core.amqp.errors import AmqpError
-from brokers.embedded.engine.core.amqp.properties import check_header, decode_properties
+from brokers.embedded.engine.core.amqp.properties import (
+    BasicProperties,
+    check_header,
+    decode_properties,
+    encode_header,
+)
 from brokers.embedded.engine.core.amqp.routes import check_route, join_route
 from brokers.embedded.engine.core.messages.blocks import MessageBlock
+from brokers.embedded.engine.core.messages.dead_lettering import build_dead_letter, mark_republished
 from brokers.embedded.engine.core.metadata.authorization import CONSOLE_USER
 from brokers.embedded.engine.core.metadata.state_machine import Metadata
 from brokers.embedded.engine.core.queue.entries import (
@@ -70,9 +76,29 @@ def test_described_message_is_valid_json_and_can_be_republished(route: bytes, he
                 assert getattr(rebuilt, field.name) == getattr(before, field.name)
 
 
+@given(st.lists(value_strategies.content_headers, max_size=3))
+def test_redriven_messages_do_not_affect_each_other(headers: list[bytes]) -> None:
+    headers = headers + [
+        encode_header(BasicProperties(headers={"NServiceBus.FailedQ": queue}), 0) for queue in "ab"
+    ]
+    headers += [
+        build_dead_letter(
+            join_route("", "k"), header, queue=queue, reason="rejected", seconds=1, exchange="", key=None
+        ).header
+        for header in headers
+        for queue in "cd"
+    ]
+    marker = RedriveMarker("q", "run", may_be_duplicate=False)
+    for position, header in enumerate(headers):
+        origin, marked = marker.mark(header, position)
+        assert origin == last_death(decode_properties(header).headers or {})
+        assert marked == RedriveMarker("q", "run", may_be_duplicate=False).mark(header, position)[1]
+        assert marked == mark_republished(marked)
+
+
 @given(routes, value_strategies.content_headers)
 def test_dead_letter_can_be_redriven(route: bytes, header: bytes) -> None:
-    check_header(add_redrive_headers(header, "q", 2**63 - 1, "run", may_be_duplicate=True))
+    check_header(RedriveMarker("q", "run", may_be_duplicate=True).mark(header, 2**63 - 1)[1])
     original_as_json(route, header, b"body")
     headers = decode_properties(header).headers or {}
     check_header(apply_edit({"payload": "new"}, header, b"body")[0])

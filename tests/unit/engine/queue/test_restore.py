@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -16,7 +17,6 @@ from brokers.embedded.engine.core.queue import entries
 from brokers.embedded.engine.core.queue.restore import (
     build_restored_batch,
     encode_restored_from_field,
-    with_field,
 )
 from brokers.embedded.engine.core.queue.settings import DEFAULT_SETTINGS
 from brokers.embedded.engine.core.queue.state import QueueState
@@ -35,6 +35,7 @@ properties = st.builds(
         st.sampled_from(["a", "x-delay", RESTORED_FROM_HEADER]), st.text(max_size=9) | st.integers(0, 9)
     ),
     delivery_mode=st.none() | st.just(2),
+    reply_to=st.none() | st.just("r"),
     expiration=st.none() | st.just("60000"),
     app_id=st.none() | st.text(max_size=9),
 )
@@ -55,13 +56,22 @@ def header_of(batch: bytes, index: int = 0) -> Any:
     return decode_properties(next(iter(entries.split_messages(*messages.slice(index, index + 1))))[1]).headers
 
 
-@given(properties)
-def test_with_field_is_equivalent_to_annotate(given: BasicProperties) -> None:
-    header = encode_header(given, 3)
-    field = encode_restored_from_field("a backup:/q", 7)
-    assert with_field(header, RESTORED_FROM_HEADER.encode(), field) == rewrite_header(
-        header, {RESTORED_FROM_HEADER: field}
+@given(properties, st.booleans(), st.none() | st.just("replies"))
+def test_rewriting_a_header_equals_encoding_it_again(
+    original: BasicProperties, expires: bool, reply_to: str | None
+) -> None:
+    mark = {RESTORED_FROM_HEADER: encode_restored_from_field("backup", 7)}
+    retained = {name: value for name, value in (original.headers or {}).items() if name == "x-delay"}
+    expected = replace(
+        original,
+        headers={**retained, RESTORED_FROM_HEADER: "backup@7"},
+        expiration=original.expiration if expires else None,
+        reply_to=original.reply_to and (reply_to or original.reply_to),
     )
+    header = rewrite_header(
+        encode_header(original, 3), mark, frozenset({"a"}), expires=expires, reply_to=reply_to
+    )
+    assert header == encode_header(expected, 3)
 
 
 def test_each_message_records_its_origin() -> None:

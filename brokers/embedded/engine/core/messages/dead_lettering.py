@@ -20,7 +20,7 @@ from brokers.embedded.engine.core.amqp.properties import (
     EXPIRATION,
     HEADER,
     HEADERS,
-    PROPERTIES,
+    REPLY_TO,
     decode_properties,
     property_offset,
 )
@@ -32,6 +32,7 @@ from brokers.embedded.engine.core.amqp.table import (
     raw_fields,
     raw_values,
     short_string,
+    value_end,
 )
 from brokers.embedded.engine.core.queue.entries import SettleOutcome
 
@@ -47,6 +48,8 @@ X_DEATH = "x-death"
 MAX_COUNT = 2**63 - 1
 """Counts saturate at this value, the largest signed 64-bit integer."""
 
+_BEFORE_HEADERS = (0x8000, 0x4000)
+"""The flags of the short-string properties that precede the headers table."""
 _INT64 = Struct(">q")
 _size = Struct(">I")
 
@@ -83,40 +86,35 @@ def rewrite_header(
     ``fields`` maps names to encoded fields, which replace headers of the same name. If ``expires`` is false,
     the ``expiration`` property is removed. ``reply_to`` replaces an existing ``reply_to`` property.
     """
+    if reply_to is not None and (offset := property_offset(header, REPLY_TO)) is not None:
+        header = header[:offset] + short_string(reply_to) + header[offset + 1 + header[offset] :]
     _, _, body_size, flags = HEADER.unpack_from(header)
-    parts: list[bytes] = [b""]
-    offset = HEADER.size
-    removed_names = {name.encode() for name in (*fields, *drop)}
-    for flag, name, width in PROPERTIES:
-        end = offset
-        if flags & flag:
-            if width > 0:
-                end = offset + width
-            elif width == 0:
-                end = offset + 1 + header[offset]
-            else:
-                end = offset + 4 + _size.unpack_from(header, offset)[0]
-        if name == "headers":
-            retained = []
-            if end > offset:
-                retained = [
-                    header[low:high]
-                    for key, low, high in raw_fields(header, offset)
-                    if key not in removed_names
-                ]
-            content = b"".join((*retained, *fields.values()))
-            if content or end > offset:
-                parts += (_size.pack(len(content)), content)
-                flags |= HEADERS
-        elif name == "reply_to" and end > offset and reply_to is not None:
-            parts.append(short_string(reply_to))
-        elif name != "expiration" or expires:
-            parts.append(header[offset:end])
-        offset = end
-    if not expires:
+    if not expires and (offset := property_offset(header, EXPIRATION)) is not None:
+        header = header[:offset] + header[offset + 1 + header[offset] :]
         flags &= ~EXPIRATION
-    parts[0] = HEADER.pack(CLASS_BASIC, 0, body_size, flags)
-    return b"".join(parts)
+    start, end = _table_span(header, flags)
+    table = header[start + 4 : end]
+    for name in (*fields, *drop):
+        if table and table.find(name.encode()) >= 0:  # Searching the table is much faster than parsing it.
+            removed_keys = {removed.encode() for removed in (*fields, *drop)}
+            table = b"".join(
+                [header[low:high] for key, low, high in raw_fields(header, start) if key not in removed_keys]
+            )
+            break
+    table += b"".join(fields.values())
+    if table or end > start:
+        table = _size.pack(len(table)) + table
+        flags |= HEADERS
+    return HEADER.pack(CLASS_BASIC, 0, body_size, flags) + header[HEADER.size : start] + table + header[end:]
+
+
+def _table_span(header: bytes, flags: int) -> tuple[int, int]:
+    """Return the (start, end) offsets of the headers table with its length. They are equal if it is absent."""
+    start = HEADER.size
+    for flag in _BEFORE_HEADERS:
+        if flags & flag:
+            start += 1 + header[start]
+    return start, start + 4 + _size.unpack_from(header, start)[0] if flags & HEADERS else start
 
 
 def with_delivery_count(header: bytes, count: int) -> bytes:
@@ -126,12 +124,23 @@ def with_delivery_count(header: bytes, count: int) -> bytes:
 
 def mark_republished(header: bytes) -> bytes:
     """Return a validated ``header`` with its ``x-death`` entries excluded from cycle detection."""
+    if b"x-death" not in header:
+        return header
     result = bytearray(header)
     for start, end in array_values(header, X_DEATH.encode()):
         if header[start] == ord("F"):
             fields = sorted(raw_fields(header, start + 1), key=lambda field: field[0] == b"count")
             result[start + 5 : end] = b"".join([header[low:high] for _, low, high in fields])
     return bytes(result)
+
+
+def death_fields_span(header: bytes) -> tuple[int, int]:
+    """Return the (start, end) offsets of ``x-death`` and all later headers. They are equal if it is absent."""
+    start, end = _table_span(header, HEADER.unpack_from(header)[3])
+    start += 4
+    while start < end and not header.startswith(b"\x07x-death", start):
+        start = value_end(header, start + 1 + header[start])
+    return min(start, end), end
 
 
 def build_dead_letter(

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from brokers.embedded.engine.core.amqp.errors import AmqpError
-from brokers.embedded.engine.core.amqp.properties import HEADER, HEADERS, check_header, decode_properties
+from brokers.embedded.engine.core.amqp.properties import check_header, decode_properties
 from brokers.embedded.engine.core.messages.blocks import MessageBlock
 from brokers.embedded.engine.core.messages.dead_lettering import encode_long_field, rewrite_header
 from brokers.embedded.engine.core.messages.formats import MessageFormat, message_format
@@ -18,9 +18,6 @@ RESTORED_FROM: Final = "x-restored-from"
 """The header that records a restored message's source and original position."""
 
 _NAME: Final = RESTORED_FROM.encode()
-_DROPPED_HEADERS: Final = tuple(name.encode() for name in DEDUPLICATION_HEADERS)
-_BEFORE_HEADERS: Final = (0x8000, 0x4000)
-"""The flags of the short-string properties that precede the headers table."""
 
 
 class RestoredBatch(NamedTuple):
@@ -61,7 +58,8 @@ def build_restored_batch(
             if now_ms is not None:
                 header = _with_remaining_delay(header, block.stamp, now_ms)
             if source is not None:
-                header = _add_source_header(header, encode_restored_from_field(source, position))
+                mark = {RESTORED_FROM: encode_restored_from_field(source, position)}
+                header = rewrite_header(header, mark, DEDUPLICATION_HEADERS)
             prefix = message_prefix(route, header)
             add((prefix, route, header, body))
             size += len(prefix) + len(route) + len(header) + len(body)
@@ -71,39 +69,10 @@ def build_restored_batch(
     return RestoredBatch(encode_batch(origin, serial, ends, parts, flags << 8, body_bytes), len(ends))
 
 
-def _add_source_header(header: bytes, field: bytes) -> bytes:
-    if any(name in header for name in _DROPPED_HEADERS):
-        return rewrite_header(header, {RESTORED_FROM: field}, DEDUPLICATION_HEADERS)
-    return with_field(header, _NAME, field)
-
-
 def encode_restored_from_field(source: str, position: int) -> bytes:
     """Return the encoded ``x-restored-from`` field."""
     content = f"{source}@{position}".encode()
     return b"".join((bytes((len(_NAME),)), _NAME, b"S", len(content).to_bytes(4, "big"), content))
-
-
-def with_field(header: bytes, name: bytes, field: bytes) -> bytes:
-    """Return a validated content header with an encoded field added to, or replaced in, its headers table.
-
-    This is a fast version of ``dead_lettering.rewrite_header`` for bulk use. It parses only the properties before
-    the table.
-    """
-    flags = header[12]
-    offset = HEADER.size
-    for flag in _BEFORE_HEADERS:
-        if flags << 8 & flag:
-            offset += 1 + header[offset]
-    if not flags << 8 & HEADERS:
-        flags |= HEADERS >> 8
-        table, rest = b"", offset
-    else:
-        rest = offset + 4 + int.from_bytes(header[offset : offset + 4], "big")
-        table = header[offset + 4 : rest]
-        if name in table:
-            return rewrite_header(header, {name.decode(): field})
-    length = (len(table) + len(field)).to_bytes(4, "big")
-    return b"".join((header[:12], bytes((flags,)), header[13:offset], length, table, field, header[rest:]))
 
 
 def _with_remaining_delay(header: bytes, stamp: int, now: int) -> bytes:

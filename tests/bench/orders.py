@@ -1,0 +1,91 @@
+"""JSON messages of 1 KiB for the browsing benchmark, and clients that publish them."""
+
+from __future__ import annotations
+
+import json
+import random
+import struct
+import time
+from collections.abc import Sequence
+from functools import cache
+from typing import Final
+
+from brokers.embedded.engine.core.amqp.properties import BasicProperties, encode_header
+from brokers.embedded.engine.core.amqp.routes import join_route
+from brokers.embedded.engine.core.messages.dead_lettering import build_dead_letter
+from tests.bench.backups import ACK, METHOD
+from tests.bench.load import MeasurementError
+from tests.bench.rawclient import RawClient, publish
+
+BODY_BYTES: Final = 1024
+WINDOW: Final = 500
+"""Max unconfirmed messages, as in the pipelined workloads of ``make bench``."""
+VARIANTS: Final = 100
+_PLACEHOLDER: Final = "ORD-#########"
+_FLAGS_OFFSET: Final = 12
+
+
+def order_id(number: int) -> str:
+    return f"ORD-{number:09d}"
+
+
+@cache
+def _body(variant: int) -> bytes:
+    noise = random.Random(variant)
+    items = [
+        {"sku": noise.randbytes(8).hex(), "quantity": noise.randrange(9), "price": noise.randrange(9999)}
+        for _ in range(14)
+    ]
+    order = {"order": _PLACEHOLDER, "customer": f"customer-{variant:03d}", "items": items, "note": ""}
+    return json.dumps({**order, "note": "n" * (BODY_BYTES - len(json.dumps(order)))}).encode()
+
+
+def _template(queue: str, variant: int, rejected_by: Sequence[str]) -> list[bytes]:
+    """Return the frames of a message, split at its ID. The ID also makes each table of headers unique."""
+    headers: dict[str, object] = {"tenant": "a", "request": _PLACEHOLDER}
+    properties = BasicProperties("application/json", None, headers, 2, message_id=_PLACEHOLDER)
+    header = encode_header(properties, BODY_BYTES)
+    if rejected_by:
+        source, seconds = rejected_by[variant % len(rejected_by)], int(time.time()) - variant
+        route = join_route("", source)
+        header = build_dead_letter(
+            route, header, queue=source, reason="rejected", seconds=seconds, exchange="", key=queue
+        ).header
+    return publish(queue, header[_FLAGS_OFFSET:], _body(variant)).split(_PLACEHOLDER.encode())
+
+
+def publish_orders(port: int, queue: str, numbers: range, rejected_by: Sequence[str] = ()) -> float:
+    """Publish with pipelined confirms, and return the messages per second.
+
+    With ``rejected_by``, the messages are dead letters of these queues in turn.
+    """
+    templates = [_template(queue, variant, rejected_by) for variant in range(VARIANTS)]
+    client = RawClient(port)
+    with client.socket:
+        client.confirm()
+        sent = confirmed = 0
+        started = time.perf_counter()
+        while confirmed < len(numbers):
+            batch = numbers[sent : confirmed + WINDOW]
+            client.socket.sendall(b"".join(order_id(n).encode().join(templates[n % VARIANTS]) for n in batch))
+            sent += len(batch)
+            for kind, payload in client.frames():
+                if kind != METHOD or payload[:4] != ACK:
+                    raise MeasurementError(f"expected a confirm from {queue}, got {payload!r}")
+                tag, is_multiple = struct.unpack_from(">QB", payload, 4)
+                confirmed = tag if is_multiple else confirmed + 1
+        return len(numbers) / (time.perf_counter() - started)
+
+
+def measure_p99_ms(port: int, queue: str, seconds: float) -> float:
+    """Return the p99 latency of a client that waits for each confirm."""
+    client, latencies = RawClient(port), []
+    with client.socket:
+        client.confirm()
+        frames, deadline = client.publish_frames(queue, _body(0)), time.perf_counter() + seconds
+        while (started := time.perf_counter()) < deadline:
+            client.socket.sendall(frames)
+            client.expect(60, 80)
+            latencies.append(time.perf_counter() - started)
+            time.sleep(0.002)
+    return 1000 * sorted(latencies)[int(0.99 * len(latencies))]
