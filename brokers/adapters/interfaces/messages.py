@@ -8,7 +8,10 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import ClassVar, Final
 
-from brokers.adapters.interfaces.dead_letters import BatchResult, MessagePage, MessageSelector
+from brokers.adapters.interfaces.browser import (
+    MessageSelection,
+)
+from brokers.adapters.interfaces.dead_letters import BatchResult, MessagePage
 from brokers.domain.content import SourceKey
 from brokers.domain.errors import RequestRejected
 from brokers.domain.types import QueueKey
@@ -20,6 +23,7 @@ from brokers.embedded.engine.control.message_rows import DelayedSummary
 from brokers.embedded.engine.control.message_rows import Message as Message
 from brokers.embedded.engine.core.messages.search import MAX_JSON_BYTES as MAX_JSON_BYTES
 from brokers.embedded.engine.core.messages.search import MessageSearch as MessageSearch
+from brokers.embedded.engine.core.messages.search import find_fields as find_fields
 from brokers.embedded.engine.core.messages.searchable_body import MAX_DECODED_BYTES as MAX_DECODED_BYTES
 from brokers.embedded.engine.core.messages.searchable_body import SearchGap as SearchGap
 from brokers.text.translatable import gettext as _
@@ -87,14 +91,8 @@ class Messages(ABC):
     def delayed_summary(self, exchange: QueueKey) -> DelayedSummary:
         """Return a summary of the messages in a delayed exchange."""
 
-    def peek_delayed(
-        self, exchange: QueueKey, selector: MessageSelector, first: int, count: int, max_bytes: int
-    ) -> MessagePage:
-        """Return the selected messages of a delayed exchange, as ``peek`` does for a queue."""
-        raise RequestRejected(_("this broker does not support access to the messages in a delayed exchange"))
-
     def release_delayed(
-        self, exchange: QueueKey, selector: MessageSelector, first: int, count: int, *, discard: bool
+        self, exchange: QueueKey, selection: MessageSelection, first: int, count: int, *, discard: bool
     ) -> BatchResult:
         """Route a batch of delayed messages immediately, or discard it, starting at position ``first``."""
         raise RequestRejected(_("this broker does not support access to the messages in a delayed exchange"))

@@ -5,11 +5,16 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
+from datetime import UTC, datetime
 from typing import Any, Final
 
 import msgspec
 from django.db.models import Count, Max, Q, QuerySet
 
+from brokers.adapters.interfaces.browser import (
+    MessageSelection,
+    check_selection,
+)
 from brokers.adapters.masked import EXCEPTION_HEADERS
 from brokers.domain.types import QueueKey
 from brokers.features.celery_tasks.events import TRUNCATION_MARK
@@ -51,6 +56,26 @@ def summarize_tasks(statistics: TaskStatistics, queue: str, mask: Mask) -> list[
         replace(task, **_mask_fields(mask, {"name": task.name, "exception_type": task.exception_type}))
         for task in sorted(statistics.summarize(queue), key=lambda task: (-task.failed, task.name))
     ]
+
+
+FAILURE_CRITERIA: Final = frozenset({"since", "until", "first", "end", "positions"})
+
+
+def in_selection(failures: QuerySet[FailedTask], selection: MessageSelection) -> QuerySet[FailedTask]:
+    """Filter ``failures`` by their time, and by their IDs as positions. Raises ``RequestRejected``."""
+    check_selection(selection, FAILURE_CRITERIA)
+    since, until = (
+        None if at is None else datetime.fromtimestamp(at, UTC) for at in (selection.since, selection.until)
+    )
+    lookups = {
+        "failed__gte": since,
+        "failed__lt": until,
+        "pk__lt": selection.end,
+        "pk__in": selection.positions,
+    }
+    return failures.filter(
+        pk__gte=selection.first, **{name: value for name, value in lookups.items() if value is not None}
+    )
 
 
 def in_group(failures: QuerySet[FailedTask], group: int | None) -> QuerySet[FailedTask]:
@@ -121,10 +146,16 @@ class TaskRecords:
         return (_mask_fields(mask, dict(group)) for group in groups.order_by("-open", "name")[:MAX_GROUPS])
 
     def list_failures(
-        self, queue: str, group: int | None, before: int | None, count: int
+        self,
+        queue: str,
+        group: int | None,
+        before: int | None,
+        count: int,
+        selection: MessageSelection | None = None,
     ) -> list[dict[str, Any]]:
         """Return up to ``count`` failures with IDs below ``before``, newest first."""
         failures, mask = in_group(self._select(queue), group), self.cluster.masking.mask_for(self.vhost)
+        failures = in_selection(failures, selection or MessageSelection())
         if before is not None:
             failures = failures.filter(pk__lt=before)
         return [_mask_fields(mask, dict(values)) for values in failures.values()[:count]]
