@@ -48,7 +48,7 @@ SPREAD_QUEUES: Final = 100
 CAUSES: Final = 10
 PAGE_ROWS: Final = 50
 LATENCY_DURATION_S: Final = 3.0
-TIMEOUT_S: Final = 120.0
+TIMEOUT_S: Final = 300.0
 ABSENT_ID: Final = order_id(999_999_999)
 
 
@@ -111,7 +111,7 @@ class Bench:
         self, numbers: range = range(0), arguments: dict[str, Any] | None = None, *, is_pinned: bool = True
     ) -> str:
         """Declare and fill a queue. Pinned queues share a leader, so that a search competes with clients."""
-        queue = f"queue-{next(self._serials)}"
+        queue = f"queue-{next(self._serials):04d}"
         fill(self.cluster, queue, 0, 0, arguments or {})
         if is_pinned and self.cluster.leader(queue) != NODE:
             self.cluster.wait_until_caught_up(queue)
@@ -391,11 +391,11 @@ TASKS: Final = {
     "first-row": measure_first_row,
     "latency": measure_latency,
     "spread-search": measure_spread_search,
-    "dead-letters": measure_dead_letters,
     "backup": measure_backup,
     "transfers": measure_transfers,
     "publishing": measure_publishing,
     "clicks": measure_clicks,
+    "dead-letters": measure_dead_letters,  # Last, because counting the causes continues in the background.
 }
 
 

@@ -8,6 +8,7 @@ import time
 from collections.abc import Callable, Hashable
 from contextlib import AsyncExitStack
 from dataclasses import replace
+from types import SimpleNamespace
 from typing import Any
 from urllib.parse import quote
 
@@ -529,6 +530,25 @@ def test_a_user_gets_only_a_share_of_the_sockets(
                 assert [browser.accepted for browser in browsers] == [True] * 6 + [False, True]
 
     async_to_sync(scenario)()
+
+
+def test_the_feed_is_polled_more_often_after_an_operation_starts(
+    row: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    hub, changes = Hub(), list[Delta]()
+    monkeypatch.setattr(hub, "_views", {"any": None})
+    monkeypatch.setattr(hub, "_on_change", lambda cluster, delta: changes.append(delta))
+    monkeypatch.setattr(hub_module, "close_old_connections", lambda: None)
+    operation = Operation.objects.create(kind="replay", cluster=row)
+
+    def is_change_seen(now: float) -> bool:
+        monkeypatch.setattr("brokers.system.polling.time", SimpleNamespace(monotonic=lambda: now))
+        changes.clear()
+        operation.save()
+        hub._poll_feed(now)
+        return bool(changes)
+
+    assert [now for now in (100, 100.1, 100.2, 200, 201, 202) if not is_change_seen(now)] == [201]
 
 
 def test_no_page_starves_under_continuous_ticks(row: Cluster) -> None:

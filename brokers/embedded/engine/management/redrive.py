@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from dataclasses import dataclass, field
+from functools import lru_cache
 from typing import TYPE_CHECKING
 
 from brokers.embedded.engine.control import api
@@ -319,6 +320,7 @@ class _SkipMessage(Exception):
     """
 
 
+@lru_cache(maxsize=128)
 def _route(exchange: str, key: str) -> bytes:
     try:
         return join_route(exchange, key)
