@@ -21,6 +21,7 @@ from hypothesis import HealthCheck, Phase, event, example, given, settings
 from hypothesis import strategies as st
 
 from brokers.adapters.interfaces.administration import PermissionRow
+from brokers.adapters.interfaces.browser import MessageSelection
 from brokers.adapters.interfaces.histories import HistoryLimits
 from brokers.adapters.interfaces.topology import PolicyRow
 from brokers.features.dead_letters import operations as dead_letter_operations
@@ -202,9 +203,9 @@ def fill_source(kind: str, source: VirtualHost, messages: Sequence[Message]) -> 
     source.publish(SOURCE, messages)
     until(lambda: adapter.queue(*key).ready == len(messages), "the statistics count the messages")
     if histories is not None:
-        retained = adapter.retained()
+        browser = adapter.browser()
         until(
-            lambda: retained.page(key, first=0, at=None, count=1).end == len(messages),
+            lambda: browser.bound(key, MessageSelection(history=True)).end == len(messages),
             "the history has all messages",
         )
 
@@ -247,7 +248,11 @@ def set_policy(kind: str, destination: VirtualHost, queue: str, scenario: Scenar
 
 
 def test_every_message_transfer_operation_is_covered() -> None:
-    transfers = {name for name, kind in OPERATION_TYPES.items() if isinstance(kind, MessageTransfer)}
+    transfers = {
+        name.removesuffix(Operation.VARIANT_SUFFIX)
+        for name, kind in OPERATION_TYPES.items()
+        if isinstance(kind, MessageTransfer)
+    }
     migrations = {"migrate-vhost", "roll-back-migration"}  # test_migration.py keeps a ledger for these.
     transfers.remove("retry-tasks")  # So does test_failed_tasks.py.
     assert transfers - migrations == {kind for kind, _slug in CASES}

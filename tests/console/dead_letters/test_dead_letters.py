@@ -63,7 +63,7 @@ def test_dead_letter_queues_and_causes_are_listed(viewer: Client, dead_letters: 
     assert "orders" in html
     assert ">1 min<" in html
     html = viewer.get(QUEUE_URL).content.decode()
-    assert "?preview=1" in html
+    assert f'hx-get="{QUEUE_URL}messages/?"' in html
     assert "<b>8</b> messages with <b>2</b> causes" in html
     assert "&lt;b&gt;aa&lt;/b&gt;" in html
     assert f"{QUEUE_URL}messages/?group=bb" in html
@@ -86,7 +86,7 @@ def test_messages_are_listed_and_escaped(viewer: Client, dead_letters: FakeDeadL
     assert response.headers["X-Content-Type-Options"] == "nosniff"
     assert response.headers["Content-Disposition"].startswith("attachment")
     assert viewer.get(f"{QUEUE_URL}messages/99/").status_code == 404
-    assert viewer.get(f"{QUEUE_URL}messages/?from=x").status_code == 404
+    assert viewer.get(f"{QUEUE_URL}messages/?from=x").status_code == 400
 
 
 def test_viewer_cannot_redrive_discard_or_export(viewer: Client, dead_letters: FakeDeadLetters) -> None:
@@ -142,10 +142,10 @@ def test_unreadable_queue_shows_the_reason_and_offers_a_policy(
 def test_redrive_all(operator: Client, dead_letters: FakeDeadLetters) -> None:
     html = operator.get(f"{QUEUE_URL}redrive/", headers=HTMX).content.decode()
     assert "8 messages in orders.dead will be returned to their original queues (orders)" in html
-    assert 'name="until" value="8"' in html
+    assert 'name="end" value="8"' in html
     dead_letters.messages[8] = make_dead_letter(8)
     operation = run_operation(
-        operator, "redrive", {"until": "8", "to": "back", "reason": "fixed", "stop_after": "10"}
+        operator, "redrive", {"end": "8", "to": "back", "reason": "fixed", "stop_after": "10"}
     )
     assert (operation.state, operation.reason) == ("done", "fixed")
     assert operation.step == "Redrove 8 messages."
@@ -169,7 +169,7 @@ def test_plan_counts_the_whole_group(operator: Client, dead_letters: FakeDeadLet
     html = operator.get(f"{QUEUE_URL}redrive/?group=aa", headers=HTMX).content.decode()
     assert "5 messages in orders.dead" in html
     dead_letters.messages[8] = make_dead_letter(8)
-    html = operator.get(f"{QUEUE_URL}discard/?group=aa&until=8", headers=HTMX).content.decode()
+    html = operator.get(f"{QUEUE_URL}discard/?group=aa&end=8", headers=HTMX).content.decode()
     assert "5 messages in orders.dead" in html
 
 
@@ -216,7 +216,11 @@ def test_messages_dead_lettered_to_another_queue_count_toward_the_limit(
     assert len(dead_letters.messages) == 6
 
 
-def test_message_dead_lettered_again_is_reported(operator: Client, dead_letters: FakeDeadLetters) -> None:
+def test_message_dead_lettered_again_is_reported(
+    operator: Client, dead_letters: FakeDeadLetters, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("secrets.token_hex", lambda length: "run1")
+    dead_letters.messages[8] = make_dead_letter(8, **{"x-redrive-id": "run1"})
     dead_letters.dead_lettered_again = 1
     operation = run_operation(operator, "redrive", {"position": "7"})
     assert operation.step == "Redrove 1 message, but 1 was dead-lettered again (rejected in orders)."
@@ -389,13 +393,11 @@ def test_redrive_command_dry_run(dead_letters: FakeDeadLetters) -> None:
 
 @pytest.mark.parametrize(("groups", "expected"), [([], 6), (["bb"], 1)])
 def test_the_plan_does_not_count_messages_that_arrived_after_the_preview(
-    dead_letters: FakeDeadLetters, groups: list[str], expected: int
+    fake: FakeCluster, dead_letters: FakeDeadLetters, groups: list[str], expected: int
 ) -> None:
     params = {"vhost": "/", "name": "orders.dead", "groups": groups, "until": 6}
     assert (
-        dead_letter_operations.resolve_selection(models.Cluster(), Redrive().load(params), dead_letters)[
-            0
-        ].count
+        dead_letter_operations.resolve_selection(models.Cluster(), fake, Redrive().load(params))[0].count
         == expected
     )
 
