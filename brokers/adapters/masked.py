@@ -68,6 +68,7 @@ _MASKED_CRITERIA: Final = RANGE_CRITERIA | {
     "positions",
     "outcomes",
     "consumer",
+    "settled_since",
     "snapshot",
     "causes",
     "search",

@@ -250,9 +250,18 @@ def add_selection_options(
 ) -> None:
     """Add the options of ``model``, with times in ISO 8601 and a repeatable ``--header``."""
     add_parameter_options(
-        parser, model, exclude=("vhost", "name", "since", "before", "headers", *exclude), flags=flags
+        parser,
+        model,
+        exclude=("vhost", "name", "since", "settled_since", "before", "headers", *exclude),
+        flags=flags,
     )
     add_time = partial(parser.add_argument, type=parse_time, metavar="TIME")
+    if "settled_since" in model.public_fields():
+        add_time(
+            "--settled-since",
+            dest=DEST_PREFIX + "settled_since",
+            help="only messages that left the queue since",
+        )
     add_time("--since", dest=DEST_PREFIX + "since", help="only messages from this time on (ISO 8601, UTC)")
     aliases = () if "until" in model.model_fields else ("--until",)
     add_time("--before", *aliases, dest=DEST_PREFIX + "before", help="only messages before this time")

@@ -30,6 +30,7 @@ class MessageFilter(BaseModel):
     group: list[str] = []
     since: str = Field("", description="ISO 8601.")
     until: str = Field("", description="ISO 8601.")
+    settled_since: str = Field("", description="ISO 8601.")
     first: int = 0
     end: int | None = None
     position: list[str] = []

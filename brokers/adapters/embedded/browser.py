@@ -44,12 +44,7 @@ class EmbeddedBrowser(ControlCalls, MessageBrowser):
     def bound(self, queue: SourceKey, selection: MessageSelection) -> MessageSelection:
         check_selection(selection, ALL_CRITERIA)
         with suppress(UpgradeRequired):
-            bound = self._call(api.BoundSelection(selection, **queue_params(queue)))
-            # Omit the bounds that have no effect, so that a worker of an older release can run the operation.
-            first = bound.first if selection.history or selection.since else selection.first
-            return replace(
-                bound, first=first, snapshot=bound.snapshot if bound.outcomes or bound.consumer else ""
-            )
+            return self._call(api.BoundSelection(selection, **queue_params(queue)))
         if selection.history:
             check_selection(selection, FORMAT_17_REPLAY_CRITERIA | RANGE_CRITERIA, _UPGRADE_REQUIRED)
             since, until = (
@@ -101,10 +96,8 @@ class EmbeddedBrowser(ControlCalls, MessageBrowser):
         command = api.ReadHistory(
             None if newest_first else span.start, None, span.stop, count, max_bytes, **queue_params(queue)
         )
-        command.search, command.cursor = (
-            bound.search or "exchange=*",
-            bound.cursor,
-        )  # Only a search runs backward.
+        command.search = bound.search or "exchange=*"  # Only a search runs backward.
+        command.cursor = bound.cursor
         page = self._call(command)
         rows = [row for row in page["messages"] if row["position"] in span]
         return ScanPage.of_range(
@@ -114,18 +107,18 @@ class EmbeddedBrowser(ControlCalls, MessageBrowser):
     def count(self, queue: SourceKey, selection: MessageSelection, limit: int | None = None) -> MessageCount:
         total, deadline = MessageCount(), time.monotonic() + INSPECTION_TIMEOUT_S
         selection = self.bound(queue, selection)
-        is_contiguous = selection.history and criteria_of(selection) <= RANGE_CRITERIA and limit is None
         total.end, end = selection.first, selection.end or 0
         while total.end < end and total.messages != limit:
-            if is_contiguous and total.messages and time.monotonic() > deadline:
-                total.extrapolate(end - total.end)
-                break
+            is_inspected = not total.messages or time.monotonic() < deadline
             part, position = self._count_part(
-                queue, replace(selection, first=total.end), limit and limit - total.messages
+                queue, replace(selection, first=total.end), limit and limit - total.messages, is_inspected
             )
             total.end = end if position is None else position
-            total.messages += part["count"]
-            total.body_bytes += part["bytes"]
+            if is_inspected:
+                total.messages += part["count"]
+                total.body_bytes += part["bytes"]
+            else:
+                total.extrapolate(part["count"])
             total.search_gaps.update(part["search_gaps"])
             if summary := part.get("summary"):
                 total.summary.inspected += summary["inspected"]
@@ -136,14 +129,18 @@ class EmbeddedBrowser(ControlCalls, MessageBrowser):
         return total
 
     def _count_part(
-        self, queue: SourceKey, rest: MessageSelection, limit: int | None
+        self, queue: SourceKey, rest: MessageSelection, limit: int | None, is_inspected: bool
     ) -> tuple[Mapping[str, Any], int | None]:
         """Return a node's counts for the oldest part of ``rest``, and the position of the next part."""
         with suppress(UpgradeRequired):
-            part = self._call(api.ScanMessages(rest, limit=limit, with_rows=False, **queue_params(queue)))
+            part = self._call(
+                api.ScanMessages(
+                    rest, limit=limit, with_rows=False, with_summary=is_inspected, **queue_params(queue)
+                )
+            )
             return part, part["end"] if part["remaining"] else None
         if rest.history:
-            command = api.PlanReplay(rest.first, rest.end, inspect=True, **queue_params(queue))
+            command = api.PlanReplay(rest.first, rest.end, inspect=is_inspected, **queue_params(queue))
             plan = self._call(select_retained(command, rest))
             return plan, plan["counted_to"]
         counted = self._call(select(api.BrowseCount(limit, **queue_params(queue)), rest, 0))

@@ -24,7 +24,9 @@ from brokers.text.translatable import gettext_noop
 RANGE_CRITERIA: Final = frozenset({"history", "since", "until", "first", "end", "cursor"})
 CONTENT_CRITERIA: Final = frozenset({"search", "routing_key", "headers"})
 ALL_CRITERIA: Final = (
-    RANGE_CRITERIA | CONTENT_CRITERIA | {"positions", "causes", "outcomes", "consumer", "snapshot"}
+    RANGE_CRITERIA
+    | CONTENT_CRITERIA
+    | {"positions", "causes", "outcomes", "consumer", "settled_since", "snapshot"}
 )
 FORMAT_17_QUEUE_CRITERIA: Final = frozenset({"end", "positions", "causes", "search", "cursor"})
 FORMAT_17_REPLAY_CRITERIA: Final = CONTENT_CRITERIA | {"history", "first", "end", "cursor"}

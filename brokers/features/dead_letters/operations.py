@@ -590,8 +590,10 @@ def resolve_selection(
         groups = [group for group in grouping.groups if not selection.causes or group.id in selection.causes]
         origin_queues = {group.queue for group in groups}
         is_complete = grouping.counted == grouping.messages and len(groups) == len(selection.causes)
-        # The groups' totals are unusable if they are incomplete, or include messages newer than the preview.
-        if grouping.end <= (selection.end or 0) and (is_complete or not selection.causes):
+        # The groups' totals are unusable if they are incomplete, or cover other messages than the preview.
+        is_ordered = unmasked.dead_letters().preserves_order
+        is_current = grouping.end == selection.end if is_ordered else grouping.end <= (selection.end or 0)
+        if is_current and (is_complete or not selection.causes):
             count = sum(group.count for group in groups) if selection.causes else grouping.messages
             resolved = resolved.replace(count=count).with_selection(replace(selection, end=grouping.end))
     if count is None:

@@ -43,6 +43,10 @@ def message_filters(selection: MessageSelection) -> Iterator[Filter]:
         yield Filter(text=_("Only messages published since %s") % format_utc(since))
     if until is not None:
         yield Filter(text=_("Only messages published before %s") % format_utc(until))
+    if selection.settled_since is not None:
+        yield Filter(
+            text=_("Only messages that left the queue since %s") % format_utc(selection.settled_since)
+        )
     if selection.routing_key:
         yield Filter(
             text=_("Only messages whose routing key matches a pattern"), content=selection.routing_key

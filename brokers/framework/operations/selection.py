@@ -78,6 +78,9 @@ class MessageParameters(QueueParameters):
     groups: Names = Field(default=[], description="Only the dead letters in the groups with these IDs.")
     since: UnixTime | None = Field(default=None, description="Only messages from this Unix time on.")
     before: UnixTime | None = Field(default=None, description="Only messages before this Unix time.")
+    settled_since: UnixTime | None = Field(
+        default=None, description="Only messages that left the queue from this Unix time on."
+    )
     first: NonNegativeInt = Field(default=0, description="Only messages from this position on.")
     end: NonNegativeInt | None = Field(default=None, description="Only messages before this position.")
     positions: Positions | None = Field(default=None, description="Only the messages at these positions.")
@@ -131,7 +134,7 @@ class MessageParameters(QueueParameters):
 class QueuedMessageParameters(MessageParameters):
     """Selects among the messages that are still in a queue."""
 
-    criteria = ALL_CRITERIA - {"history"}
+    criteria = ALL_CRITERIA - {"history", "settled_since"}
     released_criteria = FORMAT_17_QUEUE_CRITERIA
 
     until: NonNegativeInt | None = Field(

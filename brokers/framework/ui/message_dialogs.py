@@ -16,7 +16,7 @@ from brokers.framework.ui.queue_dialogs import QueueOperationView
 
 PREVIEW_MESSAGE_COUNT: Final = 5
 _CRITERIA_BY_PARAMETER: Final = {
-    **{name: name for name in ("search", "consumer", "since", "until", "first", "end")},
+    **{name: name for name in ("search", "consumer", "since", "until", "settled_since", "first", "end")},
     "outcome": "outcomes",
     "group": "causes",
     "key": "routing_key",
@@ -41,7 +41,7 @@ def selection_inputs(query: QueryDict, criteria: Collection[str]) -> dict[str, A
             filters[name] = "".join(values)
         else:
             other_filters += [(name, value) for value in values]
-    for name in filters.keys() & {"since", "until"}:
+    for name in filters.keys() & {"since", "until", "settled_since"}:
         with suppress(ValueError):  # Parsing the selection reports the error.
             filters[name] = format_timestamp(parse_timestamp(filters[name]))
     return {"filters": filters, "other_filters": other_filters}

@@ -39,6 +39,7 @@ def selection_from_query(query: QueryDict) -> MessageSelection:
         causes=tuple(causes),
         since=parse_timestamp(query.get("since", "").strip()),
         until=parse_timestamp(query.get("until", "").strip()),
+        settled_since=parse_timestamp(query.get("settled_since", "").strip()),
         first=parse_position(query.get("first", "")) or 0,
         end=parse_position(query.get("end", "")),
         positions=None if positions is None else tuple(positions),
@@ -60,7 +61,7 @@ def selection_to_query(selection: MessageSelection, queues: Iterable[QueueKey] =
     pairs = [("queue", f"{quote(vhost, safe='')}/{name}") for vhost, name in queues]
     for name in sorted(criteria_of(selection)):
         value = getattr(selection, name)
-        if name in ("since", "until"):
+        if name in ("since", "until", "settled_since"):
             value = datetime.fromtimestamp(value, UTC).isoformat()
         elif name == "headers":
             value = tuple(map("=".join, value.items()))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass
+from datetime import timedelta
 from typing import Final
 from urllib.parse import urlencode
 
@@ -159,7 +160,9 @@ def link_to_messages(alert: Alert, slug: str) -> list[SuggestedAction]:
     query = [
         ("outcome", outcome) for outcome in (("dead_lettered",) if reason == "no_route" else _LOST_OUTCOMES)
     ]
-    # The range has no start, because a message can have arrived at any time before it was lost.
+    # Older losses belong to an earlier alert, and may have been replayed already.
+    start = alert.started - timedelta(seconds=alert.rule.keep_firing or alert.rule.window)
+    query.append(("settled_since", start.isoformat(timespec="seconds")))
     if alert.resolved:
         query.append(("until", alert.resolved.isoformat(timespec="seconds")))
     return [

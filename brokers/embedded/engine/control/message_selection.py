@@ -21,6 +21,8 @@ class MessageSelection:
     since: float | None = None
     until: float | None = None
     """The half-open range of the Unix times at which the messages arrived in the queue."""
+    settled_since: float | None = None
+    """Only the messages that left the queue at or after this Unix time."""
     first: int = 0
     end: int | None = None
     """The half-open range of positions."""

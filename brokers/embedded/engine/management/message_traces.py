@@ -99,18 +99,19 @@ class MessageTraces:
 class OutcomeLabels:
     """The result of ``trace_end`` for each position in [first, end), computed for whole ranges of messages.
 
-    Events after the time ``until`` (ms) select no message. ``received`` is the mask of the messages delivered to
-    a consumer whose identity contains the lowercase ``consumer``.
+    Only final events within ``times`` (ms, inclusive) select a message. ``received`` is the mask of the messages
+    that were delivered before its end to a consumer whose identity contains the lowercase ``consumer``.
     """
 
-    _TOO_LATE: Final = 255
+    _OTHER_TIME: Final = 255
 
     def __init__(
-        self, first: int, end: int, until: float, consumer: str, node_names: Mapping[int, str]
+        self, first: int, end: int, times: tuple[float, float], consumer: str, node_names: Mapping[int, str]
     ) -> None:
         self.first, self.end, self.complete = first, end, True
         self.received = bytearray(end - first if consumer else 0)
-        self._until, self._consumer, self._node_names = until, consumer, node_names
+        self._since, self._until = times
+        self._consumer, self._node_names = consumer, node_names
         self._events = bytes(end - first)
         """The last final event of each message, or 0."""
 
@@ -131,7 +132,10 @@ class OutcomeLabels:
                 is_late = journal.event_time(record) > self._until
                 event = MessageEvent.ACKED if auto_ack and record.event in _DELIVERIES else record.event
                 if event in TERMINAL_EVENTS:
-                    events[part] = bytes([self._TOO_LATE if is_late else event]) * len(positions)
+                    is_early = journal.event_time(record) < self._since
+                    events[part] = bytes([self._OTHER_TIME if is_early or is_late else event]) * len(
+                        positions
+                    )
                 if is_selected and record.event in _ACQUIRE_EVENTS and not is_late:
                     self.received[part] = bytes([SELECTED]) * len(positions)
         self._events = masks.unite(self._events, masks.intersect(events, masks.select(self._events, {0})))

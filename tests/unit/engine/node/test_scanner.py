@@ -221,6 +221,14 @@ def test_compaction_during_a_search_hides_nothing(queue: RandomQueue, newest_fir
     assert gaps == {"removed": len(queue.messages) - len(messages)}
 
 
+def test_a_selection_can_omit_earlier_losses(queue: RandomQueue) -> None:
+    selection = MessageSelection(history=True, outcomes=("rejected",), settled_since=queue.now / 1000 + 0.1)
+    earlier = queue.select(selection, 0)
+    queue.run_traffic(20)
+    messages, _ = asyncio.run(scan(Source(queue.replicas[0], InlineReader()), selection))
+    assert messages == [message for message in queue.select(selection, 0) if message not in earlier] != []
+
+
 def test_messages_without_a_trace_are_reported(queue: RandomQueue) -> None:
     queue.settle([0, 50])
     source, selection = (

@@ -28,6 +28,7 @@ from brokers.embedded.engine.node.pacing import Pacer
 BLOCK_POSITIONS = 4096
 MIN_BLOCK_POSITIONS: Final = 100
 """A shorter block is read again with the messages after it, so that a trickle does not create a block for each."""
+MAX_RECENT_GROUPS: Final = 50
 CAUSE_OVERHEAD_BYTES: Final = 800
 UNWATCHED_AFTER_S: Final = 10.0
 BUSY_PAUSE_S: Final = 2.0
@@ -198,7 +199,7 @@ class CauseIndex:
         return first if scanner.is_done else scanner.end
 
     async def summarize(self) -> DeadLetterSummary:
-        """Return the largest causes among the labeled messages, and a histogram of their arrival times."""
+        """Return the largest and the latest causes, and a histogram of their arrival times."""
         await self.drop_settled()
         state, summary, pacer = self.replica.state, self._summary, Pacer()
         is_counting = self.task is not None and not self.task.done()
@@ -221,6 +222,9 @@ class CauseIndex:
                 if total.exception != part.exception:
                     total.exception = cause.exception
             await pacer.pace()
+        # A cause that has just begun must be listed even if it is still small.
+        listed = dict(heapq.nlargest(MAX_GROUPS, totals.items(), lambda item: item[1].count))
+        listed.update(heapq.nlargest(MAX_RECENT_GROUPS, totals.items(), lambda item: item[1].newest))
         groups = tuple(
             DeadLetterGroup(
                 id=cause.identity,
@@ -230,9 +234,7 @@ class CauseIndex:
                 oldest=total.oldest / 1000,
                 newest=total.newest / 1000,
             )
-            for cause, total in heapq.nlargest(
-                MAX_GROUPS, totals.items(), lambda item: (item[1].count, item[1].newest)
-            )
+            for cause, total in listed.items()
         )
         counted = sum(total.count for total in totals.values())
         over_time = await _build_histogram(blocks, list(totals.values())) if totals else ()

@@ -134,7 +134,9 @@ class Scanner:
         self._chosen = (
             None if selection.positions is None else IntervalSet(0, to_runs(sorted(selection.positions)))
         )
-        self._needs_traces = bool(selection.consumer or set(selection.outcomes).difference(UNSETTLED_STATES))
+        self._needs_traces = selection.settled_since is not None or bool(
+            selection.consumer or set(selection.outcomes).difference(UNSETTLED_STATES)
+        )
         self._window: _Window | None = None
         self._window_size = MIN_WINDOW_POSITIONS if self._needs_traces else MAX_WINDOW_POSITIONS
         self._has_applied_times = False
@@ -152,14 +154,16 @@ class Scanner:
 
     async def bound(self) -> MessageSelection:
         """Return the selection with limits that exclude all messages that do not match now."""
-        await self._apply_time_range()
         replica, selection, snapshot = self._replica, self._selection, self._snapshot
+        if snapshot is None:
+            self.expected_from = replica.state.kept
+            self.first = min(self.end, max(self.first, min(replica.state.settled.floor, self.expected_from)))
         has_relocated = selection.history and self.first < self.expected_from
-        if snapshot is None and (selection.outcomes or selection.consumer or has_relocated):
+        if snapshot is None and (selection.outcomes or self._needs_traces or has_relocated):
             runs = list(islice(self._find_exceptions(self.first, self.end), MAX_SNAPSHOT_RUNS + 1))
             if len(runs) > MAX_SNAPSHOT_RUNS:
                 raise too_busy(
-                    f"the unacked messages form more than {MAX_SNAPSHOT_RUNS} ranges; select a shorter time range, "
+                    f"the unacked messages form more than {MAX_SNAPSHOT_RUNS} ranges; select a range of positions, "
                     "or do not filter by state"
                 )
             snapshot = SelectionSnapshot(
@@ -170,9 +174,14 @@ class Scanner:
                 await asyncio.sleep(CLOCK_TICK_S)
                 leader.recorder.separate_later_events(replica.clock())
         cursor = selection.cursor or replica.state.term_history.to_cursor()
-        if not selection.cursor or selection.end is None:
-            selection = replace(selection, first=self.first, end=self.end, cursor=cursor)
-        return replace(selection, snapshot=snapshot.encode() if snapshot else "")
+        first = self.first if selection.history else selection.first
+        return replace(
+            selection,
+            first=first,
+            end=self.end,
+            cursor=cursor,
+            snapshot=snapshot.encode() if snapshot else "",
+        )
 
     async def fill(self, sink: AnySink, max_delay_s: float | None = None) -> AnySink:
         """Return ``sink`` with the next matches. If there are any, return after ``max_delay_s`` at the latest."""
@@ -276,7 +285,7 @@ class Scanner:
         known = self._source.known_causes if selection.causes and not selection.history else None
         if known is not None and (with_cause := known.select(selection.causes, first, end)) is not None:
             mask, content = masks.intersect(mask, with_cause), replace(content, causes=())
-        if selection.outcomes or selection.consumer:
+        if selection.outcomes or self._needs_traces:
             with_outcome, untraced = await self._select_by_outcome(first, end)
             mask, untraced = masks.intersect(mask, with_outcome), masks.intersect(mask, untraced)
         return _Window(first, end, mask, untraced, content)
@@ -312,14 +321,17 @@ class Scanner:
             raise bad_params(
                 "a transient queue does not record its deliveries, so it cannot be filtered by consumer"
             )
-        until = float("inf") if snapshot is None else snapshot.stamp
+        times = 1000 * (selection.settled_since or 0), float("inf") if snapshot is None else snapshot.stamp
         labels = await self._source.read_journals(
-            OutcomeLabels(first, end, until, selection.consumer.lower(), self._source.node_names)
+            OutcomeLabels(first, end, times, selection.consumer.lower(), self._source.node_names)
         )
         untraced = masks.intersect(settled, labels.select({UNKNOWN}.difference(selection.outcomes)))
         if selection.outcomes:
             settled = masks.intersect(settled, labels.select(selection.outcomes))
-        mask = masks.unite(mask, settled)
+        if selection.settled_since is None:
+            mask = masks.unite(mask, settled)
+        else:
+            mask = masks.intersect(settled, labels.select(set(OUTCOMES) - {UNKNOWN}))
         if selection.consumer:
             mask = masks.intersect(mask, labels.received)
         return mask, masks.subtract(untraced, mask)
@@ -428,6 +440,8 @@ def _validate(selection: MessageSelection) -> None:
     for outcome in selection.outcomes:
         if outcome not in allowed:
             raise bad_params(f"'outcome' must be one of {', '.join(allowed)}, not {outcome:.40}")
+    if selection.settled_since is not None and not selection.history:
+        raise bad_params("'settled_since' applies only to the history")
     if len(selection.positions or ()) > MAX_CHOSEN_POSITIONS:
         raise bad_params(
             f"a selection can list at most {MAX_CHOSEN_POSITIONS} positions; use a range or a filter"
