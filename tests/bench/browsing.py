@@ -339,16 +339,18 @@ def measure_clicks(bench: Bench) -> Iterator[Row]:
     def fail_over() -> float:
         queue = bench.create_queue(range(5))
         bench.cluster.wait_until_caught_up(queue)
-        page.goto(f"{queues_url}/{queue}/")
-        page.locator("#failover").click()
-        return _time_confirmation(page, "is now the leader")
+        with page.context.new_page() as tab:  # The form's redirect could interrupt the next navigation.
+            tab.goto(f"{queues_url}/{queue}/")
+            tab.locator("#failover").click()
+            return _time_confirmation(tab, "is now the leader")
 
     def replay() -> float:
         page.goto(f"{queues_url}/{bench.create_queue(range(5))}/replay/")
         return _time_confirmation(page, "Replayed 5 messages.")
 
     with run_worker(bench.console, bench.cluster.config.home), sync_playwright() as playwright:
-        page = playwright.chromium.launch(executable_path=CHROMIUM, args=ARGUMENTS).new_page(bypass_csp=True)
+        browser = playwright.chromium.launch(executable_path=CHROMIUM, args=ARGUMENTS)
+        page = browser.new_context(bypass_csp=True).new_page()
         sign_in(page, bench.console, "admin")
         replay()  # Waits for the worker to start.
         *results, reload = bench.medians(fail_over, replay, partial(time_call, page.reload))
