@@ -339,10 +339,10 @@ def measure_clicks(bench: Bench) -> Iterator[Row]:
     def fail_over() -> float:
         queue = bench.create_queue(range(5))
         bench.cluster.wait_until_caught_up(queue)
-        with page.context.new_page() as tab:  # The form's redirect could interrupt the next navigation.
-            tab.goto(f"{queues_url}/{queue}/")
-            tab.locator("#failover").click()
-            return _time_confirmation(tab, "is now the leader")
+        page.goto(f"{queues_url}/{queue}/")
+        page.locator("#failover").click()
+        with page.expect_event("load"):  # The form's redirect would otherwise interrupt the next navigation.
+            return _time_confirmation(page, "is now the leader")
 
     def replay() -> float:
         page.goto(f"{queues_url}/{bench.create_queue(range(5))}/replay/")
