@@ -173,7 +173,7 @@ class Redrive(MessageOperation[RedriveParameters], MessageTransfer[RedriveParame
             raise PreconditionFailed(_("Only a single message can be edited."))
         resolved, origin_queues, filters = resolve_selection(row, cluster, params)
         sample, origins = _inspect(cluster, resolved, origin_queues)
-        origin_queues = origin_queues or sorted(origins - {""})
+        origin_queues = sorted(origins - {""})  # The summary lacks the causes that are not counted yet.
         if cluster.dead_letters().preserves_order:
             resolved = resolved.replace(watch=cluster.browser().bound(params.source, MessageSelection()).end)
         if params.queue is None and params.exchange is None:

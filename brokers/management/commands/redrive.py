@@ -3,15 +3,20 @@
 from __future__ import annotations
 
 import json
+import time
 from argparse import ArgumentParser
-from typing import Any
+from typing import Any, Final
 
 from django.core.management.base import CommandError
 
 from brokers.features.dead_letters.operations import Discard, Redrive
 from brokers.framework.operations.base import OperationType
 from brokers.management.common import QueueCommand, add_selection_options, read_header_options, run_and_report
+from brokers.management.options import read_parameter_options
 from brokers.models import Cluster
+
+POLL_INTERVAL_S: Final = 0.2
+COUNT_TIMEOUT_S: Final = 120.0
 
 
 class Command(QueueCommand):
@@ -54,9 +59,22 @@ class Command(QueueCommand):
             self.stdout.write(f"{row['messages']:>10,}  {row['vhost']} {row['name']}")
 
     def _show_groups(self, cluster: Cluster, options: dict[str, Any]) -> None:
-        summary = cluster.adapter().dead_letters().groups((options["vhost"], options["queue"]))
+        parameters = read_parameter_options(Redrive.parameter_model, options)
+        if options["header"] or any(value is not None for value in parameters.values()):
+            raise CommandError(
+                "--list counts all messages of the queue. To filter them, use `mqconsole messages`."
+            )
+        dead_letters, queue = cluster.adapter().dead_letters(), (options["vhost"], options["queue"])
+        summary, deadline = dead_letters.groups(queue), time.monotonic() + COUNT_TIMEOUT_S
+        # Do not wait for later messages, which can arrive without end.
+        total = summary.messages
+        while summary.is_counting and summary.counted < total and time.monotonic() < deadline:
+            time.sleep(POLL_INTERVAL_S)
+            summary = dead_letters.groups(queue)
         if summary.unreadable_reason:
             raise CommandError(summary.unreadable_reason)
+        if (listed := sum(group.count for group in summary.groups)) < summary.messages:
+            self.stderr.write(f"The listed causes cover only {listed:,} of {summary.messages:,} messages.")
         cause_fields = ("reason", "queue", "routing_key", "exception", "shape", "task")
         rows = [
             {name: getattr(group, name) for name in ("id", "count", *cause_fields)}

@@ -414,3 +414,49 @@ def test_record_names_the_cause(operator: Client, dead_letters: FakeDeadLetters)
     operation = run_operation(operator, "redrive", {"group": "aa"})
     assert "Only the cause" in operator.get("/clusters/local/operations/").content.decode()
     assert "&lt;b&gt;aa" in operator.get(f"/clusters/local/operations/{operation.pk}/").content.decode()
+
+
+@pytest.mark.parametrize(
+    ("counted", "is_counting", "text"),
+    [
+        (0, True, "Counting causes… 0 / 8"),
+        (5, True, "Counting causes… 5 / 8"),
+        (5, False, "only 5 could be grouped"),
+        (0, False, "only 0 could be grouped"),
+    ],
+)
+def test_an_incomplete_count_of_causes_is_reported(
+    viewer: Client, dead_letters: FakeDeadLetters, counted: int, is_counting: bool, text: str
+) -> None:
+    dead_letters.max_classified, dead_letters.is_counting = counted, is_counting
+    html = viewer.get(QUEUE_URL).text
+    assert text in html
+    assert ("Counting causes" in html) == is_counting
+    assert "The queue is empty" not in html
+
+
+def test_the_list_command_waits_for_the_count_and_reports_omissions(
+    dead_letters: FakeDeadLetters, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    summaries = []
+    for counted, is_counting in ((2, True), (7, False)):
+        dead_letters.max_classified, dead_letters.is_counting = counted, is_counting
+        summaries.append(dead_letters.groups(("/", "orders.dead")))
+    monkeypatch.setattr(dead_letters, "groups", lambda queue: summaries.pop(0))
+    output, errors = StringIO(), StringIO()
+    call_command("redrive", "orders.dead", "--list", "--json", stdout=output, stderr=errors)
+    assert [group["count"] for group in json.loads(output.getvalue())["groups"]] == [5, 2]
+    assert "only 7 of 8 messages" in errors.getvalue()
+
+
+def test_the_list_command_does_not_ignore_a_filter(dead_letters: FakeDeadLetters) -> None:
+    with pytest.raises(CommandError, match="counts all messages"):
+        call_command("redrive", "orders.dead", "--list", "--search", "4711")
+
+
+def test_a_plan_names_the_origins_of_uncounted_messages(
+    operator: Client, dead_letters: FakeDeadLetters
+) -> None:
+    dead_letters.max_classified, dead_letters.is_counting = 4, True
+    dead_letters.messages[7]["cause"]["queue"] = "refunds"
+    assert "original queues (orders, refunds)" in operator.get(f"{QUEUE_URL}redrive/", headers=HTMX).text

@@ -52,6 +52,7 @@ class FakeDeadLetters(DeadLetters):
         self.errors: list[Exception] = []
         self.max_classified = 50_000
         """Number of messages that are grouped by cause, starting from the oldest."""
+        self.is_counting = False
         self.unreadable: dict[str, Any] = {}
         """The ``Groups`` fields that explain why the queue cannot be inspected."""
         self.returned_by_queue: dict[str, int] = {}
@@ -87,7 +88,13 @@ class FakeDeadLetters(DeadLetters):
         count = len(self.messages)
         classified = min(count, self.max_classified)
         return DeadLetterSummary(
-            rows, len(rows), classified, count, end, (Bucket(1_700_000_000.0, 60.0, count),)
+            rows,
+            len(rows),
+            classified,
+            count,
+            end,
+            (Bucket(1_700_000_000.0, 60.0, count),),
+            is_counting=self.is_counting,
         )
 
     def remaining(self, queue: QueueKey, run: str, selection: MessageSelection, removed: int | None) -> int:
