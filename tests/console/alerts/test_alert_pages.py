@@ -8,9 +8,11 @@ import re
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from datetime import timedelta
+from html import unescape
 from typing import Any
 
 import pytest
+from django.http import QueryDict
 from django.test import Client
 from django.utils import timezone
 
@@ -18,6 +20,7 @@ from brokers.framework.live.colors import metric_color
 from brokers.framework.live.page import Renderer
 from brokers.framework.live.state import State
 from brokers.framework.ui.base import resolve_live_page
+from brokers.framework.ui.selection_query import selection_from_query
 from brokers.models import Cluster
 from monitoring.alerts import actions
 from monitoring.alerts.views.live import find_live_alerts
@@ -139,6 +142,20 @@ def test_every_builtin_rule_has_an_alert_page(viewer: Client, row: Cluster) -> N
         assert response.status_code == 200, slug
         assert "Meaning" in response.content.decode(), slug
         assert ("/invoices/history/?outcome=rejected" in response.text) == (slug == "messages-discarded")
+
+
+@pytest.mark.parametrize("is_resolved", [False, True])
+def test_an_alert_links_to_its_own_losses(viewer: Client, row: Cluster, is_resolved: bool) -> None:
+    now = timezone.now().replace(microsecond=0)
+    started = now - timedelta(hours=1)
+    fields = {"state": Alert.State.RESOLVED, "resolved": now} if is_resolved else {}
+    alert = create_alert(row, "messages-discarded", "payouts", "queue", "Lost.", started=started, **fields)
+    (query,) = set(re.findall(r'/payouts/history/\?([^"]+)', viewer.get(f"{ALERTS_URL}of/{alert.pk}/").text))
+    selection = selection_from_query(QueryDict(unescape(query)))
+    assert set(selection.outcomes) == {"rejected", "expired", "dropped", "delivery_limit"}
+    assert selection.settled_since == (started - timedelta(minutes=5)).timestamp()
+    assert selection.since is None, "a message can have arrived long before it was lost"
+    assert selection.until == (now.timestamp() if is_resolved else None)
 
 
 def test_acknowledge_alert(operator: Client, row: Cluster) -> None:
