@@ -19,6 +19,7 @@ from brokers.embedded.engine.control.message_outcomes import OUTCOMES as OUTCOME
 from brokers.embedded.engine.control.message_outcomes import UNSETTLED_STATES as UNSETTLED_STATES
 from brokers.embedded.engine.control.message_rows import Message, Replay, TimelineBucket
 from brokers.embedded.engine.control.message_rows import Receiver as Receiver
+from brokers.embedded.engine.control.rows import name_consumer as name_consumer
 
 PREVIEW_BYTES: Final = 1024
 """The number of body bytes shown per message in a list."""

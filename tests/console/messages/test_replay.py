@@ -25,6 +25,7 @@ from brokers.adapters.interfaces.retained import (
 from brokers.domain.errors import ClusterUnavailable, NotFound
 from brokers.domain.types import QueueKey
 from brokers.features.messages.operations.replay import ReplayOperation
+from brokers.features.messages.views.traces import describe_consumer
 from brokers.framework.operations import worker
 from brokers.framework.operations.filters import filter_lines
 from brokers.framework.operations.selection import parse_headers
@@ -396,3 +397,12 @@ def test_template_keeps_header_types_and_drops_the_identity(
     assert fake.messages().published == [("/", "", "hello", XSS_PAYLOAD.encode(), properties)]
     message["truncated"] = True
     assert "too large for the form" in operator.get(f"{url}?template=1").content.decode()
+
+
+@pytest.mark.parametrize(("tag", "name"), [("None1", "shop@10.0.0.7"), ("mailer", "mailer")])
+def test_a_generated_tag_does_not_name_a_consumer(tag: str, name: str) -> None:
+    consumer = describe_consumer(
+        {**RECIPIENT, "tag": tag, "connection": "", "user": "shop", "peer": "10.0.0.7:4000"}
+    )
+    assert consumer is not None
+    assert consumer["name"] == name

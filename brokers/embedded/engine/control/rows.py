@@ -435,6 +435,13 @@ def name_application(connection_name: str, user: str, peer: str) -> str:
     return connection_name or f"{user}@{peer.partition(' -> ')[0].rpartition(':')[0]}"
 
 
+def name_consumer(tag: str, connection_name: str, user: str, peer: str) -> str:
+    """Return the application, worker or host. A tag is used only if the application has chosen it."""
+    if connection_name or (peer and GENERATED_TAG.search(tag)):
+        return name_application(connection_name, user, peer)
+    return tag
+
+
 @dataclass(frozen=True, slots=True)
 class Queue:
     """A queue with its message counts and replicas. Rates are messages per second, or None if not reported."""
@@ -679,8 +686,7 @@ class Consumer:
 
     @property
     def label(self) -> str:
-        """The application, worker or host. A tag is used only if the application has chosen it."""
-        return self.application if self.name or (self.peer and GENERATED_TAG.search(self.tag)) else self.tag
+        return name_consumer(self.tag, self.name, self.user, self.peer)
 
     @property
     def full(self) -> bool:

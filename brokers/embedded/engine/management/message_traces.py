@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Final, Literal, NamedTuple
 from brokers.embedded.engine.control import message_rows
 from brokers.embedded.engine.control.message_outcomes import EVENT_NAMES, TERMINAL_EVENTS, UNKNOWN
 from brokers.embedded.engine.control.message_rows import Message
+from brokers.embedded.engine.control.rows import name_application
 from brokers.embedded.engine.core.queue.journal import (
     Journal,
     JournalRecord,
@@ -143,7 +144,9 @@ class OutcomeLabels:
     def _describe(self, receiver: Receiver) -> tuple[bool, bool]:
         """Return whether a consumer matches the filter, and whether its deliveries count as acknowledged."""
         identity = decode_identity(receiver[1])
-        texts = self._node_names.get(receiver[0], f"node{receiver[0]}"), *(identity or ())[:4]
+        texts = [self._node_names.get(receiver[0], f"node{receiver[0]}")]
+        if identity is not None:
+            texts += [*identity[:4], name_application(identity.connection, identity.user, identity.peer)]
         is_selected = bool(self._consumer) and any(self._consumer in text.lower() for text in texts)
         return is_selected, identity is not None and identity.auto_ack
 

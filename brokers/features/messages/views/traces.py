@@ -16,6 +16,7 @@ from brokers.adapters.interfaces.retained import (
     UNSETTLED_STATES,
     Message,
     Receiver,
+    name_consumer,
 )
 
 Label = str | Promise
@@ -118,12 +119,12 @@ def describe_consumer(receiver: Receiver | None) -> dict[str, str] | None:
     if not any(receiver.get(part) for part in ("tag", "connection", "peer")):
         return {"name": _("a client of %(node)s") % {"node": receiver["node"]}, "details": ""}
     tag = _("basic.get") if receiver.get("get") else receiver["tag"]
-    name = receiver["connection"] or tag
+    name = name_consumer(tag, receiver["connection"], receiver["user"], receiver["peer"])
     details = [
         receiver["user"],
         receiver["peer"].partition(" -> ")[0],
         receiver["node"],
-        tag if receiver["connection"] else "",
+        tag if tag != name else "",
     ]
     if receiver["auto_ack"]:
         details.append(_("auto-ack"))

@@ -82,7 +82,7 @@ class RandomQueue(Queue):
         self.now += 700
         for position in positions:
             tag = self.consumers[position] = self.rng.choice(("one", "two", "auto"))
-            receiver = 1, encode_identity(ConsumerIdentity(tag, "", "", "", tag == "auto", False))
+            receiver = 1, encode_identity(ConsumerIdentity(tag, "", "host:1", tag, tag == "auto", False))
             final = self.rng.choice((MessageEvent.ACKED, MessageEvent.REJECTED, MessageEvent.EXPIRED))
             self.outcomes[position] = "acked" if tag == "auto" else final.name.lower()
             if position % 2:
@@ -227,6 +227,12 @@ def test_a_selection_can_omit_earlier_losses(queue: RandomQueue) -> None:
     queue.run_traffic(20)
     messages, _ = asyncio.run(scan(Source(queue.replicas[0], InlineReader()), selection))
     assert messages == [message for message in queue.select(selection, 0) if message not in earlier] != []
+
+
+def test_a_consumer_is_found_by_its_displayed_name(queue: RandomQueue) -> None:
+    source = Source(queue.replicas[0], InlineReader())
+    messages, _ = asyncio.run(scan(source, MessageSelection(history=True, consumer="two@host")))
+    assert messages == queue.select(MessageSelection(history=True, consumer="two"), 0) != []
 
 
 def test_messages_without_a_trace_are_reported(queue: RandomQueue) -> None:
