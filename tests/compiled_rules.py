@@ -21,6 +21,8 @@ NON_NATIVE_BASES = {"NamedTuple", "TypedDict", "Enum", "IntEnum", "Protocol"}
 SAFE_BASES = NON_NATIVE_BASES | {"Generic", "dict", "Exception", "LookupError"}
 UNSUPPORTED_NAMES = {"KW_ONLY", "InitVar", "cached_property", "__dict__", "__weakref__", "vars", "locals"}
 VALUE_TYPE = re.compile(r"(int|float|tuple\[[^.]*\])( \| None)?")
+PICKLING_MODULES = ("management.reading.process", "management.reading.__main__")
+"""These pickle the reader's jobs. tests/unit/engine/node/test_scanner.py checks the classes in those."""
 
 
 def find_problems(compiled: Mapping[str, str], interpreted: Mapping[str, str]) -> list[str]:
@@ -43,6 +45,8 @@ def find_problems(compiled: Mapping[str, str], interpreted: Mapping[str, str]) -
     for module, tree in trees.items():
         classes = {name for name, origin in _origins(module, tree) if origin in native}
         findings = [*_check_uses(tree, classes, protocols, is_compiled=module in compiled)]
+        if module.endswith(PICKLING_MODULES):
+            findings = [finding for finding in findings if ast.unparse(finding[0]) != "import pickle"]
         if module in compiled:
             findings += [*_check_expressions(tree), *_check_classes(tree, classes | protocols)]
             findings += [*_check_functions(tree), *_check_control_flow(tree)]

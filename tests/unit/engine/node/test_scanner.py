@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import copy
+import io
+import pickle
 import random
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import replace
+from enum import Enum
 from typing import Any
 
 import pytest
@@ -31,9 +34,18 @@ from brokers.embedded.engine.management.reading.process import Reader
 from brokers.embedded.engine.management.reading.scanner import Scanner, Source
 from brokers.embedded.engine.management.reading.sinks import MessageBatch, Sink, StoredMessage
 from brokers.embedded.engine.storage.view import LogView
+from compile_engine import COMPILED_MODULES
 from tests.unit.engine.queue_protocol.test_compactor import Queue
 
 WORDS = ("alpha", "beta", "gamma")
+
+
+class NativeClassDetector(pickle.Pickler):
+    """Fails for an object that the compiled build could not pickle."""
+
+    def reducer_override(self, value: object) -> Any:
+        assert isinstance(value, Enum) or type(value).__module__ not in COMPILED_MODULES, value
+        return NotImplemented
 
 
 class InlineReader(Reader):
@@ -45,7 +57,9 @@ class InlineReader(Reader):
 
     async def run(self, job: Callable[[LogView], Any], view: LogView, *, is_small: bool) -> Any:
         self.during_job()
-        return copy.deepcopy(job)(view)
+        result = copy.deepcopy(job)(view)
+        NativeClassDetector(io.BytesIO()).dump((job, view, result))
+        return result
 
 
 class RandomQueue(Queue):

@@ -4,13 +4,23 @@ from __future__ import annotations
 
 import os
 import pickle
+import signal
 import socket
 from contextlib import suppress
 from pathlib import Path
+from typing import Final
 
 from brokers.embedded.engine.management.reading import jobs
 from brokers.embedded.engine.management.reading.prefilter import HyperscanPrefilter
 from brokers.embedded.engine.storage.view import MAX_FILES
+
+YIELD_INTERVAL_S: Final = 0.0003
+"""Linux can let even an idle process finish its time slice. Without yielding, p99 confirm latency tripled."""
+
+
+def _yield_cpu(*_: object) -> None:
+    os.sched_yield()
+    signal.setitimer(signal.ITIMER_REAL, YIELD_INTERVAL_S)
 
 
 def serve(connection: socket.socket) -> None:
@@ -19,7 +29,11 @@ def serve(connection: socket.socket) -> None:
         with connection.makefile("rb") as requests:
             job, view = pickle.load(requests)  # noqa: S301  Only the node has the other end.
         view.descriptors = request[1]
+        if os.sched_getscheduler(0) == os.SCHED_IDLE:
+            signal.signal(signal.SIGALRM, _yield_cpu)
+            _yield_cpu()
         result = job(view)
+        signal.signal(signal.SIGALRM, lambda *_: None)  # The next signal is the last.
         for descriptor in view.descriptors:
             os.close(descriptor)
         connection.sendall(pickle.dumps(result))
