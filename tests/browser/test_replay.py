@@ -65,6 +65,7 @@ def test_history_replay_and_drill(console: Console, page: Page) -> None:
     replay.click()
     expect(page.locator(".plan-preview li")).to_contain_text(['"parcel": 17'])
     expect(page.locator("#plan")).to_contain_text("1 message")
+    expect(page.locator("#plan")).to_contain_text("at positions 17 to 17")
     page.keyboard.press("Escape")
     rows.nth(1).get_by_role("checkbox").uncheck()
 

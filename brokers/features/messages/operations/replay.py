@@ -616,8 +616,8 @@ def _replay_lines(matches: MessageCount, params: ReplayParameters) -> tuple[str,
     values = {
         "messages": plurals.messages(matches.messages),
         "size": size(matches.body_bytes),
-        "first": f"{params.first:,}",
-        "last": f"{params.span[1] - 1:,}",
+        "first": f"{min(params.positions or (), default=params.first):,}",
+        "last": f"{max(params.positions or (), default=params.span[1] - 1):,}",
         "destination": destination,
     }
     return (
