@@ -67,7 +67,9 @@ def _dead_letters(slug: str, dead_letters: DeadLetterCount) -> SafeString:
     if not (count and queue):
         return _number(count)
     url, bound = reverse(dead_letters.url_name, args=(slug, *queue)), "≤ " if dead_letters.is_shared else ""
-    return _numeric(format_html('<a href="{}" title="{}">{}{}</a>', url, queue[1], bound, abbreviate(count)))
+    return _numeric(
+        format_html('<span title="{}"><a href="{}">{}{}</a></span>', queue[1], url, bound, abbreviate(count))
+    )
 
 
 _CELLS: Final[dict[str, Callable[[Queue], SafeString]]] = {
