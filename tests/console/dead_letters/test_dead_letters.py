@@ -458,5 +458,5 @@ def test_a_plan_names_the_origins_of_uncounted_messages(
     operator: Client, dead_letters: FakeDeadLetters
 ) -> None:
     dead_letters.max_classified, dead_letters.is_counting = 4, True
-    dead_letters.messages[7]["cause"]["queue"] = "refunds"
+    dead_letters.messages[7]["cause"] = {**dead_letters.messages[7]["cause"], "queue": "refunds"}
     assert "original queues (orders, refunds)" in operator.get(f"{QUEUE_URL}redrive/", headers=HTMX).text
