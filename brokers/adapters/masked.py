@@ -236,12 +236,17 @@ class _MaskedBrowser(MessageBrowser):
         if sent.search == selection.search:
             page = self._browser.scan(queue, sent, **options)
             return replace(page, messages=self._masker.mask_messages(key, page.messages))
-        options |= {"count": min(options["count"], MAX_SEARCH_PAGE_SIZE), "max_bytes": DEFAULT_PREVIEW_BYTES}
-        page = self._browser.scan(queue, sent, **options)
-        gaps = Counter(page.search_gaps)
-        return replace(
-            page, messages=self._masker.search(key, page.messages, selection.search, gaps), search_gaps=gaps
-        )
+        # ``count`` limits the matches. Reading only that many messages would crawl when a list is almost full.
+        limit, size = options["count"], MAX_SEARCH_PAGE_SIZE
+        while True:
+            page = self._browser.scan(
+                queue, sent, **options | {"count": size, "max_bytes": DEFAULT_PREVIEW_BYTES}
+            )
+            gaps = Counter(page.search_gaps)
+            matches = self._masker.search(key, page.messages, selection.search, gaps)
+            if len(matches) <= limit:
+                return replace(page, messages=matches, search_gaps=gaps)
+            size = [row["position"] for row in page.messages].index(matches[limit]["position"])
 
     def count(self, queue: SourceKey, selection: MessageSelection, limit: int | None = None) -> MessageCount:
         if (sent := self._for_broker(queue, selection)).search == selection.search:

@@ -75,7 +75,9 @@ def list_messages(request: ApiRequest, cluster: str, filters: Query[MessageFilte
     while queues and limit > 0 and time.monotonic() < deadline:
         queue = queues.pop(0)
         record_message_access(row, "searched" if selection.search or selection.headers else "viewed", queue)
-        bound = browser.bound(queue, selection)
+        # Bounding a continued search again would hide the messages that retention has removed since its start.
+        is_continued = filters.resume_at is not None and selection.end is not None
+        bound = selection if is_continued else browser.bound(queue, selection)
         page = browser.scan(
             queue,
             bound,

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass, replace
+from itertools import islice
 from random import Random
 from typing import Any, Final
 from urllib.parse import urlencode
@@ -12,6 +13,7 @@ from urllib.parse import urlencode
 import pika
 import pytest
 from django.http import QueryDict
+from django.test import Client
 
 from brokers import models
 from brokers.adapters.embedded.cluster import EmbeddedCluster
@@ -19,10 +21,12 @@ from brokers.adapters.interfaces.browser import ALL_CRITERIA, MessageSelection
 from brokers.domain.content import DELAYED
 from brokers.domain.errors import UpgradeRequired
 from brokers.embedded.engine.core.formats import get_required_format
+from brokers.embedded.engine.management.reading.snapshot import MAX_SNAPSHOT_RUNS
 from brokers.features.messages.operations.export import export_path
 from brokers.framework.operations import OPERATION_TYPES, runner, worker
 from brokers.framework.operations.selection import MessageParameters
 from brokers.framework.ui.selection_query import selection_from_query, selection_to_query
+from mqconsole.accounts.models import User
 from tests.cluster.harness import Cluster
 from tests.peers.operation_runner import Trial
 from tests.timeouts import until
@@ -220,3 +224,19 @@ def test_delayed_messages_are_selected_by_content(trial: Trial, action: str) -> 
     result = trial.run(action, vhost="/", name=action, key="eu.*")
     left = trial.adapter.browser().scan(("/", action, DELAYED), MessageSelection(), count=1000, max_bytes=0)
     assert [row["routing_key"] for row in left.messages] == ["us.new"] * result["done"]
+
+
+@pytest.mark.parametrize("state", ["unacked"])
+def test_scattered_messages_are_listed_by_state(trial: Trial, client: Client, state: str) -> None:
+    client.force_login(User.objects.create_superuser("admin"))
+    with pika.BlockingConnection(pika.ConnectionParameters("127.0.0.1", trial.port)) as connection:
+        channel, count = connection.channel(), 2 * MAX_SNAPSHOT_RUNS + 2
+        channel.queue_declare(state, durable=True)
+        for _ in range(count):
+            channel.basic_publish("", state, b"")
+        for method, _, _ in islice(channel.consume(state), 1, count, 2):
+            channel.basic_ack(method.delivery_tag)
+        browser = trial.adapter.browser()
+        until(lambda: browser.count(trial.queue, MessageSelection()).messages == count // 2, "half are acked")
+        page = client.get(f"/clusters/c/queues/~2F/{state}/messages/?outcome={state}", HTTP_HX_REQUEST="true")
+        assert page.context["rows"][0]["position"] == count - 2

@@ -128,7 +128,7 @@ class MessageParameters(QueueParameters):
 
     @property
     def is_search(self) -> bool:
-        return bool(self.search or self.headers)
+        return bool(self.search or self.headers or self.key)
 
 
 class QueuedMessageParameters(MessageParameters):
@@ -249,5 +249,6 @@ def parse_headers(text: str) -> dict[str, str]:
         name, equals, value = line.partition("=")
         if not equals or not name.strip():
             raise ValueError(_("a header filter must have the form name=value, not %s") % line[:80])
-        headers[name.strip()] = value.strip()
+        if headers.setdefault(name.strip(), value.strip()) != value.strip():
+            raise ValueError(_("the header %s has more than one value") % name.strip()[:80])
     return headers

@@ -77,6 +77,9 @@ class FakeBrowser(MessageBrowser):
     def bound(self, queue: SourceKey, selection: MessageSelection) -> MessageSelection:
         check_selection(selection, self.criteria(selection.history))
         end = 1 + max((row["position"] for row in self._rows(queue)), default=-1)
+        if selection.history:
+            oldest = min((row["position"] for row in self._rows(queue)), default=0)
+            selection = replace(selection, first=max(selection.first, oldest))
         return replace(selection, end=end if selection.end is None else min(end, selection.end))
 
     def scan(

@@ -32,6 +32,7 @@ from mqconsole.accounts.roles import permissions_named
 from mqconsole.audit.models import Event
 from tests.console.fakes.cluster import FakeCluster
 from tests.console.fakes.dead_letters import KEY, FakeDeadLetters, make_dead_letter
+from tests.console.fakes.messages import message
 
 pytestmark = pytest.mark.usefixtures("row")
 CreateUser = Callable[[str], User]
@@ -165,3 +166,12 @@ def test_the_id_of_a_cause_cannot_verify_a_guess(
     for guess in (secret, "wrong"):
         with pytest.raises(RequestRejected, match="no longer listed"):
             adapter.browser().count(KEY, MessageSelection(causes=(guess,)))
+
+
+def test_a_masked_search_for_one_more_row_reads_full_pages(fake: FakeCluster) -> None:
+    fake.messages().stored[KEY] = [
+        message(n, payload="needle" if n in (70, 75) else "hay") for n in range(100)
+    ]
+    browser = Masking(frozenset({("*", "pattern:email")})).masker.wrap(fake).browser()
+    pages = browser.pages(KEY, MessageSelection(search="needle"), count=1, max_bytes=99)
+    assert [[row["position"] for row in page.messages] for page in pages] == [[], [70], [75]]

@@ -396,3 +396,26 @@ def test_template_keeps_header_types_and_drops_the_identity(
     assert fake.messages().published == [("/", "", "hello", XSS_PAYLOAD.encode(), properties)]
     message["truncated"] = True
     assert "too large for the form" in operator.get(f"{url}?template=1").content.decode()
+
+
+@pytest.mark.parametrize(("removed", "status"), [(20, 302), (60, 409)])
+def test_retention_invalidates_a_plan_only_if_it_removes_a_selected_message(
+    operator: Client, retained: FakeRetained, fake: FakeCluster, removed: int, status: int
+) -> None:
+    values = {"position": ["50", "70"], "to": "same", "reason": "a bug"}
+    fingerprint = operator.get(REPLAY_URL, values).context["fingerprint"]
+    del fake.messages().stored["/", "hello"][:removed]
+    assert operator.post(REPLAY_URL, {**values, "fingerprint": fingerprint}).status_code == status
+
+
+@pytest.mark.parametrize("lost", [0, 2])
+def test_a_filtered_replay_reports_only_selected_messages_as_removed(
+    operator: Client, retained: FakeRetained, monkeypatch: pytest.MonkeyPatch, lost: int
+) -> None:
+    finished = Replay("node1", "done", 60, 60, 50 - lost, 0, 8000, "", "")
+    monkeypatch.setattr(retained, "replay", lambda *_: finished)
+    assert run_to_end(confirm_replay(operator, outcome="dead_lettered")).result["gone"] == lost
+
+
+def test_the_actions_of_an_expanded_row_are_bounded(operator: Client, retained: FakeRetained) -> None:
+    assert "end=100" in operator.get(f"{HISTORY_URL}7/").context["actions"][0]["url"]

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import json
+import weakref
 from collections.abc import Callable
 from io import StringIO
 from typing import Any
 
 import pytest
 from django.core.management import call_command
+from django.test import Client
 
 from brokers.adapters.interfaces.browser import MessageSelection
 from brokers.framework.operations import OPERATION_TYPES, runner
@@ -107,3 +109,35 @@ def test_an_action_refuses_a_criterion_that_it_cannot_honor(row: Cluster, name: 
         "filters: history"
         in OPERATION_TYPES[name].plan(row, row.adapter(), {**HELLO, "history": True}).refusal
     )
+
+
+def test_a_continued_search_keeps_its_bound(create_user: Callable[[str], User], fake: FakeCluster) -> None:
+    api = api_of(create_user("operator"), "operate")
+    first = api.get(f"{URL}/messages?queue=%252F/hello&history=1&limit=2").json()
+    del fake.messages().stored["/", "hello"][:2]
+    second = api.get(f"{URL}/messages?{first['next'][0]}").json()
+    assert second["queues"][0]["params"] == first["queues"][0]["params"]
+
+
+def test_a_second_value_for_a_header_is_not_ignored(create_user: Callable[[str], User]) -> None:
+    api = api_of(create_user("operator"), "operate")
+    assert api.get(f"{URL}/messages?queue=%252F/hello&header=a=1&header=a=2").status_code == 422
+
+
+@pytest.mark.parametrize("name", ["replay", "redrive", "discard"])
+def test_a_routing_key_filter_requires_the_permissions_of_a_search(row: Cluster, name: str) -> None:
+    kind = OPERATION_TYPES[name]
+    by_key, by_search = (kind.load({**HELLO, criterion: "a"}) for criterion in ("key", "search"))
+    assert kind.requirements(row, by_key) == kind.requirements(row, by_search)
+
+
+@pytest.mark.parametrize("path", ["", "7/"])
+def test_a_page_frees_its_browser_which_may_hold_messages(
+    operator: Client, fake: FakeCluster, monkeypatch: pytest.MonkeyPatch, path: str
+) -> None:
+    fake.messages().stored["/", "hello"].append(message(7))
+    browsers = [fake.browser()]
+    reference = weakref.ref(browsers[0])
+    monkeypatch.setattr(fake, "browser", browsers.pop)
+    response = operator.get(f"/clusters/local/queues/~2F/hello/messages/{path}")
+    assert (response.status_code, reference()) == (200, None)

@@ -40,6 +40,7 @@ from brokers.embedded.engine.core.queue.entries import SettleOutcome
 from brokers.embedded.engine.core.queue.intervals import to_runs
 from brokers.embedded.engine.core.queue.journal import MessageEvent
 from brokers.embedded.engine.core.queue_protocol.leader import QueueLeader
+from brokers.embedded.engine.core.raft.records import UnreadableRecord
 from brokers.embedded.engine.core.routing.consistent_hash import lazy_headers
 from brokers.embedded.engine.core.routing.router import dead_letter_targets
 from brokers.embedded.engine.core.routing.router import route as find_queues
@@ -132,8 +133,9 @@ class RedriveApi(ReadingApi):
             )
         try:
             result = batch.task.result().copy()
-        except ControlError:
-            del self._batches[info.group]
+        except (ControlError, UnreadableRecord):
+            if self._batches.get(info.group) is batch:
+                del self._batches[info.group]
             raise
         if command.watch >= 0:
             result["returned"], result["watched"] = await self._count_returned(

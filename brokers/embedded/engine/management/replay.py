@@ -36,6 +36,7 @@ from brokers.embedded.engine.core.mqtt.messages import EXPIRES_AT_HEADER
 from brokers.embedded.engine.core.mqtt.topics import RETAINED_QUEUE
 from brokers.embedded.engine.core.queue.deduplication import DEDUPLICATION_HEADERS
 from brokers.embedded.engine.core.queue.forwarding import StoredCopies
+from brokers.embedded.engine.core.raft.records import UnreadableRecord
 from brokers.embedded.engine.core.routing.consistent_hash import lazy_headers
 from brokers.embedded.engine.core.routing.router import route as find_queues
 from brokers.embedded.engine.management.base import Component, LeaderQueue, ManagementApi
@@ -219,6 +220,8 @@ class ReplayJob(Component):
             self._fail(str(error.args[0]))
         except ControlError as error:
             self._fail(error.text)
+        except UnreadableRecord as error:
+            self._fail(str(error))
         except WorkLimitExceeded as error:
             self._fail(f"cannot replay the message at position {self._read_position}: {error.text}")
         except Exception:

@@ -336,7 +336,8 @@ class ReplayOperation(MessageOperation[ReplayParameters], MessageTransfer[Replay
             oldest = cluster.browser().bound(queue.key, MessageSelection(history=True)).first
             no_match = _("No messages match. The queue retains messages from position %s.")
             raise PreconditionFailed(join_texts(" ", (no_match % f"{oldest:,}", *gaps)))
-        basis = {"first": resolved.first, "end": resolved.end, "count": resolved.count}
+        # Retention keeps raising the resolved ``first`` of a busy queue. That matters only if the count changes.
+        basis = {"first": params.first, "end": resolved.end, "count": resolved.count}
         warnings = _replay_warnings(params, queue.consumers) + gaps
         if cluster.histories() is not None:
             warnings += (
@@ -548,7 +549,12 @@ class ReplayMonitor:
         return Step(cursor, at - first, end - first, 0, note)
 
     def result(self) -> dict[str, Any]:
-        return {**self._totals(), "replay": self._name}
+        totals = self._totals()
+        if not criteria_of(self._params.selection) <= RANGE_CRITERIA - {"since", "until"}:
+            # A broker cannot filter messages that it no longer has, so it also counts those that did not match.
+            missing = self._params.count - totals["published"] - totals["unroutable"]
+            totals["gone"] = min(totals["gone"], max(0, missing))
+        return {**totals, "replay": self._name}
 
     def stop(self) -> None:
         """Cancel the replay on the node, which keeps its position for the next attempt."""

@@ -25,7 +25,7 @@ from django.utils.translation import gettext_lazy
 from brokers.adapters.interfaces.browser import MessageBrowser, MessageSelection, ScanPage
 from brokers.adapters.interfaces.messages import Message
 from brokers.domain.content import SourceKey
-from brokers.domain.errors import NotFound, RequestRejected
+from brokers.domain.errors import NotFound, RequestRejected, TemporarilyUnavailable
 from brokers.domain.stream_gaps import describe_gaps
 from brokers.features.messages.views.traces import Label, outcome_choices, outcome_summary, trace_lines
 from brokers.framework.operations.search_gaps import describe_search_gaps
@@ -172,8 +172,15 @@ class MessageBrowserView(QueueView):
         return render(self.request, template, self.base_context | context, status=status)
 
     def get(self, request: HttpRequest, **kwargs: str) -> HttpResponseBase:
-        if "position" in self.names:
-            return self._show_message(int(self.names["position"]))
+        try:
+            if "position" in self.names:
+                return self._show_message(int(self.names["position"]))
+            return self._show_list()
+        finally:
+            # On RabbitMQ, the browser holds its messages until it is freed, and a view is in a reference cycle.
+            vars(self).pop("browser", None)
+
+    def _show_list(self) -> HttpResponse:
         try:
             return self.show(**self.list_context())
         except RequestRejected as error:
@@ -215,7 +222,14 @@ class MessageBrowserView(QueueView):
 
     def bound(self, selection: MessageSelection) -> MessageSelection:
         """Exclude later messages, so that further pages and the actions apply to the same set."""
-        return selection if self.requeues else self.browser.bound(self.source, selection)
+        try:
+            return selection if self.requeues else self.browser.bound(self.source, selection)
+        except TemporarilyUnavailable:
+            if self.is_history or not selection.outcomes:
+                raise
+        # The unacked messages may be too scattered for a snapshot. Only a plan needs one, and takes its own.
+        bound = self.browser.bound(self.source, MessageSelection(end=selection.end, cursor=selection.cursor))
+        return replace(selection, end=bound.end, cursor=bound.cursor)
 
     def find_rows(self, selection: MessageSelection, progress: Progress) -> list[Row]:
         """Return the next rows, and update ``progress``."""
@@ -275,6 +289,8 @@ class MessageBrowserView(QueueView):
             MAX_BODY_BYTES if is_download and adapter.histories() is not None else MAX_SHOWN_BODY_BYTES
         )
         selection = MessageSelection(history=self.is_history, positions=(position,))
+        if not is_download:  # The actions must not apply to the same position in a recreated queue.
+            selection = replace(self.bound(MessageSelection(history=self.is_history)), positions=(position,))
         if self.is_history:
             row: Message | None = adapter.retained().message(self.key, position, max_bytes)
         else:

@@ -163,3 +163,21 @@ def test_most_selective_term_is_used_as_log_prefilter() -> None:
 def test_invalid_search_is_rejected(text: str) -> None:
     with pytest.raises(ValueError, match="quotation mark|characters|fields"):
         MessageSearch.parse(text)
+
+
+@pytest.mark.parametrize(
+    ("text", "stored"),
+    [
+        ("INV/2026/17", r"INV\/2026\/17"),
+        ("köln/*/17", r"k\u00f6ln\/2026\/17"),
+        ("Söhne&Co/Köln", r"Söhne\u0026Co/Köln"),
+        ("O'Brien+1", r"O\u0027Brien+1"),
+        ("bob+shop@example.com", r"bob\u002Bshop@example.com"),
+        (r"CORP\bob", r"CORP\\bob"),
+    ],
+)
+def test_text_matches_however_a_json_encoder_escaped_it(text: str, stored: str) -> None:
+    body = f'{{"value": "{stored}"}}'.encode()
+    assert is_match(text, body)
+    assert is_match(f"value={text}", body)
+    assert not is_match(f"{text}0", body)

@@ -36,6 +36,11 @@ MAX_JSON_BYTES: Final = 256 << 10
 _TERM = re.compile(r'\s*(?:([\w.-]+)\s*=\s*)?("(?:[^"\\]|\\.)*"|[^\s"]+)')
 _PLAIN = re.compile(r"[a-z0-9 _.:@-]+")
 """Characters that have the same encoding in a header and in JSON."""
+_OPTIONAL_ESCAPES: Final = (
+    {"/": r"\/"},
+    *({char: rf"\u{ord(char):04x}" for char in chars} for chars in ("<>&", "<>&'=", "<>&'+`\"", "")),
+)
+"""The default escapes, beyond the required ones, of the JSON encoders of PHP, Go, Gson, .NET and most others."""
 _NUMBER = re.compile(r"[-+.\d]*(?:e[-+]?\d*)?")
 _LITERALS = ("true", "false", "null", "nan", "-inf")
 """Values other than numbers that a header stores in binary instead of as text."""
@@ -78,8 +83,7 @@ class Term:
         if self.name.replace("-", "_") in _NUMERIC_PROPERTIES:
             return ()
         if not self.name:
-            longest_part = max(parts, key=len)
-            return tuple(dict.fromkeys((_to_bytes(longest_part), _to_bytes(_json_escape(longest_part)))))
+            return _list_spellings(max(parts, key=len))
         text = max((run for part in parts for run in _PLAIN.findall(part)), key=len, default="").encode()
         if not text or not all(map(_may_match_binary_value, parts)):
             return (text,) if text else ()
@@ -99,8 +103,9 @@ class Term:
         return _to_bytes(self.value).split(b"*")
 
     @cached_property
-    def _escaped_parts(self) -> list[bytes]:
-        return _to_bytes(_json_escape(self.value)).split(b"*")
+    def spellings(self) -> list[list[bytes]]:
+        """The ways in which a message may spell the value, each split at the wildcards."""
+        return [spelling.split(b"*") for spelling in _list_spellings(self.value)]
 
     def is_in(self, text: bytes, budget: WorkBudget, *, whole_words: bool = False) -> bool:
         """Return whether the term occurs in the lowercase ``text``, optionally only as whole words.
@@ -110,13 +115,9 @@ class Term:
         at_word_start, at_word_end = (
             whole_words and _WORD.match(self.value[offset:]) is not None for offset in (0, -1)
         )
-        return _contains_in_order(
-            self._split_at_wildcards, text, budget, at_word_start=at_word_start, at_word_end=at_word_end
-        ) or (
-            self._escaped_parts != self._split_at_wildcards
-            and _contains_in_order(
-                self._escaped_parts, text, budget, at_word_start=at_word_start, at_word_end=at_word_end
-            )
+        return any(
+            _contains_in_order(parts, text, budget, at_word_start=at_word_start, at_word_end=at_word_end)
+            for parts in self.spellings
         )
 
     def matches_value(self, value: object) -> bool:
@@ -173,7 +174,11 @@ class MessageSearch:
     @cached_property
     def part_count(self) -> int:
         """The number of passes over a message that the search can need (see ``MAX_QUERY_PARTS``)."""
-        return sum(1 + term.value.count("*") + term.name.count(".") for term in self.terms)
+        return sum(
+            (1 + term.value.count("*") + term.name.count("."))
+            * (1 if term.name else (len(term.spellings) + 1) // 2)  # The limit allows for two spellings.
+            for term in self.terms
+        )
 
     @cached_property
     def hints(self) -> tuple[bytes, ...]:
@@ -388,9 +393,14 @@ def _to_bytes(text: str) -> bytes:
     return text.encode("utf-8", "surrogateescape")
 
 
-def _json_escape(text: str) -> str:
-    """Escape non-ASCII characters as many JSON encoders do."""
-    return text if text.isascii() else json.dumps(text)[1:-1]
+def _list_spellings(text: str) -> tuple[bytes, ...]:
+    """Return ``text`` as it is, and as common encoders write it in a JSON string."""
+    escaped = (
+        "".join(escapes.get(char) or encode(char)[1:-1] for char in text)
+        for encode in (json.encoder.encode_basestring, json.encoder.encode_basestring_ascii)
+        for escapes in _OPTIONAL_ESCAPES
+    )
+    return tuple(map(_to_bytes, dict.fromkeys((text,) if _PLAIN.fullmatch(text) else (text, *escaped))))
 
 
 def as_text(value: object) -> str:
