@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import signal
 from collections import Counter
 from collections.abc import Callable, Iterator
+from itertools import count
 from pathlib import Path
+from types import SimpleNamespace
 
 import pika
 import pytest
 
+from brokers.embedded.engine.management.reading import process
+from brokers.embedded.engine.storage.view import LogView
 from tests.bench.processes import descendants
 from tests.cluster.harness import Cluster
 
@@ -70,6 +75,20 @@ def find_reader(cluster: Cluster) -> int:
 @pytest.mark.parametrize("fault", [signal.SIGSTOP, signal.SIGKILL])
 def test_a_starved_or_killed_reader_is_replaced(cluster: Cluster, fault: signal.Signals) -> None:
     assert search(cluster, lambda: os.kill(find_reader(cluster), fault)) == (MATCHES, {})
+
+
+def test_many_slow_short_jobs_count_as_starvation(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def run_jobs() -> None:
+        for _ in range(5):
+            assert await reader.run(bool, LogView(1), is_small=False)
+
+    clock, reader = count(step=process.STARVATION_TIMEOUT_S / 2), process.Reader()
+    monkeypatch.setattr(process, "time", SimpleNamespace(monotonic=clock.__next__))
+    try:
+        asyncio.run(run_jobs())
+        assert reader.has_normal_priority
+    finally:
+        reader._stop()
 
 
 def test_damage_does_not_hide_a_match_silently(cluster: Cluster) -> None:

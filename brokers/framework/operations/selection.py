@@ -244,7 +244,7 @@ def describe_omissions(result: MessageCount | ScanPage) -> tuple[str, ...]:
 
 def parse_headers(text: str) -> dict[str, str]:
     """Parse lines of ``name=value``. Raises ``ValueError`` for any other line."""
-    headers = {}
+    headers: dict[str, str] = {}
     for line in filter(None, (line.strip() for line in text.splitlines())):
         name, equals, value = line.partition("=")
         if not equals or not name.strip():

@@ -324,3 +324,8 @@ def test_intervals_are_counted_and_traversed_backward() -> None:
         first, end = sorted(rng.choices(range(6100), k=2))
         assert intervals.count(first, end) == sum(first <= member < end for member in members)
         assert intervals.previous_bound(end) == max([0, *(bound for bound in bounds if bound < end)])
+
+
+@pytest.mark.parametrize(("search", "is_small"), [("order 4711", True), ("*a " * 32, False)])
+def test_a_complex_query_never_runs_in_the_node(search: str, is_small: bool) -> None:
+    assert scanner._is_small(MessageSelection(search=search), b"\xff", Sink(), LogView(1)) == is_small

@@ -8,6 +8,7 @@ import signal
 import socket
 from contextlib import suppress
 from pathlib import Path
+from time import process_time
 from typing import Final
 
 from brokers.embedded.engine.management.reading import jobs
@@ -26,6 +27,7 @@ def _yield_cpu(*_: object) -> None:
 def serve(connection: socket.socket) -> None:
     connection.sendall(b"r")
     while (request := socket.recv_fds(connection, 1, MAX_FILES))[0]:
+        started_at = process_time()
         with connection.makefile("rb") as requests:
             job, view = pickle.load(requests)  # noqa: S301  Only the node has the other end.
         view.descriptors = request[1]
@@ -36,7 +38,7 @@ def serve(connection: socket.socket) -> None:
         signal.signal(signal.SIGALRM, lambda *_: None)  # The next signal is the last.
         for descriptor in view.descriptors:
             os.close(descriptor)
-        connection.sendall(pickle.dumps(result))
+        connection.sendall(pickle.dumps((result, process_time() - started_at)))
 
 
 if __name__ == "__main__":

@@ -28,6 +28,8 @@ Result = TypeVar("Result")
 
 STARVATION_TIMEOUT_S = 1.0
 """If a job takes this long, no CPU is idle. An operator needs results then too, so the priority is raised."""
+MIN_CPU_SHARE = 0.05
+"""Short jobs never time out. The time by which they fall behind this share of a CPU adds up instead."""
 NORMAL_PRIORITY_S: Final = 30.0
 """The time after which a reader that replaced a starved one gets the idle priority again."""
 JOB_TIMEOUT_S = 15.0
@@ -49,6 +51,7 @@ class Reader:
         """Used only in ``_thread``."""
         self._idle_timer: asyncio.TimerHandle | None = None
         self._normal_priority_until = 0.0
+        self._delay_s = 0.0
 
     @property
     def has_normal_priority(self) -> bool:
@@ -85,10 +88,16 @@ class Reader:
         if not self.has_normal_priority and connection.gettimeout() != STARVATION_TIMEOUT_S:
             _lower_priority(process.pid)
             connection.settimeout(STARVATION_TIMEOUT_S)
+        if self._delay_s > STARVATION_TIMEOUT_S:
+            raise TimeoutError("the reader gets too little CPU time")
+        started_at = time.monotonic()
         socket.send_fds(connection, [b"j"], view.descriptors)
         connection.sendall(pickle.dumps((job, replace(view, handles=[]))))
         with connection.makefile("rb") as results:
-            return cast(Result, pickle.load(results))  # noqa: S301  Only the child has the other end.
+            result, cpu_s = pickle.load(results)  # noqa: S301  Only the child has the other end.
+        if connection.gettimeout() == STARVATION_TIMEOUT_S:
+            self._delay_s = max(0, self._delay_s + time.monotonic() - started_at - cpu_s / MIN_CPU_SHARE)
+        return cast(Result, result)
 
     def _start(self) -> tuple[subprocess.Popen[bytes], socket.socket]:
         connection, child_end = socket.socketpair()
@@ -99,7 +108,7 @@ class Reader:
                 cwd=Path(brokers.__file__).parent.parent,
                 start_new_session=True,
             )
-        self._child = process, connection
+        self._child, self._delay_s = (process, connection), 0
         connection.settimeout(JOB_TIMEOUT_S)
         connection.recv(1)  # It has imported its modules.
         return self._child

@@ -51,6 +51,8 @@ MAX_VIEW_ADDITIONS = 256
 MAX_SMALL_JOB_MESSAGES = 128
 MAX_SMALL_JOB_BYTES: Final = 1 << 20
 MAX_SMALL_JOB_JOURNALS = 8
+MAX_SMALL_JOB_QUERY_PARTS: Final = 4
+"""Each part is a pass over a decompressed body, during which a thread of the node would hold the GIL."""
 MAX_CHOSEN_POSITIONS: Final = 100_000
 CALL_TIME_LIMIT_S = 1.0
 """The time after which a control API call returns its matches. The caller continues from there."""
@@ -430,6 +432,7 @@ def _is_small(content: MessageSelection, mask: bytes, sink: Sink, view: LogView)
         return has_few_candidates or sink.limit <= MAX_SMALL_JOB_MESSAGES or isinstance(sink, MessageBatch)
     return (
         has_few_candidates
+        and parse_search(content.search).part_count <= MAX_SMALL_JOB_QUERY_PARTS
         and view.memory_bytes + sum(sum(part.lengths) for part in view.slices) <= MAX_SMALL_JOB_BYTES
     )
 
