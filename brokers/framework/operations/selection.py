@@ -128,7 +128,7 @@ class MessageParameters(QueueParameters):
 
     @property
     def is_search(self) -> bool:
-        return bool(self.search or self.headers)
+        return bool(self.search or self.headers or self.key)
 
 
 class QueuedMessageParameters(MessageParameters):
@@ -244,10 +244,11 @@ def describe_omissions(result: MessageCount | ScanPage) -> tuple[str, ...]:
 
 def parse_headers(text: str) -> dict[str, str]:
     """Parse lines of ``name=value``. Raises ``ValueError`` for any other line."""
-    headers = {}
+    headers: dict[str, str] = {}
     for line in filter(None, (line.strip() for line in text.splitlines())):
         name, equals, value = line.partition("=")
         if not equals or not name.strip():
             raise ValueError(_("a header filter must have the form name=value, not %s") % line[:80])
-        headers[name.strip()] = value.strip()
+        if headers.setdefault(name.strip(), value.strip()) != value.strip():
+            raise ValueError(_("the header %s has more than one value") % name.strip()[:80])
     return headers
