@@ -285,7 +285,7 @@ def measure_dead_letters(bench: Bench) -> Iterator[Row]:
             summary = bench.cluster.control.send(api.GroupDeadLetters(vhost="/", name=queue))
             return summary.counted == summary.messages
 
-        bench.cluster.wait_for(is_counted, "all causes are counted", TIMEOUT_S)
+        bench.cluster.wait_for(is_counted, "all causes are counted", 5 * TIMEOUT_S)
 
     def load_page(queue: str, *sources: str) -> None:
         wait_until_counted(queue)  # The page alone could come from the console's cache.

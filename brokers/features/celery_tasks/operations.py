@@ -18,7 +18,7 @@ from brokers.domain.counts import UNKNOWN, Count
 from brokers.domain.effects import Effect
 from brokers.domain.types import QueueKey
 from brokers.features.celery_tasks.lookup import TaskMessage, find_message
-from brokers.features.celery_tasks.records import FAILURE_CRITERIA, in_group, in_selection
+from brokers.features.celery_tasks.records import FAILURE_CRITERIA, TaskRecords, in_group, in_selection
 from brokers.features.messages.operations.replay import ReplayMonitor, ReplayParameters
 from brokers.framework.operations.base import (
     WRITES_CLUSTER,
@@ -39,6 +39,7 @@ from brokers.framework.operations.destinations import (
 )
 from brokers.framework.operations.filters import Filter, message_filters
 from brokers.framework.operations.parameters import (
+    MAX_LIST_LENGTH,
     ClusterParameters,
     Internal,
     NonNegativeInt,
@@ -168,6 +169,21 @@ class RetryTasksParameters(MessageParameters, DestinationParameters, ClusterPara
         return failures.only("task_id", "name", "queue", "other_queues", "failed").order_by("pk")
 
 
+def _resolve_search(row: models.Cluster, params: RetryTasksParameters) -> RetryTasksParameters:
+    """Replace a search with the IDs that the user's list shows, so that scopes and masking apply to it."""
+    if not params.search:
+        return params
+    records = TaskRecords.load(row, params.vhost)
+    failures = records.list_failures(params.name, params.group, None, MAX_LIST_LENGTH + 1, params.selection)
+    if len(failures) > MAX_LIST_LENGTH:
+        raise PreconditionFailed(
+            _("A search can select at most %s tasks. Select a cause or a shorter time range.")
+            % f"{MAX_LIST_LENGTH:,}"
+        )
+    rules = sorted(row.masking.mask_for(params.vhost).rules)
+    return params.replace(search="", positions=[failure["id"] for failure in failures], masking_rules=rules)
+
+
 class RetryTasks(MessageOperation[RetryTasksParameters], MessageTransfer[RetryTasksParameters]):
     """Retries failed Celery tasks of a queue, by replaying the last attempt of each from the message history."""
 
@@ -183,7 +199,7 @@ class RetryTasks(MessageOperation[RetryTasksParameters], MessageTransfer[RetryTa
     def plan(
         self, row: models.Cluster, cluster: Cluster, params: RetryTasksParameters
     ) -> Plan[RetryTasksParameters]:
-        params = params.replace(cluster=row.slug)
+        requested, params = params.selection, _resolve_search(row, params.replace(cluster=row.slug))
         if not (failures := list(params.select_failures())):
             raise PreconditionFailed(_("No failed tasks match. They may have been retried already."))
         summary, skipped, deadline = MessageSummary(), Counter[str](), time.monotonic() + PLAN_TIMEOUT_S
@@ -230,7 +246,7 @@ class RetryTasks(MessageOperation[RetryTasksParameters], MessageTransfer[RetryTa
             effects=[effect, *sample.alteration_risks(cluster, params)],
             filters=(
                 *(Filter(text=text % value) for value, text in criteria if value is not None),
-                *message_filters(params.selection),
+                *message_filters(requested),
             ),
         )
 

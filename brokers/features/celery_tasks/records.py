@@ -6,6 +6,7 @@ import time
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
+from itertools import islice
 from typing import Any, Final
 
 import msgspec
@@ -15,6 +16,7 @@ from brokers.adapters.interfaces.browser import (
     MessageSelection,
     check_selection,
 )
+from brokers.adapters.interfaces.messages import MessageSearch
 from brokers.adapters.masked import EXCEPTION_HEADERS
 from brokers.domain.types import QueueKey
 from brokers.features.celery_tasks.events import TRUNCATION_MARK
@@ -24,6 +26,7 @@ from brokers.text.bodies.masking import MASK, Mask
 
 MAX_FAILURES: Final = 10_000
 """Failed tasks that are stored for one virtual host. The oldest are deleted first."""
+SEARCH_BATCH_SIZE: Final = 200
 MAX_GROUPS: Final = 100
 _HEADERS_BY_FIELD: Final = {
     "task_id": ("id",),
@@ -58,12 +61,12 @@ def summarize_tasks(statistics: TaskStatistics, queue: str, mask: Mask) -> list[
     ]
 
 
-FAILURE_CRITERIA: Final = frozenset({"since", "until", "first", "end", "positions"})
+FAILURE_CRITERIA: Final = frozenset({"since", "until", "first", "end", "positions", "search"})
 
 
 def in_selection(failures: QuerySet[FailedTask], selection: MessageSelection) -> QuerySet[FailedTask]:
     """Filter ``failures`` by their time, and by their IDs as positions. Raises ``RequestRejected``."""
-    check_selection(selection, FAILURE_CRITERIA)
+    check_selection(selection, FAILURE_CRITERIA - {"search"})
     since, until = (
         None if at is None else datetime.fromtimestamp(at, UTC) for at in (selection.since, selection.until)
     )
@@ -153,9 +156,18 @@ class TaskRecords:
         count: int,
         selection: MessageSelection | None = None,
     ) -> list[dict[str, Any]]:
-        """Return up to ``count`` failures with IDs below ``before``, newest first."""
+        """Return up to ``count`` failures with IDs below ``before``, newest first. Search the masked texts."""
+        selection = selection or MessageSelection()
+        check_selection(selection, FAILURE_CRITERIA)
         failures, mask = in_group(self._select(queue), group), self.cluster.masking.mask_for(self.vhost)
-        failures = in_selection(failures, selection or MessageSelection())
+        failures = in_selection(failures, replace(selection, search=""))
         if before is not None:
             failures = failures.filter(pk__lt=before)
-        return [_mask_fields(mask, dict(values)) for values in failures.values()[:count]]
+        search = MessageSearch.parse(selection.search)
+        stored = failures.values().iterator(SEARCH_BATCH_SIZE) if search else failures.values()[:count]
+        rows = (_mask_fields(mask, dict(values)) for values in stored)
+        return list(islice((row for row in rows if _matches(search, row)), count))
+
+
+def _matches(search: MessageSearch, failure: dict[str, Any]) -> bool:
+    return search.examine_values({name: failure[name] for name in _HEADERS_BY_FIELD}, {}, b"").is_match

@@ -110,7 +110,7 @@ class FailedTasksView(MessageBrowserView):
         )
 
     def bound(self, selection: MessageSelection) -> MessageSelection:
-        newest = self._list_failures(selection, self.group and self.group + 1, 1)
+        newest = self._list_failures(replace(selection, search=""), self.group and self.group + 1, 1)
         return replace(selection, end=newest[0]["id"] + 1 if newest else 0)
 
     def find_rows(self, selection: MessageSelection, progress: Progress) -> list[Row]:

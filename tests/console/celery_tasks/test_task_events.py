@@ -7,11 +7,13 @@ import random
 import time
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
+from unittest.mock import Mock
 
 import msgspec
 import pytest
 from django.contrib.auth.models import Group
 from django.test import Client
+from django.urls import reverse
 from django.utils import timezone
 
 from brokers.features.celery_tasks import events
@@ -138,6 +140,35 @@ def test_a_rare_broken_task_notifies_once(row: Cluster, monkeypatch: pytest.Monk
     for elapsed_s in range(600, 750, 30):
         evaluate(elapsed_s)
     assert Alert.objects.get().resolved
+
+
+@pytest.mark.parametrize(
+    ("role", "query", "expected"),
+    [
+        ("admin", "4711", ["a"]),
+        ("admin", "name=shop.*", ["b", "a"]),
+        ("admin", "canary", ["b"]),
+        ("operator", "canary", []),
+    ],
+)
+def test_a_retry_by_search_selects_the_listed_failures(
+    row: Cluster,
+    login_as: Callable[[str], Client],
+    monkeypatch: pytest.MonkeyPatch,
+    role: str,
+    query: str,
+    expected: list[str],
+) -> None:
+    failures = store(row, TaskStatistics()).failures
+    failures.create(queue="hello", task_id="a", name="shop.pay", args="(4711,)")
+    failures.create(queue="hello", task_id="b", name="shop.pay", args="(47110, 'canary@example.com')")
+    MaskingRule.objects.create(kind="pattern", value="email")
+    client, find_original = login_as(role), Mock(return_value="missing")
+    page = client.get(reverse("failed-tasks", args=(row.slug, "/", "hello")), {"search": query})
+    assert [failure["task_id"] for failure in page.context["rows"]] == expected
+    monkeypatch.setattr("brokers.features.celery_tasks.operations._find_original", find_original)
+    client.get(page.context["actions"][0]["url"])
+    assert {call.args[2].task_id for call in find_original.call_args_list} == set(expected)
 
 
 def test_failures_are_masked_and_scoped(row: Cluster, login_as: Callable[[str], Client]) -> None:
