@@ -263,8 +263,9 @@ def add_selection_options(
             help="only messages that left the queue since",
         )
     add_time("--since", dest=DEST_PREFIX + "since", help="only messages from this time on (ISO 8601, UTC)")
-    aliases = () if "until" in model.model_fields else ("--until",)
-    add_time("--before", *aliases, dest=DEST_PREFIX + "before", help="only messages before this time")
+    add_time("--before", dest=DEST_PREFIX + "before", help="only messages before this time")
+    if "until" not in model.model_fields:
+        add_time("--until", dest=DEST_PREFIX + "before", help="the former name of --before")
     help_text = "only messages with this header (repeatable; all must match)"
     parser.add_argument("--header", action="append", default=[], metavar="NAME=VALUE", help=help_text)
 
