@@ -10,12 +10,11 @@ import pytest
 from django.test import Client
 from django.urls import reverse
 
-from brokers.adapters.interfaces.retained import History
+from brokers.adapters.interfaces.browser import ScanPage
 from brokers.backup_storage.store import Store
 from brokers.domain.content import Chunk
 from brokers.domain.errors import ClusterError
 from brokers.domain.stream_gaps import Gap
-from brokers.domain.types import QueueKey
 from brokers.features.backups import deletion, integrity, schedule
 from brokers.features.backups.operations.backup import AdoptBackups, BackUp
 from brokers.features.backups.operations.scheduling import SetBackupSchedule
@@ -100,11 +99,6 @@ def test_the_backup_page_shows_gaps(
     assert "4 converted from AMQP 1.0" in html
 
 
-class RetainedWithGap(FakeRetained):
-    def page(self, queue: QueueKey, **kwargs: object) -> History:
-        return History(10, 110, 10, 110, [], gaps=[GAP])
-
-
 @pytest.mark.parametrize(("page", "names"), [("queue-history", ("/", "orders")), ("message-search", ())])
 def test_history_and_search_show_gaps(
     viewer: Client,
@@ -114,7 +108,8 @@ def test_history_and_search_show_gaps(
     page: str,
     names: tuple[str, ...],
 ) -> None:
-    monkeypatch.setattr(fake, "retained", RetainedWithGap, raising=False)
+    monkeypatch.setattr(fake, "retained", FakeRetained, raising=False)
+    monkeypatch.setattr(type(fake.browser()), "scan", lambda *_, **__: ScanPage([], None, 100, 0, gaps=[GAP]))
     assert GAP_TEXT in viewer.get(reverse(page, args=("local", *names)), {"search": "order"}).content.decode()
 
 
