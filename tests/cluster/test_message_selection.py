@@ -101,6 +101,9 @@ def choose(
         "causes": ((row.get("group"),), lambda sent: (sent.key, sent.error) == (example.key, example.error)),
         "since": (at, lambda sent: rows[sent.number]["at"] >= at),
         "until": (round(at + 0.001, 3), lambda sent: rows[sent.number]["at"] <= at),
+        "settled_since": (None, bool)
+        if example.outcome == "ready"
+        else (int(at) - 1, lambda sent: sent.outcome != "ready"),
         "first": (example.number, lambda sent: sent.number >= example.number),
         "end": (example.number + 1, lambda sent: sent.number <= example.number),
         "positions": (tuple(sorted(rows[sent.number]["position"] for sent in chosen)), chosen.__contains__),
