@@ -388,6 +388,7 @@ def measure_backup(bench: Bench) -> Iterator[Row]:
 
 # Tasks that delete queues follow those that read segment files, which compaction could otherwise replace.
 TASKS: Final = {
+    "publishing": measure_publishing,  # First, because the reference cluster has no backlog either.
     "memory": measure_memory,
     "search": measure_search,
     "first-row": measure_first_row,
@@ -395,7 +396,6 @@ TASKS: Final = {
     "spread-search": measure_spread_search,
     "backup": measure_backup,
     "transfers": measure_transfers,
-    "publishing": measure_publishing,
     "clicks": measure_clicks,
     "dead-letters": measure_dead_letters,  # Last, because counting the causes continues in the background.
 }
