@@ -231,7 +231,7 @@ class Site:
         names = list(self.new.shovels().started("/"))
         for cluster in (self.old, self.new):
             names += [user.name for user in cluster.administration().users()]
-            names += [exchange.name for exchange in cluster.topology().exchanges().rows]
+            names += [row.name for row in cluster.topology().exchanges().rows if not row.auto_delete]
             queues = cluster.snapshot().queues
             names += [
                 MOVE_PREFIX + item.name

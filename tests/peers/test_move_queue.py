@@ -71,7 +71,7 @@ class Endpoint:
         """Return the names of temporary objects that a move has not cleaned up."""
         adapter = self.row.adapter()
         names = [user.name for user in adapter.administration().users()]
-        names += [exchange.name for exchange in adapter.topology().exchanges().rows]
+        names += [row.name for row in adapter.topology().exchanges().rows if not row.auto_delete]
         for vhost in adapter.administration().vhosts():
             names += adapter.shovels().started(vhost.name)
         return [name for name in names if name.startswith(MOVE_PREFIX)]
@@ -223,6 +223,9 @@ def test_messages_regain_their_exchange_after_a_move_back(endpoints: tuple[Endpo
     ]
     assert run_until_finished(start_move(rabbit, embedded)).state == "done"
     assert read_routes(embedded) == [("shop", "order.0", set()), ("", "orders", set())]
+    for endpoint in endpoints:  # A consumer can still publish a retry to the exchange that it was given.
+        retry = endpoint.row.adapter().messages().publish("/", MOVE_PREFIX + operation.params["move"], "order.0", b"")
+        assert retry.queues == ("orders",)
 
 
 def test_a_second_move_continues_the_copy_of_a_stream(endpoints: tuple[Endpoint, Endpoint]) -> None:

@@ -16,7 +16,7 @@ from django.utils import timezone
 from brokers.adapters.interfaces.administration import PermissionRow
 from brokers.adapters.interfaces.topology import PolicyRow
 from brokers.domain.errors import RequestRejected, TemporarilyUnavailable
-from brokers.features.moves.operations.to_quorum import ConvertToQuorum, QueueConversion
+from brokers.features.moves.operations.to_quorum import ConvertToQuorum, QueueConversion, temporary_queue_name
 from brokers.framework.operations import runner, worker
 from brokers.framework.operations.base import Job
 from brokers.models import Cluster, Operation
@@ -132,15 +132,17 @@ def test_classic_queue_is_converted_while_clients_publish(shop: Cluster, rabbit:
     )
     [vhost] = [exchange for exchange in adapter.administration().vhosts() if exchange.name == VHOST]
     assert vhost.limits == {"max-connections": 50}
-    assert not [
-        exchange for exchange in adapter.topology().exchanges().rows if exchange.name.startswith("mqconsole")
-    ]
     messages = drain(rabbit)
     assert messages[:BACKLOG] == [("old", number) for number in range(BACKLOG)]
     for name, publisher in publishers.items():
         numbers = [number for source, number in messages if source == name]
         assert numbers == sorted(set(numbers))
         assert set(publisher.confirmed) <= set(numbers)
+    exchange = temporary_queue_name("orders")
+    adapter.messages().publish(VHOST, exchange, "order.old", b"retry 1")
+    assert drain(rabbit) == [("retry", 1)]
+    adapter.topology().delete_queue(queue.key)
+    assert exchange not in [row.name for row in adapter.topology().exchanges().rows]
 
 
 def test_conversion_interrupted_by_a_crash_is_reported_and_can_be_resumed(

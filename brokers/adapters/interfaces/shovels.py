@@ -19,7 +19,7 @@ from brokers.text.translatable import gettext as _
 PREFETCH: Final = 500
 """The prefetch count of a shovel. Up to this many messages can be duplicated if it is interrupted."""
 MOVE_PREFIX: Final = shovel_messages.MOVE_PREFIX
-"""The name prefix of all objects that the console creates for a shovel and deletes with it."""
+"""The name prefix of all objects that the console creates for a shovel. Only its exchange outlives it."""
 URI_KEYS: Final = ("src-uri", "dest-uri", "uri")
 """The keys of a definition that can contain credentials."""
 Component = Literal["shovel", "federation-upstream"]
@@ -90,12 +90,14 @@ def client_name(shovel: str) -> str:
 def without_move_objects(definitions: Definitions) -> Definitions:
     """Remove the temporary objects that the console creates to move a queue from a definitions export.
 
-    If restored, the shovels among them would reconnect forever.
+    If restored, the shovels among them would reconnect forever. The exchanges stay, because messages name them.
     """
-    names = ("name", "user", "exchange", "source")
+    names = ("name", "user", "destination")
     return {
         section: [
-            row for row in rows if not any(str(row.get(name)).startswith(MOVE_PREFIX) for name in names)
+            row
+            for row in rows
+            if section == "exchanges" or not any(str(row.get(name)).startswith(MOVE_PREFIX) for name in names)
         ]
         for section, rows in definitions.items()
     }

@@ -52,6 +52,8 @@ def _stays_behind(item: Item) -> bool:
     # A client declares its auto-delete queue when it connects. Until then, a copy would fill without a consumer.
     if item.is_reserved or (item.section == "queues" and item["auto_delete"]):
         return True
+    if item.section == "exchanges" and item["name"].startswith(MOVE_PREFIX):
+        return False  # The messages of an earlier move or conversion name it.
     return str(item["name"] or item["user"]).startswith(CONSOLE_PREFIXES)
 
 

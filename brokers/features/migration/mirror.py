@@ -17,6 +17,7 @@ from hashlib import sha256
 from typing import Final
 
 from brokers.adapters.interfaces.cluster import Cluster
+from brokers.adapters.interfaces.histories import HISTORY_STREAM_PREFIX
 from brokers.adapters.interfaces.shovels import MOVE_PREFIX
 from brokers.adapters.interfaces.topology import Binding, ExchangeRow, QueueBehavior, ResourceKind
 from brokers.adapters.listing import ALL, all_rows
@@ -68,7 +69,10 @@ class VHostView:
         self.bindings: dict[tuple[ResourceKind, str], list[Binding]] = {}
         """The users' bindings, by destination."""
         for binding in bindings:
-            if binding.source in self.exchanges and binding.source not in self.move_exchanges:
+            queue = self.queues.get(binding.destination)
+            # Retries use the exchange of a move on either side, but it must not give a private queue a stand-in.
+            is_ignored = binding.source in self.move_exchanges and (queue is None or is_private(queue))
+            if binding.source in self.exchanges and not is_ignored:
                 self.bindings.setdefault(binding.target, []).append(binding)
 
     @cached_property
@@ -79,7 +83,7 @@ class VHostView:
 
     def is_shared_exchange(self, name: str) -> bool:
         is_internal = name not in self.exchanges or INTERNAL_PURPOSE in self.exchanges[name].arguments
-        return not (is_internal or name.startswith(CONSOLE_PREFIXES))
+        return not (is_internal or name.startswith(HISTORY_STREAM_PREFIX))
 
     def bindings_to(self, kind: ResourceKind, name: str) -> Iterator[Binding]:
         """Yield the bindings of a destination. Those of a federation link's own exchange replace that exchange."""

@@ -17,7 +17,7 @@ from brokers.adapters.interfaces.topology import (
     ResourceKind,
     Topology,
 )
-from brokers.adapters.listing import ALL, Query
+from brokers.adapters.listing import ALL, Query, all_rows
 from brokers.domain.errors import NotFound
 from brokers.domain.types import MAX_BYTES, Queue, sum_stored_bytes
 from brokers.framework.operations.cluster_checks import format_names
@@ -52,8 +52,7 @@ class TargetQueueSpec:
     ) -> Self:
         """Return the spec for ``queue`` in ``vhost`` of ``target_cluster``. Raises ``ClusterError``."""
         topology = target_cluster.topology()
-        bindings = [replace(binding, vhost=vhost) for binding in _incoming_bindings(queue, source_topology)]
-        sources = dict.fromkeys(binding.source for binding in bindings)
+        sources, bindings = _incoming_routes(queue, source_topology)
         missing = [
             source_topology.exchange(queue.vhost, name)
             for name in sources
@@ -68,7 +67,7 @@ class TargetQueueSpec:
             arguments,
             tuple(name for name in queue.arguments if name not in arguments),
             tuple(missing),
-            tuple(bindings),
+            tuple(replace(binding, vhost=vhost) for binding in bindings),
             existing,
         )
 
@@ -134,9 +133,8 @@ class TargetQueueSpec:
                     "node is down."
                 )
         policies = {policy.name for policy in target_topology.policies(self.vhost)}
-        if missing := [
-            name for name in (queue.policy, queue.operator_policy) if name and name not in policies
-        ]:
+        used = (queue.policy, queue.operator_policy, *(row.policy for row in self.exchanges if row.alternate))
+        if missing := [name for name in dict.fromkeys(used) if name and name not in policies]:
             yield _(
                 "Policies are not moved. This queue uses a policy that does not exist at the destination: %s."
             ) % ", ".join(missing)
@@ -270,18 +268,33 @@ def estimate_duration(messages: int) -> str:
     return duration(max(1, messages / SHOVEL_MESSAGES_PER_S))
 
 
-def _incoming_bindings(queue: Queue, topology: Topology) -> list[Binding]:
-    """Return the bindings that route to a queue, including exchange-to-exchange bindings."""
+def _incoming_routes(queue: Queue, topology: Topology) -> tuple[list[str], list[Binding]]:
+    """Return the exchanges and bindings that route to a queue, also through other and alternate exchanges."""
+    exchanges = all_rows(topology.exchanges, replace(ALL, vhost=queue.vhost))
+    primaries = [row for row in exchanges if row.alternate]
     bindings: list[Binding] = []
     destinations: list[tuple[ResourceKind, str]] = [(ResourceKind.QUEUE, queue.name)]
     for destination in destinations:  # the list grows during the loop
-        for binding in topology.bindings(queue.vhost, destination=destination).rows:
-            if binding.source.startswith(MOVE_PREFIX):
-                continue
-            bindings.append(binding)
-            if (ResourceKind.EXCHANGE, binding.source) not in destinations:
-                destinations.append((ResourceKind.EXCHANGE, binding.source))
-    return bindings
+        incoming = topology.bindings(queue.vhost, destination=destination).rows
+        bindings += incoming
+        sources = [row.name for row in primaries if (ResourceKind.EXCHANGE, row.alternate) == destination]
+        for name in (*sources, *(binding.source for binding in incoming)):
+            if (ResourceKind.EXCHANGE, name) not in destinations:
+                destinations.append((ResourceKind.EXCHANGE, name))
+    return [name for _kind, name in destinations[1:]], bindings
+
+
+def describe_retries(*, keeps_exchanges: bool) -> Iterator[str]:
+    """Yield the plan lines about retries of transferred messages."""
+    yield _(
+        "Delivery counts restart. The x-death header is kept, but after a transfer over AMQP 0-9-1, RabbitMQ 3.13 "
+        "and later can restart its counts. A failing message then gets more retries."
+    )
+    if not keeps_exchanges:
+        yield _(
+            "Transferred messages can name an exchange %s..., which routes retries to their queue and is deleted "
+            "with it. Applications that publish retries to a message's exchange need write permission for it."
+        ) % MOVE_PREFIX
 
 
 def planned_queue(vhost: str, name: str, arguments: Arguments, *, is_durable: bool = True) -> Queue:
@@ -295,9 +308,7 @@ def clients_reaching(queue: Queue, endpoints: Sequence[Endpoint], topology: Topo
     # The default exchange ("") and an unknown target (None) reach every queue.
     exchanges: set[str | None] = {"", None}
     if any(endpoint.exchange for endpoint in endpoints):
-        exchanges |= {binding.source for binding in _incoming_bindings(queue, topology)}
-        candidates = topology.exchanges(replace(ALL, vhost=queue.vhost)).rows
-        exchanges |= {row.name for row in candidates if row.alternate and row.alternate in exchanges}
+        exchanges.update(_incoming_routes(queue, topology)[0])
     return list(
         dict.fromkeys(
             endpoint.client

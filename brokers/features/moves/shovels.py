@@ -20,7 +20,6 @@ from brokers.adapters.interfaces.administration import PermissionRow
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.shovels import MOVE_PREFIX, ShovelRoute
 from brokers.adapters.interfaces.topology import Binding, Exchange, ResourceKind
-from brokers.adapters.listing import ALL
 from brokers.domain.definition_items import SESSION_QUEUE
 from brokers.domain.errors import ClusterError, NotFound, RequestRejected, TemporarilyUnavailable
 from brokers.domain.types import Queue
@@ -192,11 +191,10 @@ class ShovelBridge:
         return frozenset(name for name in names if name.startswith(self.name))
 
     def close(self) -> None:
-        """Delete the temporary shovels, user and exchanges. Raises ``ClusterError`` listing any that remain."""
+        """Delete the temporary shovels and user. Raises ``ClusterError`` listing any that remain."""
         cleanups: tuple[tuple[str, Callable[[], None]], ...] = (
             (_("the shovel"), self.stop_shovels),
             (_("the user"), lambda: self._remote_cluster.administration().delete_user(self.name)),
-            (_("the exchange"), self._delete_exchanges),
         )
         leftovers, error_type = [], RequestRejected
         for resource, remove in cleanups:
@@ -218,12 +216,6 @@ class ShovelBridge:
             with suppress(NotFound):
                 self.shovel_cluster.shovels().stop(self.shovel_vhost, name)
 
-    def _delete_exchanges(self) -> None:
-        topology = self.target.topology()
-        for exchange in topology.exchanges(replace(ALL, vhost=self.target_vhost, search=self.name)).rows:
-            with suppress(NotFound):
-                topology.delete_exchange(self.target_vhost, exchange.name)
-
 
 def wait_for_next_poll(started_at: float) -> None:
     """Sleep until the next poll. ``started_at`` is the ``time.monotonic`` start of the last one."""
@@ -239,7 +231,8 @@ class QueueShovel:
 
     Any other destination needs an exchange that is bound only to the queue, which preserves the routing keys. It is
     auto-deleted with the queue. Publishing then fails and the shovel requeues its messages. Otherwise RabbitMQ
-    would confirm and drop them as unroutable.
+    would confirm and drop them as unroutable. The exchange outlives the move, because the messages name it, and
+    frameworks publish a retry to the exchange that delivered the message.
     """
 
     def __init__(self, link: ShovelBridge, queue: str, suffix: str = "", target_queue: str = "") -> None:
@@ -285,7 +278,7 @@ class QueueShovel:
             raise RequestRejected(omission.reason)
 
     def close(self) -> None:
-        """Stop the shovel. Its exchange is deleted with the destination queue or when the link is closed."""
+        """Stop the shovel. Its exchange is deleted with the destination queue."""
         with suppress(NotFound):
             self._link.shovel_cluster.shovels().stop(self._link.shovel_vhost, self.name)
 

@@ -11,15 +11,15 @@ def test_temporary_move_resources_are_excluded() -> None:
         "users": [{"name": "shop"}],
         "permissions": [{"user": "shop", "vhost": "/"}],
         "parameters": [{"component": "shovel", "name": "nightly"}],
-        "exchanges": [{"name": "orders"}],
-        "bindings": [{"source": "orders", "destination": "mail"}],
+        "exchanges": [{"name": "orders"}, {"name": name}],
+        "bindings": [{"source": "orders", "destination": "mail"}, {"source": name, "destination": "mail"}],
     }
     temporary = {
         "users": [{"name": name}],
         "permissions": [{"user": name, "vhost": "/"}],
         "parameters": [{"component": "shovel", "name": name}],
-        "exchanges": [{"name": name}],
-        "bindings": [{"source": name, "destination": "mail"}],
+        "exchanges": [],
+        "bindings": [{"source": name, "destination": name}],
     }
     assert (
         without_move_objects({section: rows + temporary[section] for section, rows in permanent.items()})

@@ -38,7 +38,7 @@ from brokers.features.migration.verification import describe_differences, descri
 from brokers.features.moves import shovels as move_shovels
 from brokers.features.moves.execution import MAX_REPORTED_QUEUES, describe_incomplete_copies
 from brokers.features.moves.inspection import InspectionResult, alteration_risks
-from brokers.features.moves.planning import QueueClients
+from brokers.features.moves.planning import QueueClients, describe_retries
 from brokers.features.moves.shovels import MoveProgress, conflicting_move
 from brokers.framework.operations import worker
 from brokers.framework.operations.base import Job, Plan, Step, refuse_if
@@ -176,7 +176,7 @@ class Migration(MigrationOperation[AnyMigration], MessageTransfer[AnyMigration])
             *risks,
         ]
         return Plan(
-            tuple(line % values for line in lines),
+            (*(line % values for line in lines), *describe_retries(keeps_exchanges=False)),
             (*warnings, *self._warnings(views, clients)),
             {"vhosts": params.vhosts},
             params,

@@ -50,6 +50,7 @@ from brokers.features.moves.planning import (
     TargetQueueSpec,
     byte_limit_refusal,
     delivery_limit_warnings,
+    describe_retries,
     estimate_duration,
     move_refusal,
     planned_queue,
@@ -151,6 +152,7 @@ def _with_inspection(
     lines = [
         _("A pause, a cancellation or a broken connection can duplicate up to %s messages of each queue.")
         % PREFETCH,
+        *describe_retries(keeps_exchanges=link.runs_in_destination and link.keeps_routes),
         *describe_inspection(link.source, contents),
     ]
     moved = [Effect("move", "message", *queue.key, queue.message_count) for queue in queues]

@@ -47,6 +47,8 @@ from brokers.features.moves.planning import (
     QueueClients,
     clients_reaching,
     delivery_limit_warnings,
+    describe_retries,
+    has_exchange,
     planned_queue,
     queue_limit_refusal,
     with_known_counts,
@@ -205,6 +207,7 @@ class ConvertToQuorum(MessageTransfer[ConvertToQuorumParameters]):
                 "same name and bindings."
             ),
             _("%(messages)s will be transferred to the new queue. No client can publish meanwhile.") % values,
+            *describe_retries(keeps_exchanges=False),
             *describe_inspection(cluster, contents),
             *(() if cluster.shovels().supports_local() else (_(AMQP091_NOTE),)),
             _("If the conversion takes longer than %(timeout)s, it stops and clients can connect again.")
@@ -351,8 +354,8 @@ class ConvertToQuorum(MessageTransfer[ConvertToQuorumParameters]):
 class QueueConversion:
     """Converts one classic queue to a quorum queue.
 
-    It uses a temporary quorum queue with the new queue's settings, and a temporary exchange that preserves
-    routing keys. Progress is derived from which of these exist.
+    It uses a temporary quorum queue with the new queue's settings, from whose existence progress is derived. An
+    exchange preserves the routing keys. It stays bound to the queue, because the messages name it for their retries.
     """
 
     def __init__(self, cluster: Cluster, vhost: str, name: str) -> None:
@@ -367,7 +370,7 @@ class QueueConversion:
         return self._cluster.find_queue(self._vhost, name)
 
     def prepare(self, policies: Iterable[PolicyRow]) -> None:
-        """Declare the temporary queue and exchange. Raises ``RequestRejected`` for unsupported arguments."""
+        """Declare the temporary queue. Raises ``RequestRejected`` for unsupported arguments."""
         if self.find(self.temporary_name) is None:
             old = self._cluster.queue(self._vhost, self.name)
             self._bindings(self.name)  # fail early, because RabbitMQ cannot list some bindings
@@ -392,7 +395,6 @@ class QueueConversion:
                 self._cluster.administration().set_policy(policy)
             arguments = self._topology.adapt_arguments("quorum", old.arguments)
             self._topology.declare_queue(self._vhost, self.temporary_name, arguments=arguments)
-        self._topology.declare_exchange(Exchange(self._vhost, self.temporary_name, "fanout"))
 
     def convert(self, client: AmqpClient, *, is_local: bool) -> Iterator[int]:
         """Replace the queue with a quorum queue, yielding the size of each batch that was transferred."""
@@ -411,7 +413,7 @@ class QueueConversion:
             )
 
         if old is not None and old.type == "classic":
-            self._topology.bind(self._transfer_binding(self.temporary_name))
+            self._route_transfers(self.name, self.temporary_name)
             for _pass in range(MAX_PASSES):
                 yield from transfer(self.name)
                 if self._delete_classic_queue(client):
@@ -421,9 +423,7 @@ class QueueConversion:
                     _("%s still receives messages although clients are locked out") % self.name
                 )
         self.restore_routing()
-        self._topology.bind(self._transfer_binding(self.name))
-        with suppress(NotFound):
-            self._topology.unbind(self._transfer_binding(self.temporary_name))
+        self._route_transfers(self.temporary_name, self.name)
         for _pass in range(MAX_PASSES):
             yield from transfer(self.temporary_name)
             if self.delete_temporary_if_empty(client):
@@ -491,9 +491,7 @@ class QueueConversion:
         return True
 
     def delete_temporary_resources(self) -> None:
-        """Delete the temporary exchange and policies, after the temporary queue is gone."""
-        with suppress(NotFound):
-            self._topology.delete_exchange(self._vhost, self.temporary_name)
+        """Delete the temporary policies, after the temporary queue is gone."""
         for operator in (False, True):
             with suppress(NotFound):
                 self._cluster.administration().delete_policy(
@@ -512,12 +510,20 @@ class QueueConversion:
             if current is None or current.type != "classic":
                 self._topology.bind(replace(binding, destination=self.name))
             self._topology.unbind(binding)
+        if has_exchange(self._topology, self._vhost, self.temporary_name):
+            self._route_transfers(self.temporary_name, self.name)
 
-    def _transfer_binding(self, queue: str) -> Binding:
-        return Binding(self._vhost, self.temporary_name, ResourceKind.QUEUE, queue)
+    def _route_transfers(self, source: str, target: str) -> None:
+        """Bind the exchange to the queue ``target`` in place of ``source``."""
+        topology, exchange = self._topology, self.temporary_name
+        if not has_exchange(topology, self._vhost, exchange):  # That of an earlier release is not auto-delete.
+            topology.declare_exchange(Exchange(self._vhost, exchange, "fanout", auto_delete=True))
+        topology.bind(Binding(self._vhost, exchange, ResourceKind.QUEUE, target))
+        with suppress(NotFound):
+            topology.unbind(Binding(self._vhost, exchange, ResourceKind.QUEUE, source))
 
     def _bindings(self, queue: str) -> list[Binding]:
-        """Return the bindings of ``queue``, excluding the temporary one."""
+        """Return the bindings of ``queue``, excluding that of the transfer."""
         bindings = self._topology.bindings(self._vhost, destination=(ResourceKind.QUEUE, queue)).rows
         return [binding for binding in bindings if binding.source != self.temporary_name]
 
