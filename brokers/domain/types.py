@@ -106,6 +106,13 @@ class Queue(rows.Queue):
         return self._count(self.unacked)
 
     @property
+    def held_count(self) -> Count:
+        """The messages that wait for a retry or a dead-letter target, so that no consumer can take them."""
+        if self.messages is None or self.ready is None or self.unacked is None:
+            return UNKNOWN
+        return self._count(max(0, self.messages - self.ready - self.unacked))
+
+    @property
     def byte_count(self) -> Count:
         return self._count(0 if self.messages == 0 else self.bytes)
 

@@ -145,6 +145,18 @@ class Cluster(ABC):
         with self.batch():
             return [self.recount(queue) for queue in queues]
 
+    def confirm_totals(self, queues: Sequence[Queue]) -> list[Queue]:
+        """Return ``queues`` with the broker's own totals, or else unknown counts. Only this shows a queue is empty.
+
+        Unlike ``recount_all``, it never relies on statistics. See also ``totals_delay_s``.
+        """
+        return self.recount_all(queues)
+
+    @property
+    def totals_delay_s(self) -> float:
+        """The time until a quorum queue's confirmed total includes a new message that is not ready."""
+        return 0.0
+
     def stream_offsets(self, key: QueueKey) -> range | None:
         """Return the offsets that a stream currently holds, or None if they are unknown."""
         return None

@@ -296,6 +296,14 @@ class RabbitMQCluster(Adapter):
             return queue.without_counts()
         return replace(replace(queue, unacked=0).with_counts(len(offsets), queue.consumers), ready=None)
 
+    def confirm_totals(self, queues: Sequence[Queue]) -> list[Queue]:
+        confirmed = self._counts.confirm([queue for queue in queues if queue.type in ("classic", "quorum")])
+        return [confirmed.get(queue.key) or self.recount(queue) for queue in queues]
+
+    @property
+    def totals_delay_s(self) -> float:
+        return 6.0  # A leader publishes its totals every 5 s.
+
     def stream_offsets(self, key: QueueKey) -> range | None:
         try:
             with self._open_stream(*key) as stream:

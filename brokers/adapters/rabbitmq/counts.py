@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, replace
 from threading import local
 from typing import Final
 
 from brokers.adapters.amqp.client import AmqpClient
+from brokers.adapters.compat.rows import Row
 from brokers.adapters.rabbitmq.management import Management, expect_rabbitmq_response
 from brokers.domain.counts import UNKNOWN, Count
 from brokers.domain.errors import ClusterError, ClusterUnavailable, NotFound
@@ -18,6 +19,8 @@ from brokers.domain.types import Queue, QueueKey
 
 logger = logging.getLogger(__name__)
 
+_TOTALS_QUERY: Final = {"disable_stats": "true", "enable_queue_totals": "true"}
+"""Makes the API ask the queues instead of its statistics, which can be disabled or minutes old."""
 LEADER_TIMEOUT_S: Final = 0.25
 RECONNECT_INTERVAL_S: Final = 60.0
 """Time without connection attempts after AMQP was unreachable, so that a bulk operation times out only once."""
@@ -32,6 +35,14 @@ class _Batch:
         if self.client is not None:
             self.client.close()
             self.client = None
+
+
+def _with_totals(queue: Queue, row: Row) -> Queue:
+    messages, ready, unacked = (row.get(f"messages{suffix}") for suffix in ("", "_ready", "_unacknowledged"))
+    is_running = row.get("state") in ("running", "idle", "flow")
+    if not (is_running and all(isinstance(count, int) for count in (messages, ready, unacked))):
+        return queue.without_counts()
+    return replace(queue, messages=messages, ready=ready, unacked=unacked)
 
 
 class QueueCounts:
@@ -73,6 +84,10 @@ class QueueCounts:
         """Return ``queue`` with live message counts in place of RabbitMQ's periodic statistics."""
         if queue.state != "running":
             return queue.without_counts()
+        if queue.messages is None:
+            totals = self._read_totals(queue)
+            # Only the node of its leader knows a quorum queue's totals. The others report zero.
+            queue = totals if totals.messages or queue.type == "classic" else queue
         try:
             counts = None if queue.exclusive else self._declare_passively(queue.key, queue.type)
         except NotFound:
@@ -89,6 +104,39 @@ class QueueCounts:
         if ready.accuracy == "exact":
             return replace(queue, exact_counts="ready")
         return replace(queue, exact_counts="probably-empty" if was_empty else "none")
+
+    @expect_rabbitmq_response()
+    def confirm(self, queues: Sequence[Queue]) -> dict[QueueKey, Queue]:
+        """Return classic and quorum queues with their own totals, which are unknown if a queue does not answer."""
+        if len(queues) == 1 and queues[0].type == "classic":
+            return {queues[0].key: self._read_totals(queues[0])}
+        # A listing reads each queue on the node of its leader.
+        rows = {
+            (vhost, row["name"]): row
+            for vhost in {queue.vhost for queue in queues}
+            for row in self._api.get("queues", vhost, **_TOTALS_QUERY)
+        }
+        with self.batch():
+            return {queue.key: self._check_leader(_with_totals(queue, rows.get(queue.key, {}))) for queue in queues}
+
+    def _check_leader(self, queue: Queue) -> Queue:
+        """Keep a quorum queue's totals only if its leader answers. Those of a stalled leader stay unchanged."""
+        if queue.type != "quorum" or queue.messages is None:
+            return queue
+        with suppress(NotFound):
+            if (counts := self._declare_passively(queue.key)) and counts[0].is_known:
+                # Messages that were ready at the last report may be unacked or held now.
+                ready = max(counts[0].known_part, queue.ready_count.known_part)
+                return queue.with_counts(ready, counts[1], queue.held_count.known_part)
+        return queue.without_counts()
+
+    @expect_rabbitmq_response()
+    def _read_totals(self, queue: Queue) -> Queue:
+        try:
+            return _with_totals(queue, self._api.get("queues", *queue.key, **_TOTALS_QUERY))
+        except ClusterError as error:
+            logger.debug("the totals of queue %r are unknown: %s", queue.key, error)
+            return queue.without_counts()
 
     def _declare_passively(self, key: QueueKey, queue_type: str = "quorum") -> tuple[Count, int] | None:
         """Return the numbers of ready messages and consumers, or None if AMQP cannot be used."""

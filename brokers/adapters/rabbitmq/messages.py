@@ -25,7 +25,9 @@ from brokers.adapters.rabbitmq.browse import check_browsable
 from brokers.adapters.rabbitmq.management import HandlerCrashed, Management, expect_rabbitmq_response
 from brokers.adapters.rabbitmq.topology import RabbitMQTopology
 from brokers.domain.content import SourceKey
-from brokers.domain.errors import NotFound, RequestRejected
+from contextlib import suppress
+from brokers.domain.counts import Count
+from brokers.domain.errors import ClusterUnavailable, NotFound, RequestRejected
 from brokers.domain.types import QueueKey
 from brokers.text.translatable import gettext as _
 
@@ -103,10 +105,19 @@ class RabbitMQMessages(Messages):
 
     @expect_rabbitmq_response()
     def delayed_summary(self, exchange: QueueKey) -> DelayedSummary:
-        return DelayedSummary(
-            self._api.get("exchanges", *exchange).get("messages_delayed"),
-            unreadable_reason=_delayed_unreadable_reason(),
-        )
+        # The plugin stores a message on the node that received it, and each node reports only its own.
+        counts: dict[str, int | None] = {row["name"]: None for row in self._api.get("nodes", columns="name")}
+        for api in self._api.per_url():
+            with suppress(ClusterUnavailable):  # The node is reported below.
+                node = api.get("overview", columns="node")["node"]
+                counts[node] = api.get("exchanges", *exchange).get("messages_delayed")
+        reason = _delayed_unreadable_reason()
+        if missing := [node for node, count in counts.items() if count is None]:
+            reason = _(
+                "The delayed messages on these nodes cannot be counted: %s. Start them, and add their management "
+                "URLs to the cluster's settings (adopt --node)."
+            ) % ", ".join(missing)
+        return DelayedSummary(Count.total(map(Count.exact, counts.values())).value, unreadable_reason=reason)
 
     @expect_rabbitmq_response()
     def publish(

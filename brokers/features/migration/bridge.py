@@ -14,6 +14,7 @@ from brokers.adapters.interfaces.shovels import MOVE_PREFIX
 from brokers.adapters.interfaces.topology import DELAYED_EXCHANGE_TYPE, ExchangeRow, ResourceKind
 from brokers.domain.errors import NotFound, RequestRejected, TemporarilyUnavailable
 from brokers.domain.types import Queue
+from brokers.features.migration import direction
 from brokers.features.migration.direction import (
     OPPOSITE,
     QueueHistory,
@@ -116,7 +117,7 @@ class VHostBridge:
         self.rows: list[dict[str, Any]] = []
         """The queues and exchanges that have messages on the old side or a problem."""
         self.unreachable: list[str] = []
-        self.remaining = self.consumers = self.activity = 0
+        self.remaining = self.consumers = self.activity = self.blocked = 0
         self.has_shovels = False
 
     def as_json(self) -> dict[str, Any]:
@@ -231,7 +232,9 @@ class VHostBridge:
                 needs_stand_in = is_subscribed and has_bindings if is_private(queue) else queue.auto_delete
                 if needs_stand_in and not phase.is_ending:
                     temporary[side].append(queue)
-            if not originals and not history.is_settling(phase.now):
+            # One listing can omit a queue, and a client that switches needs a moment to take its stand-in over.
+            history.orphaned_at = 0.0 if originals else history.orphaned_at or phase.now
+            if not originals and phase.now > max(history.orphaned_at, history.stopped_at) + direction.SETTLE_PERIOD_S:
                 for side, queue in route.queues.items():
                     delete_stand_in(self.clusters[side], queue, if_empty=False)
                 route.queues.clear()
@@ -322,7 +325,7 @@ class VHostBridge:
 
     def _measure(self, routes: Sequence[Route], views: Mapping[Side, VHostView], phase: Phase) -> None:
         rows, link = [], self.links["old"]
-        self.remaining = self.consumers = self.activity = 0
+        self.remaining = self.consumers = self.activity = self.blocked = 0
         copies = {route.key for route in routes if route.is_stream and route.source}
         caught_up = link.caught_up() if copies else frozenset()
         self.has_shovels = any(route.history.shovel for route in routes if route.key not in copies)
@@ -346,10 +349,12 @@ class VHostBridge:
             if route.key in copies and not is_copied:
                 left, route.status = None, route.status or _("moving")
             elif old and (is_drained_by_migration(old) or STAND_IN_ARGUMENT in old.arguments):
-                left, history.backlog = (
-                    old.message_count.value,
-                    max(history.backlog, old.message_count.known_part),
-                )
+                # Without statistics, only the verification counts the unacked messages, after the shovel has stopped.
+                left = old.messages if old.state == "running" else None
+                history.backlog = max(history.backlog, old.message_count.known_part)
+                if blocked := 1 if left is None else old.held_count.known_part:
+                    self.blocked += 0 if history.failure else blocked
+                    route.status = _("its leader does not respond") if left is None else _(move_shovels.HELD_STATUS)
                 self.consumers += history.has_consumers("old", phase.now)
                 self.activity += sum(old.counts.values())
             problem = history.failure or self.mirror.errors.get(route.name, "")
@@ -360,6 +365,7 @@ class VHostBridge:
                 rows.append((route.name, left, problem or route.status))
         for name, count in count_delayed_messages(self.clusters["old"], views["old"].exchanges):
             self.remaining += 1 if count is None else count
+            self.blocked += count is None
             rows.append((name, count, _("waiting in the delayed exchange")))
         names = {route.name for route in routes}
         rows += [(name, 0, error) for name, error in self.mirror.errors.items() if name not in names]

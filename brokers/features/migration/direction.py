@@ -38,6 +38,8 @@ class QueueHistory:
     shovel: Side | None = None
     """The side from which the queue's shovel takes messages."""
     stopped_at: float = 0.0
+    orphaned_at: float = 0.0
+    """The time since which only a stand-in of the queue is listed."""
     outage: list[float] = field(default_factory=list)
     """See ``track_outage``."""
     failure: str = ""

@@ -269,10 +269,9 @@ class _LinkTransfer:
                 # A shovel's own queue is exclusive, and the applications have left.
                 vhosts = {uri.vhost or "/" for uri in shovel.src_uris if uri.is_local}
                 queues = self._old.cluster.snapshot().queues
-                counts = [
-                    queue.message_count.value for queue in queues if queue.exclusive and queue.vhost in vhosts
-                ]
-                # A queue without statistics is not known to be empty.
+                queues = [queue for queue in queues if queue.exclusive and queue.vhost in vhosts]
+                counts = [queue.message_count.value for queue in self._old.cluster.confirm_totals(queues)]
+                # A queue that does not answer is not known to be empty.
                 return sum(1 if count is None else count for count in counts)
         links = [link for link in self._old.links_of(self._key) if link.type != "queue"]
         if self._definition is None or not links:

@@ -70,9 +70,9 @@ def is_drained_by_migration(queue: Queue) -> bool:
 
 
 def count_drained_queues(cluster: Cluster, vhosts: Sequence[str]) -> list[Queue]:
-    """Return the queues of ``vhosts`` that a migration empties, with exact counts."""
+    """Return the queues of ``vhosts`` that a migration empties, with confirmed totals."""
     queues = filter(is_drained_by_migration, cluster.snapshot().queues)
-    return cluster.recount_all([queue for queue in queues if queue.vhost in vhosts])
+    return cluster.confirm_totals([queue for queue in queues if queue.vhost in vhosts])
 
 
 def read_usage(rabbitmq: Cluster) -> dict[str, Usage]:

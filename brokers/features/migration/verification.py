@@ -14,7 +14,8 @@ from brokers.features.migration.links import describe_link_problems, name_side, 
 from brokers.features.migration.mirror import read_exchanges
 from brokers.features.migration.state import MigrationState
 from brokers.features.migration.usage import count_drained_queues, describe_client, list_clients
-from brokers.framework.operations.cluster_checks import format_names
+from brokers.framework.operations.cluster_checks import format_if_any, format_names
+from brokers.features.moves.planning import compressed_batch_risks, describe_blocked_messages
 from brokers.text.naming import queue_name
 from brokers.text.translatable import gettext as _
 
@@ -27,20 +28,36 @@ def describe_obstacles(
     if clients := sorted(map(describe_client, list_clients(old, vhosts))):
         text = _("These clients are still connected to %(cluster)s: %(names)s. Switch them first.")
         yield text % {"cluster": side, "names": format_names(clients)}
-    names = [
-        queue_name(*queue.key)
-        for queue in count_drained_queues(old, vhosts)
-        if queue.message_count.may_be_positive
-    ]
+    # A delayed message moves into a queue, so the exchanges are counted first.
+    names = []
     for vhost in vhosts:
         delayed = count_delayed_messages(old, read_exchanges(old, vhost))
         names += [queue_name(vhost, name) for name, _count in delayed]
+    queues = count_drained_queues(old, vhosts)
+    names += [queue_name(*queue.key) for queue in queues if queue.message_count.may_be_positive]
     if names:
         text = _(
             "These queues on %(cluster)s are not empty: %(names)s. Repeat the migration or the rollback."
         )
         yield text % {"cluster": side, "names": format_names(names)}
+    yield from describe_blocked_messages(queues)
+    if not to_rabbitmq:
+        yield from describe_unreadable_nodes(old, vhosts)
     yield from describe_link_problems(old, new, vhosts, to_rabbitmq=to_rabbitmq)
+
+
+def describe_unreadable_nodes(rabbitmq: Cluster, vhosts: Sequence[str]) -> Iterator[str]:
+    """Yield a sentence for the nodes that may have messages or bindings which the other nodes do not report."""
+    yield from format_if_any(
+        _("These RabbitMQ nodes are down, and may hold messages or bindings: %s. Start or remove them first."),
+        (node.name for node in rabbitmq.status().nodes if not node.running),
+    )
+    yield from {
+        rabbitmq.messages().delayed_summary((vhost, name)).unreadable_reason
+        for vhost in vhosts
+        for name, count in count_delayed_messages(rabbitmq, read_exchanges(rabbitmq, vhost))
+        if count is None
+    }
 
 
 def describe_differences(
@@ -83,3 +100,5 @@ def describe_stream_risks(rabbitmq: Cluster, embedded: Cluster, state: Migration
                 "with a stream client."
             )
             yield side_effect("drop", "short-copy", text % queue_name(*stream.key), stream.key)
+        else:
+            yield from compressed_batch_risks(rabbitmq, [stream])

@@ -16,7 +16,7 @@ from brokers.domain.errors import NotFound, RequestRejected, TemporarilyUnavaila
 from brokers.domain.types import Queue, count_messages
 from brokers.features.moves import shovels as move_shovels
 from brokers.features.moves.inspection import InspectionResult, alteration_risks
-from brokers.features.moves.planning import QueueClients, has_exchange
+from brokers.features.moves.planning import QueueClients, describe_blocked_messages, has_exchange
 from brokers.features.moves.shovels import (
     DESTINATION_DELETED_MESSAGE,
     MoveParameters,
@@ -199,6 +199,7 @@ class MoveRun:
             # The shovel's deliveries are counted whichever protocol or feature brought the messages.
             activity=sum(sum(source.counts.values()) for source in (*sources, *streams)),
             has_shovels=has_started or bool(started - stream_shovels),
+            blocked=0 if consumers else sum(source.held_count.known_part for source in sources),
         )
         busy = [source.name for source in sources if source.messages]
         if self._progress.should_stop_shovels:
@@ -432,7 +433,9 @@ def describe_incomplete_moves(link: ShovelBridge, result: Mapping[str, Any]) -> 
     for name, reason in result["failed"].items():
         yield _("%(queue)s was not moved completely. %(reason)s") % {"queue": name, "reason": reason}
     destinations = _moved_queues(link.target, link.target_vhost, result)
-    for name, source in _moved_queues(link.source, link.source_vhost, result).items():
+    sources = link.source.confirm_totals(find_queues(link.source, link.source_vhost, list(result["baselines"])))
+    for source in sources:
+        name = source.name
         values = {"queue": name, "messages": plurals.messages(source.message_count.value)}
         if name in result["failed"]:
             continue
@@ -442,3 +445,4 @@ def describe_incomplete_moves(link: ShovelBridge, result: Mapping[str, Any]) -> 
             yield _("The messages in the source queue %(queue)s could not be counted.") % values
         elif source.messages:
             yield _("The source queue %(queue)s still holds %(messages)s. Run the move again.") % values
+    yield from describe_blocked_messages(sources)

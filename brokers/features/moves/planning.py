@@ -18,9 +18,10 @@ from brokers.adapters.interfaces.topology import (
     Topology,
 )
 from brokers.adapters.listing import ALL, Query, all_rows
+from brokers.domain.effects import Effect, side_effect
 from brokers.domain.errors import NotFound
 from brokers.domain.types import MAX_BYTES, Queue, sum_stored_bytes
-from brokers.framework.operations.cluster_checks import format_names
+from brokers.framework.operations.cluster_checks import format_if_any, format_names
 from brokers.text.formatting import duration, size
 from brokers.text.naming import queue_name
 from brokers.text.translatable import format_plural, ngettext
@@ -223,6 +224,39 @@ def move_refusal(queue: Queue, *, copies_streams: bool = False) -> str:
     if queue.is_paused or queue.is_breaker_open:
         return _("The queue is paused or its circuit breaker is open. Resume its deliveries first.")
     return ""
+
+
+def describe_blocked_messages(queues: Sequence[Queue]) -> Iterator[str]:
+    """Yield the cause and the remedy for the queues that no shovel can be shown to empty."""
+    yield from format_if_any(
+        _(
+            "These queues hold messages that are neither ready nor unacked, and cannot be moved yet: %s. Wait for "
+            "their delayed retries, or give their dead-letter exchange a bound queue that has room."
+        ),
+        (queue_name(*queue.key) for queue in queues if queue.type != "stream" and queue.held_count.value),
+    )
+    yield from format_if_any(
+        _(
+            "The broker did not confirm the totals of these queues: %s. Check that their leaders respond, and "
+            "that the console's user can open their virtual host over AMQP."
+        ),
+        (queue_name(*queue.key) for queue in queues if queue.messages is None),
+    )
+
+
+def compressed_batch_risks(rabbitmq: Cluster, queues: Iterable[Queue]) -> Iterator[Effect]:
+    """Yield a risk for each stream that may have compressed batches. Publishes to a copy can hide their absence."""
+    streams = [queue for queue in queues if queue.type == "stream"]
+    if not streams:
+        return
+    plugins = rabbitmq.installation().plugins  # Without statistics, RabbitMQ lists none.
+    if not plugins or any(name.startswith("rabbitmq_stream") for name in plugins):
+        text = _(
+            "Compressed batches in the stream %s are not copied, and cannot be detected. Accept this risk if no "
+            "stream protocol client compresses its messages, or if they have all been read."
+        )
+        for stream in streams:
+            yield side_effect("drop", "compressed", text % queue_name(*stream.key), stream.key)
 
 
 def stream_warnings(queues: Iterable[Queue]) -> Iterator[str]:

@@ -38,6 +38,8 @@ POLL_BACKOFF_FACTOR: Final = 4
 """Wait at least this multiple of the last poll's duration before polling again."""
 IDLE_PERIOD_S: Final = 30.0
 """Time for which the source queues must be unused before the move finishes."""
+BLOCKED_TIMEOUT_S: Final = 200.0
+"""Time after which a move ends as incomplete if only blocked messages remain. Dead letters are retried in 180 s."""
 CONNECT_TIMEOUT_S: Final = 60.0
 """Time without a connection to both clusters after which the move fails."""
 STABLE_CONNECTION_S: Final = 10.0
@@ -50,6 +52,7 @@ RabbitMQ makes two attempts at a time, so a third of that limit is used when the
 _PASSWORD_SALT: Final = "brokers.operations.move_way"  # noqa: S105  a salt, which resumed moves depend on
 """Not a module path. Changing it changes the password of the temporary user of every move in progress."""
 QUEUE_TYPES: Final = ("quorum", "classic")
+HELD_STATUS: Final = gettext_noop("waiting for a delayed retry, or for a dead-letter target that is missing or full")
 DESTINATION_DELETED_MESSAGE: Final = gettext_noop(
     "The destination queue was deleted. The remaining messages stay in the source queue."
 )
@@ -306,16 +309,25 @@ class MoveProgress:
         """The largest backlog so far."""
         self._activity: int | None = cursor.get("activity")
         self._quiet_since: float | None = cursor.get("quiet_since")
+        self._blocked: Sequence[float] = cursor.get("blocked", ())
+        """The number of blocked messages, and the time since which nothing else has remained or changed."""
         self.is_finished: bool = cursor.get("is_finished", False)
         self.should_stop_shovels = False
         self._remaining, self._is_used = 0, False
 
-    def observe(self, *, left: int, consumers: int, activity: int, has_shovels: bool) -> None:
+    def observe(self, *, left: int, consumers: int, activity: int, has_shovels: bool, blocked: int = 0) -> None:
         """Update ``should_stop_shovels`` and ``is_finished`` from one poll of the source queues.
 
-        ``activity`` is any number that changes when messages pass through them.
+        ``activity`` is any number that changes when messages pass through them. ``blocked`` is the part of
+        ``left`` that no shovel can take. The verification reports it.
         """
         now = time.time()
+        if not 0 < left == blocked or activity != self._activity:
+            self._blocked = ()
+        elif not self._blocked or self._blocked[0] != blocked:
+            self._blocked = blocked, now
+        elif now - self._blocked[1] >= BLOCKED_TIMEOUT_S:
+            self.is_finished = True
         self._is_used = bool(left or consumers or activity != self._activity)
         self._remaining, self._activity, self._max_backlog = left, activity, max(self._max_backlog, left)
         self._quiet_since = None if self._is_used else self._quiet_since or now
@@ -332,6 +344,8 @@ class MoveProgress:
         note = [_("%s remaining") % plurals.messages(self._remaining), *users.describe()]
         if not is_connected:
             note.append(_("the shovel is connecting"))
+        elif self._blocked:
+            note.append(_(HELD_STATUS))
         elif not self._is_used:
             note.append(_("the source is idle"))
         elif not self._remaining and len(note) == 1:
@@ -341,6 +355,7 @@ class MoveProgress:
             "max_backlog": self._max_backlog,
             "activity": self._activity,
             "quiet_since": self._quiet_since,
+            "blocked": list(self._blocked),
             "is_finished": self.is_finished,
         }
         return Step(

@@ -279,14 +279,14 @@ class DeleteQueue(BulkOperation[DeleteQueueParameters]):
         def delete(key: QueueKey) -> QueueActionResult:
             if_unused = params.if_unused
             if params.if_empty and not topology.if_empty_counts_unacked:
-                unacked = cluster.queue(*key).unacked_count
+                unacked = cluster.confirm_totals([cluster.queue(*key)])[0].unacked_count
                 if not unacked.is_known:
                     raise RequestRejected(
                         _("The unacked messages of %s cannot be counted now.") % queue_name(*key)
                     )
                 if unacked.may_be_positive:
                     raise RequestRejected(_("%s has unacked messages.") % queue_name(*key))
-                # The statistics are seconds old, so any consumer may hold messages.
+                # A consumer can receive a message after that count.
                 if_unused = True
             count = topology.delete_queue(
                 key, if_empty=params.if_empty, if_unused=if_unused, force=params.force

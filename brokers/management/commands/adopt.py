@@ -73,6 +73,9 @@ class Command(BaseCommand):
         parser.add_argument(
             "--amqp", metavar="URL", help="RabbitMQ's AMQP URL, if it has another host or port"
         )
+        parser.add_argument(
+            "--node", action="append", default=[], metavar="URL", help="management URL of another node, without a user"
+        )
         parser.add_argument("--ignore-blockers", action="store_true", help="prepare despite blockers")
         parser.add_argument(
             "--accept-risk",
@@ -127,6 +130,9 @@ class Command(BaseCommand):
         if not password and not sys.stdin.isatty():
             raise CommandError(f"The password of RabbitMQ's user {user!r} is missing. Set MQ_ADOPT_PASSWORD.")
         row.settings = {**stored, "user": user, "password": password or getpass(f"Password of {user}: ")}
+        if any("@" in node for node in self._options["node"]):
+            raise CommandError("A URL for --node must look like http://rabbit2:15672, without a user.")
+        row.settings["urls"] = list(dict.fromkeys([*stored["urls"], *self._options["node"]]))
         if self._options["amqp"]:
             row.settings["amqp"] = [self._options["amqp"]]
         row.adapter().test_connection()

@@ -40,6 +40,7 @@ from brokers.features.migration.state import FINISH, MIGRATE, PREPARE, ROLL_BACK
 from brokers.features.migration.usage import is_drained_by_migration, list_clients
 from brokers.features.migration.verification import describe_differences
 from brokers.features.moves import shovels as move_shovels
+from brokers.features.moves.planning import compressed_batch_risks
 from brokers.framework.db.encrypted_fields import mask_secrets
 from brokers.framework.operations import runner, worker
 from brokers.framework.operations.base import Job, Plan
@@ -69,7 +70,7 @@ class Side(FakeCluster):
 
     def __init__(self) -> None:
         super().__init__()
-        self.installed = Installation(frozenset())
+        self.installed = Installation(frozenset({"rabbitmq_management"}))
         self.offsets: dict[str, range] = {}
         self.stored = ValidatingContent()
         self.stored.current_definitions = {
@@ -435,7 +436,7 @@ def test_a_backlog_that_cannot_move_is_a_risk_of_loss(
     rabbit.declare(name, messages=messages, arguments=arguments)
     rabbit.declare("events", messages=3, auto_delete=True)
     record(registered, MIGRATE)
-    with pytest.raises(CommandError, match=rf"stay on RabbitMQ: {name}\. .*--accept-risk loss"):
+    with pytest.raises(CommandError, match=rf"stay on RabbitMQ: events, {name}\. .*--accept-risk loss"):
         adopt("--finish", "--yes")
     assert name in adopt("--finish", "--yes", "--accept-risk=loss")
 
@@ -476,6 +477,53 @@ def test_the_finish_checks_delayed_exchanges_and_static_shovels(registered: Clus
         adopt("--finish", "--yes")
     rabbit.messages().stored.clear()
     assert "static shovels are not migrated: relay" in adopt("--finish", "--yes")
+
+
+@pytest.mark.parametrize(
+    ("counts", "reason"),
+    [({"messages": 50, "ready": 0, "unacked": 0}, "neither ready nor unacked"), ({"messages": None}, "did not confirm")],
+)
+def test_the_finish_explains_blocked_messages(
+    registered: Cluster, row: Cluster, rabbit: Side, counts: dict[str, Any], reason: str
+) -> None:
+    rabbit.declare("orders", **counts)
+    polled = poll(registered, row)
+    assert polled.blocked == polled.remaining > 0
+    record(registered, MIGRATE)
+    with pytest.raises(CommandError, match=reason):
+        adopt("--finish", "--yes")
+
+
+@pytest.mark.parametrize("left", [50, 51])
+def test_a_run_ends_if_only_blocked_messages_remain(monkeypatch: pytest.MonkeyPatch, left: int) -> None:
+    monkeypatch.setattr(move_shovels, "BLOCKED_TIMEOUT_S", 0)
+    progress = move_shovels.MoveProgress({})
+    for _ in range(3):
+        progress.observe(left=left, consumers=0, activity=0, has_shovels=True, blocked=50)
+    assert progress.is_finished == (left == 50)
+
+
+def test_a_node_that_is_down_prevents_the_migration_and_the_finish(registered: Cluster, rabbit: Side) -> None:
+    rabbit.nodes[2] = node(2, running=False)
+    assert "nodes are down" in plan_migration(registered).refusal
+    record(registered, MIGRATE)
+    with pytest.raises(CommandError, match="nodes are down"):
+        adopt("--finish", "--yes")
+
+
+def test_the_urls_of_other_nodes_are_stored(registered: Cluster) -> None:
+    record(registered, MIGRATE)
+    adopt("--finish", "--yes", "--node", "http://127.0.0.1:15673")
+    registered.refresh_from_db()
+    assert registered.settings["urls"] == ["http://127.0.0.1:15672", "http://127.0.0.1:15673"]
+
+
+@pytest.mark.parametrize("plugins", [(), ("rabbitmq_stream_management",)])
+def test_a_stream_may_have_compressed_batches(rabbit: Side, plugins: tuple[str, ...]) -> None:
+    streams = [queue("events", type="stream")]
+    assert not list(compressed_batch_risks(rabbit, streams))
+    rabbit.installed = Installation(frozenset(plugins))
+    assert [risk.action for risk in compressed_batch_risks(rabbit, streams)] == ["drop"]
 
 
 def test_a_rollback_creates_no_administrator_and_no_default_user(rabbit: Side, embedded: Side) -> None:

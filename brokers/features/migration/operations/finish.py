@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Generator, Iterator, Mapping
 from typing import Any
 
@@ -42,7 +43,7 @@ class Comparison:
         self._rabbitmq, self._embedded = rabbitmq, embedded
         self._items = select_items(rabbitmq.content().definitions()[1])
         self.vhosts = sorted(item["name"] for item in self._items if item.section == "vhosts")
-        self._queues = rabbitmq.recount_all(rabbitmq.snapshot().queues)
+        self._queues = rabbitmq.confirm_totals(rabbitmq.snapshot().queues)
 
     def lines(self) -> Iterator[str]:
         """Yield the counts of each virtual host."""
@@ -65,16 +66,15 @@ class Comparison:
         yield from describe_differences(self._rabbitmq, self._embedded)
         # Offsets do not show that a copy was deleted and declared again.
         yield from describe_incomplete_copies(self._rabbitmq, self._queues, self._embedded)
-        yield from self.describe_leftovers(is_temporary=True)
 
-    def describe_leftovers(self, *, is_temporary: bool) -> Iterator[str]:
-        """Yield a sentence if messages stay in temporary queues, or else in those of MQTT sessions and partners."""
+    def describe_leftovers(self) -> Iterator[str]:
+        """Yield a sentence if messages stay in temporary queues, or in those of MQTT sessions and partners."""
         names = (
             queue_name(*queue.key)
             for queue in self._queues
             if queue.message_count.may_be_positive
             and not (is_drained_by_migration(queue) or queue.type == "stream")
-            and (queue.exclusive or queue.auto_delete) == is_temporary
+            and not queue.is_task_event_queue
         )
         return format_if_any(
             _("The messages of these temporary or internal queues stay on RabbitMQ: %s."), names
@@ -109,17 +109,18 @@ class FinishMigration(MigrationOperation[FinishParameters]):
         params = params.replace(rabbitmq=row.slug)
         risks = [
             side_effect("drop", "leftovers", text)
-            for text in comparison.describe_leftovers(is_temporary=False)
+            for text in comparison.describe_leftovers()
         ]
         risks += _stream_risks(cluster, params)
         effects = [Effect("interrupt", "site", name=row.slug), *risks]
         return Plan(lines, tuple(comparison.warnings()), params=params, effects=effects)
 
     def steps(self, cluster: Cluster, job: Job[FinishParameters]) -> Generator[Step, None, dict[str, Any]]:
-        comparison = Comparison(cluster, embedded_row().adapter())
         yield Step({}, note=_("Comparing the clusters"))
+        time.sleep(cluster.totals_delay_s)  # A client may have left just before the plan.
+        comparison = Comparison(cluster, embedded_row().adapter())
         leftovers = (
-            *comparison.describe_leftovers(is_temporary=False),
+            *comparison.describe_leftovers(),
             *(risk.text for risk in _stream_risks(cluster, job.params)),
         )
         return {"report": [*comparison.lines(), *leftovers, *comparison.warnings()]}

@@ -34,11 +34,11 @@ from brokers.features.migration.state import (
     embedded_row,
 )
 from brokers.features.migration.usage import count_drained_queues, describe_client, list_clients
-from brokers.features.migration.verification import describe_differences, describe_obstacles
+from brokers.features.migration.verification import describe_differences, describe_obstacles, describe_unreadable_nodes
 from brokers.features.moves import shovels as move_shovels
 from brokers.features.moves.execution import MAX_REPORTED_QUEUES, describe_incomplete_copies
 from brokers.features.moves.inspection import InspectionResult, alteration_risks
-from brokers.features.moves.planning import QueueClients, describe_retries
+from brokers.features.moves.planning import QueueClients, describe_blocked_messages, describe_retries
 from brokers.features.moves.shovels import MoveProgress, conflicting_move
 from brokers.framework.operations import worker
 from brokers.framework.operations.base import Job, Plan, Step, refuse_if
@@ -126,6 +126,7 @@ class Migration(MigrationOperation[AnyMigration], MessageTransfer[AnyMigration])
         if absent := self._absent_items(old, new, vhosts):
             warnings.append(_("These missing definitions will be created: %s.") % format_items(absent))
         queues, clients = count_drained_queues(old, vhosts), list_clients(old, vhosts)
+        warnings += describe_blocked_messages(queues)
         views, new_views = _read_views(old, vhosts), _read_views(new, vhosts)
         text = _(
             "These queues or their bindings exist only on %(new)s: %(names)s. Delete obsolete ones first."
@@ -187,6 +188,9 @@ class Migration(MigrationOperation[AnyMigration], MessageTransfer[AnyMigration])
         queues = [queue for view in views for queue in view.queues.values()]
         streams = [queue.name for queue in queues if queue.type == "stream"]
         findings = {
+            _("The backlog of these temporary queues is not moved. Let their clients consume it first: %s."): [
+                queue.name for queue in queues if queue.messages and (queue.exclusive or queue.auto_delete)
+            ],
             _(
                 "Replies do not cross between the sides to %s. Switch their clients together with the servers "
                 "that answer them."
@@ -269,6 +273,7 @@ class Migration(MigrationOperation[AnyMigration], MessageTransfer[AnyMigration])
                     consumers=sum(bridge.consumers for bridge in bridges) + (not is_ending),
                     activity=sum(bridge.activity for bridge in bridges),
                     has_shovels=any(bridge.has_shovels for bridge in bridges),
+                    blocked=sum(bridge.blocked for bridge in bridges if is_cutover and link_state == "moved"),
                 )
                 cursor |= {"unused_since": unused_since, "links": link_state, **_report(bridges, clients)}
                 step = progress.step(cursor, QueueClients(), is_connected=True)
@@ -443,6 +448,7 @@ class MigrateVHost(Migration[MigrateParameters]):
         vhosts = linked_vhosts(cluster, params.vhost)
         if unprepared := sorted(set(vhosts) - MigrationState(row).prepared):
             refuse_if(_("Prepare the migration of these virtual hosts first: %s.") % format_names(unprepared))
+        refuse_if(join_texts(" ", describe_unreadable_nodes(cluster, vhosts)))
         # Two migrations of one virtual host would carry each cluster's queues and messages into the other.
         for other in models.Cluster.objects.filter(kind=row.kind).exclude(pk=row.pk):
             state = MigrationState(other)

@@ -51,6 +51,8 @@ from brokers.features.moves.planning import (
     byte_limit_refusal,
     delivery_limit_warnings,
     describe_retries,
+    describe_blocked_messages,
+    compressed_batch_risks,
     estimate_duration,
     move_refusal,
     planned_queue,
@@ -162,6 +164,7 @@ def _with_inspection(
         *alteration_risks(link.source, queues, contents, lossy_publishers(link)),
     ]
     if row.kind == models.Cluster.Kind.RABBITMQ:
+        effects += compressed_batch_risks(link.source, queues)
         lines.append(
             _(
                 "The shovel uses AMQP 0-9-1. Messages that were published with AMQP 1.0 or MQTT 5 lose the "
@@ -178,7 +181,7 @@ def _with_inspection(
     return replace(
         plan,
         lines=(*plan.lines, *lines),
-        warnings=(*plan.warnings, *stream_warnings(queues)),
+        warnings=(*plan.warnings, *stream_warnings(queues), *describe_blocked_messages(queues)),
         params=plan.params.replace(contents=contents),
         effects=effects,
     )
@@ -462,11 +465,11 @@ class MoveVHost(Move[MoveParameters]):
         yield from super().other_problems(cluster, params, result)
         for definition in _missing_definitions(link, params):
             yield _("Missing at the destination: %s.") % definition
-        for queue in _queues_to_define(cluster, link.source_vhost, link.target):
+        for queue in cluster.confirm_totals(_queues_to_define(cluster, link.source_vhost, link.target)):
             if (
                 queue.name not in params.names
                 and queue.message_count.may_be_positive
-                and not link.refusal(queue)
+                and not (queue.message_count.is_known and link.refusal(queue))
             ):
                 yield (
                     _("The queue %s was not in the plan and holds messages. Run the move again.") % queue.name

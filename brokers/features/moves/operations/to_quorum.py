@@ -383,6 +383,8 @@ class QueueConversion:
                     f"^{re.escape(self.temporary_name)}$",
                     {"max-length": UNLIMITED_LENGTH, **known},
                 )
+                # As in the classic queue, dead letters must leave at once, or they would be deleted with the queue.
+                definition.pop("dead-letter-strategy", None)
                 policy = PolicyRow(
                     self.temporary_name,
                     pattern,
@@ -432,6 +434,11 @@ class QueueConversion:
 
     def _delete_classic_queue(self, client: AmqpClient) -> bool:
         """Move the bindings to the temporary queue and delete the queue. Return False if it is not empty."""
+        # RabbitMQ's if-empty ignores unacked messages, which another operation of the console can hold.
+        [queue] = self._cluster.confirm_totals([Queue(self._vhost, self.name, "classic")])
+        if queue.message_count.may_be_positive:
+            time.sleep(IDLE_INTERVAL_S)
+            return False
         for binding in self._bindings(self.name):
             self._topology.bind(replace(binding, destination=self.temporary_name))
         try:
@@ -597,6 +604,12 @@ def _transfers(
                 "%(queue)s holds more than its limit as a quorum queue (%(limit)s). Consume some messages first."
             )
             raise PreconditionFailed(text % {"queue": queue.name, "limit": limit})
+        if transfer.behavior.settings.delivery_limit == 0:
+            text = _(
+                "%s would have a delivery limit of 0, so any interruption would drop messages. Set that limit after "
+                "the conversion."
+            )
+            raise PreconditionFailed(text % queue.name)
         transfers.append(transfer)
     return transfers
 
