@@ -11,7 +11,7 @@ from typing import Any, Final, Literal, get_args
 from brokers.domain.counts import UNKNOWN, Count
 
 HarmlessAction = Literal[
-    "read", "pause", "resume", "create", "change", "move", "republish", "reorder", "duplicate"
+    "read", "pause", "resume", "create", "change", "move", "republish", "reorder", "duplicate", "delay"
 ]
 Action = Literal[HarmlessAction, "alter", "delete", "drop", "interrupt", "restore"]
 ReplicatedKind = Literal[

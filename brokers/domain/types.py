@@ -83,8 +83,6 @@ class Queue(rows.Queue):
     """True if the queue is not replicated but survives a restart of its node."""
     leader_stays: bool = False
     """True if leadership cannot be transferred, so rebalancing ignores the queue."""
-    gets: int | None = None
-    """The calls of ``basic.get``, even those that returned no message. None if they are not counted."""
     exact_counts: Literal["none", "probably-empty", "ready", "all"] = field(default="none", compare=False)
     """The counts that the leader has just confirmed. The others come from periodic statistics.
 

@@ -74,7 +74,7 @@ class Fleet:
         self._run_id = secrets.token_hex(2)
         self._job_numbers = count()
         self._requested: Counter[str] = Counter()
-        self._abandoned_jobs: set[str] = set()
+        self.abandoned_jobs: set[str] = set()
         self._traffic_lock = threading.RLock()
         self._closed = threading.Event()
 
@@ -283,7 +283,7 @@ class Fleet:
 
     def _owed_jobs(self) -> set[str]:
         jobs = judge.count_by_job(self.records())
-        return {name for name, job in jobs.items() if judge.is_owed(job)} - self._abandoned_jobs
+        return {name for name, job in jobs.items() if judge.is_owed(job)} - self.abandoned_jobs
 
     def wait(self, list_missing: Callable[[], Collection[T]], timeout_s: float) -> Collection[T]:
         """Poll until ``list_missing`` returns nothing, or until the timeout. Return its last result."""
@@ -315,7 +315,7 @@ class Fleet:
             deadline = time.monotonic() + self.settle_timeout_s
             while (owed := self.wait(self._owed_jobs, 2 * DELAY_S)) and time.monotonic() < deadline:
                 self.collect_parked()
-            self._abandoned_jobs.update(owed)
+            self.abandoned_jobs.update(owed)
 
     def finish(self) -> Outcome:
         """End the traffic, wait for the remaining jobs and their repetitions, and count the whole run."""

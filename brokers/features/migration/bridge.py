@@ -12,6 +12,7 @@ from brokers import models
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.shovels import MOVE_PREFIX
 from brokers.adapters.interfaces.topology import DELAYED_EXCHANGE_TYPE, ExchangeRow, ResourceKind
+from brokers.domain.effects import Effect, side_effect
 from brokers.domain.errors import NotFound, RequestRejected, TemporarilyUnavailable
 from brokers.domain.types import Queue
 from brokers.features.migration.direction import (
@@ -19,7 +20,6 @@ from brokers.features.migration.direction import (
     QueueHistory,
     Side,
     choose_source,
-    expiry_wait_s,
     free_capacity,
 )
 from brokers.features.migration.mirror import (
@@ -32,6 +32,7 @@ from brokers.features.migration.mirror import (
 )
 from brokers.features.migration.usage import is_drained_by_migration, is_private
 from brokers.features.moves import shovels as move_shovels
+from brokers.features.moves.delays import delay_risk, describe_wait, has_delayed_messages, inspect_delays, renew_expiry, track_release
 from brokers.features.moves.execution import START_TIMEOUT_S
 from brokers.features.moves.shovels import (
     MoveParameters,
@@ -41,12 +42,15 @@ from brokers.features.moves.shovels import (
     track_outage,
 )
 from brokers.framework.operations.conservation import baseline_of
+from brokers.text.naming import queue_name
 from brokers.text.translatable import gettext as _
 
 MAX_SHOVELS: Final = 100
 """Shovels per virtual host, apart from those of streams. Each has a connection to both clusters."""
 MAX_RECOUNTED_QUEUES: Final = 200
 """With more queues, a poll counts only those with a recent shovel, and uses the statistics of the others."""
+INSPECTION_PERIOD_S: Final = 15.0
+"""Time in which one poll starts to read the messages of possible delay queues."""
 STATISTICS_DELAY_S: Final = 60.0
 """Time for which RabbitMQ's statistics may still show a stopped shovel as a consumer."""
 
@@ -84,6 +88,11 @@ class Route:
     @property
     def has_messages(self) -> bool:
         return self.source is not None and bool(self.queues[self.source].messages)
+
+
+def overflow_risk(queue: Queue) -> Effect:
+    text = _("Messages are moved into %s even if it has reached its length limit.")
+    return side_effect("drop", "max-length", text % queue_name(*queue.key), queue.key)
 
 
 class VHostBridge:
@@ -143,7 +152,7 @@ class VHostBridge:
                     delete_stand_in(cluster, queue, if_empty=True)
 
     def poll(
-        self, queues: Mapping[Side, Collection[Queue]], phase: Phase, *, may_overflow: Callable[[Queue], bool]
+        self, queues: Mapping[Side, Collection[Queue]], phase: Phase, *, is_accepted: Callable[[Effect], bool]
     ) -> None:
         """Update the definitions, the shovels and the progress. ``queues`` are those of each whole cluster."""
         views = {side: VHostView(self.clusters[side], self.vhost, queues[side]) for side in OPPOSITE}
@@ -151,12 +160,17 @@ class VHostBridge:
         routes = self._read_routes(views, started, phase)
         self.mirror.update(views, self._find_temporary_queues(routes, views, phase))
         for route in routes:
-            if len(route.queues) == len(OPPOSITE):
+            if not self._hold_delayed(route, phase, is_accepted) and len(route.queues) == len(OPPOSITE):
                 self._choose_source(route, phase)
+                # Clients that keep a queue from expiring do so on one side only.
+                if any(queue.messages for queue in route.queues.values()):
+                    for end, queue in route.queues.items():
+                        if not queue.consumers and views[end].behaviors[queue.name].settings.expires:
+                            renew_expiry(self.clusters[end], queue)
             if side := route.source:
                 source, target = route.queues[side], route.queues[OPPOSITE[side]]
                 behavior = views[OPPOSITE[side]].behaviors[target.name]
-                if not (may_overflow(target) or route.is_stream):
+                if not (is_accepted(overflow_risk(target)) or route.is_stream):
                     route.max_messages = free_capacity(source, target, behavior)
                 # A shovel also keeps an idle copy from expiring.
                 is_urgent = STAND_IN_ARGUMENT in source.arguments or behavior.settings.expires is not None
@@ -223,7 +237,7 @@ class VHostBridge:
             originals = {
                 side: queue
                 for side, queue in route.queues.items()
-                if STAND_IN_ARGUMENT not in queue.arguments or history.has_consumers(side, phase.now)
+                if STAND_IN_ARGUMENT not in queue.arguments or history.has_consumers(side, phase.now) or has_delayed_messages(queue)
             }
             for side, queue in originals.items():
                 is_subscribed = bool(queue.exclusive or queue.consumers or len(route.queues) > 1)
@@ -236,6 +250,25 @@ class VHostBridge:
                     delete_stand_in(self.clusters[side], queue, if_empty=False)
                 route.queues.clear()
         return temporary
+
+    def _hold_delayed(self, route: Route, phase: Phase, is_accepted: Callable[[Effect], bool]) -> bool:
+        """Return whether the route's messages stay until they expire, and report when that ends."""
+        history, previous = route.history, route.history.release
+        history.release, history.is_timeless = [], history.is_timeless and phase.cutover_at is not None
+        if not history.is_delay_queue(route.queues):
+            return False
+        old = route.queues["old"]
+        if phase.cutover_at and is_accepted(delay_risk(old)):
+            return False
+        # Until the cutover, a client can still publish a message with a TTL.
+        is_uninspected = phase.cutover_at and history.inspected_at < phase.cutover_at
+        if is_uninspected and old.ready and time.time() < phase.now + INSPECTION_PERIOD_S:
+            history.is_timeless = not inspect_delays(self.clusters["old"], old)
+            history.inspected_at = history.stopped_at = time.time()  # Like a shovel, it resembles a client.
+        if old.message_count.may_be_positive:
+            history.release = track_release(previous, old, phase.now)
+            route.status = _("no consumers") if history.is_timeless else describe_wait(old, history.release)
+        return True
 
     def _choose_source(self, route: Route, phase: Phase) -> None:
         history, old = route.history, route.queues["old"]
@@ -251,7 +284,7 @@ class VHostBridge:
         if history.has_consumers("old", phase.now):
             route.status = _("has consumers")
         elif not route.source:
-            route.status = _("waiting for expiry") if expiry_wait_s(history, old) else _("no consumers")
+            route.status = _("no consumers")
 
     def _check_shovels(self, routes: Sequence[Route], views: Mapping[Side, VHostView], now: float) -> None:
         """Report the errors of the shovels, and withdraw those that cannot recover."""
@@ -345,7 +378,7 @@ class VHostBridge:
             self.activity += history.stream_end or 0
             if route.key in copies and not is_copied:
                 left, route.status = None, route.status or _("moving")
-            elif old and (is_drained_by_migration(old) or STAND_IN_ARGUMENT in old.arguments):
+            elif old and (history.release or is_drained_by_migration(old) or STAND_IN_ARGUMENT in old.arguments):
                 left, history.backlog = (
                     old.message_count.value,
                     max(history.backlog, old.message_count.known_part),

@@ -12,6 +12,7 @@ from typing import Any, Final, Literal
 
 from brokers.adapters.interfaces.topology import QueueBehavior
 from brokers.domain.types import Queue
+from brokers.features.moves.delays import may_delay
 
 Side = Literal["old", "new"]
 OPPOSITE: Final[Mapping[Side, Side]] = {"old": "new", "new": "old"}
@@ -22,10 +23,8 @@ POLLER_TIMEOUT_S: Final = 30.0
 """Time for which a ``basic.get`` counts as a consumer."""
 UNUSED_PERIOD_S: Final = 300.0
 """Time without consumers on either side after which the backlog moves to the new side."""
-MAX_EXPIRY_WAIT_S: Final = 600.0
-"""The longest message TTL that a migration waits for. A message that moves starts its TTL again."""
-UNKNOWN_EXPIRY_WAIT_S: Final = 60.0
-"""Time to wait for a queue that dead-letters and was never consumed, whose messages may have their own TTL."""
+MIN_POLLS_WITH_GETS: Final = 4
+"""Polls that must see new calls of ``basic.get`` on a possible delay queue. Fewer may be an operator's peeks."""
 
 
 @dataclass(slots=True)
@@ -35,6 +34,12 @@ class QueueHistory:
     consumed_at: dict[Side, float] = field(default_factory=dict)
     polled_at: dict[Side, float] = field(default_factory=dict)
     gets: dict[Side, int] = field(default_factory=dict)
+    polls_with_gets: int = 0
+    release: list[float] = field(default_factory=list)
+    """See ``track_release``. Empty unless messages wait for their TTL on the old side."""
+    inspected_at: float = 0.0
+    is_timeless: bool = False
+    """True if no message had a TTL at ``inspected_at``."""
     shovel: Side | None = None
     """The side from which the queue's shovel takes messages."""
     stopped_at: float = 0.0
@@ -53,6 +58,12 @@ class QueueHistory:
     def was_used(self) -> bool:
         return bool(self.consumed_at or self.polled_at)
 
+    def is_delay_queue(self, queues: Mapping[Side, Queue]) -> bool:
+        """Return whether the messages of both sides may be waiting for their TTL, and must therefore stay."""
+        if self.was_used or self.is_timeless or "old" not in queues:
+            return False
+        return may_delay(queues["old"]) and not any(queue.counts.get("acked") for queue in queues.values())
+
     def is_settling(self, now: float) -> bool:
         return now < self.stopped_at + SETTLE_PERIOD_S
 
@@ -70,7 +81,9 @@ class QueueHistory:
                 if queue.consumer_count.known_part > (shovel == side):
                     self.consumed_at[side] = now
                 if is_get and gets > self.gets.get(side, 0):
-                    self.polled_at[side] = now
+                    self.polls_with_gets += 1
+                    if self.polls_with_gets >= MIN_POLLS_WITH_GETS or not self.is_delay_queue(queues):
+                        self.polled_at[side] = now
             if gets or side in self.gets:
                 self.gets[side] = gets
 
@@ -94,19 +107,10 @@ def choose_source(
     if not old.messages:
         return None
     if cutover_at is not None:
-        return "old" if now >= cutover_at + expiry_wait_s(history, old) else None
+        return "old"
     # A consumer that restarts must find its backlog where it left it, and in the same order.
     used_at = max(started_at, history.consumed_at.get("old", 0), history.polled_at.get("old", 0))
-    return "old" if now >= used_at + UNUSED_PERIOD_S and not expiry_wait_s(history, old) else None
-
-
-def expiry_wait_s(history: QueueHistory, queue: Queue) -> float:
-    """Return how long the messages of a delay queue stay after the cutover, so that they expire on time."""
-    if queue.dead_letter_exchange is None or history.was_used:
-        return 0.0
-    if queue.message_ttl is None:
-        return 0.0 if queue.was_consumed else UNKNOWN_EXPIRY_WAIT_S
-    return queue.message_ttl / 1000 if queue.message_ttl <= 1000 * MAX_EXPIRY_WAIT_S else 0.0
+    return "old" if now >= used_at + UNUSED_PERIOD_S else None
 
 
 def free_capacity(source: Queue, target: Queue, behavior: QueueBehavior) -> int | None:

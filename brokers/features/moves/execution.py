@@ -14,6 +14,7 @@ from brokers.adapters.interfaces.shovels import Endpoint
 from brokers.adapters.interfaces.topology import Overflow, PolicyRow
 from brokers.domain.errors import NotFound, RequestRejected, TemporarilyUnavailable
 from brokers.domain.types import Queue, count_messages
+from brokers.features.moves import delays
 from brokers.features.moves import shovels as move_shovels
 from brokers.features.moves.inspection import InspectionResult, alteration_risks
 from brokers.features.moves.planning import QueueClients, has_exchange
@@ -38,6 +39,7 @@ from brokers.framework.operations.conservation import (
     record_consumer_presence,
 )
 from brokers.framework.operations.risks import is_accepted, risk_refusal
+from brokers.framework.operations.side_effects import create_router
 from brokers.text import plurals
 from brokers.text.naming import queue_name
 from brokers.text.translatable import gettext as _
@@ -45,6 +47,7 @@ from brokers.text.translatable import join_texts
 
 START_TIMEOUT_S: Final = 5.0
 """Time that one poll spends on starting shovels. The next poll starts the remaining ones."""
+MAX_REPORTED_WAITS: Final = 3
 MAX_REPORTED_QUEUES: Final = 50
 """Queues whose progress is stored with the operation."""
 
@@ -152,6 +155,9 @@ class MoveRun:
         """Queues whose shovel stopped with unacknowledged messages, which the next one transfers again."""
         self._was_connected: set[str] = set()
         self._previously_busy: set[str] = set(cursor.get("busy", ()))
+        self._releases: dict[str, list[float]] = dict(cursor.get("releases", {}))
+        """The result of ``track_release`` for each queue whose messages wait on the source."""
+        self._router = create_router(link.source)
 
     def steps(self) -> Generator[Step, None, dict[str, Any]]:
         """Poll the shovels until the move ends, yielding a checkpoint per poll. Return the final saved state."""
@@ -191,7 +197,11 @@ class MoveRun:
         transfers = self._check_risks(pairs, started)
         sources = [source for source, _destination in pairs if source.name not in self._failed]
         consumers = self._record_baselines(sources, transfers, started)
-        has_started = self._start_shovels(sources, transfers, started)
+        feeders = delays.find_feeders(link.source, link.source_vhost, self._shovels, self._router)
+        waits = self._hold_delayed([*sources, *feeders], transfers)
+        feeders = [queue for queue in feeders if queue.name in waits]
+        unknown += sum(queue.messages or 1 for queue in feeders)
+        has_started = self._start_shovels([item for item in sources if item.name not in waits], transfers, started)
         self._progress.observe(
             left=unknown + len(lagging) + count_messages(sources).known_part,
             # One consumer of each stream is its shovel.
@@ -200,7 +210,7 @@ class MoveRun:
             activity=sum(sum(source.counts.values()) for source in (*sources, *streams)),
             has_shovels=has_started or bool(started - stream_shovels),
         )
-        busy = [source.name for source in sources if source.messages]
+        busy = [source.name for source in sources if source.messages and source.name not in waits]
         if self._progress.should_stop_shovels:
             link.stop_shovels(keep=stream_shovels)  # Only its shovel shows that a stream has a new message.
         queue_clients = QueueClients.for_queues([*sources, *streams], link.source, link.name)
@@ -211,9 +221,32 @@ class MoveRun:
             "limits": dict(self._limits),
             "busy": busy,
             "interrupted": sorted(self._interrupted),
-            "rows": _progress_rows([*sources, *lagging], queue_clients),
+            "releases": self._releases,
+            "rows": _progress_rows([*sources, *feeders, *lagging], queue_clients, waits),
         }
-        return self._progress.step({**self._cursor, **state}, queue_clients, is_connected=is_connected)
+        step = self._progress.step({**self._cursor, **state}, queue_clients, is_connected=is_connected)
+        notes = [join_texts(": ", wait) for wait in list(waits.items())[:MAX_REPORTED_WAITS]]
+        return replace(step, note=join_texts("; ", (step.note, *notes)))
+
+    def _hold_delayed(self, queues: Sequence[Queue], transfers: Mapping[str, Transfer]) -> dict[str, str]:
+        """Return the status of each queue whose messages stay until they expire, and keep the others' copies."""
+        previous, self._releases, waits = self._releases, {}, {}
+        for queue in queues:
+            name, risk = queue.name, delays.delay_risk(queue)
+            is_held = delays.has_delayed_messages(queue) and not is_accepted(risk, self._params)
+            if transfer := transfers.get(name):
+                copy = transfer.destination
+                if transfer.behavior.settings.expires and not copy.consumers:
+                    delays.renew_expiry(self._link.target, copy)
+                has_workers = copy.consumers or copy.counts.get("acked")
+                is_held &= not (has_workers or name in self._limits)
+                is_held = is_held and (name in previous or delays.inspect_delays(self._link.source, queue))
+                if is_held and isinstance(self._params, MoveQueueParameters):  # Its target does not move.
+                    self._fail(name, risk_refusal([risk], self._params))
+            if is_held:
+                self._releases[name] = delays.track_release(previous.get(name, ()), queue, time.time())
+                waits[name] = delays.describe_wait(queue, self._releases[name])
+        return waits
 
     def _fail(self, name: str, reason: str) -> None:
         self._shovels[name].close()
@@ -292,7 +325,7 @@ class MoveRun:
             }
             self._baselines[name] = {
                 **baseline,
-                "backlog": 0 if consumers else baseline["backlog"],
+                "backlog": 0 if consumers or name in self._releases else baseline["backlog"],
                 "destination": record_consumer_presence(baseline["destination"], destination),
             }
         return total
@@ -359,11 +392,13 @@ def _with_minimum_counts(queue: Queue, *, has_shovel: bool) -> Queue:
     return replace(queue, unacked=queue.unacked_count.known_part, bytes=queue.byte_count.known_part)
 
 
-def _progress_rows(sources: Iterable[Queue], queue_clients: QueueClients) -> list[list[object]]:
+def _progress_rows(sources: Iterable[Queue], queue_clients: QueueClients, waits: Mapping[str, str]) -> list[list[object]]:
     """Return the name, the backlog and the clients of the queues that are not idle, the largest first."""
     rows: list[list[object]] = []
     for queue in sorted(sources, key=lambda queue: -queue.message_count.known_part):
         clients = [queue_clients.by_queue[queue.name]] if queue.name in queue_clients.by_queue else []
+        if queue.name in waits:
+            clients.append(waits[queue.name])
         if queue.publish_rate:
             clients.append(_("receiving messages"))
         if queue.message_count.may_be_positive or clients:

@@ -18,6 +18,7 @@ RISK_LABELS: Final[Mapping[RiskType, str]] = {
     "reordering": gettext_noop("I accept that messages can be reordered"),
     "alteration": gettext_noop("I accept that messages can be altered"),
     "duplication": gettext_noop("I accept that messages can be duplicated"),
+    "delay": gettext_noop("I accept that delayed messages can be late"),
 }
 """The labels of the checkboxes in a dialog."""
 
@@ -27,6 +28,7 @@ RISK_TYPES: Final[Mapping[Action, RiskType]] = {
     "reorder": "reordering",
     "alter": "alteration",
     "duplicate": "duplication",
+    "delay": "delay",
 }
 ACTION_LABELS: Final[Mapping[Action, str]] = {
     "read": gettext_noop("Reads %s"), "create": gettext_noop("Creates %s"), "change": gettext_noop("Changes %s"),
@@ -35,6 +37,7 @@ ACTION_LABELS: Final[Mapping[Action, str]] = {
     "reorder": gettext_noop("Can reorder %s"), "duplicate": gettext_noop("Can duplicate %s"),
     "alter": gettext_noop("Alters %s"), "delete": gettext_noop("Deletes %s"), "drop": gettext_noop("Can drop %s"),
     "interrupt": gettext_noop("Interrupts %s"), "restore": gettext_noop("Restores %s"),
+    "delay": gettext_noop("Can delay %s"),
 }  # fmt: skip
 KIND_LABELS: Final[Mapping[Kind, str]] = {
     "message": gettext_noop("messages"), "history": gettext_noop("histories"), "queue": gettext_noop("queues"),

@@ -11,7 +11,7 @@ from brokers.domain.types import Queue
 from brokers.features.migration.direction import (
     POLLER_TIMEOUT_S,
     SETTLE_PERIOD_S,
-    UNKNOWN_EXPIRY_WAIT_S,
+    MIN_POLLS_WITH_GETS,
     UNUSED_PERIOD_S,
     QueueHistory,
     Side,
@@ -44,6 +44,8 @@ class Poller:
             "new": queue(consumers=new, counts={"delivered": delivered}),
         }
         self.history.observe(queues, self.shovel, self.now)
+        if self.history.is_delay_queue(queues):
+            return None
         return choose_source(
             self.history, queues["old"], now=self.now, started_at=START, cutover_at=self.cutover_at
         )
@@ -100,17 +102,22 @@ def test_deliveries_show_a_polling_client_only_without_another_explanation() -> 
     assert poller.poll(old=1, delivered=5) == "new"
 
 
-@pytest.mark.parametrize(("ttl_ms", "wait_s"), [(400_000, 400), (None, UNKNOWN_EXPIRY_WAIT_S)])
-def test_messages_of_a_delay_queue_expire_where_they_are(ttl_ms: int | None, wait_s: float) -> None:
+@pytest.mark.parametrize("ttl_ms", [400_000, 86_400_000, None])
+def test_messages_of_a_delay_queue_stay_until_it_has_consumers(ttl_ms: int | None) -> None:
     poller = Poller(message_ttl=ttl_ms, dead_letter_exchange="")
-    assert poller.poll(after=2 * UNUSED_PERIOD_S) is None
-    poller.cutover_at = poller.now
-    assert poller.poll(after=wait_s - 1) is None
-    assert poller.poll() == "old"
+    poller.cutover_at = START
+    assert poller.poll(after=10**6) is None
+    assert poller.poll(new=1) == "old"
 
 
-def test_a_long_delay_does_not_hold_up_the_end() -> None:
-    poller = Poller(message_ttl=86_400_000, dead_letter_exchange="")
+def test_a_peek_does_not_turn_a_delay_queue_into_a_work_queue() -> None:
+    poller = Poller(dead_letter_exchange="", counts={"delivered": 50})
+    sources = [poller.poll(gets=50 + number) for number in range(MIN_POLLS_WITH_GETS)]
+    assert sources == [*[None] * (MIN_POLLS_WITH_GETS - 1), "new"]
+
+
+def test_a_work_queue_whose_workers_are_down_moves() -> None:
+    poller = Poller(message_ttl=86_400_000, dead_letter_exchange="", counts={"acked": 1})
     poller.cutover_at = START
     assert poller.poll() == "old"
 

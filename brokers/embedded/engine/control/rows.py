@@ -528,6 +528,8 @@ class Queue:
     waiting_for: WaitReason | None = None
     """The reason why the elected leader has been waiting for several seconds. It does not affect ``state``."""
     evidence: Evidence = Evidence()
+    gets: int | None = None
+    """The calls of ``basic.get``, even those that returned no message. None if they are not counted."""
 
     @classmethod
     def from_row(cls, row: Row) -> Self:

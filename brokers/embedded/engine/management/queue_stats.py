@@ -440,6 +440,7 @@ class QueueRows(Component):
             counts=dict(
                 zip(COUNTER_NAMES, counts, strict=False), deduplicated=leader.publishes.duplicate_count
             ),
+            gets=leader.deliveries.get_count,
             dead_letter_reason=stats.dead_letter_reason,
             discarded=discarded,
             consumer_utilisation=None if stats.utilisation is None else round(stats.utilisation, 2),

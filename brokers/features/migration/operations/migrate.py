@@ -16,11 +16,11 @@ from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.shovels import PREFETCH
 from brokers.domain.counts import Count
 from brokers.domain.definition_items import Item, definitions_of, extract_policies, format_items
-from brokers.domain.effects import Effect, side_effect
+from brokers.domain.effects import Effect
 from brokers.domain.errors import NotFound
 from brokers.domain.types import Queue, count_messages
 from brokers.features.migration import direction
-from brokers.features.migration.bridge import Phase, VHostBridge
+from brokers.features.migration.bridge import Phase, VHostBridge, overflow_risk
 from brokers.features.migration.definitions import absent_items, returning_items, warn_of_conflicts
 from brokers.features.migration.links import link_risks, linked_vhosts, transfer_links, warn_of_invalid_pauses
 from brokers.features.migration.mirror import VHostView
@@ -36,6 +36,7 @@ from brokers.features.migration.state import (
 from brokers.features.migration.usage import count_drained_queues, describe_client, list_clients
 from brokers.features.migration.verification import describe_differences, describe_obstacles
 from brokers.features.moves import shovels as move_shovels
+from brokers.features.moves.delays import delay_risks, warn_of_waits
 from brokers.features.moves.execution import MAX_REPORTED_QUEUES, describe_incomplete_copies
 from brokers.features.moves.inspection import InspectionResult, alteration_risks
 from brokers.features.moves.planning import QueueClients
@@ -80,11 +81,6 @@ AnyMigration = TypeVar("AnyMigration", bound=RollBackParameters)
 
 def _format_sorted(names: Iterable[str]) -> str:
     return format_names(sorted(set(names)))
-
-
-def _overflow_risk(queue: Queue) -> Effect:
-    text = _("Messages are moved into %s even if it has reached its length limit.")
-    return side_effect("drop", "max-length", text % queue_name(*queue.key), queue.key)
 
 
 def _read_views(cluster: Cluster, vhosts: Sequence[str]) -> list[VHostView]:
@@ -163,13 +159,14 @@ class Migration(MigrationOperation[AnyMigration], MessageTransfer[AnyMigration])
             for risk in alteration_risks(old, [queue], {queue.name: InspectionResult()}, publishers)
         ]
         risks += link_risks(old, new, vhosts, to_rabbitmq=self.to_rabbitmq)
+        risks += delay_risks((queue for view in views for queue in view.queues.values()), params)
         risks += policy_risks(new, extract_policies(absent))
         # The run waits for room in a full queue. An acceptance that is meant for another loss does not end that.
         if "loss" in params.accept_risks and all(
             risk.action != "drop" for risk in (*risks, *self.side_effects(row, old, params))
         ):
             behaviors = new.topology().behaviors(queues)
-            risks += [_overflow_risk(queue) for queue in queues if behaviors[queue.key].is_bounded]
+            risks += [overflow_risk(queue) for queue in queues if behaviors[queue.key].is_bounded]
         effects = [
             *(Effect("move", "vhost", vhost, vhost) for vhost in vhosts),
             Effect("move", "message", count=count_messages(queues)),
@@ -177,7 +174,7 @@ class Migration(MigrationOperation[AnyMigration], MessageTransfer[AnyMigration])
         ]
         return Plan(
             tuple(line % values for line in lines),
-            (*warnings, *self._warnings(views, clients)),
+            (*warnings, *warn_of_waits(queues, params), *self._warnings(views, clients)),
             {"vhosts": params.vhosts},
             params,
             effects=effects,
@@ -198,13 +195,6 @@ class Migration(MigrationOperation[AnyMigration], MessageTransfer[AnyMigration])
             _(
                 "These queues have an active consumer on each side, unless their consumers switch together: %s."
             ): [queue.name for queue in queues if queue.arguments.get("x-single-active-consumer")],
-            _("The messages of these delay queues start their TTL again, and are therefore late: %s."): [
-                queue.name
-                for queue in queues
-                if queue.message_count.may_be_positive
-                and queue.is_delay_queue
-                and not direction.expiry_wait_s(direction.QueueHistory(), queue)
-            ],
             _("Streams are not copied back. Messages that were published here stay here: %s.")
             if self.to_rabbitmq
             else _(
@@ -262,7 +252,7 @@ class Migration(MigrationOperation[AnyMigration], MessageTransfer[AnyMigration])
                 }
                 for bridge in bridges:
                     bridge.poll(
-                        queues, phase, may_overflow=lambda queue: is_accepted(_overflow_risk(queue), params)
+                        queues, phase, is_accepted=lambda risk: is_accepted(risk, params)
                     )
                 progress.observe(
                     left=sum(bridge.remaining for bridge in bridges),

@@ -29,6 +29,7 @@ from brokers.domain.definition_items import (
 from brokers.domain.effects import Effect, side_effect
 from brokers.domain.errors import NotFound, RequestRejected
 from brokers.domain.types import Queue, count_bytes, count_messages
+from brokers.features.moves.delays import delay_risks, find_feeders, warn_of_waits
 from brokers.features.moves.execution import (
     MoveRun,
     count_moved_messages,
@@ -78,7 +79,7 @@ from brokers.framework.operations.base import (
 )
 from brokers.framework.operations.cluster_checks import format_names
 from brokers.framework.operations.conservation import CountComparison, MessageTransfer, Transfer
-from brokers.framework.operations.side_effects import import_risks
+from brokers.framework.operations.side_effects import create_router, import_risks
 from brokers.framework.permissions.authorization import CLUSTER, SELECTED_QUEUES, Access, Resource
 from brokers.text import plurals
 from brokers.text.naming import queue_name
@@ -159,6 +160,13 @@ def _with_inspection(
         *moved,
         *alteration_risks(link.source, queues, contents, lossy_publishers(link)),
     ]
+    awaited = find_feeders(link.source, link.source_vhost, contents, create_router(link.source))
+    if not isinstance(plan.params, MoveQueueParameters):
+        awaited += queues
+    elif not any(copy.was_consumed for copy in find_queues(link.target, link.target_vhost, list(contents))):
+        # The queue would release its messages into one that does not move.
+        effects += delay_risks(queues, plan.params, contents)
+    effects += delay_risks(awaited, plan.params)
     if row.kind == models.Cluster.Kind.RABBITMQ:
         lines.append(
             _(
@@ -176,7 +184,7 @@ def _with_inspection(
     return replace(
         plan,
         lines=(*plan.lines, *lines),
-        warnings=(*plan.warnings, *stream_warnings(queues)),
+        warnings=(*plan.warnings, *stream_warnings(queues), *warn_of_waits(awaited, plan.params)),
         params=plan.params.replace(contents=contents),
         effects=effects,
     )

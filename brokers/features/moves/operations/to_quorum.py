@@ -32,6 +32,7 @@ from brokers.domain.effects import Effect, side_effect
 from brokers.domain.errors import ClusterError, NotFound, RequestRejected, TemporarilyUnavailable
 from brokers.domain.types import Queue, QueueKey, count_messages
 from brokers.features.moves import planning
+from brokers.features.moves.delays import delay_risks, has_delayed_messages
 from brokers.features.moves.inspection import (
     InspectedParameters,
     InspectionResult,
@@ -244,6 +245,8 @@ class ConvertToQuorum(MessageTransfer[ConvertToQuorumParameters]):
             *(Effect("change", "queue", vhost, name) for _vhost, name in basis["queues"]),
             *disconnection_effects(known.values()),
             *risks,
+            *delay_risks(moving, params, contents),
+            *_release_risks(cluster, moving),
         ]
         return Plan(tuple(lines), tuple(warnings), basis, planned, effects=effects)
 
@@ -616,6 +619,16 @@ def _alteration_risks(
             yield side_effect("alter", "user_id", text % queue_name(*queue.key), queue.key)
 
 
+def _release_risks(cluster: Cluster, queues: Sequence[Queue]) -> Iterator[Effect]:
+    """Yield a risk for each delay queue that addresses one of ``queues`` by name, which is briefly unroutable."""
+    routes = {(queue.vhost, "", queue.name) for queue in queues if queue.type == "classic"}
+    text = _("Messages that %s dead-letters directly to the queue while it is being recreated will be lost.")
+    for queue in cluster.snapshot().queues:
+        is_feeder = (queue.vhost, queue.dead_letter_exchange, queue.dead_letter_key) in routes
+        if is_feeder and has_delayed_messages(cluster.recount(queue)):
+            yield side_effect("drop", "recreation", text % queue.name, queue.key)
+
+
 def _convert(
     cluster: Cluster,
     client: AmqpClient,
@@ -626,6 +639,12 @@ def _convert(
 ) -> Iterator[str]:
     """Convert the queues while clients are locked out. Yields progress notes and updates ``cursor``."""
     vhost, is_local = queue_keys(params)[0][0], cluster.shovels().supports_local()
+    # After the disconnection, a work queue can look like a delay queue.
+    unused = {
+        item.name
+        for item in conversions
+        if (queue := item.find(item.name)) and queue.type == "classic" and not client.count(item.name)[1]
+    }
     for phase in (_wait_until_listed(cluster, vhost), _disconnect_clients(cluster, vhost)):
         for _poll in _with_keepalive(client, phase):
             yield _("disconnecting clients")
@@ -649,6 +668,8 @@ def _convert(
     _refuse_unconvertible(cluster, contents)
     transfers = _transfers(cluster, queues, contents)
     risks = [risk for transfer in transfers for risk in preflight(transfer)]
+    risks += delay_risks([queue for queue in queues if queue.name in unused], params, contents)
+    risks += _release_risks(cluster, queues)
     if reason := risk_refusal([*risks, *_alteration_risks(cluster, queues, contents)], params):
         raise PreconditionFailed(join_texts(" ", filter(None, (unconvertible_notice(contents), reason))))
     sources = cluster.topology().behaviors(queues)

@@ -81,6 +81,7 @@ class Deliveries:
 
         While the gate restricts deliveries, the two alternate, so that neither starves.
         """
+        self.get_count = 0
         self.delivered = 0
         """The number of deliveries by this leader, including redeliveries."""
         self.redelivered = 0
@@ -96,6 +97,7 @@ class Deliveries:
         self.is_lowering_watermark = False
 
     def on_get(self, node: int, message: m.Get) -> None:
+        self.get_count += 1
         self._limits.mark_used()
         self._requests.prepare_for(node, message)
         self._attachments.release_lost_get((node, message.consumer))
