@@ -6,6 +6,7 @@ They stay on the source, and move after it has dead-lettered them. An operation 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from datetime import UTC, datetime
 from math import ceil
 
@@ -39,7 +40,8 @@ def inspect_delays(cluster: Cluster, queue: Queue) -> bool:
     """Return ``may_delay``, after reading the messages if only they can have a TTL. Raises ``ClusterError``."""
     if queue.message_ttl is not None:
         return may_delay(queue)
-    contents = inspect_queues(cluster, [queue])[queue.name]
+    # The statistics can still show the unacked messages of an earlier inspection.
+    contents = inspect_queues(cluster, [replace(queue, unacked=0)])[queue.name]
     return may_delay(queue, contents if contents.inspected else None)
 
 

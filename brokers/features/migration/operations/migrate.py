@@ -39,7 +39,7 @@ from brokers.features.moves import shovels as move_shovels
 from brokers.features.moves.delays import delay_risks, warn_of_waits
 from brokers.features.moves.execution import MAX_REPORTED_QUEUES, describe_incomplete_copies
 from brokers.features.moves.inspection import InspectionResult, alteration_risks
-from brokers.features.moves.planning import QueueClients
+from brokers.features.moves.planning import QueueClients, describe_retries
 from brokers.features.moves.shovels import MoveProgress, conflicting_move
 from brokers.framework.operations import worker
 from brokers.framework.operations.base import Job, Plan, Step, refuse_if
@@ -174,6 +174,7 @@ class Migration(MigrationOperation[AnyMigration], MessageTransfer[AnyMigration])
         ]
         return Plan(
             tuple(line % values for line in lines),
+            (*(line % values for line in lines), *describe_retries(keeps_exchanges=False)),
             (*warnings, *warn_of_waits(queues, params), *self._warnings(views, clients)),
             {"vhosts": params.vhosts},
             params,
