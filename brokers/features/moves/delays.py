@@ -11,7 +11,8 @@ from datetime import UTC, datetime
 from math import ceil
 
 from brokers.adapters.interfaces.cluster import Cluster
-from brokers.adapters.interfaces.topology import RESERVED_PREFIX
+from brokers.adapters.interfaces.topology import DELAYED_EXCHANGE_TYPE, RESERVED_PREFIX
+from brokers.adapters.listing import ALL, all_rows
 from brokers.domain.effects import Effect, side_effect
 from brokers.domain.types import Queue
 from brokers.features.moves.inspection import InspectionResult, inspect_queues
@@ -59,6 +60,17 @@ def find_feeders(cluster: Cluster, vhost: str, names: Iterable[str], router: Rou
         feeders += level
         reached.update(queue.name for queue in level)
     return cluster.recount_all(feeders)
+
+
+def find_delaying_exchanges(cluster: Cluster, vhost: str, names: Iterable[str], router: Router) -> list[str]:
+    """Return the delayed exchanges that may hold messages for the queues ``names``."""
+    return [
+        row.name
+        for row in all_rows(cluster.topology().exchanges, replace(ALL, vhost=vhost))
+        if row.type == DELAYED_EXCHANGE_TYPE
+        and set(names).intersection(router(vhost, row.name, None))
+        and cluster.messages().delayed_summary((vhost, row.name)).messages != 0
+    ]
 
 
 def track_release(previous: Sequence[float], queue: Queue, now: float) -> list[float]:

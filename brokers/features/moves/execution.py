@@ -201,6 +201,12 @@ class MoveRun:
         waits = self._hold_delayed([*sources, *feeders], transfers)
         feeders = [queue for queue in feeders if queue.name in waits]
         unknown += sum(queue.messages or 1 for queue in feeders)
+        exchanges = (
+            []
+            if "delay" in self._params.accept_risks
+            else delays.find_delaying_exchanges(link.source, link.source_vhost, self._shovels, self._router)
+        )
+        unknown += len(exchanges)
         has_started = self._start_shovels([item for item in sources if item.name not in waits], transfers, started)
         self._progress.observe(
             left=unknown + len(lagging) + count_messages(sources).known_part,
@@ -226,6 +232,7 @@ class MoveRun:
         }
         step = self._progress.step({**self._cursor, **state}, queue_clients, is_connected=is_connected)
         notes = [join_texts(": ", wait) for wait in list(waits.items())[:MAX_REPORTED_WAITS]]
+        notes += [join_texts(": ", (name, _("waiting in the delayed exchange"))) for name in exchanges]
         return replace(step, note=join_texts("; ", (step.note, *notes)))
 
     def _hold_delayed(self, queues: Sequence[Queue], transfers: Mapping[str, Transfer]) -> dict[str, str]:

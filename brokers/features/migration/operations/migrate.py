@@ -173,7 +173,6 @@ class Migration(MigrationOperation[AnyMigration], MessageTransfer[AnyMigration])
             *risks,
         ]
         return Plan(
-            tuple(line % values for line in lines),
             (*(line % values for line in lines), *describe_retries(keeps_exchanges=False)),
             (*warnings, *warn_of_waits(queues, params), *self._warnings(views, clients)),
             {"vhosts": params.vhosts},
