@@ -224,7 +224,11 @@ def test_messages_regain_their_exchange_after_a_move_back(endpoints: tuple[Endpo
     assert run_until_finished(start_move(rabbit, embedded)).state == "done"
     assert read_routes(embedded) == [("shop", "order.0", set()), ("", "orders", set())]
     for endpoint in endpoints:  # A consumer can still publish a retry to the exchange that it was given.
-        retry = endpoint.row.adapter().messages().publish("/", MOVE_PREFIX + operation.params["move"], "order.0", b"")
+        retry = (
+            endpoint.row.adapter()
+            .messages()
+            .publish("/", MOVE_PREFIX + operation.params["move"], "order.0", b"")
+        )
         assert retry.queues == ("orders",)
 
 

@@ -117,7 +117,10 @@ class QueueCounts:
             for row in self._api.get("queues", vhost, **_TOTALS_QUERY)
         }
         with self.batch():
-            return {queue.key: self._check_leader(_with_totals(queue, rows.get(queue.key, {}))) for queue in queues}
+            return {
+                queue.key: self._check_leader(_with_totals(queue, rows.get(queue.key, {})))
+                for queue in queues
+            }
 
     def _check_leader(self, queue: Queue) -> Queue:
         """Keep a quorum queue's totals only if its leader answers. Those of a stalled leader stay unchanged."""

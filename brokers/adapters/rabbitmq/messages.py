@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import base64
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from typing import Any, ClassVar, Final
 
 from brokers.adapters.amqp.amqp10 import UnconvertibleMessage, describe_unconvertible
@@ -25,7 +26,6 @@ from brokers.adapters.rabbitmq.browse import check_browsable
 from brokers.adapters.rabbitmq.management import HandlerCrashed, Management, expect_rabbitmq_response
 from brokers.adapters.rabbitmq.topology import RabbitMQTopology
 from brokers.domain.content import SourceKey
-from contextlib import suppress
 from brokers.domain.counts import Count
 from brokers.domain.errors import ClusterUnavailable, NotFound, RequestRejected
 from brokers.domain.types import QueueKey

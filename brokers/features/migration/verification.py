@@ -14,8 +14,8 @@ from brokers.features.migration.links import describe_link_problems, name_side, 
 from brokers.features.migration.mirror import read_exchanges
 from brokers.features.migration.state import MigrationState
 from brokers.features.migration.usage import count_drained_queues, describe_client, list_clients
-from brokers.framework.operations.cluster_checks import format_if_any, format_names
 from brokers.features.moves.planning import compressed_batch_risks, describe_blocked_messages
+from brokers.framework.operations.cluster_checks import format_if_any, format_names
 from brokers.text.naming import queue_name
 from brokers.text.translatable import gettext as _
 
@@ -49,7 +49,9 @@ def describe_obstacles(
 def describe_unreadable_nodes(rabbitmq: Cluster, vhosts: Sequence[str]) -> Iterator[str]:
     """Yield a sentence for the nodes that may have messages or bindings which the other nodes do not report."""
     yield from format_if_any(
-        _("These RabbitMQ nodes are down, and may hold messages or bindings: %s. Start or remove them first."),
+        _(
+            "These RabbitMQ nodes are down, and may hold messages or bindings: %s. Start or remove them first."
+        ),
         (node.name for node in rabbitmq.status().nodes if not node.running),
     )
     yield from {

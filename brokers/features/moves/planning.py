@@ -325,10 +325,13 @@ def describe_retries(*, keeps_exchanges: bool) -> Iterator[str]:
         "and later can restart its counts. A failing message then gets more retries."
     )
     if not keeps_exchanges:
-        yield _(
-            "Transferred messages can name an exchange %s..., which routes retries to their queue and is deleted "
-            "with it. Applications that publish retries to a message's exchange need write permission for it."
-        ) % MOVE_PREFIX
+        yield (
+            _(
+                "Transferred messages can name an exchange %s..., which routes retries to their queue and is deleted "
+                "with it. Applications that publish retries to a message's exchange need write permission for it."
+            )
+            % MOVE_PREFIX
+        )
 
 
 def planned_queue(vhost: str, name: str, arguments: Arguments, *, is_durable: bool = True) -> Queue:

@@ -52,7 +52,9 @@ RabbitMQ makes two attempts at a time, so a third of that limit is used when the
 _PASSWORD_SALT: Final = "brokers.operations.move_way"  # noqa: S105  a salt, which resumed moves depend on
 """Not a module path. Changing it changes the password of the temporary user of every move in progress."""
 QUEUE_TYPES: Final = ("quorum", "classic")
-HELD_STATUS: Final = gettext_noop("waiting for a delayed retry, or for a dead-letter target that is missing or full")
+HELD_STATUS: Final = gettext_noop(
+    "waiting for a delayed retry, or for a dead-letter target that is missing or full"
+)
 DESTINATION_DELETED_MESSAGE: Final = gettext_noop(
     "The destination queue was deleted. The remaining messages stay in the source queue."
 )
@@ -315,11 +317,13 @@ class MoveProgress:
         self.should_stop_shovels = False
         self._remaining, self._is_used = 0, False
 
-    def observe(self, *, left: int, consumers: int, activity: int, has_shovels: bool, blocked: int = 0) -> None:
+    def observe(
+        self, *, left: int, consumers: int, activity: int, has_shovels: bool, blocked: int = 0
+    ) -> None:
         """Update ``should_stop_shovels`` and ``is_finished`` from one poll of the source queues.
 
         ``activity`` is any number that changes when messages pass through them. ``blocked`` is the part of
-        ``left`` that no shovel can take. The verification reports it.
+        ``left`` in queues that no shovel can empty. The verification reports it.
         """
         now = time.time()
         if not 0 < left == blocked or activity != self._activity:

@@ -74,7 +74,11 @@ class Command(BaseCommand):
             "--amqp", metavar="URL", help="RabbitMQ's AMQP URL, if it has another host or port"
         )
         parser.add_argument(
-            "--node", action="append", default=[], metavar="URL", help="management URL of another node, without a user"
+            "--node",
+            action="append",
+            default=[],
+            metavar="URL",
+            help="management URL of another node, without a user",
         )
         parser.add_argument("--ignore-blockers", action="store_true", help="prepare despite blockers")
         parser.add_argument(

@@ -481,7 +481,10 @@ def test_the_finish_checks_delayed_exchanges_and_static_shovels(registered: Clus
 
 @pytest.mark.parametrize(
     ("counts", "reason"),
-    [({"messages": 50, "ready": 0, "unacked": 0}, "neither ready nor unacked"), ({"messages": None}, "did not confirm")],
+    [
+        ({"messages": 50, "ready": 0, "unacked": 0}, "neither ready nor unacked"),
+        ({"messages": None}, "did not confirm"),
+    ],
 )
 def test_the_finish_explains_blocked_messages(
     registered: Cluster, row: Cluster, rabbit: Side, counts: dict[str, Any], reason: str

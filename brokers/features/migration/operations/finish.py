@@ -107,10 +107,7 @@ class FinishMigration(MigrationOperation[FinishParameters]):
         refuse_if(join_texts(" ", _describe_obstacles(cluster)))
         lines = (*comparison.lines(), _("After this step, the migration cannot be rolled back."))
         params = params.replace(rabbitmq=row.slug)
-        risks = [
-            side_effect("drop", "leftovers", text)
-            for text in comparison.describe_leftovers()
-        ]
+        risks = [side_effect("drop", "leftovers", text) for text in comparison.describe_leftovers()]
         risks += _stream_risks(cluster, params)
         effects = [Effect("interrupt", "site", name=row.slug), *risks]
         return Plan(lines, tuple(comparison.warnings()), params=params, effects=effects)

@@ -40,7 +40,11 @@ def test_unreachable_amqp_port_is_tried_once() -> None:
 
 def test_totals_are_confirmed_only_by_a_queue_that_answers() -> None:
     empty = {"state": "running", "messages": 0, "messages_ready": 0, "messages_unacknowledged": 0}
-    rows = [empty | {"name": "empty"}, empty | {"name": "held", "messages": 50}, empty | {"name": "down", "state": "down"}]
+    rows = [
+        empty | {"name": "empty"},
+        empty | {"name": "held", "messages": 50},
+        empty | {"name": "down", "state": "down"},
+    ]
     api = FakeManagementApi({"queues/%2F": rows, "queues/%2F/held": rows[1]}).management
     client = Mock(closed=False, count=Mock(return_value=(0, 0)), measure_round_trip=lambda: float("inf"))
     counts = QueueCounts(api, Mock(return_value=client))
@@ -52,7 +56,9 @@ def test_totals_are_confirmed_only_by_a_queue_that_answers() -> None:
 
 
 def test_delayed_messages_are_unknown_unless_every_node_is_asked() -> None:
-    api = FakeManagementApi({"nodes": [{"name": "a"}], "overview": {"node": "a"}, "exchanges/%2F/x": {"messages_delayed": 0}})
+    api = FakeManagementApi(
+        {"nodes": [{"name": "a"}], "overview": {"node": "a"}, "exchanges/%2F/x": {"messages_delayed": 0}}
+    )
     messages = RabbitMQMessages(api.management)
     assert messages.delayed_summary(("/", "x")).messages == 0
     api.answers["nodes"].append({"name": "b"})
