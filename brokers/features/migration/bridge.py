@@ -162,11 +162,11 @@ class VHostBridge:
         for route in routes:
             if not self._hold_delayed(route, phase, is_accepted) and len(route.queues) == len(OPPOSITE):
                 self._choose_source(route, phase)
-                # Clients that keep a queue from expiring do so on one side only.
-                if any(queue.messages for queue in route.queues.values()):
-                    for end, queue in route.queues.items():
-                        if not queue.consumers and views[end].behaviors[queue.name].settings.expires:
-                            renew_expiry(self.clusters[end], queue)
+            # Clients that keep a queue from expiring do so on one side only.
+            if any(queue.messages for queue in route.queues.values()):
+                for end, queue in route.queues.items():
+                    if is_drained_by_migration(queue) and STAND_IN_ARGUMENT not in queue.arguments:
+                        renew_expiry(self.clusters[end], queue, views[end].behaviors[queue.name])
             if side := route.source:
                 source, target = route.queues[side], route.queues[OPPOSITE[side]]
                 behavior = views[OPPOSITE[side]].behaviors[target.name]

@@ -11,7 +11,7 @@ from datetime import UTC, datetime
 from math import ceil
 
 from brokers.adapters.interfaces.cluster import Cluster
-from brokers.adapters.interfaces.topology import DELAYED_EXCHANGE_TYPE, RESERVED_PREFIX
+from brokers.adapters.interfaces.topology import DELAYED_EXCHANGE_TYPE, QueueBehavior
 from brokers.adapters.listing import ALL, all_rows
 from brokers.domain.effects import Effect, side_effect
 from brokers.domain.types import Queue
@@ -88,7 +88,7 @@ def describe_wait(queue: Queue, release: Sequence[float]) -> str:
     return text % f"{datetime.fromtimestamp(release[1], UTC):%Y-%m-%d %H:%M} UTC"
 
 
-def warn_of_waits(queues: Iterable[Queue], params: Parameters) -> Iterator[str]:
+def warn_of_waits(queues: Sequence[Queue], params: Parameters) -> Iterator[str]:
     text = _(
         "Messages with a TTL keep their due time, so the operation waits until these queues have released them: "
         "%s. A work queue moves when you start its consumers on the other side. To skip the wait, pass "
@@ -99,7 +99,10 @@ def warn_of_waits(queues: Iterable[Queue], params: Parameters) -> Iterator[str]:
         for queue in queues
         if has_delayed_messages(queue) and "delay" not in params.accept_risks
     )
-    return format_if_any(text, names)
+    yield from format_if_any(text, names)
+    text = _("Clients have consumed from these queues, so their messages move, and any TTL starts again: %s.")
+    idle = (item for item in queues if item.messages and not item.consumers and item.counts.get("acked"))
+    yield from format_if_any(text, (item.name for item in idle if item.dead_letter_exchange is not None))
 
 
 def delay_risk(queue: Queue) -> Effect:
@@ -120,11 +123,13 @@ def delay_risks(
             yield delay_risk(queue)
 
 
-def renew_expiry(cluster: Cluster, queue: Queue) -> None:
+def renew_expiry(cluster: Cluster, queue: Queue, behavior: QueueBehavior) -> None:
     """Restart the ``x-expires`` period of a destination, which publishing does not. Raises ``ClusterError``."""
+    if behavior.settings.expires is None or queue.consumers or not queue.message_count.is_known:
+        return
     if queue.group is None:
         cluster.recount(queue)  # On RabbitMQ, this is a passive declare.
-    elif queue.led and queue.messages is not None and not (queue.exclusive or queue.name.startswith(RESERVED_PREFIX)):
+    else:
         cluster.topology().declare_queue(
             *queue.key, durable=queue.durable, auto_delete=queue.auto_delete, arguments=queue.arguments
         )

@@ -243,8 +243,7 @@ class MoveRun:
             is_held = delays.has_delayed_messages(queue) and not is_accepted(risk, self._params)
             if transfer := transfers.get(name):
                 copy = transfer.destination
-                if transfer.behavior.settings.expires and not copy.consumers:
-                    delays.renew_expiry(self._link.target, copy)
+                delays.renew_expiry(self._link.target, copy, transfer.behavior)
                 has_workers = copy.consumers or copy.counts.get("acked")
                 is_held &= not (has_workers or name in self._limits)
                 is_held = is_held and (name in previous or delays.inspect_delays(self._link.source, queue))
