@@ -396,7 +396,7 @@ class VHostBridge:
             elif old and (
                 history.release or is_drained_by_migration(old) or STAND_IN_ARGUMENT in old.arguments
             ):
-                # Without statistics, only the verification counts the unacked messages, after the shovel has stopped.
+                # Without statistics, only the verification counts the unacked messages.
                 left = old.messages if old.state == "running" else None
                 history.backlog = max(history.backlog, old.message_count.known_part)
                 if (left is None or old.held_count.value) and not history.failure:

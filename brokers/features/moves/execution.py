@@ -210,6 +210,7 @@ class MoveRun:
         has_started = self._start_shovels(
             [item for item in sources if item.name not in waits], transfers, started
         )
+        blocked = count_messages(source for source in sources if source.held_count.value)
         self._progress.observe(
             left=unknown + len(lagging) + count_messages(sources).known_part,
             # One consumer of each stream is its shovel.
@@ -217,9 +218,7 @@ class MoveRun:
             # The shovel's deliveries are counted whichever protocol or feature brought the messages.
             activity=sum(sum(source.counts.values()) for source in (*sources, *streams)),
             has_shovels=has_started or bool(started - stream_shovels),
-            blocked=0
-            if consumers
-            else count_messages(item for item in sources if item.held_count.value).known_part,
+            blocked=0 if consumers else blocked.known_part,
         )
         busy = [source.name for source in sources if source.messages and source.name not in waits]
         if self._progress.should_stop_shovels:

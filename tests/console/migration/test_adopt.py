@@ -507,7 +507,7 @@ def test_a_run_ends_if_only_blocked_messages_remain(monkeypatch: pytest.MonkeyPa
 
 
 def test_a_node_that_is_down_prevents_the_migration_and_the_finish(registered: Cluster, rabbit: Side) -> None:
-    rabbit.nodes[2] = node(2, running=False)
+    rabbit.nodes[2] = node(2, state="down")
     assert "nodes are down" in plan_migration(registered).refusal
     record(registered, MIGRATE)
     with pytest.raises(CommandError, match="nodes are down"):

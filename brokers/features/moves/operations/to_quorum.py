@@ -358,7 +358,7 @@ class QueueConversion:
     """Converts one classic queue to a quorum queue.
 
     It uses a temporary quorum queue with the new queue's settings, from whose existence progress is derived. An
-    exchange preserves the routing keys. It stays bound to the queue, because the messages name it for their retries.
+    exchange preserves the routing keys. It stays bound to the queue, because retries are published to it.
     """
 
     def __init__(self, cluster: Cluster, vhost: str, name: str) -> None:
@@ -611,8 +611,8 @@ def _transfers(
             raise PreconditionFailed(text % {"queue": queue.name, "limit": limit})
         if transfer.behavior.settings.delivery_limit == 0:
             text = _(
-                "%s would have a delivery limit of 0, so any interruption would drop messages. Set that limit after "
-                "the conversion."
+                "%s would have a delivery limit of 0, so any interruption would drop messages. Set that limit "
+                "after the conversion."
             )
             raise PreconditionFailed(text % queue.name)
         transfers.append(transfer)
