@@ -185,7 +185,8 @@ def trial(node: Cluster, db: None, settings: Any, request: pytest.FixtureRequest
 
 
 @pytest.mark.parametrize(
-    "seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.extended) for seed in range(2, 20))]
+    "seed",
+    [pytest.param(seed, marks=() if seed in (0, 1, 10) else pytest.mark.extended) for seed in range(20)],
 )
 @pytest.mark.parametrize(("action", "history"), ACTIONS)
 def test_an_action_affects_the_listed_messages(trial: Trial, action: str, history: bool, seed: int) -> None:

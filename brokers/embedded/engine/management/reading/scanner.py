@@ -293,8 +293,10 @@ class Scanner:
         return _Window(first, end, mask, untraced, content)
 
     def _find_exceptions(self, first: int, end: int) -> Iterator[Run]:
-        """Yield the queued messages that are excluded if ready ones are selected, and otherwise the included."""
+        """Yield the messages that are excluded if ready ones are selected, and otherwise the included."""
         outcomes, leader, dying = self._selection.outcomes, self._replica.leader, self._replica.state.dying
+        if self._selection.history and "ready" in outcomes:
+            yield from self._replica.state.settled.runs(first, end)
         if ("unacked" in outcomes) != ("ready" in outcomes):
             if leader is not None:
                 yield from leader.dispatcher.held.runs(first, end)
@@ -314,7 +316,10 @@ class Scanner:
         settled = masks.subtract(masks.to_mask(self._stored_runs(first, end), first, end), mask)
         if selection.outcomes:
             apply = masks.subtract if "ready" in selection.outcomes else masks.intersect
-            mask = apply(mask, masks.to_mask(self._find_exceptions(first, end), first, end))
+            if selection.history and snapshot is not None:
+                mask = masks.unite(mask, settled)  # A message stays in the history when its state changes.
+            else:
+                mask = apply(mask, masks.to_mask(self._find_exceptions(first, end), first, end))
             if snapshot is not None:
                 mask = apply(mask, masks.to_mask(snapshot.exceptions.runs(first, end), first, end))
         if not self._needs_traces:
