@@ -327,8 +327,9 @@ def describe_retries(*, keeps_exchanges: bool) -> Iterator[str]:
     if not keeps_exchanges:
         yield (
             _(
-                "Transferred messages can name an exchange %s..., which routes retries to their queue and is deleted "
-                "with it. Applications that publish retries to a message's exchange need write permission for it."
+                "Transferred messages can name an exchange %s..., which routes retries to their queue and is "
+                "deleted with it. Applications that publish retries to a message's exchange need write "
+                "permission for it."
             )
             % MOVE_PREFIX
         )
