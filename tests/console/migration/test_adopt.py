@@ -152,7 +152,7 @@ def poll(old: Cluster, new: Cluster, times: int = 1) -> bridge.VHostBridge:
     vhost_bridge = bridge.VHostBridge(old, new, "/")
     for _ in range(times):
         queues = {side: cluster.snapshot().queues for side, cluster in vhost_bridge.clusters.items()}
-        vhost_bridge.poll(queues, bridge.Phase(1000, 1000, None, False), may_overflow=lambda queue: False)
+        vhost_bridge.poll(queues, bridge.Phase(1000, 1000, None, False), is_accepted=lambda risk: False)
     return vhost_bridge
 
 
