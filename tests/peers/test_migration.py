@@ -348,7 +348,7 @@ def test_publishers_switch_first(site: Site) -> None:
     assert {exchange for exchange, _body in site.take(new, "parked")} == {"shop"}
     assert len(site.take(new, "audit", **{"x-stream-offset": "first"})) == BACKLOG
     site.old.administration().delete_vhost("partner")
-    site.adopt("--finish")
+    site.adopt("--finish", "--accept-risk=loss")  # The stream could have compressed batches.
 
 
 def test_the_finish_notices_a_late_message_in_a_stream(site: Site) -> None:
@@ -360,7 +360,8 @@ def test_the_finish_notices_a_late_message_in_a_stream(site: Site) -> None:
             channel.basic_publish("", "audit", body)
     assert site.adopt("--finish", until_output="stream audit may have messages", may_fail=True).wait()
     site.adopt("--vhost=/")
-    site.adopt("--finish")
+    assert site.adopt("--finish", until_output="CommandError: Compressed batches", may_fail=True).wait()
+    site.adopt("--finish", "--accept-risk=loss")
     bodies = [body for _exchange, body in site.take(site.new_port, "audit", **{"x-stream-offset": "first"})]
     assert bodies[BACKLOG:] == [b"new", b"late"]
 

@@ -118,9 +118,11 @@ def _either_shovel(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPat
             monkeypatch.setattr(RabbitMQShovels, method, Mock(side_effect=RequestRejected("no plugin")))
 
 
-def start_move(source: Endpoint, target: Endpoint) -> Operation:
+def start_move(source: Endpoint, target: Endpoint, **options: object) -> Operation:
     params = {"vhost": "/", "name": "orders", "to_cluster": target.row.slug, "to_vhost": "/"}
-    operation = runner.plan_and_confirm(MoveQueue(), source.row, {**params, **source.accepted_risks})
+    operation = runner.plan_and_confirm(
+        MoveQueue(), source.row, {**params, **source.accepted_risks, **options}
+    )
     worker.run_slice(operation.pk, 0)  # run until the first poll
     return operation
 
@@ -242,7 +244,8 @@ def test_a_second_move_continues_the_copy_of_a_stream(endpoints: tuple[Endpoint,
         channel.queue_bind("orders", "shop", "order.#")
     for numbers in (range(COUNT), range(COUNT, COUNT + 5)):
         rabbit.publish(numbers)
-        operation = run_until_finished(start_move(rabbit, embedded))
+        # The stream could have compressed batches.
+        operation = run_until_finished(start_move(rabbit, embedded, accept_risks=["alteration", "loss"]))
         assert operation.state == "done", operation.error
         assert [embedded.leftovers(), rabbit.leftovers()] == [[], []]
     with pika.BlockingConnection(pika.ConnectionParameters("127.0.0.1", embedded.port)) as connection:
