@@ -27,6 +27,7 @@ from brokers.embedded.engine.control.rabbitmq_sessions import match_session as m
 from brokers.embedded.engine.core.links.uri import PASSWORD_MASK
 from brokers.embedded.engine.core.links.uri import mask_definitions as mask_definitions
 from brokers.embedded.engine.core.links.uri import mask_passwords as mask_passwords
+from brokers.embedded.engine.core.links.uri import mask_value as mask_value
 from brokers.embedded.engine.core.metadata.parameters import UPSTREAM_SET as UPSTREAM_SET
 from brokers.embedded.engine.core.mqtt.topics import is_session_queue as is_session_queue
 from brokers.text.translatable import gettext as _

@@ -13,7 +13,7 @@ from brokers.domain.counts import UNKNOWN, Count
 HarmlessAction = Literal[
     "read", "pause", "resume", "create", "change", "move", "republish", "reorder", "duplicate"
 ]
-Action = Literal[HarmlessAction, "alter", "delete", "drop", "interrupt", "restore"]
+Action = Literal[HarmlessAction, "alter", "delete", "drop", "interrupt", "restore", "grant"]
 ReplicatedKind = Literal[
     "message", "history", "queue", "exchange", "binding", "policy", "link", "vhost", "user", "permission", "session"
 ]  # fmt: skip
@@ -51,6 +51,8 @@ class Effect:
     """The setting or condition behind a side effect. An effect with a cause is a risk that the user must accept."""
     text: str = ""
     """For a side effect, a sentence that names the queue, the cause and the remedy."""
+    digest: str = ""
+    """Identifies the object's definition, if the acceptance of the risk must not apply to another one."""
 
     @property
     def authority(self) -> Authority:

@@ -312,6 +312,22 @@ class Scenarios(CommonScenarios):
             assert shovel.destination.take(1) == [number]
             until(lambda: (row := shovel.wait_for("running")).forwarded and not row.unacked, "it is saved")
 
+    @pytest.mark.extended
+    @pytest.mark.parametrize(("start", "expected"), [("next", [3]), ("last", [2, 3]), ("1h", [0, 1, 2, 3])])
+    def test_relative_start_in_a_remote_stream(self, shovel: Shovel, start: str, expected: list[int]) -> None:
+        shovel.source.declare({"x-queue-type": "stream"})
+        for number in range(3):  # RabbitMQ's "last" is the last batch.
+            shovel.source.publish([number])
+        until(lambda: shovel.source.count(), "the stream's messages are counted")
+        shovel.define(src_uri=uri_of(shovel.source.port), src_consumer_args={"x-stream-offset": start})
+        shovel.wait_for("running")
+        assert [shovel.destination.take(1)[0] for _ in expected[:-1]] == expected[:-1]
+        until(lambda: not shovel.wait_for("running").unacked, "the progress is saved")
+        shovel.pause()
+        shovel.source.publish([3])
+        shovel.pause(False)
+        assert shovel.destination.take(1) == [3]
+
     def test_flapping_source_does_not_reach_the_delivery_limit(self, shovel: Shovel) -> None:
         shovel.source.declare({"x-queue-type": "quorum", "x-delivery-limit": 9})
         shovel.destination.declare()

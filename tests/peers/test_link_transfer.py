@@ -6,6 +6,7 @@ import threading
 import uuid
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from itertools import count
 from pathlib import Path
 
@@ -120,11 +121,13 @@ def test_links_change_sides_and_return(
     def transfer(*, to_rabbitmq: bool) -> None:
         new, old = (cluster, embedded) if to_rabbitmq else (embedded, cluster)
         assert len(list(links.describe_link_problems(old, new, [live], to_rabbitmq=to_rabbitmq))) == 3
-        [risk] = risks_of(links.link_risks(old, new, [live], to_rabbitmq=to_rabbitmq))
+        *approvals, risk = risks_of(links.link_risks(old, new, [live], to_rabbitmq=to_rabbitmq))
+        assert [approval.type for approval in approvals] == ([] if to_rabbitmq else ["access"] * 3)
+        start = partial(links.transfer_links, old, new, [live], to_rabbitmq=to_rabbitmq, is_approved=bool)
         assert {key.name for key in definitions if key.name in risk.text} == {"copies", "partner"}
         with partner_traffic(port, partner, confirmed):
-            next(links.transfer_links(old, new, [live], to_rabbitmq=to_rabbitmq))  # It is interrupted.
-            steps = links.transfer_links(old, new, [live], to_rabbitmq=to_rabbitmq)
+            next(start())  # It is interrupted.
+            steps = start()
             until(lambda: next(steps, None) is None, "the transfer ends")
         until(has_everything_arrived, "all confirmed messages arrive")
         assert states(new) == ["running"] * 3

@@ -70,7 +70,7 @@ class EmbeddedContent(ControlCalls, Content):
         return content
 
     def _check_link(self, item: Item) -> str:
-        return _describe_unchecked_access(item) if self._checks_links else ""
+        return item.ambiguity if self._checks_links else ""
 
     def unsupported(self, items: Iterable[Item]) -> Iterator[Omission]:
         items = list(items)
@@ -168,17 +168,6 @@ class EmbeddedContent(ControlCalls, Content):
         if leader is None:
             raise TemporarilyUnavailable(f"queue {queue[1]!r} in vhost {queue[0]!r} has no leader")
         return str(leader)
-
-
-def _describe_unchecked_access(item: Item) -> str:
-    """Return why a shovel could use a virtual host that its author cannot, or an empty string."""
-    if (vhost := item.unchecked_vhost) is None:
-        return ""
-    text = _(
-        "it would use virtual host %s without a password; if that is intended, remove the host from its "
-        "URI with the protocol local"
-    )
-    return text % vhost
 
 
 def _rejection(item: Item) -> str:

@@ -123,7 +123,8 @@ class Assessment:
             self._installation = configured_installation()
         self._node_count = len(self._target.nodes) or env.MQ_NODES or DEFAULT_REPLICAS
         self.absent, self._different = compare(self.items, self._present)
-        self._omissions = list(self._content.unsupported(self.absent))
+        # An ambiguous link blocks only the migration of its own virtual host. See ``link_warnings``.
+        self._omissions = list(self._content.for_own_definitions().unsupported(self.absent))
         self._rejected = {omission.item for omission in self._omissions if omission.is_whole}
         self._policies = extract_policies(item for item in self.items if item not in self._rejected)
         checks = (

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from functools import cached_property
@@ -34,7 +34,7 @@ from brokers.domain.health import Health, Link
 from brokers.features.migration.definitions import returning_items
 from brokers.framework.operations.base import PreconditionFailed
 from brokers.framework.operations.cluster_checks import format_if_any, format_names
-from brokers.framework.operations.side_effects import federation_risks, import_risks
+from brokers.framework.operations.side_effects import access_risk, federation_risks, import_risks
 from brokers.text.translatable import gettext as _
 
 logger = logging.getLogger(__name__)
@@ -72,7 +72,7 @@ def linked_vhosts(rabbitmq: Cluster, vhost: str) -> list[str]:
         {key.vhost}
         | {uri.vhost or default_vhost(key.component, key.vhost) for uri in definition.uris if uri.is_local}
         for key, item in _read_links(rabbitmq).items()
-        if (definition := _parse(item))
+        if (definition := _parse(item)) and not item.ambiguity
     ]
     existing = {row.name for row in rabbitmq.administration().vhosts()}
     linked = [vhost]
@@ -114,12 +114,18 @@ class _Side:
 
 
 def transfer_links(
-    source: Cluster, target: Cluster, vhosts: Sequence[str], *, to_rabbitmq: bool
+    source: Cluster,
+    target: Cluster,
+    vhosts: Sequence[str],
+    *,
+    to_rabbitmq: bool,
+    is_approved: Callable[[Effect], bool] = lambda _risk: False,
 ) -> Iterator[str]:
     """Make the links of ``vhosts`` run only on ``target``, and yield a progress note after each poll.
 
     The caller waits between polls. All state is read from the clusters, so another process can start again at any
-    point. A link that only one side defines, or whose pause is invalid, stays as it is. Raises ``ClusterError``.
+    point. A link that only one side defines, whose pause is invalid, or whose access is not approved, stays as it
+    is. Raises ``ClusterError``.
     """
     old, new = _Side(source, not to_rabbitmq), _Side(target, to_rabbitmq)
     old_items, new_items = _read_links(old.cluster, vhosts), _read_links(new.cluster, vhosts)
@@ -131,6 +137,7 @@ def transfer_links(
         if key in new_items
         and (new_items[key]["paused"] or not item["paused"])
         and not rabbitmq.shovels().describe_invalid_pause(key)
+        and (to_rabbitmq or all(map(is_approved, _access_risks(item, new_items[key]))))
     }
     while transfers:
         notes = {key: note for key, steps in transfers.items() if (note := next(steps, ""))}
@@ -139,6 +146,16 @@ def transfer_links(
             yield format_names([f"{key.name}: {note}" for key, note in notes.items()])
         old.refresh()
         new.refresh()
+
+
+def _access_risks(original: Item, copy: Item | None) -> Iterator[Effect]:
+    """Yield the risk of starting a link on the embedded cluster. Its copy runs, even if the original has changed.
+
+    A rollback has no such risk: it creates no link, and resumes only the definition that RabbitMQ had before.
+    """
+    link = copy or original
+    if link.needs_approval and (copy["paused"] if copy else not original.ambiguity):
+        yield access_risk(link)
 
 
 class _LinkTransfer:
@@ -317,12 +334,16 @@ class _LinkTransfer:
 def link_risks(
     source: Cluster, target: Cluster, vhosts: Sequence[str], *, to_rabbitmq: bool
 ) -> Iterator[Effect]:
-    """Yield a risk of loss if moving the links of ``vhosts`` could stop any link before it has caught up."""
+    """Yield the risks that a link of ``vhosts`` stops before it has caught up, or gains access by its move."""
     old, new = _Side(source, not to_rabbitmq), _Side(target, to_rabbitmq)
     items = _read_links(source, vhosts)
     yield from federation_risks(target if to_rabbitmq else source, parameters=list(items))
     if to_rabbitmq:
         yield from import_risks(target, returning_items(source, target.content(), vhosts))
+    else:
+        copies = _read_links(target, vhosts)
+        for key, item in items.items():
+            yield from _access_risks(item, copies.get(key))
     if names := [
         key.name
         for key, item in items.items()
@@ -359,9 +380,8 @@ def describe_link_problems(
 def link_warnings(rabbitmq: Cluster, vhosts: Sequence[str]) -> Iterator[str]:
     """Yield a sentence for each kind of link in ``vhosts`` that needs the operator's attention."""
     health = rabbitmq.health() or Health()
-    links = {
-        key: definition for key, item in _read_links(rabbitmq, vhosts).items() if (definition := _parse(item))
-    }
+    items = _read_links(rabbitmq, vhosts)
+    links = {key: definition for key, item in items.items() if (definition := _parse(item))}
     shovels = {key: link for key, link in links.items() if isinstance(link, ShovelDefinition)}
     upstreams = {key: link for key, link in links.items() if isinstance(link, UpstreamDefinition)}
     own_addresses = {address.partition("://")[2] for address in rabbitmq.amqp_addresses()}
@@ -401,6 +421,13 @@ def link_warnings(rabbitmq: Cluster, vhosts: Sequence[str]) -> Iterator[str]:
     for text, names in findings.items():
         yield from format_if_any(text, names)
     yield from warn_of_static_shovels(health)
+    yield from describe_ambiguous_links(items.values())
+    yield from (risk.text for item in items.values() for risk in _access_risks(item, None))
+
+
+def describe_ambiguous_links(items: Iterable[Item]) -> Iterator[str]:
+    text = _("Correct or delete these links on RabbitMQ before you migrate their virtual host: %s.")
+    return format_if_any(text, (f"{item.label} ({item.ambiguity})" for item in items if item.ambiguity))
 
 
 def warn_of_invalid_pauses(rabbitmq: Cluster, vhosts: Sequence[str]) -> Iterator[str]:

@@ -204,6 +204,8 @@ def _with_risks(plan: Plan[P], params: P) -> Plan[P]:
     if not plan.risks:
         return plan
     basis = {**plan.basis, "risks": types_of(plan.risks)}
+    if digests := sorted(effect.digest for effect in plan.effects if effect.digest):
+        basis["digests"] = digests
     return replace(plan, refusal=risk_refusal(plan.effects, params), basis=basis)
 
 

@@ -36,7 +36,7 @@ _TRUSTED: Final = "trusted"
 """The validation context for values that come from the console itself and not from a request."""
 
 T = TypeVar("T")
-RiskType = Literal["loss", "reordering", "alteration", "duplication"]
+RiskType = Literal["loss", "reordering", "alteration", "duplication", "access"]
 
 
 @dataclass(frozen=True, slots=True)

@@ -18,6 +18,7 @@ RISK_LABELS: Final[Mapping[RiskType, str]] = {
     "reordering": gettext_noop("I accept that messages can be reordered"),
     "alteration": gettext_noop("I accept that messages can be altered"),
     "duplication": gettext_noop("I accept that messages can be duplicated"),
+    "access": gettext_noop("I approve the access of these links"),
 }
 """The labels of the checkboxes in a dialog."""
 
@@ -27,6 +28,7 @@ RISK_TYPES: Final[Mapping[Action, RiskType]] = {
     "reorder": "reordering",
     "alter": "alteration",
     "duplicate": "duplication",
+    "grant": "access",
 }
 ACTION_LABELS: Final[Mapping[Action, str]] = {
     "read": gettext_noop("Reads %s"), "create": gettext_noop("Creates %s"), "change": gettext_noop("Changes %s"),
@@ -35,6 +37,7 @@ ACTION_LABELS: Final[Mapping[Action, str]] = {
     "reorder": gettext_noop("Can reorder %s"), "duplicate": gettext_noop("Can duplicate %s"),
     "alter": gettext_noop("Alters %s"), "delete": gettext_noop("Deletes %s"), "drop": gettext_noop("Can drop %s"),
     "interrupt": gettext_noop("Interrupts %s"), "restore": gettext_noop("Restores %s"),
+    "grant": gettext_noop("Grants access to %s"),
 }  # fmt: skip
 KIND_LABELS: Final[Mapping[Kind, str]] = {
     "message": gettext_noop("messages"), "history": gettext_noop("histories"), "queue": gettext_noop("queues"),
@@ -50,7 +53,7 @@ MAX_RISKS_IN_REFUSAL: Final = 10
 
 @dataclass(frozen=True, slots=True)
 class Risk:
-    """One way in which messages could be damaged. ``text`` names the queue, the cause and the remedy."""
+    """One way in which messages could be damaged or exposed. ``text`` names the queue, the cause and the remedy."""
 
     type: RiskType
     text: str
@@ -74,7 +77,7 @@ def risks_of(effects: Iterable[Effect]) -> tuple[Risk, ...]:
 
 def risk_id(effect: Effect) -> str:
     """Identify a side effect by its cause and its queue. Counts and texts change while a queue is in use."""
-    return ascii((effect.action, effect.cause, effect.vhost, effect.name))
+    return ascii((effect.action, effect.cause, effect.vhost, effect.name)) + effect.digest
 
 
 def types_of(risks: Iterable[Risk]) -> list[RiskType]:

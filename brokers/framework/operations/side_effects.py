@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import json
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from functools import cache, partial
+from hashlib import sha256
 from operator import attrgetter
 from typing import Final
 
@@ -17,7 +19,7 @@ from brokers.adapters.listing import ALL, all_rows
 from brokers.adapters.policy_effect import Router, predict_losses
 from brokers.adapters.republishing import MessageSummary
 from brokers.domain.counts import UNKNOWN
-from brokers.domain.definition_items import OPERATOR_POLICY, UPSTREAM_SET, Item, items_of
+from brokers.domain.definition_items import OPERATOR_POLICY, UPSTREAM_SET, Item, items_of, mask_value
 from brokers.domain.effects import Action, Effect, side_effect
 from brokers.domain.errors import ClusterError
 from brokers.domain.types import Queue
@@ -189,6 +191,17 @@ def import_risks(cluster: Cluster, items: Iterable[Item]) -> list[Effect]:
         elif item.section == "parameters":
             parameters.append((item["component"], item["vhost"], item["name"]))
     return [*policy_risks(cluster, policies), *federation_risks(cluster, policies, parameters)]
+
+
+def access_risk(link: Item) -> Effect:
+    """Return the risk of running a link with its ``implicit_access``. An approval covers only this definition."""
+    text = _(
+        "The %(link)s would have access beyond its virtual host: %(access)s. Any policymaker may have defined it. "
+        "Review it, and delete it unless that access is intended."
+    ) % {"link": link.label, "access": link.implicit_access}
+    definition = json.dumps([link.label, mask_value(link["value"])], sort_keys=True)
+    digest = sha256(definition.encode()).hexdigest()
+    return Effect("grant", "link", link["vhost"], link["name"], cause="import", text=text, digest=digest)
 
 
 def vhost_deletion_risks(cluster: Cluster, vhost: str) -> list[Effect]:

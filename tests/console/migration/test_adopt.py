@@ -28,6 +28,7 @@ from brokers.domain.health import Health, Link
 from brokers.domain.types import Queue, QueueKey
 from brokers.embedded.engine.node.listeners.amqp import MAX_CONNECTIONS
 from brokers.embedded.engine.node.resource_limits import RABBITMQ_MAX_MESSAGE_BYTES
+from brokers.features.backups.operations.restore_definitions import DefinitionsToRestore, RestoreParameters
 from brokers.features.clusters.forms import ClusterForm
 from brokers.features.links.operations import ResumeLink
 from brokers.features.migration import assessment, bridge, links
@@ -623,25 +624,84 @@ def test_a_link_with_an_invalid_pause_is_reported_and_not_moved(
     assert list(links.describe_link_problems(old, new, ["/"], to_rabbitmq=to_rabbitmq)) == ["Review it."]
 
 
-@pytest.mark.parametrize("end", ["src", "dest"])
+SHOVEL: Final = {"src-uri": "amqp://", "src-queue": "a", "dest-uri": "amqp://"}
+
+
 @pytest.mark.parametrize(
-    ("uri", "is_rejected"),
+    ("value", "needs_approval"),
     [
-        ("amqp://any:wrong@nowhere/payroll", True),
-        (["amqp:///tenant", "amqp://:5672"], True),
-        ("amqp://localhost/tenant", False),
-        ("amqp:///payroll", False),  # RabbitMQ has checked the author's access.
+        (SHOVEL, False),
+        (SHOVEL | {"src-uri": "amqp://ann:secret@partner/bank"}, False),
+        (SHOVEL | {"src-uri": "amqp://ann:secret@partner/bank", "src-protocol": "local"}, True),
+        (SHOVEL | {"dest-uri": ["amqp://", "amqp:///bank"]}, True),
+        (SHOVEL | {"src-uri": "amqp://127.0.0.2/bank"}, True),
+        (SHOVEL | {"src-uri": "amqp://%67uest:other@any-name/bank"}, True),
+        (SHOVEL | {"src-uri": "amqps://ann:secret@partner?certfile=node.pem"}, True),
+        ({"uri": "amqp://"}, False),
+        ({"uri": "amqp:///bank"}, True),
     ],
 )
-def test_a_local_shovel_gains_no_virtual_host_by_an_import(end: str, uri: object, is_rejected: bool) -> None:
-    value: dict[str, object] = {"src-uri": "amqp:///tenant", "src-queue": "a", "dest-uri": "amqp:///tenant"}
-    value |= {f"{end}-protocol": "local", f"{end}-uri": uri}
-    row = {"component": "shovel", "vhost": "tenant", "name": "s", "value": value}
+def test_access_beyond_the_virtual_host_needs_an_approval(
+    registered: Cluster, rabbit: Side, value: dict[str, object], needs_approval: bool
+) -> None:
+    rabbit.define(
+        "parameters", component="federation-upstream" if "uri" in value else "shovel", name="s", value=value
+    )
+    assert ("--accept-risk access" in plan_migration(registered).refusal) is needs_approval
+
+
+@pytest.mark.parametrize("copied_queue", ["a", "payments"])
+def test_an_approval_covers_only_the_listed_definition(
+    registered: Cluster, rabbit: Side, embedded: Side, monkeypatch: pytest.MonkeyPatch, copied_queue: str
+) -> None:
+    monkeypatch.setattr(move_shovels, "IDLE_PERIOD_S", 0)
+    monkeypatch.setattr(FakeShovels, "set_paused", set_paused := Mock())
+    value = SHOVEL | {"src-uri": "amqp:///bank"}
+    rabbit.define("parameters", component="shovel", name="s", value=value)
+    plan = MigrateVHost().plan(
+        registered, rabbit, plan_migration(registered).params.replace(accept_risks=["access"])
+    )
+    assert not plan.refusal
+    embedded.define(
+        "parameters", component="shovel", name="s", value=value | {"src-queue": copied_queue}, paused=True
+    )
+    assert not list(links.transfer_links(rabbit, embedded, ["/"], to_rabbitmq=False))
+    step = next(
+        MigrateVHost().steps(rabbit, Job(1, plan.params, {"started_at": 1, "bridges": {}}, None, False))
+    )
+    assert set_paused.called is (copied_queue == "a")
+    assert ("--accept-risk access" in step.note) is not set_paused.called
+
+
+def test_an_ambiguous_link_is_not_imported(registered: Cluster, rabbit: Side) -> None:
+    rabbit.define("parameters", component="shovel", name="s", value=SHOVEL | {"src-uri": "amqp://h#@/bank"})
+    assert "percent-encode #" in plan_migration(registered).refusal
+    definitions = {"parameters": rabbit.stored.current_definitions["parameters"]}
     content = EmbeddedContent(call := Mock(return_value={"rejected": []}))
-    omissions = content.import_definitions({"parameters": [row]})
-    assert (bool(omissions), call.called) == (is_rejected, not is_rejected)
-    assert list(content.unsupported([Item("parameters", row)])) == omissions
-    assert content.for_own_definitions().import_definitions({"parameters": [row]}) == []
+    assert content.import_definitions(definitions)
+    assert not call.called
+    assert content.for_own_definitions().import_definitions(definitions) == []
+
+
+@pytest.mark.parametrize(
+    ("is_from_rabbitmq", "is_to_rabbitmq"), [(True, False), (False, True), (False, False)]
+)
+def test_a_restore_that_loses_the_owner_of_a_link_needs_an_approval(
+    is_from_rabbitmq: bool, is_to_rabbitmq: bool
+) -> None:
+    link = {"component": "shovel", "vhost": "tenant", "name": "s", "value": SHOVEL}
+    content, renaming = FakeContent() if is_to_rabbitmq else ValidatingContent(), Mock(apply=dict)
+    definitions = DefinitionsToRestore(
+        content,
+        {"parameters": [link]},
+        [],
+        renaming,
+        RestoreParameters(backup="b"),
+        is_selective=False,
+        is_from_rabbitmq=is_from_rabbitmq,
+    )
+    assert bool(definitions.access_risks) is (is_from_rabbitmq or is_to_rabbitmq)
+    assert definitions.create(grants_access=True).keys() == definitions.access_risks.keys()
 
 
 def test_access_that_was_revoked_on_rabbitmq_after_the_preparation_is_reported(

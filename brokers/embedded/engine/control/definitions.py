@@ -14,10 +14,10 @@ from functools import cached_property
 from typing import Any, Final
 
 from brokers.embedded.engine.control.definition_rows import PolicyRow
-from brokers.embedded.engine.core.links.definitions import parse_shovel, parse_uris
-from brokers.embedded.engine.core.links.uri import mask_value
+from brokers.embedded.engine.core.links.definitions import find_implicit_access
+from brokers.embedded.engine.core.links.uri import describe_ambiguity, mask_value
 from brokers.embedded.engine.core.metadata.global_parameters import CLUSTER_ID
-from brokers.embedded.engine.core.metadata.parameters import INTERNAL_PURPOSE, SHOVEL, UPSTREAM, default_vhost
+from brokers.embedded.engine.core.metadata.parameters import INTERNAL_PURPOSE, SHOVEL, UPSTREAM, Parameter
 from brokers.embedded.engine.core.metadata.topology import DEFAULT_EXCHANGE, RESERVED_PREFIX
 from brokers.embedded.engine.core.queue.arguments import QUEUE_TYPE
 from brokers.system.environment import env
@@ -263,22 +263,25 @@ class Item:
         return self.section == "parameters" and self["component"] in (SHOVEL, UPSTREAM)
 
     @property
-    def unchecked_vhost(self) -> str | None:
-        """A virtual host that a shovel from RabbitMQ would use here, although its author may have no access.
-
-        If a URI has a host, RabbitMQ checks its password instead of the author's access. With the protocol
-        ``local``, this broker ignores both, and a shovel without an owner may use any virtual host.
-        """
-        if not self.is_link or self["component"] != SHOVEL or self["owner"]:
-            return None
+    def implicit_access(self) -> str:
+        """The access beyond its virtual host that a link has if it runs without an owner, or an empty string."""
+        if not self.is_link:
+            return ""
+        parameter = Parameter(self["vhost"], self["component"], self["name"], self["value"])
         try:
-            shovel = parse_shovel(self["value"])
+            return ", ".join(dict.fromkeys(find_implicit_access(parameter, env.MQ_LOOPBACK_USERS)))
         except ValueError:
-            return None  # The broker rejects it.
-        ends = ((shovel.src_protocol, shovel.src_uri), (shovel.dest_protocol, shovel.dest_uri))
-        uris = (uri for protocol, uris in ends if protocol == "local" for uri in parse_uris(uris))
-        vhosts = (uri.vhost or default_vhost(SHOVEL, self["vhost"]) for uri in uris if uri.host)
-        return next((vhost for vhost in vhosts if vhost != self["vhost"]), None)
+            return ""  # The broker rejects it.
+
+    @property
+    def needs_approval(self) -> bool:
+        """True if a link has ``implicit_access``. RabbitMQ records no owner, so any policymaker may have set it."""
+        return bool(self.implicit_access) and not self["owner"]
+
+    @property
+    def ambiguity(self) -> str:
+        """The reason why the two brokers would read a link's URIs differently, or an empty string."""
+        return describe_ambiguity(self["value"]) if self.is_link else ""
 
     @property
     def policy(self) -> PolicyRow | None:

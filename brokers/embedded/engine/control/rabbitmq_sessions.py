@@ -50,8 +50,8 @@ def is_own_export(document: Mapping[str, Any]) -> bool:
         item["name"] == CLUSTER_ID and is_own_cluster_id(item["value"])
         for item in items_of(sections, GLOBAL_PARAMETERS)
     )
-    # Any policymaker can set RabbitMQ's cluster ID, so the ID must not exempt a shovel from its check.
-    return has_own_id and not any(item.unchecked_vhost for item in items_of(sections, "parameters"))
+    # Any policymaker can set RabbitMQ's cluster ID, so the ID must not exempt a link from its check.
+    return has_own_id and not any(item.needs_approval for item in items_of(sections, "parameters"))
 
 
 def match_session(item: Item) -> re.Match[str] | None:

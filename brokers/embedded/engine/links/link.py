@@ -42,6 +42,8 @@ CONFIRM_OVERDUE_S: Final = 10.0
 MIN_RESUBSCRIBE_DELAY_S: Final = 1.0
 MAX_RESUBSCRIBE_DELAY_S: Final = 300.0
 """The time between subscriptions doubles, up to this limit, while they fail before a message is forwarded."""
+MAX_FAILED_DELIVERIES: Final = 15
+"""RabbitMQ counts each failed connection as a delivery attempt, and by default drops a message after 20."""
 _RESUME_PUBLISHES: Final = method_frame(MESSAGE_CHANNEL, m.ConfirmSelect(nowait=True))
 _CONSUMER_TIMEOUT: Final = {"x-consumer-timeout": 2**31 - 1}
 
@@ -99,6 +101,9 @@ class Link(ABC):
         """The part of ``_delivered`` that an eviction or a stop has discarded."""
         self._resubscribe_delay_s, self._consume_at = 0.0, -inf
         self._has_redelivery = False
+        self._failed_deliveries = 0
+        """The consecutive source connections that may have used a delivery attempt of the same message."""
+        self._has_delivery_limit = self._is_source_responsive = False
         self._memory = host.memory.create_owner(self.vhost, "link", spec.parameter.name)
         self._memory.evict = self._evict
         self._subscribed_at: float | None = None
@@ -172,7 +177,8 @@ class Link(ABC):
         self._max_unacked = prefetch if is_safe else min(prefetch, self.safe_prefetch)
         await source.request(m.BasicQos(0, self._max_unacked), m.BasicQosOk)
         method = m.BasicConsume(queue, tag, arguments={**_CONSUMER_TIMEOUT, **arguments})
-        self._subscribed_at = time.monotonic()
+        self._subscribed_at, self._is_source_responsive = time.monotonic(), False
+        self._has_delivery_limit = not (source.is_mqconsole or OFFSET_ARGUMENT in arguments)
         self.consumer_tag = (await source.request(method, m.BasicConsumeOk)).consumer_tag
         if self._max_unacked < prefetch and self.spec.group is None:  # A federated queue has its own loop.
             source.spawn(restore_prefetch)
@@ -313,6 +319,9 @@ class Link(ABC):
                     self._clients[end].may_reconnect = False
             if (client := self._clients.get(end)) is not None:
                 client.abort()
+                if end == "source" and self._failed_deliveries >= MAX_FAILED_DELIVERIES:
+                    self._errors[end] += "; further attempts could exceed the source's delivery limit"
+                    client.may_reconnect = False
                 if not client.may_reconnect:
                     self._errors[end] += "; restart the link after fixing this"
                     return
@@ -394,6 +403,9 @@ class Link(ABC):
         """Postpone the next subscription if this one has failed before it has handled a message."""
         if self._subscribed_at is None:
             return
+        is_idle = self._is_source_responsive and not self._delivered
+        has_used_attempt = self._has_delivery_limit and not (handled or is_idle)
+        self._failed_deliveries = self._failed_deliveries + 1 if has_used_attempt else 0
         delay_s = min(2 * self._resubscribe_delay_s or MIN_RESUBSCRIBE_DELAY_S, MAX_RESUBSCRIBE_DELAY_S)
         has_worked = handled or time.monotonic() - self._subscribed_at > MAX_RESUBSCRIBE_DELAY_S
         self._resubscribe_delay_s = 0.0 if has_worked else delay_s
@@ -423,6 +435,8 @@ class Link(ABC):
             except AmqpError as error:
                 _log.info("%s cannot read the length of its source: %r", self, error.text)
                 backlog = None
+            # The first count can overtake a delivery that breaks the connection.
+            self._is_source_responsive = backlog is None or self.row.backlog is not None
             self.row = replace(self.row, backlog=backlog)
             self.on_source_polled()
             await asyncio.sleep(POLL_INTERVAL_S * (60 if backlog is None else 1))

@@ -54,6 +54,8 @@ CHECKPOINT_INTERVAL_S: Final = 1.0
 MIN_CHECKPOINT_INTERVAL_S: Final = 0.005
 REREAD_TIMEOUT_S: Final = 5.0
 """A stream that delivers nothing for this long has no message at the requested offset."""
+EMPTY_STREAM_TIMEOUT_S: Final = 0.1
+"""The same if its broker counts no messages. That count can be outdated, and omits a queue's history."""
 CAUGHT_UP_POLLS: Final = 3
 """A stream is read to its end if it delivers nothing while its broker answers this many polls, a second apart."""
 _STREAM_KEYS: Final = frozenset({"offset", "since", "cursor", "last"})
@@ -89,8 +91,7 @@ class Shovel(Link):
     The checkpoint has these keys:
 
     - ``source``, ``uris``, ``limit``: the settings that the progress belongs to.
-    - ``offset``: the next offset of a stream. Until the first delivery, ``since`` (Unix seconds) replaces ``next``,
-      ``last`` or an age.
+    - ``offset``: the next offset of a stream. Until the first delivery, ``since`` (Unix seconds) can replace it.
     - ``former_stream``: the ``source`` and ``uris`` of a stream that was replaced by a queue of another type.
     - ``cursor``: the history to which the offset belongs. Other brokers have none, so ``last`` holds the offset and
       the checksum of a delivered message.
@@ -171,24 +172,18 @@ class Shovel(Link):
         self._expected_offset = self.checkpoint.get("offset", 0)
         if self._is_stream and source.is_mqconsole:
             arguments[CURSOR_ARGUMENT] = self.checkpoint.get("cursor") or ""
-        # Messages are stamped by the cluster's clock, which lags for a long time after a step of the system clock.
-        now = self.host.queues.clock() // 1000 if source.is_local else int(time.time())
         if "offset" in self.checkpoint:
             is_intact = not self.checkpoint.get("last") or await self._has_last_message(source, arguments)
             arguments[OFFSET_ARGUMENT] = self.checkpoint["offset"] if is_intact else "first"
         elif "since" in self.checkpoint:
             arguments[OFFSET_ARGUMENT] = Timestamp(self.checkpoint["since"])
-        elif self._is_stream and arguments.setdefault(OFFSET_ARGUMENT, "next") == "next":
+        elif self._is_stream:
             # The argument must be explicit, because ``consume`` recognizes a stream by it.
-            await self._update_checkpoint(since=now)
-        start = arguments.get(OFFSET_ARGUMENT)
-        if isinstance(start, str) and (age_ms := parse_age(start)):
-            await self._update_checkpoint(since=max(0, now - age_ms // 1000))
+            start = arguments.setdefault(OFFSET_ARGUMENT, "next")
+            if isinstance(start, str) and start != "first":
+                await self._update_checkpoint(**await self._locate_start(source, start))
         if self._quota:
             await self.consume(source, queue, self._prefetch, arguments, shovel.src_consumer_name)
-        if start == "last":
-            # The last message is older than this time, so a refused subscription must be repeated with "last".
-            await self._update_checkpoint(since=now)
         if self._is_checkpointed:
             source.spawn(lambda: self._run_checkpoint_loop(source))
         return queue
@@ -238,21 +233,49 @@ class Shovel(Link):
         if is_caught_up != self.row.is_caught_up:
             self.row = replace(self.row, is_caught_up=is_caught_up)
 
-    async def _has_last_message(self, source: Client, arguments: dict[str, Any]) -> bool:
-        """Read the checkpoint's message again. It is missing or different if the stream was replaced."""
-        (offset, checksum), messages = self.checkpoint["last"], list[Message]()
+    async def _locate_start(self, source: Client, start: str) -> dict[str, Any]:
+        """Return the checkpoint's keys for resuming no later than a relative ``start`` is now.
+
+        A remote source has another clock, so only one of its messages can mark the position.
+        """
+        age_ms = parse_age(start) or 0
+        if source.is_local and start != "last":
+            # Messages are stamped by the cluster's clock, which lags long after a step of the system clock.
+            return {"since": max(0, self.host.queues.clock() - age_ms) // 1000}
+        timeout_s = EMPTY_STREAM_TIMEOUT_S
+        with suppress(AmqpError):  # The user may lack the permission to count.
+            if (await source.inspect_queue(self._queue)).message_count:
+                timeout_s = REREAD_TIMEOUT_S
+        cursor = {CURSOR_ARGUMENT: ""} if source.is_mqconsole else {}
+        for offset in (start, "last") if age_ms else ("last",):
+            if message := await self._peek(source, {**cursor, OFFSET_ARGUMENT: offset}, timeout_s):
+                if message.problem:
+                    break
+                message.stream_header = message.header
+                return _build_stream_progress(source, message, is_forwarded=offset != start)
+        return {"since": 0}
+
+    async def _peek(self, source: Client, arguments: dict[str, Any], timeout_s: float) -> Message | None:
+        """Return the first message that the stream delivers for ``arguments``, without forwarding it."""
+        messages = list[Message]()
         forward, source.on_message = source.on_message, messages.append
-        await self.consume(source, self._queue, 1, arguments | {OFFSET_ARGUMENT: offset})
+        await self.consume(source, self._queue, 1, arguments)
         with suppress(TimeoutError):
-            async with asyncio.timeout(REREAD_TIMEOUT_S):
+            async with asyncio.timeout(timeout_s):
                 await self.wait_until(lambda: messages)
         await self.cancel(source)
         source.on_message = forward
-        if not messages:
+        return next(iter(messages), None)
+
+    async def _has_last_message(self, source: Client, arguments: dict[str, Any]) -> bool:
+        """Read the checkpoint's message again. It is missing or different if the stream was replaced."""
+        offset, checksum = self.checkpoint["last"]
+        message = await self._peek(source, arguments | {OFFSET_ARGUMENT: offset}, REREAD_TIMEOUT_S)
+        if message is None:
             return False
-        found = _read_offset(messages[0].header)
+        found = _read_offset(message.header)
         # If retention has removed the message, all remaining ones follow the checkpoint.
-        return bool(found > offset or (found, crc32(messages[0].body)) == (offset, checksum))
+        return bool(found > offset or (found, crc32(message.body)) == (offset, checksum))
 
     async def _bind_queue(self, source: Client) -> str:
         """Bind a durable queue to ``src-exchange``, which collects messages while the shovel is disconnected."""

@@ -49,8 +49,8 @@ _RUNNING_LINKS: Final = (
     "with MQ_IMPORTED_LINKS=paused"
 )
 _UNCHECKED_LINKS: Final = (
-    "these shovels are imported paused, because they would use another virtual host without the password that "
-    "RabbitMQ checks: {}. Start one with 'mqconsole ctl resume_link' only if its author may use that virtual host"
+    "these links are imported paused, because they would have access beyond their virtual host: {}. Start one with "
+    "'mqconsole ctl resume_link', or add \"paused\": false to it, only if its author may have that access"
 )
 _SKIPPED_NAME: Final = (
     "the cluster name {} is not imported, because two brokers with one name share their federation queues"
@@ -83,7 +83,7 @@ class _Takeover:
     def adapt(self, item: Item) -> Item | None:
         """Return the item to import in place of ``item``, or None to skip it."""
         if self._checks_links and item["paused"] is None and self._gains_access(item):
-            self._labels[_UNCHECKED_LINKS].append(item.label)
+            self._labels[_UNCHECKED_LINKS].append(f"{item.label} [{item.implicit_access:.300}]")
             return Item(item.section, {**item.row, "paused": True})
         if item.is_link and self._is_export and item["paused"] is None and self._find_link(item) is None:
             self._labels[_PAUSED_LINKS if self._pauses_links else _RUNNING_LINKS].append(item.label)
@@ -99,9 +99,9 @@ class _Takeover:
         return None if converted is None or is_superseded(self._state, converted) else converted
 
     def _gains_access(self, item: Item) -> bool:
-        if item.unchecked_vhost is None:
+        if not item.needs_approval:
             return False
-        # A shovel that an operator has resumed must keep running when the same file is imported at the next start.
+        # A link that an operator has resumed must keep running when the same file is imported at the next start.
         link = self._find_link(item)
         return link is None or link.value != item["value"]
 

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.core.metadata import codec, commands
 from brokers.embedded.engine.core.metadata.commands import DefinitionCommand
+from brokers.embedded.engine.core.metadata.parameters import stream_copy_key
 from brokers.embedded.engine.core.metadata.placement import group_size, requested_group_size
 from brokers.embedded.engine.core.metadata.replicated_definitions import (
     DefinitionChanges,
@@ -47,9 +48,14 @@ class StandbyDefinitions(SiteComponent):
     queues: dict[int, SourceQueue]
     """The primary's replicated queues, by their Raft group there."""
     _lines: dict[bytes, None]
-    checkpoints: frozenset[bytes] | None = None
-    """The encoded progress of links. ``apply`` omits it, because the messages must be replicated first."""
-    applied_checkpoints: frozenset[bytes] | None = None
+    checkpoints: dict[bytes, int | None] | None = None
+    """The encoded progress of links. ``apply`` omits it, because the messages must be replicated first.
+
+    The progress of a stream's copy maps to the group that its destination had on the primary.
+    """
+    applied_checkpoints: dict[bytes, int | None] | None = None
+    _shovel_queues: Sequence[commands.SetLinkCheckpoint] = ()
+    """The parts of the checkpoints that name a shovel's own queue. They need not wait for any message."""
     _failures: Mapping[str, str] = {}
     """The reason for each change that has failed, by its ``describe_change``."""
     _retry_at = _retry_delay_s = 0.0
@@ -60,10 +66,35 @@ class StandbyDefinitions(SiteComponent):
         queues = [codec.decode(line, SourceQueue) async for line in iter_yielding(lines[:separator])]
         lines = lines[separator + 1 :]
         self._lines = {line: None async for line in iter_yielding(lines) if not is_checkpoint(line)}
-        self.checkpoints = frozenset([line async for line in iter_yielding(lines) if is_checkpoint(line)])
+        await self._load_checkpoints(lines, queues)
         # The primary must not reach the console's task queues, even if it is compromised.
         self.queues = {queue.group: queue for queue in queues if queue.vhost not in LOCAL_VHOSTS}
         self.version, self.next_group = definitions["version"], definitions["next_group"]
+
+    async def _load_checkpoints(self, lines: Iterable[bytes], queues: Iterable[SourceQueue]) -> None:
+        groups = {
+            (queue.vhost, stream_copy_key(queue.name)): queue.group async for queue in iter_yielding(queues)
+        }
+        checkpoints, shovel_queues = {}, []
+        async for line in iter_yielding(lines):
+            if is_checkpoint(line):
+                saved = codec.decode(line, commands.SetLinkCheckpoint)
+                checkpoints[line] = groups.get((saved.vhost, saved.link))
+                if "queue" in saved.checkpoint and saved.vhost not in LOCAL_VHOSTS:
+                    shovel_queues.append(replace(saved, checkpoint={"queue": saved.checkpoint["queue"]}))
+        self.checkpoints, self._shovel_queues = checkpoints, shovel_queues
+
+    async def _name_shovel_queues(self) -> None:
+        """Ensure that a promoted shovel continues with its queue, instead of leaving it bound."""
+        vhosts = self._state.vhosts
+        pending = (item for item in self._shovel_queues if item.vhost in vhosts)
+        await self.commit(
+            [
+                item
+                for item in pending
+                if "queue" not in vhosts[item.vhost].link_checkpoints.get(item.link, ())
+            ]
+        )
 
     @property
     def is_retry_due(self) -> bool:
@@ -89,6 +120,7 @@ class StandbyDefinitions(SiteComponent):
                 break
             errors |= await self._commit_each(due)
             previous = pending.keys()
+        await self._name_shovel_queues()
         self._failures = {
             name: errors.get(name, "the standby's value differs after it was applied") for name in pending
         } | dict.fromkeys(sorted(changes.unknown), "this kind of definition is unknown; upgrade the standby")
@@ -126,13 +158,16 @@ class StandbyDefinitions(SiteComponent):
         async for command in iter_yielding(changes.after_queues()):
             yield command
 
-    async def apply_checkpoints(self, lines: frozenset[bytes] | None) -> None:
+    async def apply_checkpoints(self, lines: dict[bytes, int | None] | None) -> None:
         """Apply the link checkpoints that were read before a poll, once all messages of that poll are stored."""
         if lines is None or lines is self.applied_checkpoints:
             return
-        changes = await self._diff_definitions(encode_checkpoints(self._state), dict.fromkeys(sorted(lines)))
+        # A destination that was declared again since then lacks the messages that its predecessor had received.
+        valid = sorted(line for line, group in lines.items() if group is None or group in self.queues)
+        changes = await self._diff_definitions(encode_checkpoints(self._state), dict.fromkeys(valid))
         # One can only fail if its virtual host has failed. A retry of that makes this method apply them again.
         await self.commit([*changes.before_queues(), *changes.after_queues()])
+        await self._name_shovel_queues()
         self.applied_checkpoints = lines
 
     async def commit(self, pending: Sequence[DefinitionCommand]) -> list[str]:

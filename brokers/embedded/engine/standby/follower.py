@@ -87,7 +87,7 @@ class _PollMark(NamedTuple):
     primary_time: int
     answering_nodes: list[int]
     deferring: dict[int, api.StandbyPosition]
-    checkpoints: frozenset[bytes] | None
+    checkpoints: dict[bytes, int | None] | None
 
 
 class Follower(SiteComponent):

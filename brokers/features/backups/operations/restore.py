@@ -190,7 +190,7 @@ class Restore(MessageTransfer[RestoreParameters]):
                     "Messages that were restored earlier are skipped. A full queue waits for a later run."
                 ),
             )
-        risks = import_risks(cluster, definitions.creatable)
+        risks = [*import_risks(cluster, definitions.creatable), *definitions.access_risks.values()]
         if (publisher := cluster.client_publisher()) is not None:
             alterations, is_complete = inspect_backup(publisher, scope.archive, scope.targets)
             risks += risks_of_alterations(

@@ -21,6 +21,7 @@ from brokers.domain.definition_items import (
     items_of,
     match_session,
 )
+from brokers.domain.effects import Effect
 from brokers.domain.entries import EXPORTED_PAUSE_FIELD
 from brokers.features.backups.renaming import Renaming
 from brokers.features.backups.required_definitions import dependencies, destinations
@@ -31,7 +32,9 @@ from brokers.framework.operations.parameters import (
     Parameters,
     QueueKeys,
 )
+from brokers.framework.operations.risks import is_accepted
 from brokers.framework.operations.routing_access import starts_federation
+from brokers.framework.operations.side_effects import access_risk
 from brokers.models import Backup
 from brokers.text import plurals
 from brokers.text.translatable import gettext as _
@@ -105,6 +108,8 @@ class DefinitionsToRestore:
     ) -> None:
         self._lists_others = lists_others
         self._content = content if is_from_rabbitmq else content.for_own_definitions()
+        self._params = params
+        self._keeps_link_owners = content.pauses_restored_links and not is_from_rabbitmq
         self._is_requested = params.definitions
         self._is_whole = self._is_requested and (not is_selective or params.all_definitions)
         wanted, renamed = destinations(saved, queues, renaming), renaming.apply(saved)
@@ -167,6 +172,12 @@ class DefinitionsToRestore:
         )
         return compare(expected, self.cluster[1])[1] if self._is_requested else {}
 
+    @cached_property
+    def access_risks(self) -> dict[Item, Effect]:
+        """The links to create that need an approval. RabbitMQ neither exports nor enforces a link's owner."""
+        items = () if self._keeps_link_owners else self.creatable
+        return {item: access_risk(item) for item in items if item.implicit_access}
+
     def lines(self) -> Iterator[str]:
         """Yield the plan's sentences about the definitions."""
         if self.creatable:
@@ -223,6 +234,9 @@ class DefinitionsToRestore:
         ]
         items = [*self.creatable, *restrictions]
         denied = {item: reason for item in items if is_access_grant(item) and not grants_access}
+        denied |= {
+            item: reason for item, risk in self.access_risks.items() if not is_accepted(risk, self._params)
+        }
         rejected = self._content.import_definitions(
             definitions_of(item for item in items if item not in denied)
         )

@@ -22,7 +22,13 @@ from brokers.domain.types import Queue, count_messages
 from brokers.features.migration import direction
 from brokers.features.migration.bridge import Phase, VHostBridge
 from brokers.features.migration.definitions import absent_items, returning_items, warn_of_conflicts
-from brokers.features.migration.links import link_risks, linked_vhosts, transfer_links, warn_of_invalid_pauses
+from brokers.features.migration.links import (
+    describe_ambiguous_links,
+    link_risks,
+    linked_vhosts,
+    transfer_links,
+    warn_of_invalid_pauses,
+)
 from brokers.features.migration.mirror import VHostView
 from brokers.features.migration.operations.prepare import MigrationOperation, get_destination
 from brokers.features.migration.state import (
@@ -124,6 +130,7 @@ class Migration(MigrationOperation[AnyMigration], MessageTransfer[AnyMigration])
             refuse_if(_("The embedded cluster is starting or being upgraded. Try again afterward."))
         warnings = [*warn_of_conflicts(rabbitmq, embedded, vhosts), *warn_of_invalid_pauses(rabbitmq, vhosts)]
         if absent := self._absent_items(old, new, vhosts):
+            refuse_if(next(describe_ambiguous_links(absent), ""))
             warnings.append(_("These missing definitions will be created: %s.") % format_items(absent))
         queues, clients = count_drained_queues(old, vhosts), list_clients(old, vhosts)
         views, new_views = _read_views(old, vhosts), _read_views(new, vhosts)
@@ -289,7 +296,13 @@ class Migration(MigrationOperation[AnyMigration], MessageTransfer[AnyMigration])
         ):
             yield refusal
         self._copy_definitions(old, new, params.vhosts, "policies", "parameters")
-        yield from transfer_links(old, new, params.vhosts, to_rabbitmq=self.to_rabbitmq)
+        yield from transfer_links(
+            old,
+            new,
+            params.vhosts,
+            to_rabbitmq=self.to_rabbitmq,
+            is_approved=lambda risk: is_accepted(risk, params),
+        )
 
     def _take_over(self, job: Job[AnyMigration]) -> Iterator[Step]:
         """Cancel the earlier operations on the same virtual hosts, and wait until their shovels have stopped."""

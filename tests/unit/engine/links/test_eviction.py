@@ -124,14 +124,28 @@ class InterruptedShovel(EvictedShovel):
 @pytest.mark.parametrize(
     "fault", ["reset", "reset before the first byte", "late reset", "silence", "silence without heartbeats"]
 )
-def test_interrupted_messages_back_off(monkeypatch: pytest.MonkeyPatch, fault: str) -> None:
+def test_interrupted_messages_back_off_and_stop_before_the_delivery_limit(
+    monkeypatch: pytest.MonkeyPatch, fault: str
+) -> None:
     monkeypatch.setattr(asyncio, "sleep", AsyncMock())
     monkeypatch.setattr(link, "current_lane", Mock())
     shovel = InterruptedShovel(monkeypatch, fault)
     asyncio.run(shovel._serve_end("source", shovel.spec.source_uris, shovel._consume_from))
-    assert 10 < shovel.now / link.MAX_RESUBSCRIBE_DELAY_S < DELIVERY_LIMIT
+    assert 5 < shovel.now / link.MAX_RESUBSCRIBE_DELAY_S < shovel.attempts < DELIVERY_LIMIT
+    assert "delivery limit; restart the link" in shovel._errors["source"]
     assert shovel.safe_prefetch == 1
     assert "; the link retries within 300 s" in shovel.last_error
+
+
+def test_an_idle_link_reconnects_without_a_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    shovel = EvictedShovel(monkeypatch, "idle")
+    source = AsyncMock(is_mqconsole=False)
+    asyncio.run(shovel.consume(source, "a", 1, {}))
+    monkeypatch.setattr(asyncio, "sleep", AsyncMock(side_effect=[None, LinkError("closed")]))
+    with pytest.raises(LinkError):
+        asyncio.run(shovel._watch_backlog(source, "a"))
+    shovel._back_off(0)
+    assert shovel._failed_deliveries == 0
 
 
 class UnsubscribedShovel(EvictedShovel):

@@ -10,6 +10,7 @@ import pytest
 
 from brokers.embedded.engine.core.amqp import methods as m
 from brokers.embedded.engine.core.amqp.table import Timestamp
+from brokers.embedded.engine.core.messages.dead_lettering import encode_long_field, rewrite_header
 from brokers.embedded.engine.core.metadata.parameters import Parameter
 from brokers.embedded.engine.core.queue_protocol.stream import OFFSET_ARGUMENT
 from brokers.embedded.engine.links.shovel import Shovel, find_shovels
@@ -23,6 +24,7 @@ def test_a_stream_does_not_inherit_a_lowered_prefetch(arguments: dict[str, Any])
     [spec] = find_shovels(Mock(parameters={"s": parameter}))
     host = MagicMock(commit=AsyncMock())
     host.metadata.state.queue.return_value.type = "stream"
+    host.queues.clock.return_value = 0
     shovel = Shovel(host, spec)
     shovel.checkpoint, shovel.safe_prefetch = {}, 1
     source = AsyncMock(spawn=Mock())
@@ -33,7 +35,11 @@ def test_a_stream_does_not_inherit_a_lowered_prefetch(arguments: dict[str, Any])
 
 
 def subscribe(
-    checkpoint: dict[str, Any], queue_type: str = "stream", queue: str = "a", start: str | None = None
+    checkpoint: dict[str, Any],
+    queue_type: str = "stream",
+    queue: str = "a",
+    start: str | None = None,
+    is_local: bool = True,
 ) -> tuple[object, dict[str, Any]]:
     """Start a shovel from ``checkpoint``. Return the offset that it requests, and its new checkpoint."""
     value = {"src-uri": "amqp://", "src-queue": queue, "dest-uri": "amqp://", "dest-queue": "b"}
@@ -44,12 +50,12 @@ def subscribe(
     host.queues.clock.return_value = 1_000_000
     shovel = Shovel(host, spec)
     shovel.checkpoint = checkpoint
-    source = AsyncMock(spawn=Mock())
+    source = AsyncMock(spawn=Mock(), is_local=is_local)
     asyncio.run(shovel.prepare_source(source))
     return source.request.call_args.args[0].arguments.get(OFFSET_ARGUMENT), shovel.checkpoint
 
 
-@pytest.mark.parametrize(("start", "since"), [("next", 1000), ("last", 1000), ("1m", 940)])
+@pytest.mark.parametrize(("start", "since"), [("next", 1000), ("1m", 940)])
 def test_a_relative_start_does_not_move_before_the_first_delivery(start: str, since: int) -> None:
     # The cluster's clock does not follow a step of the system clock.
     with patch("time.time", return_value=4600):
@@ -58,6 +64,30 @@ def test_a_relative_start_does_not_move_before_the_first_delivery(start: str, si
     offset, _ = subscribe(checkpoint, start=start)
     assert isinstance(offset, Timestamp)
     assert offset == since
+
+
+@pytest.mark.parametrize(
+    ("start", "offsets", "resumed_at"),
+    [
+        ("next", {"last": 7}, 8),
+        ("last", {"last": 7}, 7),
+        ("1m", {"1m": 3, "last": 7}, 3),
+        ("1m", {"last": 7}, 8),
+        ("next", {}, Timestamp(0)),
+    ],
+)
+def test_the_start_at_a_remote_source_depends_on_no_clock(
+    start: str, offsets: dict[str, int], resumed_at: int
+) -> None:
+    def peek(_source: object, arguments: dict[str, Any], _timeout_s: float) -> Mock | None:
+        if (offset := offsets.get(arguments[OFFSET_ARGUMENT])) is None:
+            return None
+        field = encode_long_field(OFFSET_ARGUMENT, offset)
+        return Mock(problem="", header=rewrite_header(b"\0\x3c" + bytes(12), {OFFSET_ARGUMENT: field}))
+
+    with patch.object(Shovel, "_peek", side_effect=peek):
+        _, checkpoint = subscribe({}, start=start, is_local=False)
+    assert subscribe(checkpoint, start=start, is_local=False)[0] == resumed_at
 
 
 def test_a_recreated_stream_is_read_from_its_start_after_a_queue_has_replaced_it() -> None:

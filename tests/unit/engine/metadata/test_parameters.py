@@ -121,6 +121,24 @@ def test_rejections_give_the_reason_and_no_password(
     assert "hunter2" not in raised.value.text
 
 
+@pytest.mark.parametrize(
+    "uri", ["amqp://h#@", "amqp://u:a:b@h", "amqp://h/", "amqp://:1", "amqps://", "amqp://h/5%"]
+)
+def test_an_ambiguous_uri_is_kept_only_if_an_earlier_release_has_stored_it(site: Metadata, uri: str) -> None:
+    value = VALUE | {"src-uri": uri}
+    with pytest.raises(AmqpError, match="ambiguous"):
+        store(site, value, None)
+    apply(site, commands.SetParameter(Parameter("/", SHOVEL, "link", value)))
+    assert parse_shovel(store(site, value | {"reconnect-delay": 1}, None).value).src_uris
+
+
+def test_an_edit_cannot_abandon_the_queue_of_a_shovel(site: Metadata) -> None:
+    store(site, {"src-uri": "amqp://", "src-exchange": "e", "dest-uri": "amqp://"})
+    apply(site, commands.SetLinkCheckpoint("/", "shovel:link", {"queue": "own", "binding": ["e", ""]}))
+    with pytest.raises(AmqpError, match="would stay bound"):
+        store(site, VALUE)
+
+
 def test_even_an_operator_cannot_link_the_internal_vhost(site: Metadata) -> None:
     with pytest.raises(AmqpError, match="refused"):
         store(site, VALUE | {"dest-uri": "amqp:///amq%2Econsole"}, None)

@@ -40,7 +40,7 @@ from brokers.embedded.engine.standby.definitions import (
     split_into_entries,
 )
 from tests.unit.engine.metadata.support import encode
-from tests.unit.engine.metadata.test_site import apply, new_site
+from tests.unit.engine.metadata.test_site import add_queue, apply, new_site
 
 JSON_VALUES = (
     1,
@@ -225,3 +225,25 @@ def test_entries_are_limited_except_for_the_replacement_of_queues() -> None:
     assert list(map(len, split_into_entries(retirements))) == [150, 100, 50]
     delayed = [*retirements[:200:2], commands.DeleteExchange("/", "later")]
     assert list(map(len, split_into_entries(delayed))) == [101]
+
+
+def test_progress_of_an_earlier_cut_does_not_apply_to_a_recreated_queue() -> None:
+    primary, standby = new_site(), Standby(new_site())
+    apply(primary, add_queue("/", "copy"))
+    apply(primary, commands.SetStreamCopy("/", "copy", primary.state.queue("/", "copy").group, {"offset": 9}))
+    standby.follow(primary)
+    assert standby.metadata.state.vhost("/").link_checkpoints
+    earlier = standby.definitions.checkpoints
+    apply(primary, commands.DeleteQueue("/", "copy"))
+    apply(primary, add_queue("/", "copy"))
+    standby.follow(primary)
+    asyncio.run(standby.definitions.apply_checkpoints(earlier))
+    assert not standby.metadata.state.vhost("/").link_checkpoints
+
+
+def test_the_name_of_a_shovels_queue_does_not_wait_for_a_cut() -> None:
+    primary, standby = new_site(), Standby(new_site())
+    apply(primary, commands.SetLinkCheckpoint("/", "shovel:s", {"queue": "own", "remaining": 3}))
+    standby.follow(primary)
+    asyncio.run(standby.definitions.apply_checkpoints({}))
+    assert standby.metadata.state.vhost("/").link_checkpoints == {"shovel:s": {"queue": "own"}}

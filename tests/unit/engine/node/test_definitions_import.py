@@ -97,13 +97,14 @@ def test_exported_links_wait_and_the_cluster_keeps_its_name(
 
 
 @pytest.mark.parametrize("product", ["RabbitMQ", "mqconsole"])
-def test_a_local_shovel_of_rabbitmq_gains_no_virtual_host_until_it_is_resumed(
-    run: Run, monkeypatch: pytest.MonkeyPatch, product: str
+@pytest.mark.parametrize("protocol", ["local", "amqp091"])
+def test_a_shovel_of_rabbitmq_gains_no_virtual_host_until_it_is_resumed(
+    run: Run, monkeypatch: pytest.MonkeyPatch, product: str, protocol: str
 ) -> None:
     monkeypatch.setenv("MQ_IMPORTED_LINKS", "running")
 
     async def import_shovel(broker: Broker, queue: str) -> bool:
-        value = {"src-protocol": "local", "src-uri": "amqp://any:wrong@nowhere/payroll", "src-queue": queue}
+        value = {"src-protocol": protocol, "src-uri": "amqp://anywhere/payroll", "src-queue": queue}
         value |= {"dest-uri": "amqp://", "dest-queue": "copy"}
         document = {
             "rabbit_version": "4.2.5",

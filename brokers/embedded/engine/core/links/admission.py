@@ -20,8 +20,10 @@ from brokers.embedded.engine.core.links.uri import (
     PASSWORD_MASK,
     TLS_FILE_OPTIONS,
     AmqpUri,
+    describe_ambiguity,
     map_uris,
     mask_passwords,
+    select_uris,
 )
 from brokers.embedded.engine.core.messages.table_values import arguments_from_json
 from brokers.embedded.engine.core.metadata.parameters import (
@@ -66,6 +68,7 @@ def admit_parameter(
     """Return the parameter to store, with its owner and unmasked passwords. ``author`` None is an operator.
 
     With ``allows_masks``, masked passwords are stored as they are, because a backup may lack the real ones.
+    So are ambiguous URIs, which the backup of an earlier release may have.
 
     Raises:
         AmqpError: 406 if the value is invalid, or would give the author additional access.
@@ -99,9 +102,13 @@ def admit_parameter(
         known = stored.value if stored and can_reuse else {}
         if not allows_masks:
             value = map_uris(value, lambda key, uri: _unmask(key, uri, known.get(key, [])))
+            if ambiguity := describe_ambiguity(value, known):
+                raise ValueError(ambiguity)
+        if stored and "binding" in state.vhost(vhost).link_checkpoints.get(f"{component}:{name}", ()):
+            _check_source_change(stored.value, value)
     except (ValueError, FormatTooOld) as error:
         raise errors.precondition_failed(f"invalid {component:.50} {name!r:.300}: {error}") from None
-    is_sealed = stored is None or stored.is_sealed or _select_uris(value) != _select_uris(stored.value)
+    is_sealed = stored is None or stored.is_sealed or select_uris(value) != select_uris(stored.value)
     return Parameter(vhost, component, name, value, owner, is_sealed=author is None and is_sealed)
 
 
@@ -117,8 +124,12 @@ def _owns_credentials(author: Author, parameter: Parameter) -> bool:
     return author.is_internal and parameter.owner == author.user and not parameter.is_sealed
 
 
-def _select_uris(value: Any) -> list[object]:
-    return [value[key] for key in sorted(value) if key.endswith("uri")] if isinstance(value, dict) else []
+def _check_source_change(before: object, after: object) -> None:
+    if parse_shovel(before).src_queue is None and parse_shovel(after).src_queue is not None:
+        raise ValueError(
+            "the queue for its 'src-exchange' would stay bound, and keep its messages; "
+            "create another shovel, and delete this one when it has no backlog"
+        )
 
 
 def check_upstream_use(parameters: Parameters, policy: Mapping[str, object], author: Author | None) -> None:

@@ -6,13 +6,13 @@ The parsers raise ``ValueError`` with a text that contains no secret.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Iterator, Mapping
 from typing import Annotated, Any, Final, Literal, TypedDict, TypeVar
 
 import msgspec
 from msgspec import Meta, Struct
 
-from brokers.embedded.engine.core.links.uri import AmqpUri
+from brokers.embedded.engine.core.links.uri import TLS_FILE_OPTIONS, AmqpUri, describe_ambiguity
 from brokers.embedded.engine.core.metadata.parameters import SHOVEL, UPSTREAM_SET, Parameter, default_vhost
 
 MAX_URIS: Final = 16
@@ -162,6 +162,24 @@ def find_local_vhosts(parameter: Parameter) -> set[str]:
     uris = [] if component == UPSTREAM_SET else parse_link(component, parameter.value).uris
     vhosts = {uri.vhost or default_vhost(component, vhost) for uri in uris if uri.is_local}
     return vhosts if component == SHOVEL else vhosts | {vhost}
+
+
+def find_implicit_access(parameter: Parameter, loopback_users: Collection[str]) -> Iterator[str]:
+    """Yield each access beyond its virtual host that a link without an owner has, and that no secret in it proves.
+
+    Any host name can resolve to this cluster, so the host of a remote URI is irrelevant.
+    """
+    for uri in parse_link(parameter.component, parameter.value).uris:
+        vhost = uri.vhost or default_vhost(parameter.component, parameter.vhost)
+        yield from (f"{name}={uri.options[name]!r}" for name in sorted(TLS_FILE_OPTIONS & uri.options.keys()))
+        if vhost == parameter.vhost:
+            continue
+        if uri.is_local:
+            yield f"vhost {vhost!r}"
+        elif uri.user in loopback_users or "guest" in (uri.user, uri.reveal_password()):
+            yield f"vhost {vhost!r} ({uri.user!r}@{uri.host}:{uri.port})"
+    if ambiguity := describe_ambiguity(parameter.value):
+        yield ambiguity
 
 
 def parse_shovel(value: object) -> ShovelDefinition:

@@ -31,6 +31,17 @@ _OPTION_FORMATS: Final = {
 _PUBLIC_OPTIONS: Final = "|".join((*_OPTION_FORMATS, *TLS_FILE_OPTIONS, "fail_if_no_peer_cert", "depth"))
 _PASSWORDS: Final = re.compile(rf"(^\w+://[^:@/?]*:)[^@]+(?=@)|([?&](?!(?:{_PUBLIC_OPTIONS})=)\w+=)[^&]+")
 _QUERY: Final = re.compile(rf"\?(?:{_PUBLIC_OPTIONS}|password)=.*", re.DOTALL)
+_AMBIGUITIES: Final = {
+    "#|%(?![0-9a-fA-F]{2})": "percent-encode # and %",
+    r"^\w+://[^:@]*:[^:@]*:[^@]*@": "percent-encode : in the password",
+    r"^\w+://:[^@]*@": "add a user name",
+    r"^\w+://([^@]*@)?:[^@]*$|(?i:^amqps)://([^@]*@)?([/?]|$)": "add a host",
+    r"^\w+://[^/?]*/(\?|$)": "remove the / after the host, or add a virtual host such as %2F",
+    rf"(?:^[^?]*\?|&)({_PUBLIC_OPTIONS}|password)=.*&\1=": "set each option only once",
+    rf"[?&](({'|'.join(_OPTION_FORMATS)})=[\w.:-]*%|auth_mechanism=[a-z]*[A-Z])": "write options in plain lowercase",
+    "[?&](username|virtual_host|host|port|node)=": "do not set the user or the address in an option",
+}
+"""The URIs that RabbitMQ's ``amqp_uri:parse`` rejects or reads differently, each with its remedy."""
 
 
 class AmqpUri(SecretUrl):
@@ -92,6 +103,23 @@ class AmqpUri(SecretUrl):
         if len(_decode(match["vhost"] or "").encode()) > 255:
             raise ValueError("the virtual host of a URI must have at most 255 bytes")
         return cls(match, options)
+
+
+def describe_ambiguity(value: Any, stored: Any = None) -> str:
+    """Return why RabbitMQ would not read a parameter's URIs as ``AmqpUri`` does, or an empty string.
+
+    Earlier releases have accepted such URIs, so those in the ``stored`` value keep their meaning.
+    """
+    known = list_uris(select_uris(stored))
+    for uri in list_uris(select_uris(value)):
+        for pattern, remedy in _AMBIGUITIES.items():
+            if uri not in known and re.search(pattern, uri[:MAX_URI_CHARS]):
+                return f"a URI is ambiguous; {remedy}"
+    return ""
+
+
+def select_uris(value: Any) -> list[object]:
+    return [value[key] for key in sorted(value) if key.endswith("uri")] if isinstance(value, dict) else []
 
 
 def _decode(text: str) -> str:
