@@ -38,7 +38,7 @@ _AMBIGUITIES: Final = {
     r"^\w+://([^@]*@)?:[^@]*$|(?i:^amqps)://([^@]*@)?([/?]|$)": "add a host",
     r"^\w+://[^/?]*/(\?|$)": "remove the / after the host, or add a virtual host such as %2F",
     rf"(?:^[^?]*\?|&)({_PUBLIC_OPTIONS}|password)=.*&\1=": "set each option only once",
-    rf"[?&](({'|'.join(_OPTION_FORMATS)})=[\w.:-]*%|auth_mechanism=[a-z]*[A-Z])": "write options in plain lowercase",
+    rf"[?&](({'|'.join(_OPTION_FORMATS)})=[\w.:-]*%|auth_mechanism=[a-z]*[A-Z])": "use plain lowercase options",
     "[?&](username|virtual_host|host|port|node)=": "do not set the user or the address in an option",
 }
 """The URIs that RabbitMQ's ``amqp_uri:parse`` rejects or reads differently, each with its remedy."""
