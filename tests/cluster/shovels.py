@@ -321,7 +321,7 @@ class Scenarios(CommonScenarios):
         until(lambda: shovel.source.count(), "the stream's messages are counted")
         shovel.define(src_uri=uri_of(shovel.source.port), src_consumer_args={"x-stream-offset": start})
         shovel.wait_for("running")
-        assert [shovel.destination.take(1)[0] for _ in expected[:-1]] == expected[:-1]
+        assert shovel.destination.take(len(expected) - 1) == expected[:-1]
         until(lambda: not shovel.wait_for("running").unacked, "the progress is saved")
         shovel.pause()
         shovel.source.publish([3])
