@@ -199,6 +199,7 @@ def test_a_mounted_configuration_directory_overrides_the_defaults(
     }
     (etc / "definitions.json").write_text(json.dumps(definitions))
     (etc / "rabbitmq.conf").write_text("loopback_users.guest = true\nload_definitions = definitions.json\n")
+    (etc / "enabled_plugins").write_text("[rabbitmq_management].")
     (etc / "conf.d" / "20-tls.conf").write_text(
         "listeners.ssl.default = 5671\nssl_options.certfile = /etc/rabbitmq/cert.pem\n"
         "ssl_options.keyfile = /etc/rabbitmq/key.pem\n"

@@ -68,7 +68,8 @@ def test_an_upgraded_single_machine_with_a_node_list_keeps_its_remote_guest(
 ) -> None:
     config = ClusterConfig.ensure(tmp_path, 2)
     nodes = replace(config.nodes[0], host="a"), replace(config.nodes[1], host=other_host)
-    replace(config, nodes=nodes, host="a").save()  # Like release 0.9, this writes no founding format.
+    replace(config, nodes=nodes, host="a").save()
+    (config.folder / FOUNDING_FORMAT_FILE).unlink()  # Release 0.9 did not write it.
     conf = "cluster_formation.classic_config.nodes.1 = rabbit@a"
     assert derive(tmp_path, conf, RABBITMQ_ERLANG_COOKIE="cookie").get("MQ_LOOPBACK_USERS") == loopback_users
 
@@ -96,8 +97,10 @@ def test_settings_are_read_without_access_to_the_data(tmp_path: Path) -> None:
 def test_a_mounted_configuration_directory_restricts_guest_in_a_cluster(tmp_path: Path) -> None:
     nodes = "-rabbit cluster_nodes [rabbit@a,rabbit@b]"
     with patch("os.path.ismount", lambda path: path == tmp_path):
-        derived = derive(tmp_path, MQ_CONFIG_DIR=str(tmp_path), RABBITMQ_SERVER_START_ARGS=nodes)
-    assert "MQ_LOOPBACK_USERS" not in derived
+        environment = {"MQ_CONFIG_DIR": str(tmp_path), "RABBITMQ_SERVER_START_ARGS": nodes}
+        configuration = rabbitmq_conf.load({"MQ_CONTAINER": "yes", **environment}, tmp_path)
+    assert "MQ_LOOPBACK_USERS" not in configuration.settings
+    assert "loopback_users.guest = false" in configuration.warnings[-1]
 
 
 def test_weak_credentials_get_warnings_but_the_own_settings_stay_strict(tmp_path: Path) -> None:

@@ -16,11 +16,15 @@ from tests.upgrade.releases import list_final_releases, list_releases, parse_ver
 
 DEPRECATED: Final[dict[str, str]] = {}
 """Lines of ``names.txt``, and the release whose changelog announced their removal."""
+PREVIEWS: Final = ("command adopt", "rabbitmqctl join_cluster")
+"""The commands that can change without deprecation, together with their options."""
 DEPRECATION_RELEASES: Final = 2
 """The number of feature releases in which a deprecated name still works."""
 
 
 def can_be_removed(name: str) -> bool:
+    if name.partition(" --")[0] in PREVIEWS:
+        return True
     features = {parse_version(release.version).release[:2] for release in list_final_releases()}
     return (
         name in DEPRECATED
@@ -60,6 +64,13 @@ def test_current_release_is_stored() -> None:
         f"run python -m tests.upgrade.create {RELEASE}"
     )
     assert re.fullmatch(r"[0-9a-f]{40}", newest.commit)
+
+
+def test_policy_lists_the_previews() -> None:
+    page = (PROJECT_ROOT / "docs" / "stability.md").read_text(encoding="utf-8")
+    section = page.partition("## Previews")[2].partition("\n## ")[0]
+    assert set(PREVIEWS) <= list_public_names()
+    assert all(f"`{name.replace('command', 'mqconsole')}`" in section for name in PREVIEWS)
 
 
 def test_policy_lists_the_internal_variables() -> None:

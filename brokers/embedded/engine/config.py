@@ -44,7 +44,7 @@ _PEER_OFFSET = 20_000
 IMPORTED_DEFINITIONS = "imported-definitions"
 """The file that records the last import of ``MQ_DEFINITIONS``."""
 FOUNDING_FORMAT_FILE = "founding-format"
-"""The format in which a container has founded the cluster. Release 0.9 did not write this file."""
+"""The format in which the cluster was founded. Release 0.9 did not write it, and 1.0.0rc1 only in a container."""
 _INHERITED_FILES = (Credential.CONSOLE_PASSWORD, IMPORTED_DEFINITIONS, FOUNDING_FORMAT_FILE)
 
 
@@ -413,8 +413,7 @@ class ClusterConfig:
     def create(self) -> None:
         """Generate the secret of a new cluster, and then write cluster.json."""
         _write_secret(self.secret_path)
-        if env.MQ_CONTAINER:
-            write_atomically(self.folder / FOUNDING_FORMAT_FILE, b"%d\n" % self.format)
+        write_atomically(self.folder / FOUNDING_FORMAT_FILE, b"%d\n" % self.format)
         self.save()
 
     def save(self) -> None:

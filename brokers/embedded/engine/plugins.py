@@ -1,4 +1,4 @@
-"""The RabbitMQ plugins whose features are built in. All except ``PROTOCOL_PLUGINS`` are always enabled."""
+"""The RabbitMQ plugins whose features are built in. Those that admit no clients are always enabled."""
 
 from collections.abc import Container, Iterable
 from typing import Final
@@ -33,6 +33,12 @@ BUILT_IN_PLUGINS: Final = (
 """``rabbitmq_sharding`` is absent: its exchange type ``x-modulus-hash`` is built in, but its policies are not."""
 PROTOCOL_PLUGINS: Final = ("rabbitmq_mqtt", "rabbitmq_web_mqtt", "rabbitmq_stomp", "rabbitmq_web_stomp")
 """The plugins for MQTT and STOMP. They open ports, so they are disabled by default."""
+ACCESS_PLUGINS: Final = {
+    "rabbitmq_management": ("rabbitmq*_management", "rabbitmq_top", "rabbitmq_tracing"),
+    "rabbitmq_prometheus": ("rabbitmq*_prometheus",),
+    **{name: (name,) for name in BUILT_IN_PLUGINS if "_auth_" in name},
+}
+"""The built-in plugins that open a port or a login, each with the patterns of the plugins that enable it."""
 TRUST_STORE_PLUGIN: Final = "rabbitmq_trust_store"
 """Restricts TLS clients to a list of certificates. It is not available."""
 

@@ -283,6 +283,13 @@ def _disconnection(cluster: Cluster, user: User) -> Iterator[Effect]:
     yield from _temporary_queue_losses(cluster, user.name)
 
 
+def _refuse_if_protected(user: User | None) -> None:
+    if user is not None and "protected" in user.tags:
+        raise PreconditionFailed(
+            _("User %s has the tag protected. Change or delete it with rabbitmqctl.") % user.name
+        )
+
+
 class UserParameters(Parameters):
     user: Name = Field(description="Name of the broker user.")
 
@@ -319,6 +326,7 @@ class SetBrokerUser(AccessOperation[SetBrokerUserParameters]):
             )
         if not params.new and before is None:
             raise NotFound(_("User %s does not exist.") % params.user)
+        _refuse_if_protected(before)
         if params.tags is None:
             params = params.replace(tags=before.tags if before else [])
         return Plan(
@@ -468,6 +476,7 @@ class DeleteBrokerUser(AccessOperation[UserParameters]):
 
     def plan(self, row: models.Cluster, cluster: Cluster, params: UserParameters) -> Plan[UserParameters]:
         broker_user = require_user(cluster, params.user)
+        _refuse_if_protected(broker_user)
         lines = (
             _("User %s and all of its permissions will be deleted.") % broker_user.name,
             format_plural(
@@ -513,6 +522,7 @@ class DisableBrokerUser(AccessOperation[UserParameters]):
 
     def plan(self, row: models.Cluster, cluster: Cluster, params: UserParameters) -> Plan[UserParameters]:
         user = require_user(cluster, params.user)
+        _refuse_if_protected(user)
         if not user.has_password:
             raise PreconditionFailed(
                 _("User %s has no password, so password authentication is already disabled.") % user.name

@@ -199,6 +199,8 @@ class Tls(Section):
     """Verification mode for client certificates"""
     MQ_TLS_LOGIN_FROM = Variable(choice("distinguished_name", "common_name"), "distinguished_name")
     """Certificate field that names the user"""
+    MQ_AMQPS_LISTEN = Variable(items(types.ADDRESS), (), "the addresses of AMQP")
+    """Addresses of the TLS port besides loopback"""
     MQ_AMQPS_PORT = Variable(types.PORT, None, "downward from MQ_AMQP_PORT - 1")
     """TLS port of the first node. If set to another port, the other nodes use the following ports."""
 
@@ -277,6 +279,8 @@ class Management(Section):
     """HTTP port of the first node. The other nodes use the following ports."""
     MQ_MANAGEMENT_LISTEN = Variable(items(types.ADDRESS), (), "the addresses of AMQP")
     """Addresses to listen on besides loopback. By default, an `amqps://` address serves only HTTPS."""
+    MQ_MANAGEMENT_TLS_LISTEN = Variable(items(types.ADDRESS), (), "MQ_MANAGEMENT_LISTEN")
+    """Addresses of the HTTPS port besides loopback"""
     MQ_MANAGEMENT_TLS_PORT = Variable(types.OPTIONAL_PORT, None, "the AMQP port + 9999")
     """HTTPS port of the first node, if a certificate is set. The other nodes use the ports below it. If this is
     the default HTTP port, HTTPS replaces HTTP."""

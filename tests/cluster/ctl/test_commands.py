@@ -290,6 +290,9 @@ def test_protocol_plugins_are_stored_for_the_next_start(tmp_path: Path) -> None:
     )
     assert ctl.run("disable rabbitmq_mqtt", "rabbitmq-plugins").code == 0
     assert "mqtt" not in file.read_text()
+    file.write_text("[].")
+    assert ctl.run("enable rabbitmq_management rabbitmq_auth_mechanism_ssl", "rabbitmq-plugins").code == 0
+    assert file.read_text() == "[rabbitmq_auth_mechanism_ssl,rabbitmq_management].\n"
 
 
 def test_installed_tools_run_without_django_and_replace_nothing(node: Cluster, tmp_path: Path) -> None:

@@ -91,6 +91,18 @@ def test_user_is_created_replaced_and_deleted(api: httpx.Client) -> None:
     assert api.delete("users/app").status_code == 404
 
 
+def test_protected_user_is_changed_only_by_an_import(api: httpx.Client) -> None:
+    assert put(api, "users/app", {"tags": "protected"}) == 201
+    assert api.put("users/app", json={"tags": ""}).status_code == 400
+    assert api.delete("users/app").status_code == 400
+    assert api.post("users/bulk-delete", json={"users": ["app"]}).status_code == 204
+    assert api.get("users/app").json()["tags"] == ["protected"]
+    api.post(
+        "definitions", json={"users": [{"name": "app", "password": "a", "tags": ["b"]}]}
+    ).raise_for_status()
+    assert api.delete("users/app").status_code == 204
+
+
 def test_permissions_and_limits(api: httpx.Client) -> None:
     assert failure(api.put("permissions/%2F/app", json=FULL_ACCESS)) == (400, "vhost_or_user_not_found")
     put(api, "users/app", {"tags": ""})

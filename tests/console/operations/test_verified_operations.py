@@ -335,3 +335,10 @@ def test_policy_dialog_preserves_values_and_removes_deleted_lines(admin: Client,
     definition = {**POLICY.definition, "expires": 9}
     del definition["max-length"]
     assert fake.topology().all_policies == [replace(POLICY, definition=definition)]
+
+
+@pytest.mark.parametrize("name", ["set-broker-user", "disable-broker-user", "delete-broker-user"])
+def test_protected_user_is_not_changed(row: Cluster, fake: FakeCluster, name: str) -> None:
+    fake.administration().all_users["guest"] = User("guest", ("protected",), True, 1)
+    with pytest.raises(PreconditionFailed, match="tag protected"):
+        operate(row, name, user="guest")

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from brokers.embedded.engine import rabbitmq_conf
-from brokers.embedded.engine.config import ClusterConfig
+from brokers.embedded.engine.config import FOUNDING_FORMAT_FILE, ClusterConfig
 from brokers.embedded.engine.node.resource_limits import ResourceLimits
 from brokers.embedded.engine.rabbitmq_conf import Configuration
 from brokers.embedded.supervisor.logs import LogFile
@@ -56,7 +56,12 @@ def values(configuration: Configuration) -> dict[str, str]:
         ("auth_backends.1 = internal\ncluster_partition_handling = pause_minority", {}),
         (
             "management.listener.port = 1\nmanagement.listener.ssl = true\nmanagement.listener.ip = ::1",
-            {"MANAGEMENT_PORT": "0", "MANAGEMENT_TLS_PORT": "1", "MANAGEMENT_LISTEN": "::1"},
+            {
+                "MANAGEMENT_PORT": "0",
+                "MANAGEMENT_TLS_PORT": "1",
+                "MANAGEMENT_LISTEN": "::1",
+                "MANAGEMENT_TLS_LISTEN": "::1",
+            },
         ),
     ],
 )
@@ -95,7 +100,6 @@ def test_sources_have_one_order_of_precedence(tmp_path: Path) -> None:
     write(
         tmp_path,
         {
-            "rabbitmq.config": '[{rabbit, [{default_vhost, <<"classic">>}]}].',
             "rabbitmq.conf": "default_vhost = main",
             "conf.d/10.conf": "default_vhost = first",
             "conf.d/20.conf": "default_vhost = second",
@@ -113,10 +117,12 @@ def test_sources_have_one_order_of_precedence(tmp_path: Path) -> None:
         ("conf.d/20.conf", "second"),
         ("conf.d/10.conf", "first"),
         ("rabbitmq.conf", "main"),
-        ("rabbitmq.config", "classic"),
     ):
         assert values(rabbitmq_conf.load({}, tmp_path)) == {"DEFAULT_VHOST": expected}
         (tmp_path / name).unlink()
+    classic = load(tmp_path, '[{rabbit, [{default_vhost, <<"classic">>}]}].', "rabbitmq.config")
+    assert values(classic) == {"DEFAULT_VHOST": "classic"}
+    assert "next to rabbitmq.config" in load(tmp_path, "default_vhost = main").errors[0]
 
 
 @pytest.mark.parametrize(
@@ -216,9 +222,11 @@ def test_erlang_arguments_rank_between_files_and_variables(tmp_path: Path) -> No
 
 
 def test_prometheus_port_stays_closed_without_its_plugin(tmp_path: Path) -> None:
-    assert values(load(tmp_path, "[rabbitmq_prometheus].", "enabled_plugins")) == {}
-    assert values(load(tmp_path, "[].", "enabled_plugins")) == {"PROMETHEUS_PORT": "0"}
-    assert values(load(tmp_path, "[].", "enabled_plugins", MQ_PROMETHEUS_PORT="9419")) == {}
+    assert values(load(tmp_path, "[rabbitmq_management,rabbitmq_prometheus].", "enabled_plugins")) == {}
+    assert values(load(tmp_path, "[rabbitmq_management].", "enabled_plugins")) == {"PROMETHEUS_PORT": "0"}
+    assert (
+        values(load(tmp_path, "[rabbitmq_management].", "enabled_plugins", MQ_PROMETHEUS_PORT="9419")) == {}
+    )
 
 
 def test_an_erlang_setting_replaces_only_its_own_keys(tmp_path: Path) -> None:
@@ -235,11 +243,15 @@ def test_an_erlang_setting_replaces_only_its_own_keys(tmp_path: Path) -> None:
         ("rabbitmq.conf", "no_such_key = hunter2", "no_such_key"),
         ("rabbitmq.conf", "max_message_size = 536870912", "at most 134217728 bytes"),
         ("rabbitmq.conf", "ssl_options.cacertfile = /missing", "no effect without listeners.ssl.default"),
-        ("rabbitmq.conf", "listeners.tcp.1 = 5680\nlisteners.tcp.default = 5672", "uses 5672"),
+        (
+            "rabbitmq.conf",
+            "listeners.tcp.1 = 5680\nlisteners.tcp.default = 5672\nmanagement.tcp.port = 1",
+            "uses 5672",
+        ),
         ("rabbitmq.conf", "default_user = admin", "gets the password 'guest'"),
-        ("enabled_plugins", "[rabbitmq_mqtt,rabbitmq_stream].", "rabbitmq_stream"),
+        ("enabled_plugins", "[rabbitmq_management,rabbitmq_mqtt,rabbitmq_stream].", "rabbitmq_stream"),
         ("rabbitmq.conf", "mqtt.listeners.tcp.1 = 1883", "no effect without the plugin rabbitmq_mqtt"),
-        ("rabbitmq-env.conf", "NODE_PORT=1", "rabbitmq-env.conf is ignored"),
+        ("rabbitmq-env.conf", "LOG_BASE=/logs", "rabbitmq-env.conf is ignored"),
     ],
 )
 def test_a_harmless_setting_gets_one_warning(tmp_path: Path, name: str, text: str, expected: str) -> None:
@@ -459,7 +471,7 @@ def test_the_trust_store_is_not_ignored_if_tls_is_configured(tmp_path: Path) -> 
 
 
 def test_the_trust_store_does_not_stop_an_upgraded_node(tmp_path: Path) -> None:
-    ClusterConfig.ensure(tmp_path, 1)
+    (ClusterConfig.ensure(tmp_path, 1).folder / FOUNDING_FORMAT_FILE).unlink()
     write(tmp_path, {"enabled_plugins": "[rabbitmq_trust_store]."})
     configuration = load(tmp_path, TLS)
     assert configuration.errors == []

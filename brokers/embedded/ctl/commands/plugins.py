@@ -16,6 +16,7 @@ from brokers.embedded.engine import RABBITMQ_VERSION
 from brokers.embedded.engine.config import ConfigError
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.plugins import (
+    ACCESS_PLUGINS,
     BUILT_IN_PLUGINS,
     EVENT_EXCHANGE_PLUGIN,
     PROTOCOL_PLUGINS,
@@ -54,26 +55,29 @@ def _enabled_plugins(cli: Invocation) -> list[str]:
     return [*BUILT_IN_PLUGINS, *(f"rabbitmq_{name}" for name in protocols)]
 
 
-def _switch_protocols(cli: Invocation, *, is_enabled: bool) -> str:
-    """Add the given protocol plugins to ``enabled_plugins``, or remove them. Return the text to print."""
+def _switch_plugins(cli: Invocation, *, is_enabled: bool) -> str:
+    """Add the given plugins that admit clients to ``enabled_plugins``, or remove them. Return the text to print."""
     changed = [name for name in cli.arguments if name in PROTOCOL_PLUGINS]
     if changed and _is_remote(cli):
         raise failure(
             ExitCode.SOFTWARE, f"To change {changed[0]}, run this command in the node's own container."
         )
+    if changed and env.MQ_PROTOCOLS:
+        raise failure(ExitCode.SOFTWARE, "MQ_PROTOCOLS overrides the plugins. Change that variable instead.")
+    if not _is_remote(cli):
+        changed += [name for name in cli.arguments if name in ACCESS_PLUGINS]
     path, before = _read_plugins_file(cli) if changed else (Path(), [])
     # As in RabbitMQ, disabling a plugin also disables the WebSocket plugin that depends on it.
     remaining = {name for name in before if name not in changed and name.replace("_web_", "_") not in changed}
     after = {*before, *changed} if is_enabled else remaining
-    if changed and env.MQ_PROTOCOLS:
-        raise failure(ExitCode.SOFTWARE, "MQ_PROTOCOLS overrides the plugins. Change that variable instead.")
     if after == set(before):
         return "Plugin configuration unchanged."
     try:
         path.write_text(f"[{','.join(sorted(after))}].\n")
     except OSError as error:
         raise failure(
-            ExitCode.SOFTWARE, f"Cannot write {path}: {error.strerror}. Set MQ_PROTOCOLS."
+            ExitCode.SOFTWARE,
+            f"Cannot write {path}: {error.strerror}. Edit that file, or set MQ_PROTOCOLS for MQTT and STOMP.",
         ) from error
     return f"Updated {path}. The change takes effect at the next start of the broker."
 
@@ -108,7 +112,7 @@ def list_plugins(cli: Invocation) -> Message:
 
 @plugin_commands.add("enable", _PLUGINS_USAGE)
 def enable(cli: Invocation) -> Message:
-    """Enable MQTT or STOMP from the next start on. A plugin that is not built in is ignored, with a warning."""
+    """Enable plugins from the next start on. A plugin that is not built in is ignored, with a warning."""
     missing = [name for name in cli.arguments if name not in _ALL_PLUGINS]
     if required := ", ".join(filter(affects_authentication, missing)):
         raise failure(
@@ -118,7 +122,7 @@ def enable(cli: Invocation) -> Message:
         )
     if missing:
         print(f"Warning: {_describe_missing(missing)}", file=sys.stderr)
-    text = _switch_protocols(cli, is_enabled=True)
+    text = _switch_plugins(cli, is_enabled=True)
     if EVENT_EXCHANGE_PLUGIN in cli.arguments:
         text += (
             "\nUsers need the monitoring or administrator tag to bind to amq.rabbitmq.event, "
@@ -134,7 +138,7 @@ def disable(cli: Invocation) -> Message:
         raise failure(
             ExitCode.SOFTWARE, f"The features of {', '.join(built_in)} are built in and cannot be disabled."
         )
-    text = _switch_protocols(cli, is_enabled=False)
+    text = _switch_plugins(cli, is_enabled=False)
     return Message(None if cli.is_quiet else text, {"result": "ok"})
 
 

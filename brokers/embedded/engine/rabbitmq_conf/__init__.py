@@ -15,17 +15,18 @@ from typing import Final
 
 from brokers.embedded.engine.config import ConfigError
 from brokers.embedded.engine.plugins import BUILT_IN_PLUGINS, PROTOCOL_PLUGINS, TRUST_STORE_PLUGIN
-from brokers.embedded.engine.rabbitmq_conf import image_defaults
+from brokers.embedded.engine.rabbitmq_conf import exposure, image_defaults
 from brokers.embedded.engine.rabbitmq_conf.formation import protect_cookie
-from brokers.embedded.engine.rabbitmq_conf.rules import Context, Rule, existing_path
-from brokers.embedded.engine.rabbitmq_conf.sources import Sources, read_sources
+from brokers.embedded.engine.rabbitmq_conf.rules import Context, Rule, Unsupported, existing_path
+from brokers.embedded.engine.rabbitmq_conf.sources import read_sources
 from brokers.embedded.engine.rabbitmq_conf.supported import RULES
 from brokers.embedded.engine.rabbitmq_conf.syntax import Entry
-from brokers.embedded.engine.rabbitmq_conf.unsupported import UNSUPPORTED
+from brokers.embedded.engine.rabbitmq_conf.unsupported import UNKNOWN_ACCESS_KEYS, UNSUPPORTED
 from brokers.system.environment import Environment
 
 APPLIED: Final = "MQ_CONFIG_APPLIED"
-_PROMETHEUS_PORT: Final = "MQ_PROMETHEUS_PORT"
+_STRICT_FORMAT: Final = 18
+"""Clusters founded in an older format may already run with settings that are not enforced."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,13 +66,10 @@ def load(environment: Mapping[str, str], home: Path) -> Configuration:
         except ConfigError as error:
             if str(error) not in configuration.errors:
                 configuration.errors.append(str(error))
-    if _disables_prometheus(sources) and not (
-        env.text(_PROMETHEUS_PORT) or _PROMETHEUS_PORT in configuration.settings
-    ):
-        # The port requires no authentication, so it must stay closed where RabbitMQ would not open it.
-        origin = Entry("enabled_plugins", "", str(sources.plugins_file), home)
-        configuration.settings[_PROMETHEUS_PORT] = Setting("0", (origin,))
     derived = {name: setting.value for name, setting in configuration.settings.items()}
+    for name, value in exposure.close_listeners(context, sources, derived).items():
+        configuration.settings[name] = Setting(value, (Entry(name, value, exposure.ORIGIN, home),))
+        derived[name] = value
     try:
         if restriction := protect_cookie(context, derived, sources.unread_files, home):
             configuration.settings["MQ_ACCEPT_COOKIE"] = Setting("no", (restriction,))
@@ -79,12 +77,17 @@ def load(environment: Mapping[str, str], home: Path) -> Configuration:
     except ConfigError as error:
         configuration.errors.append(str(error))
     if env.MQ_CONTAINER:
-        for name, value in image_defaults.default_variables(env, derived, home).items():
+        for name, value in image_defaults.default_variables(context, derived, home).items():
             configuration.settings[name] = Setting(value, (Entry(name, value, image_defaults.ORIGIN, home),))
     supported = set(context.find(*(key for rule in RULES for key in rule.keys)))
+    unenforced = list(exposure.find_unenforced(context, sources, derived))
     for entry in sources.entries.values():
-        if entry not in supported and (problem := _check_unsupported(entry, context)):
-            configuration.errors.append(problem)
+        if entry not in supported:
+            row = next(row for row in UNSUPPORTED if row.applies_to(entry))
+            if problem := _check_unsupported(entry, row, context):
+                (unenforced if row is UNKNOWN_ACCESS_KEYS else configuration.errors).append(problem)
+    is_strict = image_defaults.is_new_data(home, _STRICT_FORMAT)  # An upgrade must not stop a node.
+    (configuration.errors if is_strict else configuration.warnings).extend(unenforced)
     # Other authentication plugins take effect only through auth_backends and auth_mechanisms, which have own rules.
     if context.find(TRUST_STORE_PLUGIN) and context.find("ssl_options.*"):
         plugin = context.entries[TRUST_STORE_PLUGIN]
@@ -93,7 +96,7 @@ def load(environment: Mapping[str, str], home: Path) -> Configuration:
             configuration.errors.append(f"the plugin {plugin} {problem}. Remove it to start without it.")
         else:  # Release 0.9 started with it, and an upgrade must not stop a node.
             context.warn(plugin, problem)
-    configuration.warnings = [
+    configuration.warnings += [
         *context.warnings.values(),
         *(
             f"the plugin {plugin} is not available and is ignored"
@@ -127,12 +130,6 @@ def undo(environment: MutableMapping[str, str]) -> None:
         environment.pop(name, None)
 
 
-def _disables_prometheus(sources: Sources) -> bool:
-    return sources.plugins_file is not None and not any(
-        plugin.key.endswith("_prometheus") for plugin in sources.plugins
-    )
-
-
 def _resolve(rule: Rule, context: Context) -> Setting | None:
     entries = context.find(*rule.keys)
     if not entries:
@@ -150,9 +147,8 @@ def _resolve(rule: Rule, context: Context) -> Setting | None:
     return None if override or value is None else Setting(value, tuple(entries))
 
 
-def _check_unsupported(entry: Entry, context: Context) -> str | None:
+def _check_unsupported(entry: Entry, row: Unsupported, context: Context) -> str | None:
     """Warn about an unsupported key, or return an error message if it must not be ignored."""
-    row = next(row for row in UNSUPPORTED if row.applies_to(entry))
     if entry.value in row.accepted:
         return None
     if row.is_fatal:

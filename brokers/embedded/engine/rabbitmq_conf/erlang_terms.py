@@ -142,6 +142,8 @@ def _flatten(key: str, term: Term) -> Iterator[tuple[str, str]]:
             # The value is {Nodes, disc}, {Nodes, ram} or only the list. On a command line, it may also be quoted.
             for index, node in enumerate(_NODE_NAME.findall(str(term)), 1):
                 yield f"cluster_formation.classic_config.nodes.{index}", node
+        case "prometheus.tcp" | "web_mqtt.tcp" | "web_stomp.tcp" | "web_mqtt.ssl" | "web_stomp.ssl", []:
+            yield f"{key}.listener", "none"
         case "management.path_prefix", "" | []:
             yield key, "/"
         case "default_permissions", [str(configure), str(write), str(read)]:

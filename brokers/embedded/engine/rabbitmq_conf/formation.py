@@ -161,13 +161,13 @@ def _find_distribution_restrictions(context: Context, shell_files: Sequence[Path
         if _RESTRICTION.search(f"{entry.key} {entry.value}"):
             yield entry
     lines = [(name, f"{name}={context.env.values.get(name, '')}") for name in _ERLANG_VARIABLES]
-    lines += [(str(path), line) for path in shell_files for line in _read_shell_lines(path)]
+    lines += [(str(path), line) for path in shell_files for line in read_shell_lines(path)]
     for origin, line in lines:
         if restriction := _RESTRICTION.search(line):
             yield Entry(restriction[0], "", origin, Path())
 
 
-def _read_shell_lines(path: Path) -> list[str]:
+def read_shell_lines(path: Path) -> list[str]:
     text = path.read_text(errors="replace") if os.access(path, os.R_OK) else ""
     return [line for line in text.splitlines() if not line.lstrip().startswith("#")]
 

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from brokers.embedded.engine.config import ConfigError
+from brokers.embedded.engine.plugins import BUILT_IN_PLUGINS, PROTOCOL_PLUGINS
 from brokers.embedded.engine.rabbitmq_conf import erlang_arguments, erlang_terms, syntax
 from brokers.embedded.engine.rabbitmq_conf.syntax import Entry
 from brokers.system.environment import Environment
@@ -42,7 +43,7 @@ class Sources:
     files: list[Path] = field(default_factory=list)
     entries: dict[str, Entry] = field(default_factory=dict)
     plugins: list[Entry] = field(default_factory=list)
-    plugins_file: Path | None = None
+    has_plugin_list: bool = False
     unread_files: list[Path] = field(default_factory=list)
 
 
@@ -57,7 +58,8 @@ def read_sources(environment: Mapping[str, str], home: Path) -> Sources:
     extra = _absolute(environment.get("RABBITMQ_CONFIG_FILES")) or directory / "conf.d"
     extra_files = syntax.matching_files(extra / "*.conf" if os.path.isdir(extra) else extra)
 
-    sources = Sources(unread_files=_list_existing_files(directory, "rabbitmq-env.conf"))
+    shell_file = _absolute(environment.get("RABBITMQ_CONF_ENV_FILE")) or directory / "rabbitmq-env.conf"
+    sources = Sources(unread_files=_list_existing_files(shell_file.parent, shell_file.name))
     literal_entries: set[Entry] = set()
 
     def add_erlang_entries(entries: list[Entry]) -> None:
@@ -86,17 +88,32 @@ def read_sources(environment: Mapping[str, str], home: Path) -> Sources:
 
     plugins_file, names = read_plugins(environment, home)
     if names is not None:
-        sources.files.append(plugins_file)
-        sources.plugins_file = plugins_file
+        sources.files += _list_existing_files(plugins_file.parent, plugins_file.name)
+        sources.has_plugin_list = True
         sources.plugins = [Entry(name, "true", str(plugins_file), directory) for name in names]
     return sources
 
 
 def read_plugins(environment: Mapping[str, str], home: Path) -> tuple[Path, list[str] | None]:
-    """Return the path of ``enabled_plugins``, and its names if it exists. Raise ``ConfigError``."""
+    """Return the path of ``enabled_plugins``, and the plugins, or None for the default. Raise ``ConfigError``."""
     configured = _absolute(environment.get("RABBITMQ_ENABLED_PLUGINS_FILE"))
     path = configured or _find_config_paths(environment, home)[0] / "enabled_plugins"
-    return path, [*map(str, erlang_terms.read_list(path))] if os.path.isfile(path) else None
+    if (names := environment.get("RABBITMQ_ENABLED_PLUGINS")) is not None:
+        return path, [*BUILT_IN_PLUGINS, *PROTOCOL_PLUGINS] if names == "ALL" else names.replace(
+            ",", " "
+        ).split()
+    if os.path.isfile(path):
+        return path, [*map(str, erlang_terms.read_list(path))]
+    # RabbitMQ's image enables its plugins with a file, which a mount hides.
+    is_replaced = configured is not None and configured != Path("/etc/rabbitmq/enabled_plugins")
+    is_hidden = Environment(environment).MQ_CONTAINER and is_mounted(path.parent)
+    return path, [] if is_replaced or is_hidden or os.path.lexists(path) else None
+
+
+def is_mounted(path: Path) -> bool:
+    """Return whether ``path`` is a mount point. ``ismount`` alone misses a bind mount within one file system."""
+    table = Path("/proc/self/mounts")
+    return os.path.ismount(path) or (table.exists() and b" %b " % bytes(path) in table.read_bytes())
 
 
 def _find_config_paths(environment: Mapping[str, str], home: Path) -> tuple[Path, Path | None]:

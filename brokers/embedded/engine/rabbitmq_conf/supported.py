@@ -33,6 +33,7 @@ from brokers.embedded.engine.rabbitmq_conf.syntax import Entry, boolean, choice
 
 _TCP, _SSL = "listeners.tcp.*", "listeners.ssl.*"
 _NODE_PORT, _NODE_ADDRESS = "RABBITMQ_NODE_PORT", "RABBITMQ_NODE_IP_ADDRESS"
+_HTTPS: Final = ("management.ssl.port", "management.ssl.certfile")
 _DEFINITIONS: Final = ("definitions.local.path", "load_definitions", "management.load_definitions")
 _LOG_LEVEL: Final = choice(
     *("debug", "info", "warning", "error", "critical"),
@@ -55,6 +56,10 @@ def _amqp_addresses(entries: Sequence[Entry], context: Context) -> str | None:
     is_overridden = entries[0].key == _NODE_ADDRESS
     plain = [convert(entries[0], syntax.address)] if is_overridden else listener_addresses(context, _TCP)
     return join([*plain, *(f"amqps://{host}" for host in listener_addresses(context, _SSL))]) or None
+
+
+def _tls_addresses(entries: Sequence[Entry], context: Context) -> str | None:
+    return None if context.env.MQ_AMQP_LISTEN else join(listener_addresses(context, _SSL)) or None
 
 
 def _tls_port(entries: Sequence[Entry], context: Context) -> str | None:
@@ -180,7 +185,9 @@ def _management_tls_port(entries: Sequence[Entry], context: Context) -> str | No
         convert(entry, boolean)
     if not _MANAGEMENT_TLS.is_met(context):
         return None
-    return convert(entries[0], syntax.port) if entries[0].key.endswith(".port") else "15671"
+    is_legacy_tls = _is_legacy_listener_tls(context)
+    ports = context.find("management.ssl.port", *(("management.listener.port",) if is_legacy_tls else ()))
+    return convert(ports[0], syntax.port) if ports else "15671"
 
 
 def _prometheus_port(entries: Sequence[Entry], context: Context) -> str:
@@ -192,6 +199,11 @@ def _http_addresses(entries: Sequence[Entry], context: Context) -> str:
     return (
         convert(entries[0], syntax.address) if entries[0].key.endswith(".ip") else join(wildcard_addresses())
     )
+
+
+def _https_addresses(entries: Sequence[Entry], context: Context) -> str | None:
+    is_tls = entries[0].key == "management.ssl.ip" or _is_legacy_listener_tls(context)
+    return convert(entries[0], syntax.address) if is_tls and not context.env.MQ_MANAGEMENT_LISTEN else None
 
 
 def _is_legacy_listener_tls(context: Context) -> bool:
@@ -208,7 +220,7 @@ _TLS: Final = Condition(
 )
 _MANAGEMENT_TLS: Final = Condition(
     "management.ssl.port",
-    lambda context: bool(context.value("management.ssl.port")) or _is_legacy_listener_tls(context),
+    lambda context: bool(context.find(*_HTTPS)) or _is_legacy_listener_tls(context),
 )
 
 RULES: Final = (
@@ -216,6 +228,7 @@ RULES: Final = (
     Rule("MQ_AMQP_LISTEN", (_NODE_ADDRESS, _TCP, _SSL), _amqp_addresses),
     Rule("MQ_AMQP_PLAIN", ("listeners.tcp",), first(choice(none="no"))),
     Rule("MQ_PROXY_PROTOCOL", ("proxy_protocol",), first(boolean)),
+    Rule("MQ_AMQPS_LISTEN", (_SSL,), _tls_addresses),
     Rule("MQ_AMQPS_PORT", (_SSL,), _tls_port),
     *_tls_rules("MQ_", ("ssl_options",), _TLS),
     Rule(
@@ -280,22 +293,28 @@ RULES: Final = (
     ),
     Rule(
         "MQ_MANAGEMENT_PORT",
-        ("management.tcp.port", "management.listener.port", "management.listener.ssl", "management.ssl.port"),
+        ("management.tcp.port", "management.listener.port", "management.listener.ssl", *_HTTPS),
         _management_port,
     ),
     Rule(
         "MQ_MANAGEMENT_LISTEN",
         (
-            *("management.tcp.ip", "management.ssl.ip", "management.listener.ip"),
+            *("management.tcp.ip", "management.listener.ip", "management.ssl.ip"),
             *("management.tcp.port", "management.ssl.port", "management.listener.port"),
         ),
         _http_addresses,
     ),
     Rule(
         "MQ_MANAGEMENT_TLS_PORT",
-        ("management.ssl.port", "management.listener.port", "management.listener.ssl"),
+        (
+            "management.ssl.port",
+            "management.listener.port",
+            "management.listener.ssl",
+            "management.ssl.certfile",
+        ),
         _management_tls_port,
     ),
+    Rule("MQ_MANAGEMENT_TLS_LISTEN", ("management.ssl.ip", "management.listener.ip"), _https_addresses),
     *_tls_rules("MQ_MANAGEMENT_", ("management.ssl", "management.listener.ssl_opts"), _MANAGEMENT_TLS),
     *FORMATION_RULES,
     Rule("MQ_MANAGEMENT_PATH_PREFIX", ("management.path_prefix",), first()),

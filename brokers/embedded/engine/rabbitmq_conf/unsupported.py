@@ -15,6 +15,14 @@ def _tls_keys(*options: str) -> tuple[str, ...]:
     return tuple(f"{group}.{option}" for group in (*groups, "web_*.ssl") for option in options)
 
 
+UNKNOWN_ACCESS_KEYS: Final = Unsupported(
+    (
+        *("*auth*", "*login*", "*user*", "*passw*", "*permission*", "*access*", "*allow*", "*deny*"),
+        *("*restrict*", "*secur*", "*ssl*", "*tls*", "*cert*", "*listen*", "*.ip", "*.ifaddr", "*.tcp"),
+    ),
+    "it may restrict who can connect",
+    is_fatal=True,
+)
 UNSUPPORTED: Final = (
     # TLS. An option that is not listed here is an error.
     Unsupported(
@@ -130,7 +138,21 @@ UNSUPPORTED: Final = (
         accepted=("pause_minority",),
     ),
     Unsupported(("queue_master_locator", "queue_leader_locator"), "queue leaders are balanced automatically"),
-    Unsupported(("*tcp_listen_options*", "*num_acceptors.*"), "socket options are not configurable"),
+    Unsupported(
+        (
+            *(
+                f"*tcp_listen_options{option}"
+                for option in ("", ".[0-9]*", ".backlog", ".nodelay", ".linger*")
+            ),
+            *(
+                f"*tcp_listen_options.{option}"
+                for option in ("*buf*", "keepalive", "exit_on_close", "*send*")
+            ),
+            *(f"*tcp_listen_options.{option}" for option in ("packet", "reuseaddr", "*watermark", "tos")),
+            "*num_*acceptors*",
+        ),
+        "socket options are not configurable",
+    ),
     Unsupported(("log.*", "RABBITMQ_LOG*"), "each process has one log, with one level, in MQ_HOME/logs"),
     Unsupported(("+*", "-*"), "there is no Erlang VM"),
     Unsupported(("leading text",), "as in RabbitMQ, the value must start with a flag, not with a quote"),
@@ -138,5 +160,34 @@ UNSUPPORTED: Final = (
     Unsupported(("mqtt.retained_message_store*", "mqtt.durable_queue_type"), "all MQTT state is replicated"),
     Unsupported(("web_stomp.ws_frame",), "only frames that are not UTF-8 are binary", accepted=("text",)),
     Unsupported(("stream.*",), "the stream protocol is not served"),
+    Unsupported(
+        (
+            *(
+                "*_timeout",
+                "*ssl_cert_login_san_*",
+                "ssl_allow_poodle_attack",
+                "mqtt.disconnect_on_unauthorized",
+            ),
+            *("auth_ldap.*", "rabbitmq_auth_backend_ldap.*", "*trust_store.*", "definitions.tls.*"),
+            *("auth_oauth2.*_endpoint", "auth_oauth2.verify_aud", "auth_oauth2.scope_aliases.*"),
+            *(
+                "auth_oauth2.https.*",
+                "management.oauth_*",
+                "management.cors*",
+                "management.listener.server.*",
+            ),
+            *("management.require_auth_for_api_reference", "track_auth_attempt_source", "*_tags.*"),
+            *(
+                "distribution.*",
+                "kernel.*",
+                "*tracing.*",
+                "*amqp1_0.*",
+                "mqtt.max_packet_size_*",
+                "rabbitmq_stream.*",
+            ),
+        ),
+        "this broker has no such setting",
+    ),
+    UNKNOWN_ACCESS_KEYS,
     Unsupported(("*",), "this broker has no such setting"),
 )

@@ -41,6 +41,15 @@ class LimitBody(BaseModel):
     value: StrictInt
 
 
+def _is_protected(request: Request, name: str) -> bool:
+    return any("protected" in user["tags"] for user in request.definitions("users", name=name))
+
+
+def _refuse_if_protected(request: Request, name: str) -> None:
+    if _is_protected(request, name):
+        raise bad_request(f"User {name!r} has the tag 'protected'. Change or delete it with rabbitmqctl.")
+
+
 @routes.add("GET", "whoami")
 def get_current_user(request: Request) -> Response:
     """Return the authenticated user."""
@@ -86,6 +95,7 @@ def get_user(request: Request, name: str) -> Response:
 @routes.add("PUT", "users/{name}", "administrator")
 def put_user(request: Request, name: str) -> Response:
     """Create or replace a user. Without `password` or `password_hash`, the user has no password."""
+    _refuse_if_protected(request, name)
     body = request.parse(UserBody)
     if body.tags is None and body.administrator is None:
         raise bad_request("tags_not_present")
@@ -111,19 +121,21 @@ def put_user(request: Request, name: str) -> Response:
 @routes.add("DELETE", "users/{name}", "administrator")
 def delete_user(request: Request, name: str) -> Response:
     """Delete a user and close the user's connections."""
+    _refuse_if_protected(request, name)
     request.change(api.DeleteUser(name=name))
     return NO_CONTENT
 
 
 @routes.add("POST", "users/bulk-delete", "administrator")
 def delete_users(request: Request) -> Response:
-    """Delete the users named in `users`. Unknown names are ignored."""
+    """Delete the users named in `users`. Unknown and protected users are ignored."""
     # The requesting user comes last, because its deletion ends the authority of this request.
     for name in sorted(
         set(request.parse(BulkDeleteBody).users), key=lambda name: (name == request.user.name, name)
     ):
         try:
-            request.change(api.DeleteUser(name=name))
+            if not _is_protected(request, name):
+                request.change(api.DeleteUser(name=name))
         except ControlError as error:
             if error.code != NOT_FOUND:
                 raise

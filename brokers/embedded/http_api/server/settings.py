@@ -78,9 +78,10 @@ class Settings:
         amqp = parse_listen_addresses(environment, host)
         env = Environment(environment)
         management, prometheus = env.MQ_MANAGEMENT_LISTEN, env.MQ_PROMETHEUS_LISTEN
+        https = env.MQ_MANAGEMENT_TLS_LISTEN or management
         hosts = {
             Service.HTTP: with_loopback(management) if management else amqp.plain,
-            Service.HTTPS: with_loopback(management) if management else amqp.tls,
+            Service.HTTPS: with_loopback(https) if https else amqp.tls,
             Service.PROMETHEUS: with_loopback(prometheus) if prometheus else amqp.plain,
         }
         ports = {service: getattr(env, service.value) for service in Service}

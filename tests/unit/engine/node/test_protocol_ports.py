@@ -93,7 +93,12 @@ def test_invalid_ports(environment: dict[str, str], error: str) -> None:
     ],
 )
 def test_keys(tmp_path: Path, text: str, expected: dict[str, str]) -> None:
-    write(tmp_path, {"enabled_plugins": "[rabbitmq_prometheus,rabbitmq_web_stomp,rabbitmq_web_mqtt]."})
+    write(
+        tmp_path,
+        {
+            "enabled_plugins": "[rabbitmq_management,rabbitmq_prometheus,rabbitmq_web_stomp,rabbitmq_web_mqtt]."
+        },
+    )
     configuration = load(tmp_path, text)
     assert values(configuration) == {"PROTOCOLS": ALL["MQ_PROTOCOLS"], **expected}
     assert configuration.warnings == []

@@ -63,7 +63,10 @@ def parse_listen_addresses(environment: Mapping[str, str], host: str = LOOPBACK)
         )
     advertised_host = env.MQ_AMQP_HOST or _advertised_host(plain + tls_only, host)
     return ListenAddresses(
-        with_loopback(plain), with_loopback(plain + tls_only), advertised_host, requires_tls
+        with_loopback(plain),
+        with_loopback(env.MQ_AMQPS_LISTEN or plain + tls_only),
+        advertised_host,
+        requires_tls,
     )
 
 

@@ -136,9 +136,11 @@ class Logins:
         if guest is None or not guest.password_hash or "guest" in self._loopback_users:
             return None
         if self._guest_check[0] != guest.password_hash:
-            amqp = map(ip_address, addresses.from_environment(host).tls)
+            listening = addresses.from_environment(host)
+            amqp = map(ip_address, (*listening.plain, *listening.tls))
+            management = (*env.MQ_MANAGEMENT_LISTEN, *env.MQ_MANAGEMENT_TLS_LISTEN)
             check = None
-            if any(not address.is_loopback for address in (*amqp, *env.MQ_MANAGEMENT_LISTEN)):
+            if any(not address.is_loopback for address in (*amqp, *management)):
                 check = self._loop.run_in_executor(
                     self._executor, verify_password, "guest", guest.password_hash
                 )
