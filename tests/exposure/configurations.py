@@ -13,6 +13,8 @@ from pathlib import Path
 from typing import Final
 
 PASSWORDS: Final = {"guest": "guest", "app": "app-password"}
+ONLY_IN_RABBITMQ: Final = {"replaced-defaults": "15692/plain", "empty-listeners": "15692/plain"}
+"""Without a TLS listener, RabbitMQ 4.2 opens the Prometheus port even if the files disable it."""
 RECORDING: Final = Path(__file__).with_name("rabbitmq-4.2.json")
 
 
@@ -51,6 +53,12 @@ class Deployment:
                 text.replace("$ETC", str(directory)).replace("$TLS", str(certificates)) + "\n"
             )
         return {name: value.replace("$ETC", str(directory)) for name, value in self.variables.items()}
+
+
+def read_expected(name: str) -> dict[str, str]:
+    """Return the logins by listener that this broker must accept with the deployment ``name``."""
+    recorded = json.loads(RECORDING.read_text())[name]
+    return {port: logins for port, logins in recorded.items() if port != ONLY_IN_RABBITMQ.get(name)}
 
 
 def certificate(group: str) -> str:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from ipaddress import ip_address
 from pathlib import Path
 from unittest.mock import patch
@@ -16,7 +15,7 @@ from brokers.embedded.engine.node.listeners.addresses import parse_listen_addres
 from brokers.embedded.engine.node.listeners.protocol_ports import local_ports
 from brokers.embedded.http_api.server.settings import Service, Settings
 from brokers.system.environment import Environment
-from tests.exposure.configurations import DEPLOYMENTS, PASSWORDS, RECORDING
+from tests.exposure.configurations import DEPLOYMENTS, PASSWORDS, read_expected
 from tests.unit.engine.test_rabbitmq_conf import TLS, load, values, write
 
 
@@ -39,7 +38,7 @@ def remote_listeners(environment: dict[str, str], home: Path) -> set[str]:
 @pytest.mark.parametrize("is_image", [True, False])
 @pytest.mark.parametrize("name", DEPLOYMENTS)
 def test_nothing_is_open_that_rabbitmq_closes(name: str, is_image: bool, tmp_path: Path) -> None:
-    deployment, recorded, etc = DEPLOYMENTS[name], json.loads(RECORDING.read_text())[name], tmp_path / "etc"
+    deployment, recorded, etc = DEPLOYMENTS[name], read_expected(name), tmp_path / "etc"
     write(tmp_path, dict.fromkeys(("ca.pem", "_CN=app.pem", "_CN=app.key"), ""))
     environment = {
         "MQ_CONTAINER": "yes" * is_image,
