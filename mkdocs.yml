@@ -73,6 +73,7 @@ nav:
           - cluster-formation.md
           - drills.md
           - rabbitmq.md
+          - rabbitmq-releases.md
           - automation.md
       - Backups and recovery:
           - disaster-recovery.md

@@ -12,6 +12,7 @@ from pika.exceptions import ChannelClosedByBroker
 from brokers.embedded.engine.control.protocol import ControlError
 from tests.cluster.clients import channel_on, count, get
 from tests.cluster.harness import Cluster
+from tests.timeouts import WAIT_TIMEOUT_S
 
 QUORUM = {"x-queue-type": "quorum"}
 
@@ -113,3 +114,24 @@ def test_commit_fails_only_if_all_queues_of_a_message_were_deleted(channel: Bloc
     transaction.queue_delete("two")
     with pytest.raises(ChannelClosedByBroker, match="partial tx completion"):
         transaction.tx_commit()
+
+
+@pytest.mark.parametrize(("tags", "nacks"), [([], 0), (["unlimited-nacks"], 25)])
+def test_a_tag_exempts_nacks_from_the_delivery_limit(cluster: Cluster, tags: list[str], nacks: int) -> None:
+    vhost = f"nacks-{nacks}"
+    cluster.control.call("set_vhost", {"name": vhost, "tags": tags})
+    patterns = dict.fromkeys(("configure", "write", "read"), ".*")
+    cluster.control.call("set_permissions", {"vhost": vhost, "user": "guest", **patterns})
+    dead_lettering = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "dead"}
+    with channel_on(cluster, "node1", vhost=vhost) as channel:
+        channel.queue_declare("dead", durable=True)
+        channel.queue_declare(
+            "jobs", durable=True, arguments={**QUORUM, **dead_lettering, "x-delivery-limit": 0}
+        )
+        channel.basic_publish("", "jobs", b"job")
+    with channel_on(cluster, "node2", vhost=vhost) as channel:
+        deliveries = channel.consume("jobs", inactivity_timeout=WAIT_TIMEOUT_S)
+        for _ in range(nacks):
+            channel.basic_nack(next(deliveries)[0].delivery_tag)
+        (channel.basic_reject if tags else channel.basic_nack)(next(deliveries)[0].delivery_tag)
+        assert get(channel, "dead")[2] == b"job"

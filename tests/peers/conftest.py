@@ -25,6 +25,7 @@ from tests.timeouts import WAIT_TIMEOUT_S
 SMOKE_MODULES: Final = (
     *("test_definitions", "test_differential", "test_message_safety", "test_rabbitmq_backups"),
     *("test_rabbitmq_dead_letters", "test_rabbitmq_tail", "test_rabbitmq_tasks", "test_rabbitmq_topology"),
+    "test_releases",
 )
 """The modules whose tests run in CI. Those of the others belong to the extended tier."""
 SMOKE_TESTS: Final = (

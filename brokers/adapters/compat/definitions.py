@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Container, Iterable, Iterator, Mapping
 from typing import Final
 
-from brokers.adapters.compat.releases import MIRRORING_REMOVED_SINCE
+from brokers.adapters.compat.releases import DELAYED_RETRY_POLICIES_SINCE, MIRRORING_REMOVED_SINCE
 from brokers.domain.definition_items import Omission, missing_password, unsupported_setting
 from brokers.embedded.engine.control.definitions import (
     OPERATOR_POLICY,
@@ -30,8 +30,6 @@ EMBEDDED_ONLY_KEYS: Final = frozenset(
 ) | {name.removeprefix("x-") for name in TRAFFIC_CONTROL_ARGUMENTS}
 """Queue settings that only the embedded cluster supports. RabbitMQ rejects a policy that has one."""
 DELAYED_RETRY_KEYS: Final = frozenset({"delayed-retry-type", "delayed-retry-min", "delayed-retry-max"})
-DELAYED_RETRY_SINCE: Final = (4, 3)
-"""Earlier releases reject a policy that has one of ``DELAYED_RETRY_KEYS``."""
 MIRRORING_KEYS: Final = frozenset(
     {
         "ha-mode",
@@ -143,7 +141,7 @@ def _rejection(item: Item, exchange_types: Container[str], plugins: Container[st
 
 def _unknown_policy_keys(release: tuple[int, ...]) -> frozenset[str]:
     unknown = EMBEDDED_ONLY_KEYS | (MIRRORING_KEYS if release >= MIRRORING_REMOVED_SINCE else frozenset())
-    return unknown if release >= DELAYED_RETRY_SINCE else unknown | DELAYED_RETRY_KEYS
+    return unknown if release >= DELAYED_RETRY_POLICIES_SINCE else unknown | DELAYED_RETRY_KEYS
 
 
 def with_omitted_fields(item: Item) -> Item:

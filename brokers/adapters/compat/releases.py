@@ -1,9 +1,15 @@
-"""The RabbitMQ releases that changed behavior on which the console depends."""
+"""The RabbitMQ releases that changed behavior on which the console depends.
+
+This is the only module with release numbers. Each constant has a row in docs/rabbitmq-releases.md. The entries
+after 4.2.5 were read in RabbitMQ's tagged source, and have not been run.
+"""
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Final
 
+OLDEST_TESTED_RELEASE: Final = (3, 10)
 NEWEST_TESTED_RELEASE: Final = (4, 2)
 """The newest release series that the test suite runs against."""
 TWO_TIER_PRIORITIES: Final = (4, 0)
@@ -29,6 +35,22 @@ Before, their bytes were passed to clients, which expect UTF-8.
 """
 LOCAL_SHOVELS_SINCE: Final = (4, 2)
 """From this release on, a shovel can use the ``local`` protocol."""
+UNLIMITED_NACKS_SINCE: Final = (4, 3)
+"""From this release on, ``basic.nack`` and ``basic.recover`` do not count toward the delivery limit."""
+STRICT_PRIORITIES_SINCE: Final = (4, 3)
+"""From this release on, quorum queues have 32 strict priorities."""
+TIMEOUT_CANCELS_CONSUMER_SINCE: Final = (4, 3)
+"""From this release on, only quorum queues have a consumer timeout, and it leaves the channel open."""
+DELAYED_RETRY_POLICIES_SINCE: Final = (4, 3, 1)
+"""From this release on, a policy can set a delayed retry. 4.3.0 has only the queue arguments."""
+
+
+def newest(versions: Iterable[str]) -> tuple[int, ...]:
+    return max(map(parse_release, versions), default=())
+
+
+def is_tested(version: str) -> bool:
+    return OLDEST_TESTED_RELEASE <= parse_release(version)[:2] <= NEWEST_TESTED_RELEASE
 
 
 def parse_release(text: str) -> tuple[int, ...]:

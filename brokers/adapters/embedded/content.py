@@ -194,6 +194,8 @@ def _rejection(item: Item) -> str:
         return _("this cluster has no exchange type %s") % item["type"]
     if policy := item.policy:
         check_policy(policy, policy.operator)
+    elif item["component"] == VHOST_LIMITS and isinstance(item["value"], dict):
+        check_limits(item["value"])
     elif item.is_link:
         parse_link(item["component"], item["value"])
     elif item.section == "queues":

@@ -28,6 +28,7 @@ from brokers.domain.types import (
     QueueKey,
     SiteRole,
 )
+from brokers.embedded.engine.core.metadata.topology import UNLIMITED_NACKS_TAG
 from brokers.text.translatable import gettext as _
 
 if TYPE_CHECKING:
@@ -103,6 +104,16 @@ class Cluster(ABC):
     @abstractmethod
     def queue_status(self, vhost: str, name: str) -> Queue:
         """Return one queue of ``status``. Raises ``NotFound``."""
+
+    def versions(self) -> set[str]:
+        """Return the broker versions that the nodes report."""
+        return {node.version for node in self.status().nodes if node.version}
+
+    def has_unlimited_nacks(self, vhost: str) -> bool:
+        """Return whether nacks in ``vhost`` are exempt from the delivery limit."""
+        return any(
+            row.name == vhost and UNLIMITED_NACKS_TAG in row.tags for row in self.administration().vhosts()
+        )
 
     def health(self) -> Health | None:
         """Run the health checks, or return None if this kind of cluster has none.

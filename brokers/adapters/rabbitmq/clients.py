@@ -279,6 +279,7 @@ def _parse_consumer(row: Row, channel: Channel | None, idle: float | None, conne
         exclusive=bool(row.get("exclusive")),
         active=row.get("active", True),
         priority=_int_or_zero((row.get("arguments") or {}).get("x-priority")),
+        argument_names=tuple(row.get("arguments") or ()),
         prefetch=row.get("prefetch_count") or 0,
         outstanding=0 if no_ack else None,
         delivered=None,

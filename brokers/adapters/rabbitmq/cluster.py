@@ -18,7 +18,12 @@ from urllib.parse import urlsplit
 
 from brokers.adapters.amqp import client as amqp_client
 from brokers.adapters.amqp.client import AmqpClient
-from brokers.adapters.compat.releases import NEWEST_TESTED_RELEASE, REPLICA_API_SINCE, parse_release
+from brokers.adapters.compat.releases import (
+    NEWEST_TESTED_RELEASE,
+    REPLICA_API_SINCE,
+    UNLIMITED_NACKS_SINCE,
+    parse_release,
+)
 from brokers.adapters.compat.rows import Row
 from brokers.adapters.installation import Installation
 from brokers.adapters.interfaces.administration import Administration
@@ -34,6 +39,7 @@ from brokers.adapters.rabbitmq import connection_test
 from brokers.adapters.rabbitmq.administration import RabbitMQAdministration
 from brokers.adapters.rabbitmq.browser import RabbitMQBrowser
 from brokers.adapters.rabbitmq.clients import RabbitMQClients
+from brokers.adapters.rabbitmq.commands import MAX_ERROR_CHARS
 from brokers.adapters.rabbitmq.content import RabbitMQContent
 from brokers.adapters.rabbitmq.counts import QueueCounts
 from brokers.adapters.rabbitmq.dead_letters.adapter import RabbitMQDeadLetters
@@ -82,6 +88,7 @@ from brokers.domain.errors import (
     ClusterError,
     ClusterUnavailable,
     NotFound,
+    OutcomeUnknown,
     RequestRejected,
     TemporarilyUnavailable,
 )
@@ -108,6 +115,9 @@ This limits the load on RabbitMQ, which would return the same cached response fo
 """
 QUEUE_LISTING_TIMEOUT_S: Final = 40.0
 """The timeout for listing all queues. A busy node took 17 seconds to list 10,000 queues."""
+LEADER_CHANGE_TIMEOUT_S: Final = 8.0
+"""The time for a new leader to appear in the management API. It exceeds RabbitMQ's statistics interval."""
+LEADER_POLL_INTERVAL_S: Final = 0.25
 MAX_STREAM_RESTARTS: Final = 3
 """Max restarts of a stream to move its leader. While messages arrive, RabbitMQ may elect another replica."""
 DEFAULT_PORTS: Final = {"amqp": 5672, "amqp/ssl": 5671, "stream": 5552, "stream/ssl": 5551}
@@ -169,6 +179,13 @@ class RabbitMQCluster(Adapter):
             queue.type, self._release or FULLY_CAPABLE_RELEASE, commands=self._runs_commands
         )
         return {**self.unsupported_capabilities, **type_specific}
+
+    def versions(self) -> set[str]:
+        # Without statistics, only the overview has a version.
+        return (super().versions() | {self._management.version()}) - {""}
+
+    def has_unlimited_nacks(self, vhost: str) -> bool:
+        return parse_release(self._management.version()) >= UNLIMITED_NACKS_SINCE
 
     def release_warnings(self) -> tuple[str, ...]:
         # The release is read for every plan, because this object outlives upgrades of the cluster.
@@ -313,13 +330,22 @@ class RabbitMQCluster(Adapter):
             raise RequestRejected(
                 _("%s has no running follower of this queue") % (new_leader or _("the cluster"))
             )
-        if queue.type != "stream":
-            return LeadershipTransfer(
-                queue.leader, commands.transfer_leadership(vhost, name, new_leader), None, queue.term
-            )
-        for _attempt in range(MAX_STREAM_RESTARTS):
-            if (leader := commands.restart_stream(vhost, name, new_leader)) != queue.leader:
+        is_stream = queue.type == "stream"
+        command = commands.restart_stream if is_stream else commands.transfer_leadership
+        for _attempt in range(MAX_STREAM_RESTARTS if is_stream else 1):
+            try:
+                output = command(vhost, name, new_leader)
+            except ClusterError:
+                # The command also fails if only its own wait for the election has timed out.
+                if self._latest_queue(vhost, name).leader != new_leader:
+                    raise
+                return LeadershipTransfer(queue.leader, new_leader, None, queue.term)
+            if (leader := self._await_other_leader(queue)) != queue.leader:
                 return LeadershipTransfer(queue.leader, leader, None, queue.term)
+        if not is_stream:
+            raise RequestRejected(
+                _("RabbitMQ did not transfer the queue's leadership: %s") % output.strip()[:MAX_ERROR_CHARS]
+            )
         raise RequestRejected(
             _(
                 "the stream was restarted %(count)s times, but %(node)s is still its leader: under heavy "
@@ -328,6 +354,17 @@ class RabbitMQCluster(Adapter):
             )
             % {"count": MAX_STREAM_RESTARTS, "node": queue.leader}
         )
+
+    def _await_other_leader(self, queue: Queue) -> str:
+        """Return the queue's leader once it has changed, or after the timeout. Raises ``OutcomeUnknown``."""
+        deadline = time.monotonic() + LEADER_CHANGE_TIMEOUT_S
+        while (leader := self._latest_queue(*queue.key).leader) in (None, queue.leader):
+            if time.monotonic() >= deadline:
+                break
+            time.sleep(LEADER_POLL_INTERVAL_S)
+        if leader is None:
+            raise OutcomeUnknown(_("RabbitMQ has not reported a new leader of %s yet") % queue.name)
+        return leader
 
     def content(self) -> Content:
         return RabbitMQContent(

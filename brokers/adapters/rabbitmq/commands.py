@@ -31,8 +31,6 @@ _NODE_UNREACHABLE: Final = re.compile(r"unable to perform an operation on node '
 _NODE_NOT_READY: Final = re.compile(r"\{:badarg, \[\{:ets,|\{:no_exists,|\{:noproc,")
 """Matches the Erlang errors (a missing table or process) of a RabbitMQ node that is starting or stopping."""
 _ERROR: Final = re.compile(r"\bError: ")
-_MIGRATED: Final = re.compile(r"\{migrated,'?([^'}]+)'?\}")
-_RESTARTED: Final = re.compile(r"\{ok,'?([^'}]+)'?\}")
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,29 +135,19 @@ class Commands:
             )
 
     def transfer_leadership(self, vhost: str, name: str, node: str) -> str:
-        """Transfer a quorum queue's leadership to ``node``, and return the new leader."""
-        output = self._eval(
+        """Ask a quorum queue to make ``node`` its leader. The returned output differs between releases."""
+        return self._eval(
             node,
             f"rabbit_quorum_queue:transfer_leadership({_erlang_queue(vhost, name)}, {_erlang_atom(node)}).",
         )
-        if (match := _MIGRATED.search(output)) is None:
-            raise RequestRejected(
-                _("RabbitMQ did not transfer the queue's leadership: %s") % output.strip()[:MAX_ERROR_CHARS]
-            )
-        return match[1]
 
     def restart_stream(self, vhost: str, name: str, node: str) -> str:
-        """Restart a stream and return its new leader, which is ``node`` if that replica is up to date."""
-        output = self._eval(
+        """Restart a stream, which elects ``node`` if that replica is up to date. Return the output."""
+        return self._eval(
             node,
             f"rabbit_stream_queue:restart_stream({_erlang_binary(vhost)}, {_erlang_binary(name)},"
             f" #{{preferred_leader_node => {_erlang_atom(node)}}}).",
         )
-        if (match := _RESTARTED.search(output)) is None:
-            raise OutcomeUnknown(
-                _("RabbitMQ did not report the stream's new leader: %s") % output.strip()[:MAX_ERROR_CHARS]
-            )
-        return match[1]
 
     def kill(self, node: str) -> None:
         """Kill a node with SIGKILL, shortly after it has replied, to simulate a machine failure."""
@@ -189,6 +177,11 @@ class Commands:
     def is_drained(self, node: str) -> bool:
         """Return whether a node is in maintenance mode, which the management API of 3.10 omits."""
         output = self._eval(node, "rabbit_maintenance:is_being_drained_consistent_read(node()).")
+        if output.strip() not in ("true", "false"):
+            raise ClusterUnavailable(
+                _("%(command)s failed: %(reason)s")
+                % {"command": "rabbitmqctl", "reason": output[:MAX_ERROR_CHARS]}
+            )
         return output.strip() == "true"
 
 

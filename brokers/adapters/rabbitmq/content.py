@@ -12,7 +12,8 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
 from dataclasses import replace
-from typing import Final
+from functools import partial
+from typing import Any, Final
 
 from brokers.adapters.amqp.client import AmqpClient
 from brokers.adapters.compat.definitions import (
@@ -63,6 +64,7 @@ from brokers.embedded.engine.control.definitions import (
     items_of,
 )
 from brokers.embedded.engine.core.messages.dead_lettering import rewrite_header
+from brokers.embedded.engine.core.metadata.global_parameters import CLUSTER_ID
 from brokers.embedded.engine.core.queue.deduplication import DEDUPLICATION_HEADERS
 from brokers.embedded.engine.core.queue.entries import message_prefix, split_messages
 from brokers.embedded.engine.core.queue.restore import RESTORED_FROM, encode_restored_from_field
@@ -86,6 +88,7 @@ IMPORT_ORDER: Final = (
     *("vhosts", "users", "permissions", "exchanges", "topic_permissions", GLOBAL_PARAMETERS),
     *("policies", "parameters", "queues", "bindings"),
 )
+_EXCHANGE_COLUMNS: Final = "vhost,name,type,durable,auto_delete,internal,arguments"
 _CREDENTIALS: Final = re.compile(r"[^\s\"/]+@")
 """Matches the credentials in a URI. RabbitMQ's errors quote a rejected URI, including the password."""
 
@@ -119,18 +122,48 @@ class RabbitMQContent(Content):
 
     @expect_rabbitmq_response()
     def definitions(self) -> tuple[str, Definitions]:
-        document = self._api.call("GET", "definitions", timeout=DEFINITIONS_TIMEOUT_S)
+        document = self._export()
         ids = {row["name"]: row["value"] for row in document.get("global_parameters", ())}
         sections = for_backup({section: document.get(section, []) for section in SECTIONS})
         # A queue without a type is a classic queue here, but would become a quorum queue elsewhere.
-        sections["queues"] = [with_default_type(row, "classic") for row in sections["queues"]]
+        sections["queues"] = [
+            with_default_type(row, row.get("type") or "classic") for row in sections["queues"]
+        ]
         sections["parameters"] = [self._export_parameter(row) for row in sections["parameters"]]
-        cluster_id = str(ids.get("internal_cluster_id", ""))
+        cluster_id = str(ids.get(CLUSTER_ID, ""))
         # A restore trusts the links in a backup that has an ID of mqconsole.
         is_forged = is_own_cluster_id(cluster_id) and not is_own_export(
             {**document, "parameters": sections["parameters"]}
         )
         return "" if is_forged else cluster_id, sections
+
+    def _export(self) -> dict[str, Any]:
+        """Return RabbitMQ's export, with the same objects in every release.
+
+        Recent releases omit internal exchanges and internal global parameters, such as the cluster ID. They add
+        the log exchange, and the bindings of exclusive queues without those queues.
+        """
+        get = partial(self._api.call, "GET", timeout=DEFINITIONS_TIMEOUT_S)
+        document = get("definitions")
+        listed = {
+            "exchanges": get("exchanges", query={"disable_stats": "true", "columns": _EXCHANGE_COLUMNS}),
+            GLOBAL_PARAMETERS: get("global-parameters"),
+        }
+        exchanges = dict.fromkeys((*items_of(document, "exchanges"), *items_of(listed, "exchanges")))
+        parameters = dict.fromkeys(
+            (*items_of(document, GLOBAL_PARAMETERS), *items_of(listed, GLOBAL_PARAMETERS))
+        )
+        queues = set(items_of(document, "queues"))
+        return {
+            **document,
+            "exchanges": [{"internal": False, **item.row} for item in exchanges if not item.is_reserved],
+            GLOBAL_PARAMETERS: [item.row for item in parameters],
+            "bindings": [
+                item.row
+                for item in items_of(document, "bindings")
+                if all(end in queues for end in item.ends if end.section == "queues")
+            ],
+        }
 
     def _export_parameter(self, row: Row) -> Row:
         """Return a paused link with its original definition, and any other parameter unchanged."""

@@ -188,7 +188,11 @@ class HealthChecks:
         stopped = []
         for row in self._api.get("vhosts", disable_stats="true"):
             # The state "nodedown" is ignored here, because the node has its own alert.
-            nodes = [node for node, state in (row.get("cluster_state") or {}).items() if state == "stopped"]
+            nodes = [
+                node
+                for node, state in (row.get("cluster_state") or {}).items()
+                if state not in ("running", "nodedown")
+            ]
             if nodes:
                 stopped.append(StoppedVhost(row["name"], tuple(sorted(nodes))))
         return {"stopped_vhosts": tuple(stopped)}

@@ -118,7 +118,7 @@ class Management:
             return None
         try:
             # Other responses are polled often and are not processed recursively, so they are pruned only if needed.
-            if path[0] not in ("definitions", "parameters"):
+            if path[0] not in ("definitions", "parameters", "global-parameters", "exchanges"):
                 with suppress(RecursionError):
                     return json.loads(response.body)
             return json.loads(_prune_json(response.body))

@@ -7,7 +7,12 @@ from dataclasses import replace
 from typing import Final
 
 from brokers.adapters.compat.policies import policy_of
-from brokers.adapters.compat.releases import DEFAULT_DELIVERY_LIMIT_SINCE, TWO_TIER_PRIORITIES, parse_release
+from brokers.adapters.compat.releases import (
+    DEFAULT_DELIVERY_LIMIT_SINCE,
+    STRICT_PRIORITIES_SINCE,
+    TWO_TIER_PRIORITIES,
+    parse_release,
+)
 from brokers.adapters.compat.rows import Row, as_table
 from brokers.adapters.interfaces.topology import Candidate, EffectiveSettings, Overflow, PolicyRow
 from brokers.adapters.policy_matching import Definition
@@ -22,6 +27,7 @@ from brokers.domain.types import Queue
 from brokers.embedded.engine.core.metadata.policies import merge_definitions
 from brokers.embedded.engine.core.metadata.setting_sources import Origin, explain_settings, rank_candidates
 
+MAX_QUORUM_PRIORITY: Final = 31
 SHARED_DEFAULTS: Final = ("overflow",)
 """The queue settings whose defaults are the same in RabbitMQ and in the embedded broker, so they can be shown."""
 
@@ -66,6 +72,8 @@ def _behavior_for_definition(definition: Definition, queue: Queue, release: tupl
     # Quorum queues do not support this overflow mode and fall back to the default.
     if settings.overflow is Overflow.REJECT_PUBLISH_DLX:
         settings = replace(settings, overflow=Overflow.DROP_HEAD)
+    if release >= STRICT_PRIORITIES_SINCE:
+        return replace(behavior, settings=settings, priorities=Priorities(MAX_QUORUM_PRIORITY))
     return replace(
         behavior, settings=settings, priorities=Priorities(is_two_tier=release >= TWO_TIER_PRIORITIES)
     )

@@ -9,12 +9,13 @@ import shutil
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from itertools import filterfalse
 from typing import Final, Literal, get_args
 
 from django.conf import settings
 
+from brokers.adapters.compat import releases, supported
 from brokers.adapters.compat.definitions import MIRRORING_KEYS
-from brokers.adapters.compat.releases import DEFAULT_DELIVERY_LIMIT_SINCE, parse_release
 from brokers.adapters.installation import (
     BUILD,
     MAX_QUEUES,
@@ -24,12 +25,15 @@ from brokers.adapters.installation import (
 )
 from brokers.adapters.interfaces.clients import Connection
 from brokers.adapters.interfaces.cluster import Cluster
+from brokers.adapters.listing import all_rows
 from brokers.adapters.policy_matching import PolicyMatcher
 from brokers.domain.definition_items import SESSION_QUEUE, compare, extract_policies
-from brokers.domain.errors import ClusterUnavailable
+from brokers.domain.errors import ClusterError, ClusterUnavailable
+from brokers.domain.health import Health
 from brokers.domain.types import ClusterUpdate, Queue, count_bytes, count_messages
 from brokers.features.migration.definitions import describe_conflicts, select_items
 from brokers.features.migration.links import link_warnings
+from brokers.features.migration.mirror import STAND_IN_ARGUMENT
 from brokers.features.migration.usage import list_clients
 from brokers.framework.operations.base import PreconditionFailed
 from brokers.framework.operations.cluster_checks import format_names
@@ -64,6 +68,21 @@ EXCHANGE_NOTES: Final = {
         "These exchanges start with an empty deduplication cache. Expect them to pass one repeat of a message."
     ),
 }
+RELEASE_NOTES: Final = {
+    ("nacks", releases.UNLIMITED_NACKS_SINCE): gettext_noop(
+        "The virtual hosts get the tag unlimited-nacks, so that a nack does not count toward the delivery limit, "
+        "as on RabbitMQ. Check that no consumer needs the header x-acquired-count, which is not set."
+    ),
+    ("priorities", releases.STRICT_PRIORITIES_SINCE): gettext_noop(
+        "Quorum queues have 32 strict priorities on RabbitMQ, but two levels here. If you need more, declare "
+        "them with x-max-priority."
+    ),
+    ("consumer-timeout", releases.TIMEOUT_CANCELS_CONSUMER_SINCE): gettext_noop(
+        "On RabbitMQ, a consumer timeout cancels only the consumer, and only in quorum queues. Here, it closes "
+        "the channel, also in classic queues. Set consumer_timeout above your longest job."
+    ),
+}
+"""By topic and first release. They apply even without such queues, because clients can declare them later."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,6 +103,11 @@ class Finding:
 def _if_any(level: Level, topic: str, text: str, objects: Iterable[str]) -> Iterator[Finding]:
     if names := sorted(set(objects)):
         yield Finding(level, topic, text, names)
+
+
+def _unreadable(subjects: Iterable[str]) -> Iterator[Finding]:
+    text = _("RabbitMQ did not report everything, so this assessment is incomplete. Check the rest yourself.")
+    return _if_any("difference", "unreadable", text, subjects)
 
 
 def _names(queues: Iterable[Queue]) -> Iterator[str]:
@@ -108,7 +132,8 @@ class Assessment:
         if unknown := sorted(set(vhosts or ()) - set(self.vhosts)):
             raise PreconditionFailed(_("RabbitMQ has no virtual host named %s.") % format_names(unknown))
         self._source = rabbitmq.snapshot()
-        self.version = min((node.version for node in self._source.nodes if node.version), default="")
+        self._versions = rabbitmq.versions()
+        self.version = min(self._versions, key=releases.parse_release, default="")
         self._plugins = rabbitmq.installation().plugins
         self._queues = [queue for queue in self._source.queues if queue.vhost in self.vhosts]
         self._connections = list_clients(rabbitmq, self.vhosts)
@@ -127,6 +152,9 @@ class Assessment:
         self._rejected = {omission.item for omission in self._omissions if omission.is_whole}
         self._policies = extract_policies(item for item in self.items if item not in self._rejected)
         checks = (
+            self._releases,
+            self._unknown_names,
+            self._states,
             self._protocols,
             self._logins,
             self._definitions,
@@ -149,6 +177,62 @@ class Assessment:
             "connections": len(self._connections),
             "messages": count_messages(self._queues).value,
         }
+
+    def _releases(self) -> Iterator[Finding]:
+        text = _(
+            "These RabbitMQ versions are untested, and may differ in other ways. Rehearse the migration with a "
+            "test cluster."
+        )
+        yield from _if_any("difference", "version", text, filterfalse(releases.is_tested, self._versions))
+        for (topic, since), note in RELEASE_NOTES.items():
+            if releases.newest(self._versions) >= since:
+                yield Finding("difference", topic, _(note))
+
+    def _unknown_names(self) -> Iterator[Finding]:
+        text = _("These queue types are not supported. Replace the queues on RabbitMQ.")
+        unsupported = (queue for queue in self._queues if queue.type not in supported.QUEUE_TYPES)
+        yield from _if_any(
+            "blocker", "queue-type", text, (f"{item.type} ({queue_name(*item.key)})" for item in unsupported)
+        )
+        queues = (queue for queue in self._queues if STAND_IN_ARGUMENT not in queue.arguments)
+        names = [*supported.unknown_queue_arguments(queues), *supported.unknown_routing_arguments(self.items)]
+        for item in self.items:
+            if item.section == "users":
+                names += supported.describe_unknown(item.label, item["tags"], supported.USER_TAGS)
+            elif item.section == "global_parameters":  # The engine reads only the cluster name, which stays.
+                names.append(item.label)
+        try:
+            for consumer in all_rows(self._rabbitmq.clients().consumers):
+                if consumer.vhost in self.vhosts:
+                    label = f"consumer of {queue_name(consumer.vhost, consumer.queue)}"
+                    names += supported.describe_unknown(
+                        label, consumer.argument_names, supported.CONSUMER_ARGUMENTS
+                    )
+        except ClusterError as error:
+            yield from _unreadable([f"consumers ({error})"])
+        text = _(
+            "The embedded cluster ignores these arguments, tags and parameters. Check that nothing depends on them."
+        )
+        yield from _if_any("difference", "unknown", text, names)
+
+    def _states(self) -> Iterator[Finding]:
+        health, nodes = self._rabbitmq.health() or Health(), self._source.nodes
+        text = _(
+            "These nodes, virtual hosts and queues are not running normally, so their definitions and messages "
+            "may be missed. Repair them, and check again."
+        )
+        impaired = (
+            *(node.name for node in nodes if node.state != "running" or node.alarms),
+            *(partition.node for partition in health.partitions),
+            *(vhost.name for vhost in health.stopped_vhosts if vhost.name in self.vhosts),
+            *_names(queue for queue in self._queues if queue.state != "running"),
+        )
+        yield from _if_any("difference", "state", text, impaired)
+        unread = [f"{check} ({reason})" for check, reason in health.unreadable.items()]
+        unread += [f"version ({node.name})" for node in nodes if not node.version]
+        unread += [f"protocol ({item.peer})" for item in self._connections if not item.protocol]
+        # At least the management plugin is enabled.
+        yield from _unreadable(unread if self._plugins else [*unread, "plugins"])
 
     def _protocols(self) -> Iterator[Finding]:
         for protocol in sorted({connection.protocol for connection in self._connections} - {""}):
@@ -269,7 +353,7 @@ class Assessment:
         sessions = [queue for queue in self._queues if SESSION_QUEUE.fullmatch(queue.name)]
         copied -= {queue.key for queue in sessions}
         queues = [queue for queue in self._queues if queue.key in copied]
-        if parse_release(self.version) < DEFAULT_DELIVERY_LIMIT_SINCE:
+        if releases.parse_release(self.version) < releases.DEFAULT_DELIVERY_LIMIT_SINCE:
             text = _(
                 "As in RabbitMQ 4, these quorum queues drop or dead-letter a message after 20 requeues. To prevent "
                 "that, set delivery-limit to -1 in their policy on the embedded cluster."
@@ -278,6 +362,12 @@ class Assessment:
                 queue for queue in queues if queue.type == "quorum" and not self._has_delivery_limit(queue)
             )
             yield from _if_any("difference", "delivery-limit", text, _names(unlimited))
+        text = _(
+            "A delayed retry applies to every requeue here, even with the type failed or returned. Check that "
+            "these queues tolerate the delay."
+        )
+        selective = filter(self._has_selective_retry, queues)
+        yield from _if_any("difference", "delayed-retry", text, _names(selective))
         text = _("These queues are not durable, so their messages stay in memory. Make large ones durable.")
         yield from _if_any(
             "difference", "transient", text, _names(item for item in queues if not item.durable)
@@ -320,6 +410,10 @@ class Assessment:
     def _has_delivery_limit(self, queue: Queue) -> bool:
         definition = PolicyMatcher().definition(queue, self._policies)
         return "x-delivery-limit" in queue.arguments or "delivery-limit" in definition
+
+    def _has_selective_retry(self, queue: Queue) -> bool:
+        from_policy = PolicyMatcher().definition(queue, self._policies).get("delayed-retry-type")
+        return queue.arguments.get("x-delayed-retry-type", from_policy) in ("failed", "returned")
 
     def _capacity(self) -> Iterator[Finding]:
         text = _("RabbitMQ has no statistics for these queues, so their load is unknown. Check again later.")

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Final
 
+from brokers.adapters.compat.releases import UNLIMITED_NACKS_SINCE, newest
+from brokers.adapters.compat.supported import UNLIMITED_NACKS_TAG
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.content import Content
 from brokers.adapters.interfaces.histories import HISTORY_STREAM_PREFIX
@@ -66,6 +68,15 @@ def absent_items(source: Cluster, target: Content, vhosts: Collection[str] | Non
     return compare(wanted, target.definitions()[1])[0]
 
 
+def match_release(rabbitmq: Cluster, embedded: Cluster, vhosts: Collection[str]) -> None:
+    """Make the embedded cluster's ``vhosts`` count nacks as RabbitMQ's release does. Raises ``ClusterError``."""
+    if newest(rabbitmq.versions()) >= UNLIMITED_NACKS_SINCE:
+        administration = embedded.administration()
+        for vhost in administration.vhosts():
+            if vhost.name in vhosts and UNLIMITED_NACKS_TAG not in vhost.tags:
+                administration.set_vhost(vhost.name, tags=(*vhost.tags, UNLIMITED_NACKS_TAG))
+
+
 def returning_items(embedded: Cluster, rabbitmq: Content, vhosts: Collection[str]) -> list[Item]:
     """Return the ``absent_items`` that a rollback imports. They give no user access to RabbitMQ's management."""
     return [
@@ -86,7 +97,9 @@ def _is_for_default_user(item: Item) -> bool:
 def describe_conflicts(different: Mapping[Item, Sequence[str]]) -> Iterator[str]:
     """Yield the label and the differing fields of each definition that has other settings on the two sides."""
     for item, all_fields in different.items():
-        if fields := [name for name in all_fields if name not in (*INCONCLUSIVE_FIELDS, "paused")]:
+        # The migration itself tags virtual hosts and pauses links.
+        ignored = (*INCONCLUSIVE_FIELDS, "tags" if item.section == "vhosts" else "paused")
+        if fields := [name for name in all_fields if name not in ignored]:
             yield f"{item.label} ({', '.join(fields)})"
 
 

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final, Self
 
+from brokers.adapters.compat import supported
 from brokers.adapters.interfaces.clients import Clients, Connection, Consumer
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.shovels import MOVE_PREFIX, Endpoint, client_name
@@ -18,9 +19,10 @@ from brokers.adapters.interfaces.topology import (
     Topology,
 )
 from brokers.adapters.listing import ALL, Query
+from brokers.domain.definition_items import Item
 from brokers.domain.errors import NotFound
 from brokers.domain.types import MAX_BYTES, Queue, sum_stored_bytes
-from brokers.framework.operations.cluster_checks import format_names
+from brokers.framework.operations.cluster_checks import format_if_any, format_names
 from brokers.text.formatting import duration, size
 from brokers.text.naming import queue_name
 from brokers.text.translatable import format_plural, ngettext
@@ -220,11 +222,23 @@ def move_refusal(queue: Queue, *, copies_streams: bool = False) -> str:
         )
     if queue.name.startswith(RESERVED_PREFIX):
         return _("This queue is server-named, so no queue with the same name can be declared.")
+    if queue.type not in supported.QUEUE_TYPES:
+        return _("The queue type %s is not supported.") % queue.type
     if not queue.led or queue.messages is None:
         return _("The queue has no leader, so its messages cannot be consumed.")
     if queue.is_paused or queue.is_breaker_open:
         return _("The queue is paused or its circuit breaker is open. Resume its deliveries first.")
     return ""
+
+
+def unknown_argument_warnings(queues: Iterable[Queue] = (), items: Sequence[Item] = ()) -> Iterable[str]:
+    """Warn about the unknown arguments of ``queues``, and of the exchanges and bindings among ``items``."""
+    text = _(
+        "These arguments are unknown, and may lose their effect: %s. Check that nothing depends on them."
+    )
+    return format_if_any(
+        text, (*supported.unknown_queue_arguments(queues), *supported.unknown_routing_arguments(items))
+    )
 
 
 def stream_warnings(queues: Iterable[Queue]) -> Iterator[str]:

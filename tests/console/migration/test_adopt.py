@@ -32,7 +32,12 @@ from brokers.features.clusters.forms import ClusterForm
 from brokers.features.links.operations import ResumeLink
 from brokers.features.migration import assessment, bridge, links
 from brokers.features.migration.assessment import Assessment
-from brokers.features.migration.definitions import missing_definitions, returning_items, select_items
+from brokers.features.migration.definitions import (
+    match_release,
+    missing_definitions,
+    returning_items,
+    select_items,
+)
 from brokers.features.migration.operations.finish import FinishMigration
 from brokers.features.migration.operations.migrate import MigrateVHost
 from brokers.features.migration.operations.prepare import PrepareMigration
@@ -40,6 +45,7 @@ from brokers.features.migration.state import FINISH, MIGRATE, PREPARE, ROLL_BACK
 from brokers.features.migration.usage import is_drained_by_migration, list_clients
 from brokers.features.migration.verification import describe_differences
 from brokers.features.moves import shovels as move_shovels
+from brokers.features.moves.planning import move_refusal, unknown_argument_warnings
 from brokers.framework.db.encrypted_fields import mask_secrets
 from brokers.framework.operations import runner, worker
 from brokers.framework.operations.base import Job, Plan
@@ -48,7 +54,7 @@ from brokers.models import Cluster, Operation
 from brokers.system.secret_url import MASK
 from mqconsole.paths import SOURCE_ROOT
 from tests.bench import results
-from tests.console.fakes.clients import connection
+from tests.console.fakes.clients import connection, consumer
 from tests.console.fakes.cluster import FakeCluster, node, queue
 from tests.console.fakes.content import FakeContent
 from tests.console.fakes.shovels import FakeShovels
@@ -69,7 +75,7 @@ class Side(FakeCluster):
 
     def __init__(self) -> None:
         super().__init__()
-        self.installed = Installation(frozenset())
+        self.installed = Installation(frozenset({"rabbitmq_management"}))
         self.offsets: dict[str, range] = {}
         self.stored = ValidatingContent()
         self.stored.current_definitions = {
@@ -250,6 +256,56 @@ def test_the_delivery_limit_is_reported_only_where_it_is_new(rabbit: Side, embed
     rabbit.nodes = {1: node(1, version="3.10.8")}
     [finding] = Assessment(rabbit, embedded).at_level("difference")
     assert finding.objects == ["unlimited"]
+
+
+@pytest.mark.parametrize(
+    ("versions", "topics"),
+    [
+        (["3.9.29", "3.10.8"], {"version"}),
+        (["4.2.9"], set()),
+        (["4.2.9", "4.3.5"], {"version", "nacks", "priorities", "consumer-timeout"}),
+        (["nightly"], {"version"}),
+        ([None], {"unreadable"}),
+    ],
+)
+def test_the_release_decides_the_findings_and_how_nacks_count(
+    rabbit: Side, embedded: Side, versions: list[str | None], topics: set[str]
+) -> None:
+    rabbit.nodes = {number: node(number, version=version) for number, version in enumerate(versions, 1)}
+    assert problems(rabbit, embedded) == {("difference", topic) for topic in topics}
+    match_release(rabbit, embedded, ["/"])
+    assert embedded.has_unlimited_nacks("/") == ("nacks" in topics)
+
+
+def test_everything_unknown_is_named(rabbit: Side, embedded: Side) -> None:
+    declared = rabbit.declare("jobs", arguments={"x-new-queue": 1, "x-max-length": 5})
+    rabbit.define(
+        "exchanges", name="e", type="headers", arguments={"x-new-exchange": 1, "alternate-exchange": "a"}
+    )
+    for source, name in (("e", "color"), ("amq.direct", "x-new-binding")):
+        rabbit.define(
+            "bindings", source=source, destination_type="queue", destination="jobs", arguments={name: 1}
+        )
+    rabbit.define("users", name="ann", password_hash="x", tags=["management", "new-tag"])
+    rabbit.define("global_parameters", name="mqtt_port_to_vhost_mapping", value={})
+    rabbit.clients().all_consumers.append(
+        consumer(connection(1), "jobs", argument_names=("x-priority", "x-new"))
+    )
+    [finding] = Assessment(rabbit, embedded).at_level("difference")
+    names = {name.split()[0] for name in finding.objects}
+    assert names == {"x-new-queue", "x-new-exchange", "x-new-binding", "new-tag", "global", "x-new"}
+    assert "x-new-queue (jobs)" in "".join(unknown_argument_warnings([declared]))
+
+
+def test_unknown_types_states_and_plugins_are_findings(rabbit: Side, embedded: Side) -> None:
+    assert "jms" in move_refusal(rabbit.declare("selected", type="jms"))
+    rabbit.declare("odd", state="hibernating")
+    rabbit.installed = Installation(frozenset())
+    assert problems(rabbit, embedded) >= {
+        ("blocker", "queue-type"),
+        ("difference", "state"),
+        ("difference", "unreadable"),
+    }
 
 
 def test_effects_on_the_existing_definitions_are_reported(rabbit: Side, embedded: Side) -> None:

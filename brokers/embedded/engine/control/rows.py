@@ -679,6 +679,8 @@ class Consumer:
     """
     processing_time: Percentiles | None = None
     """Seconds from delivery to settlement, or None if no recent message was measured."""
+    argument_names: tuple[str, ...] = ()
+    """The names of its arguments. Only RabbitMQ reports them."""
 
     @property
     def application(self) -> str:

@@ -34,6 +34,8 @@ class Outcome(IntEnum):
     REJECT = 2
     UNSENT = 3
     """The message never reached the client and is requeued unchanged."""
+    NACK = 4
+    """A requeue that uses no delivery attempt. It becomes ``REQUEUE`` unless the queue has unlimited nacks."""
 
 
 Delivery = tuple[int, bool, bytes, bytes, bytes | memoryview]

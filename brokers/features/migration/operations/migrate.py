@@ -21,7 +21,12 @@ from brokers.domain.errors import NotFound
 from brokers.domain.types import Queue, count_messages
 from brokers.features.migration import direction
 from brokers.features.migration.bridge import Phase, VHostBridge
-from brokers.features.migration.definitions import absent_items, returning_items, warn_of_conflicts
+from brokers.features.migration.definitions import (
+    absent_items,
+    match_release,
+    returning_items,
+    warn_of_conflicts,
+)
 from brokers.features.migration.links import link_risks, linked_vhosts, transfer_links, warn_of_invalid_pauses
 from brokers.features.migration.mirror import VHostView
 from brokers.features.migration.operations.prepare import MigrationOperation, get_destination
@@ -314,6 +319,8 @@ class Migration(MigrationOperation[AnyMigration], MessageTransfer[AnyMigration])
         if items := [item for item in absent if not sections or item.section in sections]:
             content = new.content()
             content.import_definitions(content.convert_sessions(definitions_of(items)))
+        if not (self.to_rabbitmq or sections):  # RabbitMQ may have been upgraded since the preparation.
+            match_release(old, new, vhosts)
 
     def _build_result(self, params: AnyMigration, bridges: Sequence[VHostBridge]) -> dict[str, Any]:
         histories = {

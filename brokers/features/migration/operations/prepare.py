@@ -13,7 +13,7 @@ from brokers.domain.counts import Count
 from brokers.domain.definition_items import SECTIONS, definitions_of, extract_policies, format_items
 from brokers.domain.effects import Effect
 from brokers.features.migration.assessment import Assessment
-from brokers.features.migration.definitions import absent_items, missing_definitions
+from brokers.features.migration.definitions import absent_items, match_release, missing_definitions
 from brokers.features.migration.state import PREPARE, MigrationState, embedded_row
 from brokers.framework.operations.base import (
     ADMINISTERS_CLUSTER,
@@ -123,6 +123,7 @@ class PrepareMigration(MigrationOperation[PrepareParameters]):
             omissions = content.import_definitions(batch)
             rejected |= {omission.item.label: omission.reason for omission in omissions}
             yield Step({}, first, len(absent), note=_("Copying definitions"))
+        match_release(cluster, embedded_row().adapter(), job.params.vhosts)
         return {"copied": len(absent) - len(rejected), "rejected": rejected}
 
     def verify_result(

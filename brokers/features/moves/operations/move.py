@@ -56,6 +56,7 @@ from brokers.features.moves.planning import (
     queue_limit_refusal,
     stream_warnings,
     target_queue_type,
+    unknown_argument_warnings,
     with_known_counts,
 )
 from brokers.features.moves.shovels import (
@@ -176,7 +177,12 @@ def _with_inspection(
     return replace(
         plan,
         lines=(*plan.lines, *lines),
-        warnings=(*plan.warnings, *stream_warnings(queues)),
+        warnings=(
+            *plan.warnings,
+            *stream_warnings(queues),
+            *unknown_argument_warnings(queues),
+            *_nack_warnings(link, queues),
+        ),
         params=plan.params.replace(contents=contents),
         effects=effects,
     )
@@ -383,6 +389,7 @@ class MoveVHost(Move[MoveParameters]):
             ),
         ]
         warnings = [
+            *unknown_argument_warnings(items=missing),
             *_unmovable_warnings(link, queues),
             *_conflict_warnings(different, other.name),
             *(_queue_type_warnings(moving, exported, present) if to_rabbitmq else ()),
@@ -478,6 +485,18 @@ class MoveVHost(Move[MoveParameters]):
         moved = plurals.queues(result["queues"] - len(result.get("failed") or ()))
         text = _("%(queues)s moved to %(cluster)s.") % {"queues": moved, "cluster": result["cluster"]}
         return _with_duplicates_notice(text, result)
+
+
+def _nack_warnings(link: ShovelBridge, queues: Iterable[Queue]) -> Iterator[str]:
+    if (
+        any(queue.type == "quorum" for queue in queues)
+        and link.source.has_unlimited_nacks(link.source_vhost)
+        and not link.target.has_unlimited_nacks(link.target_vhost)
+    ):
+        yield _(
+            "A nack counts toward the delivery limit only at the destination. Raise delivery-limit there, or on "
+            "the embedded cluster, give the virtual host the tag unlimited-nacks."
+        )
 
 
 def _missing_definitions(link: ShovelBridge, params: MoveParameters) -> list[str]:

@@ -224,6 +224,7 @@ class ConvertToQuorum(MessageTransfer[ConvertToQuorumParameters]):
             for key, reason in skipped.items()
         ]
         warnings += _behavior_warnings(cluster, moving, known.values(), policies)
+        warnings += planning.unknown_argument_warnings(moving)
         warnings += delivery_limit_warnings(moving, {queue.name: "quorum" for queue in moving})
         if names := uninspected_queue_names(contents):
             text = _(

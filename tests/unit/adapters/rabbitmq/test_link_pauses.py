@@ -37,6 +37,8 @@ def serve(value: object, nested: str = "") -> tuple[RabbitMQCluster, FakeManagem
         "definitions": {"parameters": [row], "global_parameters": [FORGED_ID]},
         "parameters/shovel": [row],
         "parameters/shovel/tenant/s": row,
+        "exchanges": [],
+        "global-parameters": [FORGED_ID],
         "shovels": [],
         "whoami": {"name": "ann", "tags": ["administrator"]},
     }

@@ -23,7 +23,7 @@ from tests.unit.engine.amqp.recording import (
     route,
 )
 
-ACK, REQUEUE, REJECT, UNSENT = Outcome
+ACK, REQUEUE, REJECT, UNSENT, NACK = Outcome
 
 
 def client_with_consumers(*tags: str, no_ack: bool = False) -> tuple[Client, list[Consumer]]:
@@ -146,12 +146,12 @@ def test_deliveries_are_held_until_consume_ok_is_sent() -> None:
         ([m.BasicAck(0, True)], [(10, ACK), (11, ACK), (12, ACK), (13, ACK), (14, ACK)]),
         ([m.BasicAck(2), m.BasicAck(4, True)], [(11, ACK), (10, ACK), (12, ACK), (13, ACK)]),
         ([m.BasicAck(5), m.BasicAck(1)], [(14, ACK), (10, ACK)]),
-        ([m.BasicNack(2, True, True)], [(10, REQUEUE), (11, REQUEUE)]),
+        ([m.BasicNack(2, True, True)], [(10, NACK), (11, NACK)]),
         ([m.BasicNack(2, False, False)], [(11, REJECT)]),
         ([m.BasicNack(0, True, False)], [(n, REJECT) for n in range(10, 15)]),
         ([m.BasicReject(3, True)], [(12, REQUEUE)]),
         ([m.BasicReject(3, False)], [(12, REJECT)]),
-        ([m.BasicRecoverAsync(True)], [(n, REQUEUE) for n in range(10, 15)]),
+        ([m.BasicRecoverAsync(True)], [(n, NACK) for n in range(10, 15)]),
         ([m.BasicAck(1), m.BasicReject(2, False), m.BasicAck(3)], [(10, ACK), (11, REJECT), (12, ACK)]),
     ],
 )
@@ -241,7 +241,7 @@ def test_delivery_tags_are_per_channel_and_multiple_ack_spans_consumers() -> Non
     [
         (m.BasicAck(10, True), ACK),
         (m.BasicNack(0, True, False), REJECT),
-        (m.BasicRecoverAsync(True), REQUEUE),
+        (m.BasicRecoverAsync(True), NACK),
     ],
 )
 def test_large_settlement_continues_in_later_slices_and_precedes_the_close(
@@ -265,7 +265,7 @@ def test_recover_requeues_all_deliveries_and_replies() -> None:
     consumer.deliver([delivery(0), delivery(1)])
     client.output()
     assert client.exchange(m.BasicRecover(True)) == [m.BasicRecoverOk()]
-    assert client.broker.settled() == [("t", 0, REQUEUE), ("t", 1, REQUEUE)]
+    assert client.broker.settled() == [("t", 0, NACK), ("t", 1, NACK)]
     consumer.deliver([delivery(0, redelivered=True)])
     client.exchange(m.BasicAck(3, True))
     assert client.broker.settled()[-1] == ("t", 0, ACK)

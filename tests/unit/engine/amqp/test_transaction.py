@@ -120,14 +120,14 @@ def test_recover_skips_deliveries_acked_in_the_transaction() -> None:
     client = transactional_client()
     consume_and_deliver(client, 3)
     assert client.exchange(m.BasicAck(2), m.BasicRecover(True)) == [m.BasicRecoverOk()]
-    assert client.broker.settled() == [("c", 0, Outcome.REQUEUE), ("c", 2, Outcome.REQUEUE)]
+    assert client.broker.settled() == [("c", 0, Outcome.NACK), ("c", 2, Outcome.NACK)]
 
 
 def test_recover_async_is_not_answered() -> None:
     client = open_client()
     consume_and_deliver(client, 1)
     assert client.exchange(m.BasicRecoverAsync(True)) == []
-    assert client.broker.settled() == [("c", 0, Outcome.REQUEUE)]
+    assert client.broker.settled() == [("c", 0, Outcome.NACK)]
 
 
 def test_closing_the_channel_drops_the_transaction() -> None:
@@ -175,7 +175,7 @@ def test_commit_waits_until_the_queue_has_committed_the_acks() -> None:
 
 @pytest.mark.parametrize(
     ("methods", "outcome"),
-    [((m.BasicAck(10, True), m.TxCommit()), Outcome.ACK), ((m.BasicRecoverAsync(True),), Outcome.REQUEUE)],
+    [((m.BasicAck(10, True), m.TxCommit()), Outcome.ACK), ((m.BasicRecoverAsync(True),), Outcome.NACK)],
 )
 def test_large_settlement_continues_in_later_slices(
     methods: tuple[m.Method, ...], outcome: Outcome, monkeypatch: pytest.MonkeyPatch

@@ -12,7 +12,7 @@ from brokers.embedded.engine.core.queue.entries import SettleOutcome
 from brokers.embedded.engine.core.queue.settings import resolve_settings
 from brokers.embedded.engine.core.queue.state import QueueState
 from brokers.embedded.engine.core.queue_protocol import messages as m
-from brokers.embedded.engine.core.queue_protocol.settlements import ACK, REJECT, REQUEUE
+from brokers.embedded.engine.core.queue_protocol.settlements import ACK, NACK, REJECT, REQUEUE
 from tests.unit.engine.queue.ready import purge, ready
 from tests.unit.engine.queue_protocol.test_expiry_and_limits import DLX, NODE, Queue
 
@@ -219,6 +219,18 @@ def test_delay_grows_linearly_up_to_the_maximum_and_survives_a_failover() -> Non
         assert queue.ready == 0
         queue.wait(1)
         assert queue.ready == 1
+
+
+@pytest.mark.parametrize("retry", [{}, RETRY])
+def test_an_unlimited_nack_is_delayed_but_uses_no_attempt(retry: dict[str, object]) -> None:
+    queue = quorum(delivery_limit=1, **retry)
+    publish(queue, "n1")
+    for outcome in (NACK, NACK, NACK, REQUEUE, NACK):
+        queue.settle(outcome, get(queue)[0])
+        assert queue.ready == (0 if retry else 1)
+        queue.wait(250)
+    queue.settle(REQUEUE, get(queue)[0])
+    assert queue.state.messages == 0
 
 
 def test_delayed_retries_count_toward_the_delivery_limit() -> None:

@@ -222,7 +222,7 @@ def test_cumulative_ack_covers_only_its_subscription() -> None:
         ("T_c", 4, Outcome.ACK),
         ("T_c", 5, Outcome.ACK),
         ("T_i", 2, Outcome.REJECT),
-        ("T_c", 6, Outcome.REQUEUE),
+        ("T_c", 6, Outcome.NACK),
     ]
 
 

@@ -458,7 +458,7 @@ class Channel:
             finish()
             self.resume()
 
-        steps = _split_settlements([(Outcome.REQUEUE, tx.list_unsettled(self.unacked))])
+        steps = _split_settlements([(Outcome.NACK, tx.list_unsettled(self.unacked))])
         self._settle_in_steps(steps, {}, settled)
 
     def _settle_in_steps(

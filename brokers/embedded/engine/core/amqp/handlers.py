@@ -311,7 +311,7 @@ def _ack(channel: Channel, method: m.BasicAck) -> None:
 
 
 def _nack(channel: Channel, method: m.BasicNack) -> None:
-    outcome = Outcome.REQUEUE if method.requeue else Outcome.REJECT
+    outcome = Outcome.NACK if method.requeue else Outcome.REJECT
     _settle(channel, method.delivery_tag, method.multiple, outcome)
 
 
@@ -324,7 +324,7 @@ def _recover(channel: Channel, method: m.BasicRecover | m.BasicRecoverAsync) -> 
     if not method.requeue:
         raise errors.not_implemented("requeue=false")
     if channel.tx is None:
-        _settle(channel, 0, True, Outcome.REQUEUE)
+        _settle(channel, 0, True, Outcome.NACK)
     else:
         channel.recover(channel.tx)
     if isinstance(method, m.BasicRecover):

@@ -226,7 +226,12 @@ def diff_states(before: MetadataState, after: MetadataState) -> list[Event]:
     events += [
         UserChanged(name) for name in after.users if _user_access(before, name) != _user_access(after, name)
     ]
-    events += [PoliciesChanged(v.name) for v in after.vhosts.values() if _policies_differ(before, v)]
+    events += [
+        PoliciesChanged(v.name)
+        for v in after.vhosts.values()
+        if _policies_differ(before, v)
+        or before.has_unlimited_nacks(v.name) != after.has_unlimited_nacks(v.name)
+    ]
     events += [
         TracingChanged(name)
         for name, vhost in after.vhosts.items()

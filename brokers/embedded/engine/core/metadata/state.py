@@ -28,6 +28,8 @@ from brokers.embedded.engine.core.metadata.topology import (
     CONSOLE_VHOST,
     DEFAULT_VHOST,
     DELAY_QUEUE,
+    UNLIMITED_NACKS_FORMAT,
+    UNLIMITED_NACKS_TAG,
     Definition,
     Exchange,
     NodeInfo,
@@ -101,6 +103,10 @@ class MetadataState:
     def domains(self) -> dict[int, FaultDomain]:
         """The fault domain of each node."""
         return {node.id: FaultDomain(node.zone or node.machine, node.machine) for node in self.nodes.values()}
+
+    def has_unlimited_nacks(self, vhost: str) -> bool:
+        is_tagged = vhost in self.vhosts and UNLIMITED_NACKS_TAG in self.vhosts[vhost].tags
+        return is_tagged and self.format >= UNLIMITED_NACKS_FORMAT
 
     def cluster_name(self, configured_name: str) -> str:
         """Return the name that an operator has set, or else ``configured_name``."""

@@ -35,6 +35,13 @@ DELAY_QUEUE = "delay"
 """The ``QueueInfo.type`` of a delayed exchange's internal queue, which has the same name as the exchange."""
 DELETED_PREFIX = "amq.deleted."
 """The name prefix of a deleted queue that still has dead letters to forward. Its ``uid`` follows."""
+UNLIMITED_NACKS_TAG = "unlimited-nacks"
+"""The tag of a virtual host in which a nack does not count toward the delivery limit.
+
+Unlike a policy key, a tag covers every queue, and RabbitMQ and older releases can import it.
+"""
+UNLIMITED_NACKS_FORMAT = 18
+"""An older queue leader would take ``Outcome.NACK`` for a rejection."""
 DELETED_NAME = "x-deleted-queue"
 """The argument in which such a queue has its former name."""
 DELETED_QUEUE_FORMAT = 18

@@ -91,6 +91,8 @@ class QueueSettings:
     dead_letter_key: str | None = None
     keeps_unroutable: bool = False
     delivery_limit: int | None = None
+    has_unlimited_nacks: bool = False
+    """True if a nack does not count toward ``delivery_limit``, as in RabbitMQ 4.3."""
     counts_deliveries: bool = False
     retry_attempts: int = 0
     retry_backoff: tuple[int, ...] = DEFAULT_RETRY_BACKOFF_MS

@@ -21,6 +21,7 @@ MAX_DELAYED_ACKS = 128
 """Maximum number of one consumer's acks that wait for ``ProxySettlements.release_acks``."""
 
 _ACK: Final = Outcome.ACK
+_NACK: Final = Outcome.NACK
 
 
 class ProxySettlements:
@@ -71,6 +72,8 @@ class ProxySettlements:
         if OFFSET_ARGUMENT in consumer.arguments:
             self._proxy.consumers.credit_reader(number, len(positions))
             return
+        if outcome is _NACK and not self._proxy.settings.has_unlimited_nacks:
+            outcome = Outcome.REQUEUE
         key = (number, outcome)
         pending = self.pending.setdefault(key, [])
         pending += positions

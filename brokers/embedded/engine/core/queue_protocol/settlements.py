@@ -37,7 +37,7 @@ Only a transaction waits for them, and acking messages one by one would otherwis
 MAX_PENDING_ACKS = 256
 """This many acks do not wait for the interval, which bounds the redeliveries after a crash."""
 
-ACK, REQUEUE, REJECT, UNSENT = Outcome
+ACK, REQUEUE, REJECT, UNSENT, NACK = Outcome
 
 
 class ReturnReason(IntEnum):
@@ -53,6 +53,15 @@ class ReturnReason(IntEnum):
     """
     FAILED = 2
     """The client requeued the messages or disconnected with them unacked. This counts toward the delivery limit."""
+    NACKED = 3
+    """The client requeued the messages without using a delivery attempt. A delayed retry still applies."""
+
+
+_RETURN_REASONS: Final[dict[int, ReturnReason]] = {
+    REQUEUE: ReturnReason.FAILED,
+    UNSENT: ReturnReason.UNSENT,
+    NACK: ReturnReason.NACKED,
+}
 
 
 def _split_runs(runs: Iterable[Run]) -> Iterator[Run]:
@@ -115,6 +124,7 @@ class Settlements:
         )
         """Messages that consumers have requeued or abandoned, and that are not ready again yet."""
         self._failed_deliveries: list[Run] = []
+        self._delayed_nacks: list[Run] = []
 
     def on_settle(self, node: int, message: m.Settle) -> None:
         key = (node, message.consumer)
@@ -123,10 +133,10 @@ class Settlements:
         reported_count = count_positions(message.runs)
         receiver = None if consumer is None else consumer.receiver
         breaker = self._gate.breaker
-        if message.outcome in (REQUEUE, UNSENT):
+        if message.outcome in _RETURN_REASONS:
             if consumer is not None:
-                reason = ReturnReason.FAILED if message.outcome == REQUEUE else ReturnReason.UNSENT
-                if reason is ReturnReason.FAILED and is_direct(receiver):
+                reason = _RETURN_REASONS[message.outcome]
+                if reason is not ReturnReason.UNSENT and is_direct(receiver):
                     reason = ReturnReason.LOST
                 returned = [removed for run in message.runs for removed in consumer.unsettled.remove(*run)]
                 self.pending_returns.append((MessageEvent.RETURNED, receiver, reason, _split_runs(returned)))
@@ -202,11 +212,16 @@ class Settlements:
             first, end = run
             budget -= end - first
             park = self._limits.defers_requeues and reason is ReturnReason.FAILED
-            requeued = self._dispatcher.release([(first, end)], park, seen=reason is not ReturnReason.UNSENT)
+            is_delayed = reason is ReturnReason.NACKED and self._limits.settings.delayed_retry is not None
+            requeued = self._dispatcher.release(
+                [(first, end)], park or is_delayed, seen=reason is not ReturnReason.UNSENT
+            )
             self._recorder.record(event, receiver, requeued)
             self._limits.may_exceed_limit = True
             if reason is ReturnReason.FAILED and not self._limits.skips_counts:
                 self._failed_deliveries += requeued
+            if is_delayed:
+                self._delayed_nacks += requeued
             if park:
                 self._limits.add_parked(count_positions(requeued))
                 # As in RabbitMQ, the messages of a closed channel keep their place.
@@ -219,12 +234,20 @@ class Settlements:
         return bool(self.pending_returns)
 
     def take_return_entries(self, now: int) -> list[bytes]:
-        """Return the entry that counts failed deliveries against the delivery limit, if there are any."""
-        if not self._failed_deliveries:
-            return []
-        returned, self._failed_deliveries = merge_runs(self._failed_deliveries), []
+        """Return the entries that count failed deliveries against the delivery limit, and that delay nacks."""
+        payloads: list[bytes] = []
         settings = self._limits.settings
-        return [entries.encode_return(returned, settings.delivery_limit, now, settings.delayed_retry)]
+        if self._failed_deliveries:
+            returned, self._failed_deliveries = merge_runs(self._failed_deliveries), []
+            payloads.append(
+                entries.encode_return(returned, settings.delivery_limit, now, settings.delayed_retry)
+            )
+        if self._delayed_nacks:
+            nacked, self._delayed_nacks = merge_runs(self._delayed_nacks), []
+            delay_ms = 0 if settings.delayed_retry is None else settings.delayed_retry.for_count(1)
+            # Replicas do not count a retry toward the delivery limit.
+            payloads.append(entries.encode_retry(now + delay_ms, nacked))
+        return payloads
 
     def is_due(self, now: int, *, piggyback: bool, is_urgent: bool = False) -> bool:
         """Return whether to propose the pending settlements now.

@@ -481,7 +481,7 @@ class StompFrontEnd:
         outcome = Outcome.ACK
         if frame.command == "NACK":
             is_requeued = get_boolean(headers, "requeue", self._settings.requeues_nacked)
-            outcome = Outcome.REQUEUE if is_requeued else Outcome.REJECT
+            outcome = Outcome.NACK if is_requeued else Outcome.REJECT
         if "transaction" in headers:
             transaction = self._get_transaction(frame)
             transaction.settlements.append((tag, outcome))

@@ -171,6 +171,8 @@ class QueueLifecycle:
         settings = resolve_settings(info.arguments, info.type, merge_policies(policy, operator))
         for extension in self._queues.extensions:
             settings = extension.adapt_settings(info, settings)
+        if settings.delivery_limit is not None and self._metadata.state.has_unlimited_nacks(info.vhost):
+            settings = replace(settings, has_unlimited_nacks=True)
         if info.auto_delete or info.is_deleted:
             settings = replace(settings, is_auto_delete=True, is_deleted=info.is_deleted)
         if (

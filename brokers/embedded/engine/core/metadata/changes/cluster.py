@@ -16,6 +16,7 @@ from brokers.embedded.engine.core.metadata.events import (
     Event,
     NodeChanged,
     NodeRemoved,
+    PoliciesChanged,
     Reason,
     UserChanged,
 )
@@ -52,7 +53,7 @@ def bootstrap(state: MetadataState, command: commands.Bootstrap) -> Applied:
 def raise_format(state: MetadataState, command: commands.RaiseFormat) -> Applied:
     """Raise the cluster's data and protocol version. Nodes that do not support it can no longer rejoin."""
     state.format = max(state.format, command.format)
-    return None, []
+    return None, [PoliciesChanged(name) for name in state.vhosts if state.has_unlimited_nacks(name)]
 
 
 def add_node(state: MetadataState, command: commands.AddNode) -> Applied:
