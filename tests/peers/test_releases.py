@@ -11,13 +11,22 @@ import pika
 import pytest
 from pika.adapters.blocking_connection import BlockingChannel
 
+from brokers import adapters
 from brokers.adapters.compat import releases
+from brokers.adapters.embedded.cluster import EmbeddedCluster
 from brokers.adapters.rabbitmq.cluster import RabbitMQCluster
 from brokers.adapters.rabbitmq.management import Management
 from brokers.domain.definition_items import compare, items_of
 from brokers.domain.errors import RequestRejected
+from brokers.features.migration.assessment import Assessment
+from brokers.features.migration.definitions import warn_of_conflicts
+from brokers.features.migration.operations.prepare import PrepareMigration
+from brokers.framework.operations import runner, worker
+from brokers.models import Cluster
 from tests.bench.rabbitmq import RabbitCluster
-from tests.timeouts import WAIT_TIMEOUT_S
+from tests.cluster.harness import Cluster as EmbeddedNodes
+from tests.operations import run_to_success
+from tests.timeouts import WAIT_TIMEOUT_S, until
 
 VHOST: Final = "contracts"
 QUORUM: Final = {"x-queue-type": "quorum"}
@@ -115,7 +124,7 @@ def test_the_export_of_later_releases_is_completed(
     api.delete("permissions", VHOST, "guest")
     uid, expected = cluster.content().definitions()
     expression = 'io:format("~ts~n", [rabbit_json:encode(rabbit_definitions:all_definitions())]).'
-    export = json.loads(rabbit.ctl("eval", expression).splitlines()[0])
+    export = json.loads(rabbit.control(0, "eval", expression).splitlines()[0])
     assert "inner" not in [row["name"] for row in export["exchanges"]]
     call = api.call
     monkeypatch.setattr(
@@ -125,3 +134,31 @@ def test_the_export_of_later_releases_is_completed(
     assert found_uid == uid == cluster.uid() != ""
     assert compare(items_of(expected), found) == ([], {})
     assert set(items_of(found)) == set(items_of(expected))
+
+
+def test_a_migration_from_4_3_selects_unlimited_nacks(
+    db: None,
+    options: dict[str, Any],
+    channel: BlockingChannel,
+    nodes: EmbeddedNodes,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    embedded = EmbeddedCluster(nodes.config.home)
+    monkeypatch.setitem(adapters.ADAPTER_FACTORIES, adapters.EMBEDDED, lambda options: embedded)
+    monkeypatch.setattr(worker, "enqueue", lambda pk: None)
+    monkeypatch.setattr(Management, "version", lambda self: "4.3.5")
+    Cluster.objects.get_or_create(kind=adapters.EMBEDDED, defaults={"slug": "local", "name": "Local"})
+    row = Cluster.objects.create(slug="rabbit", name="Rabbit", kind=adapters.RABBITMQ, settings=options)
+    channel.queue_declare("jobs", durable=True, arguments={"x-new": 1})
+    channel.basic_consume("jobs", print, arguments={"x-newer": 1})
+
+    def is_named() -> bool:
+        found = {item.topic: item.objects for item in Assessment(row.adapter(), embedded, [VHOST]).findings}
+        return "x-newer (consumer of contracts: jobs)" in found["unknown"] and "unreadable" not in found
+
+    until(is_named, "the statistics list the consumer")
+    run_to_success(runner.plan_and_confirm(PrepareMigration(), row, {"vhosts": [VHOST]}))
+    assert embedded.has_unlimited_nacks(VHOST)
+    assert not embedded.has_unlimited_nacks("/")
+    assert "tags" not in "".join(warn_of_conflicts(row.adapter(), embedded, [VHOST]))
+    embedded.administration().delete_vhost(VHOST)
