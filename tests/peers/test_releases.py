@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator
 from contextlib import nullcontext
+from pathlib import Path
 from typing import Any, Final
 
 import pika
@@ -162,3 +163,25 @@ def test_a_migration_from_4_3_selects_unlimited_nacks(
     assert not embedded.has_unlimited_nacks("/")
     assert "tags" not in "".join(warn_of_conflicts(row.adapter(), embedded, [VHOST]))
     embedded.administration().delete_vhost(VHOST)
+
+
+@pytest.mark.extended
+def test_the_new_leader_is_read_back(
+    two_node_rabbit: RabbitCluster,
+    options: dict[str, Any],
+    api: Management,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setenv("PATH", str(two_node_rabbit.commands(tmp_path / "bin")), prepend=":")
+    cluster = adapters.connect(adapters.RABBITMQ, {**options, "commands": {"by": "local"}})
+
+    def fail_over(name: str) -> None:
+        cluster.topology().declare_queue(VHOST, name, arguments={"x-queue-type": name})
+        until(lambda: cluster.queue(VHOST, name).online_replica_count >= 2, "the replicas are online")
+        transfer = cluster.transfer_leadership(VHOST, name, None)
+        assert transfer.source != transfer.target == cluster.queue(VHOST, name).leader
+
+    fail_over("quorum")
+    if has(api, releases.STREAM_RESTART_SINCE):
+        fail_over("stream")
