@@ -99,9 +99,8 @@ def read_plugins(environment: Mapping[str, str], home: Path) -> tuple[Path, list
     configured = _absolute(environment.get("RABBITMQ_ENABLED_PLUGINS_FILE"))
     path = configured or _find_config_paths(environment, home)[0] / "enabled_plugins"
     if (names := environment.get("RABBITMQ_ENABLED_PLUGINS")) is not None:
-        return path, [*BUILT_IN_PLUGINS, *PROTOCOL_PLUGINS] if names == "ALL" else names.replace(
-            ",", " "
-        ).split()
+        listed = names.replace(",", " ").split()
+        return path, [*BUILT_IN_PLUGINS, *PROTOCOL_PLUGINS] if listed == ["ALL"] else listed
     if os.path.isfile(path):
         return path, [*map(str, erlang_terms.read_list(path))]
     # RabbitMQ's image enables its plugins with a file, which a mount hides.

@@ -527,9 +527,8 @@ class QueueConversion:
     def _route_transfers(self, source: str, target: str) -> None:
         """Bind the exchange to the queue ``target`` in place of ``source``."""
         topology, exchange = self._topology, self.temporary_name
-        if not has_exchange(
-            topology, self._vhost, exchange
-        ):  # That of an earlier release is not auto-delete.
+        # The exchange of an earlier release is not auto-delete, so declaring it again would fail.
+        if not has_exchange(topology, self._vhost, exchange):
             topology.declare_exchange(Exchange(self._vhost, exchange, "fanout", auto_delete=True))
         topology.bind(Binding(self._vhost, exchange, ResourceKind.QUEUE, target))
         with suppress(NotFound):
