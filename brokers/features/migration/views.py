@@ -61,10 +61,14 @@ class PrepareView(StepView):
 
 class MigrateView(StepView):
     kind = MigrateVHost()
+    fields_template = "moves/_skip_delays.html"
+    has_live_preview = True
 
 
 class RollBackView(StepView):
     kind = RollBackMigration()
+    fields_template = "moves/_skip_delays.html"
+    has_live_preview = True
 
 
 class FinishView(StepView):

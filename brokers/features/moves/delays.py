@@ -116,7 +116,7 @@ def delay_risk(queue: Queue) -> Effect:
 def delay_risks(
     queues: Iterable[Queue], params: Parameters, contents: Mapping[str, InspectionResult] | None = None
 ) -> Iterator[Effect]:
-    """Yield the risks that the user has asked for. An operation that cannot wait passes the queues' ``contents``."""
+    """Yield the risks that the user asked for. An operation that cannot wait passes the queues' ``contents``."""
     for queue in queues:
         is_requested = "delay" in params.accept_risks and queue.dead_letter_exchange is not None
         if is_requested or (contents is not None and has_delayed_messages(queue, contents[queue.name])):

@@ -26,6 +26,7 @@ from brokers.domain.types import MAX_BYTES, Queue, sum_stored_bytes
 from brokers.framework.operations.cluster_checks import format_if_any, format_names
 from brokers.text.formatting import duration, size
 from brokers.text.naming import queue_name
+from brokers.text.patterns.regex import compile_stored
 from brokers.text.translatable import format_plural, ngettext
 from brokers.text.translatable import gettext as _
 
@@ -347,6 +348,43 @@ def describe_retries(*, keeps_exchanges: bool) -> Iterator[str]:
             )
             % MOVE_PREFIX
         )
+
+
+def _read_bindings(topology: Topology, vhost: str) -> list[Binding]:
+    return all_rows(lambda query: topology.bindings(vhost, query=query))
+
+
+def retry_risks(
+    source: Cluster,
+    queues: Sequence[Queue],
+    target: Cluster,
+    to_vhost: str = "",
+    *,
+    keeps_routes: bool = False,
+) -> Iterator[Effect]:
+    """Yield a risk for each consumer that may publish to its queue's exchange, but not to that of a transfer.
+
+    With ``keeps_routes``, messages from the default exchange keep it. Raises ``ClusterError``.
+    """
+    text = _(
+        "User %(user)s in virtual host %(vhost)s cannot publish retries of transferred messages, so a framework "
+        "such as Celery would discard them. Append |^%(prefix)s to its write permission on each cluster."
+    )
+    for vhost in sorted({queue.vhost for queue in queues}):
+        names = {queue.name for queue in queues if queue.vhost == vhost}
+        bindings = _read_bindings(source.topology(), vhost)
+        routes = {(item.source, item.destination) for item in bindings if item.destination in names}
+        routes |= {("amq.default", name) for name in names if not keeps_routes}
+        # A user that the target lacks is copied with its permissions.
+        rows = source.administration().permissions(vhost=vhost)
+        rows += target.administration().permissions(vhost=to_vhost or vhost)
+        for user, row in {row.user: row for row in rows}.items():
+            write, read = compile_stored(row.write or "^$"), compile_stored(row.read or "^$")
+            if not write.search(f"{MOVE_PREFIX}0") and any(
+                write.search(exchange) and read.search(name) for exchange, name in routes
+            ):
+                values = {"user": user, "vhost": row.vhost, "prefix": MOVE_PREFIX}
+                yield side_effect("drop", "retries", text % values, (vhost, None))
 
 
 def planned_queue(vhost: str, name: str, arguments: Arguments, *, is_durable: bool = True) -> Queue:

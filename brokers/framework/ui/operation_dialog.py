@@ -261,6 +261,7 @@ class OperationView(ClusterView):
             "live": self.has_live_preview,
             "is_preview": is_preview_request(request),
             "form": form,
+            "requested_risks": form.getlist("accept_risks"),
             "reason": form.get("reason", "")[:MAX_REASON_LENGTH],
             "sent": secrets.token_urlsafe(12),
         }

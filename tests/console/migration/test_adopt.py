@@ -14,12 +14,13 @@ from unittest.mock import Mock
 import pytest
 from django.core.management import CommandError, call_command
 from django.test import Client
+from django.urls import reverse
 
 from brokers import adapters
 from brokers.adapters.embedded.content import EmbeddedContent
 from brokers.adapters.embedded.shovels import EmbeddedShovels
 from brokers.adapters.installation import DEFAULT_MAX_CONNECTIONS, Installation, configured_installation
-from brokers.adapters.interfaces.administration import VHost
+from brokers.adapters.interfaces.administration import PermissionRow, VHost
 from brokers.adapters.interfaces.shovels import LinkKey
 from brokers.adapters.interfaces.topology import DELAYED_EXCHANGE_TYPE, Binding, ExchangeRow, ResourceKind
 from brokers.domain.content import DELAYED
@@ -910,6 +911,37 @@ def test_a_link_is_resumed_on_rabbitmq_without_the_embedded_cluster(
 
 
 @pytest.mark.integration
+@pytest.mark.parametrize(
+    ("write", "read", "is_refused"),
+    [
+        ("^tasks$", "^jobs$", True),
+        ("^tasks$|^mqconsole-move-", "^jobs$", False),
+        ("^tasks$", "", False),
+        ("^amq.default$", ".*", False),
+        ("", ".*", False),
+    ],
+)
+def test_a_user_that_could_no_longer_retry_is_a_risk_of_loss(
+    registered: Cluster, rabbit: Side, write: str, read: str, is_refused: bool
+) -> None:
+    rabbit.declare("jobs")
+    rabbit.topology().all_bindings.append(Binding("/", "tasks", ResourceKind.QUEUE, "jobs"))
+    rabbit.administration().set_permission(PermissionRow("", write, read, user="worker", vhost="/"))
+    assert ("User worker" in plan_migration(registered).refusal) == is_refused
+
+
+def test_the_dialog_can_skip_the_wait_for_delayed_messages(
+    registered: Cluster, rabbit: Side, login_as: Callable[[str], Client]
+) -> None:
+    rabbit.declare("work", messages=5, dead_letter_exchange="failed")
+    record(registered, PREPARE)
+    admin, url = login_as("admin"), reverse("migration-start", args=["old", "/"])
+    assert 'name="accept_risks" value="delay">' in admin.get(url).content.decode()
+    preview = admin.post(url, {"dry_run": "1", "accept_risks": "delay"}).content.decode()
+    assert 'value="delay" checked' in preview
+    assert "I accept that delayed messages can be late" in preview
+
+
 def test_the_pages_lead_to_the_next_step(
     registered: Cluster, rabbit: Side, login_as: Callable[[str], Client]
 ) -> None:

@@ -54,7 +54,12 @@ from brokers.features.moves import shovels as move_shovels
 from brokers.features.moves.delays import delay_risks, warn_of_waits
 from brokers.features.moves.execution import MAX_REPORTED_QUEUES, describe_incomplete_copies
 from brokers.features.moves.inspection import InspectionResult, alteration_risks
-from brokers.features.moves.planning import QueueClients, describe_blocked_messages, describe_retries
+from brokers.features.moves.planning import (
+    QueueClients,
+    describe_blocked_messages,
+    describe_retries,
+    retry_risks,
+)
 from brokers.features.moves.shovels import MoveProgress, conflicting_move
 from brokers.framework.operations import worker
 from brokers.framework.operations.base import Job, Plan, Step, refuse_if
@@ -177,6 +182,7 @@ class Migration(MigrationOperation[AnyMigration], MessageTransfer[AnyMigration])
         ]
         risks += link_risks(old, new, vhosts, to_rabbitmq=self.to_rabbitmq)
         risks += delay_risks((queue for view in views for queue in view.queues.values()), params)
+        risks += retry_risks(old, queues, rabbitmq, keeps_routes=True)
         risks += policy_risks(new, extract_policies(absent))
         # The run waits for room in a full queue. An acceptance that is meant for another loss does not end that.
         if "loss" in params.accept_risks and all(

@@ -58,6 +58,7 @@ from brokers.features.moves.planning import (
     move_refusal,
     planned_queue,
     queue_limit_refusal,
+    retry_risks,
     stream_warnings,
     target_queue_type,
     unknown_argument_warnings,
@@ -172,6 +173,10 @@ def _with_inspection(
         # The queue would release its messages into one that does not move.
         effects += delay_risks(queues, plan.params, contents)
     effects += delay_risks(awaited, plan.params)
+    if not (link.runs_in_destination and link.keeps_routes):
+        effects += retry_risks(
+            link.source, queues, link.target, link.target_vhost, keeps_routes=link.keeps_routes
+        )
     if row.kind == models.Cluster.Kind.RABBITMQ:
         effects += compressed_batch_risks(link.source, queues)
         lines.append(

@@ -251,6 +251,7 @@ class ConvertToQuorum(MessageTransfer[ConvertToQuorumParameters]):
             *risks,
             *delay_risks(moving, params, contents),
             *_release_risks(cluster, moving),
+            *planning.retry_risks(cluster, moving, cluster),
         ]
         return Plan(tuple(lines), tuple(warnings), basis, planned, effects=effects)
 
