@@ -92,6 +92,12 @@ DEPLOYMENTS: Final = {
         f"{certificate('web_stomp.ssl')}",
         "web_mqtt web_stomp",
     ),
+    "websocket-certificates": Deployment(
+        "rabbitmq/rabbitmq-web-mqtt#72",
+        f"{APP} {AMQPS} {VERIFY} mqtt.ssl_cert_login=true web_mqtt.ssl.port=15676 {certificate('web_mqtt.ssl')}",
+        "web_mqtt",
+        refusal="mqtt.ssl_cert_login",
+    ),
     "no-anonymous-user": Deployment(SCHEMA_TESTS, "anonymous_login_user=none", "mqtt stomp"),
     "local-tls": Deployment(
         "",

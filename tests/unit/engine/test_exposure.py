@@ -85,6 +85,7 @@ def test_the_charts_variables_need_no_plugins(tmp_path: Path) -> None:
         "prometheus.ssl.certfile = a.pem",
         "future.allowed_networks.1 = 10.0.0.0/8",
         f"{TLS}ssl_options.verify = verify_peer\nssl_options.depth = 0",
+        f"{TLS}ssl_options.verify = verify_peer\nssl_options.depth = 1",
     ],
 )
 def test_an_unenforced_restriction_stops_all_but_upgraded_clusters(tmp_path: Path, text: str) -> None:
@@ -95,3 +96,12 @@ def test_an_unenforced_restriction_stops_all_but_upgraded_clusters(tmp_path: Pat
     upgraded = load(tmp_path, text)
     assert upgraded.errors == []
     assert error in upgraded.warnings
+
+
+@pytest.mark.parametrize("option", ["{verify, verify_peer}", "{fail_if_no_peer_cert, true}"])
+def test_client_certificate_settings_of_websockets_stop_the_start(tmp_path: Path, option: str) -> None:
+    """rabbitmq/rabbitmq-server#17298."""
+    (error,) = load(
+        tmp_path, f"[{{rabbitmq_web_mqtt, [{{ssl_config, [{option}]}}]}}].", "advanced.config"
+    ).errors
+    assert "cannot be applied" in error

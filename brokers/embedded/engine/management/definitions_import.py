@@ -75,7 +75,7 @@ class _Takeover:
             definitions, lambda queue: not is_from_rabbitmq or has_topology(state, queue)
         )
         self._is_export = any(field in definitions for field in EXPORT_FIELDS)
-        self._checks_links = self._is_export and is_from_rabbitmq
+        self._checks_links = is_from_rabbitmq  # Tools that filter an export can drop its version.
         self._pauses_links = self._is_export and env.MQ_IMPORTED_LINKS == "paused"
         self._labels: defaultdict[str, list[str]] = defaultdict(list)
         """The items that each notice is about."""

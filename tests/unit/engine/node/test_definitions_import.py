@@ -96,7 +96,7 @@ def test_exported_links_wait_and_the_cluster_keeps_its_name(
     run(scenario)
 
 
-@pytest.mark.parametrize("product", ["RabbitMQ", "mqconsole"])
+@pytest.mark.parametrize("product", ["RabbitMQ", "mqconsole", ""])
 @pytest.mark.parametrize("protocol", ["local", "amqp091"])
 def test_a_shovel_of_rabbitmq_gains_no_virtual_host_until_it_is_resumed(
     run: Run, monkeypatch: pytest.MonkeyPatch, product: str, protocol: str
@@ -107,8 +107,7 @@ def test_a_shovel_of_rabbitmq_gains_no_virtual_host_until_it_is_resumed(
         value = {"src-protocol": protocol, "src-uri": "amqp://anywhere/payroll", "src-queue": queue}
         value |= {"dest-uri": "amqp://", "dest-queue": "copy"}
         document = {
-            "rabbit_version": "4.2.5",
-            "product_name": product,
+            **({"rabbit_version": "4.2.5", "product_name": product} if product else {}),
             "global_parameters": [{"name": "internal_cluster_id", "value": "forged"}],
             "vhosts": [{"name": "payroll"}],
             "parameters": [{"vhost": "/", "component": "shovel", "name": "s", "value": value}],
@@ -118,10 +117,10 @@ def test_a_shovel_of_rabbitmq_gains_no_virtual_host_until_it_is_resumed(
         return link.is_paused
 
     async def scenario(broker: Broker) -> None:
-        assert await import_shovel(broker, "a") is (product == "RabbitMQ")
+        assert await import_shovel(broker, "a") is (product != "mqconsole")
         await broker.call("pause_link", component="shovel", name="s", on=False)
         assert not await import_shovel(broker, "a")
-        assert await import_shovel(broker, "b") is (product == "RabbitMQ")
+        assert await import_shovel(broker, "b") is (product != "mqconsole")
 
     run(scenario)
 
