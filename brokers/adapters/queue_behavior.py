@@ -37,6 +37,8 @@ class QueueBehavior:
     priorities: Priorities = Priorities()
     has_explicit_delivery_limit: bool = False
     """False if the delivery limit is the broker's default."""
+    needs_consumers: bool = False
+    """True if the queue expires unless it is consumed. No declaration renews a quorum queue of RabbitMQ."""
 
     @property
     def ttl(self) -> int | None:

@@ -13,14 +13,16 @@ from brokers.adapters.interfaces.topology import PolicyRow
 from brokers.features.moves.operations.move import MoveQueue, MoveVHost
 from brokers.features.moves.operations.to_quorum import ConvertToQuorum
 from brokers.framework.operations import runner
+from brokers.framework.operations.base import PreconditionFailed
 from tests.operations import run_to_success
-from tests.peers.test_migration import Site, connect, site
+from tests.peers.test_migration import Application, Site, connect, site
 from tests.peers.test_move_queue import Endpoint, endpoints
 from tests.timeouts import until
 
 __all__ = ["endpoints", "site"]
 
 TO_MAIL: Final = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "mail"}
+EXPIRING_QUORUM: Final = {"x-queue-type": "quorum", "x-expires": 15_000}
 DELAY_QUEUES: Final = ("chain", "expiring", "own-ttl", "own-ttl-quorum", "policy")
 
 
@@ -43,6 +45,8 @@ def schedule(cluster: Cluster, port: int, delay_ms: int, vhost: str = "/") -> No
         for name, arguments in queues.items():
             channel.queue_declare(name, durable=True, arguments=arguments)
         for name in DELAY_QUEUES:
+            channel.basic_publish("", name, b"canceled")
+            channel.basic_ack(channel.basic_get(name)[0].delivery_tag)
             expiration = str(delay_ms) if name.startswith("own") else None
             channel.basic_publish("", name, name.encode(), pika.BasicProperties(expiration=expiration))
         channel.basic_get("expiring")  # An operator's peek.
@@ -87,8 +91,57 @@ def test_a_move_waits_or_refuses(endpoints: tuple[Endpoint, Endpoint], kind: Mov
         assert "would be late" in move.plan(rabbit.row, source, move.load(params | {"name": name})).refusal
         selection = conversion.load({"queues": [[vhost, name]]})
         assert "would be late" in conversion.plan(rabbit.row, source, selection).refusal
+    selection = conversion.load({"queues": [[vhost, "mail"]]})
+    assert "policy dead-letters directly" in conversion.plan(rabbit.row, source, selection).refusal
     params |= {"name": "mail"} if isinstance(kind, MoveQueue) else {}
     run_to_success(runner.plan_and_confirm(kind, rabbit.row, params))
     assert target.queue(vhost, "mail").messages == len(DELAY_QUEUES)
     for cluster in (source, target):
         cluster.administration().delete_vhost(vhost)
+
+
+def test_a_rollback_fills_no_quorum_queue_that_would_expire(site: Site) -> None:
+    """vyuldashev/laravel-queue-rabbitmq#627."""
+    site.adopt()
+    site.new.administration().set_vhost("/", tags=("unlimited-nacks",))
+    with connect(site.new_port) as connection:
+        channel = connection.channel()
+        channel.confirm_delivery()
+        channel.queue_declare("brief", durable=True, arguments=EXPIRING_QUORUM)
+        channel.basic_publish("", "brief", b"job")
+    process = site.adopt("--roll-back", until_output="would expire")
+    assert "A nack counts" in site._log.read_text()
+    assert site.new.queue("/", "brief").messages == 1
+    site.consumer("brief")
+    until(lambda: site.received[b"job"] and process.poll() == 0, "the rollback delivers the job and ends")
+
+
+def test_a_move_refuses_a_quorum_queue_that_would_expire(endpoints: tuple[Endpoint, Endpoint]) -> None:
+    row, move = endpoints[0].row, MoveQueue()
+    row.adapter().topology().declare_queue("/", "brief", arguments=EXPIRING_QUORUM)
+    params = move.load({"vhost": "/", "name": "brief", "to_cluster": "shop"})
+    assert "without consumers" in move.plan(row, row.adapter(), params).refusal
+    row.adapter().topology().delete_queue(("/", "brief"))
+
+
+def test_the_conversion_of_a_dead_letter_queue(endpoints: tuple[Endpoint, Endpoint]) -> None:
+    """A delivery limit of 0 is refused. A work queue is no delay queue, although its consumer is locked out."""
+    rabbit, vhost = endpoints[1], "dead-letters"
+    administration, params = rabbit.row.adapter().administration(), {"queues": [[vhost, "mail"]]}
+    administration.set_vhost(vhost)
+    with connect(rabbit.port, vhost) as connection:
+        channel = connection.channel()
+        channel.queue_declare("mail", durable=True)
+        channel.queue_declare("work", durable=True, arguments=TO_MAIL)
+        channel.basic_publish("", "work", b"job")
+    administration.set_policy(PolicyRow("once", "^mail$", "queues", 1, {"delivery-limit": 0}, vhost=vhost))
+    with pytest.raises(PreconditionFailed, match="delivery limit of 0"):
+        runner.plan_and_confirm(ConvertToQuorum(), rabbit.row, params)
+    administration.delete_policy(vhost, "once")
+    worker = Application(rabbit.port, setup=lambda channel: channel.basic_consume("work", print), vhost=vhost)
+    try:
+        until(lambda: rabbit.row.adapter().queue(vhost, "work").unacked, "the worker has the job")
+        run_to_success(runner.plan_and_confirm(ConvertToQuorum(), rabbit.row, params))
+    finally:
+        worker.stop()
+        administration.delete_vhost(vhost)

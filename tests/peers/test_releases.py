@@ -137,6 +137,18 @@ def test_the_export_of_later_releases_is_completed(
     assert set(items_of(found)) == set(items_of(expected))
 
 
+def test_an_unknown_section_of_the_export_is_a_finding(
+    cluster: RabbitMQCluster, api: Management, nodes: EmbeddedNodes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert cluster.content().list_unknown_sections() == []
+    call, export = api.call, api.get("definitions") | {"schemas": [{"name": "order"}]}
+    monkeypatch.setattr(
+        api, "call", lambda *path, **more: export if path[1] == "definitions" else call(*path, **more)
+    )
+    findings = Assessment(cluster, EmbeddedCluster(nodes.config.home), [VHOST]).findings
+    assert any("schemas (definitions)" in finding.objects for finding in findings)
+
+
 def test_a_migration_from_4_3_selects_unlimited_nacks(
     db: None,
     options: dict[str, Any],

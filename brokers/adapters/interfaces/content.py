@@ -39,6 +39,10 @@ class Content(ABC):
     def definitions(self) -> tuple[str, Definitions]:
         """Return the cluster's ID and its definitions."""
 
+    def list_unknown_sections(self) -> list[str]:
+        """Return the sections of the broker's export that have entries, and that ``definitions`` omits."""
+        return []
+
     def adapt_definitions(self, definitions: Definitions) -> Definitions:
         """Convert another cluster's definitions to the form that this cluster stores."""
         return definitions

@@ -137,6 +137,13 @@ class RabbitMQContent(Content):
         )
         return "" if is_forged else cluster_id, sections
 
+    @expect_rabbitmq_response()
+    def list_unknown_sections(self) -> list[str]:
+        fields = self._api.call("GET", "definitions", timeout=DEFINITIONS_TIMEOUT_S).items()
+        return [
+            name for name, rows in fields if name not in SECTIONS and rows and isinstance(rows, list | dict)
+        ]
+
     def _export(self) -> dict[str, Any]:
         """Return RabbitMQ's export, with the same objects in every release.
 

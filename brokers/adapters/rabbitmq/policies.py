@@ -54,9 +54,10 @@ def resolve_queue_behavior(
     """Return the strictest TTL, limits and overflow mode that ``queue`` may have under ``policies``."""
     release = parse_release(version)
     pairs = RabbitMQPolicyMatcher(release).reported_or_possible_pairs(queue, policies, report, planned)
-    return strictest_behavior(
+    behavior = strictest_behavior(
         [_behavior_for_definition(merge_definitions(*pair), queue, release) for pair in pairs]
     )
+    return replace(behavior, needs_consumers=queue.type == "quorum" and behavior.settings.expires is not None)
 
 
 def _behavior_for_definition(definition: Definition, queue: Queue, release: tuple[int, ...]) -> QueueBehavior:

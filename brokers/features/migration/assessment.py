@@ -197,6 +197,7 @@ class Assessment:
         )
         queues = (queue for queue in self._queues if STAND_IN_ARGUMENT not in queue.arguments)
         names = [*supported.unknown_queue_arguments(queues), *supported.unknown_routing_arguments(self.items)]
+        names += (f"{name} (definitions)" for name in self._rabbitmq.content().list_unknown_sections())
         for item in self.items:
             if item.section == "users":
                 names += supported.describe_unknown(item.label, item["tags"], supported.USER_TAGS)

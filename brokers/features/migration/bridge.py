@@ -188,6 +188,9 @@ class VHostBridge:
                     route.status = _(
                         "the other side's queue is full; raise its limit, or accept the risk of loss"
                     )
+                elif behavior.needs_consumers and not route.history.has_consumers(OPPOSITE[side], phase.now):
+                    route.source = None
+                    route.status = _("the other side's queue would expire; start its consumers")
                 elif not (route.has_messages or is_kept or route.is_stream):
                     route.source = None
         self._check_shovels(routes, views, phase.now)

@@ -64,7 +64,7 @@ class QueueHistory:
         """Return whether the messages of both sides may be waiting for their TTL, and must therefore stay."""
         if self.was_used or self.is_timeless or "old" not in queues:
             return False
-        return may_delay(queues["old"]) and not any(queue.counts.get("acked") for queue in queues.values())
+        return may_delay(queues["old"])
 
     def is_settling(self, now: float) -> bool:
         return now < self.stopped_at + SETTLE_PERIOD_S

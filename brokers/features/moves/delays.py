@@ -26,8 +26,8 @@ from brokers.text.translatable import gettext as _
 
 def may_delay(queue: Queue, contents: InspectionResult | None = None) -> bool:
     """Return whether ``queue`` dead-letters, and nothing shows that its messages wait for a consumer instead."""
-    # Deliveries are no such evidence, because a peek causes them too.
-    if queue.dead_letter_exchange is None or queue.consumers or queue.counts.get("acked"):
+    # Deliveries and acks are no such evidence: a peek, a canceled job or an earlier transfer causes them too.
+    if queue.dead_letter_exchange is None or queue.consumers:
         return False
     is_timeless = contents is not None and contents.is_complete and not contents.has_expiration
     return queue.type != "stream" and (queue.message_ttl is not None or not is_timeless)
@@ -100,9 +100,6 @@ def warn_of_waits(queues: Sequence[Queue], params: Parameters) -> Iterator[str]:
         if has_delayed_messages(queue) and "delay" not in params.accept_risks
     )
     yield from format_if_any(text, names)
-    text = _("Clients have consumed from these queues, so their messages move, and any TTL starts again: %s.")
-    idle = (item for item in queues if item.messages and not item.consumers and item.counts.get("acked"))
-    yield from format_if_any(text, (item.name for item in idle if item.dead_letter_exchange is not None))
 
 
 def delay_risk(queue: Queue) -> Effect:
@@ -116,7 +113,7 @@ def delay_risk(queue: Queue) -> Effect:
 def delay_risks(
     queues: Iterable[Queue], params: Parameters, contents: Mapping[str, InspectionResult] | None = None
 ) -> Iterator[Effect]:
-    """Yield the risks that the user has asked for. An operation that cannot wait passes the queues' ``contents``."""
+    """Yield the risks that the user asked for. An operation that cannot wait passes the queues' ``contents``."""
     for queue in queues:
         is_requested = "delay" in params.accept_risks and queue.dead_letter_exchange is not None
         if is_requested or (contents is not None and has_delayed_messages(queue, contents[queue.name])):

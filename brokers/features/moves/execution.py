@@ -248,8 +248,7 @@ class MoveRun:
             if transfer := transfers.get(name):
                 copy = transfer.destination
                 delays.renew_expiry(self._link.target, copy, transfer.behavior)
-                has_workers = copy.consumers or copy.counts.get("acked")
-                is_held &= not (has_workers or name in self._limits)
+                is_held &= not (copy.consumers or name in self._limits)
                 is_held = is_held and (name in previous or delays.inspect_delays(self._link.source, queue))
                 if is_held and isinstance(self._params, MoveQueueParameters):  # Its target does not move.
                     self._fail(name, risk_refusal([risk], self._params))

@@ -297,6 +297,20 @@ def delivery_limit_warnings(queues: Iterable[Queue], types: Mapping[str, object]
         ) % format_names(names)
 
 
+def nack_warnings(
+    source: Cluster, target: Cluster, queues: Iterable[Queue], target_vhost: str = ""
+) -> Iterator[str]:
+    """Warn if ``queues`` lose their unlimited nacks. By default, they keep the names of their virtual hosts."""
+    if any(
+        source.has_unlimited_nacks(vhost) and not target.has_unlimited_nacks(target_vhost or vhost)
+        for vhost in {queue.vhost for queue in queues if queue.type == "quorum"}
+    ):
+        yield _(
+            "A nack counts toward the delivery limit only at the destination. Raise delivery-limit there, or on "
+            "the embedded cluster, give the virtual host the tag unlimited-nacks."
+        )
+
+
 def target_queue_type(queue: Queue, requested: str) -> str:
     """Return the queue's type in RabbitMQ: ``requested``, if possible.
 

@@ -369,7 +369,9 @@ def _ttl_risk(transfer: Transfer) -> str:
 def _expiry_risk(transfer: Transfer) -> str:
     expires = transfer.behavior.settings.expires
     before = transfer.source.settings.expires if transfer.source else None
-    if transfer.destination.consumers or not is_stricter(expires, before):
+    if transfer.destination.consumers or not (
+        transfer.behavior.needs_consumers or is_stricter(expires, before)
+    ):
         return ""
     return _("it is deleted after %s ms without consumers. Remove 'expires' first.") % f"{expires:,}"
 

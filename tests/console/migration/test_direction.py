@@ -116,10 +116,11 @@ def test_a_peek_does_not_turn_a_delay_queue_into_a_work_queue() -> None:
     assert sources == [*[None] * (MIN_POLLS_WITH_GETS - 1), "new"]
 
 
-def test_a_work_queue_whose_workers_are_down_moves() -> None:
+def test_an_earlier_ack_does_not_turn_a_delay_queue_into_a_work_queue() -> None:
     poller = Poller(message_ttl=86_400_000, dead_letter_exchange="", counts={"acked": 1})
     poller.cutover_at = START
-    assert poller.poll() == "old"
+    assert poller.poll() is None
+    assert poller.poll(new=1) == "old"
 
 
 @pytest.mark.parametrize(

@@ -54,7 +54,12 @@ from brokers.features.moves import shovels as move_shovels
 from brokers.features.moves.delays import delay_risks, warn_of_waits
 from brokers.features.moves.execution import MAX_REPORTED_QUEUES, describe_incomplete_copies
 from brokers.features.moves.inspection import InspectionResult, alteration_risks
-from brokers.features.moves.planning import QueueClients, describe_blocked_messages, describe_retries
+from brokers.features.moves.planning import (
+    QueueClients,
+    describe_blocked_messages,
+    describe_retries,
+    nack_warnings,
+)
 from brokers.features.moves.shovels import MoveProgress, conflicting_move
 from brokers.framework.operations import worker
 from brokers.framework.operations.base import Job, Plan, Step, refuse_if
@@ -139,6 +144,7 @@ class Migration(MigrationOperation[AnyMigration], MessageTransfer[AnyMigration])
             warnings.append(_("These missing definitions will be created: %s.") % format_items(absent))
         queues, clients = count_drained_queues(old, vhosts), list_clients(old, vhosts)
         warnings += describe_blocked_messages(queues)
+        warnings += nack_warnings(old, new, queues) if self.to_rabbitmq else ()
         views, new_views = _read_views(old, vhosts), _read_views(new, vhosts)
         text = _(
             "These queues or their bindings exist only on %(new)s: %(names)s. Delete obsolete ones first."
@@ -226,7 +232,7 @@ class Migration(MigrationOperation[AnyMigration], MessageTransfer[AnyMigration])
             yield from format_if_any(text, names)
 
     def transfers(self, row: models.Cluster, cluster: Cluster, params: AnyMigration) -> Iterable[Transfer]:
-        # Length limits are respected by the run, and the assessment reports differences in priorities.
+        # The run waits for room and for consumers, and the assessment reports differences in priorities.
         old, new = (side.adapter() for side in self._rows(params))
         targets = {queue.key: queue for queue in new.snapshot().queues}
         sources = [queue for queue in count_drained_queues(old, params.vhosts) if queue.key in targets]
@@ -234,7 +240,9 @@ class Migration(MigrationOperation[AnyMigration], MessageTransfer[AnyMigration])
         for key, behavior in new.topology().behaviors([targets[queue.key] for queue in sources]).items():
             emptied = replace(targets[key], messages=0, bytes=0)
             if behavior.settings.max_length != 0:
-                yield Transfer(emptied, behavior, 1, 0, before[key], frozenset())
+                yield Transfer(
+                    emptied, replace(behavior, needs_consumers=False), 1, 0, before[key], frozenset()
+                )
 
     def steps(self, cluster: Cluster, job: Job[AnyMigration]) -> Generator[Step, None, dict[str, Any]]:
         params, cursor = job.params, dict(job.cursor)

@@ -56,6 +56,7 @@ from brokers.features.moves.planning import (
     describe_retries,
     estimate_duration,
     move_refusal,
+    nack_warnings,
     planned_queue,
     queue_limit_refusal,
     stream_warnings,
@@ -168,7 +169,7 @@ def _with_inspection(
     awaited = find_feeders(link.source, link.source_vhost, contents, create_router(link.source))
     if not isinstance(plan.params, MoveQueueParameters):
         awaited += queues
-    elif not any(copy.was_consumed for copy in find_queues(link.target, link.target_vhost, list(contents))):
+    elif not any(copy.consumers for copy in find_queues(link.target, link.target_vhost, list(contents))):
         # The queue would release its messages into one that does not move.
         effects += delay_risks(queues, plan.params, contents)
     effects += delay_risks(awaited, plan.params)
@@ -196,7 +197,7 @@ def _with_inspection(
             *warn_of_waits(awaited, plan.params),
             *describe_blocked_messages(queues),
             *unknown_argument_warnings(queues),
-            *_nack_warnings(link, queues),
+            *nack_warnings(link.source, link.target, queues, link.target_vhost),
         ),
         params=plan.params.replace(contents=contents),
         effects=effects,
@@ -500,18 +501,6 @@ class MoveVHost(Move[MoveParameters]):
         moved = plurals.queues(result["queues"] - len(result.get("failed") or ()))
         text = _("%(queues)s moved to %(cluster)s.") % {"queues": moved, "cluster": result["cluster"]}
         return _with_duplicates_notice(text, result)
-
-
-def _nack_warnings(link: ShovelBridge, queues: Iterable[Queue]) -> Iterator[str]:
-    if (
-        any(queue.type == "quorum" for queue in queues)
-        and link.source.has_unlimited_nacks(link.source_vhost)
-        and not link.target.has_unlimited_nacks(link.target_vhost)
-    ):
-        yield _(
-            "A nack counts toward the delivery limit only at the destination. Raise delivery-limit there, or on "
-            "the embedded cluster, give the virtual host the tag unlimited-nacks."
-        )
 
 
 def _missing_definitions(link: ShovelBridge, params: MoveParameters) -> list[str]:

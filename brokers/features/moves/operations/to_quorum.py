@@ -32,7 +32,7 @@ from brokers.domain.effects import Effect, side_effect
 from brokers.domain.errors import ClusterError, NotFound, RequestRejected, TemporarilyUnavailable
 from brokers.domain.types import Queue, QueueKey, count_messages
 from brokers.features.moves import planning
-from brokers.features.moves.delays import delay_risks, has_delayed_messages
+from brokers.features.moves.delays import delay_risks, has_delayed_messages, may_delay
 from brokers.features.moves.inspection import (
     InspectedParameters,
     InspectionResult,
@@ -250,7 +250,7 @@ class ConvertToQuorum(MessageTransfer[ConvertToQuorumParameters]):
             *disconnection_effects(known.values()),
             *risks,
             *delay_risks(moving, params, contents),
-            *_release_risks(cluster, moving),
+            *_release_risks(_find_direct_feeders(cluster, moving), contents),
         ]
         return Plan(tuple(lines), tuple(warnings), basis, planned, effects=effects)
 
@@ -641,13 +641,20 @@ def _alteration_risks(
             yield side_effect("alter", "user_id", text % queue_name(*queue.key), queue.key)
 
 
-def _release_risks(cluster: Cluster, queues: Sequence[Queue]) -> Iterator[Effect]:
-    """Yield a risk for each delay queue that addresses one of ``queues`` by name, which is briefly unroutable."""
+def _find_direct_feeders(cluster: Cluster, queues: Sequence[Queue]) -> list[Queue]:
+    """Return the delay queues that address one of ``queues`` by name, which is briefly unroutable."""
     routes = {(queue.vhost, "", queue.name) for queue in queues if queue.type == "classic"}
+    listed = cluster.snapshot().queues
+    feeders = [
+        item for item in listed if (item.vhost, item.dead_letter_exchange, item.dead_letter_key) in routes
+    ]
+    return [queue for queue in cluster.recount_all(feeders) if may_delay(queue)]
+
+
+def _release_risks(feeders: Iterable[Queue], contents: Mapping[str, InspectionResult]) -> Iterator[Effect]:
     text = _("Messages that %s dead-letters directly to the queue while it is being recreated will be lost.")
-    for queue in cluster.snapshot().queues:
-        is_feeder = (queue.vhost, queue.dead_letter_exchange, queue.dead_letter_key) in routes
-        if is_feeder and has_delayed_messages(cluster.recount(queue)):
+    for queue in feeders:
+        if has_delayed_messages(queue, contents.get(queue.name)):
             yield side_effect("drop", "recreation", text % queue.name, queue.key)
 
 
@@ -662,11 +669,9 @@ def _convert(
     """Convert the queues while clients are locked out. Yields progress notes and updates ``cursor``."""
     vhost, is_local = queue_keys(params)[0][0], cluster.shovels().supports_local()
     # After the disconnection, a work queue can look like a delay queue.
-    unused = {
-        item.name
-        for item in conversions
-        if (queue := item.find(item.name)) and queue.type == "classic" and not client.count(item.name)[1]
-    }
+    classic = [queue for item in conversions if (queue := item.find(item.name)) and queue.type == "classic"]
+    unused = {queue.name for queue in classic if not client.count(queue.name)[1]}
+    feeders = _find_direct_feeders(cluster, classic)
     for phase in (_wait_until_listed(cluster, vhost), _disconnect_clients(cluster, vhost)):
         for _poll in _with_keepalive(client, phase):
             yield _("disconnecting clients")
@@ -691,7 +696,7 @@ def _convert(
     transfers = _transfers(cluster, queues, contents)
     risks = [risk for transfer in transfers for risk in preflight(transfer)]
     risks += delay_risks([queue for queue in queues if queue.name in unused], params, contents)
-    risks += _release_risks(cluster, queues)
+    risks += _release_risks(cluster.recount_all(feeders), contents)
     if reason := risk_refusal([*risks, *_alteration_risks(cluster, queues, contents)], params):
         raise PreconditionFailed(join_texts(" ", filter(None, (unconvertible_notice(contents), reason))))
     sources = cluster.topology().behaviors(queues)
