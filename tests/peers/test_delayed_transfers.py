@@ -22,7 +22,7 @@ from tests.timeouts import until
 __all__ = ["endpoints", "site"]
 
 TO_MAIL: Final = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "mail"}
-EXPIRING_QUORUM: Final = {"x-queue-type": "quorum", "x-expires": 15_000}
+EXPIRING_QUORUM: Final = {"x-queue-type": "quorum", "x-expires": 600_000}
 DELAY_QUEUES: Final = ("chain", "expiring", "own-ttl", "own-ttl-quorum", "policy")
 
 
