@@ -115,7 +115,8 @@ class Node:
     def _tick(self, boot: int) -> None:
         if not self.up or self.boot != boot:
             return
-        if not self.paused:
+        is_due = self.multi.has_deferred_work() or self.multi.next_deadline() <= self.world.clock.now
+        if is_due and not self.paused:
             self._tick_now()
         self.world.clock.after(self.rng.uniform(0.018, 0.022), self._tick, boot)
 

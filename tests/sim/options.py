@@ -56,7 +56,9 @@ class Options:
         small = rng.random() < 0.6
         timeout = rng.choice([0.15, 0.3, 0.5])
         settings = Settings(
-            heartbeat_interval=timeout / 5,
+            heartbeat_interval=timeout / 3,
+            probe_interval=timeout / 8,
+            failure_timeout=timeout,
             election_timeout=timeout,
             retry_interval=timeout,
             max_append_bytes=rng.choice([40, 200]) if small else 1 << 20,

@@ -1,4 +1,4 @@
-"""The short failure timeout replaces a frozen leader sooner, and causes no elections on a busy machine."""
+"""A frozen leader is replaced within a second, and a busy machine causes no elections."""
 
 from __future__ import annotations
 
@@ -76,8 +76,8 @@ def freeze_leader(world: World) -> float:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_frozen_leader_is_replaced_within_400_virtual_ms(seed: int) -> None:
-    assert freeze_leader(start_cluster(seed)) < 0.4
+def test_frozen_leader_is_replaced_within_a_virtual_second(seed: int) -> None:
+    assert freeze_leader(start_cluster(seed)) < 1
 
 
 @pytest.mark.parametrize("median_stall_s", [0.01, 0.03, 0.1])
@@ -85,16 +85,15 @@ def test_load_causes_no_elections(median_stall_s: float) -> None:
     assert not any(run_under_load(start_cluster(seed), median_stall_s, 20) for seed in range(4))
 
 
-def test_load_would_cause_elections_if_the_short_timeout_always_applied(
+def test_load_would_cause_elections_with_a_fixed_timeout(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(liveness, "_MAX_TICK_DELAY_FRACTION", math.inf)
-    monkeypatch.setattr(liveness, "_MAX_ACK_INTERVAL_FRACTION", math.inf)
+    monkeypatch.setattr(liveness, "_TICK_DELAY_FACTOR", 0.0)
     assert any(run_under_load(start_cluster(seed), 0.1, 20) for seed in range(4))
 
 
-def test_short_timeout_returns_after_the_load_has_ended() -> None:
+def test_the_usual_timeout_returns_after_the_load_has_ended() -> None:
     world = start_cluster(0)
     run_under_load(world, 0.03, 3)
     world.clock.run_until(world.clock.now + 180)
-    assert freeze_leader(world) < 0.4
+    assert freeze_leader(world) < 1

@@ -92,7 +92,11 @@ def _make_hash_deterministic(cls: type) -> None:
 
 
 def _clocks(loop: Loop) -> dict[str, Callable[..., float | None]]:
+    busy_s = 0.0
+
     def monotonic() -> float:
+        nonlocal busy_s
+        busy_s += CLOCK_READ_COST_S
         loop.now += CLOCK_READ_COST_S
         return loop.now
 
@@ -101,7 +105,10 @@ def _clocks(loop: Loop) -> dict[str, Callable[..., float | None]]:
         return EPOCH + loop.now + (process.clock_offset_s if process is not None else 0.0)
 
     return {
-        **dict.fromkeys(("monotonic", "perf_counter", "thread_time", "process_time"), monotonic),
+        **dict.fromkeys(("monotonic", "perf_counter", "process_time"), monotonic),
+        "thread_time": lambda: (
+            monotonic() and busy_s
+        ),  # It excludes the waits, or a node would never be idle.
         "time": wall,
         "clock_gettime_ns": lambda clock: int(loop.now * 1e9),
         "sleep": threads.sleep,

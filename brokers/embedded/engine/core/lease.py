@@ -34,6 +34,8 @@ LEASE_S: Final = 1.0
 The first topology change after a node fails is delayed by up to this long.
 """
 RENEW_INTERVAL_S: Final = 0.2
+MIN_REMAINING_S: Final = 0.7
+"""While more of the lease remains, its renewal can wait for the node's next heartbeat."""
 DRIFT_FACTOR: Final = 1.05
 """A node assumes that a lease it grants lasts longer by this factor, in case its clock is faster than the peer's.
 """
@@ -218,10 +220,17 @@ class TopologyLease:
 
     # -- Events ---------------------------------------------------------------------------------------
 
+    def needs_tick(self) -> bool:
+        return self._barrier is not None or not self.is_valid()
+
+    def due_in(self) -> float:
+        """Return the seconds until the lease must be renewed."""
+        return max(self._renew_at, self._expires_at - MIN_REMAINING_S) - self._clock()
+
     def tick(self) -> None:
         """Renew the lease when due, and complete topology changes that waited for a peer's lease to expire.
 
-        Call this about every 20 ms.
+        Call this with each heartbeat, after ``due_in``, and about every 20 ms while ``needs_tick``.
         """
         now = self._clock()
         is_due = now >= self._renew_at

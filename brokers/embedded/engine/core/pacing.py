@@ -17,7 +17,15 @@ MAX_CONNECTIONS_PER_SLICE: Final = 128
 Most of them get a reply later in the iteration, which costs more than their input and is not part of the slice.
 """
 
+HEARTBEAT_INTERVAL_S: Final = 0.25
+"""The interval of the heartbeats between nodes, and so the longest time for which a node sleeps."""
+
 Item = TypeVar("Item")
+
+
+def next_multiple(now: float, interval_s: float) -> float:
+    """Return the first multiple of ``interval_s`` after ``now``."""
+    return (now // interval_s + 1) * interval_s
 
 
 class FairQueue(Generic[Item]):

@@ -12,6 +12,7 @@ from brokers.embedded.engine.management.parameters import admit
 from brokers.embedded.engine.node.cluster.lost_nodes import LostNodes
 from brokers.embedded.engine.node.layers import ClusterComponents, MessagingComponents
 from brokers.embedded.engine.node.listeners.amqp import AmqpListener
+from brokers.embedded.engine.node.scheduler import SLOW_CHECK_INTERVAL_S, sleep_aligned
 
 if TYPE_CHECKING:
     from brokers.embedded.engine.links.supervisor import LinkSupervisor
@@ -47,7 +48,9 @@ class LinksApi(ManagementApi):
         return self._supervisor is not None or bool(self._state.last_revision and self._state.parameters())
 
     async def reconcile(self) -> None:
-        if self._is_used and self._local.ready.is_set():
+        while not self._is_used:
+            await sleep_aligned(SLOW_CHECK_INTERVAL_S)
+        if self._local.ready.is_set():
             started_at = self._scheduler.now()
             await self._load().reconcile()
             # With thousands of links, this limits the share of the node's time.

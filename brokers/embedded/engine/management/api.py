@@ -33,6 +33,7 @@ from brokers.embedded.engine.node.listeners.tls import RELOAD_INTERVAL_S
 from brokers.embedded.engine.node.pacing import Lane, Pacer, current_lane
 from brokers.embedded.engine.node.queues.scrub import Scrub, digest
 from brokers.embedded.engine.node.queues.surplus_replicas import SurplusReplicas
+from brokers.embedded.engine.node.scheduler import sleep_aligned
 
 TRANSFER_TIMEOUT_S = 5.0
 """Timeout of a leadership transfer. Callers wait longer, so that they receive the error."""
@@ -297,4 +298,4 @@ async def _run_periodically(check: Callable[[], Awaitable[None]], interval_s: fl
             await check()
         except Exception:
             _log.exception("background task %s failed and will be retried", check.__qualname__)
-        await asyncio.sleep(interval_s)
+        await sleep_aligned(interval_s)

@@ -112,8 +112,16 @@ class Alarms:
         """The alarms of all live nodes, as of the last tick."""
         self.delay = 0.0
         """Moving average of the event loop delay, in seconds."""
-        cluster.scheduler.on_tick(Phase.THROTTLE, self._record_loop_delay, self.tick)
+        cluster.scheduler.on_tick(
+            Phase.THROTTLE, self._record_loop_delay, self.tick, is_pending=self._needs_tick
+        )
         cluster.scheduler.on_tick(Phase.SLOW_CHECKS, self.check)
+
+    def _needs_tick(self) -> bool:
+        load = self._queues.publish_backlog
+        if self._flow.is_active or load.size > self._resume_bytes or load.allowance <= 0:
+            return True
+        return bool(self._replies.sending_vhosts or self.congested_vhosts or self._shares.blocked_vhosts)
 
     def _record_loop_delay(self) -> None:
         self.delay += 0.05 * (max(0.0, self._scheduler.tick_delay) - self.delay)

@@ -48,7 +48,7 @@ class MaintenanceAssembly:
         self.machines = machines = Machines(cluster, messaging.committer, base.credentials)
         self.draining = Draining(cluster, messaging)
         self.delays = Delays(metadata, queues, scheduler.loop)
-        scheduler.on_tick(Phase.QUEUES, self.delays.tick)
+        scheduler.on_tick(Phase.QUEUES, self.delays.tick, due_in=self.delays.due_in)
         dead_letters = DeadLettering(
             metadata,
             queues.proxy,

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.node.cluster.rpc import Api
+from brokers.embedded.engine.node.scheduler import sleep_aligned
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -68,7 +69,7 @@ class DiskScan(Api):
                 self._start()
             if self._next_segment is not None:
                 await self._scan(self._next_segment)
-            await asyncio.sleep(POLL_INTERVAL_S)
+            await sleep_aligned(POLL_INTERVAL_S)
 
     async def _scan(self, first: int) -> None:
         segments = self._storage.segments()

@@ -1,6 +1,8 @@
 """Runs the work of a node's components: in turns when there is any, on ticks, and at deadlines.
 
 A component registers its own work here, so the node's loop has no list of components. See decision 0117.
+A *full tick* runs all of that work. It happens with each heartbeat, and up to every ``TICK_S`` on a busy node.
+In between, the node sleeps until a component's deadline, and then runs only the work that is due (decision 0155).
 """
 
 from __future__ import annotations
@@ -12,12 +14,16 @@ from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Iterable
 from enum import Enum, auto
 from functools import partial
+from math import inf
 from typing import Final, Generic, TypeVar
 
-from brokers.embedded.engine.core.pacing import TimeSlice
+from brokers.embedded.engine.core.pacing import HEARTBEAT_INTERVAL_S, STEP_S, TimeSlice, next_multiple
 from brokers.embedded.engine.node.clocks import RunningTime
 
 TICK_S: Final = 0.02
+"""The minimum time between two ticks for deadlines, and the CPU time after which a full tick is due."""
+TIMER_SLACK_S: Final = 0.001
+"""The event loop rounds a timer to milliseconds, so it could otherwise fire before its deadline."""
 SLOW_CHECK_INTERVAL_S: Final = 0.5
 LONG_TURN_S: Final = 0.1
 """An event loop stall that takes more CPU time is logged, at most once per ``LONG_TURN_LOG_INTERVAL_S``."""
@@ -54,6 +60,36 @@ class Phase(Enum):
     """Checks the heartbeats and timeouts of connections."""
 
 
+_PHASES_OF_EVERY_TICK: Final = (Phase.CONSOLE_TOKENS, Phase.RAFT)
+
+
+async def sleep_aligned(interval_s: float) -> None:
+    """Sleep until the loop time is a multiple of ``interval_s``, so that periodic tasks share their wakeups."""
+    now = asyncio.get_running_loop().time()
+    await asyncio.sleep(next_multiple(now, interval_s) + TIMER_SLACK_S - now)
+
+
+class _TickWork:
+    """The arguments of one call of ``Scheduler.on_tick``."""
+
+    def __init__(
+        self,
+        phase: Phase,
+        callbacks: Iterable[Callable[[], None]],
+        is_pending: Callable[[], object] | None,
+        due_in: Callable[[], float] | None,
+    ) -> None:
+        self.phase = phase
+        self.callbacks = callbacks
+        self.is_pending = is_pending
+        self.due_in = due_in
+
+    def is_due(self) -> bool:
+        if self.phase in _PHASES_OF_EVERY_TICK or (self.is_pending is not None and self.is_pending()):
+            return True
+        return self.due_in is not None and self.due_in() <= 0
+
+
 class Scheduler:
     """Schedules a node's work: periodic *ticks*, and one call of ``turn`` after any number of ``wake`` calls."""
 
@@ -66,16 +102,25 @@ class Scheduler:
         """True from ``wake`` until the requested turn calls ``end_turn``."""
         self.tick_delay = 0.0
         """The seconds by which the latest tick was late."""
+        self.tick_interval = TICK_S
+        """The seconds between the last two ticks, without ``tick_delay``."""
+        self.last_tick_at = loop.time()
         self.longest_turn = 0.0
         """The longest event loop stall, in seconds, caused by the node's own work. Reset by each usage report."""
         self.slice = TimeSlice(time.monotonic)
         self.periodic_work: list[tuple[Callable[[], Awaitable[None]], float]] = []
-        """Asynchronous work that ``NodeApi.run`` repeats, each with the pause in seconds after a run."""
+        """Asynchronous work that ``NodeApi.run`` repeats, each with its interval in seconds."""
         self._turn = turn
         self._work_sources: list[Callable[[], object]] = [lambda: self.slice.deferred_count]
         self._next_warning_at = self._collection_started_at = 0.0
-        self._tick_work: dict[Phase, list[Callable[[], None]]] = {phase: [] for phase in Phase}
-        self._last_slow_check_at = loop.time()
+        self._tick_work: list[_TickWork] = []
+        self._slow_check_at = next_multiple(loop.time(), SLOW_CHECK_INTERVAL_S)
+        self._timer: asyncio.TimerHandle | None = None
+        self._tick_at = -inf
+        """The time of the next tick. It is ``inf`` until a turn has planned it, and ``-inf`` while stopped."""
+        self._heartbeat_at = 0.0
+        self._is_tick_requested = False
+        self._cpu_time = self._full_tick_cpu_time = time.thread_time()
 
     def now(self) -> float:
         """Return the loop's monotonic time in seconds."""
@@ -97,8 +142,11 @@ class Scheduler:
         self._work_sources.append(has_work)
 
     def end_turn(self) -> None:
-        """Schedule the next turn if this one has left any work."""
+        """Schedule the next turn if this one has left any work, and the next tick if it is due sooner now."""
         self.is_scheduled = False
+        now = self.loop.time()
+        if self._tick_at > now + TICK_S + TIMER_SLACK_S:
+            self._plan_tick(now)
         for has_work in self._work_sources:
             if has_work():
                 self.wake()
@@ -106,20 +154,72 @@ class Scheduler:
 
     # -- ticks ----------------------------------------------------------------------------------------
 
-    def on_tick(self, phase: Phase, *callbacks: Callable[[], None]) -> None:
-        """Call ``callbacks`` in order in ``phase`` of each tick. A turn follows each tick."""
-        self._tick_work[phase] += callbacks
+    def on_tick(
+        self,
+        phase: Phase,
+        *callbacks: Callable[[], None],
+        is_pending: Callable[[], object] | None = None,
+        due_in: Callable[[], float] | None = None,
+    ) -> None:
+        """Call ``callbacks`` in order in ``phase`` of each full tick. A turn follows each tick.
+
+        They also run every ``TICK_S`` while ``is_pending()`` is true, and after the seconds that ``due_in()``
+        returns. Both are evaluated after turns, so they must be cheap.
+        """
+        self._tick_work.append(_TickWork(phase, callbacks, is_pending, due_in))
+        self._tick_work.sort(key=lambda work: work.phase.value)
+
+    def request_tick(self) -> None:
+        """Run a full tick within ``TICK_S``. Use this after a rare event on which any component may wait."""
+        self._is_tick_requested = True
+        self.wake()
 
     async def run_ticks(self) -> None:
-        """Tick until canceled, and measure how long the event loop stalls."""
-        now, cpu_time = self.now(), time.thread_time()
-        while True:
-            await asyncio.sleep(TICK_S)
-            previous, now = now, self.now()
-            previous_cpu_time, cpu_time = cpu_time, time.thread_time()
-            self.tick_delay = now - previous - TICK_S
-            self.record_stall(min(self.tick_delay, cpu_time - previous_cpu_time), now)
-            self.tick(now)
+        """Tick until canceled."""
+        self._tick_at, self.last_tick_at, self._cpu_time = inf, self.now(), time.thread_time()
+        self.request_tick()
+        try:
+            await self.loop.create_future()
+        finally:
+            self._tick_at = -inf
+            if self._timer is not None:
+                self._timer.cancel()
+
+    def _needs_full_tick(self) -> bool:
+        return self._is_tick_requested or time.thread_time() - self._full_tick_cpu_time >= TICK_S
+
+    def _plan_tick(self, now: float) -> None:
+        delay_s = 0.0 if self._needs_full_tick() else inf
+        for work in self._tick_work:
+            if delay_s <= TICK_S:
+                break
+            if work.is_pending is not None and work.is_pending():
+                delay_s = TICK_S
+            elif work.due_in is not None:
+                delay_s = min(delay_s, work.due_in() + TIMER_SLACK_S)
+        tick_at = max(now, min(max(now + delay_s, self.last_tick_at + TICK_S), self._heartbeat_at))
+        if tick_at < self._tick_at - 2 * TIMER_SLACK_S:
+            if self._timer is not None:
+                self._timer.cancel()
+            self._tick_at, self._timer = tick_at, self.loop.call_at(tick_at, self._on_timer)
+
+    def _on_timer(self) -> None:
+        now, previous_cpu_time = self.loop.time(), self._cpu_time
+        is_full = self._tick_at >= self._heartbeat_at - 2 * TIMER_SLACK_S or self._needs_full_tick()
+        planned_at = min(self._tick_at, self._heartbeat_at or now)
+        self.tick_delay, self.tick_interval = now - planned_at, max(0.0, planned_at - self.last_tick_at)
+        self._timer, self._tick_at, self._cpu_time = None, inf, time.thread_time()
+        self.last_tick_at = now
+        # A stall between two distant ticks delays neither of them.
+        self.record_stall(
+            min(max(self.tick_delay, self.slice.slowest_s), self._cpu_time - previous_cpu_time), now
+        )
+        if is_full:
+            self._heartbeat_at = next_multiple(now, HEARTBEAT_INTERVAL_S) + TIMER_SLACK_S
+        try:
+            self.tick(self.now(), is_full=is_full)
+        except Exception as error:
+            self.fail(error)
 
     def record_stall(self, stall_s: float, now: float) -> None:
         """Record the CPU time by which a tick was late. If it is too long, log the slowest work since the last."""
@@ -143,18 +243,23 @@ class Scheduler:
         else:
             self.slice.record(self._collection_started_at, "garbage collection")
 
-    def tick(self, now: float) -> None:
+    def tick(self, now: float, *, is_full: bool = True) -> None:
         """Run the work of one tick at the loop time ``now``."""
         self.running_time.tick(now)
+        if is_full:
+            self._is_tick_requested, self._full_tick_cpu_time = False, self._cpu_time
+        has_slow_checks = is_full and now >= self._slow_check_at
+        if has_slow_checks:
+            self._slow_check_at = next_multiple(now, SLOW_CHECK_INTERVAL_S)
         started_at = self.slice.clock()
-        for phase, callbacks in self._tick_work.items():
-            if phase is Phase.SLOW_CHECKS:
-                if now - self._last_slow_check_at < SLOW_CHECK_INTERVAL_S:
-                    continue
-                self._last_slow_check_at = now
-            for callback in callbacks:
-                callback()
-                started_at = self.slice.record(started_at, callback)
+        for work in self._tick_work:
+            if has_slow_checks if work.phase is Phase.SLOW_CHECKS else is_full or work.is_due():
+                for callback in work.callbacks:
+                    callback()
+                    ended_at = self.slice.record(started_at, callback)
+                    # Work that has used up its time step has more to do.
+                    self._is_tick_requested |= ended_at - started_at >= STEP_S - TIMER_SLACK_S
+                    started_at = ended_at
         self.wake()
 
     # -- fatal errors ---------------------------------------------------------------------------------
@@ -204,7 +309,7 @@ class RecurringCheck(Generic[Item]):
     """Calls ``check`` for each of many items, ``interval_s`` after the item was added or last checked.
 
     ``check`` returns its cost, at least 1. A tick visits only items that are due, earliest first, until it has
-    spent ``max_cost_per_tick``.
+    spent ``max_cost_per_tick``. Unless ``is_punctual``, a check waits for the next full tick.
     """
 
     def __init__(
@@ -214,7 +319,10 @@ class RecurringCheck(Generic[Item]):
         check: Callable[[Item], int],
         interval_s: float,
         max_cost_per_tick: int,
+        *,
+        is_punctual: bool = False,
     ) -> None:
+        self._scheduler = scheduler
         self._running_time = scheduler.running_time
         self._check = check
         self._interval_s = interval_s
@@ -226,7 +334,7 @@ class RecurringCheck(Generic[Item]):
         Emptying a plain ``dict`` from the front would take quadratic time.
         """
         self._next_slot = int(self._running_time() / TICK_S)
-        scheduler.on_tick(phase, self._run_due)
+        scheduler.on_tick(phase, self._run_due, due_in=self._due_in if is_punctual else None)
 
     def add(self, item: Item, delay_s: float | None = None) -> None:
         """Set the deadline of ``item`` to ``delay_s`` from now. The default is one interval."""
@@ -244,6 +352,12 @@ class RecurringCheck(Generic[Item]):
             if not items:
                 del self._slots[slot]
 
+    def _due_in(self) -> float:
+        if not self._slots:
+            return inf
+        since_tick_s = self._scheduler.now() - self._scheduler.last_tick_at
+        return min(self._slots) * TICK_S - self._running_time() - since_tick_s
+
     def _run_due(self) -> None:
         last_slot, cost = int(self._running_time() / TICK_S), 0
         while self._next_slot <= last_slot and cost < self._max_cost_per_tick:
@@ -254,3 +368,5 @@ class RecurringCheck(Generic[Item]):
             item = next(iter(items))
             self.add(item)  # Before the check, which may discard it or set another deadline.
             cost += self._check(item)
+        if cost >= self._max_cost_per_tick:
+            self._scheduler.request_tick()

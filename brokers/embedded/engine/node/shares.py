@@ -46,6 +46,7 @@ SMALL_QUEUE_BYTES: Final = 64 << 10
 """A queue with less memory is restricted only if it is transient, and its virtual host is far over its share."""
 HYSTERESIS_DIVISOR: Final = 16
 """A restriction ends when there is room for 1/N of the queue's or the virtual host's current size."""
+SMALL_CHANGE_BYTES = 64 << 10
 MAX_MEASURED_QUEUES: Final = 2000
 """The number of queues that one update measures."""
 LEADER_MEMORY_BYTES: Final = 18_000
@@ -107,7 +108,7 @@ class Shares:
         self._settled_bytes: int | None = None
         """``memory.used`` at the last update, or None if publishes or deliveries were in progress."""
         queues.leaders.on_growth = self.update
-        cluster.scheduler.on_tick(Phase.BACKPRESSURE, self._tick)
+        cluster.scheduler.on_tick(Phase.BACKPRESSURE, self._tick, is_pending=self._needs_tick)
 
     # -- capacities -----------------------------------------------------------------------------------
 
@@ -253,6 +254,20 @@ class Shares:
         return owner
 
     # -- queues ---------------------------------------------------------------------------------------
+
+    def _needs_tick(self) -> bool:
+        """Return whether a change is large, or may cross a limit. Small ones wait for the next full tick."""
+        queues = self._queues
+        if (
+            self._settled_bytes is None
+            or queues.has_waiting_proxies
+            or len(queues.unmeasured) > MAX_MEASURED_QUEUES
+        ):
+            return True
+        change_bytes = queues.publish_backlog.size + abs(self.memory.used - self._settled_bytes)
+        if self._limits or self.is_disk_low or queues.restrictions:
+            return bool(change_bytes or queues.unmeasured)
+        return change_bytes > SMALL_CHANGE_BYTES
 
     def _tick(self) -> None:
         # An update visits every virtual host. While nothing changes, the one in ``check`` suffices.

@@ -20,7 +20,9 @@ def assemble(component: Callable[..., Component], **collaborators: object) -> Co
 
     An omitted one has no attributes, so using it fails. The default scheduler never runs the registered work.
     """
-    collaborators.setdefault("scheduler", SimpleNamespace(on_tick=lambda phase, *callbacks: None))
+    collaborators.setdefault(
+        "scheduler", SimpleNamespace(on_tick=lambda phase, *callbacks, **conditions: None)
+    )
 
     def argument(name: str) -> object:
         if name in LAYERS:

@@ -112,57 +112,53 @@ def test_link_down_triggers_an_early_election() -> None:
     assert cluster[2].multi.is_leader(1) or cluster[3].multi.is_leader(1)
 
 
-def test_silent_leader_is_replaced_after_the_short_timeout() -> None:
+def test_silent_leader_is_replaced_after_the_failure_timeout() -> None:
     cluster = Cluster()
     cluster.elect(1)
     cluster.run(0.2)
     cluster.isolate(1)
-    cluster.run(0.24)
+    cluster.run(0.5)
     assert cluster[2].multi.leader_of(1) == 1
-    cluster.run(0.16)
+    cluster.run(0.4)
     assert cluster[2].multi.is_leader(1) or cluster[3].multi.is_leader(1)
 
 
-@pytest.mark.parametrize("late_node", [1, 2], ids=["leader", "follower"])
-def test_one_late_tick_restores_the_full_timeout(late_node: int) -> None:
+def test_one_late_tick_extends_the_failure_timeout() -> None:
     cluster = Cluster()
     cluster.elect(1)
     cluster.run(0.2)
-    for _ in range(9):
-        cluster.now += 0.01
-        for node in {1, 2, 3} - {late_node}:
-            cluster[node].multi.tick(cluster.now)
-        cluster.settle()
+    cluster.now += 0.5
     cluster.run(2)
     cluster.isolate(1)
-    cluster.run(0.43)
+    cluster.run(1)
     assert cluster[2].multi.leader_of(1) == 1
 
 
-def test_lost_heartbeat_responses_restore_the_full_timeout() -> None:
-    cluster = Cluster()
-    cluster.elect(1)
-    cluster.run(0.2)
-    cluster.blocked_links = {(2, 1)}
-    cluster.run(0.15)
-    cluster.blocked_links = set()
-    cluster.run(2)
-    cluster.isolate(1)
-    cluster.run(0.43)
-    assert [cluster[node].multi.leader_of(1) for node in (2, 3)] == [1, None]
-
-
-@pytest.mark.parametrize("next_flag", [0, SHORT_TIMEOUT_FLAG], ids=["still late", "punctual again"])
-def test_heartbeat_without_the_flag_grants_the_full_timeout(next_flag: int) -> None:
+def test_an_older_release_cannot_shorten_the_failure_timeout() -> None:
     cluster = Cluster()
     cluster.elect(1)
     cluster.run(0.2)
     cluster.isolate(1)
-    follower = cluster[2].multi
-    for seq in (1000, 1001 | next_flag):
-        follower.receive(1, Heartbeat(cluster[1].boot, seq, hash_claim(1, 1), []), cluster.now)
-    cluster.run(0.48)
-    assert follower.leader_of(1) == 1
+    heartbeat = Heartbeat(cluster[1].boot, 1000 | SHORT_TIMEOUT_FLAG, hash_claim(1, 1), [])
+    cluster[2].multi.receive(1, heartbeat, cluster.now)
+    cluster.run(0.78)
+    assert cluster[2].multi.leader_of(1) == 1
+
+
+@pytest.mark.parametrize("has_older_peers", [False, True])
+def test_heartbeats_and_leases_match_the_timeout_of_older_peers(has_older_peers: bool) -> None:
+    cluster = Cluster()
+    cluster.elect(1)
+    cluster.run(0.2)
+    leader, tick_count, end = cluster[1].multi, 0, cluster.now + 2
+    while cluster.now < end:
+        cluster.now, tick_count = leader.next_deadline(), tick_count + 1
+        for node in (1, 2, 3):
+            cluster[node].multi.tick(cluster.now, has_older_peers=has_older_peers)
+        cluster.settle()
+    assert tick_count >= 35 if has_older_peers else tick_count <= 9
+    suspicion_count = leader.suspicion_count(cluster.now)
+    assert (leader.suspicion_count(cluster.now + 0.45) > suspicion_count) == has_older_peers
 
 
 def test_new_boot_id_of_leader_clears_the_known_leader() -> None:

@@ -34,6 +34,11 @@ class PublishFlowControl:
         self._waiting: dict[str, dict[Connection, None]] = {}
         self._awaiting_memory: dict[str, deque[Connection]] = {}
 
+    @property
+    def is_active(self) -> bool:
+        """True while any publisher waits, or would have to."""
+        return bool(self.is_blocking or self.vhosts or self._waiting or self._awaiting_memory)
+
     def blocks(self, vhost: str) -> bool:
         return self.is_blocking or vhost in self.vhosts
 

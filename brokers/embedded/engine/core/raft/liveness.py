@@ -4,19 +4,18 @@ A follower has no election timer while its leader's node is alive. To detect a l
 missed, each heartbeat carries a digest of the groups that its sender leads. A receiver whose own digest
 differs twice in a row requests the full list.
 
-A silent peer has failed after the election timeout, or later if this node is overloaded. A shorter timeout
-applies only by agreement: the peer allows it in its heartbeats, because its ticks and our responses have been
-punctual, and our own ticks have been punctual too. The peer shortens its lease to match. See
-docs/decisions/0106-failover-and-topology-latency.md.
+A silent peer has failed after ``Settings.failure_timeout``, or later if this node is overloaded. Its appends count
+as heartbeats. See docs/decisions/0155-idle-nodes-sleep.md.
 """
 
 from __future__ import annotations
 
+import math
 from typing import Final
 
+from brokers.embedded.engine.core.pacing import next_multiple
 from brokers.embedded.engine.core.raft.group import Group
 from brokers.embedded.engine.core.raft.messages import (
-    SHORT_TIMEOUT_FLAG,
     Claims,
     ClaimsRequest,
     Heartbeat,
@@ -28,16 +27,15 @@ from brokers.embedded.engine.core.raft.types import Role
 
 _MAX_CLAIMS_BACKOFF_FACTOR: Final = 10
 """Maximum interval, in election timeouts, between repeated requests for the list of groups that a peer leads."""
-_TICK_DELAY_FACTOR: Final = 6.0
+_TICK_DELAY_FACTOR = 6.0
 """The failure timeout grows by this many election timeouts per second that this node's own ticks are late."""
 _LEASE_FRACTION: Final = 0.8
 """Fraction of the peer's timeout for which its heartbeat response guarantees that it votes for no other node."""
-_DELAY_DECAY: Final = 0.9998
-"""Decay of the remembered delays per tick: a half-life of about a minute, because load returns abruptly."""
-_MAX_TICK_DELAY_FRACTION = 0.1
-"""A node uses the short timeout only while its remembered tick delay is below this fraction of that timeout."""
-_MAX_ACK_INTERVAL_FRACTION = 0.5
-"""Like ``_MAX_TICK_DELAY_FRACTION``, for ``Peer.ack_interval``. It must be below ``_LEASE_FRACTION``."""
+_DELAY_HALF_LIFE_S: Final = 60.0
+"""A tick delay is remembered for long, because load returns abruptly."""
+_NORMAL_TICK_DELAY_S: Final = 0.03
+_PROBE_COUNT: Final = 2
+"""A peer requests our claims after this many heartbeats whose digest it does not expect."""
 
 
 class Liveness:
@@ -46,12 +44,13 @@ class Liveness:
     def __init__(self, context: NodeContext, groups: dict[int, Group]) -> None:
         self._context = context
         self._groups = groups
-        self._next_heartbeat_at = 0.0
+        self.has_older_peers = False
+        """True if a peer may run 1.0.0rc1 or older, whose failure timeout is only the election timeout."""
+        self._next_heartbeat_at = self._next_probe_at = 0.0
         self._next_retry_at = 0.0
         self._last_tick = 0.0
         self._tick_delay = 0.0
         """The worst recent tick delay in seconds. On an overloaded machine, peers respond late too."""
-        self._has_timely_ticks = True
         self._new_groups: list[Group] = []
         self._suspicion_count = 0
 
@@ -63,28 +62,48 @@ class Liveness:
         """Send due heartbeats, detect silent peers, and retry unanswered appends."""
         context = self._context
         now, settings = context.now, context.settings
-        gap = now - self._last_tick if self._last_tick else 0.0
-        self._last_tick = now
+        delay = now - self._next_heartbeat_at if self._last_tick else 0.0
         # This node was paused, so its peers only appear silent. Read their messages before timing them out.
-        if gap > settings.election_timeout / 2:
-            context.grace_until = now + 2 * settings.heartbeat_interval
-        delay = min(gap - settings.heartbeat_interval, settings.election_timeout)
-        self._tick_delay = max(delay, self._tick_delay * _DELAY_DECAY)
-        self._has_timely_ticks = self._tick_delay < _MAX_TICK_DELAY_FRACTION * settings.short_timeout
-        context.peer_timeout = settings.election_timeout * (1 + _TICK_DELAY_FACTOR * self._tick_delay)
+        if delay > settings.election_timeout / 2:
+            context.grace_until = now + 2 * settings.probe_interval
+        self._tick_delay *= math.pow(0.5, (now - self._last_tick) / _DELAY_HALF_LIFE_S)
+        self._tick_delay = max(self._tick_delay, min(delay - _NORMAL_TICK_DELAY_S, settings.election_timeout))
+        self._last_tick = now
+        context.peer_timeout = (
+            settings.failure_timeout + settings.election_timeout * _TICK_DELAY_FACTOR * self._tick_delay
+        )
         if self._new_groups:
             self._start_new_groups()
-        if now >= self._next_heartbeat_at:
-            self._next_heartbeat_at = now + settings.heartbeat_interval
-            for peer in context.peers.values():
-                if peer.shared_group_count:
-                    self._send_heartbeat(peer)
+        is_heartbeat_due, is_probe_due = now >= self._next_heartbeat_at, now >= self._next_probe_at
+        self._next_heartbeat_at = next_multiple(now, settings.heartbeat_interval)
         for peer in list(context.peers.values()):
-            peer.ack_interval *= _DELAY_DECAY
+            if peer.shared_group_count and (is_heartbeat_due or (is_probe_due and self._needs_probe(peer))):
+                self._next_probe_at = now + settings.probe_interval
+                self._send_heartbeat(peer)
             self._check_timeouts(peer)
         if now >= self._next_retry_at:
             self._next_retry_at = now + settings.retry_interval / 4
             self._retry()
+
+    def next_deadline(self) -> float:
+        """Return the time at which ``tick`` must run next. Retries wait for a heartbeat."""
+        context = self._context
+        deadline = context.now if self._new_groups else self._next_heartbeat_at
+        for peer in context.peers.values():
+            if peer.shared_group_count and self._needs_probe(peer):
+                deadline = min(deadline, self._next_probe_at)
+            if peer.is_alive:
+                deadline = min(deadline, peer.last_heard_at + context.peer_timeout)
+            if peer.is_responding:
+                deadline = min(deadline, peer.last_acked_at + context.peer_timeout)
+        return deadline
+
+    def _needs_probe(self, peer: Peer) -> bool:
+        if self.has_older_peers or peer.pending_probes or peer.sent_digest != peer.led_by_us.digest:
+            return True
+        settings = self._context.settings
+        is_overdue = self._context.now - peer.last_acked_at > 1.5 * settings.heartbeat_interval
+        return peer.is_alive and (is_overdue or len(peer.commit_updates) > settings.commits_per_heartbeat)
 
     def _start_new_groups(self) -> None:
         new, self._new_groups = self._new_groups, []
@@ -111,21 +130,19 @@ class Liveness:
                 del peer.commit_updates[group_id]
             else:
                 commits.append((group_id, group.term, follower_commit))
-        is_peer_punctual = peer.ack_interval < _MAX_ACK_INTERVAL_FRACTION * context.settings.short_timeout
-        seq = peer.record_heartbeat(
-            context.now, commits, allows_short_timeout=self._has_timely_ticks and is_peer_punctual
-        )
+        if peer.sent_digest != peer.led_by_us.digest:
+            peer.sent_digest, peer.pending_probes = peer.led_by_us.digest, _PROBE_COUNT
+        peer.pending_probes = max(0, peer.pending_probes - 1)
+        seq = peer.record_heartbeat(context.now, commits)
         context.send(peer.node, Heartbeat(context.boot, seq, peer.led_by_us.digest, commits))
 
     def _check_timeouts(self, peer: Peer) -> None:
         context = self._context
         now, timeout = context.now, context.peer_timeout
-        is_short = self._has_timely_ticks and peer.allows_short_timeout and now >= peer.full_timeout_until
-        max_silence = context.settings.short_timeout if is_short else timeout
-        if peer.is_alive and now - peer.last_heard_at > max_silence and now >= context.grace_until:
+        if peer.is_alive and now - peer.last_heard_at > timeout and now >= context.grace_until:
             peer.is_alive = False
             # Under load, the long random wait gives a slow leader more time to return.
-            self._drop_leader(peer, fast_election=is_short)
+            self._drop_leader(peer, fast_election=self._tick_delay < _NORMAL_TICK_DELAY_S)
         is_silent = now - peer.last_acked_at > timeout
         if peer.is_responding and is_silent and now >= context.grace_until:
             peer.is_responding = False
@@ -177,7 +194,8 @@ class Liveness:
         self._update_boot(peer, boot)
         self._mark_reachable(peer)
         self._request_claims(peer)
-        peer.lease_until = self._context.now + _LEASE_FRACTION * self._context.settings.short_timeout
+        peer.pending_probes = _PROBE_COUNT
+        peer.lease_until = self._context.now + _LEASE_FRACTION * self._context.settings.election_timeout / 2
 
     def connection_down(self, node: int) -> None:
         """Handle a closed connection to ``node``."""
@@ -219,9 +237,6 @@ class Liveness:
             group = self._groups.get(group_id)
             if group is not None and group.leader == node and group.term == term:
                 group.advance_commit_index(commit)
-        peer.allows_short_timeout = bool(message.seq & SHORT_TIMEOUT_FLAG)
-        if not peer.allows_short_timeout:
-            peer.full_timeout_until = context.now + context.settings.election_timeout
         context.send(node, HeartbeatResponse(context.boot, message.boot, message.seq))
         if message.digest == peer.led_by_peer.digest:
             peer.claim_mismatches = 0
@@ -229,7 +244,7 @@ class Liveness:
             return
         peer.claim_mismatches += 1
         # A single mismatch is normal while a leadership change is in transit.
-        if peer.claim_mismatches >= 2 and context.now >= peer.next_claims_request_at:
+        if peer.claim_mismatches >= _PROBE_COUNT and context.now >= peer.next_claims_request_at:
             self._request_claims(peer)
 
     def _request_claims(self, peer: Peer) -> None:
@@ -252,10 +267,7 @@ class Liveness:
         self._update_boot(peer, message.boot)
         self.suspicion_count(context.now)  # Count an expired lease before this response renews it.
         settings = context.settings
-        if peer.last_acked_at >= 0:
-            interval = min(context.now - peer.last_acked_at, settings.election_timeout)
-            peer.ack_interval = max(peer.ack_interval, interval)
-        timeout = settings.short_timeout if message.seq & SHORT_TIMEOUT_FLAG else settings.election_timeout
+        timeout = settings.election_timeout if self.has_older_peers else settings.failure_timeout
         for group_id, term, commit in peer.on_heartbeat_acked(message.seq, _LEASE_FRACTION * timeout):
             group = self._groups.get(group_id)
             progress = group.progress.get(node) if group is not None and group.term == term else None

@@ -140,7 +140,7 @@ class CommitNotice(PeerMessage, frozen=True, tag=11):
 
 
 SHORT_TIMEOUT_FLAG = 1 << 63
-"""Set in ``Heartbeat.seq`` if the receiver may apply ``Settings.short_timeout`` to the sender."""
+"""Reserved in ``Heartbeat.seq``. Releases up to 1.0.0rc1 set it to allow a shorter failure timeout."""
 
 
 class Heartbeat(PeerMessage, frozen=True, tag=12):

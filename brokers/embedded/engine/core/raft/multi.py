@@ -41,7 +41,7 @@ from brokers.embedded.engine.core.raft.types import (
 class MultiRaft:
     """All Raft groups on node ``me``. ``boot`` identifies the node's current process.
 
-    The driver passes in events (``receive``, ``propose``, ``persisted``, and ``tick`` about every 20 ms), and
+    The driver passes in events (``receive``, ``propose``, ``persisted``, and ``tick`` at ``next_deadline``), and
     then calls ``take_ready`` until it returns None. ``Ready.records`` must be visible to ``reader`` before
     the next call.
     """
@@ -153,7 +153,7 @@ class MultiRaft:
         return (member.leader or None) if member is not None else None
 
     def is_peer_alive(self, node: int) -> bool:
-        """Return whether a message from ``node`` was received within the election timeout."""
+        """Return whether a message from ``node`` was received within the failure timeout."""
         peer = self._context.peers.get(node)
         return peer is not None and peer.is_alive
 
@@ -308,9 +308,21 @@ class MultiRaft:
         else:
             liveness.on_claims(peer, message)
 
-    def tick(self, now: float) -> None:
-        """Advance the clock and run due timers. Call about every 20 ms."""
+    def next_deadline(self) -> float:
+        """Return the time at which ``tick`` must run next, unless ``has_deferred_work``."""
+        return min(self._liveness.next_deadline(), self._context.timers.next_deadline())
+
+    def has_deferred_work(self) -> bool:
+        """Return whether ``tick`` must run in about 20 ms."""
+        elections = self._elections
+        if elections.active or elections.urgent or elections.waiting:
+            return True
+        return any(peer.deferred_groups for peer in self._context.peers.values())
+
+    def tick(self, now: float, *, has_older_peers: bool = False) -> None:
+        """Advance the clock and run due timers. See ``Liveness.has_older_peers``."""
         self._context.now = now
+        self._liveness.has_older_peers = has_older_peers
         self._liveness.tick()
         self._run_timers()
         self._send_deferred_entries()

@@ -102,7 +102,7 @@ class NodeContext:
         self.tick_count = 0
         self.grace_until = 0.0
         self.election_duration = 0.0
-        self.peer_timeout = settings.election_timeout
+        self.peer_timeout = settings.failure_timeout
         self.peers: dict[int, Peer] = {}
         self.timers = Timers()
         self.token = 1

@@ -6,11 +6,9 @@ from collections import deque
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from enum import Enum
-from math import inf
 from typing import Final
 
 from brokers.embedded.engine.core.raft.install import SnapshotSender
-from brokers.embedded.engine.core.raft.messages import SHORT_TIMEOUT_FLAG
 from brokers.embedded.engine.core.raft.types import Settings
 
 _MASK: Final = (1 << 64) - 1
@@ -73,10 +71,8 @@ class Peer:
         led_by_us: Shared groups that this node leads.
         is_alive: Its heartbeats are arriving.
         is_responding: It acknowledges our heartbeats.
-        allows_short_timeout: Its latest heartbeat had ``SHORT_TIMEOUT_FLAG``.
-        full_timeout_until: An election timeout after its latest heartbeat without that flag. Its lease on this
-            node can last until then.
-        ack_interval: The longest recent time from sending it a heartbeat until it acknowledged the next one.
+        sent_digest: The digest of ``led_by_us`` in our latest heartbeat.
+        pending_probes: The number of heartbeats to send at the probe interval.
         lease_until: Until this time, it does not vote against this node's leaders. 0 if unknown.
         reachable: Appends are worth sending to it.
         commit_updates: Groups whose commit index it has not acknowledged.
@@ -98,9 +94,8 @@ class Peer:
         self.last_heard_at = now
         self.is_responding = False
         self.last_acked_at = -1e9
-        self.allows_short_timeout = False
-        self.full_timeout_until = -inf
-        self.ack_interval = 0.0
+        self.sent_digest = 0
+        self.pending_probes = 0
         self.lease_until = 0.0
         self.reachable = True
         self.reachable_since = now
@@ -116,14 +111,11 @@ class Peer:
         self.next_claims_request_at = 0.0
         self.claims_backoff = 0.0
 
-    def record_heartbeat(
-        self, now: float, commits: list[tuple[int, int, int]], *, allows_short_timeout: bool
-    ) -> int:
+    def record_heartbeat(self, now: float, commits: list[tuple[int, int, int]]) -> int:
         """Record an outgoing heartbeat and return its ``seq``."""
         self.seq += 1
-        seq = self.seq | SHORT_TIMEOUT_FLAG if allows_short_timeout else self.seq
-        self._sent_heartbeats.append((seq, now, commits))
-        return seq
+        self._sent_heartbeats.append((self.seq, now, commits))
+        return self.seq
 
     def on_heartbeat_acked(self, seq: int, lease_s: float) -> list[tuple[int, int, int]]:
         """Record the acknowledgment of heartbeat ``seq``, and return the commit indexes that it carried."""
@@ -139,7 +131,6 @@ class Peer:
         """Forget the heartbeats sent to the peer's previous process."""
         self._sent_heartbeats.clear()
         self.last_acked_at = -1e9
-        self.ack_interval = 0.0
         self.is_responding = False
 
 

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import Final, NamedTuple, Protocol
 
+from brokers.embedded.engine.core.pacing import HEARTBEAT_INTERVAL_S
 from brokers.embedded.engine.core.raft.messages import Message
 from brokers.embedded.engine.core.raft.records import Record, Snapshot
 
@@ -96,10 +97,10 @@ class Settings:
     """Raft tuning parameters. Times are in seconds and sizes in payload bytes.
 
     Attributes:
-        short_timeout_fraction: Fraction of ``election_timeout`` after which a silent peer has failed, if neither
-            node has been late recently (see ``liveness``).
+        probe_interval: Replaces ``heartbeat_interval`` while a peer has news to learn or is late to respond.
+        failure_timeout: The silence after which a peer has failed, unless this node is overloaded.
         fast_election_timeout: Range of the random wait after a leader has probably failed: its connection has
-            closed, or it has exceeded the short timeout.
+            closed, or it has exceeded ``failure_timeout`` while this node was punctual.
         retry_interval: How long an append may be unanswered before the follower's progress is queried.
         max_inflight_bytes: Limit on unacknowledged bytes per peer, across all groups.
         small_append_bytes: New entries up to this size per group are exempt from ``max_inflight_bytes``.
@@ -110,9 +111,10 @@ class Settings:
             and whose elections are exempt from ``max_concurrent_elections``.
     """
 
-    heartbeat_interval: float = 0.05
+    heartbeat_interval: float = HEARTBEAT_INTERVAL_S
+    probe_interval: float = 0.05
     election_timeout: float = 0.5
-    short_timeout_fraction: float = 0.6
+    failure_timeout: float = 0.8
     fast_election_timeout: tuple[float, float] = (0.010, 0.050)
     retry_interval: float = 0.5
     max_append_bytes: int = 1 << 20
@@ -126,10 +128,6 @@ class Settings:
     max_concurrent_elections: int = 128
     commits_per_heartbeat: int = 4096
     low_latency_groups: frozenset[int] = frozenset()
-
-    @property
-    def short_timeout(self) -> float:
-        return self.short_timeout_fraction * self.election_timeout
 
 
 class RoleChange(NamedTuple):

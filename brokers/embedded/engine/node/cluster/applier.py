@@ -58,6 +58,7 @@ class Applier:
         """True while a metadata entry is applied that the node's previous process had already received."""
 
     def on_role(self, change: RoleChange) -> None:
+        self._scheduler.request_tick()
         if change.group == METADATA_GROUP:
             if change.leader or change.role is Role.LEADER:
                 self._service.leader_changed(self._scheduler.now())
@@ -88,6 +89,7 @@ class Applier:
         self._peers.raise_format(self._metadata.state.format)  # An older cluster.json may have been restored.
         self._lease.applied()
         self._broker.requests.resume()
+        self._scheduler.request_tick()
 
     def on_installed(self, snapshot: Snapshot) -> None:
         if snapshot.group != METADATA_GROUP:

@@ -77,7 +77,17 @@ class ClusterAssembly:
             scale_buffer=memory.scale_buffer,
         )
         peers.trust(local.config.rotating_certificates())
-        scheduler.on_tick(Phase.RAFT, lambda: replication.tick(scheduler.now()), peers.tick)
+        scheduler.on_tick(
+            Phase.RAFT,
+            lambda: replication.tick(scheduler.now()),
+            is_pending=replication.needs_tick,
+            due_in=replication.due_in,
+        )
+        scheduler.on_tick(
+            Phase.RAFT,
+            lambda: peers.tick(scheduler.now(), scheduler.tick_interval),
+            is_pending=peers.needs_tick,
+        )
         scheduler.on_tick(
             Phase.SLOW_CHECKS,
             lambda: clock.check(
@@ -93,7 +103,7 @@ class ClusterAssembly:
             log_status=partial(metadata_log_status, replication),
             members=lambda: metadata.state.nodes.keys(),
         )
-        scheduler.on_tick(Phase.LEASE, lease.tick)
+        scheduler.on_tick(Phase.LEASE, lease.tick, is_pending=lease.needs_tick, due_in=lease.due_in)
         directory = ClusterDirectory(metadata, local, peers)
         calls = RpcDispatcher(metadata, local, directory, peers, lease, scheduler, run_with_token)
         self.components = cluster = ClusterComponents(
@@ -107,7 +117,9 @@ class ClusterAssembly:
             on_event=on_event,
             on_own_change=on_own_change,
         )
-        scheduler.on_tick(Phase.REQUESTS, lambda: self.service.tick(scheduler.now()))
+        scheduler.on_tick(
+            Phase.REQUESTS, lambda: self.service.tick(scheduler.now()), is_pending=self.service.needs_tick
+        )
         self.locator = PeerLocator(cluster, credentials)
         self.disks = disks = SlowDiskDetector()
         log = replication.log

@@ -112,8 +112,9 @@ class LostNodes:
                 self._absent_for_s.pop(other.id, None)
                 self._lost.discard(other.id)
             elif has_lease:  # Otherwise, this node may be the one that is cut off.
+                # The first interval does not count, because the peer may have disconnected at its end.
                 absent_for_s = self._absent_for_s[other.id] = (
-                    self._absent_for_s.get(other.id, 0.0) + elapsed_s
+                    self._absent_for_s.get(other.id, -elapsed_s) + elapsed_s
                 )
                 if absent_for_s >= self._timeout_for(other):
                     self._declare_lost(other)

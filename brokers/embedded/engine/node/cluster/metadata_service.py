@@ -155,6 +155,9 @@ class MetadataService:
         for pending in self._pending.values():
             self._send(pending, now)
 
+    def needs_tick(self) -> bool:
+        return bool(self._refused or self._unfinished.count or self._waiting)
+
     def tick(self, now: float) -> None:
         """Send commands again that have not been applied in time, and continue one unfinished command.
 

@@ -49,7 +49,7 @@ class PeerDispatcher:
         self._replication.multi.connection_up(node, boot, self._scheduler.now())
         self._queues.leaders.peer_up(node)
         self._machines.send_members(node)
-        self._scheduler.wake()
+        self._scheduler.request_tick()
 
     def on_peer_down(self, node: int) -> None:
         self._replication.multi.connection_down(node, self._scheduler.now())
@@ -59,10 +59,11 @@ class PeerDispatcher:
         self._isolation.peer_down()
         if node in self._lease.released:
             self.on_peer_exited(node)
-        self._scheduler.wake()
+        self._scheduler.request_tick()
 
     def on_peer_exited(self, node: int) -> None:
         self._queues.leaders.peer_lost(node)
+        self._scheduler.request_tick()
 
     def on_frame(self, node: int, channel: int, frame: bytes, rest: bytes) -> None:
         try:

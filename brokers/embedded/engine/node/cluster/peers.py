@@ -31,11 +31,11 @@ from brokers.embedded.engine.config import NodeConfig, local_address
 from brokers.embedded.engine.control import auth, port
 from brokers.embedded.engine.control.connection_limiter import Admission
 from brokers.embedded.engine.control.protocol import ControlError, auth_failed
+from brokers.embedded.engine.core.pacing import next_multiple
 from brokers.embedded.engine.core.peer_stream import Content, Inbox, Outbox
 from brokers.embedded.engine.credentials import Keyring
 from brokers.embedded.engine.node.clocks import SteadyClock
 from brokers.embedded.engine.node.cluster.relay import Relay, Route, Tunnel
-from brokers.embedded.engine.node.scheduler import TICK_S
 from brokers.embedded.engine.safe_log import unauthenticated_log
 from brokers.embedded.engine.storage.sync_marker import ZERO_POSITION, Position, SyncMarker
 
@@ -65,20 +65,19 @@ RELAY_AFTER_S: Final = 0.2
 """Time without a responsive direct connection to a peer after which traffic is relayed through a third node."""
 SUSPECT_AFTER_S: Final = 0.8
 """A direct connection that is silent for this long is replaced by a relay, if a third node still hears the peer."""
-MIN_RELAY_CONNECTION_AGE_TICKS: Final = 150
-"""Minimum age of a direct connection (3 s) before it carries relayed traffic.
+MIN_RELAY_CONNECTION_AGE_S: Final = 3.0
+"""Minimum age of a direct connection before it carries relayed traffic.
 
 After a restart or a partition, the direct connection usually returns within this time, so no relay is needed.
 """
 # mypyc cannot read a constant whose type is a fixed-length tuple of floats.
 PROBE_INTERVALS_S: Final[tuple[float, ...]] = (0.002, 0.01, 0.05, 0.15, 0.0)
-HEARTBEAT_TICKS: Final = 25
-"""Ticks between heartbeats (half a second)."""
-CONNECTION_TIMEOUT_TICKS: Final = 100
-"""A connection that is silent for this many ticks (two seconds) is closed, because a route can fail or a process
-can freeze without notice.
+POSITION_INTERVAL_S: Final = 0.5
+"""Time between the heartbeats that report the synced log position."""
+CONNECTION_TIMEOUT_S: Final = 2.0
+"""A connection that is silent for this long is closed: a route can fail or a process can freeze without notice.
 
-Counting ticks lets a node that was paused itself read its sockets first.
+The delay of this node's ticks does not count, so a node that was paused itself reads its sockets first.
 """
 
 _WINDOW_ACK_FRAME: Final = Struct(">Q")
@@ -118,10 +117,10 @@ class PeerConnection(asyncio.Protocol):
         self.host = ""
         """The host that the peer reports for its machine."""
         self.closed = False
-        self.silent_ticks = 0
-        """Ticks since data last arrived."""
-        self.age_ticks = 0
-        """Ticks since the handshake."""
+        self.silent_s = 0.0
+        """Seconds since the tick after which data last arrived."""
+        self.age_s = 0.0
+        """Seconds since the handshake."""
         self.via = 0
         """The node that relays this connection, or 0 if it is direct."""
         self.secret = b""
@@ -155,7 +154,7 @@ class PeerConnection(asyncio.Protocol):
         self._peers.on_connection_closed(self)
 
     def data_received(self, data: bytes) -> None:
-        self.silent_ticks = 0
+        self.silent_s = 0.0
         if self._handshake is not None:
             data = self._continue_handshake(data)
         if not data or self.closed:
@@ -352,7 +351,10 @@ class Peers:
         self._closing = False
         self.last_close_reason = ""
         """Nodes redial immediately, so a repeated reason is logged only once."""
-        self._ticks = 0
+        self._next_heartbeat_at = 0.0
+        self._is_degraded = asyncio.Event()
+        """Clear while every peer has a responsive direct connection, so that the dialers sleep."""
+        self._is_degraded.set()
         self._peer_configs: dict[int, NodeConfig] = {}
         self._rotating_certificates: Mapping[str, Collection[str]] = {}
         self.relay = Relay(self._send_relayed, self._can_relay, lambda peer: PeerConnection(self, None))
@@ -391,7 +393,7 @@ class Peers:
     def seconds_since_contact(self, node: int) -> float:
         """Return the seconds since data arrived from ``node``, or infinity without a connection."""
         connection = self.connections.get(node)
-        return inf if connection is None else connection.silent_ticks * TICK_S
+        return inf if connection is None else connection.silent_s
 
     def connected_hosts(self) -> dict[int, str]:
         """Return the hosts that the responsive peers report for themselves, by node ID."""
@@ -557,6 +559,7 @@ class Peers:
         attempts = count()
         was_missing = False
         while not self._closing:
+            await self._is_degraded.wait()
             await asyncio.sleep(RELAY_AFTER_S)
             is_missing = self.seconds_since_contact(node) >= SUSPECT_AFTER_S and (
                 connection is None or connection.closed
@@ -572,9 +575,7 @@ class Peers:
     def _can_relay(self, node: int) -> bool:
         connection = self.connections.get(node)
         is_direct = (
-            connection is not None
-            and not connection.via
-            and connection.age_ticks >= MIN_RELAY_CONNECTION_AGE_TICKS
+            connection is not None and not connection.via and connection.age_s >= MIN_RELAY_CONNECTION_AGE_S
         )
         return is_direct and self.seconds_since_contact(node) < SUSPECT_AFTER_S / 2
 
@@ -646,6 +647,7 @@ class Peers:
                     connection = None
                 has_warned = connection is None
             await asyncio.sleep(REDIAL_INTERVAL_S)
+            await self._is_degraded.wait()
 
     def on_authenticated(self, connection: PeerConnection, boot: int) -> None:
         """Adopt a connection whose peer has authenticated, replacing any previous connection to that peer."""
@@ -679,11 +681,7 @@ class Peers:
             if not self._closing:
                 _log.warning("lost the connection to node %s", connection.node)
                 other = self._peer_configs.get(connection.node)
-                if (
-                    connection.silent_ticks <= CONNECTION_TIMEOUT_TICKS
-                    and other is not None
-                    and not connection.via
-                ):
+                if connection.silent_s <= CONNECTION_TIMEOUT_S and other is not None and not connection.via:
                     self._probes[connection.node] = asyncio.get_running_loop().create_task(self._probe(other))
             self._connection_down(connection)
 
@@ -716,18 +714,28 @@ class Peers:
         if connection is not None:
             connection.outbox.drop(channel, lane)
 
-    def tick(self) -> None:
-        """Send heartbeats, and close the connections that have timed out."""
-        self._ticks += 1
+    def needs_tick(self) -> bool:
+        """Return whether a peer has missed a heartbeat, so that its silence must be measured precisely."""
+        return any(connection.silent_s >= SUSPECT_AFTER_S / 2 for connection in self.connections.values())
+
+    def tick(self, now: float, elapsed_s: float) -> None:
+        """Send heartbeats, and close the connections that have timed out. ``elapsed_s`` excludes any stall."""
+        is_heartbeat_due, direct_count = now >= self._next_heartbeat_at, 0
+        self._next_heartbeat_at = next_multiple(now, POSITION_INTERVAL_S)
         for connection in list(self.connections.values()):
-            connection.silent_ticks += 1
-            connection.age_ticks += 1
-            if connection.silent_ticks > CONNECTION_TIMEOUT_TICKS:
+            connection.silent_s += elapsed_s
+            connection.age_s += elapsed_s
+            direct_count += not (connection.via or connection.is_outdated)
+            if connection.silent_s > CONNECTION_TIMEOUT_S:
                 connection.fail("heartbeat timeout")
                 connection.transport.abort()
-            elif not self._ticks % HEARTBEAT_TICKS:
+            elif is_heartbeat_due:
                 self._send_heartbeat(connection)
                 connection.outbox.shrink_window()
+        if direct_count < len(self._peer_configs) or self.needs_tick():
+            self._is_degraded.set()
+        else:
+            self._is_degraded.clear()
 
     def _send_heartbeat(self, connection: PeerConnection) -> None:
         connection.outbox.put(ALIVE, (_HEARTBEAT_FRAME.pack(*self._synced(), self.format),))

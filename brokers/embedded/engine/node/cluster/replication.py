@@ -40,6 +40,7 @@ from brokers.embedded.engine.core.raft.records import (
 from brokers.embedded.engine.core.raft.types import Membership, Role, RoleChange, Settings
 from brokers.embedded.engine.node.cluster.peers import RAFT, Peers
 from brokers.embedded.engine.node.cluster.sync_waiter import SyncWaiter
+from brokers.embedded.engine.node.scheduler import TICK_S
 from brokers.embedded.engine.storage.catalog import LogSettings
 from brokers.embedded.engine.storage.disk import Disk
 from brokers.embedded.engine.storage.log import Log
@@ -58,6 +59,7 @@ RELEASE_BATCH_SIZE = 32
 PEER_GRACE_TICKS: Final = 25
 """Ticks (half a second) for which a starting node abstains from elections unless all peers have connected. The
 first peer to connect may not know that this node's log is outdated, while another running peer does."""
+SLOW_HEARTBEATS_FORMAT: Final = 18
 
 _ELECTION_MESSAGES: Final = (PreVote, PreVoteResponse, RequestVote, TimeoutNow)
 _log = logging.getLogger(__name__)
@@ -105,6 +107,7 @@ class Replication:
         self._is_single_node = not peer_ids
         self._awaited_peers = set(peer_ids)
         self._ticks = 0
+        self._last_tick_at = 0.0
         self._wake = wake
         self._on_failure = on_failure
         self._previous_sync = sync_marker.read(me)
@@ -406,13 +409,20 @@ class Replication:
             elif group not in self.frozen_groups:
                 self.multi.receive(peer, message, now)
 
+    def needs_tick(self) -> bool:
+        return bool(self._awaited_peers) or self.multi.has_deferred_work()
+
+    def due_in(self) -> float:
+        return self.multi.next_deadline() - self._loop.time()
+
     def tick(self, now: float) -> None:
         """Advance the election and heartbeat timers, and queue the deferred entries for applying."""
         self._ticks += 1
         if self._ticks == PEER_GRACE_TICKS:
             self._awaited_peers.clear()
-        self.multi.tick(now)
-        period = DEFERRED_APPLY_TICKS if len(self._deferred) > DEFERRED_APPLY_TICKS else 1
+        self.multi.tick(now, has_older_peers=self._format() < SLOW_HEARTBEATS_FORMAT)
+        is_busy, self._last_tick_at = now - self._last_tick_at < DEFERRED_APPLY_TICKS * TICK_S, now
+        period = DEFERRED_APPLY_TICKS if is_busy and len(self._deferred) > DEFERRED_APPLY_TICKS else 1
         for group in [group for group in self._deferred if not (group + self._ticks) % period]:
             self._queue_for_apply(group, *self._deferred.pop(group))
 

@@ -548,7 +548,7 @@ class ClientSockets:
         """The bytes written to all sockets since the last flush began."""
         self._wake = scheduler.wake
         check = Phase.CLIENTS, self._check_timeouts, HEARTBEAT_CHECK_INTERVAL_S, MAX_CHECKS_PER_TICK
-        self._short_heartbeats = RecurringCheck(scheduler, *check)
+        self._short_heartbeats = RecurringCheck(scheduler, *check, is_punctual=True)
         self._long_heartbeats = RecurringCheck(scheduler, *check)
         self.checks: list[RecurringCheck[AmqpSocket]] = []
         """Further recurring checks of the sockets that are not idle."""

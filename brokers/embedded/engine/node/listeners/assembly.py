@@ -60,7 +60,9 @@ class MessagingAssembly:
         )
         alarms = Alarms(cluster, queues, flow, self.shares, self.replies)
         backpressure = QueueBackpressure(cluster, queues, alarms, connections)
-        scheduler.on_tick(Phase.QUEUES, self.replies.resume_deliveries)
+        scheduler.on_tick(
+            Phase.QUEUES, self.replies.resume_deliveries, is_pending=self.replies.has_held_replies
+        )
         broker = NodeBroker(
             cluster,
             base.service,
@@ -77,7 +79,7 @@ class MessagingAssembly:
         base.service.on_change = lambda *change: (
             broker.activity.on_change(*change) if local.ready.is_set() else None
         )
-        scheduler.on_tick(Phase.REQUESTS, broker.requests.tick)
+        scheduler.on_tick(Phase.REQUESTS, broker.requests.tick, is_pending=broker.requests.has_deferred)
         scheduler.on_tick(Phase.SLOW_CHECKS, lambda: broker.events.report_alarms(alarms.active))
         committer = Committer(scheduler, broker.topology)
         self.components = MessagingComponents(config, sockets, broker, alarms, queues, committer, {})

@@ -79,7 +79,9 @@ class QueueBackpressure:
         self._rejecting_vhosts: set[str] = set()
         self._max_leaderless_bytes = alarms.memory_limit * UNAVAILABLE_MEMORY_FRACTION
         self._check_at = 0.0
-        cluster.scheduler.on_tick(Phase.BACKPRESSURE, self.tick)
+        cluster.scheduler.on_tick(
+            Phase.BACKPRESSURE, self.tick, is_pending=lambda: self._stalled or queues.restrictions
+        )
 
     def admit(self, channel: ClientChannel, proxy: QueueProxy) -> bool:
         """Throttle a connection that publishes to a congested queue. Return whether to accept the message."""

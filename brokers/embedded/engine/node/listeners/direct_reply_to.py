@@ -158,6 +158,9 @@ class DirectReplies:
     def _can_send_to(self, node: int) -> bool:
         return self._is_current() if node == self._me else not self._is_silent(node)
 
+    def has_held_replies(self) -> bool:
+        return bool(self._held)
+
     def resume_deliveries(self) -> None:
         """Send the held replies that need not wait any longer. Called on every tick."""
         for node in list(filter(self._can_send_to, self._held)):

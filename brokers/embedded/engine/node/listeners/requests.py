@@ -25,7 +25,7 @@ LEADER_TIMEOUT_S = 60.0
 """The time that a request waits for a leader, whose disks may be slow."""
 NOWAIT_GRACE_S = 1.0
 """The time that a ``nowait`` request continues after its client has left. Such clients close without waiting."""
-TIMEOUT_CHECK_INTERVAL_S = 0.25
+TIMEOUT_CHECK_INTERVAL_S = 0.2
 RESUME_BATCH_SIZE = 256
 """Maximum number of deferred requests that resume in one tick."""
 
@@ -239,6 +239,9 @@ class Requests:
             request.deadline = self._clock() + NOWAIT_GRACE_S
         else:
             request.cancel()
+
+    def has_deferred(self) -> bool:
+        return bool(self._deferred)
 
     def tick(self) -> None:
         """Resume deferred requests and fail those that have timed out."""

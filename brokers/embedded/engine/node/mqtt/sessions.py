@@ -121,7 +121,12 @@ class MqttSessions:
         listener.front_ends["mqtt"] = self.create_front_end
         queues.extensions.append(self)
         messaging.event_handlers[MqttSessionsChanged] = self.on_sessions_changed
-        cluster.scheduler.on_tick(Phase.REQUESTS, self._resume_will_waiters, self._check_leases)
+        cluster.scheduler.on_tick(
+            Phase.REQUESTS,
+            self._resume_will_waiters,
+            self._check_leases,
+            is_pending=lambda: self._will_waiters,
+        )
 
     def adapt_settings(self, info: QueueInfo, settings: QueueSettings) -> QueueSettings:
         if not is_mqtt_queue(info.name):

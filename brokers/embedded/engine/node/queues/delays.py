@@ -13,6 +13,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Iterable
 from heapq import heappop, heappush, nsmallest
+from math import inf
 
 from brokers.embedded.engine.core.amqp.errors import WorkLimitExceeded
 from brokers.embedded.engine.core.amqp.properties import decode_properties, decode_selected_headers
@@ -44,6 +45,8 @@ A due time takes about 130 bytes.
 """
 MIN_SCHEDULE_SIZE = 1000
 """Minimum number of due times per exchange. With fewer, the log would be rescanned too often."""
+MAX_EXCHANGES_WITH_DEADLINES = 32
+"""With more delayed exchanges, regular ticks cost less than finding the next deadline after every turn."""
 CONTINUE_DELAY_S = 0.005
 """The delay before more due messages are released, if the last time slice ended with work left."""
 RESTRICTED_RELEASE_BYTES_PER_MS = 10_000
@@ -95,6 +98,10 @@ class Schedule:
             return None, None
         return self._heap[0][0], max(self._heap)[0] if self._first_dropped is None else None
 
+    def next_due(self) -> float:
+        """Return the earliest due time, also of the dropped messages, or infinity."""
+        return self._heap[0][0] if self._heap else self._first_dropped[0] if self._first_dropped else inf
+
     def needs_rescan(self, now: int) -> bool:
         """Return whether the log must be rescanned, because a message that was not scheduled may be due."""
         return self._first_dropped is not None and not self._heap and now >= self._first_dropped[0]
@@ -130,6 +137,16 @@ class DelayReleaser:
         self._backoff = backoff
         self._paused_until = self._restricted_until = 0
         self._unconfirmed_since: int | None = None
+
+    def due_in(self) -> float:
+        """Return the seconds until ``turn`` has a message to schedule, release or retry."""
+        if self.leader.is_read_only:
+            return inf
+        if self._cursor < self._replica.state.next_position:
+            return 0.0
+        return (
+            min(self._schedule.next_due(), self._forwarder.next_retry_at()) - self._replica.clock()
+        ) / 1000
 
     def turn(
         self, clock: Callable[[], float], deadline: float, schedule_size: int = MAX_SCHEDULE_SIZE
@@ -315,6 +332,13 @@ class Delays:
             )
         self._releasers[group] = releaser
         return releaser
+
+    def due_in(self) -> float:
+        if not self._releasers:
+            return inf
+        if len(self._releasers) > MAX_EXCHANGES_WITH_DEADLINES:
+            return 0.0
+        return min((item.due_in() for item in map(self.releaser, self._releasers) if item), default=inf)
 
     def tick(self) -> None:
         """Release the due messages of the exchanges that this node leads. Called on every tick."""

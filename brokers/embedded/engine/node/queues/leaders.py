@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from heapq import heappop, heappush
 from itertools import islice
+from math import inf
 from time import monotonic
 from typing import TYPE_CHECKING, Final, Protocol, cast
 
@@ -101,6 +102,9 @@ class Leaders:
         self.fences = Fences(self._me, self._on_fault)
         self.by_state: dict[LeaderState, dict[int, QueueReplica]] = {state: {} for state in LeaderState}
         """The replicas that this node leads, by state and group, so that no tick has to scan all of them."""
+        self._waiting = [
+            replicas for state, replicas in self.by_state.items() if state is not LeaderState.RUNNING
+        ]
         self.scheduled: WorkList[QueueReplica] = WorkList(
             monotonic, lambda replica: self._registry.vhost_of(replica.group)
         )
@@ -124,7 +128,15 @@ class Leaders:
             self.resume_waiting,
             self._fire_timers,
             lambda: self._leadership_checks.tick(self._suspicion_count),
+            is_pending=self._needs_tick,
+            due_in=self._due_in,
         )
+
+    def _needs_tick(self) -> bool:
+        return any(self._waiting) or bool(self._deferred_hellos) or self._leadership_checks.has_waiting
+
+    def _due_in(self) -> float:
+        return (self._timers[0][0] - self._clock()) / 1000 if self._timers else inf
 
     def all(self) -> Iterator[tuple[QueueReplica, QueueLeader]]:
         """Yield each replica that this node leads, with its leader."""

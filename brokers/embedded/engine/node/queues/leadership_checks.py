@@ -26,6 +26,10 @@ class LeadershipChecks:
         self._suspicion_count = 0
         self._waiting: FairQueue[tuple[LeadershipCheck, int]] = FairQueue()
 
+    @property
+    def has_waiting(self) -> bool:
+        return self._waiting.count > 0
+
     def admit(self, check: LeadershipCheck, group: int, vhost: str) -> None:
         """Defer ``check`` if it needs an entry, and this tick allows no further one."""
         if not check.needs_entry:

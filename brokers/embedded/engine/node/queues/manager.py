@@ -148,7 +148,11 @@ class Queues(QueueRegistry):
         """The peers' values of ``VhostUsage.max_delivery_bytes``, by node and virtual host."""
         cluster.scheduler.add_work_source(self.has_work)
         cluster.scheduler.on_tick(
-            Phase.QUEUES, self.resume_throttled, self.release_acks, self.retry_admission
+            Phase.QUEUES,
+            self.resume_throttled,
+            self.release_acks,
+            self.retry_admission,
+            is_pending=self._needs_tick,
         )
 
     # -- proxies ----------------------------------------------------------------------------------------
@@ -234,6 +238,11 @@ class Queues(QueueRegistry):
     def has_waiting_proxies(self) -> bool:
         """True if a proxy holds deliveries back, for lack of time or for a permission check."""
         return self.has_held_deliveries or bool(self._proxies_awaiting_admission)
+
+    def _needs_tick(self) -> bool:
+        return bool(
+            self._proxies_with_delayed_acks or self._throttled_by_peer or self._proxies_awaiting_admission
+        )
 
     def retry_admission(self) -> None:
         """Let the next turn retry the deliveries that wait for a permission check. Called on every tick."""

@@ -124,7 +124,7 @@ class Repairs(Api):
         """For each lost entry without unsettled messages, the applied index at which that was first observed."""
         self.heads: dict[Fault, bytes] = {}
         """The damaged records that have no intact local copy, each with the known start (head) of its payload."""
-        cluster.scheduler.on_tick(Phase.MAINTENANCE, self.tick)
+        cluster.scheduler.on_tick(Phase.MAINTENANCE, self.tick, is_pending=self._has_new_damage)
 
     @property
     def data_loss(self) -> dict[str, str]:
@@ -135,12 +135,12 @@ class Repairs(Api):
             for group, loss in self._losses.items()
         }
 
+    def _has_new_damage(self) -> bool:
+        return self._log.damage_totals["found"] != self._known_damage_count
+
     def tick(self) -> None:
         """Start a round of repairs at once if a read has found new damage, and otherwise periodically."""
-        is_due = (
-            self._log.damage_totals["found"] != self._known_damage_count
-            or self._scheduler.now() >= self._next_round_at
-        )
+        is_due = self._has_new_damage() or self._scheduler.now() >= self._next_round_at
         if not is_due or (self._task is not None and not self._task.done()):
             return
         self._known_damage_count = self._log.damage_totals["found"]
