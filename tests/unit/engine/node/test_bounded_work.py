@@ -508,14 +508,14 @@ def test_large_deliveries_are_split_and_spread_over_iterations_in_order(
         )
         await until(lambda: broker.messages("q") == len(keys))
         client.socket.connection.protocol = "STOMP"
-        tick_work = broker.node.scheduler._tick_work
+        lease_work = [work for work in broker.node.scheduler._tick_work if work.phase is Phase.LEASE]
         monkeypatch.setattr(
             Consumer,
             "deliver",
             lambda self, batch: batches.append([int(item[2][-2:].lstrip(b"\1")) for item in batch]),
         )
         # An overloaded node has few ticks, so the deliveries must not depend on them.
-        monkeypatch.setattr(broker.node.scheduler, "_tick_work", {Phase.LEASE: tick_work[Phase.LEASE]})
+        monkeypatch.setattr(broker.node.scheduler, "_tick_work", lease_work)
         await client.call(m.BasicConsume("q"))
         await until(lambda: sum(map(len, batches)) == len(keys))
         assert [number for batch in batches for number in batch] == list(range(12))

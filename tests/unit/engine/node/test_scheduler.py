@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator
 from functools import partial
 from itertools import pairwise
+from math import inf
 from typing import Any
 from unittest.mock import Mock
 
@@ -73,6 +75,62 @@ def test_tick_runs_phases_in_order_and_slow_checks_twice_a_second() -> None:
     scheduler.advance(1.1)
     assert calls[:4] == ["lease", "first", "second", "lease"]
     assert (calls.count("lease"), calls.count("slow")) == (55, 2)
+
+
+def run_timers(scheduler: VirtualScheduler, seconds: float) -> int:
+    """Run the ticks that the scheduler plans for the next ``seconds``, and return their number."""
+    end, scheduler._tick_at = scheduler.time + seconds, inf
+    for tick_count in range(1000):
+        scheduler.end_turn()
+        due, on_timer = scheduler.fake_loop.call_at.call_args.args
+        if due > end:
+            scheduler.time = end
+            return tick_count
+        scheduler.time = due
+        on_timer()
+    raise AssertionError("the scheduler does not sleep")
+
+
+@pytest.fixture
+def idle(monkeypatch: pytest.MonkeyPatch) -> VirtualScheduler:
+    """Return a scheduler that uses no CPU time, 50 ms after its first tick."""
+    monkeypatch.setattr(time, "thread_time", lambda: 0.0)
+    scheduler = VirtualScheduler()
+    scheduler.slice.clock = lambda: scheduler.time
+    run_timers(scheduler, 0.05)
+    return scheduler
+
+
+def test_an_idle_node_ticks_only_with_its_heartbeats(idle: VirtualScheduler) -> None:
+    idle.on_tick(Phase.QUEUES, work := Mock(), is_pending=lambda: False, due_in=lambda: inf)
+    assert run_timers(idle, 10) == work.call_count == 40
+
+
+def test_a_deadline_wakes_only_its_own_component(idle: VirtualScheduler) -> None:
+    ran_at = list[float]()
+    idle.on_tick(Phase.QUEUES, other := Mock())
+    idle.on_tick(
+        Phase.QUEUES, lambda: ran_at.append(idle.time), due_in=lambda: inf if ran_at else 0.13 - idle.time
+    )
+    assert (run_timers(idle, 0.15), other.call_count) == (1, 0)
+    assert ran_at == pytest.approx([0.13], abs=0.002)
+
+
+def test_pending_work_runs_in_every_tick_until_it_is_done(idle: VirtualScheduler) -> None:
+    idle.on_tick(Phase.QUEUES, work := Mock(), is_pending=lambda: work.call_count < 3)
+    assert (run_timers(idle, 3.5 * TICK_S), run_timers(idle, 0.1), work.call_count) == (3, 0, 3)
+
+
+@pytest.mark.parametrize("is_busy", [False, True])
+def test_cpu_time_or_a_request_causes_a_full_tick(
+    idle: VirtualScheduler, monkeypatch: pytest.MonkeyPatch, is_busy: bool
+) -> None:
+    idle.on_tick(Phase.THROTTLE, work := Mock())
+    if is_busy:
+        monkeypatch.setattr(time, "thread_time", lambda: TICK_S)
+    else:
+        idle.request_tick()
+    assert (run_timers(idle, TICK_S), run_timers(idle, 0.1), work.call_count) == (1, 0, 1)
 
 
 @pytest.mark.parametrize("has_work", [False, True])

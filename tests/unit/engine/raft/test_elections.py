@@ -96,7 +96,7 @@ def test_leader_without_a_majority_steps_down() -> None:
     cluster.elect(1)
     cluster.run(0.3)
     cluster.isolate(1)
-    cluster.run(0.7)
+    cluster.run(0.9)
     assert not cluster[1].multi.is_leader(1)
     assert cluster[1].roles[-1].leader == 0
 
