@@ -72,7 +72,9 @@ def is_drained_by_migration(queue: Queue) -> bool:
 def count_drained_queues(cluster: Cluster, vhosts: Sequence[str]) -> list[Queue]:
     """Return the queues of ``vhosts`` that a migration empties, with confirmed totals."""
     queues = filter(is_drained_by_migration, cluster.snapshot().queues)
-    return cluster.confirm_totals([queue for queue in queues if queue.vhost in vhosts])
+    counted = cluster.confirm_totals([queue for queue in queues if queue.vhost in vhosts])
+    # An emptied delay queue can expire between the listing and the count.
+    return [queue for queue in counted if queue.messages is not None or cluster.has_queue(queue.key)]
 
 
 def read_usage(rabbitmq: Cluster) -> dict[str, Usage]:

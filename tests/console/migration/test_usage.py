@@ -1,0 +1,15 @@
+"""The counts that decide whether a migration has left messages behind."""
+
+from __future__ import annotations
+
+from unittest.mock import Mock
+
+from brokers.domain.types import Queue
+from brokers.features.migration.usage import count_drained_queues
+
+
+def test_an_uncounted_queue_remains_unless_it_has_expired_since_the_listing() -> None:
+    queues = [Queue("/", "expired").without_counts(), Queue("/", "stalled").without_counts()]
+    cluster = Mock(confirm_totals=list, has_queue=lambda key: key == ("/", "stalled"))
+    cluster.snapshot.return_value.queues = queues
+    assert count_drained_queues(cluster, ["/"]) == queues[1:]
