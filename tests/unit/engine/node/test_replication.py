@@ -66,7 +66,7 @@ def test_recreated_group_does_not_apply_entries_of_its_predecessor(
         SimpleNamespace(
             has=lambda group: True,  # the group has been recreated by the next turn
             is_leader=lambda group: is_leader,
-            tick=lambda now: None,
+            tick=lambda now, has_older_peers: None,
             remove_group=lambda group: None,
             take_ready=lambda: ready.pop() if ready else None,
             has_work=False,
@@ -92,7 +92,7 @@ def test_busy_followers_take_turns_and_all_apply_within_one_cycle(
         SimpleNamespace(
             has=lambda group: True,
             is_leader=lambda group: False,
-            tick=lambda now: None,
+            tick=lambda now, has_older_peers: None,
             take_ready=lambda: ready.pop() if ready else None,
         ),
     )
