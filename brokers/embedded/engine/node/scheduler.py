@@ -12,6 +12,7 @@ import logging
 import time
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Iterable
+from contextvars import copy_context
 from enum import Enum, auto
 from functools import partial
 from math import inf
@@ -116,6 +117,8 @@ class Scheduler:
         self._tick_work: list[_TickWork] = []
         self._slow_check_at = next_multiple(loop.time(), SLOW_CHECK_INTERVAL_S)
         self._timer: asyncio.TimerHandle | None = None
+        self._context = copy_context()
+        """Ticks must not inherit the context variables of the call that has caused a turn."""
         self._tick_at = -inf
         """The time of the next tick. It is ``inf`` until a turn has planned it, and ``-inf`` while stopped."""
         self._heartbeat_at = 0.0
@@ -201,7 +204,8 @@ class Scheduler:
         if tick_at < self._tick_at - 2 * TIMER_SLACK_S:
             if self._timer is not None:
                 self._timer.cancel()
-            self._tick_at, self._timer = tick_at, self.loop.call_at(tick_at, self._on_timer)
+            self._tick_at = tick_at
+            self._timer = self.loop.call_at(tick_at, self._on_timer, context=self._context)
 
     def _on_timer(self) -> None:
         now, previous_cpu_time = self.loop.time(), self._cpu_time
