@@ -62,10 +62,12 @@ class LogSettings:
     bytes, and 322 us instead of 357 us for 100 KB. A full disk is also detected at the start of a segment
     instead of in the middle.
     """
-    sync_mark_delay_s: float = 0.02
+    sync_mark_delay_s: float = 0.2
     """Idle time after which the writer appends an empty batch to prove that the last one was synced (see
-    ``scan``).
+    ``scan``). Until then, the sync marker and the copy file prove it, unless the power fails.
     """
+    copy_interval_s: float = 0.02
+    """Minimum time between writes to a segment's copy file, and so the longest time that a copy is delayed."""
     copy_sync_interval_s: float = 1.0
     """Time within which the items in a segment's copy file are synced (see ``copies``)."""
     disk_full_retry_s: float = 0.5

@@ -9,14 +9,15 @@ The file starts with the segment's header. One item follows for each record::
 
     u32 offset of the record | the record's header | u32 length | payload, or its head | u32 crc32 of that
 
-An item is written after its record is synced, so it proves that the record was durable. No confirm waits for this
-file, so it may lack any item.
+An item is written after its record is synced, so it proves that the record was durable. No confirm waits for a
+sync of this file, so it may lack any item.
 """
 
 from __future__ import annotations
 
 import os
 from collections.abc import Iterable, Iterator
+from contextlib import closing
 from pathlib import Path
 from struct import Struct
 from typing import Final, NamedTuple
@@ -78,22 +79,42 @@ def copy_path(segment_path: Path) -> Path:
     return segment_path.with_name(segment_path.name.replace(".log", SUFFIX))
 
 
-def append_copies(disk: Disk, segment_path: Path, salt: int, buffers: Iterable[bytes], *, sync: bool) -> None:
-    """Append encoded items to the copy file of a segment, creating it if necessary. A full disk omits them."""
-    path, number = copy_path(segment_path), int(segment_path.name.partition(".")[0])
-    try:
-        fd = disk.open(path, os.O_RDWR | os.O_CREAT)
+class CopyFile:
+    """Appends to the copy file of a segment. The file is opened, or created, on demand."""
+
+    def __init__(self, disk: Disk, segment_path: Path, salt: int) -> None:
+        self._disk = disk
+        self._path = copy_path(segment_path)
+        self._header = fmt.pack_segment_header(int(segment_path.name.partition(".")[0]), salt)
+        self._fd: int | None = None
+        self._size = 0
+
+    def append(self, buffers: Iterable[bytes], *, sync: bool) -> None:
+        """Append encoded items. A full disk omits them."""
         try:
-            size = os.fstat(fd).st_size
-            header = b"" if size else fmt.pack_segment_header(number, salt)
-            disk.write(fd, [buffer for buffer in (header, *buffers) if buffer], size)
+            if self._fd is None:
+                self._fd = self._disk.open(self._path, os.O_RDWR | os.O_CREAT)
+                self._size = os.fstat(self._fd).st_size
+            parts = [buffer for buffer in (b"" if self._size else self._header, *buffers) if buffer]
+            self._disk.write(self._fd, parts, self._size)
+            self._size += sum(map(len, parts))
             if sync:
-                disk.sync_all(fd, path)
-        finally:
-            disk.close(fd)
-    except OSError as error:
-        if error.errno not in DISK_FULL_ERRNOS:
-            raise
+                self._disk.sync_all(self._fd, self._path)
+        except OSError as error:
+            self.close()  # The size is unknown after a partial write.
+            if error.errno not in DISK_FULL_ERRNOS:
+                raise
+
+    def close(self) -> None:
+        fd, self._fd = self._fd, None
+        if fd is not None:
+            self._disk.close(fd)
+
+
+def append_copies(disk: Disk, segment_path: Path, salt: int, buffers: Iterable[bytes], *, sync: bool) -> None:
+    """Append encoded items to the copy file of a segment, and close it."""
+    with closing(CopyFile(disk, segment_path, salt)) as file:
+        file.append(buffers, sync=sync)
 
 
 def read_salt(segment_path: Path) -> int | None:

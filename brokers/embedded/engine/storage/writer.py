@@ -21,7 +21,7 @@ from typing import Final, NamedTuple
 from brokers.embedded.engine.storage import format as fmt
 from brokers.embedded.engine.storage.batch import Batch, Item, frame_batch
 from brokers.embedded.engine.storage.catalog import Catalog, LogSettings
-from brokers.embedded.engine.storage.copies import append_copies, pack_batch_copies
+from brokers.embedded.engine.storage.copies import CopyFile, pack_batch_copies
 from brokers.embedded.engine.storage.deleted_files import STEP_INTERVAL_S, DeletedFiles
 from brokers.embedded.engine.storage.disk import DISK_FULL_ERRNOS, Disk
 from brokers.embedded.engine.storage.errors import LogClosed, LogFailed, LogFull
@@ -34,6 +34,8 @@ from brokers.embedded.engine.storage.table import SegmentTable
 
 TRAILER_RESERVE_BYTES: Final = fmt.END_SIZE + 2 * fmt.batch_record_size(0)
 """Space left free in a segment for the last batch trailer, a sync mark and the ``END`` batch."""
+MIN_SLEEP_S: Final = 0.001
+"""Keeps the writer from spinning if a timeout ends just before its deadline."""
 
 
 class WriteRequest(NamedTuple):
@@ -87,7 +89,10 @@ class Writer:
         self._queued_bytes = 0
         self._is_sleeping = False
         self._is_closing = False
-        self._is_sync_marked = recovered.unfinished is None
+        self._sync_mark_at = (
+            inf if recovered.unfinished is None else time.monotonic() + settings.sync_mark_delay_s
+        )
+        """The time at which an idle writer appends a sync mark, or infinity if the log ends with one."""
         self._next_number = recovered.highest + 1
         self._allocated = 0
         """Preallocated size of the active segment in bytes, or 0 if the file grows as it is written."""
@@ -104,9 +109,9 @@ class Writer:
         self._refill_at = 0.0
         self._batches_to_copy: list[Batch] = []
         """Synced batches that the segment's copy file lacks. They are collected, to save system calls."""
-        self._copied_at = 0.0
-        self._sync_copies_at: float | None = None
-        """The time at which the copy file must be synced, or None if it is synced."""
+        self._write_copies_at = 0.0
+        self._sync_copies_at = inf
+        """The time at which the copy file must be synced, or infinity if it is synced."""
         self._activate_segment(recovered.unfinished or self._create_segment())
         self.synced: Position = (self._segment.number, self._segment.size)
         """The position up to which the log is durable."""
@@ -173,10 +178,12 @@ class Writer:
                     break
                 if batch:
                     self._commit(batch)
-                elif not self._is_sync_marked:
+                elif time.monotonic() >= self._sync_mark_at:
                     self._write_sync_mark()
-                elif self._sync_copies_at is not None:
+                else:
                     self._write_copies()
+                if time.monotonic() >= self._sync_copies_at:
+                    self._sync_copies()
                 if self._catalog.needs_reclaim:
                     self._reclaim()
                 if not self.deleted_files.is_empty:
@@ -189,6 +196,7 @@ class Writer:
             self._fail(error)
         finally:
             self.deleted_files.close()
+            self._copy_file.close()
 
     def _free_space(self, written: list[WriteRequest]) -> None:
         if self.is_disk_low or self.is_disk_full:
@@ -241,13 +249,15 @@ class Writer:
 
     def _idle_timeout(self) -> float | None:
         """Return the seconds until an idle writer has background work, or None if it has none."""
-        if not self._is_sync_marked:
-            return self._settings.sync_mark_delay_s
+        now = time.monotonic()
+        due = min(self._sync_mark_at, self._sync_copies_at)
+        if self._batches_to_copy:
+            due = min(due, self._write_copies_at)
         if not self.deleted_files.is_empty:
-            return min(STEP_INTERVAL_S, max(0.0, (self._sync_copies_at or inf) - time.monotonic()))
-        if self._sync_copies_at is not None:
-            return max(0.0, self._sync_copies_at - time.monotonic())
-        return self._settings.disk_full_retry_s if self._reserve.is_incomplete else None
+            due = min(due, now + STEP_INTERVAL_S)
+        if self._reserve.is_incomplete:
+            due = min(due, now + self._settings.disk_full_retry_s)
+        return None if due == inf else max(MIN_SLEEP_S, due - now)
 
     def _refill_reserve(self) -> None:
         """Preallocate the next segment as soon as disk space is available."""
@@ -288,35 +298,45 @@ class Writer:
         # The sync is outside the retry loop, because any fsync error is fatal, even ENOSPC. It must return
         # before the batch is reported as durable and before the next batch is written (see ``scan``).
         self._disk.sync(self._handle.fd, self._segment.path)
-        self.sync_times.record(time.monotonic() - started)
+        now = time.monotonic()
+        self.sync_times.record(now - started)
         self.synced = (self._segment.number, written.end)
         with self._lock:
             self.is_disk_full = self._reserve.is_incomplete
             self._segment.size = written.end
             self._catalog.on_batch_written(self._segment, self._table, written.placed_items)
-        self._is_sync_marked = False
+        self._sync_mark_at = now + self._settings.sync_mark_delay_s
+        self._batches_to_copy.append(written)
+        if now >= self._write_copies_at:
+            self._write_copies()
+        # The event loop is woken last: from then on, each system call here would pass the GIL back and forth.
         if token is not None:
             self._on_synced(token)
         for request in batch:
             if request.on_durable is not None:
                 request.on_durable()
-        self._batches_to_copy.append(written)
-        if started - self._copied_at >= self._settings.sync_mark_delay_s:
-            self._write_copies()
 
     def _write_copies(self) -> None:
+        if not self._batches_to_copy:
+            return
         buffers = [buffer for batch in self._batches_to_copy for buffer in pack_batch_copies(batch)]
         now = time.monotonic()
-        sync_at = self._sync_copies_at or now + self._settings.copy_sync_interval_s
-        append_copies(self._disk, self._segment.path, self._segment.salt, buffers, sync=now >= sync_at)
-        self._batches_to_copy, self._copied_at = [], now
-        self._sync_copies_at = None if now >= sync_at else sync_at
+        self._copy_file.append(buffers, sync=False)
+        self._batches_to_copy, self._write_copies_at = [], now + self._settings.copy_interval_s
+        self._sync_copies_at = min(self._sync_copies_at, now + self._settings.copy_sync_interval_s)
+
+    def _sync_copies(self) -> None:
+        self._write_copies()
+        self._copy_file.append((), sync=True)
+        self._copy_file.close()  # If the file was deleted, the next write creates it again.
+        self._sync_copies_at = inf
 
     def _write_sync_mark(self) -> None:
         """Write an empty batch, which proves to recovery that all earlier batches were synced.
 
         Without it, corruption in the last batch would be mistaken for a torn tail and silently discarded.
         """
+        self._sync_mark_at = inf
         self._write_copies()
         try:
             written = self._write([])
@@ -324,12 +344,10 @@ class Writer:
             if error.errno not in DISK_FULL_ERRNOS:
                 raise
             # Skip the mark on a full disk. The next batch provides the same proof.
-            self._is_sync_marked = True
             return
         self._disk.sync(self._handle.fd, self._segment.path)
         with self._lock:
             self._segment.size = written.end
-        self._is_sync_marked = True
         self._batches_to_copy.append(written)
         self._write_copies()
 
@@ -378,6 +396,7 @@ class Writer:
         self._allocated = os.fstat(handle.fd).st_size if self._reserve.size else 0
         self._size_limit = (min(segment_bytes, self._allocated) or segment_bytes) - TRAILER_RESERVE_BYTES
         self._is_sealed = False
+        self._copy_file: CopyFile = CopyFile(self._disk, segment.path, segment.salt)
         with self._lock:
             self._segment: Segment = segment
             self._table: SegmentTable = table
@@ -399,8 +418,9 @@ class Writer:
             return
         segment = self._segment
         self._write_copies()
+        self._copy_file.close()
         segment.size = seal_segment(self._disk, self._handle.fd, segment.path, segment.size, segment.salt)
-        self._is_sealed, self._sync_copies_at = True, None
+        self._is_sealed, self._sync_copies_at = True, inf
         # Write the index only after the segment is synced: recovery does not scan a segment with a valid
         # index.
         if write_sidecar(self._disk, self._folder, segment, self._table):

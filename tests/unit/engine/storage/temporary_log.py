@@ -16,7 +16,12 @@ from brokers.embedded.engine.storage.sync_marker import ZERO_POSITION, Position
 from tests.timeouts import WAIT_TIMEOUT_S
 
 SMALL_SETTINGS = LogSettings(
-    segment_bytes=8192, cache_bytes=0, batch_bytes=4096, sync_mark_delay_s=0.001, disk_full_retry_s=0.01
+    segment_bytes=8192,
+    cache_bytes=0,
+    batch_bytes=4096,
+    sync_mark_delay_s=0.001,
+    copy_interval_s=0.001,
+    disk_full_retry_s=0.01,
 )
 
 

@@ -273,3 +273,26 @@ def test_sealed_segment_accepts_no_more_records(reopen):
     log = reopen()
     assert not log.log.damages
     assert len(log.read_entries(1, 1, 9)) == 9
+
+
+def test_lone_batch_costs_one_sync_and_is_copied_at_once(reopen):
+    disk = FailingDisk()
+    settings = replace(
+        SMALL_SETTINGS, sync_mark_delay_s=3600.0, copy_interval_s=0.0, copy_sync_interval_s=3600.0
+    )
+    log = reopen(settings, disk)
+    log.write(entry(1, 1))
+    disk.calls.clear()
+    log.write(entry(1, 2))
+    assert disk.calls == ["pwritev", "sync", "pwritev"]
+
+
+def test_copies_are_written_and_synced_without_waiting_for_the_sync_mark(reopen):
+    disk = FailingDisk()
+    settings = replace(
+        SMALL_SETTINGS, sync_mark_delay_s=3600.0, copy_interval_s=0.02, copy_sync_interval_s=0.05
+    )
+    log = reopen(settings, disk)
+    log.write_each([entry(1, 1), entry(1, 2)])
+    (path,) = log.folder.glob("*.copy")
+    log.wait_until(lambda: entry(1, 2).payload in path.read_bytes() and disk.calls[-1] == "sync_all")
