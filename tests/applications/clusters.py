@@ -9,7 +9,7 @@ import socket
 import subprocess
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from itertools import permutations
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -20,15 +20,14 @@ from tests.bench.deployments import Node
 from tests.bench.machines import AMQP_PORT, MTU_BYTES, sees_all_nodes, start_rabbitmq, time_refusal_ms
 from tests.bench.rabbitmq import ONE_SCHEDULER
 from tests.bench.results import INTERPRETED
-from tests.cluster.machines import Machine, Machines
-from tests.timeouts import WAIT_TIMEOUT_S, until, until_ready
+from tests.cluster.machines import Machines
+from tests.cpu_quota import cpu_group
+from tests.timeouts import WAIT_TIMEOUT_S, until_ready
 
 C = TypeVar("C", bound="Cluster")
 
 USER: Final = "shop"
 PASSWORD: Final = "applications"
-CGROUPS: Final = Path("/sys/fs/cgroup")
-CPU_PERIOD_US: Final = 100_000
 
 
 class Cluster(ABC):
@@ -85,7 +84,10 @@ class Cluster(ABC):
     def cpu_quota(self, cores: float) -> Iterator[None]:
         """Limit each node as a container runtime does."""
         with ExitStack() as stack:
-            groups = [stack.enter_context(_cpu_group(machine, cores)) for machine in self.machines]
+            groups = [
+                stack.enter_context(cpu_group(machine.namespace, machine.pids, cores))
+                for machine in self.machines
+            ]
             yield
             # RabbitMQ can stay below the quota, which only makes the comparison stricter.
             counter = "nr_periods" if isinstance(self, RabbitMQ) else "nr_throttled"
@@ -163,32 +165,3 @@ def start_cluster(create: Callable[[Machines], C], logs: Path) -> Iterator[C]:
             for number, machine in enumerate(cluster.machines):
                 for log in (*machine.home.glob("*.log"), *machine.home.glob("logs/*.log")):
                     shutil.copy(log, logs / f"machine{number}-{log.name}")
-
-
-@contextmanager
-def _cpu_group(machine: Machine, cores: float) -> Iterator[Path]:
-    is_unified = (CGROUPS / "cgroup.controllers").exists()
-    root = CGROUPS if is_unified else CGROUPS / "cpu"
-    memberships = (line.split(":", 2) for line in Path("/proc/self/cgroup").read_text().splitlines())
-    controller = "" if is_unified else "cpu"
-    origin = next(
-        root / path[1:] for _, controllers, path in memberships if controller in controllers.split(",")
-    )
-    group = root / machine.namespace
-    group.mkdir()
-    try:
-        (group / ("cpu.max" if is_unified else "cpu.cfs_quota_us")).write_text(
-            str(int(cores * CPU_PERIOD_US))
-        )
-        _move_processes(machine, group)
-        yield group
-    finally:
-        _move_processes(machine, origin)
-        until(lambda: not (group / "cgroup.procs").read_text(), "the control group is empty")
-        group.rmdir()
-
-
-def _move_processes(machine: Machine, group: Path) -> None:
-    for pid in machine.pids():
-        with suppress(ProcessLookupError):  # A helper process has exited.
-            (group / "cgroup.procs").write_text(str(pid))

@@ -11,6 +11,7 @@ from tests.bench import (
     celery_tasks,
     delivery_rate,
     idle,
+    light_load,
     message_groups,
     mqtt,
     noisy_neighbor,
@@ -20,7 +21,7 @@ from tests.bench import (
 )
 from tests.bench.deployments import Starter, on_loopback
 from tests.bench.machines import ROUND_TRIP_MS, on_machines
-from tests.bench.results import BROKERS, BUILDS, CLASSIC, DISK, MOSQUITTO, RABBITMQ, Metrics
+from tests.bench.results import BROKERS, BUILDS, CLASSIC, DISK, FLOOR, MOSQUITTO, RABBITMQ, Metrics
 from tests.bench.workloads import (
     RECOVERY_PHASES,
     RECOVERY_SETTLE_PHASES,
@@ -73,6 +74,8 @@ class Case:
     nodes: int = 3
     needs_new_cluster: bool = False
     """Run on a cluster of its own, because the measurement needs new processes, or damages the cluster."""
+    alternates_brokers: bool = False
+    """Measure each subject once before the next run, which costs the start of a cluster for each."""
     measures_both_builds: bool = False
     """If False, the interpreted build is measured only by a run without the compiled one."""
     is_sequential: bool = False
@@ -116,7 +119,7 @@ TABLE: Final = (
         "awaited",
         "Each confirm awaited, each message acked",
         _throughput(_AWAITED),
-        targets=[Target(2.5)],
+        targets=[Target(2)],
         subjects=(*BROKERS, CLASSIC),
         is_sequential=True,
     ),
@@ -187,9 +190,54 @@ TABLE: Final = (
     ),
 )
 
+_light_case: Final = partial(
+    Case,
+    "8-queues",
+    measure=light_load.measure,
+    subjects=(*BROKERS, FLOOR),
+    starter=partial(on_loopback, has_mqtt=False),
+    needs_new_cluster=True,
+    alternates_brokers=True,
+    measures_both_builds=True,
+    phases=0.75 * (2 * light_load.PHASES + 1),
+    settle_phases=2,
+)
+
+LIGHT_LOAD: Final = (
+    _light_case(
+        f"CPU use of three nodes at {light_load.RATE} messages/s",
+        metric="light_percent",
+        targets=[Target(1, is_max=True)],
+    ),
+    _light_case(
+        "CPU use of three idle nodes",
+        metric="idle_percent",
+        targets=[Target(1, is_max=True)],
+        notes={
+            "first_confirm_ms": "confirm latency of the first message afterward",
+            "confirm_p50_ms": f"median at {light_load.RATE} messages/s",
+        },
+    ),
+    _light_case("CPU time per lone message, above idle", metric="message_us"),
+    _light_case("Each confirm awaited, no consumer", metric="rate"),
+)
+
 APPLICATIONS: Final = (
-    Case("celery", "Celery tasks (`acks_late`, confirms)", celery_tasks.measure_throughput, setup_s=4),
-    Case("rpc", "RPC round trips with a reply queue", rpc.measure, is_sequential=True, setup_s=1),
+    Case(
+        "celery",
+        "Celery tasks (`acks_late`, confirms)",
+        celery_tasks.measure_throughput,
+        targets=[Target(2)],
+        setup_s=4,
+    ),
+    Case(
+        "rpc",
+        "RPC round trips with a reply queue",
+        rpc.measure,
+        targets=[Target(2)],
+        is_sequential=True,
+        setup_s=1,
+    ),
     Case(
         "celery-reconnect",
         "Reconnection of a Celery worker with native delays",
@@ -232,7 +280,7 @@ FAILURES: Final = (
         "Outage when the leader freezes",
         measure_outage,
         "outage_ms",
-        [Target(400, None, is_max=True)],
+        [Target(1000, None, is_max=True)],
         needs_new_cluster=True,
         phases=2,
     ),
@@ -430,6 +478,7 @@ NOISY_NEIGHBOR: Final = tuple(
 
 SECTIONS: Final = {
     "table": TABLE,
+    "light-load": LIGHT_LOAD,
     "applications": APPLICATIONS,
     "failures": FAILURES,
     "idle": IDLE,

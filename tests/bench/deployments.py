@@ -162,21 +162,26 @@ def _rabbitmq_leader(rabbit: RabbitCluster, queue: str) -> int:
 
 
 @contextmanager
-def on_loopback(broker: str, nodes: int = 3, *, has_management: bool = False) -> Iterator[Deployment]:
-    """Run ``nodes`` new nodes on this machine, with MQTT and shovels, and without a console."""
+def on_loopback(
+    broker: str, nodes: int = 3, *, has_management: bool = False, has_mqtt: bool = True
+) -> Iterator[Deployment]:
+    """Run ``nodes`` new nodes on this machine, without a console. ``has_mqtt`` enables MQTT and shovels."""
     with tempfile.TemporaryDirectory(prefix="bench-") as directory:
         home = Path(directory) / broker
         if broker in BUILDS:
             mqtt_port = free_base_port(nodes)
             variables = {"MQ_MQTT_PORT": str(mqtt_port), "MQ_MAX_CONNECTIONS": str(MAX_CONNECTIONS)}
-            with BuildCluster(home, nodes, broker, variables) as cluster:
+            with BuildCluster(home, nodes, broker, variables if has_mqtt else None) as cluster:
                 deployment = from_cluster(cluster.start())
                 for at, node in enumerate(deployment.nodes):
                     node.mqtt_port = mqtt_port + at
                 yield deployment
             return
-        plugins: tuple[str, ...] = ("mqtt", "shovel")
-        settings: tuple[str, ...] = ("mqtt.durable_queue_type = quorum", f"mqtt.prefetch = {MQTT_PREFETCH}")
+        plugins: tuple[str, ...] = ()
+        settings: tuple[str, ...] = ()
+        if has_mqtt:
+            plugins += ("mqtt", "shovel")
+            settings += ("mqtt.durable_queue_type = quorum", f"mqtt.prefetch = {MQTT_PREFETCH}")
         if has_management:
             plugins += ("management",)
             # By default, the node that imports the definitions would lead every queue.
@@ -187,7 +192,7 @@ def on_loopback(broker: str, nodes: int = 3, *, has_management: bool = False) ->
                 return process_tree(rabbit.pid(at))
 
             members = [
-                Node(port, partial(list_pids, at), mqtt_port=rabbit.mqtt_ports[at])
+                Node(port, partial(list_pids, at), mqtt_port=rabbit.mqtt_ports[at] if has_mqtt else 0)
                 for at, port in enumerate(rabbit.ports)
             ]
             deployment = Deployment(members, rabbit=rabbit)

@@ -11,13 +11,25 @@ from typing import Final
 
 from brokers.embedded.supervisor.child import PROJECT_ROOT
 from tests.bench import plots
-from tests.bench.cases import APPLICATIONS, SECTIONS, SWEEPS, TABLE, TARGETS, Case, Sweep, Target, select_rows
+from tests.bench.cases import (
+    APPLICATIONS,
+    LIGHT_LOAD,
+    SECTIONS,
+    SWEEPS,
+    TABLE,
+    TARGETS,
+    Case,
+    Sweep,
+    Target,
+    select_rows,
+)
 from tests.bench.results import (
     BROKERS,
     BUILDS,
     CLASSIC,
     COMPILED,
     DISK,
+    FLOOR,
     HEADROOM,
     LABELS,
     MOSQUITTO,
@@ -37,11 +49,11 @@ PAGES: Final = {
     README_FILE: ("readme",),
 }
 """The generated parts of each page, by its path relative to ``DOCS``."""
-README_ROWS: Final = select_rows("window awaited 50-clients 30-queues 100-queues celery rpc latency")
+README_ROWS: Final = select_rows("window awaited 50-clients 30-queues 100-queues celery rpc latency 8-queues")
 SUMMARY_ROWS: Final = select_rows(
     "window awaited 50-clients 30-queues 100-queues fanout 64-kib exclusive-queue celery rpc latency size/131072 "
     "queues/1000 celery-reconnect celery-faults frozen-leader after-failover mqtt-idle idle-queues"
-)
+) + [case for case in LIGHT_LOAD if case.targets]
 ONE_QUEUE_ROWS: Final = select_rows("window 50-clients 64-kib")
 CAPACITY_ROWS: Final = (*ONE_QUEUE_ROWS, *select_rows("30-queues 100-queues fanout"))
 """The rows whose rate is limited by the nodes, not by the latency of one client or by the clients' CPU time."""
@@ -154,7 +166,7 @@ def render_rows(cases: Sequence[Case], results: Results) -> str:
     if not measured:
         return ""
     subjects = [
-        subject for subject in (*BROKERS, MOSQUITTO) if any(subject in case.subjects for case in cases)
+        subject for subject in (*BROKERS, MOSQUITTO, FLOOR) if any(subject in case.subjects for case in cases)
     ]
     rows, notes = [], []
     for case, result in measured:

@@ -15,6 +15,7 @@ RABBITMQ: Final = "rabbitmq"
 CLASSIC: Final = "rabbitmq-classic"
 MOSQUITTO: Final = "mosquitto"
 DISK: Final = "disk"
+FLOOR: Final = "floor"
 BUILDS: Final = (COMPILED, INTERPRETED)
 BROKERS: Final = (*BUILDS, RABBITMQ)
 LABELS: Final = {
@@ -24,6 +25,7 @@ LABELS: Final = {
     CLASSIC: "unreplicated RabbitMQ classic queue",
     MOSQUITTO: "Mosquitto",
     DISK: "disk's limit",
+    FLOOR: "Floor",
 }
 
 SETUP: Final = "Setup"

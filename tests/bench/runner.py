@@ -12,6 +12,7 @@ from contextlib import ExitStack, closing
 from dataclasses import dataclass
 from typing import Final
 
+from tests.bench import light_load
 from tests.bench.cases import LARGE_MESSAGE_BYTES, SECTIONS, SWEEPS, Case, Sweep
 from tests.bench.deployments import Deployment, on_loopback, realistic
 from tests.bench.load import MeasurementError
@@ -24,6 +25,7 @@ from tests.bench.results import (
     CLASSIC,
     COMPILED,
     DISK,
+    FLOOR,
     INTERPRETED,
     MOSQUITTO,
     RABBITMQ,
@@ -45,6 +47,7 @@ SELECTORS: Final = (
 )
 EXPECTED_START_S: Final = {**dict.fromkeys(BUILDS, 25.0), RABBITMQ: 40.0}
 ORDER: Final = (
+    "light-load",
     "table",
     "applications",
     "mqtt-qos1",
@@ -65,7 +68,7 @@ ORDER: Final = (
     "replicas",
     "standby",
 )
-"""The order of sections, sweeps and single rows. Up to ``idle-queues``, they share one cluster.
+"""The order of sections, sweeps and single rows. From ``table`` to ``idle-queues``, they share one cluster.
 
 The disk stalls for seconds after the gigabytes that ``64-kib`` writes, so the latency rows precede it.
 """
@@ -100,6 +103,7 @@ def plan(
 
     One broker follows the other, because a second cluster would disturb the measurement, and suspending a cluster
     causes elections and reconnections. The rows alternate instead, so that a slow minute affects one run of each.
+    Rows with ``alternates_brokers`` come first.
     """
     parts: dict[str, list[Step]] = {name: [] for name in ORDER}
     planned: set[str] = set()
@@ -119,14 +123,15 @@ def plan(
             if step.subject != INTERPRETED or (step.case.measures_both_builds and step.run < interpreted_runs)
         ]
     order = [broker for broker in (COMPILED, RABBITMQ, INTERPRETED, MOSQUITTO) if broker in brokers]
-    return [step for broker in (*order, DISK) for step in steps if step.broker == broker]
+    steps = [step for broker in (*order, DISK, FLOOR) for step in steps if step.broker == broker]
+    return sorted(steps, key=lambda step: step.run if step.case.alternates_brokers else runs)
 
 
 def _row_steps(case: Case, runs: int) -> Iterator[Step]:
     for run in range(min(runs, case.max_runs or runs)):
         for subject in case.subjects:
-            # RabbitMQ takes long to start, and the target of a row that needs a new cluster does not depend on it.
-            if not (run and subject == RABBITMQ and case.needs_new_cluster):
+            # RabbitMQ takes long to start, and the targets of other rows with a new cluster do not depend on it.
+            if case.alternates_brokers or not (run and subject == RABBITMQ and case.needs_new_cluster):
                 yield Step(case, subject, run, case.needs_new_cluster)
 
 
@@ -238,10 +243,14 @@ def _run_step(step: Step, clusters: Clusters, limits: Limits, results: Results) 
 
 
 def _measure(step: Step, clusters: Clusters, limits: Limits) -> Metrics:
-    if step.subject == DISK:
+    if step.subject in (DISK, FLOOR):
         clusters.discard()
         os.sync()
-        return measure_disk(limits, LARGE_MESSAGE_BYTES)
+        return (
+            measure_disk(limits, LARGE_MESSAGE_BYTES)
+            if step.subject == DISK
+            else light_load.measure_floor(limits)
+        )
     deployment = clusters.provide(step)
     os.sync()  # The previous step's unwritten pages would slow down this step's syncs.
     queue_type = "classic" if step.subject == CLASSIC else "quorum"

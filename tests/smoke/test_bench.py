@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
+import os
 from contextlib import closing
 from pathlib import Path
 
 import pytest
 
-from tests.bench import builds, idle, mqtt, results
+from tests.bench import builds, idle, mqtt, results, scaling
 from tests.bench.__main__ import main
-from tests.bench.cases import MQTT, STANDBY
+from tests.bench.cases import LIGHT_LOAD, MQTT, STANDBY
 from tests.bench.deployments import on_loopback
 from tests.bench.load import MeasurementError
-from tests.bench.results import COMPILED, INTERPRETED
+from tests.bench.results import COMPILED, FLOOR, INTERPRETED
 from tests.bench.workloads import Limits, Trial, Workload, connect_traffic, fill
+from tests.cpu_quota import CGROUPS
+from tests.prerequisites import skip_loudly
 
 pytestmark = pytest.mark.extended
 
@@ -40,6 +43,25 @@ def test_realistic_rows_are_measured(tmp_path: Path, monkeypatch: pytest.MonkeyP
 
     stored = results.load(tmp_path / results.RESULTS_FILE)
     assert [key for key, result in stored.items() if result.is_realistic] == keys
+
+
+def test_light_load_and_its_floor_are_measured(tmp_path: Path) -> None:
+    options = "--only light-load --runs 1 --seconds 0.3 --settle 0.3 --no-rabbitmq"
+
+    assert main([*options.split(), "--builds", INTERPRETED, "--output", str(tmp_path)]) == 0
+
+    (result,) = results.load(tmp_path / results.RESULTS_FILE).values()
+    assert all(result.values(INTERPRETED, case.metric) for case in LIGHT_LOAD)
+    assert result.median(FLOOR, "message_us")
+
+
+def test_capacity_under_a_cpu_quota_is_measured(capsys: pytest.CaptureFixture[str]) -> None:
+    if not os.access(CGROUPS, os.W_OK):
+        skip_loudly("a CPU quota requires root and writable control groups")
+
+    scaling.main(["--nodes", "3", "--cores", "0.4", "--seconds", "3", "--build", INTERPRETED])
+
+    assert capsys.readouterr().out.count("throttled in") == 2
 
 
 def test_standby_rows_are_measured(tmp_path: Path) -> None:

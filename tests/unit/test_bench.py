@@ -16,7 +16,7 @@ from tests.bench.cases import ROWS, TABLE, TARGETS
 from tests.bench.deployments import Deployment, Node
 from tests.bench.load import PERSISTENT, Consumer, Loop, MeasurementError, Publisher
 from tests.bench.rawclient import frame, method
-from tests.bench.results import BROKERS, CLASSIC, COMPILED, DISK, INTERPRETED, RABBITMQ, Result, Run
+from tests.bench.results import BROKERS, CLASSIC, COMPILED, DISK, FLOOR, INTERPRETED, RABBITMQ, Result, Run
 
 pytestmark = pytest.mark.integration
 
@@ -82,6 +82,18 @@ def test_plan_finishes_one_broker_before_the_next_and_alternates_the_rows() -> N
     ]
 
 
+def test_plan_alternates_the_brokers_and_the_floor_under_light_load() -> None:
+    steps = runner.plan(["light-load"], 2, [COMPILED, RABBITMQ], max_point=0)
+
+    assert [step.subject for step in steps] == [COMPILED, RABBITMQ, FLOOR] * 2
+
+
+def test_readme_shows_the_light_load_even_if_rabbitmq_is_ahead() -> None:
+    stored = {"8-queues": result_of("light_percent", {COMPILED: 30, RABBITMQ: 20})}
+
+    assert "at 25 messages/s† | 30 % | 20 % | 1.50 |" in report.render_parts(stored)["readme"]
+
+
 def test_a_third_of_the_queues_have_both_clients_on_one_node() -> None:
     consumed = workloads.stagger(range(99), 3)
 
@@ -116,7 +128,9 @@ def test_estimate_of_cores_rounds_up_and_marks_the_best_case() -> None:
 
 
 def test_plan_measures_everything_once_on_the_selected_build() -> None:
-    steps = [step for step in runner.plan([], 1, [INTERPRETED], max_point=1e9) if step.subject != DISK]
+    steps = [
+        step for step in runner.plan([], 1, [INTERPRETED], max_point=1e9) if step.subject not in (DISK, FLOOR)
+    ]
 
     keys = [step.case.key for step in steps]
     assert {step.subject for step in steps} == {INTERPRETED}
@@ -179,7 +193,7 @@ def test_published_errors_contain_no_paths() -> None:
         ("latency", {COMPILED: 3, RABBITMQ: 5}, "**missed**"),
         ("64-kib", {COMPILED: 100, RABBITMQ: 100, DISK: 120}, "met"),
         ("64-kib", {COMPILED: 100, RABBITMQ: 100, DISK: 130}, "**missed**"),
-        ("frozen-leader", {COMPILED: 401, RABBITMQ: 9000}, "**missed**"),
+        ("frozen-leader", {COMPILED: 1001, RABBITMQ: 9000}, "**missed**"),
     ],
 )
 def test_verdict(key: str, values: dict[str, float], expected: str) -> None:

@@ -20,7 +20,7 @@ from tests.sim.system.cost.baseline import (
     read_baseline,
     write_baseline,
 )
-from tests.sim.system.cost.counter import CallCounter
+from tests.sim.system.cost.counter import CallCounter, WakeupCounter
 from tests.sim.system.cost.workloads import DELAY_S, MQTT_PORT, WORKLOADS
 from tests.sim.system.machine import patch_attributes, unscaled_limits
 from tests.sim.system.seeds import run_seeds
@@ -53,9 +53,10 @@ def measure(names: list[str], seed: int, bug: str) -> dict[str, Profile]:
 
     def run_workload(index: int, home: Path) -> list[str]:
         machine[2].seed(seed)
-        counter, world = CallCounter(), World(*machine, home, 0)
-        messages = machine[0].run(WORKLOADS[names[index]].run(world, counter.counting()))
-        profile = {function: count / messages for function, count in counter.by_function().items()}
+        workload, calls, wakeups = WORKLOADS[names[index]], CallCounter(), WakeupCounter()
+        counter = wakeups if workload.counts_wakeups else calls
+        units = machine[0].run(workload.run(World(*machine, home, 0), counter.counting()))
+        profile = {key: count / units for key, count in (calls.by_function() + wakeups.by_node()).items()}
         print(json.dumps(profile), file=results, flush=True)
         return []
 
@@ -86,7 +87,7 @@ def main() -> int:
             parser.error("the committed baseline needs all workloads; leave out --only, or add --baseline")
         write_baseline(options.baseline, profiles := measure(names, options.seed, options.bug))
         for name, profile in profiles.items():
-            print(f"{name}: {sum(profile.values()):.1f} calls per message")
+            print(f"{name}: {sum(profile.values()):.1f} {WORKLOADS[name].unit}")
         return 0
     python, recorded = read_baseline(options.baseline)
     if python != PYTHON:
@@ -95,7 +96,7 @@ def main() -> int:
         parser.error(f"the baseline lacks {', '.join(missing)}; rewrite it with --update")
     status = 0
     for name, profile in measure(names, options.seed, options.bug).items():
-        has_passed, report = compare(name, recorded[name], profile, options.functions)
+        has_passed, report = compare(name, recorded[name], profile, options.functions, WORKLOADS[name].unit)
         print(report)
         status |= not has_passed
     return status

@@ -46,11 +46,13 @@ def _merge_unlisted(profile: Profile, listed: set[str]) -> Profile:
     return merged | {OTHER_FUNCTIONS: sum(profile.values()) - sum(merged.values())}
 
 
-def compare(name: str, recorded: Profile, measured: Profile, function_count: int) -> tuple[bool, str]:
+def compare(
+    name: str, recorded: Profile, measured: Profile, function_count: int, unit: str = "calls per message"
+) -> tuple[bool, str]:
     """Return whether a workload is within ``MAX_CHANGE``, and a report with the functions that changed most."""
     before, after = sum(recorded.values()), sum(measured.values())
     change = after / before - 1
-    lines = [f"{name}: {after:.1f} calls per message, baseline {before:.1f} ({change:+.1%})"]
+    lines = [f"{name}: {after:.1f} {unit}, baseline {before:.1f} ({change:+.1%})"]
     if change > MAX_CHANGE:
         lines += [f"  FAILED: remove the new cost, or justify it and run `{UPDATE_COMMAND}`"]
     elif change < -MAX_CHANGE:

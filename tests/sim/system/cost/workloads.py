@@ -23,6 +23,10 @@ START_AT_S: Final = 3.125
 """Counting starts at a fixed virtual time, so that it always includes the same periodic work."""
 DELAY_S: Final = 1 / 1024
 """The duration of a sync and of a network hop. A power of two, so that sums have no rounding errors."""
+LONE_INTERVAL_S: Final = 41 * DELAY_S
+"""About 25 messages per second."""
+IDLE_AFTER_S: Final = 10
+"""The time after the last message from which the nodes count as idle."""
 PUBLISHER_PHASES: Final = 3
 """Publishers start in this many groups, so that one turn of a node does not serve all of them."""
 
@@ -218,12 +222,19 @@ class Traffic:
                 self._publishers += [] if subscribes else [client.publisher]
         await self._move_leaders(lambda queue: 0)
 
-    async def transfer(self, count: int) -> int:
-        """Publish ``count`` messages from each publisher, wait until all are consumed, and return their number."""
+    async def transfer(self, count: int, interval_s: float = 0) -> int:
+        """Publish ``count`` messages from each publisher, wait until all are consumed, and return their number.
+
+        With ``interval_s``, the publishers take turns, and send one message in each interval.
+        """
         self._published += count
         deadline_s = self._world.deadline()
-        for number, publisher in enumerate(self._publishers):
-            self._world.loop.call_later(number % PUBLISHER_PHASES * DELAY_S / 4, publisher.publish, count)
+        if interval_s:
+            for number, publisher in enumerate(self._publishers * count):
+                self._world.loop.call_later(number * interval_s, publisher.publish, 1)
+        else:
+            for number, publisher in enumerate(self._publishers):
+                self._world.loop.call_later(number % PUBLISHER_PHASES * DELAY_S / 4, publisher.publish, count)
         deliveries = self._published * len(self._publishers) * self._copies
         while self._delivered < deliveries or any(
             publisher.confirmed < self._published for publisher in self._publishers
@@ -245,9 +256,17 @@ async def _sleep_until(when_s: float) -> None:
 class Workload:
     set_up: Callable[[Traffic], Awaitable[None]]
     messages_per_publisher: int
+    interval_s: float = 0
+    idle_s: int = 0
+    """If set, this many seconds without traffic are measured after the warm-up, instead of the messages."""
+    counts_wakeups: bool = False
+
+    @property
+    def unit(self) -> str:
+        return f"{'wakeups' if self.counts_wakeups else 'calls'} per {'second' if self.idle_s else 'message'}"
 
     async def run(self, world: World, measuring: AbstractContextManager[object]) -> int:
-        """Run the workload within ``measuring``, after a warm-up. Return the number of published messages."""
+        """Run the workload within ``measuring``, after a warm-up. Return the number of messages or idle seconds."""
         for name in world.names:
             world.start(name)
         await world.until(world.is_ready, "all nodes serve clients")
@@ -257,10 +276,17 @@ class Workload:
         assert world.loop.now < START_AT_S - 0.5, f"the setup took {world.loop.now:.1f} s; raise START_AT_S"
         await _sleep_until(START_AT_S - 0.5)
         await traffic.transfer(self.messages_per_publisher // 10)
+        if self.idle_s:
+            await _sleep_until(START_AT_S + IDLE_AFTER_S)
+            with measuring:
+                await asyncio.sleep(self.idle_s)
+            return self.idle_s
         await _sleep_until(START_AT_S)
         with measuring:
-            return await traffic.transfer(self.messages_per_publisher)
+            return await traffic.transfer(self.messages_per_publisher, self.interval_s)
 
+
+_eight_queues: Final = partial(Workload, lambda traffic: traffic.set_up_pairs(8), 10)
 
 WORKLOADS: Final = {
     "one-queue": Workload(lambda traffic: traffic.set_up_shared_clients(1, window=500), 3000),
@@ -268,4 +294,7 @@ WORKLOADS: Final = {
     "100-queues": Workload(lambda traffic: traffic.set_up_shared_clients(100, window=500), 498),
     "fan-out": Workload(lambda traffic: traffic.set_up_fan_out(20), 25),
     "mqtt-qos1": Workload(lambda traffic: traffic.set_up_mqtt(5), 200),
+    "lone-message": _eight_queues(interval_s=LONE_INTERVAL_S),
+    "idle": _eight_queues(idle_s=10),
+    "idle-wakeups": _eight_queues(idle_s=10, counts_wakeups=True),
 }
