@@ -80,7 +80,7 @@ def test_frozen_leader_is_replaced_within_a_virtual_second(seed: int) -> None:
     assert freeze_leader(start_cluster(seed)) < 1
 
 
-@pytest.mark.parametrize("median_stall_s", [0.01, 0.03, 0.1])
+@pytest.mark.parametrize("median_stall_s", [0.01, 0.03, 0.1, 0.2])
 def test_load_causes_no_elections(median_stall_s: float) -> None:
     assert not any(run_under_load(start_cluster(seed), median_stall_s, 20) for seed in range(4))
 
@@ -89,7 +89,7 @@ def test_load_would_cause_elections_with_a_fixed_timeout(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(liveness, "_TICK_DELAY_FACTOR", 0.0)
-    assert any(run_under_load(start_cluster(seed), 0.1, 20) for seed in range(4))
+    assert any(run_under_load(start_cluster(seed), 0.2, 20) for seed in range(4))
 
 
 def test_the_usual_timeout_returns_after_the_load_has_ended() -> None:
