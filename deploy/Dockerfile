@@ -42,6 +42,7 @@ RUN python -m hatchling build --target wheel \
     && pip install --quiet --no-cache-dir --no-index --no-deps --no-warn-script-location --root /staging dist/*.whl \
     && sh deploy/install-rabbitmq-tools.sh /usr/local/bin/python /staging/usr/local/bin \
     && install -m 755 deploy/docker-entrypoint.sh /staging/usr/local/bin/ \
+    && install -m 755 deploy/mqconsole-health.sh /staging/usr/local/bin/mqconsole-health \
     && install -m 755 deploy/rabbitmq-server.sh /staging/usr/local/bin/rabbitmq-server
 # Health checks and derived Dockerfiles name these paths of RabbitMQ's image.
 RUN mkdir -p /staging/opt/rabbitmq/plugins \
@@ -85,7 +86,7 @@ RUN groupadd --system --gid 999 rabbitmq \
     && useradd --system --uid 999 --gid 999 --home-dir /var/lib/rabbitmq rabbitmq \
     && install -d -o rabbitmq -g rabbitmq -m 1777 /var/lib/rabbitmq /var/lib/rabbitmq/mnesia \
         /etc/rabbitmq /etc/rabbitmq/conf.d /mnt/backups
-# Health checks written for the Alpine variant of RabbitMQ's image use nc and wget.
+# Health checks written for the Alpine variant of RabbitMQ's image use nc and wget. mqconsole-health uses nc.
 RUN apt-get -qq update \
     && apt-get -qq install -y --no-install-recommends netcat-openbsd wget >/dev/null \
     && apt-get clean \
@@ -106,7 +107,7 @@ VOLUME /var/lib/rabbitmq
 EXPOSE 5671 5672 8000 15671 15672 15692 25672
 # MQTT, STOMP, and both over WebSocket. These ports are closed until their protocol is enabled.
 EXPOSE 1883 8883 61613 61614 15673 15674 15675 15676
-HEALTHCHECK --interval=10s --timeout=10s --start-period=60s CMD ["mqconsole", "cluster", "health", "serving"]
+HEALTHCHECK --interval=10s --timeout=10s --start-period=60s CMD ["mqconsole-health", "serving"]
 ENTRYPOINT ["docker-entrypoint.sh"]
 CMD ["rabbitmq-server"]
 # Everything above is independent of the source code, so a rebuild reuses it.

@@ -15,7 +15,8 @@ x-mqconsole: &mqconsole
   security_opt: [no-new-privileges]
   stop_grace_period: 60s
   healthcheck:
-    test: [CMD, mqconsole, cluster, health, serving]
+    # Images up to 1.0.0rc1 have only the slower command.
+    test: [CMD-SHELL, "if command -v mqconsole-health >/dev/null; then mqconsole-health serving; else mqconsole cluster health serving; fi"]
     interval: 10s
     timeout: 15s
     start_period: 5m

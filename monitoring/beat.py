@@ -17,7 +17,10 @@ from django.utils import timezone
 from django_celery_beat.schedulers import DatabaseScheduler, ModelEntry
 
 from brokers.framework.db import leases
+from brokers.framework.db.polling import prepare, recycle_connection
+from brokers.models import Operation
 from monitoring import heartbeats
+from monitoring.models import Notification, Route
 from monitoring.models.alerts import Heartbeat
 
 logger = logging.getLogger(__name__)
@@ -25,6 +28,18 @@ logger = logging.getLogger(__name__)
 HEARTBEAT_INTERVAL_S: Final = 2.0
 """The minimum time between heartbeats."""
 LEASE_DURATION: Final = timedelta(seconds=15)
+_ACTIVE_STATES: Final = (Operation.State.CONFIRMED, Operation.State.RUNNING)
+_UNDELIVERED_STATES: Final = (Notification.State.WAITING, Notification.State.SENDING)
+_WORK_QUERIES: Final = {
+    "brokers.tasks.resume_operations": [
+        prepare(Operation.objects.filter(state__in=_ACTIVE_STATES).values("pk")[:1])
+    ],
+    "monitoring.tasks.deliver_notifications": [
+        prepare(Notification.objects.filter(state__in=_UNDELIVERED_STATES).values("pk")[:1]),
+        prepare(Route.objects.filter(after__gt=0).values("pk")[:1]),  # An escalation may become due.
+    ],
+}
+"""These frequent tasks are sent only if one of their queries finds a row. Each message costs all nodes a sync."""
 
 
 class Entry(ModelEntry):
@@ -38,6 +53,13 @@ class Entry(ModelEntry):
         if self.last_run_at > now + leases.MAX_CLOCK_SKEW:
             self.last_run_at = now
         return super().is_due()
+
+    def save(self) -> None:
+        """Store the last run with one query. The base class loads and validates the whole task."""
+        task = self.model
+        type(task).objects.filter(pk=task.pk, enabled=True).update(
+            last_run_at=task.last_run_at, total_run_count=task.total_run_count
+        )
 
 
 class Scheduler(DatabaseScheduler):
@@ -53,6 +75,7 @@ class Scheduler(DatabaseScheduler):
 
     def tick(self, *args: Any, **kwargs: Any) -> float:
         """Send the due tasks if this instance holds the lease. Return the seconds until the next call."""
+        recycle_connection()
         if time.monotonic() >= self._next_renewal:
             self._next_renewal = time.monotonic() + HEARTBEAT_INTERVAL_S
             try:
@@ -83,6 +106,15 @@ class Scheduler(DatabaseScheduler):
             logger.info("This Celery beat instance acquired the lease and now sends the periodic tasks")
             # Reload the last run times: another instance may have sent tasks in the meantime.
             self._initial_read, self._heap, self._heap_invalidated = True, None, False
+
+    def apply_entry(self, entry: Any, producer: Any = None) -> None:
+        """Send a due task, unless it is known to have no work."""
+        try:
+            if entry.task in _WORK_QUERIES and not any(find() for find in _WORK_QUERIES[entry.task]):
+                return
+        except Error as error:
+            logger.warning("Cannot check whether %s has work, so it is sent: %s", entry.task, error)
+        super().apply_entry(entry, producer)
 
     def apply_async(self, *args: Any, **kwargs: Any) -> Any:
         """Send a task, and release the lease if that fails.

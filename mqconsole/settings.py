@@ -345,6 +345,8 @@ CELERY_TASK_SEND_SENT_EVENT = False
 CELERY_TASK_IGNORE_RESULT = True
 CELERY_ACCEPT_CONTENT = ["json"]
 CELERY_TASK_DEFAULT_QUEUE = "mqconsole"
+# SQLite parses the whole schema for each new connection, which costs more than most periodic tasks.
+CELERY_DB_REUSE_MAX = 100 if "sqlite" in _database["ENGINE"] else None
 CELERY_TASK_ACKS_LATE = True
 CELERY_TASK_TIME_LIMIT = 300
 CELERY_TIMEZONE = "UTC"

@@ -22,7 +22,7 @@ from django.db.models import Max
 from brokers.framework.live.locale import Locale
 from brokers.framework.live.page import Page, Renderer
 from brokers.framework.live.state import Delta
-from brokers.framework.live.watcher import get_watcher
+from brokers.framework.live.watcher import get_watcher, mark_displayed
 from brokers.framework.permissions.authorization import MANAGE
 from brokers.framework.permissions.permission_scope import Scope
 from brokers.models import Event, Masking, Operation
@@ -174,7 +174,8 @@ class Hub:
             for key, view in self._views.items():
                 if cluster is None or key[0] == cluster:
                     view.pending |= delta
-        self._wake.set()
+                    mark_displayed(key[0])
+                    self._wake.set()
 
     def _refresh(self, view: View) -> None:
         with self._lock:

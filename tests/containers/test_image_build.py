@@ -27,6 +27,6 @@ def test_make_image_builds_the_image_with_its_health_check_and_version(podman: P
         ["make", "-C", SOURCE_ROOT, "image", *variables], env=podman.env, timeout_s=images.BUILD_TIMEOUT_S
     )
     (details,) = json.loads(podman.output("image", "inspect", "made"))
-    assert details["Healthcheck"]["Test"] == ["CMD", "mqconsole", "cluster", "health", "serving"]
+    assert details["Healthcheck"]["Test"] == ["CMD", "mqconsole-health", "serving"]
     assert details["Labels"]["org.opencontainers.image.version"] == RELEASE
     assert RELEASE in podman.output("run", "--rm", "--network=none", "made", "mqconsole", "--version")

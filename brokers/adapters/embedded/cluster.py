@@ -233,38 +233,55 @@ class EmbeddedCluster(Adapter):
         except ClusterError as error:
             return Health(unreadable=dict.fromkeys(LINK_CHECKS, str(error)), checks=LINK_CHECKS)
 
-    async def watch(self) -> AsyncGenerator[ClusterUpdate, None]:
+    def watch(self) -> AsyncGenerator[ClusterUpdate, None]:
+        return self.watch_adaptively(lambda: True)
+
+    async def watch_adaptively(self, is_displayed: Callable[[], bool]) -> AsyncGenerator[ClusterUpdate, None]:
         # The health is read in the background, so that a node that hangs does not delay the other updates.
         health, poll, next_poll_at = None, None, 0.0
-        async with aclosing(self._watch_nodes_and_queues()) as changes:
-            async for change in changes:
+        async with aclosing(self._watch_nodes_and_queues(is_displayed)) as changes:
+            async for change, has_links in changes:
+                can_change = has_links or health != Health(checks=LINK_CHECKS)
                 if change.lost is not None:
                     health = poll = None
-                elif poll is None and (change.full or time.monotonic() >= next_poll_at):
+                elif poll is None and (change.full or (can_change and time.monotonic() >= next_poll_at)):
                     poll = asyncio.get_running_loop().run_in_executor(None, self.health)
                     await asyncio.wait([poll], timeout=_FIRST_HEALTH_TIMEOUT_S if change.full else 0)
                 if poll is not None and poll.done():
                     health, poll, next_poll_at = poll.result(), None, time.monotonic() + _HEALTH_INTERVAL_S
                 yield replace(change, health=health)
 
-    async def _watch_nodes_and_queues(self) -> AsyncGenerator[ClusterUpdate, None]:
+    async def _watch_nodes_and_queues(
+        self, is_displayed: Callable[[], bool]
+    ) -> AsyncGenerator[tuple[ClusterUpdate, bool], None]:
+        """Yield each update, and whether the cluster may have shovels or federation."""
         retry_delay = _INITIAL_RETRY_DELAY_S
         skews = ClockSkews()
         while True:
             try:
                 config = self._config()
                 is_outdated = partial(self._has_changed, connection_settings(config))
-                stream = watch(endpoints_of(config), config.secret(), client_tls(config), is_outdated)
+                was_displayed = is_displayed()
+                stream = watch(
+                    endpoints_of(config),
+                    config.secret(),
+                    client_tls(config),
+                    is_outdated,
+                    is_periodic=not was_displayed,
+                )
                 async with aclosing(stream) as changes:
                     async for change in changes:
                         retry_delay = _INITIAL_RETRY_DELAY_S
-                        yield parse_change(change, skews, full=change.get("full", False))
-                continue  # Nodes have joined, or a credential was rotated.
+                        update = parse_change(change, skews, full=change.get("full", False))
+                        yield update, change.get("has_links", True)
+                        if is_displayed() != was_displayed:
+                            break
+                continue  # Nodes have joined, a credential was rotated, or the watch needs another pace.
             except (ClusterUnavailable, ConfigError) as error:
                 reason = str(error)
             except (ControlError, OSError) as error:
                 reason = error.text if isinstance(error, ControlError) else str(error)
-            yield ClusterUpdate(lost=reason)
+            yield ClusterUpdate(lost=reason), True
             await asyncio.sleep(retry_delay * random.uniform(0.5, 1.0))  # noqa: S311  jitter, not a secret
             retry_delay = min(2 * retry_delay, _MAX_RETRY_DELAY_S)
 

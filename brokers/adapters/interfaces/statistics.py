@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import AsyncGenerator, Iterator
+from collections.abc import AsyncGenerator, Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 
@@ -52,3 +52,7 @@ class Statistics(ABC):
         If the cluster becomes unreachable, yields ``ClusterUpdate(lost=...)``, retries with backoff, and
         resumes with a full update. It never ends or raises for that reason.
         """
+
+    def watch_adaptively(self, is_displayed: Callable[[], bool]) -> AsyncGenerator[ClusterUpdate, None]:
+        """Watch the cluster, at a lower cost and with up to 0.5 s of delay while ``is_displayed()`` is false."""
+        return self.watch()

@@ -18,6 +18,7 @@ from brokers.embedded.supervisor.console import ConsoleProcesses
 from brokers.embedded.supervisor.console_host import ConsoleElsewhere
 from brokers.embedded.supervisor.discovery import in_daemon_thread
 from brokers.embedded.supervisor.health import CONSOLE_COMMAND
+from brokers.embedded.supervisor.health_socket import serve_probes
 from brokers.embedded.supervisor.home import HomeLock, Port, check_ports
 from brokers.embedded.supervisor.stack import TAKEOVER_POLL_INTERVAL_S
 from brokers.embedded.supervisor.supervisor import StartFailed, StopRequested, Supervisor, run_together
@@ -45,7 +46,10 @@ async def _run(home: Path, web: Port, attachment: Attachment, report: Callable[[
     console = _AttachedConsole(supervisor, home, web, attachment)
     try:
         await console.tunnel.start()
-        async with supervise_archiver(supervisor, home):  # This may be the only machine with the store.
+        async with (
+            serve_probes(home, supervisor.report),
+            supervise_archiver(supervisor, home),  # This may be the only machine with the store.
+        ):
             await supervisor.until_stopped(console.run())
     except StopRequested:
         pass  # This is the only way in which the console ends without an error.

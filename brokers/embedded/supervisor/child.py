@@ -273,7 +273,10 @@ async def _wait_for_exit(process: Process, pump: asyncio.Task[None]) -> None:
             pump.result()
             await asyncio.sleep(_EXITING_POLL_INTERVAL_S)
         else:
-            await asyncio.wait([pump], timeout=_RUNNING_POLL_INTERVAL_S)
+            phase_s = (
+                asyncio.get_running_loop().time() % _RUNNING_POLL_INTERVAL_S
+            )  # One wakeup for all children.
+            await asyncio.wait([pump], timeout=_RUNNING_POLL_INTERVAL_S - phase_s)
 
 
 def describe_exit(code: int) -> str:

@@ -39,6 +39,7 @@ from brokers.embedded.engine.peer_list import Peer, PeerList, configured_peers
 from brokers.embedded.supervisor.app_control import AppControl, ignore_unused_cookie
 from brokers.embedded.supervisor.applicant import Application, remove_applicant_files, save_status
 from brokers.embedded.supervisor.discovery import Discovery, member_from_config
+from brokers.embedded.supervisor.health_socket import serve_probes
 from brokers.embedded.supervisor.home import Layout, set_data_aside, terminate_orphaned_nodes
 from brokers.embedded.supervisor.host_change import check_host_change
 from brokers.embedded.supervisor.supervisor import StopRequested, Supervisor
@@ -100,7 +101,8 @@ async def run_machine(layout: Layout, report: Callable[[str], None], serve: Serv
             await _Machine(layout, peers, supervisor).run(serve)
 
     try:
-        await (AppControl(layout, supervisor, run_app).run() if env.MQ_CONTAINER else run_app(layout))
+        async with serve_probes(layout.home, supervisor.report):
+            await (AppControl(layout, supervisor, run_app).run() if env.MQ_CONTAINER else run_app(layout))
     except StopRequested:
         supervisor.report("stopped before the cluster was formed")
     finally:

@@ -146,8 +146,9 @@ async def follow_membership(supervisor: Supervisor, config: ClusterConfig) -> No
     """
     running = {node.name for node in config.local_nodes}
     while not supervisor.stop_requested.is_set():
+        phase_s = asyncio.get_running_loop().time() % _MEMBERSHIP_POLL_INTERVAL_S  # The children's wakeup.
         try:
-            async with asyncio.timeout(_MEMBERSHIP_POLL_INTERVAL_S):
+            async with asyncio.timeout(_MEMBERSHIP_POLL_INTERVAL_S - phase_s):
                 await supervisor.stop_requested.wait()
             return
         except TimeoutError:

@@ -21,9 +21,11 @@ from hashlib import blake2b
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
-from django.db import DatabaseError, close_old_connections, connection
+from django.db import DatabaseError, connection
 from django.db.models import Model, Q, QuerySet
 from django.utils import timezone
+
+from brokers.framework.db.polling import prepare, recycle_connection
 
 MAX_CLOCK_SKEW: Final = timedelta(minutes=1)
 """A lease that ends this much later than expected was taken before the clock was set back. It counts as expired."""
@@ -109,11 +111,12 @@ def run_per_row(
     ``restart_key`` changes. Threads that exit are restarted.
     """
     threads: dict[Any, tuple[threading.Thread, threading.Event, object]] = {}
+    find_rows = prepare(queryset.values("pk"))
     try:
         while not stop.is_set():
             try:
-                close_old_connections()
-                rows = {row.pk: row for row in queryset.all()}
+                recycle_connection()
+                rows = {row.pk: row for row in queryset.all()} if threads or find_rows() else {}
             except DatabaseError as error:
                 logger.warning("the database is unavailable: %s", error)
             else:

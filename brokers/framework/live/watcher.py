@@ -23,6 +23,8 @@ Listener = Callable[[Delta], None]
 
 INITIAL_STATE_TIMEOUT_S: Final = 3.0
 """The time that pages wait for the first state after a watcher starts."""
+DISPLAY_GRACE_S: Final = 30.0
+"""Changes arrive without delay for this long after the last live page was closed."""
 
 
 class ClusterWatcher(Follower[ClusterUpdate]):
@@ -35,7 +37,9 @@ class ClusterWatcher(Follower[ClusterUpdate]):
         connection_key: object = None,
         listeners: tuple[Listener, ...] = (),
     ) -> None:
-        super().__init__(f"watch {name}", cluster.watch)
+        super().__init__(f"watch {name}", lambda: cluster.watch_adaptively(self._is_displayed))
+        self.displayed_until = 0.0
+        """The monotonic time until which a live page is assumed to be open."""
         self.state = State()
         self.connection_key = connection_key
         """Identifies the connection settings that this watcher was started with, to detect a change."""
@@ -45,6 +49,9 @@ class ClusterWatcher(Follower[ClusterUpdate]):
     def add_listener(self, listener: Listener) -> None:
         """Call ``listener`` for every future change."""
         self.listeners += (listener,)
+
+    def _is_displayed(self) -> bool:
+        return time.monotonic() < self.displayed_until
 
     def _apply(self, change: ClusterUpdate) -> None:
         self._notify(self.state.apply(change))
@@ -93,6 +100,12 @@ def get_watcher(cluster: models.Cluster) -> ClusterWatcher:
     return watcher
 
 
+def mark_displayed(cluster_id: int) -> None:
+    """Request a cluster's changes without delay, because a live page shows it."""
+    if watcher := _watchers.get(cluster_id):
+        watcher.displayed_until = time.monotonic() + DISPLAY_GRACE_S
+
+
 def restart_if_reconfigured(cluster: models.Cluster) -> None:
     """Restart the watcher if the freshly loaded ``cluster`` has different connection settings."""
     watcher = _watchers.get(cluster.pk)
@@ -107,6 +120,7 @@ def restart_if_reconfigured(cluster: models.Cluster) -> None:
 
 def _start_watcher(cluster: models.Cluster, listeners: tuple[Listener, ...] = ()) -> ClusterWatcher:
     watcher = ClusterWatcher(statistics_of(cluster), cluster.slug, cluster.connection_key, listeners)
+    watcher.displayed_until = watcher.started_at + DISPLAY_GRACE_S
     watcher.start()
     return watcher
 

@@ -10,6 +10,7 @@ import logging
 from datetime import datetime, timedelta
 from typing import Final
 
+from brokers.framework.db.polling import prepare
 from monitoring import heartbeats
 from monitoring.alerts import evaluation
 from monitoring.alerts.schedule import check_period_s
@@ -31,6 +32,10 @@ HEARTBEAT_INTERVAL: Final = timedelta(seconds=2)
 PERIOD_CACHE_TTL: Final = timedelta(seconds=5)
 """The time for which the check period is cached before it is read from the database again."""
 
+_read_cluster_values = prepare(
+    LatestValues.objects.filter(kind="cluster").values_list("cluster", "names", "data")
+)
+
 
 class Watcher:
     """Evaluates the alert rules whenever Celery is late.
@@ -43,7 +48,7 @@ class Watcher:
 
     def _reset(self, now: datetime) -> None:
         self.is_active = False
-        self._started = self._last_poll = now
+        self._last_evaluation = self._last_poll = now
         self._next_evaluation: datetime | None = None
         """None if the watcher has no evaluation scheduled."""
         self._running_nodes: dict[int, float] = {}
@@ -61,15 +66,17 @@ class Watcher:
             self._last_heartbeat = now
         if now - self._period_read_at >= PERIOD_CACHE_TTL:
             self._period, self._period_read_at = timedelta(seconds=check_period_s()), now
-        last_evaluation = max(self._started, heartbeats.last_time(heartbeats.CHECKS, now) or self._started)
-        is_late = now - last_evaluation > TAKEOVER_PERIODS * self._period
+        cutoff = now - TAKEOVER_PERIODS * self._period
+        if self._last_evaluation < cutoff and (recorded := heartbeats.last_time(heartbeats.CHECKS, now)):
+            self._last_evaluation = max(self._last_evaluation, recorded)
+        is_late = self._last_evaluation < cutoff
         if is_late != self.is_active:
             self.is_active = is_late
             self._next_evaluation = now if is_late else None
             if is_late:
                 logger.warning(
                     "Celery has not evaluated the alert rules since %s; the watcher is taking over",
-                    last_evaluation,
+                    self._last_evaluation,
                 )
             else:
                 logger.warning("Celery is evaluating the alert rules again")
@@ -81,10 +88,10 @@ class Watcher:
     def _has_lost_nodes(self) -> bool:
         """Return True if the collector reports fewer running nodes in a cluster than at the last poll."""
         running = {
-            row.cluster_id: latest.unpack(row.names, row.data, {RUNNING_NODES_METRIC})
+            cluster: latest.unpack(names, data, {RUNNING_NODES_METRIC})
             .get("", {})
             .get(RUNNING_NODES_METRIC, 0.0)
-            for row in LatestValues.objects.filter(kind="cluster")
+            for cluster, names, data in _read_cluster_values()
         }
         previous, self._running_nodes = self._running_nodes, running
         return any(count < previous.get(cluster, 0.0) for cluster, count in running.items())

@@ -12,9 +12,10 @@ from datetime import datetime, timedelta
 from typing import Final
 
 from django.conf import settings
-from django.db import Error, close_old_connections, connection
+from django.db import Error, connection
 from django.utils import timezone
 
+from brokers.framework.db.polling import prepare, recycle_connection
 from brokers.system.network import safe_http
 from brokers.system.secret_url import SecretUrl
 from monitoring import heartbeats
@@ -37,6 +38,10 @@ HEARTBEAT_INTERVAL_S: Final = 60.0
 HEARTBEAT_RETRY_S: Final = 15.0
 """The delay before a failed or skipped heartbeat is retried."""
 MAX_EVALUATION_AGE: Final = timedelta(seconds=30)
+
+_find_waiting = prepare(
+    Notification.objects.filter(state=Notification.State.WAITING).order_by().values("pk")[:1]
+)
 
 HttpGet = Callable[[SecretUrl], safe_http.Response]
 
@@ -113,6 +118,8 @@ def _deliver(watcher: Watcher) -> float:
 
 def _has_overdue_notifications() -> bool:
     """Return True if Celery should have sent a waiting notification by now."""
+    if not _find_waiting():
+        return False
     due = Notification.objects.filter(
         state=Notification.State.WAITING, due__lte=timezone.now() - DELIVERY_GRACE
     )
@@ -124,7 +131,7 @@ def _run_loop(stop: threading.Event, name: str, iteration: Callable[[], float]) 
     backoff_s = _MIN_BACKOFF_S
     try:
         while True:
-            close_old_connections()
+            recycle_connection()
             try:
                 delay_s = iteration()
                 backoff_s = _MIN_BACKOFF_S

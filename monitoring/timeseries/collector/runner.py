@@ -14,6 +14,7 @@ from brokers.adapters.interfaces.clients import ClientAction
 from brokers.adapters.statistics import total
 from brokers.domain.errors import ClusterError
 from brokers.framework.db import leases
+from brokers.framework.db.polling import recycle_connection
 from brokers.framework.live.watcher import ClusterWatcher, statistics_of
 from brokers.models import Cluster
 from monitoring import heartbeats
@@ -33,6 +34,8 @@ POLL_INTERVAL_S: Final = 2.0
 """The interval for checking the list of clusters, and for retrying a lease that another collector holds."""
 FLUSH_INTERVAL_S: Final = 5.0
 """The interval between writes of the metrics history. This much data is lost if the collector is killed."""
+SAMPLE_TIMEOUT_S: Final = 1.5
+"""The lease is renewed after this long without a sample. A timeout of 1 s would race with each sample."""
 MAX_WRITE_TIME_RATIO: Final = 0.2
 """The flush interval grows so that writing takes at most this fraction of the time."""
 DOWNSAMPLE_INTERVAL_S: Final = 30.0
@@ -141,7 +144,7 @@ class Collector:
         last_flush, flush_interval_s = time.monotonic(), FLUSH_INTERVAL_S
         while not self._stopping.is_set():
             # Write immediately after each sample, because alert rules read the latest values.
-            self._sampled.wait(1.0)
+            self._sampled.wait(SAMPLE_TIMEOUT_S)
             self._sampled.clear()
             is_stopping = self._stop.is_set()
             now = time.monotonic()
@@ -186,7 +189,7 @@ class Collector:
         dead_letters = _DeadLetterCounter(self._cluster)
         while not self._stopping.is_set():
             try:
-                close_old_connections()
+                recycle_connection()
                 self._sample_other_sources(changes, dead_letters)
                 if time.monotonic() - last_downsample >= DOWNSAMPLE_INTERVAL_S:
                     last_downsample = time.monotonic()

@@ -60,18 +60,20 @@ class SeriesWriter:
         self._series.clear()
 
     def _write_latest(self, latest_rows: Iterable[LatestValues], known_at: dict[str, float]) -> None:
-        written = set()
-        for row in latest_rows:
-            changes = {"at": row.at, "data": row.data, "affected": row.affected}
-            if row.names:
-                changes["names"] = row.names
-            LatestValues.objects.update_or_create(
-                cluster_id=self._cluster_id, kind=row.kind, defaults=changes
+        rows, unchanged = list(latest_rows), dict(known_at)
+        for row in rows:
+            row.cluster_id = self._cluster_id
+            unchanged.pop(row.kind, None)
+        for has_names in (False, True):
+            LatestValues.objects.bulk_create(
+                [row for row in rows if bool(row.names) == has_names],
+                update_conflicts=True,
+                unique_fields=["cluster", "kind"],
+                update_fields=["at", "data", "affected", *(["names"] if has_names else [])],
             )
-            written.add(row.kind)
-        for kind, at in known_at.items():
-            if kind not in written:
-                LatestValues.objects.filter(cluster_id=self._cluster_id, kind=kind).update(at=at)
+        for at in set(unchanged.values()):
+            kinds = [kind for kind in unchanged if unchanged[kind] == at]
+            LatestValues.objects.filter(cluster_id=self._cluster_id, kind__in=kinds).update(at=at)
 
     def _get_or_create_series(self, subjects: Mapping[Subject, int]) -> dict[Subject, int]:
         # Forget the other subjects: with queue churn they would accumulate, and their rows expire.

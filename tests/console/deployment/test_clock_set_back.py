@@ -135,6 +135,7 @@ def test_notifications_with_future_timestamps_are_delivered(
 
 def test_celery_beat_keeps_scheduling(row: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     # This would close the test's database connection.
+    monkeypatch.setattr("monitoring.beat.recycle_connection", lambda: None)
     monkeypatch.setattr("django_celery_beat.schedulers.close_old_connections", lambda: None)
     sent: list[str] = []
 

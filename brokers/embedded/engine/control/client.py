@@ -374,6 +374,8 @@ async def watch(
     secret: bytes,
     tls: SSLContext | None = None,
     is_outdated: Callable[[], bool] = lambda: False,
+    *,
+    is_periodic: bool = False,
 ) -> AsyncGenerator[dict[str, Any], None]:
     """Yield a full snapshot (``"full": true``), and then changes indefinitely.
 
@@ -387,12 +389,13 @@ async def watch(
     """
     nodes = Endpoints(endpoints)
     backoff = _MIN_BACKOFF_S
+    params = {"periodic": True} if is_periodic else {}
     is_reported = False
     while True:
         failures: list[NodeUnreachable] = []
         for endpoint in nodes.candidates(None):
             try:
-                async with aclosing(_watch_node(endpoint, secret, tls, {})) as changes:
+                async with aclosing(_watch_node(endpoint, secret, tls, params)) as changes:
                     async for change in changes:
                         backoff, is_reported = _MIN_BACKOFF_S, False
                         nodes.prefer(endpoint)

@@ -28,7 +28,7 @@ from brokers.embedded.engine.management.queue_stats import ROWS_PER_STEP, QueueR
 from brokers.embedded.engine.node.cluster.notices import Notice, StatisticsReport
 from brokers.embedded.engine.node.layers import ClusterComponents, MessagingComponents
 from brokers.embedded.engine.node.listeners.addresses import client_address
-from brokers.embedded.engine.node.scheduler import Sweep
+from brokers.embedded.engine.node.scheduler import TIMER_SLACK_S, Sweep
 
 
 class TimeBudget:
@@ -57,6 +57,8 @@ class TimeBudget:
 
 
 REFRESH_INTERVAL_S = 0.5
+LINK_GRACE_S = 3.0
+"""Watchers continue to poll the links for this long after the last one was deleted."""
 DEBOUNCE_S = 0.025
 """Delay before a change is sent to the peers, and before their reports are sent to watchers.
 
@@ -127,6 +129,10 @@ class ClusterRows(Component):
         self._live_nodes: set[int] = set()
         """The reachable nodes at the time of the last comparison of all queues."""
         self._metadata_status: api.MetadataStatus = {}
+        self._site_role = self._metadata.state.site.role
+        self._status_version = 0
+        """The last version that watchers must receive even if no node or queue has changed."""
+        self._has_links, self._links_checked_index, self._poll_links_until = False, -1, 0.0
         self._changed = asyncio.Event()
         self._watchers = 0
         self._peer_has_watchers: dict[int, bool] = {}
@@ -141,7 +147,10 @@ class ClusterRows(Component):
             await self._refresh_in_steps()
             has_backlog = self._queue_rows.has_backlog or len(self._dirty_groups) > MAX_QUEUES_PER_PASS
             interval_s = BACKLOG_INTERVAL_S if has_backlog else REFRESH_INTERVAL_S
-            await asyncio.sleep(max(interval_s, self.budget.free_at - self._scheduler.now()))
+            now = self._scheduler.now()
+            earliest = max(now + DEBOUNCE_S, self.budget.free_at)
+            # The node's heartbeat is due at the same time, so both share one wakeup.
+            await asyncio.sleep(ceil(earliest / interval_s) * interval_s + TIMER_SLACK_S - now)
 
     def refresh(self, required: Collection[int] = ()) -> None:
         """Recompute this node's statistics, including the ``required`` queues, and send changes to peers."""
@@ -158,23 +167,27 @@ class ClusterRows(Component):
         with self.budget.work():
             self._reports.send_measurements(self._local.me.id, MEASUREMENTS_PER_STEP)
             due = self._queue_rows.find_due()
-            self._refresh_node(due[:ROWS_PER_STEP])
+            self._refresh_node(due[:ROWS_PER_STEP], is_periodic=True)
         for step in range(1, ceil(max(len(due) / ROWS_PER_STEP, histogram_count / MEASUREMENTS_PER_STEP))):
             await asyncio.sleep(STEP_PAUSE_S)
             with self.budget.work():
                 self._reports.send_measurements(self._local.me.id, MEASUREMENTS_PER_STEP)
                 self._refresh_rows(due[step * ROWS_PER_STEP : (step + 1) * ROWS_PER_STEP])
 
-    def _refresh_node(self, groups: Iterable[int], required: Collection[int] = ()) -> None:
+    def _refresh_node(
+        self, groups: Iterable[int], required: Collection[int] = (), *, is_periodic: bool = False
+    ) -> None:
         watched = [self._peer_has_watchers.get(node, False) for node in self._directory.live_nodes()]
         self._is_watched = self._watchers > 0 or any(watched)
         changed, gone = self._queue_rows.build_rows(groups)
         self._statistics.count_replicas(self._queues.changed_groups)
-        self._node_reports[self._local.me.id] = self._statistics.node_row() | {
-            "histograms": self._queue_rows.node_histograms()
-        }
-        self._clients[self._local.me.id] = self._broker.counters.clients()
-        self._send_report(changed)
+        row = self._statistics.node_row() | {"histograms": self._queue_rows.node_histograms()}
+        report = StatisticsReport(row, self._broker.counters.clients(), self._watchers > 0, changed)
+        is_due = self._reports.check_due(report, self._scheduler.now()) or bool(changed)
+        if is_due or not is_periodic:
+            self._node_reports[self._local.me.id], self._clients[self._local.me.id] = row, report.clients
+        if is_due:
+            self._reports.send(report)
         self._record_rows(changed)
         self._dirty_groups.update(gone)
         self._detect_changes(required)
@@ -225,7 +238,7 @@ class ClusterRows(Component):
     def _send_report(self, changed: list[Row]) -> None:
         me = self._local.me.id
         # An outdated fence would make the peers cancel the consumers of a queue that has just recovered.
-        row = self._node_reports[me] | {"fenced": self._queues.fences.report()}
+        row = self._node_reports[me] | {"fenced": self._queues.fences.report(), "clock": time.time()}
         self._reports.send(StatisticsReport(row, self._clients[me], self._watchers > 0, changed))
 
     def on_notice(self, node: int, notice: Notice) -> None:
@@ -246,6 +259,7 @@ class ClusterRows(Component):
 
     def _on_statistics(self, node: int, report: StatisticsReport) -> None:
         self._statistics.on_peer_report(report.node)
+        self._reports.on_clock_offset(node, report.node.get("clock_skew") or 0.0)
         self._node_reports[node] = report.node
         self._alarms.on_peer_report(node, report.node)
         self._queues.fences.on_peer_report(node, report.node.get("fenced", {}))
@@ -300,12 +314,28 @@ class ClusterRows(Component):
             self._removed_nodes.append((self.version, row["name"]))
             has_changed = True
         has_changed = self._detect_queue_changes(live, required) or has_changed
-        metadata = self._metadata_row(live)
-        if metadata != self._metadata_status:
-            self._metadata_status = metadata
+        status = self._metadata_row(live), self._metadata.state.site.role
+        if self._must_poll_links() or status != (self._metadata_status, self._site_role):
+            self._metadata_status, self._site_role = status
+            self._status_version = self.version
             has_changed = True
         if has_changed:
             self._notify_watchers()
+
+    def _must_poll_links(self) -> bool:
+        """Return whether shovels or federation are configured. Consoles poll their state as updates arrive."""
+        state, now = self._metadata.state, self._scheduler.now()
+        applied = self._replication.multi.status(METADATA_GROUP).applied
+        if self._links_checked_index != applied:
+            self._links_checked_index = applied
+            self._has_links = any(
+                vhost.parameters
+                or any("federation-upstream" in policy.definition for policy in vhost.policies.values())
+                for vhost in state.vhosts.values()
+            )
+        if self._has_links:
+            self._poll_links_until = now + LINK_GRACE_S
+        return now < self._poll_links_until
 
     def _notify_watchers(self) -> None:
         self._changed.set()
@@ -537,6 +567,8 @@ class ClusterRows(Component):
         self._watchers += weight
         self._is_watched |= self._watchers > 0
         try:
+            if self._is_running:
+                self._refresh_node(())  # The watcher compares the clock in the first update with its own.
             async for change in self._stream_changes():
                 yield change
         finally:
@@ -557,6 +589,7 @@ class ClusterRows(Component):
                     for group, _ in _entries_after(self._changed_at.items(), before, 1)
                 ],
                 "sequence": sent_version,
+                "has_links": self._scheduler.now() < self._poll_links_until,
                 "metadata": self._metadata_status,
                 "site_role": self._metadata.state.site.role,
             }
@@ -564,7 +597,7 @@ class ClusterRows(Component):
             gone = [name for version, name in self._removed_nodes if version > before]
             if removed or gone:
                 change["removed"] = {"queues": removed, "nodes": gone}
-            if change["nodes"] or change["queues"] or removed or gone:
+            if change["nodes"] or change["queues"] or removed or gone or self._status_version > before:
                 yield change
             else:
                 await changed.wait()

@@ -3,9 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import time
+from typing import Final
 
 from msgspec import structs
 
+from brokers.embedded.engine.control.clock_skew import SKEW_SAMPLES
+from brokers.embedded.engine.control.rows import Row
+from brokers.embedded.engine.core.metadata.placement import BUSY_NODE_WRITE_LATENCY_S
 from brokers.embedded.engine.management.queue_stats import QueueRows
 from brokers.embedded.engine.node.cluster.notices import Notice, StatisticsReport, send_notice
 from brokers.embedded.engine.node.cluster.peers import JSON, PeerConnection, Peers
@@ -14,6 +19,23 @@ SYNC_BATCH_SIZE = 250
 """Number of queue rows per report in the initial sync with a newly connected peer."""
 POLL_INTERVAL_S = 0.01
 """Interval between checks of whether the connection is ready for the next batch."""
+GAUGE_INTERVAL_S = 3.0
+"""Interval between the reports of a node on which only the ``GAUGES`` change."""
+GAUGES: Final = ("uptime", "clock", "cpu", "memory", "files", "loop_delay_ms", "disk_free", "disk_waits")
+DISK_HEADROOM_TOLERANCE: Final = 0.01
+"""A change in free disk space is reported at once if it exceeds this fraction of the space above the limit."""
+CLOCK_STEP_S = 0.2
+
+
+def has_significant_change(old: Row, new: Row) -> bool:
+    """Return whether a node's row differs by more than a drift of its gauges, on which no peer acts."""
+    tolerance = DISK_HEADROOM_TOLERANCE * max(0, new["disk_free"] - new["disk_limit"])
+    return bool(
+        old != new | {name: old[name] for name in GAUGES}
+        or abs(new["disk_free"] - old["disk_free"]) > tolerance
+        or max(*old["disk_waits"], *new["disk_waits"]) > BUSY_NODE_WRITE_LATENCY_S
+        or new["fenced"]  # Peers forget a fence when they hear from the queue's leader.
+    )
 
 
 class Reports:
@@ -25,6 +47,29 @@ class Reports:
         self._synced_connections: dict[int, PeerConnection] = {}
         """The connections on which the peer has been sent all queue rows and every change since."""
         self._sync_tasks: set[asyncio.Task[None]] = set()
+        self._last_report = StatisticsReport({}, {}, False, [])
+        self._gauge_period = -1.0
+        self._clock_offsets: dict[int, float] = {}
+        self._owed_clock_samples = 0
+
+    def on_clock_offset(self, node: int, offset_s: float) -> None:
+        """Report in every refresh after a node's clock was set, until the peers have replaced their samples."""
+        if abs(offset_s - self._clock_offsets.get(node, offset_s)) > CLOCK_STEP_S:
+            self._owed_clock_samples = SKEW_SAMPLES
+        self._clock_offsets[node] = offset_s
+
+    def check_due(self, report: StatisticsReport, now: float) -> bool:
+        """Return whether a periodic refresh must send ``report``. No receiver takes silence for a failure."""
+        self.on_clock_offset(report.node["id"], time.time() - now)
+        previous_period, self._gauge_period = self._gauge_period, now // GAUGE_INTERVAL_S
+        last = self._last_report
+        return (
+            self._gauge_period != previous_period
+            or self._owed_clock_samples > 0
+            or self._synced_connections != self._peers.connections
+            or (report.clients, report.is_watched) != (last.clients, last.is_watched)
+            or has_significant_change(last.node, report.node)
+        )
 
     def send(self, report: StatisticsReport) -> None:
         """Send ``report``, which has the queues that have changed, to all peers.
@@ -32,6 +77,8 @@ class Reports:
         A newly connected peer also receives the statistics of all other queues that this node leads.
         """
         peers = self._peers
+        self._last_report = report
+        self._owed_clock_samples = max(0, self._owed_clock_samples - 1)
         connections = {
             peer: connection
             for peer, connection in peers.connections.items()
@@ -40,7 +87,7 @@ class Reports:
         send_notice(peers, connections, Notice(statistics=report))
         for peer, connection in connections.items():
             if self._synced_connections.get(peer) is not connection:
-                task = asyncio.get_running_loop().create_task(self._send_all_rows(peer, connection, report))
+                task = asyncio.get_running_loop().create_task(self._send_all_rows(peer, connection))
                 self._sync_tasks.add(task)
                 task.add_done_callback(self._sync_tasks.discard)
         self._synced_connections = connections
@@ -56,7 +103,7 @@ class Reports:
         for peer, measurements in by_leader.items():
             send_notice(peers, [peer], Notice(measurements=measurements))
 
-    async def _send_all_rows(self, peer: int, connection: PeerConnection, report: StatisticsReport) -> None:
+    async def _send_all_rows(self, peer: int, connection: PeerConnection) -> None:
         """Send the statistics of all locally led queues to a peer, in batches that do not block the loop."""
         groups = list(self._rows.all())
         for at in range(0, len(groups), SYNC_BATCH_SIZE):
@@ -64,7 +111,9 @@ class Reports:
                 return
             current = self._rows.all()
             rows = [current[group] for group in groups[at : at + SYNC_BATCH_SIZE] if group in current]
-            send_notice(self._peers, [peer], Notice(statistics=structs.replace(report, queues=rows)))
+            send_notice(
+                self._peers, [peer], Notice(statistics=structs.replace(self._last_report, queues=rows))
+            )
             self._peers.flush()
             await asyncio.sleep(0)
             while connection.outbox.waiting[JSON] and not connection.closed:  # noqa: ASYNC110  # no event to await

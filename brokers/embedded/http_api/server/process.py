@@ -83,8 +83,10 @@ class HttpServer:
 
     async def _poll(self) -> None:
         try:
-            self._config = await asyncio.to_thread(ClusterConfig.load, self._config.home)
-            await self._update_listeners(is_startup=False)
+            config = await asyncio.to_thread(ClusterConfig.load, self._config.home)
+            if config != self._config or self._problems:
+                self._config = config
+                await self._update_listeners(is_startup=False)
         except ConfigError as error:
             self._report({f"keeping the current listeners, because {error}": logging.ERROR})
         if self._tls is not None:

@@ -30,6 +30,7 @@ from brokers.backup_storage.errors import BackupError
 from brokers.backup_storage.keys import Keys
 from brokers.domain.errors import ClusterError
 from brokers.features.readiness.locations import store_warning
+from brokers.framework.db.polling import prepare
 from brokers.models import Archive, Cluster, DeletedQueue
 from brokers.system.secret_url import SecretUrl
 from brokers.text.translatable import deserialize, join_texts
@@ -58,9 +59,10 @@ def follow_archives() -> Iterator[None]:
 
 def _refresh_periodically(stop: threading.Event) -> None:
     due_at = 0.0
+    find_enabled = prepare(Archive.objects.filter(enabled=True).values("pk"))
     while not stop.wait(POLL_INTERVAL_S):
         try:
-            if time.monotonic() >= due_at or Archive.objects.filter(enabled=True).exists():
+            if time.monotonic() >= due_at or find_enabled():
                 due_at = time.monotonic() + IDLE_POLL_INTERVAL_S
                 for cluster in Cluster.objects.filter(kind=EMBEDDED):
                     refresh(cluster)

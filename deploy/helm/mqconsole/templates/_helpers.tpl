@@ -148,3 +148,8 @@ loadBalancerSourceRanges:
 {{- end }}
 {{- end }}
 {{- end }}
+
+{{/* The command of the probe "live" or "serving". Images up to 1.0.0rc1 have only the command that starts Python. */}}
+{{- define "mqconsole.probeCommand" -}}
+[sh, -c, "command -v mqconsole-health >/dev/null && exec mqconsole-health {{ . }}; exec mqconsole cluster health {{ . }}"]
+{{- end }}

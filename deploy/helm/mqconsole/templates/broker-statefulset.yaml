@@ -130,11 +130,11 @@ spec:
           # This probe also passes while the node reads its log or waits for peers, so no startup probe is needed.
           livenessProbe:
             exec:
-              command: [mqconsole, cluster, health, live]
+              command: {{ include "mqconsole.probeCommand" "live" }}
             {{- toYaml $broker.livenessProbe | nindent 12 }}
           readinessProbe:
             exec:
-              command: [mqconsole, cluster, health, serving]
+              command: {{ include "mqconsole.probeCommand" "serving" }}
             {{- toYaml $broker.readinessProbe | nindent 12 }}
           lifecycle:
             preStop:

@@ -93,7 +93,7 @@ spec:
           # Unlike an HTTP probe, this one also passes while the console waits for the cluster or migrates.
           livenessProbe:
             exec:
-              command: [mqconsole, cluster, health, live]
+              command: {{ include "mqconsole.probeCommand" "live" }}
             {{- toYaml $console.livenessProbe | nindent 12 }}
           # /readyz fails without a majority, which is when operators need the console most.
           readinessProbe:

@@ -12,7 +12,7 @@ from brokers.embedded.engine.control.rows import Row
 from brokers.embedded.engine.core.amqp import methods as m
 from brokers.embedded.engine.core.amqp.frames import HEARTBEAT, method_frame
 from brokers.embedded.engine.core.amqp.translation import FrontEnd, TranslatedConnection
-from brokers.embedded.engine.management import cluster_view, queue_stats
+from brokers.embedded.engine.management import cluster_view, peer_reports, queue_stats
 from brokers.embedded.engine.node.listeners import stomp
 from brokers.embedded.engine.node.scheduler import Sweep
 from tests.unit.engine.amqp.recording import publish
@@ -273,5 +273,30 @@ def test_a_periodic_refresh_counts_connections_in_small_steps(
         assert len(counters.uncounted) == 3
         await until(lambda: broker.node.view.connections("users") == {"guest": 5})
         task.cancel()
+
+    run(scenario)
+
+
+def test_statistics_are_sent_only_when_they_change(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    reports: list[object] = []
+    monkeypatch.setattr(peer_reports, "send_notice", lambda *arguments: reports.append(arguments))
+
+    async def scenario(broker: Broker) -> None:
+        monkeypatch.setattr(
+            peer_reports, "CLOCK_STEP_S", 3600
+        )  # Virtual time leaves the system clock behind.
+        await declare(broker.node, "q")
+        clock = Clock(broker, monkeypatch)
+        clock.advance(2, step_s=0.05)
+        clock.advance(35)
+        reports.clear()
+        clock.advance(10 * peer_reports.GAUGE_INTERVAL_S)
+        assert 10 <= len(reports) <= 20
+
+        row = clock.node_row() | {"disk_free": 2000, "disk_limit": 1000, "disk_waits": (0.0, 0.0)}
+        assert not peer_reports.has_significant_change(row, row | {"disk_free": 1999, "cpu": 9.0})
+        changes = {"disk_free": 1900, "alarms": ("disk",), "connections": 9, "disk_waits": (0.0, 0.6)}
+        for name, value in changes.items():
+            assert peer_reports.has_significant_change(row, row | {name: value}), name
 
     run(scenario)
