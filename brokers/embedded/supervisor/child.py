@@ -273,9 +273,8 @@ async def _wait_for_exit(process: Process, pump: asyncio.Task[None]) -> None:
             pump.result()
             await asyncio.sleep(_EXITING_POLL_INTERVAL_S)
         else:
-            phase_s = (
-                asyncio.get_running_loop().time() % _RUNNING_POLL_INTERVAL_S
-            )  # One wakeup for all children.
+            # All children share one wakeup.
+            phase_s = asyncio.get_running_loop().time() % _RUNNING_POLL_INTERVAL_S
             await asyncio.wait([pump], timeout=_RUNNING_POLL_INTERVAL_S - phase_s)
 
 

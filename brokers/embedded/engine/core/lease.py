@@ -220,17 +220,18 @@ class TopologyLease:
 
     # -- Events ---------------------------------------------------------------------------------------
 
-    def needs_tick(self) -> bool:
-        return self._barrier is not None or not self.is_valid()
-
     def due_in(self) -> float:
-        """Return the seconds until the lease must be renewed."""
-        return max(self._renew_at, self._expires_at - MIN_REMAINING_S) - self._clock()
+        """Return the seconds until ``tick`` must run. It is 0 during a barrier and without a lease."""
+        now = self._clock()
+        if self._barrier is not None or now >= self._expires_at:
+            return 0.0
+        can_wait = self._expires_at - now > MIN_REMAINING_S
+        return self._renew_at - now + (RENEW_INTERVAL_S / 2 if can_wait else 0.0)
 
     def tick(self) -> None:
         """Renew the lease when due, and complete topology changes that waited for a peer's lease to expire.
 
-        Call this with each heartbeat, after ``due_in``, and about every 20 ms while ``needs_tick``.
+        Call this with each heartbeat, and after ``due_in``.
         """
         now = self._clock()
         is_due = now >= self._renew_at

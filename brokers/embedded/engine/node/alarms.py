@@ -119,7 +119,7 @@ class Alarms:
 
     def _needs_tick(self) -> bool:
         load = self._queues.publish_backlog
-        if self._flow.is_active or load.size > self._resume_bytes or load.allowance <= 0:
+        if self._flow.is_active or (load.proxies and load.size > self._resume_bytes) or load.allowance <= 0:
             return True
         return bool(self._replies.sending_vhosts or self.congested_vhosts or self._shares.blocked_vhosts)
 

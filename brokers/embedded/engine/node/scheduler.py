@@ -364,6 +364,8 @@ class RecurringCheck(Generic[Item]):
 
     def _run_due(self) -> None:
         last_slot, cost = int(self._running_time() / TICK_S), 0
+        if not self._slots:
+            self._next_slot = last_slot + 1
         while self._next_slot <= last_slot and cost < self._max_cost_per_tick:
             items = self._slots.get(self._next_slot)
             if items is None:

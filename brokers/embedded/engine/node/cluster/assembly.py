@@ -86,7 +86,7 @@ class ClusterAssembly:
         scheduler.on_tick(
             Phase.RAFT,
             lambda: peers.tick(scheduler.now(), scheduler.tick_interval),
-            is_pending=peers.needs_tick,
+            is_pending=lambda: peers.has_silent_peer,
         )
         scheduler.on_tick(
             Phase.SLOW_CHECKS,
@@ -103,7 +103,7 @@ class ClusterAssembly:
             log_status=partial(metadata_log_status, replication),
             members=lambda: metadata.state.nodes.keys(),
         )
-        scheduler.on_tick(Phase.LEASE, lease.tick, is_pending=lease.needs_tick, due_in=lease.due_in)
+        scheduler.on_tick(Phase.LEASE, lease.tick, due_in=lease.due_in)
         directory = ClusterDirectory(metadata, local, peers)
         calls = RpcDispatcher(metadata, local, directory, peers, lease, scheduler, run_with_token)
         self.components = cluster = ClusterComponents(

@@ -352,6 +352,8 @@ class Peers:
         self.last_close_reason = ""
         """Nodes redial immediately, so a repeated reason is logged only once."""
         self._next_heartbeat_at = 0.0
+        self.has_silent_peer = False
+        """True if a peer has missed a heartbeat, so that its silence must be measured precisely."""
         self._is_degraded = asyncio.Event()
         """Clear while every peer has a responsive direct connection, so that the dialers sleep."""
         self._is_degraded.set()
@@ -714,10 +716,6 @@ class Peers:
         if connection is not None:
             connection.outbox.drop(channel, lane)
 
-    def needs_tick(self) -> bool:
-        """Return whether a peer has missed a heartbeat, so that its silence must be measured precisely."""
-        return any(connection.silent_s >= SUSPECT_AFTER_S / 2 for connection in self.connections.values())
-
     def tick(self, now: float, elapsed_s: float) -> None:
         """Send heartbeats, and close the connections that have timed out. ``elapsed_s`` excludes any stall."""
         is_heartbeat_due, direct_count = now >= self._next_heartbeat_at, 0
@@ -732,7 +730,8 @@ class Peers:
             elif is_heartbeat_due:
                 self._send_heartbeat(connection)
                 connection.outbox.shrink_window()
-        if direct_count < len(self._peer_configs) or self.needs_tick():
+        self.has_silent_peer = any(item.silent_s >= SUSPECT_AFTER_S / 2 for item in self.connections.values())
+        if direct_count < len(self._peer_configs) or self.has_silent_peer:
             self._is_degraded.set()
         else:
             self._is_degraded.clear()
