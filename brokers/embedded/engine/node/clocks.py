@@ -48,6 +48,10 @@ class RunningTime:
     def __call__(self) -> float:
         return self._seconds
 
+    def read_at(self, now: float) -> float:
+        """Return the running time at the monotonic time ``now``. An idle node's last tick can be long ago."""
+        return self._seconds + min(max(0.0, now - self._last), MAX_TICK_GAP_S)
+
     def tick(self, now: float) -> None:
         """Advance to the monotonic time ``now``."""
         self._seconds += min(now - self._last, MAX_TICK_GAP_S)

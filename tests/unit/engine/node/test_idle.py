@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from functools import partial
+from unittest.mock import Mock
 
 import pytest
 
@@ -141,6 +142,33 @@ def test_an_idle_connection_gets_heartbeats_and_times_out_punctually(
         assert client.socket.connection.is_running
         clock.advance(4 * STEP_S)
         assert client.socket.connection.is_closed
+
+    run(scenario)
+
+
+@pytest.mark.parametrize(
+    ("protocol", "heartbeat", "timeout_s"),
+    [("amqp", HEARTBEAT, 2), ("mqtt", b"\xc0\0", 1.5), ("stomp", b"\n", 2)],
+    ids=PROTOCOLS,
+)
+def test_a_timeout_counts_from_the_input_and_not_from_the_tick_before_it(
+    run: Run, monkeypatch: pytest.MonkeyPatch, protocol: str, heartbeat: bytes, timeout_s: float
+) -> None:
+    async def scenario(broker: Broker) -> None:
+        await declare(broker.node, "q")
+        client, scheduler = await subscribe(broker, protocol, 1), broker.node.scheduler
+        now = scheduler.now()
+        with monkeypatch.context() as patch:
+            patch.setattr(scheduler, "loop", Mock(wraps=scheduler.loop, time=lambda: now))
+            scheduler.tick(now)
+            now += 0.24
+            client.send(heartbeat)
+            for step_s, is_closed in ((timeout_s / 10 - 0.001, False), (0.002, True)):
+                for _ in range(10):
+                    now += step_s
+                    scheduler.tick(now)
+                client.socket.tick()
+                assert client.socket.connection.is_closed == is_closed
 
     run(scenario)
 

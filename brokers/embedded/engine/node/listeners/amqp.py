@@ -100,8 +100,8 @@ class AmqpSocket(asyncio.BufferedProtocol):
     ) -> None:
         self._create_front_end = create_front_end
         self._is_tunneled = is_tunneled
+        self._scheduler = scheduler
         self._running_time = scheduler.running_time
-        self._wake_node = scheduler.wake
         self._is_established = False
         self._queues = queues
         self._broker = broker
@@ -197,7 +197,7 @@ class AmqpSocket(asyncio.BufferedProtocol):
         if self._broker.slice.is_over:
             # In one shared lane, the releases could fall behind new connections.
             self._broker.slice.defer(self._release, self, self.connection.vhost)
-            self._wake_node()
+            self._scheduler.wake()
         else:
             self._release()
 
@@ -238,10 +238,11 @@ class AmqpSocket(asyncio.BufferedProtocol):
     def _process(self, data: bytes) -> None:
         connection = self.connection
         self._uncounted[connection] = None
-        if self.is_idle and connection.skip_heartbeat(data, self._running_time()):
+        now = self._running_time.read_at(self._scheduler.loop.time())
+        if self.is_idle and connection.skip_heartbeat(data, now):
             return
         try:
-            connection.receive(data, self._running_time())
+            connection.receive(data, now)
             if not connection.user:
                 self._limit_unauthenticated_input()
         except Exception as error:
@@ -250,7 +251,7 @@ class AmqpSocket(asyncio.BufferedProtocol):
         if connection.out or connection.is_paused or not self._is_established or not connection.is_running:
             self._sockets.mark_dirty(self)
         else:
-            self._wake_node()  # Only a loop iteration starts the next time slice.
+            self._scheduler.wake()  # Only a loop iteration starts the next time slice.
 
     def _limit_unauthenticated_input(self) -> None:
         connection = self.connection
