@@ -214,9 +214,9 @@ def test_burst_is_averaged_and_its_unacked_messages_name_their_consumer(target: 
 
         eventually(check)
         requested_at = time.time()
-        times = re.findall(
-            rf'>{channel.consumer_tags[0]}<.*?datetime="(.*?)"', reports.page("messages/"), re.S
-        )
+        pattern = rf'Delivered to .*?{re.escape(channel.consumer_tags[0])}.*?datetime="(.*?)"'
+        traces = (re.search(pattern, reports.page(f"messages/{position}/"), re.S) for position in range(3))
+        times = [trace[1] for trace in traces if trace]
         error_s = 1 + time.time() - requested_at
         assert len(times) == 2
         assert before - error_s <= datetime.fromisoformat(times[0]).timestamp() <= after + error_s

@@ -20,7 +20,7 @@ from tests.console.series_factories import ManualCollector
 from tests.console.timeseries.test_store import START
 
 
-@pytest.mark.django_db
+@pytest.mark.django_db(transaction=True)
 def test_one_beat_sends_until_its_lease_expires_or_sending_fails(monkeypatch: pytest.MonkeyPatch) -> None:
     def fail_to_send(*args: Any) -> None:
         raise SchedulingError

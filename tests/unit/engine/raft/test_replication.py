@@ -200,7 +200,7 @@ def test_transfer_to_a_dead_node_is_aborted() -> None:
     cluster.isolate(2)
     cluster[1].multi.propose(1, b"x")
     cluster[1].multi.transfer(1, 2)
-    cluster.run(0.6)
+    cluster.run(0.8)
     assert cluster[1].multi.propose(1, b"y") is not None
 
 

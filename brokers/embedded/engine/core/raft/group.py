@@ -1372,7 +1372,9 @@ class Group:
             )
         self.transferee = target
         context.mark_dirty(self)  # The target may have deferred entries.
-        context.timers.set(self.id, Timer.TRANSFER, context.now + context.settings.election_timeout)
+        # On an idle node, ``now`` is as old as the last heartbeat.
+        timeout = context.settings.heartbeat_interval + context.settings.election_timeout
+        context.timers.set(self.id, Timer.TRANSFER, context.now + timeout)
         self._try_transfer()
 
     def _try_transfer(self) -> None:

@@ -208,7 +208,7 @@ class MultiRaft:
     def transfer(self, group: int, target: int) -> None:
         """Transfer leadership of ``group`` to ``target``.
 
-        Proposals are rejected until the transfer completes, or is aborted after one election timeout.
+        Proposals are rejected until the transfer completes, or is aborted after about one election timeout.
 
         Raises:
             ChangeRefused: If this node is not the leader, or ``target`` is not a voter.
