@@ -72,6 +72,7 @@ def test_history_replay_and_drill(console: Console, page: Page) -> None:
     replay.click()
     page.get_by_label("Another queue").check()
     page.get_by_label("Target queue").fill("parcels-again")
+    expect(page.locator("#plan")).to_contain_text("republished to parcels-again")
     expect(page.locator("#plan")).to_contain_text("10 messages")
     page.get_by_label("Reason").fill("a test")
     page.get_by_role("button", name="Replay", exact=True).click()
