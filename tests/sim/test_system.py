@@ -129,13 +129,7 @@ def test_two_sites_keep_their_guarantees_under_any_command(features: str, seed: 
 @pytest.mark.parametrize(
     ("bug", "scenario", "seed", "violated"),
     [
-        pytest.param(
-            *("standby_does_not_defer_settlements", "moved-messages", 0, "recovery-point"),
-            marks=pytest.mark.xfail(
-                strict=True,
-                reason="This seed's schedule no longer exposes the bug. 14 of the seeds 0 to 19 do.",
-            ),
-        ),
+        ("standby_does_not_defer_settlements", "moved-messages", 0, "recovery-point"),
         ("standby_does_not_defer_settlements", "moved-messages", 3, "recovery-point"),
         ("standby_does_not_defer_settlements", "moved-messages", 4, "recovery-point"),
         ("standby_does_not_defer_settlements", "lagging-queue", 0, "recovery-point"),
