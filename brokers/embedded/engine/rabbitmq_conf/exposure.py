@@ -100,7 +100,7 @@ def find_unenforced(context: Context, sources: Sources, derived: Mapping[str, st
         ):
             yield f"{entry} is not enforced: longer chains are accepted. Remove it to start without it."
     # RabbitMQ does not apply ssl_options to WebSockets, so the certificates of that CA are no logins there.
-    for name in ("MQTT", "STOMP") if derived.get("MQ_TLS_VERIFY", "none") != "none" else ():
+    for name in ("MQTT", "STOMP") if Environment(derived).MQ_TLS_VERIFY not in ("", "none") else ():
         port, login = f"MQ_WEB_{name}_TLS_PORT", f"MQ_{name}_CERT_LOGIN"
         if derived.get(port, "0") != "0" and derived.get(login) == "yes":
             yield (
