@@ -85,11 +85,21 @@ def test_load_causes_no_elections(median_stall_s: float) -> None:
     assert not any(run_under_load(start_cluster(seed), median_stall_s, 20) for seed in range(4))
 
 
+@pytest.mark.parametrize(
+    "median_stall_s",
+    [
+        pytest.param(
+            0.1,
+            marks=pytest.mark.xfail(strict=True, reason="a fixed timeout of 800 ms tolerates these stalls"),
+        ),
+        0.2,
+    ],
+)
 def test_load_would_cause_elections_with_a_fixed_timeout(
-    monkeypatch: pytest.MonkeyPatch,
+    monkeypatch: pytest.MonkeyPatch, median_stall_s: float
 ) -> None:
     monkeypatch.setattr(liveness, "_TICK_DELAY_FACTOR", 0.0)
-    assert any(run_under_load(start_cluster(seed), 0.2, 20) for seed in range(4))
+    assert any(run_under_load(start_cluster(seed), median_stall_s, 20) for seed in range(4))
 
 
 def test_the_usual_timeout_returns_after_the_load_has_ended() -> None:
