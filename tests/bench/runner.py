@@ -101,9 +101,9 @@ def plan(
 ) -> list[Step]:
     """Return the steps on ``brokers`` for the ``SELECTORS`` in ``only``, or for everything if it is empty.
 
-    One broker follows the other, because a second cluster would disturb the measurement, and suspending a cluster
-    causes elections and reconnections. The rows alternate instead, so that a slow minute affects one run of each.
-    Rows with ``alternates_brokers`` come first.
+    The brokers alternate after each run of all rows, so that a slow period of the machine affects one run of each.
+    They do not run together, because a second cluster would disturb the measurement, and suspending a cluster
+    causes elections and reconnections. Rows with ``alternates_brokers`` come first, and alternate after each step.
     """
     parts: dict[str, list[Step]] = {name: [] for name in ORDER}
     planned: set[str] = set()
@@ -115,7 +115,7 @@ def plan(
     for sweep in SWEEPS:
         if not only or "sweeps" in only or sweep.key in only:
             parts[sweep.key] += _sweep_steps(sweep, max_point)
-    steps = [step for part in parts.values() for step in sorted(part, key=lambda step: step.run)]
+    steps = [step for part in parts.values() for step in part]
     if COMPILED in brokers:
         steps = [
             step
@@ -124,7 +124,7 @@ def plan(
         ]
     order = [broker for broker in (COMPILED, RABBITMQ, INTERPRETED, MOSQUITTO) if broker in brokers]
     steps = [step for broker in (*order, DISK, FLOOR) for step in steps if step.broker == broker]
-    return sorted(steps, key=lambda step: step.run if step.case.alternates_brokers else runs)
+    return sorted(steps, key=lambda step: (not step.case.alternates_brokers, step.run))
 
 
 def _row_steps(case: Case, runs: int) -> Iterator[Step]:

@@ -72,14 +72,12 @@ def test_publisher_counts_out_of_order_confirms_once_and_fails_on_a_nack(wire: W
         publisher.read()
 
 
-def test_plan_finishes_one_broker_before_the_next_and_alternates_the_rows() -> None:
+def test_plan_alternates_the_brokers_after_each_run_of_all_rows() -> None:
     steps = runner.plan(["window", "awaited"], 2, BROKERS, max_point=0)
 
-    assert [(step.subject, step.case.key) for step in steps] == [
-        *[(COMPILED, "window"), (COMPILED, "awaited")] * 2,
-        *[(RABBITMQ, "window"), (RABBITMQ, "awaited"), (CLASSIC, "awaited")] * 2,
-        (INTERPRETED, "window"),
-    ]
+    run = [(broker, key) for broker in (COMPILED, RABBITMQ) for key in ("window", "awaited")]
+    run.append((CLASSIC, "awaited"))
+    assert [(step.subject, step.case.key) for step in steps] == [*run, (INTERPRETED, "window"), *run]
 
 
 def test_plan_alternates_the_brokers_and_the_floor_under_light_load() -> None:
