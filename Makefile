@@ -1,4 +1,4 @@
-# Entry points for users, developers and CI. Start with "make run"; see docs/install.md and docs/testing.md.
+# Entry points for users, developers and CI. Start with "make run"; see docs/getting-started/install.md and docs/internals/testing.md.
 
 VENV := .venv
 BIN := $(VENV)/bin

@@ -16,7 +16,8 @@ from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
 if (sys.platform, sys.implementation.name) != ("linux", "cpython") or sys.version_info[:2] > (3, 14):
     sys.exit(
-        "mqconsole needs Linux and CPython 3.11 to 3.14. Run it in a container instead (see docs/containers.md):\n"
+        "mqconsole needs Linux and CPython 3.11 to 3.14. Run it in a container instead "
+        "(see docs/getting-started/containers.md):\n"
         "    make image && docker run --publish 127.0.0.1:5672:5672 --publish 127.0.0.1:15672:15672 mqconsole"
     )
 

@@ -1,4 +1,4 @@
-# The mqconsole image (docs/containers.md). Build it from the repository root with "make image".
+# The mqconsole image (docs/getting-started/containers.md). Build it from the repository root with "make image".
 # Behind a proxy that intercepts TLS, add: --secret id=ca-bundle,src=/etc/ssl/certs/ca-certificates.crt
 ARG BASE_IMAGE=python:3.11-slim-bookworm
 

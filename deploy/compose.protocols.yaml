@@ -1,4 +1,4 @@
-# Enables MQTT and STOMP, also over WebSocket, and publishes their ports. See docs/protocol-listeners.md.
+# Enables MQTT and STOMP, also over WebSocket, and publishes their ports. See docs/guides/protocol-listeners.md.
 # Add this line to .env, so that every later command uses this file too:
 #
 #   COMPOSE_FILE=compose.yaml:compose.protocols.yaml

@@ -1,4 +1,4 @@
-# Publishes the nodes' cluster ports for another site. Use it on both sites. See docs/compose.md.
+# Publishes the nodes' cluster ports for another site. Use it on both sites. See docs/guides/compose.md.
 # Add these lines to .env, so that every later command uses this file too:
 #
 #   COMPOSE_FILE=compose.yaml:compose.standby.yaml

@@ -1,4 +1,4 @@
-# Three broker nodes, the console and PostgreSQL. See docs/compose.md.
+# Three broker nodes, the console and PostgreSQL. See docs/guides/compose.md.
 #
 #   make image
 #   sh deploy/create-secrets.sh

@@ -1,5 +1,5 @@
 #!/bin/sh
-# Installs rabbitmqctl and RabbitMQ's other tool names for a container image (docs/rabbitmqctl.md).
+# Installs rabbitmqctl and RabbitMQ's other tool names for a container image (docs/reference/rabbitmqctl.md).
 # Usage: install-rabbitmq-tools.sh PYTHON DIRECTORY, where PYTHON is the absolute path of mqconsole's interpreter.
 set -eu
 

@@ -24,6 +24,8 @@ TOP_LEVEL_PAGES: Final = {
     "SECURITY.md": "security-policy.md",
 }
 """Files in the repository's root, and their names on the site."""
+SECTION_FOLDERS: Final = (".", "getting-started", "guides", "reference", "internals")
+LINKED_PAGE: Final = re.compile(r"(?<=\]\()[\w./-]+\.md")
 MARKER: Final = re.compile(r"^<!-- generated: ([a-z-]+) -->$", re.MULTILINE)
 DECISION_STATUS: Final = re.compile(
     r"^\*\*Status:\*\* accepted on (?P<date>[\d-]+)\.(?P<notes>.*)$", re.MULTILINE
@@ -52,7 +54,20 @@ def on_page_markdown(markdown: str, page: Page, **kwargs: Any) -> str:
     """Point links at the site's copies of the top-level documents, and replace each marker with its section."""
     for source, name in TOP_LEVEL_PAGES.items():
         markdown = markdown.replace(f"../{source}", name).replace(f"]({source}", f"]({name}")
-    return MARKER.sub(lambda match: "\n".join(_generate(match[1], page)), markdown)
+    return MARKER.sub(lambda match: _resolve_links("\n".join(_generate(match[1], page)), page), markdown)
+
+
+def _resolve_links(text: str, page: Page) -> str:
+    """Make the links of generated text relative to ``page``. Their sources omit the folder of the section."""
+    folder = (DOCS_DIR / page.file.src_uri).parent
+
+    def resolve(link: re.Match[str]) -> str:
+        for section in SECTION_FOLDERS:
+            if (target := DOCS_DIR / section / link[0]).exists():
+                return os.path.relpath(target, folder)
+        raise PluginError(f"{page.file.src_uri}: generated text links to {link[0]}, which does not exist.")
+
+    return LINKED_PAGE.sub(resolve, text)
 
 
 def _generate(section: str, page: Page) -> Iterable[str]:
@@ -82,7 +97,9 @@ def _list_decisions() -> Iterable[str]:
     for path in sorted((DOCS_DIR / "decisions").glob("*.md")):
         status = DECISION_STATUS.search(path.read_text(encoding="utf-8"))
         if status is None:
-            raise PluginError(f"{path.name} has no valid status line. See docs/decisions.md for its form.")
+            raise PluginError(
+                f"{path.name} has no valid status line. See docs/internals/decisions.md for its form."
+            )
         notes = status["notes"].replace("](", "](decisions/").strip()
         state = notes if "Superseded by" in notes else f"Accepted. {notes}"
         yield f"| {_link_to(path)} | {status['date']} | {state} |"

@@ -96,7 +96,7 @@ def check_redis_authentication(**kwargs: Any) -> list[checks.CheckMessage]:
     return [
         checks.Warning(
             "REDIS_URL has no password. Any client that reaches Redis can slow down the console's live pages.",
-            hint='Follow "Set a password for Redis" in docs/production.md.',
+            hint='Follow "Set a password for Redis" in docs/guides/production.md.',
             id="mqconsole.W001",
         )
     ]

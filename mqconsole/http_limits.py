@@ -1,4 +1,4 @@
-"""Limits on connections and requests, enforced in the web server (docs/sign-in.md).
+"""Limits on connections and requests, enforced in the web server (docs/guides/sign-in.md).
 
 Daphne stores a request's whole body before it calls the application, so middleware would run too late. Daphne has
 no setting for these limits, and no hook other than its HTTP factory, which ``install`` replaces.

@@ -1,4 +1,4 @@
-"""Serves the console below a path prefix (docs/management-api.md).
+"""Serves the console below a path prefix (docs/reference/management-api.md).
 
 The prefix is separated once, before any routing or limit. After that, ``request.path`` and ``reverse()`` give the
 path in the browser, and ``request.path_info`` the path in the URLconf. Compare only the latter with a fixed path.

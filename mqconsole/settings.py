@@ -1,4 +1,7 @@
-"""Django settings. All come from the environment (docs/configuration.md), with defaults for a single machine."""
+"""Django settings.
+
+All come from the environment (docs/reference/configuration.md), with defaults for a single machine.
+"""
 
 from __future__ import annotations
 

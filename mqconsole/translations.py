@@ -65,7 +65,9 @@ def collect() -> None:
         catalog = read_catalog(language)
         catalog.update(template, no_fuzzy_matching=True, update_creation_date=False)
         catalog.fuzzy = False
-        catalog.header_comment = f"# The console's translations for {language}; see docs/developing-pages.md."
+        catalog.header_comment = (
+            f"# The console's translations for {language}; see docs/internals/developing-pages.md."
+        )
         path = catalog_path(language)
         path.parent.mkdir(parents=True, exist_ok=True)
         with path.open("wb") as file:

@@ -1,4 +1,4 @@
-"""Shares the web process's threads, buffers and WebSockets fairly among its clients (docs/sign-in.md).
+"""Shares the web process's threads, buffers and WebSockets fairly among its clients (docs/guides/sign-in.md).
 
 Usage is counted per *owner*: the user of a session or an API token, or else the client's network. The owner grants
 no access. Django authenticates a request when it runs, which is after its body has arrived and after any wait here.

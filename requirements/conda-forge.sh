@@ -11,7 +11,7 @@ stamp=$prefix/.installed
 # Outside CI the tests that need the packages are skipped. In CI that would hide failures.
 give_up() {
     echo "Not installed, because $1: $packages." >&2
-    echo "Tests and benchmarks that need them are SKIPPED (see docs/testing.md)." >&2
+    echo "Tests and benchmarks that need them are SKIPPED (see docs/internals/testing.md)." >&2
     [ -z "${CI:-}" ] || exit 1
     exit 0
 }

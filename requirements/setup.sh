@@ -16,7 +16,7 @@ fail() {
 
 refuse() {
     fail "$*
-Nothing was installed. To run mqconsole in a container instead (see docs/containers.md):
+Nothing was installed. To run mqconsole in a container instead (see docs/getting-started/containers.md):
     make image
     docker run --detach --name broker --publish 127.0.0.1:5672:5672 --publish 127.0.0.1:15672:15672" \
         "--volume broker-data:/var/lib/rabbitmq mqconsole"

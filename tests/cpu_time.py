@@ -1,6 +1,7 @@
 """A pytest plugin that limits the CPU time of each test by its tier, and reports where the time went.
 
-CPU time includes child processes, and does not grow while a test waits for a busy machine. See docs/testing.md.
+CPU time includes child processes, and does not grow while a test waits for a busy machine. See
+docs/internals/testing.md.
 """
 
 from __future__ import annotations
@@ -72,7 +73,7 @@ def _check_limit(tier: str, cpu_s: float) -> str | None:
     return (
         f"The test passed, but used {cpu_s:.1f} s of CPU time. The {tier} tier allows"
         f" {MAX_CPU_S[tier] * slowdown:.1f} s on this machine. Make the test cheaper, or move it to the"
-        f" {allowed} tier with @pytest.mark.{allowed} (see docs/testing.md)."
+        f" {allowed} tier with @pytest.mark.{allowed} (see docs/internals/testing.md)."
     )
 
 

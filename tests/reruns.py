@@ -1,7 +1,7 @@
 """A pytest plugin that reruns an integration test once if it only timed out.
 
 pytest-rerunfailures performs the rerun. This module decides which failures qualify, because the library's own
-filters let a timeout hide an assertion that failed just before it. See docs/testing.md.
+filters let a timeout hide an assertion that failed just before it. See docs/internals/testing.md.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """A pytest plugin that assigns every test to exactly one tier and selects tiers with ``--tier``.
 
 A test belongs to the tier of its folder, unless a marker with the name of a later tier moves it there.
-See docs/testing.md.
+See docs/internals/testing.md.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Timeouts and polling for tests. docs/testing.md describes which timeouts allow a rerun."""
+"""Timeouts and polling for tests. docs/internals/testing.md describes which timeouts allow a rerun."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-# Checked with actionlint, but not yet run on GitHub. See docs/releasing.md.
+# Checked with actionlint, but not yet run on GitHub. See docs/internals/releasing.md.
 name: Nightly
 
 on:

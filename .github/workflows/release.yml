@@ -1,4 +1,4 @@
-# Checked with actionlint, but not yet run on GitHub. See docs/releasing.md.
+# Checked with actionlint, but not yet run on GitHub. See docs/internals/releasing.md.
 name: Release
 
 on:
@@ -42,7 +42,7 @@ jobs:
       - name: Check the tag
         run: |
           if [ "$GITHUB_REF_NAME" != "v$(make --silent version)" ]; then
-            echo "The tag $GITHUB_REF_NAME does not match version $(make --silent version). See docs/releasing.md." >&2
+            echo "The tag $GITHUB_REF_NAME does not match version $(make --silent version). See docs/internals/releasing.md." >&2
             exit 1
           fi
       - uses: actions/setup-python@v6

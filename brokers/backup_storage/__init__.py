@@ -9,5 +9,5 @@
 - Settled: acknowledged or otherwise removed from the queue.
 - History: on RabbitMQ, a stream that receives a copy of a queue's messages. It is backed up instead of the queue.
 
-See ``docs/backups.md`` for the guarantees and the format.
+See ``docs/guides/backups.md`` for the guarantees and the format.
 """

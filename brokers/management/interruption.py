@@ -1,7 +1,7 @@
 """Ctrl-C in a command that runs an operation, and how the operation is continued afterward.
 
 The console's worker takes over a background operation whose process has exited. An interrupted command therefore
-pauses or cancels its operation first. See docs/automation.md#interrupt-a-command.
+pauses or cancels its operation first. See docs/guides/automation.md#interrupt-a-command.
 """
 
 from __future__ import annotations

@@ -32,7 +32,7 @@ def format_upgrade_command(version: str, make_command: str, build: str) -> str:
     ``make_command`` is the command that starts the machine in a checkout: "make run" or "make nodes".
     """
     if SYSTEMD_UNIT.exists():
-        return f"systemctl stop {SYSTEMD_UNIT.stem}  # then follow 'Upgrade' in docs/production.md"
+        return f"systemctl stop {SYSTEMD_UNIT.stem}  # then follow 'Upgrade' in docs/guides/production.md"
     release, _, commit = version.partition("+")
     if settings.IS_CHECKOUT:
         update = f"git fetch && git reset --keep {commit}" if commit else "git pull"

@@ -1,9 +1,9 @@
-# Scrape configuration for mqconsole. Merge it into prometheus.yml. See docs/monitoring.md.
+# Scrape configuration for mqconsole. Merge it into prometheus.yml. See docs/guides/monitoring.md.
 #
 # mqconsole         node metrics and per-node queue totals: a few hundred samples, regardless of the queue count
 # mqconsole-queues  per-queue metrics for up to MQ_METRICS_OBJECTS queues; required by the per-queue alert rules
 #
-# These jobs scrape the console. The nodes export the same rabbitmq_ names on port 15692 and up (docs/metrics.md). Scrape
+# These jobs scrape the console. The nodes export the same rabbitmq_ names on port 15692 and up (docs/guides/metrics.md). Scrape
 # only one of the two for a dashboard, or its sums count everything twice.
 #
 # Create a token with the "metrics" scope under Account > API tokens. Store it in a file that only Prometheus can read.

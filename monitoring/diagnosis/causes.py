@@ -1,4 +1,4 @@
-"""Finds the cause of a queue's backlog. ``docs/diagnosis.md`` explains the rules and their limits."""
+"""Finds the cause of a queue's backlog. ``docs/guides/diagnosis.md`` explains the rules and their limits."""
 
 from __future__ import annotations
 

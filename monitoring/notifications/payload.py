@@ -1,6 +1,6 @@
 """The JSON payload of a notification, fixed at enqueue time and sent to webhooks unchanged.
 
-``docs/notifications.md`` documents the format. Increment ``VERSION`` when its meaning changes.
+``docs/guides/notifications.md`` documents the format. Increment ``VERSION`` when its meaning changes.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Posts notifications as JSON, with a signature and timestamp that prevent forgery and replay.
 
-``docs/notifications.md`` explains how a receiver verifies the signature.
+``docs/guides/notifications.md`` explains how a receiver verifies the signature.
 """
 
 from __future__ import annotations

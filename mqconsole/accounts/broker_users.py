@@ -1,5 +1,6 @@
-"""Sign-in with the credentials of the embedded broker's users, if ``MQ_BROKER_SIGN_IN`` is set (docs/sign-in.md).
+"""Sign-in with the credentials of the embedded broker's users, if ``MQ_BROKER_SIGN_IN`` is set.
 
+See docs/guides/sign-in.md.
 The console stores no password for such a user. The account has a ``ProviderGrant``, as for single sign-on, so the
 same revalidation ends its sessions and API tokens when the broker's user changes.
 """

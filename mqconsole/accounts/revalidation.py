@@ -1,4 +1,4 @@
-"""Ask the identity provider or the broker whether a user still exists and has a role (docs/sign-in.md)."""
+"""Ask the identity provider or the broker whether a user still exists and has a role (docs/guides/sign-in.md)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Limits on guessing passwords and second-factor codes (docs/sign-in.md).
+"""Limits on guessing passwords and second-factor codes (docs/guides/sign-in.md).
 
 Every check of a secret that can be guessed goes through ``attempt``. An attempt is stored as a failure before the
 secret is checked, so parallel guesses cannot exceed a limit. A success removes its own row and no other.

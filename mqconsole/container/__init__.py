@@ -1,1 +1,1 @@
-"""The entry point of the container image (docs/containers.md). It does not import Django."""
+"""The entry point of the container image (docs/getting-started/containers.md). It does not import Django."""

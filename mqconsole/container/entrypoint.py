@@ -90,7 +90,8 @@ def _prepare_server(command: list[str]) -> None:
         raise StartRefused(
             f"{directory} contains RabbitMQ's data, which this broker cannot read. Nothing was changed.\n"
             "To keep your users, queues and messages, start RabbitMQ's image on this volume again, start this "
-            "image with a new volume, and follow the guide 'Replace RabbitMQ' (docs/replace-rabbitmq.md).\n"
+            "image with a new volume, and follow the guide 'Replace RabbitMQ' "
+            "(docs/getting-started/replace-rabbitmq.md).\n"
             "To start without them, mount an empty volume instead."
         )
     home = paths.data_dir()

@@ -1,1 +1,1 @@
-"""Applications on real frameworks, run through everyday events. See docs/applications.md."""
+"""Applications on real frameworks, run through everyday events. See docs/reference/applications.md."""

@@ -38,7 +38,9 @@ def parse_options(arguments: Sequence[str] | None) -> argparse.Namespace:
         "--applications", nargs="+", choices=catalog.APPLICATIONS, default=list(catalog.APPLICATIONS)
     )
     parser.add_argument("--out", type=Path, default=Path("reports/applications"), help="for records and logs")
-    parser.add_argument("--write-docs", action="store_true", help="replace the table in docs/applications.md")
+    parser.add_argument(
+        "--write-docs", action="store_true", help="replace the table in docs/reference/applications.md"
+    )
     options = parser.parse_args(arguments)
     selections = ("brokers", "urls", "events", "applications")
     if options.write_docs and any(getattr(options, name) != parser.get_default(name) for name in selections):

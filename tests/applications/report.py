@@ -8,7 +8,7 @@ from typing import Final
 
 from tests.applications.judge import Outcome, void_reasons
 
-PAGE: Final = Path(__file__).parents[2] / "docs" / "applications.md"
+PAGE: Final = Path(__file__).parents[2] / "docs/reference/applications.md"
 START: Final = "<!-- results: start -->"
 END: Final = "<!-- results: end -->"
 COLUMNS: Final = ("Event", "Broker", "Jobs", "Lost", "Repeated", "Disconnections", "Unconfirmed", "Notes")

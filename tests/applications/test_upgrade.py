@@ -1,4 +1,4 @@
-"""Follow docs/install.md#upgrading on three machines, from each stored release, while the applications run.
+"""Follow docs/getting-started/install.md#upgrading on three machines with applications, from each release.
 
 Each machine has its own checkout, whose code is replaced in place as by ``git pull``. The machines share this
 virtual environment, so ``make`` only supplies the command that it would run after the installation.
@@ -133,7 +133,7 @@ def follow_instructions(cluster: UpgradingCluster, fleet: Fleet) -> None:
 
 
 def test_command(cluster: UpgradingCluster, fleet: Fleet) -> None:
-    guide, console = (PROJECT_ROOT / "docs" / "install.md").read_text(), cluster.console
+    guide, console = (PROJECT_ROOT / "docs/getting-started/install.md").read_text(), cluster.console
     (documented,) = re.findall(r"run `(mqconsole [^`]+)` on the console's machine", guide)
     # The process ends with its machine if the test fails.
     command = subprocess.Popen(

@@ -54,7 +54,7 @@ def parse_arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
     add("--max-point", type=int, default=math.inf, help="omit the points of a sweep above this value")
     add("--standby-scale", type=float, default=1.0, help="factor for the standby rows' rate and queues")
     add("--no-rabbitmq", action="store_true", help="measure only mqconsole")
-    add("--output", type=Path, default=report.DOCS, help="directory of the results (default: docs)")
+    add("--output", type=Path, default=report.DOCS, help="for the results (default: docs/reference)")
     add("--render", action="store_true", help="measure nothing; write the pages from the stored results")
     options = parser.parse_args(arguments)
     if options.runs < 1 or options.seconds <= 0:

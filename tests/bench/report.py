@@ -39,9 +39,9 @@ from tests.bench.results import (
     Results,
 )
 
-DOCS: Final = PROJECT_ROOT / "docs"
+DOCS: Final = PROJECT_ROOT / "docs" / "reference"
 PAGE_FILE: Final = "performance.md"
-README_FILE: Final = "../README.md"
+README_FILE: Final = "../../README.md"
 PAGES: Final = {
     PAGE_FILE: ("summary", "capacity", "cores"),
     "benchmark-results.md": (*SECTIONS, "latency", "targets", "details", "conditions"),

@@ -66,7 +66,7 @@ def links_in(source: str, page_url: str) -> list[str]:
 
 def nginx_config(directory: Path, port: int, upstream: int, mode: str) -> str:
     """Return a configuration with the documented location, adapted to ``mode``."""
-    guide = (PROJECT_ROOT / "docs" / "management-api.md").read_text()
+    guide = (PROJECT_ROOT / "docs/reference/management-api.md").read_text()
     location = guide.partition("```nginx\n")[2].partition("```")[0]
     location = location.replace("15672/", f"{upstream}/" if mode in ("header", "strip") else str(upstream))
     if mode != "header":

@@ -28,11 +28,12 @@ IGNORED_TESTS: Final = {
     # These tests also restart a node with that Makefile.
     "DurableOnTransient": "semiDurableBindingRemoval",
     "PerMessageTTL": "restartingExpiry",
-    # These tests expect tx.commit to succeed after the message's queue was deleted (see docs/compatibility.md).
+    # These tests expect tx.commit to succeed after the message's queue was deleted
+    # (see docs/reference/compatibility.md).
     "Routing": "basicReturnTransactional",
     "Transactions": "commitWithDeletedQueue",
     # This test cancels a consumer right after publishing, and expects that consumer to get the messages (see
-    # docs/compatibility.md). Later releases wait for the deliveries before they cancel.
+    # docs/reference/compatibility.md). Later releases wait for the deliveries before they cancel.
     "ConsumerPriorities": "consumerPriorities",
     # This test needs the queue name "foo" to be free. Routing.basicReturn abandons a connection that the broker
     # closed, and the client's automatic recovery declares "foo" again 5 seconds later.

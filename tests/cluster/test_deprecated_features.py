@@ -1,4 +1,4 @@
-"""The features that docs/comparison.md lists as supported. ``test_celery.py`` runs real workers."""
+"""The features that docs/getting-started/comparison.md lists as supported. ``test_celery.py`` runs real workers."""
 
 from __future__ import annotations
 

@@ -44,7 +44,7 @@ def wait_for_states(cluster: Cluster, *states: str) -> None:
 
 
 def test_documented_commands(cluster: Cluster) -> None:
-    page = (SOURCE_ROOT / "docs" / "federation.md").read_text(encoding="utf-8")
+    page = (SOURCE_ROOT / "docs/guides/federation.md").read_text(encoding="utf-8")
     for line in re.findall(r"^ *mqconsole ctl (.+)$", page, re.MULTILINE):
         Ctl(cluster.config.home)(line)
     Ctl(cluster.config.home)("set_permissions -p factory guest .* .* .*")

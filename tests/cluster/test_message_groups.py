@@ -26,7 +26,7 @@ def publish(channel: BlockingChannel, queue: str, bodies: str) -> None:
 
 
 def test_example_in_the_guide(cluster: Cluster) -> None:
-    guide = (PROJECT_ROOT / "docs" / "message-groups.md").read_text(encoding="utf-8")
+    guide = (PROJECT_ROOT / "docs/guides/message-groups.md").read_text(encoding="utf-8")
     example, expected = re.findall(r"```(?:python|text)\n(.*?)```", guide, re.DOTALL)[:2]
     command = [sys.executable, "-c", example.replace("5672", str(cluster.node("node1").amqp))]
     result = subprocess.run(command, capture_output=True, text=True, timeout=WAIT_TIMEOUT_S, check=True)

@@ -73,7 +73,7 @@ def set_policy(cluster: MqttCluster, definition: dict[str, object]) -> None:
 
 def test_commands_of_the_guide(cluster: MqttCluster) -> None:
     require_program("mosquitto_sub", "mosquitto-clients")
-    guide = (PROJECT_ROOT / "docs/mqtt.md").read_text()
+    guide = (PROJECT_ROOT / "docs/guides/mqtt.md").read_text()
     script = "\n".join(re.findall(r"^ +(mosquitto_.*)$", guide, re.MULTILINE))
     script = re.sub(
         r"-p (188\d)",

@@ -1,4 +1,4 @@
-"""Upgrade two sites from the previous release to this code under traffic, as docs/install.md#upgrading describes.
+"""Upgrade two sites from the previous release under traffic (docs/getting-started/install.md#upgrading).
 
 Every machine runs the real supervisor, node and archiver of its release. The extended tests also run the console
 and the management API.

@@ -1,4 +1,4 @@
-"""The procedure in docs/disk-damage.md, on a single node without a console."""
+"""The procedure in docs/guides/disk-damage.md, on a single node without a console."""
 
 from __future__ import annotations
 

@@ -82,7 +82,7 @@ def connect(cluster: StompCluster) -> Iterator[Connect]:
 
 
 def test_example_in_the_guide(cluster: StompCluster) -> None:
-    guide = (PROJECT_ROOT / "docs" / "stomp.md").read_text(encoding="utf-8")
+    guide = (PROJECT_ROOT / "docs/guides/stomp.md").read_text(encoding="utf-8")
     example, expected = re.findall(r"```(?:python|text)\n(.*?)```", guide, re.DOTALL)[:2]
     command = [sys.executable, "-c", example.replace("61613", str(cluster.first_stomp_port))]
     result = subprocess.run(command, capture_output=True, text=True, timeout=WAIT_TIMEOUT_S, check=True)

@@ -24,7 +24,7 @@ def call(cluster: Cluster, method: str, name: str, **params: object) -> Any:
 
 
 def run_example(cluster: Cluster, index: int) -> str:
-    guide = (PROJECT_ROOT / "docs" / "traffic-control.md").read_text(encoding="utf-8")
+    guide = (PROJECT_ROOT / "docs/guides/traffic-control.md").read_text(encoding="utf-8")
     example = re.findall(r"```python\n(.*?)```", guide, re.DOTALL)[index]
     command = [sys.executable, "-c", example.replace("5672", str(cluster.node("node1").amqp))]
     return subprocess.run(command, capture_output=True, text=True, timeout=WAIT_TIMEOUT_S, check=True).stdout

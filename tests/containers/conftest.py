@@ -1,4 +1,4 @@
-"""Fixtures for tests that run containers. See docs/testing.md."""
+"""Fixtures for tests that run containers. See docs/internals/testing.md."""
 
 from __future__ import annotations
 

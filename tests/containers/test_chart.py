@@ -80,7 +80,7 @@ spec:
         openAPIV3Schema: {type: object, x-kubernetes-preserve-unknown-fields: true}
 """
 DOCUMENTED_VALUES: Final = re.findall(
-    r"```yaml\n(.*?)```", (SOURCE_ROOT / "docs" / "kubernetes.md").read_text(), re.DOTALL
+    r"```yaml\n(.*?)```", (SOURCE_ROOT / "docs/guides/kubernetes.md").read_text(), re.DOTALL
 )
 
 

@@ -1,4 +1,4 @@
-"""``deploy/compose.yaml`` and the procedures of docs/compose.md, under confirmed traffic."""
+"""``deploy/compose.yaml`` and the procedures of docs/guides/compose.md, under confirmed traffic."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Two Compose projects that are paired with the commands of docs/compose.md."""
+"""Two Compose projects that are paired with the commands of docs/guides/compose.md."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ ADDRESSES: Final = {"east": "192.0.2.10", "west": "198.51.100.10"}
 
 def read_command(name: str) -> list[str]:
     """Return the arguments of the guide's ``docker compose`` command that runs ``mqconsole standby NAME``."""
-    guide = (SOURCE_ROOT / "docs" / "compose.md").read_text(encoding="utf-8").replace("\\\n", "")
+    guide = (SOURCE_ROOT / "docs/guides/compose.md").read_text(encoding="utf-8").replace("\\\n", "")
     (arguments,) = re.findall(rf"docker compose exec (node1 mqconsole standby {name} .*)", guide)
     return ["exec", "-T", *shlex.split(arguments)]
 

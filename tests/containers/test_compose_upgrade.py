@@ -1,4 +1,4 @@
-"""Upgrade two Compose sites from the previous release's image under traffic, as docs/compose.md describes."""
+"""Upgrade two Compose sites from the previous release's image under traffic (docs/guides/compose.md)."""
 
 from __future__ import annotations
 

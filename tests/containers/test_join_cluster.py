@@ -1,4 +1,4 @@
-"""Clusters that entry points and init jobs form with ``join_cluster``. See docs/cluster-formation.md."""
+"""Clusters that entry points and init jobs form with ``join_cluster``. See docs/guides/cluster-formation.md."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The Helm chart's pods run under a real kubelet, and lose no confirmed message. See docs/kubernetes.md."""
+"""The Helm chart's pods run under a real kubelet, and lose no confirmed message. See docs/guides/kubernetes.md."""
 
 from __future__ import annotations
 

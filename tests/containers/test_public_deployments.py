@@ -1,4 +1,4 @@
-"""Forms that public Compose files use with RabbitMQ's image. See docs/containers.md."""
+"""Forms that public Compose files use with RabbitMQ's image. See docs/getting-started/containers.md."""
 
 from __future__ import annotations
 

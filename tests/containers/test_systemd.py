@@ -1,4 +1,4 @@
-"""The units in ``deploy/systemd``, installed with the commands of docs/production.md under a real systemd."""
+"""The units in ``deploy/systemd``, installed under a real systemd as in docs/guides/production.md."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ AS_SERVICE: Final = "set -a; . /etc/mqconsole/env; runuser -u mqconsole -- mqcon
 def documented_steps(heading: str) -> list[str]:
     """Return the shell blocks of a section, without the lines that the stand-in image replaces."""
     section = (
-        (SOURCE_ROOT / "docs" / "production.md").read_text().split(f"## {heading}\n")[1].split("\n## ")[0]
+        (SOURCE_ROOT / "docs/guides/production.md").read_text().split(f"## {heading}\n")[1].split("\n## ")[0]
     )
     blocks = map(textwrap.dedent, re.findall(r"```sh\n(.*?) *```", section, re.S))
     return [re.sub(r"^(apt-get|git clone) .*", "", block, flags=re.M) for block in blocks]

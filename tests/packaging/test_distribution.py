@@ -210,7 +210,9 @@ def test_installed_wheel_runs_the_broker_and_the_console(venv: Path, tmp_path: P
 
 def test_documented_install_commands_work(venv: Path, tmp_path: Path) -> None:
     source = copy_source(tmp_path)
-    blocks = re.findall(r"```sh\n(.*?)```", (source / "docs" / "install.md").read_text(), re.DOTALL)
+    blocks = re.findall(
+        r"```sh\n(.*?)```", (source / "docs/getting-started/install.md").read_text(), re.DOTALL
+    )
     assert len(blocks) >= 4
     env = {"PATH": f"{venv / 'bin'}:{os.environ['PATH']}"}
     for block in blocks:

@@ -59,7 +59,9 @@ def test_setup_refuses_an_unsupported_platform(tmp_path: Path, system: str, patc
     assert reason in result.stderr
     assert not (tmp_path / "venv").exists()
     command = result.stderr[result.stderr.index("docker run") :].strip()
-    assert command in " ".join((PROJECT_ROOT / "docs/containers.md").read_text().replace("\\", "").split())
+    assert command in " ".join(
+        (PROJECT_ROOT / "docs/getting-started/containers.md").read_text().replace("\\", "").split()
+    )
 
 
 @pytest.mark.parametrize("patch", ["sys.platform = 'darwin'", TOO_NEW])

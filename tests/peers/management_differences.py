@@ -12,7 +12,7 @@ import httpx
 
 from mqconsole import paths
 
-PAGE: Final = paths.SOURCE_ROOT / "docs" / "management-api-differences.md"
+PAGE: Final = paths.SOURCE_ROOT / "docs/reference/management-api-differences.md"
 _SECTIONS: Final = {
     "Status codes": "status",
     "Missing fields": "missing",

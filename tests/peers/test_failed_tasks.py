@@ -177,7 +177,7 @@ def test_a_flood_is_dropped_and_shown_as_a_gap(
 
 @pytest.mark.extended
 def test_guide(trial: Trial, follow_until: Follow, tmp_path: Path) -> None:
-    guide = (SOURCE_ROOT / "docs/celery.md").read_text()
+    guide = (SOURCE_ROOT / "docs/guides/celery.md").read_text()
     application, routes = map(textwrap.dedent, re.findall(r"```python\n(.*?)```", guide, re.DOTALL))
     source = application + (routes if trial.adapter.histories() else "")
     (tmp_path / "shop.py").write_text(source.replace("localhost:5672//", f"127.0.0.1:{trial.port}/{VHOST}"))

@@ -1,6 +1,6 @@
 """Compares every endpoint of the management HTTP API with RabbitMQ 4.2's: status codes, fields and types.
 
-The accepted differences are the tables in docs/management-api-differences.md.
+The accepted differences are the tables in docs/reference/management-api-differences.md.
 """
 
 from __future__ import annotations

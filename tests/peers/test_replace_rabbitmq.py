@@ -1,4 +1,4 @@
-"""The guide docs/replace-rabbitmq.md migrates a live RabbitMQ as written."""
+"""The guide docs/getting-started/replace-rabbitmq.md migrates a live RabbitMQ as written."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class Guide:
 
     def __init__(self, home: Path, rabbit: RabbitCluster) -> None:
         self.port = free_base_port(1)
-        page = (SOURCE_ROOT / "docs" / "replace-rabbitmq.md").read_text(encoding="utf-8")
+        page = (SOURCE_ROOT / "docs/getting-started/replace-rabbitmq.md").read_text(encoding="utf-8")
         page = page.replace("http://admin@rabbit:15672", rabbit.urls[0].replace("//", "//guest@"))
         page = page.replace("10.0.0.0/8", "127.0.0.0/8")
         self._page = re.sub(

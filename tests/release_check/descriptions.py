@@ -10,7 +10,8 @@ from tests.release_check.parts import Part
 
 INTRODUCTION: Final = """\
 `make release-check` generated this page from the results of its parts. To repeat the check, check out the commit,
-and follow "Run the release check" in `docs/testing.md`. `docs/faults.md` lists the faults that were found earlier.
+and follow "Run the release check" in `docs/internals/testing.md`.
+`docs/internals/faults.md` lists the faults that were found earlier.
 
 - A *seed* is a number that determines a random workload and its faults. Each check draws fresh seeds.
   `make release-check ARGS='--only PART --seed N'` starts a part from seed N again.

@@ -38,7 +38,7 @@ UNAVAILABLE_CHECKS: Final = {
     "Paho's MQTT and RabbitMQ's STOMP suites": "they need a checkout of their repositories",
     "some tests of aio-pika and the Java client": "tests/client_suites/ gives the reason for each",
     "an audit of the image's Debian packages and of the tests' npm packages": "the part `audit` omits them",
-    "arm64, and the build of the attached files": 'see "What is tested" in docs/releasing.md',
+    "arm64, and the build of the attached files": 'see "What is tested" in docs/internals/releasing.md',
 }
 """The checks that no part runs, with the reason. Every report lists them."""
 

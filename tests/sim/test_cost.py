@@ -1,4 +1,4 @@
-"""The function calls per message must stay near their baseline. See docs/testing.md."""
+"""The function calls per message must stay near their baseline. See docs/internals/testing.md."""
 
 from __future__ import annotations
 

@@ -7,8 +7,8 @@ import sys
 from pathlib import Path
 
 from brokers.embedded.supervisor.child import PROJECT_ROOT
+from mqconsole.paths import SOURCE_ROOT
 from tests.bench import builds
-from tests.bench.report import DOCS
 from tests.soak.report import Report
 from tests.soak.run import run
 
@@ -23,7 +23,7 @@ def main() -> int:
         help="folder for the data file, the report and both sites (default: reports/soak)",
     )
     parser.add_argument("--report-only", action="store_true", help="evaluate the existing data file")
-    parser.add_argument("--publish", action="store_true", help="also update docs/soak-test.md")
+    parser.add_argument("--publish", action="store_true", help="also update docs/internals/soak-test.md")
     options = parser.parse_args()
     if options.minutes <= 0:
         parser.error(f"--minutes must be positive, not {options.minutes:g}")
@@ -33,8 +33,9 @@ def main() -> int:
         data_file.parent.mkdir(parents=True, exist_ok=True)
         run(options.minutes * 60, data_file)
     report = Report(data_file)
-    for directory in (data_file.parent, DOCS) if options.publish else (data_file.parent,):
-        report.write(directory)
+    report.write(data_file.parent)
+    if options.publish:
+        report.write(SOURCE_ROOT / "docs" / "internals")
     print(report.render())
     return 1 if report.problems() else 0
 

@@ -1,4 +1,4 @@
-"""Turns the data file of a soak test into verdicts, charts and the generated part of ``docs/soak-test.md``."""
+"""Turns a soak test's data into verdicts, charts and the generated part of ``docs/internals/soak-test.md``."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The package tables in docs/architecture.md agree with the import contracts."""
+"""The package tables in docs/internals/architecture.md agree with the import contracts."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from brokers.embedded.supervisor.child import PROJECT_ROOT
 
 def documented_packages(heading: str, prefix: str) -> list[str]:
     """Return the packages in the table whose first column has ``heading``, from top to bottom."""
-    text = (PROJECT_ROOT / "docs/architecture.md").read_text(encoding="utf-8")
+    text = (PROJECT_ROOT / "docs/internals/architecture.md").read_text(encoding="utf-8")
     table = text.partition(f"| {heading} | Content |\n| --- | --- |\n")[2].partition("\n\n")[0]
     names = []
     for line in table.splitlines():

@@ -265,4 +265,4 @@ def test_performance_page_is_short_with_a_result_in_every_cell() -> None:
     complete = {case.key: Result(runs={subject: [run] for subject in BROKERS}) for case in ROWS}
 
     for text in (page, report.render_page(report.PAGE_FILE, page, complete)):
-        assert len(text.split()) <= MAX_PAGE_WORDS, "move details to docs/benchmark-results.md"
+        assert len(text.split()) <= MAX_PAGE_WORDS, "move details to docs/reference/benchmark-results.md"

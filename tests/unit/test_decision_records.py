@@ -1,4 +1,4 @@
-"""Decision records have a dated status line, and supersession is linked both ways (docs/decisions.md)."""
+"""Decision records have a dated status line, and supersession is linked both ways (docs/internals/decisions.md)."""
 
 from __future__ import annotations
 
@@ -34,7 +34,9 @@ def test_every_record_has_a_dated_status_line() -> None:
     assert RECORDS
     for record in RECORDS:
         status = STATUS.fullmatch(read_status_line(record))
-        assert status, f"Line 3 of {record.name} is not a status line. See docs/decisions.md for its form."
+        assert status, (
+            f"Line 3 of {record.name} is not a status line. See docs/internals/decisions.md for its form."
+        )
         date.fromisoformat(status["date"])
 
 

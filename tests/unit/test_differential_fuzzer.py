@@ -12,7 +12,7 @@ from tests.peers.differential.programs import Generator, Step
 from tests.peers.differential.runner import shrink
 from tests.peers.differential.session import Observation
 
-PAGE = Path(__file__).parents[2] / "docs" / "compatibility.md"
+PAGE = Path(__file__).parents[2] / "docs/reference/compatibility.md"
 
 
 def test_the_compatibility_page_lists_exactly_the_accepted_differences() -> None:

@@ -17,7 +17,12 @@ from brokers.embedded.engine.core.queue.arguments import QUEUE_ARGUMENTS
 from mqconsole import cli, paths, reference
 
 ROOT: Final = paths.SOURCE_ROOT
-PAGES: Final = (ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "docs").glob("*.md")))
+SECTIONS: Final = (".", "getting-started", "guides", "reference", "internals")
+PAGES: Final = (
+    ROOT / "README.md",
+    ROOT / "CONTRIBUTING.md",
+    *(page for section in SECTIONS for page in sorted((ROOT / "docs" / section).glob("*.md"))),
+)
 COMMAND_LINE: Final = re.compile(r"^ *(?:\$ |[^#`\n]*\| )?(?:[A-Z_]+=\S+ )*mqconsole (.+)$", re.MULTILINE)
 CODE_BLOCK: Final = re.compile(r"```(?:sh|console)\n(.*?)```", re.DOTALL)
 SOURCE_PATH: Final = re.compile(
@@ -65,12 +70,12 @@ def test_documented_source_paths_exist(page: Path) -> None:
 
 def test_every_queue_argument_is_documented() -> None:
     names = ("queue-arguments.md", "compatibility.md")
-    page = "".join((ROOT / "docs" / name).read_text(encoding="utf-8") for name in names)
+    page = "".join((ROOT / "docs/reference" / name).read_text(encoding="utf-8") for name in names)
     assert [name for name in QUEUE_ARGUMENTS if f"`{name}`" not in page] == []
 
 
 def test_troubleshooting_quotes_real_messages() -> None:
-    page = (ROOT / "docs" / "troubleshooting.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs/guides/troubleshooting.md").read_text(encoding="utf-8")
     first_cells = " ".join(re.findall(r"^\| (.+?) \|", page, re.MULTILINE))
     messages = re.findall(r"`(?:\d{3} [A-Z_]+ - )?(.+?)`", first_cells)
     files = (ROOT / "mqconsole" / "cli.py", *(ROOT / "brokers" / "embedded").rglob("*.py"))

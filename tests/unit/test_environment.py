@@ -131,7 +131,7 @@ def test_rabbitmq_conf_sets_only_declared_variables() -> None:
 
 
 def test_reference_describes_every_variable() -> None:
-    page = (paths.SOURCE_ROOT / "docs" / "configuration.md").read_text()
+    page = (paths.SOURCE_ROOT / "docs/reference/configuration.md").read_text()
     lines = [
         line for name in re.findall(r"<!-- generated: (\S+) -->", page) for line in reference.SECTIONS[name]()
     ]

@@ -1,4 +1,4 @@
-"""Each command in docs/faults.md names a test or a regression seed that exists."""
+"""Each command in docs/internals/faults.md names a test or a regression seed that exists."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ def is_guard(cell: str, seed_commands: set[str]) -> bool:
 
 
 def test_every_fault_has_a_guard() -> None:
-    lines = (SOURCE_ROOT / "docs" / "faults.md").read_text(encoding="utf-8").splitlines()
+    lines = (SOURCE_ROOT / "docs/internals/faults.md").read_text(encoding="utf-8").splitlines()
     cells = {line.split("|")[-2].strip() for line in lines if line.startswith("|")} - {"Guarded by", "---"}
     seed_commands = {seed["command"] for seed in load_regression_seeds()}
     assert cells

@@ -72,7 +72,7 @@ def test_every_test_file_is_in_exactly_one_part() -> None:
         ("tests/containers/test_kubernetes.py", {"kubernetes"}, {"compose", "cluster-1"}),
         ("tests/containers/test_image.py", {"containers-1", "containers-2"}, {"seeds-raft"}),
         ("tests/cluster/test_direct_reply.py", {"compiled-build"}, {"compose"}),
-        ("docs/mqtt.md", {"unit"}, {"seeds-mqtt"}),
+        ("docs/guides/mqtt.md", {"unit"}, {"seeds-mqtt"}),
     ],
 )
 def test_changed_file_selects_the_parts_that_cover_it(

@@ -1,4 +1,4 @@
-"""The committed schema is current, and its check notices every kind of change (docs/formats.md)."""
+"""The committed schema is current, and its check notices every kind of change (docs/internals/formats.md)."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """Store the data and the public names of a release: ``python -m tests.upgrade.create VERSION``.
 
 The workload runs twice. The virtual host ``snapshot`` ends up in snapshots, and ``log`` only in log entries. The
-nodes are killed at the end, with unacknowledged messages and wills outstanding. See docs/releasing.md.
+nodes are killed at the end, with unacknowledged messages and wills outstanding. See docs/internals/releasing.md.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""List the names that docs/stability.md promises to keep."""
+"""List the names that docs/reference/stability.md promises to keep."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The names that a release has published stay available (docs/stability.md)."""
+"""The names that a release has published stay available (docs/reference/stability.md)."""
 
 from __future__ import annotations
 
@@ -39,7 +39,9 @@ def test_no_published_name_is_removed() -> None:
         for name in (release.folder / "names.txt").read_text("utf-8").splitlines()
     }
     missing = sorted(name for name in published - list_public_names() if not can_be_removed(name))
-    assert not missing, f"restore {missing}, or deprecate them first (see docs/stability.md and DEPRECATED)"
+    assert not missing, (
+        f"restore {missing}, or deprecate them first (see docs/reference/stability.md and DEPRECATED)"
+    )
 
 
 @pytest.mark.django_db
@@ -67,13 +69,13 @@ def test_current_release_is_stored() -> None:
 
 
 def test_policy_lists_the_previews() -> None:
-    page = (PROJECT_ROOT / "docs" / "stability.md").read_text(encoding="utf-8")
+    page = (PROJECT_ROOT / "docs/reference/stability.md").read_text(encoding="utf-8")
     section = page.partition("## Previews")[2].partition("\n## ")[0]
     assert set(PREVIEWS) <= list_public_names()
     assert all(f"`{name.replace('command', 'mqconsole')}`" in section for name in PREVIEWS)
 
 
 def test_policy_lists_the_internal_variables() -> None:
-    page = (PROJECT_ROOT / "docs" / "stability.md").read_text(encoding="utf-8")
+    page = (PROJECT_ROOT / "docs/reference/stability.md").read_text(encoding="utf-8")
     listed = re.findall(r"MQ_\w+", page.partition("The internal variables are")[2].partition("\n\n")[0])
     assert set(listed) == {name for name, variable in VARIABLES.items() if variable.is_internal}

@@ -1,7 +1,7 @@
 """The RabbitMQ releases that changed behavior on which the console depends.
 
-This is the only module with release numbers. Each constant has a row in docs/rabbitmq-releases.md. The entries
-after 4.2.5 were read in RabbitMQ's tagged source, and have not been run.
+This is the only module with release numbers. Each constant has a row in docs/reference/rabbitmq-releases.md. The
+entries after 4.2.5 were read in RabbitMQ's tagged source, and have not been run.
 """
 
 from __future__ import annotations

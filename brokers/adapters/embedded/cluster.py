@@ -441,7 +441,7 @@ class ClockSkews:
 def parse_change(data: Mapping[str, Any], skews: ClockSkews, *, full: bool) -> ClusterUpdate:
     """Convert a node's full or incremental report of the nodes and queues to a ``ClusterUpdate``.
 
-    docs/control-api.md describes the format (``snapshot`` and ``watch``).
+    docs/internals/control-api.md describes the format (``snapshot`` and ``watch``).
     """
     if "disconnected" in data:
         return ClusterUpdate(lost=str(data["disconnected"]))

@@ -4,7 +4,8 @@
 ``control`` the protocol of the control API, and ``management`` its handlers. ``standby`` and ``links`` move
 messages to and from other clusters. ``node_process`` assembles them, and ``node_main`` runs them.
 
-The glossary in ``docs/architecture.md`` defines terms such as group, position, proxy, boot ID, turn and tick.
+The glossary in ``docs/internals/architecture.md`` defines terms such as group, position, proxy, boot ID, turn and
+tick.
 """
 
 from pathlib import Path

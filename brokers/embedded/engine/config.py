@@ -314,7 +314,9 @@ class ClusterConfig:
         except FileNotFoundError:
             raise ConfigError(f"there is no cluster in {home}: {path} does not exist") from None
         except (OSError, ValueError) as error:
-            raise ConfigError(f"{path} cannot be read: {error}; see docs/troubleshooting.md") from error
+            raise ConfigError(
+                f"{path} cannot be read: {error}; see docs/guides/troubleshooting.md"
+            ) from error
         _check_format(home, data)
         try:
             saved = msgspec.convert(data, ClusterFile)
@@ -574,13 +576,13 @@ def _check_format(home: Path, data: object) -> None:
     if isinstance(version, int) and FIRST_FORMAT <= version < OLDEST_FORMAT:
         raise ConfigError(
             f"{home} has format {version}, but this version of mqconsole needs format {OLDEST_FORMAT}. Nothing "
-            "was changed. Upgrade one release at a time (see 'Upgrading' in docs/install.md)"
+            "was changed. Upgrade one release at a time (see 'Upgrading' in docs/getting-started/install.md)"
         )
     if not isinstance(version, int) or version < OLDEST_FORMAT:
         raise ConfigError(
             f"{home} was written by an older version of mqconsole, whose data this version cannot read. Nothing "
             "was changed. Start the old version and run 'mqconsole backup create'. Then start this version with "
-            "an empty MQ_HOME, and restore the backup (see 'Upgrading' in docs/install.md)"
+            "an empty MQ_HOME, and restore the backup (see 'Upgrading' in docs/getting-started/install.md)"
         )
     if version > NEWEST_FORMAT:
         raise ConfigError(

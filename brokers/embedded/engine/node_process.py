@@ -45,7 +45,7 @@ class Node:
     """Builds a node layer by layer, starts it, runs its turns and stops it.
 
     A component receives its collaborators through its constructor, and registers its work with the scheduler.
-    A call into a higher layer goes through a callback or an extension point (see ``docs/architecture.md``).
+    A call into a higher layer goes through a callback or an extension point (docs/internals/architecture.md).
 
     ``request_shutdown`` is called when the control API receives a ``shutdown`` call.
     """

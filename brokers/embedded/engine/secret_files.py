@@ -1,5 +1,6 @@
-"""Reads secret settings from files: ``NAME_FILE=/run/secrets/name`` sets ``NAME`` (docs/configuration.md).
+"""Reads secret settings from files: ``NAME_FILE=/run/secrets/name`` sets ``NAME``.
 
+See docs/reference/configuration.md.
 Every entry point calls ``apply`` once, and all other code reads only the plain variables.
 """
 

@@ -1,4 +1,4 @@
-"""RabbitMQ's management HTTP API for the embedded cluster (docs/management-api.md).
+"""RabbitMQ's management HTTP API for the embedded cluster (docs/reference/management-api.md).
 
 One process per machine serves it, so that encoding large responses never delays a node's event loop. Handlers in
 ``resources`` are plain functions from a ``Request`` to a ``Response``; only ``asgi`` and ``server`` know the web

@@ -118,5 +118,5 @@ def _remedies(down: Sequence[str]) -> list[str]:
         "To resume:",
         *(f"  {number}. {step}" for number, step in enumerate(steps, 1)),
         "     It reports which messages may be lost, and changes nothing until you add --yes.",
-        "See docs/machines.md#when-a-majority-is-lost.",
+        "See docs/guides/machines.md#when-a-majority-is-lost.",
     ]

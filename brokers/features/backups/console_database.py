@@ -1,4 +1,4 @@
-"""The console's SQLite database as a part of encrypted backups (docs/backups.md#the-consoles-database).
+"""The console's SQLite database as a part of encrypted backups (docs/guides/backups.md#the-consoles-database).
 
 No operation reads these files back. Only ``mqconsole console_database restore`` does, which needs a shell on the
 machine and ``MQ_BACKUP_KEY``.

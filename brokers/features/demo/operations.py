@@ -1,4 +1,4 @@
-"""Operations that start the demo shop, break it, and remove it again. See docs/demo.md."""
+"""Operations that start the demo shop, break it, and remove it again. See docs/getting-started/demo.md."""
 
 from __future__ import annotations
 

@@ -49,7 +49,7 @@ PLANNED_RATES_PER_S: Final = {
     "compiled": {"30-queues": 580, "window": 11_000, "64-kib": 510},
     "interpreted": {"30-queues": 290, "window": 11_000, "64-kib": 320},
 }
-"""The "plan for" rates of docs/performance.md, by build and by the benchmark's name."""
+"""The "plan for" rates of docs/reference/performance.md, by build and by the benchmark's name."""
 MIN_MESSAGE_LIMIT_BYTES: Final = 16 << 20
 """The lowest default of ``MQ_MAX_MESSAGE_SIZE``."""
 DEFAULT_REPLICAS: Final = 3
@@ -479,7 +479,7 @@ class Assessment:
         if messages <= planned["30-queues"] and received <= max_received:
             return Finding("ok", "rate", text % values)
         level: Level = "blocker" if messages > planned["window"] or received > max_received else "difference"
-        remedy = _("Measure your workload on your hardware first; see docs/performance.md.")
+        remedy = _("Measure your workload on your hardware first; see docs/reference/performance.md.")
         return Finding(level, "rate", join_texts(" ", (text % values, remedy)))
 
     def _free_bytes_per_replica(self) -> int:

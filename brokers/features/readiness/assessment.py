@@ -44,7 +44,7 @@ class Finding:
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """The worst outcome of a scenario. docs/disaster-recovery.md describes the fields."""
+    """The worst outcome of a scenario. docs/guides/disaster-recovery.md describes the fields."""
 
     scenario: Scenario
     verdict: Verdict

@@ -1,1 +1,1 @@
-"""A standby site: pairing two clusters, switching over, and promoting. See docs/standby.md."""
+"""A standby site: pairing two clusters, switching over, and promoting. See docs/guides/standby.md."""

@@ -1,1 +1,1 @@
-"""Pausing and resuming queues, and the pages of their delivery restrictions. See docs/traffic-control.md."""
+"""Pausing and resuming queues, and the pages of their delivery restrictions. See docs/guides/traffic-control.md."""

@@ -1,7 +1,7 @@
 """The schema of all environment variables. ``env.MQ_NODES`` reads and validates the current value.
 
-Each class is a table in docs/configuration.md, and each docstring describes the variables above it. Every process
-imports this package, so it uses only light modules of the standard library. See decision 0114.
+Each class is a table in docs/reference/configuration.md, and each docstring describes the variables above it.
+Every process imports this package, so it uses only light modules of the standard library. See decision 0114.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-# Default values. docs/kubernetes.md describes the common tasks.
+# Default values. docs/guides/kubernetes.md describes the common tasks.
 
 nameOverride: ""
 fullnameOverride: ""
@@ -100,7 +100,7 @@ broker:
     periodSeconds: 5
     timeoutSeconds: 10
     failureThreshold: 3
-  # Environment variables from docs/configuration.md, in the format of a container's env and envFrom.
+  # Environment variables from docs/reference/configuration.md, in the format of a container's env and envFrom.
   extraEnv: []
   extraEnvFrom: []
   extraVolumes: []

@@ -23,7 +23,7 @@ from tests.cluster.harness import Cluster, free_port
 from tests.cluster.test_tls import Authority
 from tests.timeouts import WAIT_TIMEOUT_S
 
-PAGE = (SOURCE_ROOT / "docs" / "rabbitmqctl.md").read_text(encoding="utf-8")
+PAGE = (SOURCE_ROOT / "docs/reference/rabbitmqctl.md").read_text(encoding="utf-8")
 
 
 @pytest.fixture(scope="module")

@@ -1,6 +1,6 @@
 """Fuzzes the management API from its route table, and the REST API from its OpenAPI document.
 
-``HTTP_FUZZ=seed:rounds`` selects the run. See docs/testing.md.
+``HTTP_FUZZ=seed:rounds`` selects the run. See docs/internals/testing.md.
 """
 
 from __future__ import annotations

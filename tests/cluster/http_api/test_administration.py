@@ -250,7 +250,7 @@ def test_changes_are_recorded_once_with_the_user_and_without_passwords(
 
 
 def test_documented_examples_succeed(api: httpx.Client, tmp_path: Path) -> None:
-    page = (paths.SOURCE_ROOT / "docs" / "management-api.md").read_text(encoding="utf-8")
+    page = (paths.SOURCE_ROOT / "docs/reference/management-api.md").read_text(encoding="utf-8")
     for command in re.findall(r"^curl .*$", page, re.MULTILINE):
         local = command.replace("http://localhost:15672/api/", str(api.base_url))
         subprocess.run(["sh", "-c", f"{local} --silent --fail --noproxy '*'"], cwd=tmp_path, check=True)

@@ -1,1 +1,1 @@
-"""Every operation, with every token scope, in every state of a cluster. See docs/testing.md."""
+"""Every operation, with every token scope, in every state of a cluster. See docs/internals/testing.md."""

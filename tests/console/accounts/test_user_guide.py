@@ -1,4 +1,4 @@
-"""docs/console-users.md names the controls that an admin sees."""
+"""docs/guides/console-users.md names the controls that an admin sees."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def test_an_admin_can_follow_the_guide(row: Cluster, login_as: Callable[[str], C
     urls = [USERS_URL, f"{USERS_URL}add/", "/admin/", "/admin/accounts/apitoken/"]
     urls += [f"/clusters/local/settings/{page}" for page in ("", "console-users/", "roles/", "roles/add/")]
     html = "".join(admin.get(url).content.decode() for url in urls)
-    guide = (SOURCE_ROOT / "docs" / "console-users.md").read_text(encoding="utf-8")
+    guide = (SOURCE_ROOT / "docs/guides/console-users.md").read_text(encoding="utf-8")
     labels = re.findall(r"\*\*(.+?)\*\*", guide)
     assert labels
     assert [label for label in labels if not re.search(rf'[>"]\s*{re.escape(label)}:?\s*[<"]', html)] == []

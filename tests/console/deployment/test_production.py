@@ -1,4 +1,4 @@
-"""Runs the production setup of docs/production.md: nginx, PostgreSQL, Redis and two web processes.
+"""Runs the production setup of docs/guides/production.md: nginx, PostgreSQL, Redis and two web processes.
 
 Requires Debian's nginx, postgresql and redis-server packages. Everything listens on free loopback ports.
 """

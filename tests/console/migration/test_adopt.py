@@ -166,7 +166,7 @@ def poll(old: Cluster, new: Cluster, times: int = 1) -> bridge.VHostBridge:
 def test_the_limits_are_those_of_the_engine_and_the_benchmarks() -> None:
     assert DEFAULT_MAX_CONNECTIONS == MAX_CONNECTIONS
     assert assessment.MIN_MESSAGE_LIMIT_BYTES == RABBITMQ_MAX_MESSAGE_BYTES
-    measured = results.load(SOURCE_ROOT / "docs" / results.RESULTS_FILE)
+    measured = results.load(SOURCE_ROOT / "docs/reference" / results.RESULTS_FILE)
     for build, rates in assessment.PLANNED_RATES_PER_S.items():
         for name, rate in rates.items():
             assert rate == float(f"{(measured[name].median(build, 'rate') or 0) * results.HEADROOM:.2g}"), (

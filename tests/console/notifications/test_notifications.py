@@ -604,8 +604,8 @@ def test_unreachable_chat_service_is_logged_without_its_secret() -> None:
 
 
 def _docs_code_block(start: str) -> str:
-    """Return the code block of docs/notifications.md that begins with ``start``."""
-    text = (django_settings.BASE_DIR / "docs" / "notifications.md").read_text()
+    """Return the code block of docs/guides/notifications.md that begins with ``start``."""
+    text = (django_settings.BASE_DIR / "docs/guides/notifications.md").read_text()
     return text[text.index(f"\n{start}") :].partition("```")[0]
 
 

@@ -1,4 +1,7 @@
-"""The size limit of each table in the console's database. Add a new model here and to docs/retention.md."""
+"""The size limit of each table in the console's database.
+
+Add a new model here and to docs/reference/retention.md.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""No table, folder or task queue of the console grows without a bound. See docs/retention.md."""
+"""No table, folder or task queue of the console grows without a bound. See docs/reference/retention.md."""
 
 from __future__ import annotations
 

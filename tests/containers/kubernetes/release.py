@@ -35,7 +35,7 @@ class Release:
         )
 
     def upgrade(self, *args: str) -> None:
-        """Change some values and keep the others, with the command from docs/kubernetes.md."""
+        """Change some values and keep the others, with the command from docs/guides/kubernetes.md."""
         options = (f"--namespace={self.namespace}", f"--timeout={WAIT_TIMEOUT_S:.0f}s")
         self.control_plane.helm("upgrade", "mqconsole", CHART, "--reset-then-reuse-values", *options, *args)
 

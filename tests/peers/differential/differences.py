@@ -1,4 +1,4 @@
-"""The deliberate differences that the fuzzer accepts. Each has a row in docs/compatibility.md."""
+"""The deliberate differences that the fuzzer accepts. Each has a row in docs/reference/compatibility.md."""
 
 from __future__ import annotations
 

@@ -142,7 +142,7 @@ def test_files_are_found_where_the_environment_says(tmp_path: Path, variable: st
 
 def test_the_documented_syntax_is_valid(tmp_path: Path) -> None:
     (example,) = re.findall(
-        r"```ini\n(.*?)```", (paths.SOURCE_ROOT / "docs/rabbitmq-conf.md").read_text(), re.S
+        r"```ini\n(.*?)```", (paths.SOURCE_ROOT / "docs/reference/rabbitmq-conf.md").read_text(), re.S
     )
     write(tmp_path, {"tls/a.conf": "default_vhost = $(default_user)"})
     settings = values(load(tmp_path, example, DEPLOYMENT="eu"))

@@ -1,4 +1,7 @@
-"""The type of a value in a result that a newer release may extend, such as a state. See docs/formats.md."""
+"""The type of a value in a result that a newer release may extend, such as a state.
+
+See docs/internals/formats.md.
+"""
 
 from typing import TYPE_CHECKING, Annotated
 

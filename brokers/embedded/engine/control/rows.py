@@ -150,7 +150,7 @@ class BucketCounts:
 
 @dataclass(frozen=True, slots=True)
 class ResourceOwner:
-    """The memory or disk space that one owner uses on a node. See docs/isolation.md."""
+    """The memory or disk space that one owner uses on a node. See docs/reference/isolation.md."""
 
     kind: str
     """An ``accounting.OwnerKind``."""

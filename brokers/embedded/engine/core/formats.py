@@ -4,7 +4,7 @@ A type that is stored or sent to another process has the class attribute ``SINCE
 field that holds it. A field that a later format adds has a default, and is annotated as
 ``Annotated[int, Since(17)]``. Older nodes understand a value as long as each such field has its default.
 
-tests/data/schema.txt describes all of these types. See docs/formats.md.
+tests/data/schema.txt describes all of these types. See docs/internals/formats.md.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
 """The components of a node: scheduler, AMQP listeners, peer connections and queue replicas.
 
-The glossary in ``docs/architecture.md`` defines the terms used here.
+The glossary in ``docs/internals/architecture.md`` defines the terms used here.
 """

@@ -1,7 +1,8 @@
 """Keeps each virtual host and queue within its share of a node, so that no alarm has to block all publishers.
 
 ``core.accounting`` defines the shares. Connections and links enforce their own. This module sets the capacities,
-measures the queues and the topology, and reports to all nodes which publishes must wait. See docs/isolation.md.
+measures the queues and the topology, and reports to all nodes which publishes must wait. See
+docs/reference/isolation.md.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 Every entry point calls ``apply`` once, and all other code reads only the ``MQ_`` variables. ``sources`` finds and
 merges the files, and the tables in ``supported`` and ``unsupported`` decide what each key does. See
-docs/rabbitmq-conf.md.
+docs/reference/rabbitmq-conf.md.
 """
 
 from __future__ import annotations

@@ -66,7 +66,7 @@ def _pod_host(context: Context) -> str:
             return host
     raise ConfigError(
         f"{context.entries[_BACKEND]} requires a StatefulSet's pod, such as mq-0.SERVICE.NAMESPACE.svc, but this "
-        f"machine is {host}. Set MQ_PEERS, or set MQ_HOST to such a name; see docs/cluster-formation.md"
+        f"machine is {host}. Set MQ_PEERS, or set MQ_HOST to such a name; see docs/guides/cluster-formation.md"
     )
 
 
@@ -96,7 +96,7 @@ def _peers(entries: Sequence[Entry], context: Context) -> str | None:
         raise ConfigError(
             f"{entries[0]} is not supported, and without it each machine would form a separate "
             "cluster. Set MQ_PEERS to the machines' names, or to one DNS name (such as that of a headless "
-            "Service) with MQ_CLUSTER_SIZE; see docs/cluster-formation.md"
+            "Service) with MQ_CLUSTER_SIZE; see docs/guides/cluster-formation.md"
         )
     hosts = _listed_hosts(context)
     has_secret = context.env.MQ_JOIN_SECRET_FILE or read_cookie(context.env)
@@ -121,7 +121,7 @@ def _require_unknown_host(host: str, entry: Entry, context: Context) -> None:
     else:
         raise ConfigError(
             f"{entry} names another machine, but there is no Erlang cookie, so this one would form a separate "
-            "cluster. Give all machines the same RABBITMQ_ERLANG_COOKIE; see docs/cluster-formation.md"
+            "cluster. Give all machines the same RABBITMQ_ERLANG_COOKIE; see docs/guides/cluster-formation.md"
         )
 
 

@@ -1,7 +1,7 @@
 """A catalog of incidents and healthy patterns, which tests the default alert rules as a whole.
 
 Each module in ``groups`` has a tuple ``ENTRIES``. ``entry`` defines their format, ``model`` simulates their
-queues, and ``runner`` plays them to the console. docs/alert-catalog.md is generated from them.
+queues, and ``runner`` plays them to the console. docs/reference/alert-catalog.md is generated from them.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Renders the catalog for docs/alert-catalog.md."""
+"""Renders the catalog for docs/reference/alert-catalog.md."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-# Stands in for a Debian 12 machine with the packages of docs/production.md.
+# Stands in for a Debian 12 machine with the packages of docs/guides/production.md.
 # Tests mount the Python environment of the product image at /usr/local. It takes the place of "make setup".
 ARG BASE_IMAGE
 FROM ${BASE_IMAGE}

@@ -1,1 +1,1 @@
-"""Counts the function calls that whole nodes make for each message. See docs/testing.md."""
+"""Counts the function calls that whole nodes make for each message. See docs/internals/testing.md."""

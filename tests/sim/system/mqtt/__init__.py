@@ -1,1 +1,1 @@
-"""The history workload for MQTT clients. See docs/testing.md."""
+"""The history workload for MQTT clients. See docs/internals/testing.md."""

@@ -48,7 +48,7 @@ def test_priority_levels_of_quorum_queues(version: str, levels: int) -> None:
 
 
 def test_every_difference_is_documented() -> None:
-    text = (SOURCE_ROOT / "docs/rabbitmq-releases.md").read_text()
+    text = (SOURCE_ROOT / "docs/reference/rabbitmq-releases.md").read_text()
     for name, since in vars(releases).items():
         if name.isupper() and "TESTED" not in name:
             assert f"| {'.'.join(map(str, since))} | `{name}` |" in text

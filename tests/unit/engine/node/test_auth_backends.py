@@ -66,7 +66,9 @@ def test_the_chain_is_read_from_both_formats(tmp_path: Path, text: str, expected
 
 
 def test_the_documented_configuration_is_valid_but_not_with_ldap(tmp_path: Path) -> None:
-    text = (SOURCE_ROOT / "docs/http-authentication.md").read_text().split("```")[1].removeprefix("ini")
+    text = (
+        (SOURCE_ROOT / "docs/guides/http-authentication.md").read_text().split("```")[1].removeprefix("ini")
+    )
     configuration = load(tmp_path, text)
     assert (values(configuration)["AUTH_BACKENDS"], configuration.warnings) == ("internal,cached_http", [])
     assert len(load(tmp_path, f"{text}auth_cache.cached_backend = ldap").errors) == 1

@@ -1,7 +1,7 @@
 """The commands of the control API. Each is declared once, as a subclass of ``Command``.
 
-A node's handlers, the validation of parameters, the typed clients and docs/control-api.md derive from these
-declarations. That page also has the conventions, and the steps for adding a command.
+A node's handlers, the validation of parameters, the typed clients and docs/internals/control-api.md derive from
+these declarations. That page also has the conventions, and the steps for adding a command.
 """
 
 from brokers.embedded.engine.control.api.access import *

@@ -1,4 +1,4 @@
-"""Converts between MQTT's messages and the AMQP messages that queues store. docs/mqtt.md has the mapping."""
+"""Converts between MQTT's messages and the AMQP messages that queues store. docs/guides/mqtt.md has the mapping."""
 
 from __future__ import annotations
 

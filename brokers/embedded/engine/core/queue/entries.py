@@ -1,7 +1,7 @@
 """Encoding of the entries in a queue's replicated log, and of the messages in them.
 
-``docs/broker.md`` specifies the layout. A publish entry holds a whole batch, which amortizes consensus and
-disk costs. A table of end offsets gives random access to its messages.
+``docs/internals/broker.md`` specifies the layout. A publish entry holds a whole batch, which amortizes consensus
+and disk costs. A table of end offsets gives random access to its messages.
 """
 
 from __future__ import annotations

@@ -71,7 +71,7 @@ _TEMP_QUEUE: Final = f"{Prefix.TEMP_QUEUE}/"
 
 @dataclass(frozen=True, slots=True)
 class StompSettings:
-    """The values of the variables for STOMP in docs/configuration.md."""
+    """The values of the variables for STOMP in docs/reference/configuration.md."""
 
     default_user: str = "guest"
     default_password: str = field(default="guest", repr=False)

@@ -1,4 +1,4 @@
-"""Settings for OAuth 2 logins of AMQP clients, from the ``MQ_OAUTH_`` variables. See docs/oauth2.md."""
+"""Settings for OAuth 2 logins of AMQP clients, from the ``MQ_OAUTH_`` variables. See docs/guides/oauth2.md."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The ports of MQTT and STOMP, over TCP and WebSocket, with and without TLS. See docs/protocol-listeners.md."""
+"""The ports of MQTT and STOMP, over TCP and WebSocket, with and without TLS.
+
+See docs/guides/protocol-listeners.md.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """TLS settings for the AMQPS listener, and the mapping of client certificates to user names.
 
-A client with a verified certificate can log in with the SASL mechanism EXTERNAL. See docs/tls.md.
+A client with a verified certificate can log in with the SASL mechanism EXTERNAL. See docs/guides/tls.md.
 """
 
 from __future__ import annotations
