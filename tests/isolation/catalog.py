@@ -36,9 +36,11 @@ from tests.isolation.wire import (
 from tests.sim.system.mqtt.codec import Type
 from tests.unit.engine.stomp.client import frame as stomp
 
-# The limits of docs/reference/limits.md, docs/guides/mqtt.md and docs/guides/stomp.md. Sizes leave room for the
-rest of the packet. MESSAGE_BYTES: Final = 16 * MIB - KIB FRAME_BYTES: Final = 127 * KIB PACKET_BYTES: Final = 63 *
-KIB
+# The limits of docs/reference/limits.md, docs/guides/mqtt.md and docs/guides/stomp.md.
+# Sizes leave room for the rest of the packet.
+MESSAGE_BYTES: Final = 16 * MIB - KIB
+FRAME_BYTES: Final = 127 * KIB
+PACKET_BYTES: Final = 63 * KIB
 """The limit for the input before the login, for MQTT's control packets, and for STOMP's headers."""
 STOMP_BODY_BYTES: Final = 4 * MIB - KIB
 HANDSHAKE_FRAME_BYTES: Final = 3900
