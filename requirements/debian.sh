@@ -83,6 +83,7 @@ else
     [ -d $symfony/EventDispatcher ] || missing="$missing php-symfony-event-dispatcher"
     [ -d $symfony/DependencyInjection ] || missing="$missing php-symfony-dependency-injection"
     have nginx || [ -x /usr/sbin/nginx ] || missing="$missing nginx"
+    have nc.openbsd || missing="$missing netcat-openbsd"
     have redis-server || missing="$missing redis-server"
     ls /usr/lib/postgresql/*/bin/postgres >/dev/null 2>&1 || missing="$missing postgresql"
     have openssl || missing="$missing openssl"

@@ -4,19 +4,20 @@ from __future__ import annotations
 
 import asyncio
 import os
-import shutil
 from pathlib import Path
 
 import pytest
 
 from brokers.embedded.supervisor.health_socket import serve_probes
 from brokers.embedded.supervisor.home import HomeLock
+from tests.prerequisites import require_program
 
 SCRIPT = Path(__file__).parents[2] / "deploy" / "mqconsole-health.sh"
 
 
-@pytest.mark.skipif(not shutil.which("nc.openbsd"), reason="requires netcat-openbsd")
+@pytest.mark.integration
 def test_the_probe_script(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    require_program("nc.openbsd", "netcat-openbsd")
     (tmp_path / "mqconsole").symlink_to("/bin/echo")
     monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
     monkeypatch.setenv("MQ_HOME", str(tmp_path))

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+import signal
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
@@ -26,14 +28,17 @@ PYTEST_EXAMPLE = "PYTEST_DISABLE_PLUGIN_AUTOLOAD=1 python -m pytest ../test_exam
 
 
 @pytest.fixture
-def runner(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Runner:
+def runner(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Runner]:
     """A runner in a new repository. Commands leave their traces in its parent directory."""
     monkeypatch.setattr(runner_module, "POLL_INTERVAL_S", 0.005)
     root = tmp_path / "checkout"
     root.mkdir()
     run_git(root, "init")
     commit_file(root, "source.py")
-    return Runner(root, ResultStore(tmp_path / "reports"), first_seed=10, seed_duration_s=0)
+    # A background job ignores SIGINT, and so would its commands. The release check also installs a handler.
+    previous_handler = signal.signal(signal.SIGINT, signal.default_int_handler)
+    yield Runner(root, ResultStore(tmp_path / "reports"), first_seed=10, seed_duration_s=0)
+    signal.signal(signal.SIGINT, previous_handler)
 
 
 def commit_file(root: Path, name: str) -> None:

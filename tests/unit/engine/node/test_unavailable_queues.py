@@ -78,6 +78,7 @@ def test_requests_that_need_the_leader_fail_without_a_404(
         make_unavailable(broker)
         if make_unavailable is lose_leader:
             monkeypatch.setattr(requests, "NO_LEADER_TIMEOUT_S", 0)
+            monkeypatch.setattr(broker.node.broker.requests, "_grace_s", 0)
         client.send(method)
         if make_unavailable is fence and isinstance(method, m.QueueDelete):
             assert (await client.expect(m.ChannelClose)).reply_code == 406
