@@ -157,7 +157,10 @@ def _await_snapshot(
     poll_error = None
     change = ClusterUpdate()
     try:
-        change = replace(future.result(timeout_s), health=health.result(POLL_TIMEOUT_S))
+        change = future.result(timeout_s)
+        # Health checks can wait for a node that hangs. Their metrics are then unknown, but the cluster responds.
+        if wait([health], POLL_TIMEOUT_S).done:
+            change = replace(change, health=health.result())
     except FutureTimeoutError:
         poll_error = f"no response within {POLL_TIMEOUT_S:g} s"
     except ClusterError as error:

@@ -163,5 +163,5 @@ async def run_together(*work: Coroutine[Any, Any, object]) -> None:
 def last_lines(child: Child, count: int = 15) -> str:
     """Return the last lines of a child's log, formatted for an error message."""
     lines = [line for line in child.log.tail if not line.startswith(SUPERVISOR_PREFIX)][-count:]
-    excerpt = "".join(f"\n    {line}" for line in lines) if lines else " It produced no output."
+    excerpt = "".join(f"\n    {line}" for line in lines) if lines else "\n    (no output)"
     return f"{excerpt}\n  (more in {child.log.path})"

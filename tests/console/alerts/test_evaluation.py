@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from concurrent.futures import wait
 from dataclasses import replace
 from datetime import datetime, timedelta
+from threading import Event
 from typing import Any
 from unittest.mock import Mock
 
@@ -16,7 +18,7 @@ from brokers.domain.types import Node
 from brokers.features.migration.state import FINISH
 from brokers.models import Cluster, Operation
 from monitoring import heartbeats
-from monitoring.alerts import actions, builtin, evaluation, writer
+from monitoring.alerts import actions, builtin, evaluation, metrics, writer
 from monitoring.models import Alert, AlertChange, Channel, Notification, Route, Rule
 from mqconsole.accounts.models import User
 from tests.console.fakes.cluster import FakeCluster, queue
@@ -433,3 +435,17 @@ def test_invalid_silence_is_rejected(row: Cluster, overrides: dict[str, Any], me
     ends: datetime = timezone.now() + timedelta(seconds=fields.pop("ends", 60))
     with pytest.raises(ValueError, match=message):
         actions.create_silence(None, ends=ends, **fields)
+
+
+def test_a_health_check_that_hangs_does_not_make_the_cluster_unreachable(
+    row: Cluster, fake: FakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    released = Event()
+    monkeypatch.setattr(fake, "health", released.wait)
+    monkeypatch.setattr(metrics, "wait", lambda futures, timeout_s: wait(futures, 0))
+    try:
+        snapshot = metrics.read_snapshots([row], timezone.now(), poll_directly=True)[row.pk]
+    finally:
+        released.set()
+    assert snapshot.is_reachable
+    assert "shovels_down" not in snapshot.values["cluster"][""]

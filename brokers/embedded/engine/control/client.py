@@ -10,6 +10,7 @@ import ssl
 import time
 from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import aclosing
+from itertools import cycle
 from pathlib import Path
 from ssl import SSLContext, SSLSocket
 from typing import Any, Final, NamedTuple, Self
@@ -379,40 +380,37 @@ async def watch(
 ) -> AsyncGenerator[dict[str, Any], None]:
     """Yield a full snapshot (``"full": true``), and then changes indefinitely.
 
-    If the watched node is lost, yield ``{"disconnected": reason}`` once, reconnect to the next node that
-    responds (with a backoff of up to 2 s), and yield a full snapshot again. The generator ends when a
+    If the watched node is lost, continue with a full snapshot from the next node that responds. If none does,
+    yield ``{"disconnected": reason}`` once, and retry with a backoff of up to 2 s. The generator ends when a
     connection fails and ``is_outdated()`` reports that the other arguments have changed. Use ``aclosing`` if
     you stop early.
 
     Raises:
         ControlError: If a node rejects the watch request.
     """
-    nodes = Endpoints(endpoints)
     backoff = _MIN_BACKOFF_S
     params = {"periodic": True} if is_periodic else {}
     is_reported = False
-    while True:
-        failures: list[NodeUnreachable] = []
-        for endpoint in nodes.candidates(None):
-            try:
-                async with aclosing(_watch_node(endpoint, secret, tls, params)) as changes:
-                    async for change in changes:
-                        backoff, is_reported = _MIN_BACKOFF_S, False
-                        nodes.prefer(endpoint)
-                        yield change
-                raise NodeUnreachable(endpoint, "the node shut down", sent=True)
-            except NodeUnreachable as failure:
-                if is_outdated():
-                    return
-                failures.append(failure)
-                if failure.sent and not is_reported:
-                    is_reported = True
-                    yield {"disconnected": str(failure)}
+    failures: list[NodeUnreachable] = []
+    for endpoint in cycle(endpoints):
+        try:
+            async with aclosing(_watch_node(endpoint, secret, tls, params)) as changes:
+                async for change in changes:
+                    backoff, is_reported, failures = _MIN_BACKOFF_S, False, []
+                    yield change
+            raise NodeUnreachable(endpoint, "the node shut down", sent=True)
+        except NodeUnreachable as failure:
+            if is_outdated():
+                return
+            failures.append(failure)
+        if len(failures) < len(endpoints):  # The loss of one node does not make the cluster unreachable.
+            await asyncio.sleep(_MIN_BACKOFF_S)
+            continue
         if not is_reported:
             is_reported = True
             yield {"disconnected": "; ".join(str(failure) for failure in failures)}
         await asyncio.sleep(backoff * random.uniform(0.5, 1.0))  # noqa: S311  jitter, not a secret
-        backoff = min(2 * backoff, _MAX_BACKOFF_S)
+        backoff, failures = min(2 * backoff, _MAX_BACKOFF_S), []
 
 
 async def _open_connection(endpoint: Endpoint, secret: bytes, tls: SSLContext | None) -> LineStream:

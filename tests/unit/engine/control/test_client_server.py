@@ -255,7 +255,6 @@ def test_watch_fails_over_to_another_node_with_a_full_snapshot() -> None:
             async with aclosing(watch([node1.endpoint, node2.endpoint], SECRET)) as changes:
                 assert (await anext(changes))["answered_by"] == "node1"
                 await node1.close()
-                assert "node1" in (await anext(changes))["disconnected"]
                 assert await anext(changes) == {"full": True, "answered_by": "node2"}
 
     run(scenario())
