@@ -110,6 +110,17 @@ def test_a_consumer_retries_with_the_same_key(
     run(scenario)
 
 
+@pytest.mark.parametrize("rule", RULES)
+@pytest.mark.parametrize("delay", [0, 1])
+def test_a_counted_retry_needs_no_unacked_original(run: Run, rule: str, delay: int) -> None:
+    async def scenario(broker: Broker) -> None:
+        client = await declare_work(broker, rule)
+        jobs = [job(delay, retries=count, max_retries=3) for count in (0, 0, 1, "2", 0)]
+        assert [await send(broker, client, frames) for frames in jobs] == [1, 1, 2, 3, 3]
+
+    run(scenario)
+
+
 def test_an_expired_message_behind_the_head_gives_up_its_key(run: Run) -> None:
     async def scenario(broker: Broker) -> None:
         client = await declare_work(broker, "queue")

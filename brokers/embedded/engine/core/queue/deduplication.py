@@ -72,6 +72,8 @@ _VOLATILE_HEADERS: Final = (
     *(b"traceparent", b"tracestate", b"baggage", b"b3", b"x-datadog-", b"sentry-trace"),
 )
 """Prefixes of the headers that the broker or a tracing library sets. A change in them does not indicate a retry."""
+_RETRY_COUNT_HEADERS: Final = frozenset({"retries", "x-retries", "retry-count", "x-retry-count"})
+"""The headers in which applications count their retries. Celery uses the first."""
 
 IN_QUEUE, OWN_WINDOW = 0, 1
 """``DeduplicationRule.scope`` values for a queue's own rules. An exchange's scope is a hash of its name."""
@@ -83,6 +85,17 @@ class ExemptHeader(bytes):
 
 def exempt(header: bytes) -> bytes:
     return ExemptHeader(header) if ENCODED_HEADER in header else header
+
+
+def has_retry_count(header: bytes) -> bool:
+    """Return whether a message declares itself a retry.
+
+    ``HeldKeys`` misses one that follows the ack, or arrives on another node. Celery's ``retry()`` can do both.
+    """
+    return b"retr" in header and any(
+        parse_positive_int(count) > 0
+        for count in decode_selected_headers(header, _RETRY_COUNT_HEADERS).values()
+    )
 
 
 @dataclass

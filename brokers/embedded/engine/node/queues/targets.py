@@ -9,7 +9,12 @@ from brokers.embedded.engine.core.amqp.errors import AmqpError
 from brokers.embedded.engine.core.amqp.routes import PUBLISH_IDS
 from brokers.embedded.engine.core.client import ClientChannel, Publisher, Target
 from brokers.embedded.engine.core.messages.sampling import Sampler
-from brokers.embedded.engine.core.queue.deduplication import EXEMPT_PUBLISHES, HeldKeys, exempt
+from brokers.embedded.engine.core.queue.deduplication import (
+    EXEMPT_PUBLISHES,
+    HeldKeys,
+    exempt,
+    has_retry_count,
+)
 from brokers.embedded.engine.core.queue_protocol.proxy import QueueProxy
 from brokers.embedded.engine.core.routing.traffic import PublishFlow
 
@@ -245,7 +250,11 @@ class KeyedTarget:
         self, channel: ClientChannel, tag: int, route: bytes, header: bytes, body: bytes, mandatory: bool
     ) -> None:
         is_link = EXEMPT_PUBLISHES in channel.connection.client_properties
-        if is_link or self._held_keys.is_retry(id(channel.connection), header, body):
+        if (
+            is_link
+            or has_retry_count(header)
+            or self._held_keys.is_retry(id(channel.connection), header, body)
+        ):
             header = exempt(header)
         self.target.publish(channel, tag, route, header, body, mandatory)
 
