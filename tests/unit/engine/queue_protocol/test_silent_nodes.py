@@ -20,6 +20,7 @@ from brokers.embedded.engine.core.queue_protocol.deliveries import (
     LOWER_WATERMARK_AFTER_MS,
     WATERMARK_STEP_RANGE,
 )
+from brokers.embedded.engine.core.queue_protocol.expiry_and_limits import IN_DOUBT_EXPIRY_MARGIN_MS
 from tests.unit.engine.queue_protocol.test_confirmation import commit
 from tests.unit.engine.queue_protocol.test_leader_and_proxy import GROUP, Confirms, FakeConsumer
 from tests.unit.engine.queue_protocol.test_partitions import Queue, ignore
@@ -75,6 +76,32 @@ def test_a_message_is_requeued_only_when_its_consumer_is_gone(
     assert len(paused.received) == 1
     assert not queue.state.counts, "the return must use no delivery attempt"
     assert not queue.current.dispatcher.in_doubt
+
+
+@pytest.mark.parametrize("is_single_active", [False, True])
+def test_a_message_in_doubt_is_delivered_before_it_expires(is_single_active: bool) -> None:
+    ttl_ms = 10_000
+    queue = RecordingQueue(QueueSettings(ttl=ttl_ms, single_active=is_single_active))
+    paused = FakeConsumer(prefetch=1)
+    queue.proxies[2].consumers.attach(cast(Consumer, paused), 1, ignore)
+    queue.publish()
+    queue.publish()
+    release_at = queue.now + ttl_ms - IN_DOUBT_EXPIRY_MARGIN_MS
+    queue.silence(2)
+    other = queue.consume(3)
+    assert other.held == []
+    assert is_single_active or queue.now < queue.current.limits.due <= release_at
+    queue.now = release_at
+    queue.settle()
+    queue.settle()
+    assert other.held == ([] if is_single_active else [0, 1])
+    queue.acknowledge(2, paused)
+    queue.heal(2)
+    queue.acknowledge(*((2, paused) if is_single_active else (3, other)))
+    queue.now += ttl_ms
+    queue.settle()
+    assert (queue.state.messages, queue.current.limits.discards) == (0, {})
+    assert queue.current.limits.expiry_index is None
 
 
 def test_a_silent_node_without_consumers_delays_no_message() -> None:

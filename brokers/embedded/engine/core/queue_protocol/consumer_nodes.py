@@ -2,7 +2,8 @@
 
 Deliveries are not replicated. The log only bounds them: a leader delivers below the committed watermark, and to the
 committed *consumer nodes*. If one of those nodes does not report to a new leader, each unclaimed message below the
-watermark is *in doubt*. It counts as unacked until that node reports or is lost. See decision 0145.
+watermark is *in doubt*. It counts as unacked until that node reports or is lost, or it is about to expire.
+See decision 0145.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ class ConsumerNodes:
         self._requests = requests
         self._inherited = state.consumer_nodes
         self._cursor = state.settled.floor
-        self._inherited_end = min(state.watermark, state.next_position)
+        self.inherited_end = min(state.watermark, state.next_position)
         """Earlier leaders have delivered no message from this position on."""
         self.unreported: set[int] = set()
         """The silent nodes to which an earlier leader may have delivered."""
@@ -58,15 +59,15 @@ class ConsumerNodes:
 
     def withhold(self, first: int, end: int) -> None:
         """Withhold the ready messages in [first, end) that a silent node may hold."""
-        if self.unreported and first < self._inherited_end:
-            self._dispatcher.put_in_doubt(first, min(end, self._inherited_end))
+        if self.unreported and first < self.inherited_end:
+            self._dispatcher.put_in_doubt(first, min(end, self.inherited_end))
 
     def resolve_doubts(self) -> bool:
         """Withhold messages while a node is unreported, and release them afterward. Return whether work remains."""
         dispatcher = self._dispatcher
         # An index of recipients calls ``withhold`` itself, for the messages that several consumers may get.
-        while self.unreported and self._cursor < self._inherited_end and dispatcher.recipients is None:
-            first = self._state.settled.next_gap(self._cursor, self._inherited_end)[0]
+        while self.unreported and self._cursor < self.inherited_end and dispatcher.recipients is None:
+            first = self._state.settled.next_gap(self._cursor, self.inherited_end)[0]
             self._cursor = first + MAX_STEP_MESSAGES
             self.withhold(first, self._cursor)
             if dispatcher.is_out_of_time():

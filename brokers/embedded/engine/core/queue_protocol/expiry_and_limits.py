@@ -46,6 +46,8 @@ MAX_DROPS_PER_ITERATION = 16_384
 MIN_RETENTION_INTERVAL_MS: Final = 1000
 """Minimum time between checks of a stream's max age, even if the clock jumps."""
 MIN_HELD_RETRIES = 10_000
+IN_DOUBT_EXPIRY_MARGIN_MS: Final = 5000
+"""A message in doubt is offered to the other consumers this long before it expires."""
 NEVER: Final = 1 << 62
 
 
@@ -143,7 +145,10 @@ class ExpiryAndLimits:
         """The TTL of all messages until the log records one, which older cluster formats cannot."""
         self._expirations: OrderedDict[int, list[int]] = OrderedDict()
         self.expiry_index: ExpiryIndex | None = None
-        """Used if the messages have recipients, because an offline session can hold the head for days."""
+        """Used if the messages have recipients, because an offline session can hold the head for days.
+
+        Other queues use it while they have messages in doubt.
+        """
         self.unready = dispatcher.unready = UnreadyBytes(state, read)
         for run in to_runs(self._pending_dead_letters):
             self.unready.add(*run)
@@ -466,6 +471,30 @@ class ExpiryAndLimits:
                 return True
         self.due = min(self.due, index.due)
         return False
+
+    def release_expiring(self, end: int) -> bool:
+        """Make the messages in doubt below ``end`` ready shortly before they expire. Return whether work remains.
+
+        Some of them were never delivered, and repeating a delivery is safer than omitting it. That does not
+        apply to a message group, which must never have two consumers.
+        """
+        dispatcher = self._dispatcher
+        if not dispatcher.in_doubt.size or dispatcher.check_expiry is None or dispatcher.groups is not None:
+            self.expiry_index = None
+            return False
+        if not dispatcher.attached:
+            return False
+        index = self.expiry_index = self.expiry_index or ExpiryIndex(self._state, self.get_expiry_time)
+        count_before = dispatcher.in_doubt.size
+        for position in index.take_expired(self._now + IN_DOUBT_EXPIRY_MARGIN_MS, end):
+            # An expired message stays in doubt, because a silent consumer may still acknowledge it.
+            if position is not None and self._now < self.get_expiry_time(position):
+                dispatcher.release(dispatcher.in_doubt.remove(position, position + 1), seen=False)
+            if dispatcher.is_out_of_time():
+                return True
+        if index.due < NEVER:
+            self.due = min(self.due, index.due - IN_DOUBT_EXPIRY_MARGIN_MS)
+        return dispatcher.in_doubt.size < count_before
 
     def expire_if_due(self, position: int) -> None:
         """Remove an expired message before it reaches the head, which frees its deduplication key."""
