@@ -245,6 +245,19 @@ def test_commit_publishes_then_acknowledges_then_answers() -> None:
     assert (client.replies(), client.connection.memory) == (["RECEIPT commit"], 0)
 
 
+@pytest.mark.parametrize("is_ack_first", [True, False])
+def test_disconnect_waits_for_the_acks_of_an_ended_subscription(is_ack_first: bool) -> None:
+    client = connected()
+    (message_id,) = subscribe(client, "s", "client", 1)
+    ack, unsubscribe = frame("ACK", id=message_id), frame("UNSUBSCRIBE", id="s")
+    client.exchange(ack if is_ack_first else unsubscribe)
+    waiters = client.broker.queue("q").settlement_waiters = list[Callable[[bool], None]]()
+    assert client.replies(unsubscribe if is_ack_first else ack, frame("DISCONNECT", receipt="end")) == []
+    for on_committed in waiters:
+        on_committed(True)
+    assert client.replies() == ["RECEIPT end"]
+
+
 def test_rejected_commit_acknowledges_nothing() -> None:
     client = connected()
     (message_id,) = subscribe(client, "s", "client", 1)

@@ -127,6 +127,8 @@ class StompFrontEnd:
         """The subscriptions by consumer tag."""
         self._cumulative_tags: dict[Consumer, deque[int]] = {}
         """The unacked delivery tags of subscriptions with ``ack:client``. They outlive an UNSUBSCRIBE."""
+        self._uncommitted_queues: dict[Queue, int] = {}
+        """The queues with uncommitted settlements of ended subscriptions, and the number of commits for each."""
         self._declared_queues: set[str] = set()
         self._was_returned = False
         self._transactions: dict[str, _Transaction] = {}
@@ -214,6 +216,7 @@ class StompFrontEnd:
 
     def on_canceled(self, consumer: Consumer) -> None:
         self._declared_queues.discard(self._subscriptions.pop(consumer.tag).queue)
+        self._track_settlements(consumer)
         name = consumer.tag[len(_ID_TAG) :]
         detail = (
             f"The server has canceled a subscription.\nNo more messages will be delivered for '{name}'.\n"
@@ -322,7 +325,8 @@ class StompFrontEnd:
         connection.suspend_deliveries()
         if receipt is not None:
             yield from self._wait_for_confirms(1)
-            yield from self._wait_for_settlements(c.queue for c in connection.channel.consumers.values())
+            queues = [consumer.queue for consumer in connection.channel.consumers.values()]
+            yield from self._wait_for_settlements([*self._uncommitted_queues, *queues])
         farewell = b"" if receipt is None else encode_frame("RECEIPT", _receipt_headers(receipt))
         connection.close_after_cleanup("DISCONNECT", farewell)
 
@@ -463,6 +467,7 @@ class StompFrontEnd:
             )
             raise StompError("No subscription found", detail)
         subscription = self._subscriptions.pop(tag)
+        self._track_settlements(self._connection.channel.consumers[tag])
         yield from self._call(m.BasicCancel(tag))
         if subscription.owns_queue and destinations.is_durable(frame.headers):
             yield from self._call(m.QueueDelete(subscription.queue))
@@ -502,7 +507,21 @@ class StompFrontEnd:
             if not unacked:
                 del self._cumulative_tags[consumer]
         channel.settle(channel.unacked.take_by_tags(tags), outcome)
+        if channel.consumers.get(consumer.tag) is not consumer:
+            self._track_settlements(consumer)
         return consumer.queue
+
+    def _track_settlements(self, consumer: Consumer) -> None:
+        """Make a DISCONNECT wait for the queue of an ended subscription until its settlements are committed."""
+        queue, counts = consumer.queue, self._uncommitted_queues
+
+        def done(is_committed: bool) -> None:
+            if is_committed and (remaining := counts.pop(queue) - 1):
+                counts[queue] = remaining
+
+        if not consumer.no_ack:
+            counts[queue] = counts.get(queue, 0) + 1
+            queue.commit_settlements(done)
 
     def _wait_for_settlements(self, queues: Iterable[Queue]) -> Steps:
         def done(resume: Callable[[AmqpError | None], None], is_committed: bool) -> None:
