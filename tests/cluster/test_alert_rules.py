@@ -39,9 +39,9 @@ WINDOW_S: Final = 4
 MAX_DURATION_S: Final = 1
 """The longest time that a condition must hold before it fires in these tests."""
 DEGRADED_SITECUSTOMIZE: Final = """
-import os, time
+import os, pathlib, time
 
-_now, _sync = time.time, os.fdatasync
+_now, _sync, _read = time.time, os.fdatasync, pathlib.Path.read_text
 
 
 def sync(file):
@@ -51,6 +51,8 @@ def sync(file):
 
 time.time = lambda: _now() - 90
 os.fdatasync = sync
+# Only another machine can have another clock.
+pathlib.Path.read_text = lambda path, *a, **kw: "f" * 32 if path.name == "boot_id" else _read(path, *a, **kw)
 """
 """Startup code that sets a node's clock back by 90 seconds and slows its fsync."""
 

@@ -94,6 +94,7 @@ from brokers.embedded.engine.plugins import active_plugins
 from brokers.embedded.engine.processes import node_name
 from brokers.embedded.supervisor import amqp_tunnel, console_host
 from brokers.embedded.supervisor.attach import is_attached
+from brokers.system.hardware import machine_boot_id
 from brokers.text.translatable import gettext as _
 from brokers.text.translatable import gettext_noop
 
@@ -420,6 +421,7 @@ class ClockSkews:
 
     def __init__(self) -> None:
         self._clocks = PeerClocks()
+        self._boot_id = str(machine_boot_id())
         self._responder_skew_s = 0.0
         """The seconds by which the responding node's clock is ahead of the console's."""
 
@@ -430,11 +432,14 @@ class ClockSkews:
         """
         for row in rows:
             if (node_time := row.get("clock")) is not None:
-                self._responder_skew_s = self._clocks.skew(row["id"], node_time, time.time())
+                skew = self._clocks.skew(row["id"], node_time, time.time())
+                self._responder_skew_s = 0.0 if row.get("boot_id") == self._boot_id else skew
 
     def skew_of(self, row: Mapping[str, Any]) -> float | None:
         """Return the seconds by which a node's clock is ahead of the console's, or None if unknown."""
         skew = row.get("clock_skew")
+        if skew is not None and row.get("boot_id") == self._boot_id:
+            return 0.0  # One kernel has one clock, so the estimate is only the delay of the reports.
         return None if skew is None else round(skew + self._responder_skew_s, 1)
 
 

@@ -27,3 +27,11 @@ def test_skew_is_relative_to_console_clock(
     skews.update(rows)
     assert [skews.skew_of(row) for row in rows] == expected
     assert skews.skew_of({"id": 3, "clock": None, "clock_skew": None}) is None
+
+
+def test_delayed_reports_from_the_same_machine_are_no_skew(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(time, "time", lambda: 1000.0)
+    monkeypatch.setattr("brokers.adapters.embedded.cluster.machine_boot_id", lambda: 7)
+    skews = ClockSkews()
+    skews.update([{"id": 1, "clock": 997.0, "boot_id": "7"}])
+    assert [skews.skew_of({"clock_skew": -2.0, "boot_id": boot}) for boot in ("7", "8")] == [0.0, -2.0]
