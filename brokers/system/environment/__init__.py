@@ -197,6 +197,8 @@ class Tls(Section):
     """PEM file with the CA that signs client certificates"""
     MQ_TLS_VERIFY = Variable(_VERIFY_MODE, "", "optional if a CA is set")
     """Verification mode for client certificates"""
+    MQ_TLS_DEPTH = Variable(integer(0, 255), None, "OpenSSL's limit")
+    """Max number of intermediate CAs in the chain of a client certificate"""
     MQ_TLS_LOGIN_FROM = Variable(choice("distinguished_name", "common_name"), "distinguished_name")
     """Certificate field that names the user"""
     MQ_AMQPS_LISTEN = Variable(items(types.ADDRESS), (), "the addresses of AMQP")
@@ -289,6 +291,7 @@ class Management(Section):
     MQ_MANAGEMENT_TLS_KEY_PASSWORD = Variable(EXACT_TEXT, "", "MQ_TLS_KEY_PASSWORD", is_secret=True)
     MQ_MANAGEMENT_TLS_VERSIONS = Variable(items(choice(*_TLS_VERSIONS)), (), "MQ_TLS_VERSIONS")
     MQ_MANAGEMENT_TLS_CIPHERS = Variable(types.NAMES, (), "MQ_TLS_CIPHERS")
+    MQ_MANAGEMENT_TLS_DEPTH = Variable(integer(0, 255), None, "MQ_TLS_DEPTH")
     MQ_MANAGEMENT_TLS_CA = Variable(PATH, "", "MQ_TLS_CA")
     """Replaces the [setting of AMQP](#broker-tls) for HTTPS"""
     MQ_MANAGEMENT_TLS_VERIFY = Variable(_VERIFY_MODE, "", "optional if a CA is set")

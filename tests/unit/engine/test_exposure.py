@@ -84,8 +84,6 @@ def test_the_charts_variables_need_no_plugins(tmp_path: Path) -> None:
         "tcp_listen_options.ip = 127.0.0.1",
         "prometheus.ssl.certfile = a.pem",
         "future.allowed_networks.1 = 10.0.0.0/8",
-        f"{TLS}ssl_options.verify = verify_peer\nssl_options.depth = 0",
-        f"{TLS}ssl_options.verify = verify_peer\nssl_options.depth = 1",
     ],
 )
 def test_an_unenforced_restriction_stops_all_but_upgraded_clusters(tmp_path: Path, text: str) -> None:
@@ -105,3 +103,15 @@ def test_client_certificate_settings_of_websockets_stop_the_start(tmp_path: Path
         tmp_path, f"[{{rabbitmq_web_mqtt, [{{ssl_config, [{option}]}}]}}].", "advanced.config"
     ).errors
     assert "cannot be applied" in error
+
+
+@pytest.mark.parametrize("depth", [0, 2])
+def test_the_depth_applies_to_amqp_and_https(tmp_path: Path, depth: int) -> None:
+    loaded = load(tmp_path, f"{TLS}ssl_options.verify = verify_peer\nssl_options.depth = {depth}")
+    config = ClusterConfig.ensure(tmp_path, 1)
+    environment = {f"MQ_{name}": value for name, value in values(loaded).items()} | {"MQ_TLS_CA": "a.pem"}
+    listeners = (
+        tls.from_environment(config, config.nodes[0], environment),
+        Settings.parse(environment, LOOPBACK).tls,
+    )
+    assert [settings.depth for settings in listeners if settings] == [depth, depth]

@@ -22,8 +22,6 @@ _HTTP_SERVICES: Final = {
     "management": ("The management port, which also serves the console,", 15672, ("PORT", "TLS_PORT")),
     "prometheus": ("The Prometheus port", 15692, ("PORT",)),
 }
-_STRICT_DEPTHS: Final = frozenset(map(str, range(10)))
-"""The limits on intermediate CAs that are below Erlang's default."""
 _SHELL_SETTING: Final = re.compile(
     r"\b(?:RABBITMQ_)?(NODE_IP_ADDRESS|NODE_PORT|DEFAULT_(?:USER|PASS)|ENABLED_PLUGINS(?:_FILE)?"
     r"|(?:ADVANCED_)?CONFIG_FILES?|SERVER_\w+_ARGS(?==.*-(?:rabbit|config)))="
@@ -93,12 +91,6 @@ def find_unenforced(context: Context, sources: Sources, derived: Mapping[str, st
                 yield f"{name} ({path}) is not read, and may restrict access. Set the variable RABBITMQ_{name}."
     if {"rabbitmq.conf", "rabbitmq.config"} <= {path.name for path in sources.files}:
         yield "RabbitMQ ignores rabbitmq.conf next to rabbitmq.config. Remove one of them."
-    for entry in context.find("ssl_options.depth", "management.*.depth"):
-        if (
-            entry.value in _STRICT_DEPTHS
-            and context.value(entry.key.replace("depth", "verify")) == "verify_peer"
-        ):
-            yield f"{entry} is not enforced: longer chains are accepted. Remove it to start without it."
     # RabbitMQ does not apply ssl_options to WebSockets, so the certificates of that CA are no logins there.
     for name in ("MQTT", "STOMP") if Environment(derived).MQ_TLS_VERIFY not in ("", "none") else ():
         port, login = f"MQ_WEB_{name}_TLS_PORT", f"MQ_{name}_CERT_LOGIN"

@@ -116,6 +116,7 @@ def _tls_rules(prefix: str, groups: Sequence[str], condition: Condition) -> Iter
         ("KEY_PASSWORD", ["password"], secret),
         ("CA", ["cacertfile"], existing_path),
         ("VERIFY", ["verify", "fail_if_no_peer_cert", "cacertfile"], _tls_verify),
+        ("DEPTH", ["depth"], first(syntax.integer)),
         ("VERSIONS", ["versions.*"], _tls_versions),
         ("CIPHERS", ["ciphers.*"], _tls_ciphers),
     ):

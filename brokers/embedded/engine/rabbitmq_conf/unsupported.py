@@ -29,7 +29,10 @@ UNSUPPORTED: Final = (
         ("listeners.ssl", "ssl_options"), "use listeners.ssl.default", is_fatal=True, accepted=("none",)
     ),
     Unsupported(_tls_keys("crl_check"), "revocation lists are not checked", is_fatal=True, accepted=_FALSE),
-    Unsupported(_tls_keys("depth"), "any certificate chain that ends at the configured CA is accepted"),
+    Unsupported(
+        ("auth_http.ssl_options.depth",), "any certificate chain that ends at the configured CA is accepted"
+    ),
+    Unsupported(("web_*.ssl.depth",), "ssl_options.depth applies to secure WebSockets"),
     Unsupported(
         _tls_keys("honor_cipher_order", "honor_ecc_order", "secure_renegotiate", "reuse_sessions"),
         "OpenSSL's default applies",

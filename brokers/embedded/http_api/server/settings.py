@@ -195,4 +195,5 @@ def _parse_tls(env: Environment) -> TlsSettings | None:
         ciphers=env.MQ_MANAGEMENT_TLS_CIPHERS or env.MQ_TLS_CIPHERS,
         key_password=env.MQ_MANAGEMENT_TLS_KEY_PASSWORD or env.MQ_TLS_KEY_PASSWORD,
         prefix="MQ_MANAGEMENT_" if env.MQ_MANAGEMENT_TLS_CERT else "MQ_",
+        depth=env.MQ_TLS_DEPTH if env.MQ_MANAGEMENT_TLS_DEPTH is None else env.MQ_MANAGEMENT_TLS_DEPTH,
     )

@@ -11,9 +11,12 @@ import os
 import ssl
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from hashlib import sha256
 from pathlib import Path
+from typing import Any
 
 from brokers.embedded.engine.config import ClusterConfig, ConfigError, NodeConfig
+from brokers.embedded.engine.core.recent import RecentDict
 from brokers.system.environment import Environment
 from brokers.system.tls import restrict_context
 
@@ -62,6 +65,8 @@ class TlsSettings:
     key_password: str = field(default="", repr=False)
     prefix: str = "MQ_"
     """The start of the variables' names, for error messages."""
+    depth: int | None = None
+    """The max number of intermediate CAs in a client's certificate chain."""
 
     def context(self) -> ssl.SSLContext:
         """Return a server context for TLS 1.2 or later. Raise ``ConfigError`` if a file cannot be used."""
@@ -87,6 +92,8 @@ class TlsSettings:
                 f"{self.prefix}TLS_KEY ({self.key}) and {self.prefix}TLS_CA ({self.ca})"
             ) from error
         context.verify_mode = self.verify
+        if self.depth is not None and self.verify != ssl.CERT_NONE:
+            _limit_depth(context, self.depth)
         return context
 
     def user_of(self, certificate: Mapping[str, object] | None) -> str:
@@ -95,6 +102,34 @@ class TlsSettings:
         if not isinstance(subject, tuple):
             return ""
         return common_name(subject) if self.login_from == "common_name" else distinguished_name(subject)
+
+
+def _limit_depth(context: ssl.SSLContext, depth: int) -> None:
+    """Fail the handshake of a client with over ``depth`` intermediate CAs. Python cannot set OpenSSL's limit."""
+    # A resumed session has no chain, so there are no tickets. TLS 1.2 can still resume one by its ID, which
+    # requires a recently accepted certificate.
+    context.options |= ssl.OP_NO_TICKET
+    context.num_tickets = 0
+    accepted = RecentDict[bytes, None]()
+
+    class DepthLimitedObject(ssl.SSLObject):
+        _sslobj: Any  # Its ``get_verified_chain`` has a public wrapper only from Python 3.13 on.
+
+        def do_handshake(self) -> None:
+            super().do_handshake()
+            if (certificate := self.getpeercert(binary_form=True)) is None:
+                return
+            fingerprint = sha256(certificate).digest()
+            if self.session_reused:
+                if fingerprint not in accepted:
+                    raise ssl.SSLCertVerificationError("the TLS session cannot be resumed; connect again")
+            elif (count := len(self._sslobj.get_verified_chain()) - 2) > depth:
+                raise ssl.SSLCertVerificationError(
+                    f"CERTIFICATE_VERIFY_FAILED: the chain's depth is {count}, and the limit is {depth}"
+                )
+            accepted[fingerprint] = None
+
+    context.sslobject_class = DepthLimitedObject
 
 
 class TlsCertificates:
@@ -167,6 +202,7 @@ def from_environment(
         tuple(VERSIONS[name] for name in env.MQ_TLS_VERSIONS),
         env.MQ_TLS_CIPHERS,
         env.MQ_TLS_KEY_PASSWORD,
+        depth=env.MQ_TLS_DEPTH,
     )
 
 
