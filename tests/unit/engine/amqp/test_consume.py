@@ -318,6 +318,17 @@ def test_a_revoked_consumer_of_a_suspended_connection_returns_the_buffered_deliv
     assert client.broker.settled() == [("t", 3, UNSENT)]
 
 
+def test_a_suspension_frees_the_deliveries_that_precede_consume_ok() -> None:
+    client, (consumer,) = client_with_consumers()
+    body = bytes(1 << 20)
+    references = sys.getrefcount(body)
+    consumer.buffered.append((*delivery(3)[:4], body))
+    client.connection.suspend_deliveries()
+    assert (sys.getrefcount(body), client.output()) == (references, b"")
+    client.connection.on_socket_closed()
+    assert client.broker.settled() == [("t", 3, UNSENT)]
+
+
 def test_canceling_an_unknown_consumer_succeeds() -> None:
     client = open_client()
     assert client.exchange(m.BasicCancel("nobody")) == [m.BasicCancelOk("nobody")]

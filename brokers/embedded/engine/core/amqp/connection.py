@@ -519,6 +519,8 @@ class Connection:
         for channel in self.channels.values():
             for consumer in channel.consumers.values():
                 consumer.is_active, consumer.needs_delivery_check = False, True
+                # Their content is charged to no owner, and is not needed to return them.
+                consumer.buffered = [(item[0], item[1], b"", b"", b"") for item in consumer.buffered]
 
     def on_internal_error(self, error: Exception) -> None:
         """Report an internal error and close this connection, so that other clients are not affected."""
