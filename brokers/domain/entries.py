@@ -16,7 +16,6 @@ from brokers.embedded.engine.core.messages.blocks import (
 )
 from brokers.embedded.engine.core.queue.entries import (
     MOVE,
-    PUBLISH_KINDS,
     EntryMessages,
     extend_checksum,
     message_prefix,
@@ -31,7 +30,6 @@ __all__ = [
     "KIND_DATA",
     "KIND_NOOP",
     "MOVE",
-    "PUBLISH_KINDS",
     "BlockReader",
     "Entry",
     "EntryMessages",

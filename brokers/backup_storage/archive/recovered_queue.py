@@ -77,27 +77,30 @@ class RecoveredQueue:
         self._start = start
         self._base = base
         self._frames = frames
+        self._gate = state.gate
+        self._runs: list[tuple[int, int]] = []
+        self.messages = 0
+        self.bytes = 0
+        """The total body size of the messages."""
+        self.add_messages(state.settled.floor, state.bytes)
 
-    @property
-    def messages(self) -> int:
-        """The number of unsettled messages."""
-        return self._state.messages
-
-    @property
-    def bytes(self) -> int:
-        """The total body size of the unsettled messages."""
-        return self._state.bytes
+    def add_messages(self, first: int, body_bytes: int) -> None:
+        """Include the unsettled messages from position ``first`` on, even if the state settles them later."""
+        runs = list(self._state.settled.gaps(first, self._state.next_position))
+        self._runs += runs
+        self.messages += sum(end - start for start, end in runs)
+        self.bytes += body_bytes
 
     def pause(self, arguments: Mapping[str, Any]) -> dict[str, Any] | None:
         """Return the ``pause_queue`` parameters that restore the paused or resumed state, or None if not needed."""
-        return export_pause(self._state.gate, arguments)
+        return export_pause(self._gate, arguments)
 
     def blocks(self) -> Iterator[MessageBlock]:
         """Yield the unsettled messages in order, at their original positions. Raises BackupError."""
         state = self._state
         base_cursor = _BaseSnapshotCursor(self._base.messages() if self._base is not None else iter(()))
         entry_cursor = _EntryCursor(self._read_frame, iter(self._frames))
-        for first, end in state.settled.gaps(state.settled.floor, state.next_position):
+        for first, end in self._runs:
             while first < end:
                 if first < self._start:
                     block = base_cursor.seek(first)

@@ -37,7 +37,6 @@ from brokers.domain.entries import (
     KIND_DATA,
     KIND_NOOP,
     MOVE,
-    PUBLISH_KINDS,
     Entry,
     QueueState,
     extend_checksum,
@@ -212,21 +211,29 @@ class ArchiveReader:
             reader = BaseSnapshotReader(self._store, self._keys, self.name, base, encrypted=self.encrypted)
         state = QueueState.from_arguments(dict(archived_log.arguments)) if reader is None else reader.state()
         start = state.next_position
+        recovered: RecoveredQueue | None = None
         try:
             for chunk, frame in frames:
                 for entry in self.entries(chunk, frame):
                     if entry.index > base.index:
-                        _apply_entry(state, entry, archived_log.cut)
+                        if recovered is None and entry.index > archived_log.cut:
+                            recovered = RecoveredQueue(self.entries, state, start, reader, frames)
+                        first, body_bytes = state.next_position, state.bytes
+                        # A settlement after the cut removes no recovered message, but frees deduplication keys.
+                        _apply_entry(state, entry)
+                        if recovered is not None and state.next_position > first:
+                            recovered.add_messages(first, state.bytes - body_bytes)
                         state.checksum = extend_checksum(state.checksum, entry)
                 if state.checksum != frame.checksum:
                     raise ValueError(f"entry {frame.last} belongs to another history than the base snapshot")
-                state.keep_from()
+                if recovered is None:
+                    state.keep_from()
                 yield frame.last
         except (ValueError, StructError) as error:
             raise BackupError(
                 f"cannot replay the log of queue {archived_log.name!r} of {archived_log.vhost!r}: {error}"
             ) from error
-        return RecoveredQueue(self.entries, state, start, reader, frames)
+        return recovered or RecoveredQueue(self.entries, state, start, reader, frames)
 
     def entries(self, chunk: str, frame: Frame) -> Iterator[Entry]:
         """Return one stored batch of log entries. Raises BackupError if they do not match the manifest."""
@@ -293,16 +300,13 @@ def _require_base_snapshot(archived_log: ArchivedLog) -> BaseSnapshot:
     return base
 
 
-def _apply_entry(state: QueueState, entry: Entry, cut: int) -> None:
-    """Apply an entry as a node does, except that only publishes apply after the log index ``cut``.
+def _apply_entry(state: QueueState, entry: Entry) -> None:
+    """Apply an entry as a node does.
 
     MOVE entries are skipped: the archive has each message at its original entry or in the base snapshot.
     """
-    if entry.kind == KIND_DATA:
-        if entry.payload[0] == MOVE:
-            state.applied = entry.index
-        elif entry.index <= cut or entry.payload[0] in PUBLISH_KINDS:
-            state.apply(entry.index, entry.payload)
+    if entry.kind == KIND_DATA and entry.payload[0] != MOVE:
+        state.apply(entry.index, entry.payload)
     elif entry.kind == KIND_NOOP:
         state.apply_term_start(entry.index)
     else:

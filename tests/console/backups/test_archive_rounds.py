@@ -30,6 +30,8 @@ from brokers.backup_storage.errors import BackupError, StoreFailed, StoreFull
 from brokers.backup_storage.keys import Keys
 from brokers.domain.entries import QueueState
 from brokers.domain.errors import ClusterUnavailable
+from brokers.embedded.engine.core.queue.deduplication import IN_QUEUE
+from brokers.embedded.engine.core.queue.entries import DeduplicationKey
 from tests.console.fakes.cluster import FakeCluster
 from tests.console.fakes.logs import FakeLogs, LoggedContent
 from tests.recovery import Contents, recover_contents, run_generator
@@ -1092,3 +1094,17 @@ def test_a_store_without_free_space_opens_and_gets_no_partial_file(
     with pytest.raises(StoreFailed, match="No space left"):
         harness.round()
     assert not list(tmp_path.rglob("*.part"))
+
+
+def test_a_settlement_after_the_cut_frees_its_deduplication_key(
+    harness: ArchiverHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    queue, keys = harness.logs.declare("jobs"), [DeduplicationKey(0, b"k" * 16, IN_QUEUE, 0, 0)]
+    queue.publish(b"first", keys=keys)
+    queue.settle(0)
+    queue.publish(b"second", keys=keys)
+    queue.publish(b"duplicate", keys=keys)
+    monkeypatch.setattr(Archiver, "_find_first_ends", lambda *_: {queue.group: 0})
+    harness.round()
+    harness.expected[harness.clock.now] = {"jobs": [b"first", b"second"]}
+    harness.check()

@@ -30,6 +30,7 @@ from brokers.domain.entries import (
 )
 from brokers.domain.errors import ClusterUnavailable, NotFound
 from brokers.embedded.engine.core.queue.entries import (
+    DeduplicationKey,
     SettleOutcome,
     encode_batch,
     encode_publish,
@@ -61,14 +62,14 @@ class FakeQueueLog:
     def __post_init__(self) -> None:
         self._append(KIND_NOOP, b"")
 
-    def publish(self, *bodies: bytes) -> None:
+    def publish(self, *bodies: bytes, keys: Sequence[DeduplicationKey] = ()) -> None:
         """Publish ``bodies`` as one batch."""
         self.serial += 1
         first = self.state.next_position
         parts = [message_prefix(ROUTE, HEADER) + ROUTE + HEADER + body for body in bodies]
         ends = [sum(map(len, parts[: n + 1])) for n in range(len(parts))]
         batch = encode_batch(7, self.serial, ends, parts, 0, sum(map(len, bodies)))
-        self._append(KIND_DATA, encode_publish(1_000 + self.serial, batch))
+        self._append(KIND_DATA, encode_publish(1_000 + self.serial, batch, keys=keys))
         self.bodies |= dict(enumerate(bodies, first))
 
     def settle(self, *positions: int) -> None:
