@@ -60,6 +60,7 @@ from brokers.backup_storage.parts import put_file
 from brokers.domain.definition_items import mask_definitions
 from brokers.domain.entries import decode_entries, extend_checksum
 from brokers.domain.errors import ClusterError, ClusterUnavailable
+from brokers.domain.types import DELETED_PREFIX
 from brokers.text.translatable import gettext as _
 
 logger = logging.getLogger(__name__)
@@ -306,7 +307,14 @@ class Archiver:
         queues = {queue.group: queue for queue in declared.queues}
         for group, archived_log in manifest.archived_logs.queues.items():
             if group in queues and not _is_same_queue(queues[group], archived_log):
-                restarts[group] = "timeline"  # the group ID was used again
+                # Either a deleted queue has a new name for its dead letters, or the group ID was used again.
+                if queues[group].name.startswith(DELETED_PREFIX) and archived_log.uid in (
+                    "",
+                    queues[group].uid,
+                ):
+                    restarts.setdefault(group, "restart")
+                else:
+                    restarts[group] = "timeline"
         for group, job in list(self._jobs.items()):
             # A queue's history can be replaced only if all of its nodes restart.
             has_restarted = not any(
@@ -553,7 +561,7 @@ def _find_deletions(
     return [
         Deletion(log.group, log.vhost, log.name, manifest.head.moment, round_.moment)
         for log in (manifest.archived_logs.queues[group] for group in round_.gone)
-        if not log.delayed and log.base is not None
+        if not (log.delayed or log.name.startswith(DELETED_PREFIX)) and log.base is not None
         if log.key not in queues or not (is_promoted or _is_same_queue(queues[log.key], log))
     ]
 

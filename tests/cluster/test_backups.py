@@ -460,3 +460,26 @@ def has_exited(pid: int) -> bool:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] == "Z"
     except OSError:
         return True
+
+
+def test_the_dead_letters_of_a_deleted_queue_are_restored(cluster: Cluster, row: Row) -> None:
+    arguments = {
+        "x-message-ttl": 0,
+        "x-dead-letter-exchange": "",
+        "x-dead-letter-routing-key": "full",
+        "x-dead-letter-strategy": "at-least-once",
+    }
+    with channel_on(cluster, "node1") as channel:
+        channel.confirm_delivery()
+        channel.queue_declare(
+            "full", durable=True, arguments={"x-max-length": 0, "x-overflow": "reject-publish"}
+        )
+        channel.queue_declare("source", durable=True, arguments=arguments)
+        channel.basic_publish("", "source", b"dead letter")
+        channel.queue_delete("source")
+    backup = back_up(row)
+    name = backup.queues.get(messages=1).name
+    assert name in {queue.name for queue in row.adapter().logs().topology_snapshot().queues}
+    restore(row, backup)
+    assert [body for _, body in drain(cluster, name.removeprefix("amq."))] == [b"dead letter"]
+    cluster.control.call("delete_queue", {"name": name})

@@ -21,7 +21,7 @@ from brokers.backup_storage.selection import BackupScope
 from brokers.domain.content import OpenedQueue, PositionRanges, SourceKey
 from brokers.domain.counts import ZERO, Count
 from brokers.domain.errors import ClusterUnavailable, NotFound, OutcomeUnknown, RequestRejected
-from brokers.domain.types import DELETED_PREFIX, Queue, Replica
+from brokers.domain.types import Queue, Replica
 
 logger = logging.getLogger(__name__)
 
@@ -82,7 +82,7 @@ def list_sources(queues: Sequence[Queue], content: Content, scope: BackupScope) 
             queue.key, queue.leader, queue.replicas, queue.arguments, queue.message_count, queue.byte_count
         )
         for queue in content.readable_queues(queues)
-        if scope.includes_queue(queue) and not queue.name.startswith(DELETED_PREFIX)
+        if scope.includes_queue(queue)
     ]
     for exchange in content.delayed_exchanges():
         if scope.includes_delayed(exchange):

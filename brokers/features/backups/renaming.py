@@ -12,7 +12,7 @@ from brokers.adapters.interfaces.topology import RESERVED_PREFIX
 from brokers.backup_storage.errors import BackupError
 from brokers.domain.content import DELAYED, Definitions, SourceKey
 from brokers.domain.definition_items import Item, definitions_of, items_of
-from brokers.domain.types import CONSOLE_VHOST
+from brokers.domain.types import CONSOLE_VHOST, DELETED_PREFIX
 from brokers.text.translatable import gettext
 
 QualifiedName = tuple[str, str]
@@ -77,6 +77,8 @@ class Renaming:
         if len(key) > 2:
             return self.vhost(vhost), self.exchange(vhost, name), DELAYED
         new = self.queues.get((vhost, name))
+        if name.startswith(DELETED_PREFIX):  # Only the broker can create a queue with this name.
+            name = name.removeprefix(RESERVED_PREFIX)
         return self.vhost(vhost), f"{self.prefix}{name}" if new is None else new
 
     def unknown_names(self, definitions: Definitions) -> list[str]:

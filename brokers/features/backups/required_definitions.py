@@ -9,7 +9,7 @@ from brokers.adapters.policy_matching import PolicyMatcher
 from brokers.backup_storage.manifest import SavedQueue
 from brokers.domain.definition_items import Definitions, Item, Row, extract_policies, items_of
 from brokers.domain.entries import EXPORTED_PAUSE_FIELD
-from brokers.domain.types import Queue, QueueKey
+from brokers.domain.types import DELETED_PREFIX, Queue, QueueKey
 from brokers.features.backups.renaming import Renaming
 
 
@@ -17,7 +17,10 @@ def saved_arguments(saved: Definitions, queues: Iterable[SavedQueue]) -> dict[Qu
     """Return the arguments of ``queues``. Only the definitions name the type of a queue declared without one."""
     declared = {(row["vhost"], row["name"]): row.get("arguments") or {} for row in saved.get("queues", ())}
     return {
-        (queue.vhost, queue.name): {**declared.get((queue.vhost, queue.name), {}), **queue.arguments}
+        # The TTL and the limits of a deleted queue must not apply to its dead letters again.
+        (queue.vhost, queue.name): {}
+        if queue.name.startswith(DELETED_PREFIX)
+        else {**declared.get((queue.vhost, queue.name), {}), **queue.arguments}
         for queue in queues
         if not queue.delayed
     }

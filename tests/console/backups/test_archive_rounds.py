@@ -1108,3 +1108,14 @@ def test_a_settlement_after_the_cut_frees_its_deduplication_key(
     harness.round()
     harness.expected[harness.clock.now] = {"jobs": [b"first", b"second"]}
     harness.check()
+
+
+def test_the_dead_letters_of_a_deleted_queue_are_archived(harness: ArchiverHarness) -> None:
+    queue = harness.logs.declare("jobs")
+    queue.publish(b"dead letter")
+    harness.round()
+    queue.name = "amq.deleted.1"
+    harness.logs.topology += 1
+    head = harness.round()
+    assert (head.timeline, head.complete) == (1, harness.clock.now)
+    harness.check()

@@ -85,14 +85,14 @@ class LogSource(ConfirmedReadsApi):
                 info.uid,
                 info.vhost,
                 info.name,
-                {} if delayed else arguments[info.vhost, info.name],
+                {} if delayed or info.is_deleted else arguments[info.vhost, info.name],
                 [*map(self._directory.node_name, info.replicas)],
                 delayed,
             )
             for vhost in state.application_vhosts()
             for delayed, table in ((False, vhost.queues), (True, vhost.delay_queues))
             for info in table.values()
-            if info.replicas and not info.is_deleted
+            if info.replicas
         ]
         nodes, site = [*map(self._directory.node_name, state.nodes)], state.site
         return TopologySnapshot(

@@ -22,7 +22,7 @@ from brokers.domain.content import Definitions, SourceKey
 from brokers.domain.counts import Count
 from brokers.domain.definition_items import SESSION_QUEUE, is_own_cluster_id
 from brokers.domain.effects import Effect
-from brokers.domain.types import Queue, QueueKey, count_messages
+from brokers.domain.types import DELETED_PREFIX, Queue, QueueKey, count_messages
 from brokers.features.backups.message_loader import (
     BatchResult,
     RestoreCursor,
@@ -443,6 +443,10 @@ def _plan_lines(queues: Sequence[SavedQueue], renaming: Renaming, params: Restor
         yield gettext("Exchange %(old)s will be restored as %(new)s.") % {"old": old, "new": new}
     for (_, old), new in renaming.queues.items():
         yield gettext("Queue %(old)s will be restored as %(new)s.") % {"old": old, "new": new}
+    for queue in regular_queues:
+        if queue.name.startswith(DELETED_PREFIX):
+            new = renaming.target(queue.key)[1]
+            yield gettext("Queue %(old)s will be restored as %(new)s.") % {"old": queue.name, "new": new}
     if renaming:
         yield gettext(
             "Bindings, dead-letter exchanges and alternate exchanges will use the new names. Policy "

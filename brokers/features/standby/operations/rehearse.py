@@ -21,7 +21,7 @@ from brokers.domain.definition_items import (
 )
 from brokers.domain.effects import Effect
 from brokers.domain.errors import RequestRejected
-from brokers.domain.types import Queue
+from brokers.domain.types import DELETED_PREFIX, Queue
 from brokers.features.backups.consistent_cut import QueueBackupRanges, take_consistent_cut
 from brokers.features.backups.operations.verify import PROGRESS_INTERVAL_S, read_back, throttle
 from brokers.features.standby.temporary_site import (
@@ -165,7 +165,8 @@ def _replicated_definitions(cluster: Cluster) -> Definitions:
 
 def _list_unsettled(cluster: Cluster) -> Contents:
     """Return the positions of the unsettled messages in each queue and delayed exchange."""
-    cut = take_consistent_cut(cluster, cluster.snapshot().queues, cluster.content(), BackupScope(None))
+    queues = [queue for queue in cluster.snapshot().queues if not queue.name.startswith(DELETED_PREFIX)]
+    cut = take_consistent_cut(cluster, queues, cluster.content(), BackupScope(None))
     if names := [queue_name(*source.key[:2]) for source in cut.unavailable]:
         raise RequestRejected(_("These queues have no leader: %s.") % format_names(names))
     return {queue.source.key: queue for queue in cut.queues if queue.source.key[0] not in LOCAL_VHOSTS}
