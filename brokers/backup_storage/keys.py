@@ -10,7 +10,6 @@ from __future__ import annotations
 import hashlib
 import hmac
 import os
-import re
 from dataclasses import dataclass, replace
 from typing import Final, Self
 
@@ -25,7 +24,6 @@ from brokers.system.environment import env
 from brokers.text.translatable import gettext as _
 
 KEY_ENV_VAR: Final = "MQ_BACKUP_KEY"
-KEY_ID_PATTERN: Final = re.compile("[0-9a-f]{16}")
 MIN_KEY_LENGTH: Final = 16
 NONCE_BYTES: Final = 12
 

@@ -6,7 +6,6 @@ format, an unexpected file name or an excessive size.
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from typing import Any, Final
@@ -14,8 +13,8 @@ from typing import Any, Final
 import msgspec
 
 from brokers.backup_storage.errors import BackupError
-from brokers.backup_storage.keys import KEY_ID_PATTERN, Keys
-from brokers.backup_storage.signing import sign_document, verify_document
+from brokers.backup_storage.keys import Keys
+from brokers.backup_storage.signing import MAX_UNVERIFIED_BYTES, find_key_id, sign_document, verify_document
 from brokers.backup_storage.store import FILE_PATTERN, Store
 from brokers.domain.content import DELAYED, MAX_POSITION, SourceKey, TimeIndex
 from brokers.domain.stream_gaps import Gap, clip, count_messages
@@ -224,11 +223,7 @@ def read_manifest(store: Store, name: str, keys: Keys) -> Manifest:
 
 def read_key_id(store: Store, name: str) -> str:
     """Return the unverified key ID in a manifest, or an empty string if it is corrupt. Raises BackupError."""
-    try:
-        key_id = json.loads(store.read(name, MANIFEST_FILE, MAX_MANIFEST_BYTES))["key"]
-    except (ValueError, KeyError, TypeError, RecursionError):
-        return ""
-    return key_id if isinstance(key_id, str) and KEY_ID_PATTERN.fullmatch(key_id) else ""
+    return find_key_id(store.read_slice(name, MANIFEST_FILE, 0, MAX_UNVERIFIED_BYTES))
 
 
 def _parse_manifest(content: Mapping[str, Any]) -> Manifest:

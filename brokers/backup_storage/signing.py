@@ -2,15 +2,23 @@
 
 from __future__ import annotations
 
+import hmac
 import json
+import re
 from collections.abc import Callable, Mapping
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 from brokers.backup_storage.errors import BackupError, KeyMismatch
 from brokers.backup_storage.keys import Keys
 from brokers.text.translatable import gettext as _
 
 T = TypeVar("T")
+
+MAX_UNVERIFIED_BYTES: Final = 1 << 20
+"""A larger document is verified before it is parsed, because parsing can take 30 times its size in memory."""
+_ENVELOPE_START: Final = re.compile(rb'\{"key": "([0-9a-f]{16})", "signature": "([0-9a-f]{64})", "\w+": ')
+_CANONICAL_PART: Final = re.compile(rb'(?:[^" ]++|"(?:[^"\\]++|\\.)*+"?)++')
+"""Matches JSON up to the next space outside a string. Possessive quantifiers need no memory for backtracking."""
 
 
 def canonical_json(content: Mapping[str, Any]) -> bytes:
@@ -40,6 +48,24 @@ def describe_key_mismatch(subject: str, key_id: str, keys: Keys) -> str:
     return text % {"subject": subject, "key": key_id[:16], "own": keys.id}
 
 
+def _verify_unparsed(raw: bytes, keys: Keys, description: str, parent_description: str) -> None:
+    """Raise BackupError unless ``sign_document`` has written ``raw`` with ``keys``. Uses constant memory."""
+    if start := _ENVELOPE_START.match(raw):
+        if (key_id := start[1].decode()) != keys.id:
+            raise KeyMismatch(describe_key_mismatch(parent_description, key_id, keys))
+        signature, view = hmac.new(keys.signing, digestmod="sha256"), memoryview(raw)
+        for part in _CANONICAL_PART.finditer(raw, start.end(), len(raw) - 1):
+            signature.update(view[part.start() : part.end()])
+        if hmac.compare_digest(signature.hexdigest(), start[2].decode()):
+            return
+    raise BackupError(_("%(subject)s was modified after it was signed") % {"subject": description})
+
+
+def find_key_id(raw: bytes) -> str:
+    """Return the unverified key ID at the start of a signed document, or an empty string."""
+    return start[1].decode() if (start := _ENVELOPE_START.match(raw)) else ""
+
+
 def verify_document(
     raw: bytes,
     keys: Keys,
@@ -57,6 +83,8 @@ def verify_document(
         BackupError: If it is corrupt, modified, signed with another key, or newer than ``max_version``.
     """
     parent_description = parent_description or description
+    if len(raw) > MAX_UNVERIFIED_BYTES:
+        _verify_unparsed(raw, keys, description, parent_description)
     try:
         envelope = json.loads(raw)
         key, signature, content = envelope["key"], envelope["signature"], envelope[payload_key]

@@ -8,6 +8,7 @@ from __future__ import annotations
 import errno
 import os
 import re
+import stat
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, ClassVar, Final
@@ -105,8 +106,11 @@ class Store:
 
     def read_slice(self, name: str, file: str, start: int, end: int) -> bytes:
         """Return bytes [start, end) of a file, or fewer if the file is shorter."""
+        path = self._path(name, file)
         try:
-            return bytes(self._files.cat_file(self._path(name, file), start=start, end=end))
+            if self._is_local and stat.S_IFMT(os.lstat(path).st_mode) in (stat.S_IFLNK, stat.S_IFIFO):
+                raise FileNotFoundError(path)  # A link can lead out of the store, and a pipe would block.
+            return bytes(self._files.cat_file(path, start=start, end=end))
         except FileNotFoundError:
             raise BackupError(
                 _("%(file)s of backup %(name)s is missing from %(store)s")
@@ -124,7 +128,8 @@ class Store:
             paths = self._files.ls(self._root, detail=False) if self._files.exists(self._root) else []
         except OSError as error:
             raise self._listing_error(error) from error
-        return sorted(filter(NAME_PATTERN.fullmatch, (path.rstrip("/").rsplit("/", 1)[-1] for path in paths)))
+        names = (path.rstrip("/").rsplit("/", 1)[-1] for path in paths if not self._is_link(path))
+        return sorted(filter(NAME_PATTERN.fullmatch, names))
 
     def names(self) -> list[str]:
         """Return the sorted names of all backups that have a manifest."""
@@ -138,6 +143,8 @@ class Store:
 
     def sizes(self, name: str) -> dict[str, int]:
         """Return the size in bytes of each file of a backup, by its path within the backup."""
+        if self._is_link(f"{self._root}/{name}"):
+            return {}
         folder = self._folder(name)
         try:
             self._files.invalidate_cache(folder)
@@ -156,15 +163,24 @@ class Store:
         except OSError as error:
             raise storage_error(_("cannot delete backup %(name)s") % {"name": name}, error) from error
 
-    def _folder(self, name: str) -> str:
+    def _is_link(self, path: str) -> bool:
+        return self._is_local and os.path.islink(path)
+
+    def _folder(self, name: str, subfolder: str = "") -> str:
         if not NAME_PATTERN.fullmatch(name):
             raise BackupError(_("%(name)s is not a valid backup name") % {"name": repr(name)[:100]})
-        return f"{self._root}/{name}"
+        path = self._root
+        for part in filter(None, (name, *subfolder.split("/"))):
+            path = f"{path}/{part}"
+            if self._is_link(path):
+                raise StoreFailed(f"{path} is a symbolic link; replace it with a folder")
+        return path
 
     def _path(self, name: str, file: str) -> str:
         if not self.file_pattern.fullmatch(file):
             raise BackupError(f"{file!r:.100} is not a valid backup file name")
-        return f"{self._folder(name)}/{file}"
+        subfolder, _slash, file_name = file.rpartition("/")
+        return f"{self._folder(name, subfolder)}/{file_name}"
 
 
 def storage_error(message: str, error: OSError) -> BackupError:

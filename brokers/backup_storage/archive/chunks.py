@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import logging
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from typing import Final
@@ -15,6 +16,8 @@ from brokers.backup_storage.errors import BackupError, StoreUnavailable
 from brokers.backup_storage.keys import Keys
 from brokers.backup_storage.parts import decompress
 from brokers.domain.entries import Entry, decode_entries
+
+logger = logging.getLogger(__name__)
 
 COMPRESSION_LEVEL: Final = 3
 MAX_MERGED_CHUNK_BYTES: Final = 32 << 20
@@ -103,11 +106,13 @@ def merge_chunks(store: ArchiveStore, archive: str, rounds: tuple[Round, ...]) -
             data += store.read_range(archive, round_.chunk, offset, chunk_size)
         except StoreUnavailable:
             raise
-        except BackupError:
+        except BackupError as error:
             # Every later round would fail here too, and restart the integrity scan before it finds the damage.
+            logger.warning("cannot merge the chunks of archive %s: %s", archive, error)
             return rounds
-        # A chunk that was replaced with a symbolic link would otherwise copy a local file into the store.
+        # A chunk that was replaced with a link would otherwise copy a local file into the store.
         if not all(_is_intact(data[frame.offset : frame.offset + frame.size], frame) for frame in frames):
+            logger.warning("cannot merge the chunks of archive %s: %s is damaged", archive, round_.chunk)
             return rounds
     store.write(archive, path, bytes(data))
     return tuple(moved.get(round_.number, round_) for round_ in rounds)

@@ -170,7 +170,7 @@ class ArchiveStore(Store):
         """Return a folder's entries as ``folder/name``, or an empty list if it does not exist."""
         if not FOLDER_PATTERN.fullmatch(folder):
             raise BackupError(f"{folder!r:.100} is not an archive folder")
-        path = f"{self._folder(name)}/{folder}"
+        path = self._folder(name, folder)
         try:
             self._files.invalidate_cache()
             entries = self._files.ls(path, detail=False)  # ``exists`` would turn any error into False
@@ -189,6 +189,7 @@ class ArchiveStore(Store):
 
         The store is listed on demand, so files that are created or deleted meanwhile may or may not appear.
         """
+        self._folder(name, folder)  # Rejects links.
         root, prefix = f"{self._folder(name)}/", f"{folder}/" if folder else ""
         try:
             if self._is_local:
@@ -229,7 +230,7 @@ class ArchiveStore(Store):
             raise BackupError(f"{folder!r:.100} is not a base snapshot folder")
         self.remove(name, [f"{folder}/list.json.zst"])
         try:
-            self._files.rm(f"{self._folder(name)}/{folder}", recursive=True)
+            self._files.rm(self._folder(name, folder), recursive=True)
         except FileNotFoundError:
             return
         except OSError as error:
@@ -244,7 +245,7 @@ def _walk_local(root: str, prefix: str) -> Iterator[tuple[str, int]]:
         return
     for name in names:
         try:
-            status = os.stat(root + prefix + name)
+            status = os.lstat(root + prefix + name)
         except FileNotFoundError:
             continue
         yield prefix + name, status.st_size
