@@ -31,6 +31,7 @@ def home(tmp_path: Path) -> Iterator[Path]:
         "cannot reach amqp://app:planted@mq:5672/shop?password=planted",
         "connection 1 closed: closed by client: 541 invalid order planted",
         "s3://key:planted/planted@planted@bucket/path",
+        "cannot reach amqp://app:planted planted@mq",
         "cut off at postgres://app:planted",
         "POST https://hooks.example.org/services/planted failed",
         "fatal error: ValueError(b'it\\'s planted')",
@@ -128,3 +129,11 @@ def test_report_masks_secrets_in_invalid_settings(home: Path) -> None:
     text = report.build_report(home, 60).text
     assert "is not set" in text
     assert "canary" not in text
+
+
+@pytest.mark.parametrize("line", ["planted==", "planted=planted", "tlsplanted=1", "planted"])
+def test_a_secret_on_its_own_line_in_rabbitmq_conf_is_masked(home: Path, line: str) -> None:
+    (home / "rabbitmq.conf").write_text(f"{line}\n")
+    text = report.build_report(home, WAIT_TIMEOUT_S).text
+    assert "rabbitmq.conf:1" in text
+    assert "planted" not in text

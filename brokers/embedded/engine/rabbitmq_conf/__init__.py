@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping, MutableMapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Final
 
@@ -151,6 +151,9 @@ def _check_unsupported(entry: Entry, row: Unsupported, context: Context) -> str 
     """Warn about an unsupported key, or return an error message if it must not be ignored."""
     if entry.value in row.accepted:
         return None
+    if row is UNKNOWN_ACCESS_KEYS or row is UNSUPPORTED[-1]:
+        # An unknown key can be the start of a secret on its own line. The diagnostics report masks quoted text.
+        entry = replace(entry, key=repr(entry.key))
     if row.is_fatal:
         return (
             f"{entry} is not supported, and ignoring it would weaken security or durability: {row.reason}. "

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Final
 
 from brokers.embedded.engine.config import ConfigError
+from brokers.system.secret_url import MASK
 
 MAX_INCLUDE_DEPTH: Final = 8
 
@@ -37,7 +38,8 @@ class Entry:
     """The base of a relative path in ``value``."""
 
     def __str__(self) -> str:
-        return f"{self.key} ({self.origin})"
+        is_base64 = self.value == "="  # A secret on its own line, whose padding reads as an assignment.
+        return f"{MASK if is_base64 else self.key} ({self.origin})"
 
 
 def read_text(path: Path) -> str:
