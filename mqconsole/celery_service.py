@@ -22,10 +22,10 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m mqconsole.celery_service")
     parser.add_argument("service", choices=("worker", "beat"))
     if parser.parse_args().service == "beat":
-        app.Beat(loglevel="INFO", schedule=str(settings.MQ_HOME / "celerybeat-schedule")).run()
+        app.Beat(loglevel="INFO", quiet=True, schedule=str(settings.MQ_HOME / "celerybeat-schedule")).run()
         return
     hostname = f"worker@{socket.gethostname()}"
-    worker = app.Worker(hostname=hostname, concurrency=WORKER_CONCURRENCY, loglevel="INFO")
+    worker = app.Worker(hostname=hostname, concurrency=WORKER_CONCURRENCY, loglevel="INFO", quiet=True)
     worker.start()
     raise SystemExit(worker.exitcode)
 

@@ -24,6 +24,7 @@ from django.contrib.auth import get_user
 from django.db import connections
 from django.http import HttpRequest, parse_cookie
 from django.http.request import HttpHeaders
+from twisted.internet.defer import Deferred
 from twisted.internet.threads import deferToThread
 from twisted.protocols.policies import ProtocolWrapper
 
@@ -70,6 +71,14 @@ def install() -> None:
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
     daphne.server.HTTPFactory = LimitedFactory
     WebSocketFactory.protocol = LimitedWebSocket
+    daphne.server.Server.kill_all_applications = _cancel_applications
+
+
+def _cancel_applications(server: daphne.server.Server) -> Deferred[Any]:
+    """Cancel all requests at shutdown. Daphne's method raises KeyError if a connection has no running request."""
+    tasks = [task for details in server.connections.values() if (task := details.get("application_instance"))]
+    canceled = [task for task in tasks if task.cancel()]
+    return Deferred.fromFuture(asyncio.gather(*canceled)).addErrback(lambda _cancellation: None)
 
 
 def max_body_bytes(session_key: str) -> tuple[int, int | None]:

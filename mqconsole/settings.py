@@ -411,7 +411,9 @@ LOGGING = {
     },
     "handlers": {"console": {"class": "logging.StreamHandler", "formatter": env.MQ_LOG_FORMAT}},
     "root": {"handlers": ["console"], "level": env.MQ_LOG_LEVEL.upper()},
+    "filters": {"denied": {"()": "mqconsole.telemetry.logs.PermissionDeniedFilter"}},
     "loggers": {
+        "django.request": {"filters": ["denied"]},
         "django.channels.server": {"level": "WARNING"},
         # Two lines per periodic task would flood the log. Failures are still logged.
         "celery.app.trace": {"level": "WARNING"},

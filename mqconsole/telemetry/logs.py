@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import logging
 import sys
+from http import HTTPStatus
 from pathlib import Path
 
 from brokers.embedded.engine import json_log
@@ -36,3 +38,12 @@ class JsonFormatter(json_log.JsonFormatter):
 
     def __init__(self) -> None:
         super().__init__(process_name(), log_context)
+
+
+class PermissionDeniedFilter(logging.Filter):
+    """Log a denied request without its traceback, because it is not a fault of the console."""
+
+    def filter(self, record: logging.LogRecord) -> bool:
+        if getattr(record, "status_code", None) == HTTPStatus.FORBIDDEN:
+            record.exc_info = None
+        return True

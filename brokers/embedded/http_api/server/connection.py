@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import select
+from contextlib import suppress
 from typing import Final, cast
 
 import h11
@@ -110,6 +111,14 @@ class HttpConnection(H11Protocol, Client):
             self._tunnel.reader.feed_data(data)
         else:
             super().data_received(data)
+
+    def send_400_response(self, msg: str) -> None:
+        """Reject a malformed request, also if the application is already handling it."""
+        if self.cycle is not None:
+            self.cycle.disconnected = True  # Discard the application's response.
+        with suppress(h11.LocalProtocolError):  # A response has started, or must have no body.
+            super().send_400_response(msg)
+        self.transport.close()
 
     def _should_upgrade(self) -> bool:
         """Pass WebSocket handshakes to the application as ordinary requests, so that the console answers them."""
