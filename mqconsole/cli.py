@@ -212,6 +212,17 @@ def _apply_rabbitmq_conf(command_line: Sequence[str]) -> None:
             print(f"{PROGRAM}: warning: {warning}", file=sys.stderr)
         if configuration.errors:
             _fail("invalid configuration:\n  " + "\n  ".join(configuration.errors))
+        _check_resource_limits()
+
+
+def _check_resource_limits() -> None:
+    """Exit if a limit is invalid. Otherwise the nodes would crash repeatedly before the error is reported."""
+    from brokers.embedded.engine.node.resource_limits import ResourceLimits
+
+    try:
+        ResourceLimits.from_environment(local_nodes=1, segment_bytes=0)
+    except ConfigError as error:
+        _fail(f"invalid configuration: {error}")
 
 
 def _check_configuration() -> None:
@@ -284,6 +295,10 @@ def _run_with_django(subcommand: Subcommand, arguments: list[str]) -> None:
         command.run_from_argv([PROGRAM, subcommand.name, *arguments])
     except (ConfigError, ImproperlyConfigured) as error:
         _fail(f"invalid configuration: {error}")
+    except EOFError:
+        if subcommand.name != "changepassword":
+            raise
+        _fail("no password was entered. Run this command in a terminal, such as with 'docker exec -it'.")
     except (OperationalError, ProgrammingError):
         if problem := _diagnose_database():
             _fail(problem)

@@ -6,6 +6,7 @@ long as it runs. The interface is the part of Django's ``BaseCommand`` that its 
 
 from __future__ import annotations
 
+import errno
 import os
 import sys
 from argparse import ArgumentParser
@@ -70,3 +71,12 @@ class StandaloneCommand:
         except (CommandError, *STARTUP_ERRORS) as error:
             print(f"CommandError: {error}", file=sys.stderr)
             raise SystemExit(error.returncode if isinstance(error, CommandError) else 1) from error
+        except OSError as error:
+            if error.errno not in (errno.ENOSPC, errno.EDQUOT):
+                raise
+            print(
+                f"CommandError: cannot write to the data directory: {error}. Free some disk space or enlarge "
+                "the volume, and try again.",
+                file=sys.stderr,
+            )
+            raise SystemExit(1) from error

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import shutil
 import signal
@@ -101,6 +102,8 @@ def _prepare_server(command: list[str]) -> None:
         check_home_format(home)
         _prepare_home(home)
     except OSError as error:
+        if error.errno in (errno.ENOSPC, errno.EDQUOT):
+            raise StartRefused(f"the volume of {home} is full. Free some space or enlarge it.") from error
         raise StartRefused(
             f"UID {os.geteuid()} cannot use {home}: {error.strerror}. Mount a writable volume there, and give it "
             f"to this user: run 'chown -R {os.geteuid()}' on the host, set fsGroup in Kubernetes, or start the "

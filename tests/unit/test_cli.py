@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import subprocess
 import sys
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from django.core.management import get_commands
 from django.test import override_settings
 
 from brokers.embedded.engine import __version__
+from brokers.management.standalone import StandaloneCommand
 from brokers.text.installation import format_join_command, format_upgrade_command
 from mqconsole import cli, paths
 from tests.cluster.harness import free_base_port, free_port
@@ -44,6 +47,22 @@ def test_closed_output_ends_a_command_without_a_traceback(tmp_path: Path) -> Non
             timeout=WAIT_TIMEOUT_S,
         )
     assert (command.returncode, command.stderr) == (cli.EXIT_BROKEN_PIPE, b"")
+
+
+def test_a_full_disk_ends_a_server_without_a_traceback(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(os, "umask", Mock())
+    monkeypatch.setattr(StandaloneCommand, "handle", Mock(side_effect=OSError(errno.ENOSPC, "full")))
+    with pytest.raises(SystemExit, match="1"):
+        StandaloneCommand().run_from_argv(["mqconsole", "run"])
+    assert "Free some disk space" in capsys.readouterr().err
+
+
+@pytest.mark.integration
+def test_an_invalid_limit_is_reported_before_a_node_starts(tmp_path: Path) -> None:
+    assert "whole number of bytes" in run_cli(tmp_path, "run", MQ_DISK_FREE_LIMIT="2GB").stderr
+    assert not (tmp_path / "cluster").exists()
 
 
 def test_every_product_command_is_in_a_group() -> None:

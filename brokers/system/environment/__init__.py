@@ -133,15 +133,15 @@ class Broker(Section):
     """Console layout for `mqconsole run`. A container chooses [by its memory](containers.md#limit-the-memory)."""
     MQ_CONTAINER = Variable(types.ValueType("yes", lambda text: text == "yes"), False, is_internal=True)
     """Set by the image, to apply [its defaults](containers.md#configure-the-broker)"""
-    MQ_TOTAL_MEMORY = Variable(integer(1), None, "the machine's or container's memory")
+    MQ_TOTAL_MEMORY = Variable(types.byte_count(1), None, "the machine's or container's memory")
     """Bytes of memory that the relative limits refer to"""
     MQ_MEMORY_HIGH_WATERMARK = Variable(types.ratio(1), None, "0.4")
     """Fraction of the total memory that this machine's nodes may use together"""
-    MQ_MACHINE_MEMORY_LIMIT = Variable(integer(0), None, "from MQ_MEMORY_HIGH_WATERMARK")
+    MQ_MACHINE_MEMORY_LIMIT = Variable(types.byte_count(0), None, "from MQ_MEMORY_HIGH_WATERMARK")
     """Bytes of memory that this machine's nodes may use together"""
-    MQ_MEMORY_LIMIT = Variable(integer(0), None, "an equal share of MQ_MACHINE_MEMORY_LIMIT")
+    MQ_MEMORY_LIMIT = Variable(types.byte_count(0), None, "an equal share of MQ_MACHINE_MEMORY_LIMIT")
     """Bytes of memory per node above which publishers are blocked"""
-    MQ_DISK_FREE_LIMIT = Variable(integer(0), None, "256 MB for each node")
+    MQ_DISK_FREE_LIMIT = Variable(types.byte_count(0), None, "256 MB for each node")
     """Bytes of free disk space below which publishers are blocked"""
     MQ_DISK_FREE_RATIO = Variable(types.ratio(1000), None)
     """The free disk space limit as a multiple of the total memory, if `MQ_DISK_FREE_LIMIT` is unset"""

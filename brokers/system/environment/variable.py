@@ -121,6 +121,10 @@ def integer(low: int, high: float = inf) -> ValueType[int]:
     return ValueType(accepted, lambda text: _require(int(text), low <= int(text) <= high))
 
 
+def byte_count(low: int) -> ValueType[int]:
+    return ValueType(f"a whole number of bytes, at least {low}", integer(low).parse)
+
+
 def ratio(high: int) -> ValueType[float]:
     return ValueType(
         f"a number from 0 to {high}", lambda text: _require(float(text), 0 <= float(text) <= high)
