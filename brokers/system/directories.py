@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 
 
@@ -29,5 +30,12 @@ def create_directory(
     if parents and not path.parent.exists():
         create_directory(path.parent, 0o777, sync)
     path.mkdir(mode=mode, exist_ok=True)
-    if os.access(path.parent, os.R_OK):  # A directory that is only writable cannot be opened for a sync.
-        sync(path.parent)
+    try:
+        if os.access(path.parent, os.R_OK):
+            sync(path.parent)
+        else:  # A directory that is only writable cannot be opened for a sync.
+            os.sync()
+    except OSError:
+        with suppress(OSError):
+            path.rmdir()  # Otherwise the next call would skip the sync.
+        raise
