@@ -105,7 +105,8 @@ def _cause(
 def _remedies(down: Sequence[str]) -> list[str]:
     if down:
         steps = [
-            f"Start {', '.join(down)} with the existing data (mqconsole cluster run), or repair the network.",
+            f"Start or restart {', '.join(down)} with the existing data (mqconsole cluster run), "
+            "or repair the network.",
             "Run mqconsole cluster status on the other machines: they may be serving without this one.",
             f"If their data is permanently lost, run: mqconsole cluster recover --lost {' '.join(down)}",
         ]

@@ -82,7 +82,11 @@ def check_incomplete(backups: QuerySet[Backup]) -> list[Backup]:
             if not check_completed(backup):
                 incomplete.append(backup)
         except BackupError as error:
-            logger.warning("cannot check whether backup %s was completed: %s", backup.name, error)
+            logger.warning(
+                "cannot check whether backup %s was completed: %s. Delete it if you do not need it.",
+                backup.name,
+                error,
+            )
     return incomplete
 
 

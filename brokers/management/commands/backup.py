@@ -157,6 +157,7 @@ class Command(ClusterCommand):
     def _list(self, cluster: Cluster, as_json: bool) -> None:
         check_backups(cluster)
         earlier_uids = cluster.earlier_uids()
+        backups = list(cluster.backups.all())
         rows = [
             {
                 "name": backup.name,
@@ -172,19 +173,23 @@ class Command(ClusterCommand):
                 "needs_other_key": backup.has_other_key,
                 "has_earlier_cluster_id": backup.cluster_uid in earlier_uids,
             }
-            for backup in cluster.backups.all()
+            for backup in backups
         ]
         if as_json:
             self.stdout.write(json.dumps(rows))
             return
-        for row in rows:
+        explained_keys: set[str] = set()
+        for backup, row in zip(backups, rows, strict=True):
             state = "complete" if row["complete"] else "partial" if row["partial"] else "incomplete"
-            if row["problem"]:
+            if row["needs_other_key"] and not backup.damage and backup.key_id in explained_keys:
+                state = f"needs another key ({backup.key_id})"
+            elif row["problem"]:
                 state = f"{'needs another key' if row['needs_other_key'] else 'damaged'} ({row['problem']})"
+                explained_keys.add(backup.key_id)
             state += ", earlier cluster ID" if row["has_earlier_cluster_id"] else ""
             verification = f"verified {row['verified']}" if row["verified"] else "never verified"
             self.stdout.write(
-                f"{row['name']}  {state}  {row['messages']} messages  {row['cut']}  {verification}"
+                f"{row['name']}  {state}  {plurals.messages(backup.messages)}  {row['cut']}  {verification}"
             )
 
     def _search(self, cluster: Cluster, options: Mapping[str, Any]) -> None:

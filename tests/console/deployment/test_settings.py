@@ -127,7 +127,9 @@ def test_deploy_check_passes_with_https(tmp_path: Path) -> None:
 
 
 def test_migrations_are_complete(tmp_path: Path) -> None:
-    result = manage(tmp_path, "makemigrations", "--check", "--dry-run", "accounts", "brokers", "monitoring")
+    result = manage(
+        tmp_path, "makemigrations", "--check", "--dry-run", "accounts", "audit", "brokers", "monitoring"
+    )
     assert result.returncode == 0, result.stdout
 
 
