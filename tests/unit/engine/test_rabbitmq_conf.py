@@ -338,7 +338,7 @@ def test_config_check_shows_sources_and_masks_secrets(tmp_path: Path, command: t
     assert f"MQ_HEARTBEAT 5 heartbeat ({tmp_path}/rabbitmq.conf:1)" in lines
     assert "MQ_DEFAULT_PASSWORD ******** default_pass (RABBITMQ_DEFAULT_PASS)" in lines
     assert {"MQ_CHANNEL_MAX 9 environment", "MQ_AMQP_PORT 5672 default"} <= set(lines)
-    assert sum(line.startswith("warning: unknown") for line in lines) == 1
+    assert sum(line.startswith("warning: 'unknown'") for line in lines) == 1
 
 
 @pytest.mark.integration
