@@ -21,7 +21,7 @@ STOP_WITH_AN_INCOMPLETE_REQUEST = """
 from unittest.mock import Mock
 import daphne.server
 from mqconsole.asgi import application
-server = daphne.server.Server(application, ["tcp:0:interface=127.0.0.1"])
+server = daphne.server.Server(application, ["tcp:0:interface=127.0.0.1"], verbosity=2)
 server.ready_callable = lambda: server.protocol_connected(Mock())
 daphne.server.reactor.callLater(0, server.stop)
 server.run()

@@ -75,7 +75,11 @@ class QueryCache:
             is_due = entry.result is None or self._clock() - entry.fetched_at >= max_age_s
             if is_due and not entry.is_in_flight:
                 entry.is_in_flight = True
-                self._pool_of(key).submit(self._fetch_in_background, key, fetch)
+                try:
+                    self._pool_of(key).submit(self._fetch_in_background, key, fetch)
+                except RuntimeError as error:
+                    if "shutdown" not in str(error):  # Live pages are still rendered while the process exits.
+                        raise
             return entry.result
 
     def invalidate(self, cluster: int) -> None:
