@@ -9,8 +9,13 @@ from typing import Any
 
 _ESCAPED = re.compile(r"~([0-9A-F]{2})")
 _UNSAFE = re.compile(r"[~/\\\udc80-\udcff]")
-_TO_STORED = {0: 0x2400, 0x2400: 0xFDD0} | {0xD800 + offset: 0xEF000 + offset for offset in range(0x800)}
-_FROM_STORED = {stored: original for original, stored in _TO_STORED.items()}
+_TO_STORED = {0: "\u2400", 0x2400: "\ufdd0"} | {
+    0xD800 + offset: chr(0xEF000 + offset) for offset in range(0x800)
+}
+_LITERAL_PREFIX = "\ufdd1"
+_TO_STORED |= {code: _LITERAL_PREFIX + chr(code) for code in (0xFDD0, 0xFDD1, *range(0xEF000, 0xEF800))}
+_FROM_STORED = {stored: chr(original) for original, stored in _TO_STORED.items()}
+_STORED_ESCAPE = re.compile("\u2400|\ufdd1\ufdd1|\ufdd1?[\ufdd0\U000ef000-\U000ef7ff]")
 
 
 class NameConverter:
@@ -50,18 +55,19 @@ def dom_id(*names: str) -> str:
 
 
 def escape_for_storage(name: str) -> str:
-    """Escape ``name`` for storage without changing its length.
+    """Escape ``name`` for storage. The result has no more characters than ``name`` has bytes.
 
     PostgreSQL rejects NUL, so it is replaced with U+2400 (the symbol for NUL). A literal U+2400 becomes a
     Unicode noncharacter, so that ``unescape_stored`` can distinguish the two. No database stores lone surrogates,
-    which stand for bytes that are not UTF-8, so they become unassigned code points.
+    which stand for bytes that are not UTF-8, so they become unassigned code points. If ``name`` itself contains
+    such a replacement, that character gets a prefix.
     """
     return name.translate(_TO_STORED)
 
 
 def unescape_stored(name: str) -> str:
     """Reverse ``escape_for_storage``."""
-    return name.translate(_FROM_STORED)
+    return _STORED_ESCAPE.sub(lambda match: _FROM_STORED[match[0]], name)
 
 
 def map_strings(value: Any, transform: Callable[[str], str]) -> Any:

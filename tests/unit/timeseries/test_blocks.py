@@ -167,12 +167,13 @@ def test_latest_values_follow_each_subject() -> None:
     assert unpack(columns.pack_names(), columns.pack()) == expected
 
 
-ESCAPE_CHARACTERS = [chr(code) for code in (0xFDD0, *range(0xEF000, 0xEF800))]
-NAMES = st.text(st.characters(exclude_categories=["Cs"], exclude_characters=ESCAPE_CHARACTERS), min_size=1)
+NAMES = st.text(min_size=1)
 
 
-@pytest.mark.xfail(strict=True, reason="stored names use these unassigned code points as escapes")
-@pytest.mark.parametrize("name", ESCAPE_CHARACTERS[:2])
+@given(st.lists(st.sampled_from("a\0\u2400\ufdd0\ufdd1\udc80\U000ef000\U000ef480\U000ef7ff")).map("".join))
+@example("\ufdd0")
+@example("\U000ef000")
+@example("\ufdd1\u2400")
 def test_escape_characters_round_trip(name: str) -> None:
     assert queue_of_subject(subject_of_queue("0", name)) == ("0", name)
 
