@@ -5,9 +5,12 @@ Each step is idempotent, and small enough not to block the database for long.
 
 from __future__ import annotations
 
+import math
 import threading
 import time
+from array import array
 from collections import defaultdict
+from collections.abc import Iterable, Sequence
 from itertools import pairwise
 from typing import Final
 
@@ -100,6 +103,12 @@ class Downsampler:
         cluster_series = set(
             Series.objects.filter(cluster_id=self._cluster_id, kind=CLUSTER.kind).values_list("pk", flat=True)
         )
+        # These exist if the clock was set back. The finer blocks that they came from may have been deleted.
+        stored = Block.objects.filter(tier=tier.step, start=start)
+        own_rows = rows.filter(series_id__in=cluster_series).order_by("start")
+        gaps = (
+            _find_gaps(own_rows, tier, start) if stored.filter(series_id__in=cluster_series).exists() else []
+        )
         for offset in range(0, len(pks), ROLLUP_BATCH_SIZE):
             if self._stop.is_set():
                 return offset
@@ -110,10 +119,15 @@ class Downsampler:
             ):
                 grids[pk].append(decode(data, at, fine.step))
             new_blocks = []
+            earlier = (
+                dict(stored.filter(series_id__in=batch).values_list("series_id", "data")) if gaps else {}
+            )
             for pk, blocks in grids.items():
                 grid = downsample(
                     blocks, start, tier.length, tier.step, carry_forward=pk not in cluster_series
                 )
+                if pk in earlier:
+                    _copy_slots(decode(earlier[pk], start, tier.step), grid, gaps)
                 new_blocks.append(
                     Block(series_id=pk, tier=tier.step, start=start, end=end, data=encode(grid))
                 )
@@ -183,3 +197,18 @@ class Downsampler:
             row = Collection.objects.select_for_update().get(cluster_id=self._cluster_id)
             getattr(row, field)[str(tier.step)] = until
             row.save(update_fields=[field])
+
+
+def _find_gaps(rows: Iterable[Block], tier: Tier, start: int) -> list[int]:
+    """Return the slots of the block of ``tier`` at ``start`` for which the finer ``rows`` have no value."""
+    blocks = [decode(row.data, row.start, row.tier) for row in rows]
+    columns = downsample(blocks, start, tier.length, tier.step, carry_forward=False).means.values()
+    return [slot for slot in range(tier.slots) if all(math.isnan(column[slot]) for column in columns)]
+
+
+def _copy_slots(source: Grid, target: Grid, slots: Sequence[int]) -> None:
+    for name, means in source.means.items():
+        for values, columns in ((means, target.means), (source.worst.get(name, means), target.worst)):
+            column = columns.setdefault(name, array("f", [math.nan]) * target.slots)
+            for slot in slots:
+                column[slot] = values[slot]

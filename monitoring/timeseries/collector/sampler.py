@@ -145,6 +145,8 @@ class Sampler:
 
         Pass them to ``requeue_blocks`` if the write fails.
         """
+        if not self._is_continuous(at):
+            at = self._last_tick
         blocks = list(self._completed)
         self._completed.clear()
         blocks += [
@@ -166,12 +168,17 @@ class Sampler:
             subject == CLUSTER or self._builders[subject].has_changes
         )
 
+    def _is_continuous(self, at: int) -> bool:
+        """Return False if sampling has stalled or the clock was set since the latest sample."""
+        return 0 <= at - self._last_tick <= MAX_SAMPLE_GAP_S
+
     def _complete_blocks(self, at: int) -> None:
         """Close all metric blocks in progress at the start of a minute or after a sampling gap."""
+        is_continuous = self._is_continuous(at)
         last, self._last_tick = self._last_tick, at
-        if at // BLOCK_LENGTH_S == last // BLOCK_LENGTH_S and at - last <= MAX_SAMPLE_GAP_S:
+        if at // BLOCK_LENGTH_S == last // BLOCK_LENGTH_S and is_continuous:
             return
-        end = at // BLOCK_LENGTH_S * BLOCK_LENGTH_S if at - last <= MAX_SAMPLE_GAP_S else last + 1
+        end = at // BLOCK_LENGTH_S * BLOCK_LENGTH_S if is_continuous else last + 1
         for subject, builder in self._builders.items():
             if self._should_store(subject) and builder.start < end:
                 self._completed.append((subject, builder.grid(end)))

@@ -15,6 +15,7 @@ from brokers.domain.types import Queue
 from brokers.models import Backup, BackupSchedule, Cluster
 from monitoring.models import Block, Collection, Series
 from monitoring.timeseries import backups, store
+from monitoring.timeseries.block import decode
 from monitoring.timeseries.collector import downsampling, lease
 from monitoring.timeseries.collector.sampler import ClusterSample
 from monitoring.timeseries.live import CLUSTER, compute_metrics
@@ -287,3 +288,28 @@ def test_history_resumes_after_a_clock_was_ahead(row: Cluster) -> None:
         (part,) = store.plan_tiers(Collection.objects.get(), START, START + 1200, width)
         assert part.tier.step == width
         assert Block.objects.filter(tier=width).exists()
+
+
+@pytest.mark.usefixtures("no_pause")
+def test_a_clock_that_was_ahead_does_not_erase_downsampled_values(row: Cluster) -> None:
+    collector = ManualCollector(row)
+    collector.run(START, START + 60, lambda at: (ready("orders", 5),))
+    collector.downsample(START + 2 * DAY_S)
+    collector.downsample(START + 120)
+    collector.run(START + 120, START + 180, lambda at: (ready("orders", 9),))
+    collector.downsample(START + 2000)
+    block = Block.objects.get(series__name="orders", tier=10, start=START)
+    values = decode(block.data, START, 10).means["ready"]
+    assert (values[1], values[14]) == (5, 9)
+
+
+@pytest.mark.parametrize("jump_s", [-20, -DAY_S, DAY_S])
+def test_a_clock_jump_ends_the_block_in_progress(row: Cluster, jump_s: int) -> None:
+    collector = ManualCollector(row)
+    collector.run(START + 30, START + 40, lambda at: (ready("orders", at - START),))
+    block = Block.objects.filter(series__name="orders", start=START + 29).values_list("end", "data")
+    before, at = block.get(), START + 40 + jump_s
+    collector.write(at)
+    assert block.get() == before
+    collector.run(at, at + 2, lambda at: (ready("orders", 1),))
+    assert block.get() == before
