@@ -82,6 +82,8 @@ def check_database(restored_from: str = "") -> None:
         _stop_operations(Operation.objects.all())
         # Commands that run without the console import this module, and lack the sessions app.
         apps.get_model("sessions", "Session").objects.all().delete()  # Their users may have signed out since.
+        for user in apps.get_model(settings.AUTH_USER_MODEL).objects.all():
+            user.revoke_credentials("database restored")  # Any of them may have been revoked since.
         # The retention limits may have been raised since, so only an operator deletes these backups.
         Backup.objects.update(scheduled=False)
     # The time also exceeds the generations that other consoles have seen, so they do not handle the restore again.

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 from django.contrib.sessions.models import Session
+from django.core.management import call_command
 from django.db import connection
 from django.utils import timezone
 
@@ -17,6 +18,7 @@ from brokers.features.messages.operations import export
 from brokers.framework.operations import OPERATION_TYPES, identity, runner, worker
 from brokers.framework.operations.base import Plan
 from brokers.models import BackupSchedule, Cluster, DatabaseIdentity, Operation
+from mqconsole.accounts.models import ApiToken, User
 from tests.console.fakes.cluster import FakeCluster, queue
 from tests.console.fakes.content import FakeContent, run_to_success
 from tests.operations import run_until_finished
@@ -89,6 +91,15 @@ def test_a_restore_ends_all_sessions(restore: Callable[[], None]) -> None:
     Session.objects.create(session_key="signed-out-since", expire_date=timezone.now() + timedelta(days=1))
     identity.check_database()
     assert not Session.objects.exists()
+
+
+def test_the_first_start_after_a_restore_revokes_all_tokens(restore: Callable[[], None]) -> None:
+    restore()
+    owner, expires = User.objects.create(username="admin"), timezone.now() + timedelta(days=1)
+    for name in ("restored", "new"):
+        ApiToken.issue(owner, name, "read", expires)
+        call_command("ensure_admin")
+    assert ApiToken.objects.get(revoked=None).name == "new"
 
 
 def test_a_deletion_continues_after_a_long_pause(purge: Operation) -> None:

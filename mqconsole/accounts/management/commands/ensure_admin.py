@@ -10,6 +10,8 @@ from django.core.management.base import BaseCommand
 from django.db import IntegrityError, transaction
 
 from brokers.embedded.supervisor.private_files import read_or_create_secret
+from brokers.framework.operations import identity
+from brokers.models import DatabaseIdentity
 from brokers.system.environment import env
 
 ADMIN_USERNAME: Final = "admin"
@@ -25,6 +27,8 @@ class Command(BaseCommand):
     requires_system_checks = ()
 
     def handle(self, *args: Any, **options: Any) -> None:
+        if DatabaseIdentity.objects.exists():
+            identity.check_database()  # Revoke a restored database's credentials before the web process starts.
         users = get_user_model().objects
         if users.filter(username=ADMIN_USERNAME).exists():
             self.stdout.write(f"the user {ADMIN_USERNAME} exists")
