@@ -96,6 +96,7 @@ class AuditVerifyView(ClusterView):
 class AuditExportView(ClusterView):
     """Export the events that match the list's filters, oldest first."""
 
+    is_download = True
     permission_required = MANAGE
     as_json: bool = False
 

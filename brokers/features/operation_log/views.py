@@ -189,6 +189,7 @@ def _export_rows(operations: QuerySet[Operation]) -> Iterator[dict[str, Any]]:
 class ExportDownloadView(ClusterView):
     """Download the file of a message export. Downloads are audited because the file contains messages."""
 
+    is_download = True
     permission_required = OPERATE
     supports_queue_scope = True
     http_method_names = ["get", "options"]  # noqa: RUF012  Django declares it as a list

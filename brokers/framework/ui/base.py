@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, ClassVar
-from urllib.parse import unquote
+from urllib.parse import unquote, urlsplit
 
+from django.conf import settings
 from django.contrib import messages
 from django.http import Http404, HttpRequest, HttpResponse, QueryDict
 from django.http.response import HttpResponseBase
@@ -45,6 +46,8 @@ class ClusterView(StepUpMixin, View):
     """True if the view restricts its output to the queues in the user's scope, so that limited roles may use it."""
     reads_messages: ClassVar[bool] = False
     """True if the view shows message contents. It then requires ``READ`` too, and each response is audited."""
+    is_download: ClassVar[bool] = False
+    """True if GET returns a file with confidential data."""
     required_capability: ClassVar[Capability | None] = None
     """The capability that the cluster must have. Without it, the view only explains why it is unsupported."""
     parent: ClassVar[tuple[str, ...]]
@@ -62,6 +65,8 @@ class ClusterView(StepUpMixin, View):
             reason := self.cluster.adapter().unsupported_capabilities.get(self.required_capability)
         ):
             return unsupported_response(request, self.cluster, self.required_capability, reason)
+        if request.method in ("GET", "HEAD") and _is_external_link(request) and self.has_side_effects():
+            return self.dialog("operations/_external_link.html", {"title": _("Open this link?")})
         response = super().dispatch(request, *args, **kwargs)
         if self.reads_messages and response.status_code == 200:
             self.audit_message_access()
@@ -73,6 +78,14 @@ class ClusterView(StepUpMixin, View):
         return page_requirements(
             cls.permission_required, cls.supports_queue_scope, reads_messages=cls.reads_messages
         )
+
+    def has_side_effects(self) -> bool:
+        """Return whether this GET request must be confirmed if it comes from another site."""
+        can_requeue = self.cluster.kind != Cluster.Kind.EMBEDDED and self.can_fetch_messages()
+        return can_requeue or self.is_download or "download" in self.request.GET
+
+    def can_fetch_messages(self) -> bool:
+        return self.reads_messages
 
     def audit_message_access(self) -> None:
         """Record that the current request viewed, searched or downloaded messages."""
@@ -114,6 +127,15 @@ class ClusterView(StepUpMixin, View):
         """Show ``text`` as a success message and redirect."""
         messages.success(self.request, text)
         return self.redirect_to(to, *args)
+
+
+def _is_external_link(request: HttpRequest) -> bool:
+    if site := request.headers.get("Sec-Fetch-Site"):
+        return site not in ("same-origin", "none")
+    # Over plain HTTP, browsers omit that header, and another site can suppress the referrer of a navigation.
+    hosts = request.get_host(), *(urlsplit(origin).netloc for origin in settings.CSRF_TRUSTED_ORIGINS)
+    referrer_host = request.headers.get("Referer", "").partition("://")[2].partition("/")[0]
+    return "Upgrade-Insecure-Requests" in request.headers and referrer_host not in hosts
 
 
 class FormView(ClusterView):
@@ -272,6 +294,9 @@ class PageView(ClusterView):
             cls.required_capability = page.required_capability
             cls.supports_queue_scope = page.supports_queue_scope
             cls.reads_messages = page.reads_messages
+
+    def can_fetch_messages(self) -> bool:
+        return self.reads_messages or self.page_class.section == "dead-letters"
 
     def audit_message_access(self) -> None:
         """Record nothing: a live page audits through ``disclosed_queue`` and ``audit_subscription``."""

@@ -83,6 +83,9 @@ class OperationView(ClusterView):
         """Return the permissions that are always required. The plan checks those that depend on the form."""
         return list(cls.kind.access)
 
+    def can_fetch_messages(self) -> bool:
+        return True  # A plan can inspect them.
+
     def is_submitted(self, form: QueryDict) -> bool:
         return all(name in form for name in self.submission_inputs)
 
@@ -179,7 +182,10 @@ class OperationView(ClusterView):
             return ""
 
     def get(self, request: HttpRequest, **kwargs: str) -> HttpResponse:
-        return self.show(request, request.GET)
+        form = request.GET.copy()
+        for name in ("accept_risks", "typed"):  # A link must not give the user's consent.
+            form.pop(name, None)
+        return self.show(request, form)
 
     def post(self, request: HttpRequest, **kwargs: str) -> HttpResponse:
         form = request.POST

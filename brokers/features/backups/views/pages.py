@@ -246,6 +246,7 @@ class ExportDefinitionsView(ClusterView):
     """
 
     required_capability = "back_up"
+    is_download = True
     permission_required = OPERATE
 
     def get(self, request: HttpRequest, **kwargs: str) -> HttpResponse:
