@@ -260,7 +260,8 @@ class Report:
         stuck = self.diagnosis.stuck_consumer
         summary = _join(self._discard_texts[0], _TEXTS[self.diagnosis.cause][0])
         summary = summary.format(
-            name=stuck.name if stuck else "", queues=", ".join(self.diagnosis.dead_letter_queues)
+            name=stuck.name if stuck else "",
+            queues=", ".join(self.diagnosis.dead_letter_queues) or gettext("another queue"),
         )
         if self.diagnosis.cause == "no_consumers" and any(names := self.diagnosis.applications):
             return summary + " " + gettext("Last consumed by: {names}.").format(names=", ".join(names))
@@ -318,8 +319,9 @@ class Report:
             url = reverse(link[1], args=(cluster.slug, *queue))
             url += "?order=oldest" if link == _MESSAGES else ""  # The cause is at the head of the queue.
             actions.append(SuggestedAction(gettext(link[0]), url, is_operation=link == _RESUME))
-        if self.diagnosis.cause in ("failing", "failures_arriving"):
-            name = next(iter(self.diagnosis.dead_letter_queues), queue[1])
+        cause, names = self.diagnosis.cause, self.diagnosis.dead_letter_queues
+        if cause == "failures_arriving" or (cause == "failing" and names):
+            name = next(iter(names), queue[1])
             url = reverse("dead-letter-queue", args=(cluster.slug, queue[0], name))
             actions.append(SuggestedAction(gettext("View dead letters"), url))
         stuck = self.diagnosis.stuck_consumer

@@ -17,7 +17,7 @@ from brokers.domain.types import Queue, QueueKey
 from brokers.framework.live.query_cache import query_cache
 from brokers.framework.live.watcher import statistics_of
 from brokers.models import Cluster
-from brokers.text.naming import escape_for_storage
+from brokers.text.naming import escape_for_storage, unescape_stored
 from monitoring.diagnosis.causes import RECENT_S, Diagnosis, History, diagnose
 from monitoring.diagnosis.history import HISTORY_STEP_S, Samples, summarize
 from monitoring.timeseries import store
@@ -51,7 +51,12 @@ def diagnose_queue(
     cluster: Cluster, queue: Queue, consumers: Sequence[Consumer] | None, at: float
 ) -> Diagnosis:
     """Diagnose ``queue`` with its stored metrics. This does not wait for the cluster."""
-    return diagnose(queue, consumers, _read_histories(cluster, [queue], at).get(queue.key, History()), at)
+    diagnosis = diagnose(
+        queue, consumers, _read_histories(cluster, [queue], at).get(queue.key, History()), at
+    )
+    names = diagnosis.dead_letter_queues
+    visible = tuple(name for name in names if cluster.scope.includes(queue.vhost, unescape_stored(name)))
+    return replace(diagnosis, dead_letter_queues=visible)
 
 
 def diagnose_subjects(cluster: Cluster, subjects: Collection[str], at: float) -> dict[str, Diagnosis]:

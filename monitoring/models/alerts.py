@@ -2,20 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import re
+from collections.abc import Callable, Iterator
 from datetime import datetime, timedelta
-from typing import Final
+from typing import Final, Self
 from zoneinfo import ZoneInfo
 
 from django.conf import settings
 from django.db import models
 from django.db.models import Q
+from django.db.models.query import ModelIterable
 from django.utils import timezone
 from django.utils.translation import gettext_lazy as _
 
 from brokers.domain.types import CONSOLE_VHOST
 from brokers.framework.db.name_fields import EscapedJSONField
+from brokers.framework.permissions.permission_scope import Scope
 from brokers.models import Cluster, ScopedQuerySet, SubjectRecord
+from brokers.text.naming import unescape_stored
 from brokers.text.patterns.wildcards import matcher
 
 BACKLOG_METRIC_PREFIXES: Final = (
@@ -156,6 +160,25 @@ class Rule(models.Model):
         return self.window if self.needs_history else 4 * self.window
 
 
+class AlertQuerySet(ScopedQuerySet["Alert"]):
+    def visible_in(self, cluster: Cluster) -> Self:
+        """Return the visible alerts, without the names of dead-letter queues outside the scope of ``cluster``."""
+        rows = super().visible_in(cluster)
+        if not cluster.scope.is_whole_cluster:
+
+            class LimitedAlerts(ModelIterable):
+                def __iter__(self) -> Iterator[Alert]:
+                    return (alert.limit_to(cluster.scope) for alert in super().__iter__())
+
+            rows._iterable_class = LimitedAlerts
+        return rows
+
+
+def hide_dead_letter_queues(text: str) -> str:
+    """Remove the names of dead-letter queues from the end of an alert's stored text, which is English."""
+    return re.sub(r"(?s)(, which end in|\. The dead letters are in queue) .*", ".", text)
+
+
 class Alert(SubjectRecord):
     """An occurrence of a rule's condition for one subject. ``changes`` holds its history."""
 
@@ -220,7 +243,7 @@ class Alert(SubjectRecord):
     resolved = models.DateTimeField(null=True)
     changed = models.DateTimeField(auto_now=True, db_index=True)
 
-    objects = ScopedQuerySet.as_manager()
+    objects = AlertQuerySet.as_manager()
 
     class Meta:
         ordering = ("-started", "-pk")
@@ -237,6 +260,16 @@ class Alert(SubjectRecord):
 
     def __str__(self) -> str:
         return self.text
+
+    def limit_to(self, scope: Scope) -> Self:
+        """Remove the dead-letter queues outside ``scope`` from this instance, for display."""
+        diagnosis = self.diagnosis or {}
+        names = diagnosis.get("dead_letter_queues", [])
+        visible = [name for name in names if scope.includes(self.vhost, unescape_stored(name))]
+        if visible != names:
+            diagnosis["dead_letter_queues"] = visible
+            self.text = hide_dead_letter_queues(self.text)
+        return self
 
     @property
     def since(self) -> datetime:

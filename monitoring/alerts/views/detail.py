@@ -23,7 +23,7 @@ from monitoring.alerts.views.remedies import remedies_for
 from monitoring.alerts.views.rule_descriptions import metric_title
 from monitoring.diagnosis.report import Report
 from monitoring.models import Alert, Delivery, Notification, Rule
-from monitoring.models.alerts import SubjectKind
+from monitoring.models.alerts import SubjectKind, hide_dead_letter_queues
 from monitoring.timeseries import store
 from monitoring.timeseries.subject import Subject, queue_of_subject
 
@@ -68,6 +68,10 @@ class AlertPage(AlertsTab):
             .filter(rule=alert.rule, subject_kind=alert.subject_kind, subject=alert.subject)
             .exclude(pk=alert.pk)
         )
+        changes = list(alert.changes.select_related("changed_by")[:MAX_CHANGES_SHOWN])
+        if not self.cluster.scope.is_whole_cluster:
+            for change in changes:
+                change.text = hide_dead_letter_queues(change.text)
         diagnosis = self._diagnosis_context(alert)
         shown_urls = {action.href for action in diagnosis.get("actions", ())}
         return {
@@ -75,7 +79,7 @@ class AlertPage(AlertsTab):
             "missing": False,
             "is_firing": alert.state in Alert.FIRING_STATES,
             "cause": cause,
-            "changes": list(alert.changes.select_related("changed_by")[:MAX_CHANGES_SHOWN]),
+            "changes": changes,
             "notifications": list(
                 notifications.prefetch_related(
                     Prefetch("deliveries", queryset=Delivery.objects.order_by("-at", "-pk"))

@@ -32,6 +32,7 @@ from brokers.framework.permissions.authorization import OPERATE, VIEW, Principal
 from brokers.framework.permissions.permission_scope import Scope
 from brokers.framework.ui.base import resolve_live_page
 from brokers.models import Cluster, Event, Operation, RoleLimit
+from monitoring.alerts.descriptions import stored_text
 from monitoring.models import Alert, Rule
 from monitoring.timeseries.collector.events import record_events
 from monitoring.timeseries.subject import subject_of_queue
@@ -310,3 +311,21 @@ def test_no_page_shows_records_outside_the_scope_of_their_own_permission(
     assert [
         url for url in (*urls, *admin_urls) if b"canary" in getattr(client.get(url), "content", b"")
     ] == []
+
+
+@pytest.mark.parametrize("cause", ["failing", "none"])
+def test_an_alert_names_no_error_queue_outside_the_scope(
+    limited_user: User, client: Client, cause: str
+) -> None:
+    alert = Alert.objects.visible_to(limited_user)[0]
+    alert.rule = Rule.objects.get(slug="dead-letters-arriving")
+    alert.diagnosis = {"cause": cause, "at": 0, "dead_letter_queues": ["canary"]}
+    alert.text = stored_text(alert)
+    alert.save()
+    alert.changes.create(state="firing", text=alert.text)
+    assert "canary" in alert.text
+    client.force_login(limited_user)
+    for path in ("", "history/", f"{alert.pk}/"):
+        response = client.get(f"/clusters/local/alerts/{path}")
+        assert response.status_code == 200
+        assert "canary" not in response.text
