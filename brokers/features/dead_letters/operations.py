@@ -44,7 +44,7 @@ from brokers.framework.operations.base import (
     Step,
     refuse_if,
 )
-from brokers.framework.operations.conservation import CountComparison, MessageTransfer, Transfer
+from brokers.framework.operations.conservation import CountComparison, Transfer
 from brokers.framework.operations.destinations import (
     DestinationParameters,
     Destinations,
@@ -70,6 +70,7 @@ from brokers.framework.operations.selection import (
     count_selection,
     preview_selection,
 )
+from brokers.framework.operations.side_effects import LocalTransfer
 from brokers.framework.permissions.authorization import CLUSTER, SELECTED_QUEUES, Access, Resource
 from brokers.text import plurals
 from brokers.text.naming import queue_name
@@ -142,7 +143,7 @@ class RedriveParameters(SelectionParameters, DestinationParameters):
 AnySelection = TypeVar("AnySelection", bound=SelectionParameters)
 
 
-class Redrive(MessageOperation[RedriveParameters], MessageTransfer[RedriveParameters]):
+class Redrive(MessageOperation[RedriveParameters], LocalTransfer[RedriveParameters]):
     """Republishes selected dead letters to their original queues, another queue or an exchange.
 
     A plan that returns messages to their original queues sets ``origins`` and ``is_confined``.
@@ -253,6 +254,9 @@ class Redrive(MessageOperation[RedriveParameters], MessageTransfer[RedriveParame
         self, row: models.Cluster, cluster: Cluster, params: RedriveParameters
     ) -> Iterable[Transfer]:
         return Destinations(cluster, params.vhost, params).transfers()
+
+    def drained_queue(self, params: RedriveParameters) -> str:
+        return params.name
 
     def compare_counts(
         self, cluster: Cluster, params: RedriveParameters, result: Mapping[str, Any]

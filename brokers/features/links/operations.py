@@ -202,6 +202,10 @@ class SetShovel(LinkOperation[SetLinkParameters]):
         ]
         text = _("%s will be created.") if stored is None else _("%s exists. A change restarts it.")
         lines = [text % params.name, *settings]
+        if any(urlsplit(uri).hostname for uri in list_uris(value.get("dest-uri"))):
+            lines.append(
+                _("A remote destination is not checked. Its limits, TTL or routing can drop messages.")
+            )
         if params.component != "shovel":
             lines.append(_("Links start when a policy has the key federation-upstream: %s.") % params.name)
         warnings = list(_interruption_warnings(params, stored, shovels.keeps_state)) if stored else []

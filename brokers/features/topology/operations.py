@@ -21,7 +21,7 @@ from brokers.adapters.interfaces.topology import (
     PolicyRow,
     ResourceKind,
 )
-from brokers.adapters.listing import Query, all_rows
+from brokers.adapters.listing import ALL, Query, all_rows
 from brokers.adapters.policy_effect import matching_queues
 from brokers.domain.content import DELAYED, SourceKey
 from brokers.domain.counts import Count
@@ -39,6 +39,7 @@ from brokers.framework.operations.base import (
     Step,
     refuse_if,
 )
+from brokers.framework.operations.cluster_checks import format_names
 from brokers.framework.operations.filters import message_filters
 from brokers.framework.operations.parameters import (
     JsonObject,
@@ -380,6 +381,7 @@ class Unbind(TopologyOperation[BindingParameters]):
 
 
 MAX_LISTED_NAMES: Final = 5
+DISCARDING_KEYS: Final = ("max-length", "max-length-bytes", "message-ttl", "max-age", "delivery-limit")
 
 
 class SetPolicy(TopologyOperation[SetPolicyParameters]):
@@ -417,6 +419,7 @@ class SetPolicy(TopologyOperation[SetPolicyParameters]):
         matching = matching_queues(matcher, policy, cluster.snapshot().queues)
         competing = [p for p in others if p.operator == policy.operator and p.priority >= policy.priority]
         competing = [p for p in competing if not matching or matching_queues(matcher, p, matching)]
+        competing = [p for p in competing if _can_overlap(p.apply_to, policy.apply_to)]
         is_change = before is None or replace(before, queues=0, exchanges=0) != policy
         effects = [
             Effect("change" if before else "create", "policy", params.vhost, params.name),
@@ -424,7 +427,10 @@ class SetPolicy(TopologyOperation[SetPolicyParameters]):
             *federation_risks(cluster, [policy, before or policy] if is_change else []),
         ]
         return Plan(
-            tuple(_policy_lines(params, before, [queue.name for queue in matching])),
+            (
+                *_policy_lines(params, before, [queue.name for queue in matching]),
+                *_exchange_lines(cluster, policy),
+            ),
             tuple(_policy_warnings(params, bool(matching), competing)),
             {**params.public_values(), "before": str(before)},
             params,
@@ -480,12 +486,29 @@ def _policy_lines(
         yield _("Policy %(name)s will be created with %(settings)s.") % values
     if params.apply_to == "exchanges":
         return
+    if limits := [key for key in params.policy.definition if key in DISCARDING_KEYS]:
+        yield _("Future messages can be dropped, rejected or dead-lettered because of: %s.") % ", ".join(
+            limits
+        )
     names = ", ".join(queue_names[:MAX_LISTED_NAMES]) + (" …" if len(queue_names) > MAX_LISTED_NAMES else "")
     yield format_plural(
         "Its pattern currently matches %(count)s queue: %(names)s.",
         "Its pattern currently matches %(count)s queues: %(names)s.",
         len(queue_names),
         names=names or _("none"),
+    )
+
+
+def _exchange_lines(cluster: Cluster, policy: PolicyRow) -> Iterator[str]:
+    if policy.apply_to in ("all", "exchanges") and not policy.operator:
+        exchanges = all_rows(cluster.topology().exchanges, replace(ALL, vhost=policy.vhost))
+        if names := [row.name for row in exchanges if row.name and policy.applies_to(row.name, "exchanges")]:
+            yield _("Its pattern currently matches these exchanges: %s.") % format_names(names)
+
+
+def _can_overlap(*apply_to: str) -> bool:
+    return (
+        len(set(apply_to)) == 1 or "all" in apply_to or ("queues" in apply_to and "exchanges" not in apply_to)
     )
 
 

@@ -162,6 +162,7 @@ def _pause_lines(queues: Sequence[Queue], params: PauseParameters) -> Iterator[s
         yield _("Backlog alerts are suspended. By default, a forgotten pause raises an alert after an hour.")
     else:
         yield _("Backlog alerts are suspended during the pause.")
+    yield _("Messages with their own expiration, or with an earlier policy's TTL, can still expire.")
 
 
 def _pause_effects(cluster: Cluster, queues: Sequence[Queue], params: PauseParameters) -> Iterator[Effect]:

@@ -110,7 +110,15 @@ class MessageTransfer(BackgroundOperation[P]):
 
     @final
     def side_effects(self, row: models.Cluster, cluster: Cluster, params: P) -> Iterable[Effect]:
-        return [risk for transfer in self.transfers(row, cluster, params) for risk in preflight(transfer)]
+        return [
+            risk
+            for transfer in self.transfers(row, cluster, params)
+            for risk in (*preflight(transfer), *self.indirect_risks(cluster, params, transfer))
+        ]
+
+    def indirect_risks(self, cluster: Cluster, params: P, transfer: Transfer) -> Iterable[Effect]:
+        """Return the risks of ``transfer`` for other queues than its destination."""
+        return ()
 
     def remaining_effects(self, row: models.Cluster, cluster: Cluster, job: Job[P]) -> Iterable[Effect]:
         """Return nothing: the steps check their destinations, because only they know what remains to be sent."""

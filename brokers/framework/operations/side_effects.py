@@ -24,13 +24,20 @@ from brokers.domain.effects import Action, Effect, side_effect
 from brokers.domain.errors import ClusterError
 from brokers.domain.types import Queue
 from brokers.framework.operations.cluster_checks import format_names, format_queue_names, in_memory_queues
-from brokers.framework.operations.conservation import Transfer, overflow_risks, recount_length_limited_queues
+from brokers.framework.operations.conservation import (
+    MessageTransfer,
+    Transfer,
+    overflow_risks,
+    recount_length_limited_queues,
+)
 from brokers.framework.operations.destinations import (
     Sample,
     find_queues,
     history_streams,
     predict_routed_volumes,
 )
+from brokers.framework.operations.parameters import P
+from brokers.text.naming import queue_name
 from brokers.text.translatable import gettext as _
 from brokers.text.translatable import gettext_noop
 
@@ -143,13 +150,44 @@ def displacement_risks(
         checked |= reached
         behaviors = cluster.topology().behaviors(queues)
         for queue in recount_length_limited_queues(cluster, queues, behaviors):
-            risks = overflow_risks(Transfer(queue, behaviors[queue.key], messages, size))
-            yield from risks
-            settings = behaviors[queue.key].settings
-            if risks or has_ttl or settings.ttl is not None or settings.dead_letters_rejected_publishes:
-                reached.update(
-                    reachable_queues(cluster, vhost, settings.dead_letter_exchange, settings.dead_letter_key)
-                )
+            transfer = Transfer(queue, behaviors[queue.key], messages, size)
+            yield from overflow_risks(transfer)
+            reached.update(_find_dead_letter_targets(cluster, transfer, has_ttl=has_ttl))
+
+
+def _find_dead_letter_targets(cluster: Cluster, transfer: Transfer, *, has_ttl: bool = False) -> list[str]:
+    vhost, settings = transfer.destination.vhost, transfer.behavior.settings
+    if (
+        has_ttl
+        or settings.ttl is not None
+        or settings.dead_letters_rejected_publishes
+        or overflow_risks(transfer)
+    ):
+        return reachable_queues(cluster, vhost, settings.dead_letter_exchange, settings.dead_letter_key)
+    return []
+
+
+class LocalTransfer(MessageTransfer[P]):
+    """A transfer that adds messages to queues of its own cluster, whose dead-letter queues can then overflow."""
+
+    def indirect_risks(self, cluster: Cluster, params: P, transfer: Transfer) -> Iterable[Effect]:
+        if not (names := _find_dead_letter_targets(cluster, transfer)):
+            return ()
+        queue = transfer.destination
+        # The text names only the destination, because the other queue can be outside the user's scope.
+        text = _(
+            "Dead letters of %s can displace older messages from a full queue. Raise that queue's limit first."
+        )
+        risks = displacement_risks(cluster, queue.vhost, names, transfer.messages, transfer.bytes)
+        return [
+            side_effect("drop", f"dead-letter-{risk.cause}", text % queue_name(*queue.key), queue.key)
+            for risk in risks
+            if risk.name != self.drained_queue(params)
+        ]
+
+    def drained_queue(self, params: P) -> str | None:
+        """Return the name of the queue that the messages leave, and that therefore has room if they return."""
+        return None
 
 
 def forwarding_risks(

@@ -14,8 +14,11 @@ from django.test import Client
 from django.utils import timezone
 
 from brokers import features
+from brokers.adapters.queue_behavior import behavior_of
+from brokers.features.dead_letters.operations import Redrive
 from brokers.framework.operations import OPERATION_TYPES, guard, runner, worker
 from brokers.framework.operations.base import Plan
+from brokers.framework.operations.conservation import Transfer
 from brokers.framework.operations.risks import is_accepted
 from brokers.framework.permissions.authorization import AccessDenied
 from brokers.models import Cluster, Operation
@@ -135,3 +138,24 @@ def test_operation_stops_if_its_effects_have_grown(owner: User, fake: FakeCluste
     fake.put(queue("replies", exclusive=True))
     worker.run_slice(Operation.objects.get().pk)
     assert "effects that were not confirmed" in Operation.objects.get().error
+
+
+@pytest.mark.parametrize(("source", "risk_count"), [("orders", 1), ("full", 0)])
+def test_a_transfer_checks_the_dead_letter_queue_of_its_destination(
+    row: Cluster, owner: User, monkeypatch: pytest.MonkeyPatch, source: str, risk_count: int
+) -> None:
+    kind, retry = Redrive(), queue("retry")
+    behavior = behavior_of(
+        retry, {"message-ttl": 1000, "dead-letter-exchange": "", "dead-letter-routing-key": "full"}
+    )
+    monkeypatch.setattr(kind, "transfers", lambda *_: [Transfer(retry, behavior, 2, source=behavior)])
+    risks = kind.side_effects(row, row.adapter(), kind.load({"vhost": "/", "name": source}))
+    assert [risk.cause for risk in risks] == ["dead-letter-drop-head=3"] * risk_count
+
+
+def test_a_policy_plan_names_exchanges_and_future_losses(row: Cluster) -> None:
+    kind = OPERATION_TYPES["set-policy"]
+    params = kind.load({**POLICY, "pattern": ".", "apply_to": "all", "definition": {"max-length": 9}})
+    text = " ".join(kind.plan(row, row.adapter(), params).lines)
+    assert "because of: max-length" in text
+    assert "these exchanges" in text

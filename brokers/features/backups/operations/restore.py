@@ -57,7 +57,7 @@ from brokers.framework.operations.base import (
     refuse_if,
     refuse_if_unmasking,
 )
-from brokers.framework.operations.conservation import CountComparison, MessageTransfer, Transfer, preflight
+from brokers.framework.operations.conservation import CountComparison, Transfer, preflight
 from brokers.framework.operations.destinations import refuse_remaining_risks
 from brokers.framework.operations.filters import message_filters
 from brokers.framework.operations.risks import (
@@ -66,7 +66,7 @@ from brokers.framework.operations.risks import (
     risk_refusal,
     risks_of_alterations,
 )
-from brokers.framework.operations.side_effects import import_risks
+from brokers.framework.operations.side_effects import LocalTransfer, import_risks
 from brokers.framework.permissions.authorization import CLUSTER, Access
 from brokers.text import plurals
 from brokers.text.formatting import number, size
@@ -144,7 +144,7 @@ class _RestoreScope:
         return [row for row in self.archive.manifest.read_failures if restores_all or row.key in keys]
 
 
-class Restore(MessageTransfer[RestoreParameters]):
+class Restore(LocalTransfer[RestoreParameters]):
     """Restores a backup.
 
     ``queues`` is a ``selection.Selection``, where ``[]`` selects none. If the backup or the restore covers

@@ -39,12 +39,11 @@ from brokers.framework.generators import map_yields
 from brokers.framework.operations.base import Job, Plan, PreconditionFailed, Step
 from brokers.framework.operations.conservation import (
     CountComparison,
-    MessageTransfer,
     Transfer,
     recount_length_limited_queues,
 )
 from brokers.framework.operations.parameters import Internal, QueueParameters
-from brokers.framework.operations.side_effects import import_risks
+from brokers.framework.operations.side_effects import LocalTransfer, import_risks
 from brokers.text import plurals
 from brokers.text.formatting import format_utc, size
 from brokers.text.naming import queue_name
@@ -83,7 +82,7 @@ class RestoreQueueParameters(QueueParameters):
         return RestoreParameters.load({**values, "queues": [[self.vhost, self.name]]})
 
 
-class RestoreQueue(MessageTransfer[RestoreQueueParameters]):
+class RestoreQueue(LocalTransfer[RestoreQueueParameters]):
     """Restores a deleted queue with its arguments, bindings and messages from the continuous archive."""
 
     name: ClassVar[str] = "restore-queue"
