@@ -201,7 +201,7 @@ class IncidentReport:
                     operation.title,
                     _label(operation.outcome),
                     duration(operation.seconds),
-                    str(operation.created_by or _("the console")),
+                    str(operation.created_by or _("the console or CLI")),
                     operation.reason or UNKNOWN,
                 )
             )

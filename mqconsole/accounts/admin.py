@@ -85,7 +85,7 @@ class ConsoleUserAdmin(UserAdmin):
     add_fieldsets = (
         (None, {"fields": ("username", "usable_password", "password1", "password2", "groups", "vhosts")}),
     )
-    filter_horizontal = ("groups", "user_permissions")
+    filter_horizontal = ()  # Django's two-pane selector fails accessibility checks.
     readonly_fields = ("last_login", "date_joined")
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[User]:

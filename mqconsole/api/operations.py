@@ -28,6 +28,7 @@ from brokers.framework.operations import (
 from brokers.framework.operations.base import OperationType, Plan
 from brokers.framework.operations.filters import filter_lines
 from brokers.framework.operations.parameters import Parameters, RiskType, parse_parameters
+from brokers.framework.operations.risks import describe_effects
 from brokers.framework.ui.operation_dialog import MAX_RATE_PER_S, MAX_REASON_LENGTH
 from brokers.models import Cluster, Operation
 from mqconsole.accounts.models import ApiToken
@@ -250,8 +251,12 @@ def start_operation(
     plan = _plan(kind, target_cluster, params)
     if body.dry_run:
         return Status(200, DryRunResult(plan=_plan_detail(plan.as_json(), with_content=True)))
-    if plan.risks:  # Do not ask for an acceptance that this token cannot give.
-        guard.authorize_effects(target_cluster.principal, plan.effects)
+    if plan.risks or not plan.refusal:  # Do not ask for an acceptance that this token cannot give.
+        try:
+            guard.authorize_effects(target_cluster.principal, plan.effects)
+        except ApiError as error:
+            effects = "; ".join(describe_effects(plan.effects))
+            raise ApiError(error.status, error.code, f"{error} {effects}".strip()) from error
     if plan.refusal:
         raise ApiError(409, "rejected", plan.refusal)
     try:

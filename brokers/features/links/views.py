@@ -51,7 +51,7 @@ class SetShovelView(FormOperationView):
     parent = ("links",)
     fields_template = "links/_fields.html"
     inputs = ("name", "vhost", "test_connection")
-    verbatim_inputs = ("vhost",)
+    verbatim_inputs = ("name", "vhost")
     submission_inputs = ("definition",)
     initial: ClassVar = {"vhost": "/"}
     component: ClassVar[Component] = "shovel"

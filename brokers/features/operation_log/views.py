@@ -87,7 +87,7 @@ def operation_filter_choices(cluster: Cluster) -> dict[str, Any]:
     return {
         "kinds": {kind: operation_title(kind) for kind in kinds},
         "states": status_labels(*Operation.State.values),
-        "users": {SYSTEM_USER_FILTER: _("the console"), **dict(usernames)},
+        "users": {SYSTEM_USER_FILTER: _("the console or CLI"), **dict(usernames)},
     }
 
 

@@ -188,6 +188,10 @@ def _assess_scenario(facts: Facts, scenario: Scenario, groups: Counter[_Group]) 
     findings += _evidence_findings(facts, scenario, worst.method, evidence)
     if not console.spares_key():
         text = _("Store a copy of the backup key on another site, and set MQ_BACKUP_KEY_LOCATION=other-site.")
+        if not facts.has_backup_key:
+            text = (
+                _("Set MQ_BACKUP_KEY. Without it, backups need the secret key on this machine.") + " " + text
+            )
         findings.append(Finding(text, "readiness"))
     if console.console_loss_s() is None:
         text = facts.database_exclusion or _("Back up the console's database to another site.")

@@ -65,6 +65,7 @@ def collect_facts(cluster: Cluster) -> Facts:
         copies=[copy for copy in (*copies, history) if copy],
         evidence=dict(_evidence(cluster, locator.nodes, is_standby=is_standby)),
         console=locator.console,
+        has_backup_key=bool(env.MQ_BACKUP_KEY),
         key_copy=Place(declared=env.MQ_BACKUP_KEY_LOCATION),
         database=locator.locate_path(Path(connection.settings_dict["NAME"])) if is_sqlite else Place(),
         database_backup=_database_copy(locator.locate_store()) if is_sqlite else None,

@@ -61,6 +61,7 @@ class Facts:
     evidence: Mapping[Method, Evidence] = field(default_factory=dict)
     console: Place = Place()
     """The console's machine, which has the backup key."""
+    has_backup_key: bool = True
     key_copy: Place = Place()
     database: Place = Place()
     database_backup: Copy | None = None

@@ -394,7 +394,9 @@ class SetPolicy(TopologyOperation[SetPolicyParameters]):
     title = gettext_lazy("Set policy")
     success_message = gettext_noop("Saved policy %(name)s.")
     parameter_model = SetPolicyParameters
-    target_template = "{name}"
+
+    def target(self, params: SetPolicyParameters) -> str:
+        return queue_name(params.vhost, params.name)
 
     def extra_access(self, row: models.Cluster, params: SetPolicyParameters) -> Iterator[Access]:
         if forwards_messages(params.definition):
@@ -531,7 +533,9 @@ class DeletePolicy(TopologyOperation[PolicyParameters]):
     title = gettext_lazy("Delete policy")
     success_message = gettext_noop("Deleted policy %(name)s.")
     parameter_model = PolicyParameters
-    target_template = "{name}"
+
+    def target(self, params: PolicyParameters) -> str:
+        return queue_name(params.vhost, params.name)
 
     def plan(self, row: models.Cluster, cluster: Cluster, params: PolicyParameters) -> Plan[PolicyParameters]:
         policies = cluster.topology().policies(params.vhost)

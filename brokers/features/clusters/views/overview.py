@@ -176,7 +176,9 @@ class OverviewPage(Page):
         if can_rebalance and not distribution.is_balanced and all(node.state == "running" for node in nodes):
             counts = ", ".join(f"{load.node} {load.movable:,}" for load in distribution.node_loads)
             yield Notice(
-                _("Queue leaders are unevenly distributed: {counts}.").format(counts=counts),
+                _("Queue leaders are unevenly distributed: {counts} (including internal queues).").format(
+                    counts=counts
+                ),
                 None,
                 (SuggestedAction(_("Rebalance…"), self._url("rebalance"), is_operation=True),),
             )

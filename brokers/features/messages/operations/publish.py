@@ -62,7 +62,7 @@ class PublishMessage(OperationType[PublishParameters]):
     def target(self, params: PublishParameters) -> str:
         if params.name is not None:
             return queue_name(params.vhost, params.name)
-        return params.exchange or params.routing_key
+        return queue_name(params.vhost, params.exchange or params.routing_key)
 
     def queues(self, params: PublishParameters) -> Sequence[QueueKey]:
         # The default exchange routes to the queue that the key names. Bindings of other exchanges can change.

@@ -159,7 +159,7 @@ def parse_headers(text: str, json_types: tuple[type, ...] = (str, int, float, bo
     headers: dict[str, object] = {}
     for line in filter(None, map(str.strip, text.splitlines())):
         name, colon, value = line.partition(":")
-        if not colon or not name.strip():
+        if not colon or not name.strip() or name.startswith("{"):
             raise ValueError(_("Write each line as name: value, not %.60s") % line)
         try:
             parsed = json.loads(value, parse_float=exact_float)
