@@ -325,7 +325,7 @@ def test_an_alert_names_no_error_queue_outside_the_scope(
     alert.changes.create(state="firing", text=alert.text)
     assert "canary" in alert.text
     client.force_login(limited_user)
-    for path in ("", "history/", f"{alert.pk}/"):
+    for path in ("", "history/", f"of/{alert.pk}/"):
         response = client.get(f"/clusters/local/alerts/{path}")
         assert response.status_code == 200
         assert "canary" not in response.text
