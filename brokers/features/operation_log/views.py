@@ -87,7 +87,7 @@ def operation_filter_choices(cluster: Cluster) -> dict[str, Any]:
     return {
         "kinds": {kind: operation_title(kind) for kind in kinds},
         "states": status_labels(*Operation.State.values),
-        "users": {SYSTEM_USER_FILTER: _("the console"), **dict(usernames)},
+        "users": {SYSTEM_USER_FILTER: _("the console or CLI"), **dict(usernames)},
     }
 
 
@@ -189,6 +189,7 @@ def _export_rows(operations: QuerySet[Operation]) -> Iterator[dict[str, Any]]:
 class ExportDownloadView(ClusterView):
     """Download the file of a message export. Downloads are audited because the file contains messages."""
 
+    is_download = True
     permission_required = OPERATE
     supports_queue_scope = True
     http_method_names = ["get", "options"]  # noqa: RUF012  Django declares it as a list
