@@ -9,6 +9,7 @@ from __future__ import annotations
 import ast
 import inspect
 import json
+import re
 import sys
 from argparse import ArgumentParser, _SubParsersAction
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -39,6 +40,7 @@ from monitoring.prometheus import clusters, queues
 from monitoring.timeseries.metric import METRICS
 from mqconsole import cli
 from mqconsole.api.schema import openapi_schema
+from mqconsole.stability import is_stable
 
 JsonSchema = Mapping[str, Any]
 
@@ -70,11 +72,11 @@ def generate_commands() -> Iterator[str]:
         ),
     )
     for name, parser in parsers.items():
-        yield from _help_section(f"## mqconsole {name}", parser)
+        yield from _help_section("##", name, parser)
         # The subcommands of "operate" are documented with the operations.
         if name != "operate":
             for subcommand, subparser in _subparsers(parser).items():
-                yield from _help_section(f"### mqconsole {name} {subcommand}", subparser)
+                yield from _help_section("###", f"{name} {subcommand}", subparser)
 
 
 def generate_management_api() -> Iterator[str]:
@@ -130,14 +132,15 @@ def generate_operations() -> Iterator[str]:
     }
     parsers = _subparsers(cli.load_command("operate").create_parser(cli.PROGRAM, "operate"))
     yield from _table(
-        ("Operation", "Description"),
+        ("Operation", "Status", "Description"),
         (
-            (f"[`{name}`](#{name})", str(operation_type.title))
+            (f"[`{name}`](#{name})", _status(f"command operate {name}"), str(operation_type.title))
             for name, operation_type in operation_types.items()
         ),
     )
     for name, operation_type in operation_types.items():
         yield from (f"## {name}", "", f"{operation_type.title}.", "")
+        yield from _command_status(f"operate {name}", parsers[name])
         yield from _field_table(operation_type.parameter_model.model_json_schema(), "Parameter")
         yield from _code_block(parsers[name].format_usage())
 
@@ -184,7 +187,7 @@ def generate_settings(section: type[Section]) -> Iterator[str]:
                 description = docstring
             case ast.Assign([ast.Name(name)]):
                 variable, default = VARIABLES[name], _format_default(name) or "none"
-                status = "**internal**" if variable.is_internal else "supported"
+                status = "**internal**" if variable.is_internal else _status(f"variable {name}")
                 rows.append((f"`{name}`", status, default, variable.kind.accepted, description))
     yield from _table(("Variable", "Status", "Default", "Value", "Description"), reversed(rows))
 
@@ -226,9 +229,15 @@ def generate_api() -> Iterator[str]:
 def generate_stored_metrics() -> Iterator[str]:
     """Yield a table of the metrics that the collector stores."""
     yield from _table(
-        ("Name", "Description", "Unit", "Subjects"),
+        ("Name", "Status", "Description", "Unit", "Subjects"),
         (
-            (f"`{metric.name}`", str(metric.title), metric.unit, ", ".join(metric.kinds))
+            (
+                f"`{metric.name}`",
+                _status(f"stored-metric {metric.name}"),
+                str(metric.title),
+                metric.unit,
+                ", ".join(metric.kinds),
+            )
             for metric in METRICS.values()
         ),
     )
@@ -276,12 +285,30 @@ def _subparsers(parser: ArgumentParser) -> dict[str, ArgumentParser]:
     )
 
 
-def _help_section(heading: str, parser: ArgumentParser) -> Iterator[str]:
-    yield from (heading, "", *_code_block(parser.format_help()))
+def list_options(parser: ArgumentParser) -> list[str]:
+    """Return the long options that a command's help lists."""
+    return re.findall(r"^  (--[\w-]+)", parser.format_help(), re.MULTILINE)
+
+
+def _status(name: str) -> str:
+    return "stable" if is_stable(name) else "preview"
+
+
+def _command_status(command: str, parser: ArgumentParser) -> Iterator[str]:
+    name = f"command {command}"
+    previews = [option for option in list_options(parser) if not is_stable(f"{name} {option}")]
+    exceptions = f" Preview options: {_code_list(previews)}." if previews and is_stable(name) else ""
+    yield from (f"Status: {_status(name)}.{exceptions}", "")
+
+
+def _help_section(level: str, command: str, parser: ArgumentParser) -> Iterator[str]:
+    yield from (f"{level} mqconsole {command}", "", *_command_status(command, parser))
+    yield from _code_block(parser.format_help())
 
 
 def _endpoint(request_line: str, endpoint: JsonSchema) -> Iterator[str]:
     yield from (f"### {endpoint['summary'].capitalize()}", "", f"`{request_line}`", "")
+    yield from (f"Status: {_status(f'rest {request_line}')}.", "")
     yield from (endpoint.get("description", ""), "")
     yield from _table(
         ("Parameter", "In", "Type", "Description"),
@@ -375,8 +402,15 @@ def _metric_section(
         for family, metrics in families.items():
             for metric in metrics:
                 name = f"`{prefix}{metric.name}`"
-                rows.setdefault(name, (name, metric.type, f"`{family}`" if family else "", metric.help))
-    yield from (f"### {title}", "", *_table(("Name", "Type", "Family", "Description"), rows.values()))
+                status = _status(f"metric {prefix}{metric.name} {metric.type}")
+                rows.setdefault(
+                    name, (name, metric.type, status, f"`{family}`" if family else "", metric.help)
+                )
+    yield from (
+        f"### {title}",
+        "",
+        *_table(("Name", "Type", "Status", "Family", "Description"), rows.values()),
+    )
 
 
 def _table(headings: Sequence[str], rows: Iterable[Sequence[str]]) -> Iterator[str]:

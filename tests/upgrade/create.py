@@ -1,4 +1,4 @@
-"""Store the data and the public names of a release: ``python -m tests.upgrade.create VERSION``.
+"""Store the data and the stable names of a release: ``python -m tests.upgrade.create VERSION``.
 
 The workload runs twice. The virtual host ``snapshot`` ends up in snapshots, and ``log`` only in log entries. The
 nodes are killed at the end, with unacknowledged messages and wills outstanding. See docs/internals/releasing.md.
@@ -186,9 +186,9 @@ def main() -> None:
             DJANGO_SETTINGS_MODULE="mqconsole.settings",
         )
         django.setup()
-        from tests.upgrade.interfaces import list_public_names  # It imports models.
+        from tests.upgrade.interfaces import list_stable_names  # It imports models.
 
-        names = sorted(list_public_names())
+        names = sorted(list_stable_names())
         manifest = write_data(root)
         files = read_files(root)
     release.folder.mkdir(exist_ok=True)
@@ -198,7 +198,7 @@ def main() -> None:
     (release.folder / "commit").write_text(run_git(PROJECT_ROOT, "rev-parse", "HEAD"), encoding="ascii")
     size = (release.folder / "data.tar.xz").stat().st_size
     assert size < MAX_DATA_BYTES, f"the data has {size} bytes"
-    print(f"stored {len(files)} files in {size} bytes, and {len(names)} public names")
+    print(f"stored {len(files)} files in {size} bytes, and {len(names)} stable names")
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""List the names that docs/reference/stability.md promises to keep."""
+"""List the names that users can see, and those that docs/reference/stability.md guarantees."""
 
 from __future__ import annotations
 
@@ -13,6 +13,11 @@ from brokers.system.environment import VARIABLES
 from monitoring.timeseries.metric import METRICS
 from mqconsole import reference
 from mqconsole.api.schema import openapi_schema
+from mqconsole.stability import is_stable
+
+
+def list_stable_names() -> set[str]:
+    return set(filter(is_stable, list_public_names()))
 
 
 def list_public_names() -> set[str]:
@@ -38,8 +43,6 @@ def list_public_names() -> set[str]:
 def _list_commands(prefix: str, parser: ArgumentParser) -> Iterator[str]:
     """Yield a command, its subcommands, and the options that their help lists."""
     yield prefix
-    yield from (
-        f"{prefix} {option}" for option in re.findall(r"^  (--[\w-]+)", parser.format_help(), re.MULTILINE)
-    )
+    yield from (f"{prefix} {option}" for option in reference.list_options(parser))
     for name, subparser in reference._subparsers(parser).items():
         yield from _list_commands(f"{prefix} {name}", subparser)

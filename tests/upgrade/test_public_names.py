@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from pathlib import Path
 from typing import Final
 
 import pytest
@@ -11,19 +12,18 @@ from django.db import connection
 from brokers.embedded.engine import RELEASE
 from brokers.embedded.supervisor.child import PROJECT_ROOT
 from brokers.system.environment import VARIABLES
+from mqconsole import reference, stability
 from tests.upgrade.interfaces import list_public_names
 from tests.upgrade.releases import list_final_releases, list_releases, parse_version
 
 DEPRECATED: Final[dict[str, str]] = {}
 """Lines of ``names.txt``, and the release whose changelog announced their removal."""
-PREVIEWS: Final = ("command adopt", "rabbitmqctl join_cluster")
-"""The commands that can change without deprecation, together with their options."""
 DEPRECATION_RELEASES: Final = 2
 """The number of feature releases in which a deprecated name still works."""
 
 
 def can_be_removed(name: str) -> bool:
-    if name.partition(" --")[0] in PREVIEWS:
+    if not stability.is_stable(name):
         return True
     features = {parse_version(release.version).release[:2] for release in list_final_releases()}
     return (
@@ -68,11 +68,42 @@ def test_current_release_is_stored() -> None:
     assert re.fullmatch(r"[0-9a-f]{40}", newest.commit)
 
 
-def test_policy_lists_the_previews() -> None:
-    page = (PROJECT_ROOT / "docs/reference/stability.md").read_text(encoding="utf-8")
-    section = page.partition("## Previews")[2].partition("\n## ")[0]
-    assert set(PREVIEWS) <= list_public_names()
-    assert all(f"`{name.replace('command', 'mqconsole')}`" in section for name in PREVIEWS)
+def test_only_recommended_names_are_stable() -> None:
+    stable = {
+        *(f"command cluster {action}" for action in ("start", "stop", "run", "status", "status --json")),
+        *(f"variable MQ_{name}" for name in ("HOME", "NODES", "AMQP_PORT", "HTTP_PORT")),
+        *(f"variable {name}" for name in ("MQ_ADMIN_PASSWORD", "MQ_SECRET_KEY", "DATABASE_URL", "REDIS_URL")),
+        "command operate failover --name",
+        "rabbitmq.conf frame_max",
+        "rest GET /clusters",
+    }
+    previews = {
+        "command adopt --check",
+        "command operate break-demo --json",
+        "command standby promote",
+        "rabbitmqctl join_cluster",
+        "rest GET /clusters/{cluster}/readiness",
+        "variable MQ_FRAME_MAX",
+    }
+    assert stable | previews <= list_public_names()
+    assert set(filter(stability.is_stable, {*stable, *previews, "variable MQ_DEBUG"})) == stable
+
+
+def test_released_name_stays_stable_without_a_guide(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    names = {"1.0.0rc1": "variable MQ_EARLIER", "1.0.0": "variable MQ_RELEASED"}
+    assert not any(map(stability.is_stable, names.values()))
+    for version, name in names.items():
+        (folder := tmp_path / "tests/data/releases" / version).mkdir(parents=True)
+        (folder / "names.txt").write_text(name)
+    monkeypatch.setattr(stability, "SOURCE_ROOT", tmp_path)
+    monkeypatch.setattr(stability, "_read_frozen_names", stability._read_frozen_names.__wrapped__)
+    assert list(filter(stability.is_stable, names.values())) == ["variable MQ_RELEASED"]
+
+
+def test_reference_shows_the_status() -> None:
+    page = "\n".join(reference.generate_operations())
+    assert "(#failover) | stable |" in page
+    assert "(#break-demo) | preview |" in page
 
 
 def test_policy_lists_the_internal_variables() -> None:

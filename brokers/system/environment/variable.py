@@ -55,7 +55,7 @@ class Variable(Generic[T, D]):
     """An attribute of a ``Section`` that reads the environment variable of the same name.
 
     ``unset`` describes a default that the reader computes. An empty value counts as unset, unless ``keeps_empty``.
-    A variable is covered by docs/reference/stability.md, unless it ``is_internal``.
+    A variable is stable or a preview (docs/reference/stability.md), unless it ``is_internal``.
     """
 
     def __init__(
