@@ -12,6 +12,16 @@ jobs:
   release-check:
     uses: ./.github/workflows/nightly.yml
 
+  # This fails if an advisory database does not answer. The release check repeats it for the report.
+  audit:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - run: make audit
+
   # [tool.cibuildwheel] in pyproject.toml has the settings.
   platform-wheels:
     strategy:
@@ -79,7 +89,7 @@ jobs:
 
   # This is a separate job, so that no build step can use its token.
   draft:
-    needs: [release-check, build]
+    needs: [release-check, audit, build]
     runs-on: ubuntu-24.04
     timeout-minutes: 15
     permissions:

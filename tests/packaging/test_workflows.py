@@ -44,6 +44,13 @@ def test_release_waits_for_the_nightly_release_check() -> None:
     assert select_parts(parts, parse_arguments(arguments.split())) == parts
 
 
+def test_release_requires_the_audit() -> None:
+    jobs = yaml.safe_load((WORKFLOWS / "release.yml").read_text())["jobs"]
+    assert "audit" in jobs["draft"]["needs"]
+    assert {"run": "make audit"} in jobs["audit"]["steps"]
+    assert {"if", "continue-on-error"}.isdisjoint({*jobs["audit"], *jobs["draft"]})
+
+
 def test_tag_must_match_the_version() -> None:
     assert run_release_step("Check the tag", SOURCE_ROOT, GITHUB_REF_NAME=f"v{RELEASE}") == 0
     assert run_release_step("Check the tag", SOURCE_ROOT, GITHUB_REF_NAME=f"v{RELEASE}1") == 1

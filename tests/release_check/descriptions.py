@@ -22,6 +22,7 @@ DESCRIPTIONS: Final = {
     "lint": "Code style, types, the direction of imports, and templates",
     "fast": "Quick tests of the broker and the console, and the stored data of earlier releases",
     "python": "`make run` and `make test` work in a fresh copy, without root, on each supported Python",
+    "minimum-versions": "The quick tests pass with the lowest declared version of every direct dependency",
     "image": "The container image builds and starts",
     "compiled-build": "The compiled engine behaves like the interpreted one",
     "audit": "No locked Python package or bundled npm package has a known vulnerability, and the SBOM is valid",

@@ -32,12 +32,14 @@ PYTHON_VERSIONS: Final[list[str]] = re.findall(
 )
 """The supported versions, oldest first."""
 IMAGE_PART: Final = "image"
+AUDIT_PART: Final = "audit"
 UNAVAILABLE_CHECKS: Final = {
     "pika's acceptance tests": "no package contains them (see tests/client_suites/README.md)",
     "the current Java client's tests": "Debian has only those of release 5.0.0, which run instead",
     "Paho's MQTT and RabbitMQ's STOMP suites": "they need a checkout of their repositories",
     "some tests of aio-pika and the Java client": "tests/client_suites/ gives the reason for each",
     "an audit of the image's Debian packages and of the tests' npm packages": "the part `audit` omits them",
+    "an audit of the minimum versions in pyproject.toml": "the part `audit` looks up only the locked versions",
     "arm64, and the build of the attached files": 'see "What is tested" in docs/internals/releasing.md',
 }
 """The checks that no part runs, with the reason. Every report lists them."""
@@ -80,7 +82,7 @@ FOLDERS: Final = (
     Folder(
         "compiled-build", ("packaging/test_compiled_build.py",), (*SIMULATOR, *PRODUCT, "compile_engine.py")
     ),
-    Folder("audit", ("packaging/test_audit.py",), EVERYTHING),
+    Folder(AUDIT_PART, ("packaging/test_audit.py",), EVERYTHING),
     Folder("packaging", ("packaging/*",), (*DEPLOYMENT, *DOCUMENTATION, ".github/*")),
     Folder("rabbitmq-operations", ("peers/test_operations.py",), PRODUCT),
     Folder("rabbitmq-faults", ("peers/chaos.py",), PRODUCT),
@@ -193,6 +195,7 @@ def list_parts(root: Path = SOURCE_ROOT) -> list[Part]:
             Part(f"python-{version}", f"{PYTEST} -s tests/packaging/new_user.py -k {version}", EVERYTHING)
             for version in PYTHON_VERSIONS
         ),
+        Part("minimum-versions", "python -m tests.release_check.minimum_versions --tier fast", EVERYTHING),
         *SEEDED_PARTS,
     ]
 

@@ -15,7 +15,7 @@ import msgspec
 from brokers.embedded.engine import PRODUCT_NAME, RELEASE
 from tests.prerequisites import MISSING_PREREQUISITE
 from tests.release_check.descriptions import INTRODUCTION, describe_parts
-from tests.release_check.parts import UNAVAILABLE_CHECKS, Part
+from tests.release_check.parts import AUDIT_PART, UNAVAILABLE_CHECKS, Part
 
 PASSED: Final = "passed"
 FAILED: Final = "failed"
@@ -121,6 +121,8 @@ class ResultStore:
         verdict += f"{passed_count} of {len(parts)} parts have passed on commit {revision}."
         results = {part.name: self.load(part) for part in parts}
         current = {name: result for name, result in results.items() if result and result.revision == revision}
+        if AUDIT_PART in results:
+            verdict += f" {_describe_audit(current.get(AUDIT_PART))}"
         sections = {
             "Summary": _summarize(list(current.values())),
             "Failures": [f"- {name}: {text}" for name, result in current.items() for text in result.failures],
@@ -152,6 +154,14 @@ def describe_machine() -> str:
     memory_gib = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") / 2**30
     system = f"{platform.system()} {platform.release().partition('-')[0]} ({platform.machine()})"
     return f"{os.cpu_count()} cores, {memory_gib:.0f} GiB, {system}, Python {platform.python_version()}"
+
+
+def _describe_audit(result: Result | None) -> str:
+    if result is None or result.outcome == INCOMPLETE:
+        return "The online audit of the dependencies did not run here. It must pass before publishing."
+    if result.outcome == PASSED:
+        return "The online audit of the dependencies has passed."
+    return "The online audit of the dependencies has failed or could not run. It must pass before publishing."
 
 
 def _summarize(results: Sequence[Result]) -> list[str]:

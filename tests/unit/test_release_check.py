@@ -244,3 +244,18 @@ def test_totals_count_only_the_results_of_the_commit(tmp_path: Path) -> None:
     ):
         assert text in report
     assert report.count(DESCRIPTIONS["cluster"]) == 1
+
+
+@pytest.mark.parametrize(
+    ("result", "status"),
+    [
+        (Result("new", "incomplete"), "did not run here"),
+        (Result("old"), "did not run here"),
+        (Result("new", "failed"), "has failed"),
+        (Result("new"), "has passed"),
+    ],
+)
+def test_verdict_states_whether_the_audit_ran(tmp_path: Path, result: Result, status: str) -> None:
+    store, part = ResultStore(tmp_path), Part("audit", "true", ())
+    store.save(part, result)
+    assert f"audit of the dependencies {status}" in store.write_report([part], "new")
