@@ -27,7 +27,7 @@ help:
 	@echo "make bench  benchmark both builds beside RabbitMQ 4.2 (about an hour) and update the documentation; BENCH_ARGS=--help lists options"
 	@echo "make bench-startup  benchmark the first start and the idle memory"
 	@echo "make bench-console  benchmark the console with 10,000 queues, 200 open browsers and a million messages"
-	@echo "make soak   run the compiled build for two hours, and check that its resource use levels off; ARGS=--help lists options"
+	@echo "make soak   run applications and faults for two hours, and check for lost jobs and growing resource use; ARGS=--help lists options"
 	@echo "make compile  copy the checkout to build/compiled and compile its engine; needs a C compiler"
 	@echo "make lock   upgrade the pinned dependencies in requirements/*.lock"
 	@echo "make docs   build the documentation site into site/"
@@ -182,7 +182,7 @@ bench-console: $(VENV)/.dev-installed $(ASSETS) $(TRANSLATIONS)
 	$(BIN)/python -m tests.bench.browsing
 
 .PHONY: soak
-soak: $(VENV)/.dev-installed $(ASSETS) $(TRANSLATIONS)
+soak: test-programs
 	$(BIN)/python -m tests.soak $(ARGS)
 
 LOCK := $(BIN)/uv pip compile --quiet --upgrade --universal --python-version 3.11 --generate-hashes \

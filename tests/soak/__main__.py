@@ -1,4 +1,4 @@
-"""Run the compiled build for hours with churn and faults, and check that its resource use levels off."""
+"""Run the compiled build for hours with applications and faults, and check for lost jobs and leaks."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from pathlib import Path
 
 from brokers.embedded.supervisor.child import PROJECT_ROOT
 from mqconsole.paths import SOURCE_ROOT
+from tests.applications.catalog import unavailable_reason
 from tests.bench import builds
 from tests.soak.report import Report
 from tests.soak.run import run
@@ -29,6 +30,8 @@ def main() -> int:
         parser.error(f"--minutes must be positive, not {options.minutes:g}")
     data_file = options.output.resolve() / "samples.jsonl"
     if not options.report_only:
+        if reason := unavailable_reason():
+            parser.error(reason)
         builds.update_compiled()
         data_file.parent.mkdir(parents=True, exist_ok=True)
         run(options.minutes * 60, data_file)

@@ -10,7 +10,7 @@ from typing import Any, Final
 from matplotlib.figure import Figure
 
 from tests.bench import plots
-from tests.soak.run import KILLED
+from tests.soak.run import HELPERS, KILLED
 from tests.soak.verdicts import FAILURES, MIN_DURATION_S, RULES, Outcome, judge, quarter_medians
 
 PAGE_FILE: Final = "soak-test.md"
@@ -40,6 +40,7 @@ class Report:
             name
             for name in (key.removeprefix("memory/") for key in keys if key.startswith("memory/"))
             if len({sample["pids"][name] for sample in samples if name in sample["pids"]}) > 1
+            or (name in HELPERS and name not in samples[-1]["pids"])
         }
         self.series: dict[str, dict[str, list[tuple[float, float]]]] = defaultdict(dict)
         """The points by metric and subject."""
@@ -57,11 +58,18 @@ class Report:
 
     def problems(self) -> list[str]:
         """Return the reasons why the run has not passed."""
-        problems = [f"The process {name} was restarted." for name in sorted(self.restarted - KILLED)]
+        problems = [
+            f"The process {name} was restarted." for name in sorted(self.restarted - KILLED - HELPERS)
+        ]
         if self.end is None:
             problems.append("The run has not finished, so its messages were not verified.")
         else:
             problems += self.end["problems"]
+            problems += [
+                f"The application {name} lost {len(lost)} of its jobs, such as {', '.join(lost[:5])}."
+                for name, tally in self.end["jobs"].items()
+                if (lost := tally["lost"])
+            ]
             problems += [
                 f"The {name} is not up to date. Its recovery point in seconds is {seconds}."
                 for name, seconds in self.end["recovery_points_s"].items()
@@ -89,7 +97,8 @@ class Report:
         lines = [
             f"This run lasted **{self.duration_s // 60:.0f} minutes**, on {self.start['date']}, at commit "
             f"`{self.start['commit']}`, on {self.start['cores']} cores, with {faults['kill']} kills and "
-            f"{faults['freeze']} freezes. " + ("It **did not pass**:" if problems else "No series failed."),
+            f"{faults['freeze']} freezes. "
+            + ("It **did not pass**:" if problems else "No job was lost, and no series failed."),
             *(["", *(f"- {problem}" for problem in problems)] if problems else []),
         ]
         if self.end is not None and self.end["messages"]:
@@ -99,6 +108,17 @@ class Report:
                 f"All {self.end['messages']['confirmed']:,} confirmed messages of the verified traffic were "
                 f"delivered. The churn completed {churn}. "
                 f"Another {sum(self.end['failed'].values()):,} attempts failed.",
+            ]
+        if self.end is not None:
+            lines += [
+                "",
+                "| Application | Confirmed jobs | Lost | Repeated | Unconfirmed |",
+                "| --- " * 5 + "|",
+            ]
+            lines += [
+                f"| {name} | {tally['submitted']:,} | {len(tally['lost'])} | {len(tally['repeated'])} "
+                f"| {tally['unconfirmed']} |"
+                for name, tally in self.end["jobs"].items()
             ]
         lines += ["", "![Memory, file descriptors and threads of each process](img/soak-processes.svg)", ""]
         lines += [f"| Process | {' | '.join(RULES[metric].title for metric in PROCESS_METRICS)} |"]

@@ -9,10 +9,13 @@ import shutil
 import signal
 import subprocess
 import sys
+import threading
 import time
 from collections import defaultdict
 from collections.abc import Iterable
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import ExitStack, closing, suppress
+from dataclasses import asdict
 from itertools import cycle
 from pathlib import Path
 from typing import Any, Final
@@ -21,6 +24,7 @@ from brokers.embedded.engine.control import api
 from brokers.embedded.engine.processes import node_name
 from brokers.embedded.supervisor.child import PROJECT_ROOT
 from brokers.features.demo import shop
+from tests.applications.fleet import Fleet
 from tests.bench import builds
 from tests.bench.processes import descendants
 from tests.bench.rawclient import RawClient
@@ -28,10 +32,15 @@ from tests.bench.results import COMPILED
 from tests.cluster.harness import free_base_port, free_port, remove_home
 from tests.cluster.stack import RunProcess, Stack, SupervisedCluster
 from tests.cluster.traffic import Traffic
+from tests.soak.applications import JOB_INTERVAL_S, Applications
 from tests.soak.workload import Churn
 
 SAMPLE_INTERVAL_S: Final = 10.0
 FAULT_INTERVAL_S: Final = 120.0
+WARM_UP_S: Final = 300.0
+"""The time before the first fault. It is a part of the first quarter, which is not judged."""
+RECOVERY_S: Final = 30.0
+"""The time from the end of a fault to the applications' next event."""
 FREEZE_S: Final = 8.0
 FAULTS: Final = (
     *(("kill", "node2"), ("freeze", "node1"), ("kill", "node3"), ("freeze", "standby node1")),
@@ -39,6 +48,8 @@ FAULTS: Final = (
 )
 KILLED: Final = frozenset(name for action, name in FAULTS if action == "kill")
 """A restart hides a leak, so all other processes must live for the entire run."""
+HELPERS: Final = frozenset({"celery_app", "engine.management.reading"})
+"""These exit by design: the demo's Celery application when it loses its connection, and a node's idle reader."""
 HISTORY_RETENTION_MS: Final = 60_000
 BACKLOG_TTL_MS: Final = 300_000
 VERIFIED_QUEUE: Final = "soak.verified"
@@ -55,6 +66,8 @@ def _process_name(home: Path, pid: int) -> str:
         return (
             arguments[arguments.index("-m") + 1].removeprefix("brokers.embedded.").removeprefix("mqconsole.")
         )
+    if name.startswith("python"):
+        return next((Path(argument).stem for argument in arguments if argument.endswith(".py")), name)
     return name
 
 
@@ -207,25 +220,50 @@ def run(duration_s: float, data_file: Path) -> None:
         traffic.publish(ports[::-1], pause=0.25)
         traffic.consume(ports[1:] + ports[:1])
         churn = cleanup.enter_context(closing(Churn(soak.stack, soak.mqtt_port)))
-        started_at, faults, fault_at_s = time.monotonic(), cycle(FAULTS), FAULT_INTERVAL_S / 2
+        # Celery's producer uses the first URL. Its rpc:// results would not survive a kill of that node.
+        urls = [f"amqp://guest:guest@127.0.0.1:{port}" for port in ports]
+        fleet = Fleet(urls, data_file.with_name("applications"), interval_s=JOB_INTERVAL_S)
+        applications = Applications(cleanup.enter_context(fleet))
+        started_at, stopped, output_lock = time.monotonic(), threading.Event(), threading.Lock()
+
+        def elapsed_s() -> float:
+            return time.monotonic() - started_at
 
         def record(**fields: Any) -> None:
-            print(json.dumps({"at_s": round(time.monotonic() - started_at), **fields}), file=output)
+            with output_lock:
+                print(json.dumps({"at_s": round(elapsed_s()), **fields}), file=output)
+
+        def sample_periodically() -> None:
+            while not stopped.is_set():
+                record(**soak.sample())
+                stopped.wait(SAMPLE_INTERVAL_S)
 
         commit = subprocess.check_output(["git", "describe", "--always"], cwd=PROJECT_ROOT, text=True)
         record(start={"date": time.strftime("%Y-%m-%d"), "commit": commit.strip(), "cores": os.cpu_count()})
-        while (elapsed_s := time.monotonic() - started_at) < duration_s:
-            record(**soak.sample())
-            # The last fault leaves time to recover before the final checks.
-            if fault_at_s <= elapsed_s < duration_s - FAULT_INTERVAL_S / 2:
-                fault_at_s, fault = fault_at_s + FAULT_INTERVAL_S, next(faults)
-                record(fault=fault)
-                soak.inject(*fault)
-            time.sleep(SAMPLE_INTERVAL_S)
-        problems, messages = churn.problems(), {}
+        sampling = cleanup.enter_context(ThreadPoolExecutor(1)).submit(sample_periodically)
+        cleanup.callback(stopped.set)
+        while elapsed_s() < min(WARM_UP_S, duration_s / 4):
+            record(**applications.run_next_event())
+            if applications.problems:
+                raise SystemExit(f"The warm-up failed: {' '.join(applications.problems)}")
+        faults = cycle(FAULTS)
+        # The last fault leaves time to recover before the final checks.
+        while elapsed_s() < duration_s - FAULT_INTERVAL_S / 2 and not sampling.done():
+            time.sleep(2 * JOB_INTERVAL_S)  # An event ends without jobs, but a fault must meet some.
+            fault, ends_at_s = next(faults), elapsed_s() + FAULT_INTERVAL_S
+            record(fault=fault)
+            soak.inject(*fault)
+            time.sleep(RECOVERY_S)
+            record(**applications.run_next_event())
+            time.sleep(max(0.0, min(ends_at_s, duration_s) - elapsed_s()))
+        wait([sampling], max(0.0, duration_s - elapsed_s()))
+        stopped.set()
+        sampling.result()
+        jobs = {name: asdict(tally) for name, tally in applications.finish().items()}
+        problems, messages = churn.problems() + applications.problems, {}
         try:
             messages = traffic.finish().check()
         except AssertionError as error:
             problems.append(f"The verified traffic failed its check: {error}")
-        counts = {"messages": messages, "completed": churn.completed, "failed": churn.failed}
+        counts = {"jobs": jobs, "messages": messages, "completed": churn.completed, "failed": churn.failed}
         record(end={"problems": problems, **counts, "recovery_points_s": soak.recovery_points_s()})

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import json
 import random
 import secrets
+import sqlite3
 import threading
 import time
 from collections import Counter
@@ -22,6 +24,7 @@ from websockets.sync.client import connect
 from websockets.typing import Origin
 
 from brokers.embedded.engine.control.protocol import ControlError
+from brokers.embedded.supervisor import task_broker
 from tests.bench.open_console import QUEUE_LIST_URL
 from tests.cluster.mqtt import Device
 from tests.cluster.stack import Stack
@@ -30,6 +33,8 @@ from tests.timeouts import WAIT_TIMEOUT_S
 BULK_QUEUE: Final = "soak.bulk"
 BULK_BODY: Final = bytes(1 << 20)
 """Fills a log segment every two minutes. It compresses well, so that the archive does not fill the disk."""
+TASK_QUEUE: Final = "mqconsole"
+EVALUATION_TASK: Final = "monitoring.tasks.evaluate_rules"
 PAGE_OPEN_S: Final = 30.0
 MANAGEMENT_PORT_OFFSET: Final = 10_000
 PROMETHEUS_PORT_OFFSET: Final = 10_020
@@ -56,6 +61,7 @@ class Churn:
                 ("messages of 1 MiB", self._send_bulk, 2.0),
                 ("virtual hosts", self._use_vhost, 20.0),
                 ("HTTP API polls", self._poll_http_api, 15.0),
+                ("rounds of the console's periodic tasks", self._send_periodic_tasks, 5.0),
                 ("live pages", self._watch_page, 0.5),
             )
         ]
@@ -136,6 +142,26 @@ class Churn:
             self._use_durable_queue(name, name)
         finally:
             call("delete_vhost", {"name": name})
+
+    def _send_periodic_tasks(self, name: str) -> None:
+        """Send all periodic tasks at once and in random order, so that each pool process soon runs each task.
+
+        On the normal schedule, one process gets most tasks, and some tasks are hourly. The memory of a task's
+        first run in a process would then appear long after the warm-up, and look like a leak.
+        """
+        with closing(sqlite3.connect(self._stack.home / "console.sqlite3", WAIT_TIMEOUT_S)) as database:
+            tasks = [task for (task,) in database.execute("SELECT task FROM django_celery_beat_periodictask")]
+        assert EVALUATION_TASK in tasks, tasks
+        random.shuffle(tasks)
+        urls = task_broker.broker_url(self._stack.home).split(";")
+        with pika.BlockingConnection([pika.URLParameters(url) for url in urls]) as connection:
+            channel = connection.channel()
+            channel.queue_declare(TASK_QUEUE, passive=True)
+            for task in tasks:
+                arguments = {"remaining_s": 0} if task == EVALUATION_TASK else {}  # No follow-up evaluations.
+                headers = {"task": task, "id": f"{name}-{task}"}
+                properties = pika.BasicProperties("application/json", "utf-8", headers)
+                channel.basic_publish("", TASK_QUEUE, json.dumps([[], arguments, {}]), properties)
 
     def _poll_http_api(self, name: str) -> None:
         port = self._stack.ports[0]

@@ -16,7 +16,9 @@ from tests.soak.verdicts import DAY_S, RULES, Outcome, judge
 pytestmark = pytest.mark.integration
 
 RUN_S = 7200
+TALLY = {"submitted": 9, "unconfirmed": 0, "lost": [], "repeated": ["job-1"]}
 END = {
+    "jobs": {"celery": TALLY},
     "problems": [],
     "messages": {"confirmed": 1},
     "completed": {"durable queues": 1},
@@ -77,6 +79,7 @@ def report_of(
     [
         ({"leak_mb": 10}, "Memory (MB), node1: **grows**"),
         ({"leak_mb": 10, "restarted": "node1"}, "node1 was restarted"),
+        ({"end": {**END, "jobs": {"celery": {**TALLY, "lost": ["job-2"]}}}}, "celery lost 1 of its jobs"),
         ({"end": None}, "has not finished"),
         ({"end": {**END, "recovery_points_s": {"standby": None}}}, "standby is not up to date"),
     ],
