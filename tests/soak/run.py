@@ -63,9 +63,7 @@ def _process_name(home: Path, pid: int) -> str:
     name = node_name(home, pid) or Path(f"/proc/{pid}/comm").read_text().strip()
     arguments = Path(f"/proc/{pid}/cmdline").read_text().split("\0")
     if name.startswith("python") and "-m" in arguments:
-        return (
-            arguments[arguments.index("-m") + 1].removeprefix("brokers.embedded.").removeprefix("mqconsole.")
-        )
+        return re.sub(r"^(brokers\.embedded|brokers|mqconsole)\.", "", arguments[arguments.index("-m") + 1])
     if name.startswith("python"):
         return next((Path(argument).stem for argument in arguments if argument.endswith(".py")), name)
     return name
@@ -246,6 +244,8 @@ def run(duration_s: float, data_file: Path) -> None:
             record(**applications.run_next_event())
             if applications.problems:
                 raise SystemExit(f"The warm-up failed: {' '.join(applications.problems)}")
+        if missing := {name for _, name in FAULTS} - soak.processes().keys():
+            raise SystemExit(f"The faults need the processes {sorted(missing)}, which are not running.")
         faults = cycle(FAULTS)
         # The last fault leaves time to recover before the final checks.
         while elapsed_s() < duration_s - FAULT_INTERVAL_S / 2 and not sampling.done():
