@@ -108,7 +108,7 @@ ENTRIES: Final = (
         brokers=("embedded", "prometheus"),
     ),
     Entry(
-        "publishes-to-deleted-exchange", "A job publishes to a deleted exchange once a minute.", "issue 83",
+        "publishes-to-deleted-exchange", "A job publishes to a deleted exchange once a minute.", "Constructed",
         [Expected("clients-refused", "refused", "correct the")], script=first_node(refuse_each_minute),
         end_s=240, step_s=30, brokers=("embedded", "prometheus"),
     ),
