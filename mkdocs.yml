@@ -43,6 +43,7 @@ validation:
 nav:
   - Getting started:
       - index.md
+      - getting-started/django-celery.md
       - getting-started/demo.md
       - getting-started/tour.md
       - getting-started/install.md

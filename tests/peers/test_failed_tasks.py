@@ -177,16 +177,30 @@ def test_a_flood_is_dropped_and_shown_as_a_gap(
 
 @pytest.mark.extended
 def test_guide(trial: Trial, follow_until: Follow, tmp_path: Path) -> None:
-    guide = (SOURCE_ROOT / "docs/guides/celery.md").read_text()
-    application, routes = map(textwrap.dedent, re.findall(r"```python\n(.*?)```", guide, re.DOTALL))
-    source = application + (routes if trial.adapter.histories() else "")
-    (tmp_path / "shop.py").write_text(source.replace("localhost:5672//", f"127.0.0.1:{trial.port}/{VHOST}"))
-    start, call = re.findall(r"`(celery -A .*?)`", guide)
+    def run(command: str) -> None:
+        path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
+        subprocess.run(["sh", "-c", command], cwd=tmp_path, env={"PATH": path}, check=True)
+
+    guide = (SOURCE_ROOT / "docs/getting-started/django-celery.md").read_text()
+    guide = guide.replace("localhost:5672//", f"127.0.0.1:{trial.port}/{VHOST}")
+    create, start, send, fix = re.findall(r"```sh\n(.*?)```", guide, re.DOTALL)
+    files = re.findall(r"`(shop/\w+\.py)`:\s+```python\n(.*?)```", guide, re.DOTALL)
+    if trial.adapter.histories():
+        details = (SOURCE_ROOT / "docs/guides/celery.md").read_text()
+        (routes,) = re.findall(r"```python\n(.*?)```", details, re.DOTALL)
+        files.append(("shop/celery.py", routes))
+    run(create)
+    for name, code in files:
+        with (tmp_path / name).open("a") as file:
+            file.write(textwrap.dedent(code))
     with run_worker(tmp_path, start):
         if trial.adapter.histories():
             trial.run("keep-history", vhost=VHOST, name="celery")
-        subprocess.run([sys.executable, "-m", *call.split()], cwd=tmp_path, env=environment(), check=True)
+        run(send)
         follow_until(lambda: count("failed"))
-        (tmp_path / "template.txt").touch()
+        task = FailedTask.objects.get()
+        assert f"`{task.name}` with `{task.exception_type}`" in guide
+        run(fix)
         trial.run(vhost=VHOST, name="celery")
         follow_until(lambda: count("succeeded"))
+    assert "Receipt for order 4711" in (tmp_path / "log").read_text()
