@@ -18,7 +18,8 @@ from brokers.embedded.supervisor.home import HomeLock
 from brokers.features.demo import shop
 from brokers.framework.ui.client_snippets import publish_snippets
 from tests.browser.clicks import at_most_clicks
-from tests.cluster.stack import ADMIN, Stack
+from tests.browser.demo_steps import confirm, open_overview
+from tests.cluster.stack import Stack
 from tests.timeouts import WAIT_TIMEOUT_S
 
 pytestmark = pytest.mark.extended
@@ -56,22 +57,8 @@ def demo(stack: Stack) -> None:
 @pytest.fixture
 def overview(stack: Stack, demo: None, page: Page) -> Page:
     """The overview page of a running demo, signed in as the administrator."""
-    page.goto(stack.url)
-    page.locator("[name=username]").fill(ADMIN[0])
-    page.locator("[name=password]").fill(ADMIN[1])
-    page.keyboard.press("Enter")
-    expect(page.get_by_role("heading", name="Demo shop")).to_be_visible()
+    open_overview(page, stack)
     return page
-
-
-def confirm(page: Page, button: str) -> None:
-    """Type the confirmation name, enter a reason and submit the open form."""
-    form = page.locator("form.operation-form")
-    expect(form.locator(".plan li").first).to_be_visible()
-    typed = form.locator("[name=typed]")
-    typed.fill(typed.get_attribute("data-confirm-text") or "")
-    form.locator("[name=reason]").fill("Trying the demo")
-    form.get_by_role("button", name=button).click()
 
 
 def vhost_names(stack: Stack) -> list[str]:
