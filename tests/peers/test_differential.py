@@ -36,15 +36,6 @@ REGRESSION_SEEDS = (
     272599532,
 )
 """Every seed that has failed. Never remove one."""
-EXPECTED_FAILURES = dict.fromkeys(
-    (247715460, 272599532),
-    pytest.mark.xfail(
-        strict=True,
-        raises=AssertionError,
-        reason="One basic.get shows both dead-letter-delivery-count and quorum-consumer-count. "
-        "The fuzzer accepts only one deliberate difference in a step.",
-    ),
-)
 
 
 @pytest.fixture(scope="module")
@@ -68,9 +59,7 @@ def test_both_brokers_agree(runner: Runner, seed: int) -> None:
     assert mismatch is None, f"the shrunk program is:\n{mismatch}"
 
 
-@pytest.mark.parametrize(
-    "seed", [pytest.param(seed, marks=EXPECTED_FAILURES.get(seed, ())) for seed in REGRESSION_SEEDS]
-)
+@pytest.mark.parametrize("seed", REGRESSION_SEEDS)
 def test_regression_seed_passes(runner: Runner, seed: int) -> None:
     test_both_brokers_agree(runner, seed)
 

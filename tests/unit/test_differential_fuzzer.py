@@ -5,12 +5,14 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 from pathlib import Path
+from typing import Any
 
 from brokers.embedded.engine.core.amqp import methods as m
-from tests.peers.differential.differences import DIFFERENCES, Mismatch
+from brokers.embedded.engine.core.amqp.properties import BasicProperties
+from tests.peers.differential.differences import DIFFERENCES, QUORUM_QUEUE, Mismatch, explain
 from tests.peers.differential.programs import Generator, Step
 from tests.peers.differential.runner import shrink
-from tests.peers.differential.session import Observation
+from tests.peers.differential.session import Message, Observation
 
 PAGE = Path(__file__).parents[2] / "docs/reference/compatibility.md"
 
@@ -34,3 +36,16 @@ def test_shrinking_keeps_only_the_steps_that_cause_the_mismatch() -> None:
     mismatch = check([*noise[:17], cause, *noise[17:], effect])
     assert mismatch is not None
     assert shrink(mismatch, check).program == [cause, effect]
+
+
+def test_two_deliberate_differences_hide_no_other() -> None:
+    def observe(counts: tuple[int, int], body: bytes = b"", **headers: Any) -> Observation:
+        message = Message(m.BasicGetEmpty(), BasicProperties(headers={"x-death": [], **headers}), body)
+        return Observation({1: [message]}, queues={"q1": counts})
+
+    theirs = observe((0, 1), CC=["q2"])
+    assert (
+        explain(Mismatch([QUORUM_QUEUE], observe((0, 0)), theirs)) == "quorum-consumer-count, dead-letter-cc"
+    )
+    for ours in (observe((1, 0)), observe((0, 2)), observe((0, 0), b"other"), observe((0, 0), other=1)):
+        assert explain(Mismatch([QUORUM_QUEUE], ours, theirs)) is None

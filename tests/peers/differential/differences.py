@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
+from itertools import combinations
 
 from brokers.embedded.engine.core.amqp import methods as m
 from brokers.embedded.engine.core.amqp.properties import BasicProperties
@@ -35,6 +36,16 @@ class Difference:
     name: str
     explains: Callable[[Mismatch], bool]
     example: Sequence[Step]
+
+
+@dataclass(frozen=True)
+class Adjustment:
+    """Explains a mismatch if ``apply`` turns RabbitMQ's observation into exactly ours."""
+
+    apply: Callable[[Mismatch], Observation]
+
+    def __call__(self, mismatch: Mismatch) -> bool:
+        return self.apply(mismatch) == mismatch.ours
 
 
 def _error(observation: Observation) -> str:
@@ -81,7 +92,7 @@ def _rejects_at_max_length(mismatch: Mismatch) -> bool:
     return bool(overshot) and replace(theirs, queues=theirs.queues | overshot, confirms=nacks) == ours
 
 
-def _counts_fewer_quorum_consumers(mismatch: Mismatch) -> bool:
+def _count_fewer_quorum_consumers(mismatch: Mismatch) -> Observation:
     quorum_queues = _find_quorum_queues(mismatch)
     ours, theirs = mismatch.ours, mismatch.rabbitmq
     adjusted = {
@@ -90,7 +101,7 @@ def _counts_fewer_quorum_consumers(mismatch: Mismatch) -> bool:
         else (messages, consumers)
         for name, (messages, consumers) in theirs.queues.items()
     }
-    return replace(theirs, queues=adjusted) == ours
+    return replace(theirs, queues=adjusted)
 
 
 def _names_another_argument(mismatch: Mismatch) -> bool:
@@ -128,8 +139,8 @@ def _without_header(message: Message, name: str) -> Message:
     return replace(message, properties=replace(message.properties, headers=headers))
 
 
-def _differs_only_in_dead_letters(mismatch: Mismatch, adjust: Callable[[Message], Message]) -> bool:
-    """Return whether the brokers agree after ``adjust`` is applied to each of RabbitMQ's dead letters."""
+def _adjust_dead_letters(mismatch: Mismatch, adjust: Callable[[Message], Message]) -> Observation:
+    """Return RabbitMQ's observation with ``adjust`` applied to each dead letter."""
 
     def adjust_dead_letter(item: m.Method | Message) -> m.Method | Message:
         if isinstance(item, Message) and "x-death" in (item.properties.headers or {}):
@@ -141,14 +152,14 @@ def _differs_only_in_dead_letters(mismatch: Mismatch, adjust: Callable[[Message]
         {channel: list(map(adjust_dead_letter, items)) for channel, items in by_channel.items()}
         for by_channel in (theirs.replies, theirs.deliveries)
     )
-    return replace(theirs, replies=replies, deliveries=deliveries) == mismatch.ours
+    return replace(theirs, replies=replies, deliveries=deliveries)
 
 
-def _removes_cc_from_dead_letters(mismatch: Mismatch) -> bool:
-    return _differs_only_in_dead_letters(mismatch, lambda message: _without_header(message, "CC"))
+def _remove_cc_from_dead_letters(mismatch: Mismatch) -> Observation:
+    return _adjust_dead_letters(mismatch, lambda message: _without_header(message, "CC"))
 
 
-def _resets_delivery_count_of_dead_letters(mismatch: Mismatch) -> bool:
+def _reset_delivery_count_of_dead_letters(mismatch: Mismatch) -> Observation:
     def as_first_delivery(message: Message) -> Message:
         headers = message.properties.headers or {}
         if (
@@ -160,7 +171,7 @@ def _resets_delivery_count_of_dead_letters(mismatch: Mismatch) -> bool:
             return replace(_without_header(message, "x-delivery-count"), method=method)
         return message
 
-    return _differs_only_in_dead_letters(mismatch, as_first_delivery)
+    return _adjust_dead_letters(mismatch, as_first_delivery)
 
 
 QUORUM_QUEUE = Step(1, m.QueueDeclare("q1", durable=True, arguments={"x-queue-type": "quorum"}))
@@ -198,7 +209,7 @@ DIFFERENCES = (
     ),
     Difference(
         "quorum-consumer-count",
-        _counts_fewer_quorum_consumers,
+        Adjustment(_count_fewer_quorum_consumers),
         [
             QUORUM_QUEUE,
             Step(1, Publish(m.BasicPublish("", "q1"), BasicProperties(), b"")),
@@ -207,7 +218,7 @@ DIFFERENCES = (
     ),
     Difference(
         "dead-letter-cc",
-        _removes_cc_from_dead_letters,
+        Adjustment(_remove_cc_from_dead_letters),
         [
             Step(1, m.QueueDeclare("dead", durable=True)),
             Step(
@@ -228,7 +239,7 @@ DIFFERENCES = (
     ),
     Difference(
         "dead-letter-delivery-count",
-        _resets_delivery_count_of_dead_letters,
+        Adjustment(_reset_delivery_count_of_dead_letters),
         [
             Step(1, m.QueueDeclare("dead", durable=True, arguments={"x-queue-type": "quorum"})),
             Step(
@@ -278,5 +289,18 @@ DIFFERENCES = (
 
 
 def explain(mismatch: Mismatch) -> str | None:
-    """Return the name of the deliberate difference that explains ``mismatch``, or None."""
-    return next((difference.name for difference in DIFFERENCES if difference.explains(mismatch)), None)
+    """Return the names of the deliberate differences that explain ``mismatch``, or None.
+
+    Only adjustments can be combined, and the observations must then be equal in every field.
+    """
+    if name := next((difference.name for difference in DIFFERENCES if difference.explains(mismatch)), None):
+        return name
+    adjustments = {item.name: item.explains for item in DIFFERENCES if isinstance(item.explains, Adjustment)}
+    for count in range(2, len(adjustments) + 1):
+        for names in combinations(adjustments, count):
+            adjusted = mismatch
+            for name in names:
+                adjusted = replace(adjusted, rabbitmq=adjustments[name].apply(adjusted))
+            if adjusted.rabbitmq == mismatch.ours:
+                return ", ".join(names)
+    return None
