@@ -71,6 +71,21 @@ def test_imported_shovel_waits_for_a_restart_if_its_source_is_in_use(
         shovel.wait_for("running")
 
 
+def test_a_message_that_breaks_each_connection_outlasts_a_low_delivery_limit(
+    rabbit: RabbitCluster, nodes: Cluster
+) -> None:
+    with closing(Shovel(nodes, Queue(rabbit.ports[0]), Queue(nodes.node("node1").amqp))) as shovel:
+        shovel.source.declare({"x-queue-type": "quorum", "x-delivery-limit": 2})
+        shovel.source.publish([0], size=1_000_000)
+        proxy = shovel.throttle(shovel.source)
+        shovel.define()
+        proxy.cut(60_000)
+        proxy.cut()
+        shovel.wait_for("error", "delivery limit; restart the link")
+        nodes.control.send(api.RestartLink(component="shovel", name=shovel.name))
+        assert shovel.destination.take(1) == [0]
+
+
 def test_killed_rabbitmq_loses_nothing_at_either_end(nodes: Cluster, tmp_path: Path) -> None:
     require_rabbitmq(REFERENCE)
     with RabbitCluster(tmp_path) as rabbit, ExitStack() as stack:

@@ -44,6 +44,9 @@ MAX_RESUBSCRIBE_DELAY_S: Final = 300.0
 """The time between subscriptions doubles, up to this limit, while they fail before a message is forwarded."""
 MAX_FAILED_DELIVERIES: Final = 15
 """RabbitMQ counts each failed connection as a delivery attempt, and by default drops a message after 20."""
+MAX_BROKEN_DELIVERIES: Final = 2
+"""The same for connections that break before a message is complete. AMQP does not report a lower delivery limit."""
+_DELIVERY_LIMIT_NOTICE: Final = "further attempts could exceed the source's delivery limit"
 _RESUME_PUBLISHES: Final = method_frame(MESSAGE_CHANNEL, m.ConfirmSelect(nowait=True))
 _CONSUMER_TIMEOUT: Final = {"x-consumer-timeout": 2**31 - 1}
 
@@ -103,6 +106,8 @@ class Link(ABC):
         self._has_redelivery = False
         self._failed_deliveries = 0
         """The consecutive source connections that may have used a delivery attempt of the same message."""
+        self._broken_deliveries = 0
+        """The part of ``_failed_deliveries`` that had a consumer, and left no message that could be forwarded."""
         self._has_delivery_limit = self._is_source_responsive = False
         self._memory = host.memory.create_owner(self.vhost, "link", spec.parameter.name)
         self._memory.evict = self._evict
@@ -310,6 +315,9 @@ class Link(ABC):
     ) -> None:
         """Keep the source or destination connected. Try each URI in turn, and wait after all have failed."""
         current_lane.set(Lane(self.host.scheduler, Link, self.vhost))
+        if end == "source" and self.checkpoint.get("stopped_revision") == self.spec.parameter.revision:
+            self._errors[end] = f"source connections kept failing; {_DELIVERY_LIMIT_NOTICE}; restart the link"
+            return
         for attempt, uri in enumerate(cycle(uris), 1):
             try:
                 await serve(uri)
@@ -319,8 +327,12 @@ class Link(ABC):
                     self._clients[end].may_reconnect = False
             if (client := self._clients.get(end)) is not None:
                 client.abort()
-                if end == "source" and self._failed_deliveries >= MAX_FAILED_DELIVERIES:
-                    self._errors[end] += "; further attempts could exceed the source's delivery limit"
+                if end == "source" and (
+                    self._failed_deliveries >= MAX_FAILED_DELIVERIES
+                    or self._broken_deliveries >= MAX_BROKEN_DELIVERIES
+                ):
+                    self._errors[end] += f"; {_DELIVERY_LIMIT_NOTICE}"
+                    await self._record_stop()
                     client.may_reconnect = False
                 if not client.may_reconnect:
                     self._errors[end] += "; restart the link after fixing this"
@@ -333,6 +345,13 @@ class Link(ABC):
                 await asyncio.sleep(max(0.1, self.spec.reconnect_delay_s))
             if self.is_stopping:
                 return
+
+    async def _record_stop(self) -> None:
+        """Keep the link stopped after a failover, which would use further delivery attempts."""
+        try:
+            await self.save_checkpoint(self.checkpoint | {"stopped_revision": self.spec.parameter.revision})
+        except LinkError as error:
+            _log.warning("%s will try its source again after a failover: %s", self, error)
 
     def _may_connect(self) -> bool:
         # Until the supervisor stops a deleted link, it would otherwise declare its queues again.
@@ -406,6 +425,8 @@ class Link(ABC):
         is_idle = self._is_source_responsive and not self._delivered
         has_used_attempt = self._has_delivery_limit and not (handled or is_idle)
         self._failed_deliveries = self._failed_deliveries + 1 if has_used_attempt else 0
+        is_broken = self.consumer_tag is not None and self._delivered == self._discarded
+        self._broken_deliveries = self._broken_deliveries + is_broken if has_used_attempt else 0
         delay_s = min(2 * self._resubscribe_delay_s or MIN_RESUBSCRIBE_DELAY_S, MAX_RESUBSCRIBE_DELAY_S)
         has_worked = handled or time.monotonic() - self._subscribed_at > MAX_RESUBSCRIBE_DELAY_S
         self._resubscribe_delay_s = 0.0 if has_worked else delay_s

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
 from typing import Any
 from unittest.mock import AsyncMock, MagicMock, Mock
 
@@ -29,11 +30,11 @@ class EvictedShovel(Shovel):
         monkeypatch.setattr(link, "time", Mock(monotonic=lambda: self.now, time=float))
         value = {"src-uri": "amqp://", "src-queue": "a", "dest-uri": "amqp://", "dest-queue": "b"}
         [spec] = find_shovels(Mock(parameters={"s": Parameter("/", "shovel", "s", value)}))
-        host = MagicMock(memory=ResourceAccount(), has_memory_alarm=False)
+        host = MagicMock(memory=ResourceAccount(), has_memory_alarm=False, commit=AsyncMock())
         host.find_holder.return_value = host.local.boot
         host.connect = AsyncMock(side_effect=self._open)
         super().__init__(host, spec)
-        self.mock_host = host
+        self.mock_host, self.checkpoint = host, {}
         self.destination = Mock(can_publish=False, blocked_reason="", unsent=[])
 
     def _open(self, uri: AmqpUri, *_: Any, **options: object) -> Client:
@@ -106,7 +107,8 @@ class InterruptedShovel(EvictedShovel):
         self.attempts += 1
         self.last_error, self.is_stopping = self.row.error, self.attempts > DELIVERY_LIMIT
         request = source.request
-        source.request = AsyncMock()  # type: ignore[method-assign]
+        refusal = [None, LinkError("no leader")] if self.fault == "refused" else None
+        source.request = AsyncMock(side_effect=refusal)  # type: ignore[method-assign]
         await self.consume(source, "a", 1, {})
         if self.fault == "late reset":
             self.now += 20
@@ -130,6 +132,22 @@ def test_interrupted_messages_back_off_and_stop_before_the_delivery_limit(
     monkeypatch.setattr(asyncio, "sleep", AsyncMock())
     monkeypatch.setattr(link, "current_lane", Mock())
     shovel = InterruptedShovel(monkeypatch, fault)
+    asyncio.run(shovel._serve_end("source", shovel.spec.source_uris, shovel._consume_from))
+    assert shovel.attempts == 2
+    assert "delivery limit; restart the link" in shovel._errors["source"]
+    for revision, attempts in ((shovel.spec.parameter.revision, 0), (99, 2)):  # A failover, and a restart.
+        successor = InterruptedShovel(monkeypatch, fault)
+        successor.checkpoint = shovel.checkpoint
+        successor.spec = replace(shovel.spec, parameter=replace(shovel.spec.parameter, revision=revision))
+        asyncio.run(successor._serve_end("source", shovel.spec.source_uris, successor._consume_from))
+        assert successor.attempts == attempts
+        assert "delivery limit; restart the link" in successor._errors["source"]
+
+
+def test_a_failed_subscription_is_retried_for_longer(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(asyncio, "sleep", AsyncMock())
+    monkeypatch.setattr(link, "current_lane", Mock())
+    shovel = InterruptedShovel(monkeypatch, "refused")
     asyncio.run(shovel._serve_end("source", shovel.spec.source_uris, shovel._consume_from))
     assert 5 < shovel.now / link.MAX_RESUBSCRIBE_DELAY_S < shovel.attempts < DELIVERY_LIMIT
     assert "delivery limit; restart the link" in shovel._errors["source"]
