@@ -59,6 +59,7 @@ EMPTY_STREAM_TIMEOUT_S: Final = 0.1
 CAUGHT_UP_POLLS: Final = 3
 """A stream is read to its end if it delivers nothing while its broker answers this many polls, a second apart."""
 _STREAM_KEYS: Final = frozenset({"offset", "since", "cursor", "last"})
+_FILTER_ARGUMENT: Final = "x-stream-filter"
 _CURSOR_HEADER: Final = frozenset({CURSOR_ARGUMENT})
 _POSITION_HEADERS: Final = _CURSOR_HEADER | {OFFSET_ARGUMENT}
 
@@ -346,11 +347,24 @@ class Shovel(Link):
     def _report_rewind(self, offset: int) -> None:
         expected, self._expected_offset = self._expected_offset, 0
         if offset < expected:
-            error = (
+            self._report(
                 f"the stream was replaced or rolled back; resumed at offset {offset} instead of {expected}"
             )
-            self.row = replace(self.row, error=error, error_at=time.time())
+
+    def _report_gap(self, end: int, count: int) -> None:
+        """Report if the ``count`` messages since the checkpoint do not cover all offsets before ``end``."""
+        start = self.checkpoint.get("offset", end)
+        if end - start > count and _FILTER_ARGUMENT not in self._shovel.src_consumer_args:
+            self._report(
+                "the stream skipped offsets, which may be messages that retention has removed; "
+                f"{end - start - count} from {start} to {end - 1} were not delivered"
+            )
+
+    def _report(self, error: str) -> None:
+        """Set the last error of a shovel that keeps running. A repetition with other offsets is not logged."""
+        if error.partition(";")[0] != self.row.error.partition(";")[0]:
             _log.warning("%s: %s", self, error)
+        self.row = replace(self.row, error=error, error_at=time.time())
 
     def transform(self, message: Message) -> bool:
         if self._is_stream:
@@ -413,6 +427,7 @@ class Shovel(Link):
             changes: dict[str, Any] = {}
             if self._is_stream:
                 changes = _build_stream_progress(source, messages[-1], is_forwarded=True)
+                self._report_gap(changes["offset"], len(messages))
             else:
                 # The source can redeliver at most one prefetch of messages.
                 counted = [*self.checkpoint.get("counted", ()), *(crc32(message.body) for message in new)]

@@ -98,3 +98,21 @@ def test_a_recreated_stream_is_read_from_its_start_after_a_queue_has_replaced_it
         assert offset is None
     assert subscribe(checkpoint)[0] == Timestamp(0)
     assert subscribe(checkpoint, queue="other")[0] == "next"
+
+
+@pytest.mark.parametrize(("offsets", "is_gap"), [((5, 6), False), ((8, 9), True), ((5, 9), True)])
+def test_skipped_offsets_are_reported(offsets: tuple[int, ...], is_gap: bool) -> None:
+    value = {"src-uri": "amqp://", "src-queue": "a", "dest-uri": "amqp://", "dest-queue": "b"}
+    [spec] = find_shovels(Mock(parameters={"s": Parameter("/", "shovel", "s", value)}))
+    shovel = Shovel(MagicMock(commit=AsyncMock()), spec)
+    shovel.checkpoint, shovel._is_stream = {"offset": 5}, True
+    for offset in offsets:
+        header = rewrite_header(
+            b"\0\x3c" + bytes(12), {OFFSET_ARGUMENT: encode_long_field(OFFSET_ARGUMENT, offset)}
+        )
+        shovel.forwarder.on_delivery(Mock(problem="", header=b"", body=b"", stream_header=header))
+    asyncio.run(shovel._save_progress(Mock()))
+    assert ("3 from 5 to 9 were not delivered" in shovel.row.error, bool(shovel.row.error)) == (
+        is_gap,
+        is_gap,
+    )
