@@ -17,7 +17,7 @@ from brokers.framework.operations.base import PreconditionFailed
 from tests.operations import run_to_success
 from tests.peers.test_migration import Application, Site, connect, site
 from tests.peers.test_move_queue import Endpoint, endpoints
-from tests.timeouts import until
+from tests.timeouts import WAIT_TIMEOUT_S, until
 
 __all__ = ["endpoints", "site"]
 
@@ -109,8 +109,8 @@ def test_a_rollback_fills_no_quorum_queue_that_would_expire(site: Site) -> None:
         channel.confirm_delivery()
         channel.queue_declare("brief", durable=True, arguments=EXPIRING_QUORUM)
         channel.basic_publish("", "brief", b"job")
-    process = site.adopt("--roll-back", until_output="would expire")
-    assert "A nack counts" in site._log.read_text()
+    assert site.adopt("--roll-back", until_output="A nack counts", may_fail=True).wait(WAIT_TIMEOUT_S)
+    process = site.adopt("--roll-back", "--accept-risk", "loss", until_output="would expire")
     assert site.new.queue("/", "brief").messages == 1
     site.consumer("brief")
     until(lambda: site.received[b"job"] and process.poll() == 0, "the rollback delivers the job and ends")

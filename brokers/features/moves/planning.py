@@ -298,18 +298,17 @@ def delivery_limit_warnings(queues: Iterable[Queue], types: Mapping[str, object]
         ) % format_names(names)
 
 
-def nack_warnings(
+def nack_risks(
     source: Cluster, target: Cluster, queues: Iterable[Queue], target_vhost: str = ""
-) -> Iterator[str]:
-    """Warn if ``queues`` lose their unlimited nacks. By default, they keep the names of their virtual hosts."""
-    if any(
-        source.has_unlimited_nacks(vhost) and not target.has_unlimited_nacks(target_vhost or vhost)
-        for vhost in {queue.vhost for queue in queues if queue.type == "quorum"}
-    ):
-        yield _(
-            "A nack counts toward the delivery limit only at the destination. Raise delivery-limit there, or on "
-            "the embedded cluster, give the virtual host the tag unlimited-nacks."
-        )
+) -> Iterator[Effect]:
+    """Yield a risk if ``queues`` lose their unlimited nacks. By default, their virtual hosts keep their names."""
+    text = _(
+        "A nack counts toward the delivery limit only at the destination. Raise delivery-limit there, or on "
+        "the embedded cluster, give the virtual host the tag unlimited-nacks."
+    )
+    for vhost in sorted({queue.vhost for queue in queues if queue.type == "quorum"}):
+        if source.has_unlimited_nacks(vhost) and not target.has_unlimited_nacks(target_vhost or vhost):
+            yield side_effect("drop", "nacks", text, (vhost, None))
 
 
 def target_queue_type(queue: Queue, requested: str) -> str:

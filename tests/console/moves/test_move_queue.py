@@ -445,6 +445,15 @@ def test_flapping_shovel_is_abandoned_before_the_delivery_limit_is_reached(
     assert tries < 10
 
 
+def test_the_end_of_unlimited_nacks_is_a_risk_of_loss(
+    row: Cluster, fake: FakeCluster, shop: FakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fake.put(queue("orders"))
+    monkeypatch.setattr(fake, "has_unlimited_nacks", lambda vhost: True)
+    assert "A nack counts" in plan(row).refusal
+    assert not plan(row, accept_risks=["loss"]).refusal
+
+
 def test_queues_that_get_a_delivery_limit_are_named() -> None:
     queues = [
         queue("new", arguments={}),

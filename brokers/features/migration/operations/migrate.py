@@ -58,7 +58,7 @@ from brokers.features.moves.planning import (
     QueueClients,
     describe_blocked_messages,
     describe_retries,
-    nack_warnings,
+    nack_risks,
     retry_risks,
 )
 from brokers.features.moves.shovels import MoveProgress, conflicting_move
@@ -145,7 +145,6 @@ class Migration(MigrationOperation[AnyMigration], MessageTransfer[AnyMigration])
             warnings.append(_("These missing definitions will be created: %s.") % format_items(absent))
         queues, clients = count_drained_queues(old, vhosts), list_clients(old, vhosts)
         warnings += describe_blocked_messages(queues)
-        warnings += nack_warnings(old, new, queues) if self.to_rabbitmq else ()
         views, new_views = _read_views(old, vhosts), _read_views(new, vhosts)
         text = _(
             "These queues or their bindings exist only on %(new)s: %(names)s. Delete obsolete ones first."
@@ -185,6 +184,7 @@ class Migration(MigrationOperation[AnyMigration], MessageTransfer[AnyMigration])
         risks += link_risks(old, new, vhosts, to_rabbitmq=self.to_rabbitmq)
         risks += delay_risks((queue for view in views for queue in view.queues.values()), params)
         risks += retry_risks(old, queues, rabbitmq, keeps_routes=True)
+        risks += nack_risks(old, new, queues) if self.to_rabbitmq else ()
         risks += policy_risks(new, extract_policies(absent))
         # The run waits for room in a full queue. An acceptance that is meant for another loss does not end that.
         if "loss" in params.accept_risks and all(

@@ -56,7 +56,7 @@ from brokers.features.moves.planning import (
     describe_retries,
     estimate_duration,
     move_refusal,
-    nack_warnings,
+    nack_risks,
     planned_queue,
     queue_limit_refusal,
     retry_risks,
@@ -166,6 +166,7 @@ def _with_inspection(
         *plan.effects,
         *moved,
         *alteration_risks(link.source, queues, contents, lossy_publishers(link)),
+        *nack_risks(link.source, link.target, queues, link.target_vhost),
     ]
     awaited = find_feeders(link.source, link.source_vhost, contents, create_router(link.source))
     if not isinstance(plan.params, MoveQueueParameters):
@@ -202,7 +203,6 @@ def _with_inspection(
             *warn_of_waits(awaited, plan.params),
             *describe_blocked_messages(queues),
             *unknown_argument_warnings(queues),
-            *nack_warnings(link.source, link.target, queues, link.target_vhost),
         ),
         params=plan.params.replace(contents=contents),
         effects=effects,
