@@ -18,11 +18,13 @@ from brokers.adapters.interfaces.cluster import Adapter
 from brokers.adapters.interfaces.histories import HistoryLimits
 from brokers.adapters.interfaces.shovels import Component, LinkKey
 from brokers.adapters.interfaces.topology import Exchange, PolicyRow, ResourceKind
+from brokers.adapters.rabbitmq.topology import RabbitMQTopology
 from brokers.domain.counts import UNKNOWN, Count
 from brokers.domain.definition_items import Item
 from brokers.domain.errors import TemporarilyUnavailable
 from brokers.features.backups import schedule
 from brokers.framework.operations import OPERATION_TYPES, runner, worker
+from brokers.framework.operations.base import PreconditionFailed
 from brokers.framework.operations.parameters import parse_parameters
 from brokers.framework.operations.side_effects import import_risks
 from brokers.management.common import run_operation
@@ -45,9 +47,9 @@ def open_channel(port: int) -> Iterator[BlockingChannel]:
         yield channel
 
 
-@pytest.mark.parametrize("holder", ["stream", "consumer", "get"])
+@pytest.mark.parametrize("holder", ["stream", "consumer", "get", "late get"])
 def test_a_queue_with_messages_is_not_deleted_as_empty(
-    row: Cluster, rabbit: RabbitCluster, holder: str
+    row: Cluster, rabbit: RabbitCluster, holder: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cluster, name = row.adapter(), uuid4().hex
 
@@ -66,7 +68,13 @@ def test_a_queue_with_messages_is_not_deleted_as_empty(
         elif holder == "get":
             channel.basic_get(name)
             until(lambda: cluster.queue("/", name).unacked, "the statistics count the message")
-        assert delete(if_empty=True) == Operation.State.FAILED
+        if holder in ("stream", "consumer"):
+            with pytest.raises(PreconditionFailed, match="classic queue without consumers"):
+                delete(if_empty=True)
+        else:
+            with monkeypatch.context() as patched:  # This runs between the count and the deletion.
+                patched.setattr(RabbitMQTopology, "_is_stream", lambda *_: not channel.basic_get(name))
+                assert delete(if_empty=True) == Operation.State.FAILED
         assert cluster.has_queue(("/", name))
     assert delete() == Operation.State.DONE
 

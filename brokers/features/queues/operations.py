@@ -254,6 +254,12 @@ class DeleteQueue(BulkOperation[DeleteQueueParameters]):
                 % describe_queues(fenced)
             )
         queues = with_current_counts(cluster, queues)
+        unsupported = [queue for queue in queues if queue.type != "classic" or queue.consumers]
+        if params.if_empty and unsupported and not cluster.topology().if_empty_counts_unacked:
+            text = _(
+                'On RabbitMQ, "Only if empty" needs a classic queue without consumers. It cannot delete %s.'
+            )
+            raise PreconditionFailed(text % describe_queues(unsupported))
         return Plan(
             tuple(_delete_lines(cluster, queues)),
             (*unknown_count_warnings(queues), *_delete_warnings(queues), *missing_queue_warnings(missing)),
@@ -279,13 +285,15 @@ class DeleteQueue(BulkOperation[DeleteQueueParameters]):
         def delete(key: QueueKey) -> QueueActionResult:
             if_unused = params.if_unused
             if params.if_empty and not topology.if_empty_counts_unacked:
-                unacked = cluster.confirm_totals([cluster.queue(*key)])[0].unacked_count
-                if not unacked.is_known:
+                # A ready message counts too: ``basic.get`` could hide it from the broker's own check.
+                total = cluster.confirm_totals([cluster.queue(*key)])[0].message_count
+                if not total.is_known:
                     raise RequestRejected(
                         _("The unacked messages of %s cannot be counted now.") % queue_name(*key)
                     )
-                if unacked.may_be_positive:
-                    raise RequestRejected(_("%s has unacked messages.") % queue_name(*key))
+                if total.may_be_positive:
+                    values = {"queue": queue_name(*key), "messages": plurals.messages(total.value)}
+                    raise RequestRejected(_("%(queue)s still holds %(messages)s.") % values)
                 # A consumer can receive a message after that count.
                 if_unused = True
             count = topology.delete_queue(
