@@ -6,6 +6,7 @@ from typing import Any, Final
 
 import pika
 import pytest
+from pika.adapters.blocking_connection import BlockingChannel
 
 from brokers.adapters.interfaces.administration import PermissionRow
 from brokers.adapters.interfaces.cluster import Cluster
@@ -23,6 +24,7 @@ __all__ = ["endpoints", "site"]
 
 TO_MAIL: Final = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "mail"}
 EXPIRING_QUORUM: Final = {"x-queue-type": "quorum", "x-expires": 600_000}
+BRIEF: Final = {"x-expires": 15_000}
 DELAY_QUEUES: Final = ("chain", "expiring", "own-ttl", "own-ttl-quorum", "policy")
 
 
@@ -52,14 +54,29 @@ def schedule(cluster: Cluster, port: int, delay_ms: int, vhost: str = "/") -> No
         channel.basic_get("expiring")  # An operator's peek.
 
 
+def renew_until_the_command_runs(site: Site, port: int) -> None:
+    """Use the queue "brief" until the command's first output. On a busy machine, its process starts too slowly."""
+    size = site._log.stat().st_size
+
+    def renew(channel: BlockingChannel) -> None:
+        if site._log.stat().st_size > size:
+            application.port = 0
+        else:
+            channel.queue_declare("brief", durable=True, arguments=BRIEF)
+
+    application = site._keep(Application(port, renew))
+
+
 def test_a_migration_and_its_rollback_wait(site: Site) -> None:
     with connect(site.old_port) as connection:
         channel = connection.channel()
-        for name, arguments in {"idle": TO_MAIL, "brief": {"x-expires": 40_000}}.items():
+        for name, arguments in {"idle": TO_MAIL, "brief": BRIEF}.items():
             channel.queue_declare(name, durable=True, arguments=arguments)
             channel.basic_publish("", name, b"job")
+    renew_until_the_command_runs(site, site.old_port)
     schedule(site.old, site.old_port, 60_000)
     site.adopt()
+    renew_until_the_command_runs(site, site.new_port)
     assert site.take(site.new_port, "brief") == site.take(site.new_port, "idle") == [("", b"job")]
     assert len(site.take(site.new_port, "mail")) == len(DELAY_QUEUES)
     assert not site.new.queue("/", "own-ttl").counts["published"]

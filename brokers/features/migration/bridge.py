@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from math import inf
@@ -31,9 +32,15 @@ from brokers.features.migration.mirror import (
     digest,
     stand_in_name,
 )
+from brokers.features.migration.survey import (
+    EXPIRED,
+    WORK_QUEUES,
+    expiring_key,
+)
 from brokers.features.migration.usage import is_drained_by_migration, is_private
 from brokers.features.moves import shovels as move_shovels
 from brokers.features.moves.delays import (
+    can_expire_with_messages,
     delay_risk,
     describe_wait,
     has_delayed_messages,
@@ -129,6 +136,10 @@ class VHostBridge:
                 self.clusters[side], target, MoveParameters.load(params | identity)
             )
         self.histories = {key: QueueHistory(**item) for key, item in state.get("queues", {}).items()}
+        self.survey = defaultdict[str, set[str]](
+            set, {key: set(names) for key, names in state.get("survey", {}).items()}
+        )
+        self._expiring_keys = {side: expiring_key(row) for side, row in rows.items()}
         self.mirror = Mirror(state.get("shared", ()))
         self.rows: list[dict[str, Any]] = []
         """The queues and exchanges that have messages on the old side or a problem."""
@@ -144,6 +155,7 @@ class VHostBridge:
         return {
             "queues": {key: item for key, item in stored.items() if item},
             "shared": sorted(self.mirror.shared),
+            "survey": {key: sorted(names) for key, names in self.survey.items()},
         }
 
     def stop_shovels(self) -> None:
@@ -166,6 +178,7 @@ class VHostBridge:
         views = {side: VHostView(self.clusters[side], self.vhost, queues[side]) for side in OPPOSITE}
         started = {name for link in self.links.values() for name in link.started()}
         routes = self._read_routes(views, started, phase)
+        self._record_expired(views)  # The mirror can declare such a queue again.
         self.mirror.update(views, self._find_temporary_queues(routes, views, phase))
         for route in routes:
             if not self._hold_delayed(route, phase, is_accepted) and len(route.queues) == len(OPPOSITE):
@@ -193,9 +206,30 @@ class VHostBridge:
                     route.status = _("the other side's queue would expire; start its consumers")
                 elif not (route.has_messages or is_kept or route.is_stream):
                     route.source = None
+            self._update_survey(route, views)
         self._check_shovels(routes, views, phase.now)
         self._update_shovels(routes, views, started)
         self._measure(routes, views, phase)
+
+    def _record_expired(self, views: Mapping[Side, VHostView]) -> None:
+        for side, key in self._expiring_keys.items():
+            # One listing can omit a queue.
+            unlisted = self.survey[key].difference(views[side].queues)
+            self.survey[key] = {
+                name for name in unlisted if self.clusters[side].has_queue((self.vhost, name))
+            }
+            self.survey[EXPIRED] |= unlisted - self.survey[key]
+
+    def _update_survey(self, route: Route, views: Mapping[Side, VHostView]) -> None:
+        for side, queue in route.queues.items():
+            if not is_drained_by_migration(queue) or STAND_IN_ARGUMENT in queue.arguments:
+                continue
+            if route.history.was_used and queue.dead_letter_exchange is not None:
+                self.survey[WORK_QUEUES].add(queue.name)
+            # A shovel keeps filling its destination while the operation is interrupted.
+            is_filled = queue.message_count.may_be_positive or route.source == OPPOSITE[side]
+            if is_filled and can_expire_with_messages(queue, views[side].behaviors[queue.name]):
+                self.survey[self._expiring_keys[side]].add(queue.name)
 
     def _shovel(self, route: Route, side: Side) -> QueueShovel:
         """Return the shovel that takes the route's messages from ``side``."""
@@ -273,7 +307,7 @@ class VHostBridge:
         """Return whether the route's messages stay until they expire, and report when that ends."""
         history, previous = route.history, route.history.release
         history.release, history.is_timeless = [], history.is_timeless and phase.cutover_at is not None
-        if not history.is_delay_queue(route.queues):
+        if route.name in self.survey[WORK_QUEUES] or not history.is_delay_queue(route.queues):
             return False
         old = route.queues["old"]
         if phase.cutover_at and is_accepted(delay_risk(old)):

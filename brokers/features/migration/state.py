@@ -9,6 +9,11 @@ from django.db import transaction
 
 from brokers import models
 from brokers.domain.types import QueueKey
+from brokers.features.migration.survey import (
+    WORK_QUEUES,
+    Survey,
+    merge_surveys,
+)
 from brokers.framework.operations.base import PreconditionFailed
 from brokers.models import Operation
 from brokers.text.translatable import gettext as _
@@ -96,6 +101,18 @@ class MigrationState:
             for row in (operation.result or {}).get("streams", ())
             if row["vhost"] == vhost
         }
+
+    def find_survey(self, vhost: str) -> Survey:
+        """Return the work queues that earlier steps have seen, and the expiring queues that none has verified."""
+        survey: Survey = {}
+        for operation in self._operations:
+            if operation.kind == PREPARE:
+                survey = merge_surveys(survey, (operation.result or {}).get("surveys", {}).get(vhost, {}))
+            elif bridge := operation.cursor.get("bridges", {}).get(vhost):
+                survey = bridge.get("survey", {})
+                if operation.state in _COMPLETED_STATES:
+                    survey = {WORK_QUEUES: survey.get(WORK_QUEUES, [])}
+        return survey
 
     def is_migrated(self, vhost: str) -> bool:
         return self.describe(vhost) == "migrated"

@@ -120,6 +120,12 @@ def delay_risks(
             yield delay_risk(queue)
 
 
+def can_expire_with_messages(queue: Queue, behavior: QueueBehavior) -> bool:
+    """Return whether ``x-expires`` can delete ``queue`` before its TTL has released the messages."""
+    expires, ttl = behavior.settings.expires, behavior.ttl
+    return expires is not None and not queue.consumers and (ttl is None or ttl >= expires)
+
+
 def renew_expiry(cluster: Cluster, queue: Queue, behavior: QueueBehavior) -> None:
     """Restart the ``x-expires`` period of a destination, which publishing does not. Raises ``ClusterError``."""
     if behavior.settings.expires is None or queue.consumers or not queue.message_count.is_known:

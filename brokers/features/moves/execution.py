@@ -266,7 +266,15 @@ class MoveRun:
         link, names = self._link, [name for name in self._shovels if name not in self._failed]
         destinations = {queue.name: queue for queue in find_queues(link.target, link.target_vhost, names)}
         pairs, sources = [], []
-        for source in find_queues(link.source, link.source_vhost, names):
+        listed = find_queues(link.source, link.source_vhost, names)
+        for name in set(names).difference(queue.name for queue in listed):
+            planned = self._params.inspection_of(name)
+            is_unmoved = name not in self._baselines and (planned.inspected or planned.has_unread_backlog)
+            if (is_unmoved or name in self._cursor.get("busy", ())) and not link.source.has_queue(
+                (link.source_vhost, name)
+            ):
+                self._fail(name, _(move_shovels.EXPIRED_MESSAGE))
+        for source in listed:
             if source.name not in destinations:
                 self._fail(source.name, _(DESTINATION_DELETED_MESSAGE))
             elif source.type == "stream":

@@ -55,6 +55,7 @@ QUEUE_TYPES: Final = ("quorum", "classic")
 HELD_STATUS: Final = gettext_noop(
     "waiting for a delayed retry, or for a dead-letter target that is missing or full"
 )
+EXPIRED_MESSAGE: Final = gettext_noop("The queue has expired or was deleted, and may have held messages.")
 DESTINATION_DELETED_MESSAGE: Final = gettext_noop(
     "The destination queue was deleted. The remaining messages stay in the source queue."
 )

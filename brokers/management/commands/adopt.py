@@ -23,6 +23,9 @@ from brokers.features.clusters.forms import unique_slug
 from brokers.features.migration.assessment import Assessment, Level
 from brokers.features.migration.links import linked_vhosts
 from brokers.features.migration.state import FINISH, MIGRATE, PREPARE, ROLL_BACK, MigrationState, embedded_row
+from brokers.features.migration.survey import (
+    survey_and_renew,
+)
 from brokers.features.migration.usage import read_usage
 from brokers.framework.operations import OPERATION_TYPES, runner, worker
 from brokers.framework.operations.cluster_checks import format_names
@@ -181,6 +184,7 @@ class Command(BaseCommand):
         """Run the requested or the next steps, and print the state in which they leave the migration."""
         with suppress(NotConfirmed):
             if self._options["roll_back"]:
+                survey_and_renew(embedded_row(), self._vhosts or list(MigrationState(self._row).latest))
                 self._run(ROLL_BACK, {"vhost": self._options["vhost"]})
             elif MigrationState(self._row).finished is None:
                 if self._options["finish"]:
@@ -204,6 +208,7 @@ class Command(BaseCommand):
         if self._vhosts:
             self._vhosts = linked_vhosts(self._row.adapter(), self._options["vhost"])
         vhosts = self._vhosts or list(read_usage(self._row.adapter()))
+        survey_and_renew(self._row, vhosts)  # The assessment and the plans can outlast a short x-expires.
         if not state.prepared.issuperset(vhosts):
             if self._assess(embedded_row()).unavailable_reason:
                 raise CommandError("The embedded cluster is not running. Start it with 'mqconsole run'.")
@@ -214,6 +219,7 @@ class Command(BaseCommand):
             # The usage omits streams and links, so a virtual host that the user has named always runs.
             is_due = vhost == self._options["vhost"] or not MigrationState(self._row).is_migrated(vhost)
             if usage and (is_due or usage.messages != 0 or usage.clients):
+                survey_and_renew(self._row, [vhost])
                 self._run(MIGRATE, {"vhost": vhost})
 
     def _run(self, name: str, values: Mapping[str, Any]) -> None:

@@ -604,6 +604,42 @@ def test_a_deleted_queue_is_declared_on_rabbitmq_only_if_it_is_used_here(
     assert list(rabbit.queues) == [("/", "used")]
 
 
+def prepare(row: Cluster) -> None:
+    worker.run_slice(runner.plan_and_confirm(PrepareMigration(), row, {}).pk)
+
+
+@pytest.mark.parametrize(("side", "earlier_steps"), [("old", 0), ("old", 2), ("new", 2)])
+@pytest.mark.parametrize("messages", [0, 1])
+def test_a_queue_that_expires_with_messages_is_reported(
+    registered: Cluster, rabbit: Side, embedded: Side, side: str, earlier_steps: int, messages: int
+) -> None:
+    cluster = rabbit if side == "old" else embedded
+    cluster.declare("brief", messages=messages, arguments={"x-expires": 15_000})
+    prepare(registered)
+    kind, params = MigrateVHost(), plan_migration(registered).params
+    cursor: dict[str, Any] = {}
+    for step in islice(kind.steps(rabbit, Job(9, params)), earlier_steps):
+        cursor = dict(step.cursor)
+    del cluster.queues["/", "brief"]
+    polled = next(step for step in kind.steps(rabbit, Job(9, params, cursor)) if "left" in step.cursor)
+    with pytest.raises(StopIteration) as ended:
+        next(kind.steps(rabbit, Job(9, params, {**polled.cursor, "is_finished": True})))
+    problems = " ".join(kind.verify_result(rabbit, params, ended.value.value))
+    assert ("brief: The queue has expired" in problems) == bool(messages)
+
+
+@pytest.mark.parametrize("consumers", [0, 1])
+def test_a_queue_whose_consumers_stop_after_the_preparation_is_no_delay_queue(
+    registered: Cluster, rabbit: Side, consumers: int
+) -> None:
+    work = rabbit.declare("work", messages=5, ready=5, consumers=consumers, dead_letter_exchange="failed")
+    prepare(registered)
+    rabbit.put(replace(work, consumers=0))
+    plan = plan_migration(registered)
+    _, polled = islice(MigrateVHost().steps(rabbit, Job(9, plan.params)), 2)
+    assert ("waiting for expiry" in polled.note) == ("due time" in " ".join(plan.warnings)) == (not consumers)
+
+
 def test_queues_without_statistics_are_counted(
     registered: Cluster, row: Cluster, rabbit: Side, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -365,6 +365,12 @@ def test_a_move_stops_when_publishers_would_overfill_the_destination(
     assert not shop.shovels().definitions
 
 
+def test_a_source_that_disappears_with_messages_is_reported(fake: FakeCluster, polls: Iterator[Step]) -> None:
+    del fake.queues["/", "orders"]
+    with pytest.raises(RequestRejected, match="has expired or was deleted"):
+        next(polls)
+
+
 def test_a_shovel_is_restarted_with_the_free_capacity_when_a_limit_appears(
     shop: FakeCluster, polls: Iterator[Step]
 ) -> None:

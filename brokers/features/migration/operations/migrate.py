@@ -44,6 +44,12 @@ from brokers.features.migration.state import (
     create_pause_secret,
     embedded_row,
 )
+from brokers.features.migration.survey import (
+    EXPIRED,
+    WORK_QUEUES,
+    merge_surveys,
+    survey_and_renew,
+)
 from brokers.features.migration.usage import count_drained_queues, describe_client, list_clients
 from brokers.features.migration.verification import (
     describe_differences,
@@ -197,9 +203,13 @@ class Migration(MigrationOperation[AnyMigration], MessageTransfer[AnyMigration])
             Effect("move", "message", count=count_messages(queues)),
             *risks,
         ]
+        work_queues = {
+            (vhost, name) for vhost in vhosts for name in state.find_survey(vhost).get(WORK_QUEUES, ())
+        }
+        warnings += warn_of_waits([queue for queue in queues if queue.key not in work_queues], params)
         return Plan(
             (*(line % values for line in lines), *describe_retries(keeps_exchanges=False)),
-            (*warnings, *warn_of_waits(queues, params), *self._warnings(views, clients)),
+            (*warnings, *self._warnings(views, clients)),
             {"vhosts": params.vhosts},
             params,
             effects=effects,
@@ -253,8 +263,13 @@ class Migration(MigrationOperation[AnyMigration], MessageTransfer[AnyMigration])
         old, new = old_row.adapter(), new_row.adapter()
         if "started_at" not in cursor:
             yield from self._take_over(job)
+            state = MigrationState(new_row if self.to_rabbitmq else old_row)
+            surveys = {
+                vhost: {"survey": merge_surveys(state.find_survey(vhost), survey)}
+                for vhost, survey in survey_and_renew(old_row, params.vhosts).items()
+            }
             self._copy_definitions(old, new, params.vhosts)
-            cursor = {"started_at": time.time(), "bridges": {}}
+            cursor = {"started_at": time.time(), "bridges": surveys}
             yield Step(cursor, note=_("imported the definitions"))
         bridges = [VHostBridge(old_row, new_row, name, cursor["bridges"].get(name)) for name in params.vhosts]
         progress, links, links_until = MoveProgress(cursor), None, 0.0
@@ -374,6 +389,9 @@ class Migration(MigrationOperation[AnyMigration], MessageTransfer[AnyMigration])
             "vhosts": params.vhosts,
             "cluster": new_row.name,
             "queues": rows[:MAX_RESULT_QUEUES],
+            "expired": [
+                queue_name(bridge.vhost, name) for bridge in bridges for name in bridge.survey[EXPIRED]
+            ],
             "streams": [stream._asdict() for stream in streams],
             "notices": []
             if self.to_rabbitmq
@@ -410,6 +428,8 @@ class Migration(MigrationOperation[AnyMigration], MessageTransfer[AnyMigration])
             if row["failure"]:
                 values = {"queue": queue_name(row["vhost"], row["name"]), "reason": row["failure"]}
                 yield _("%(queue)s was not moved completely. %(reason)s") % values
+        for name in sorted(result.get("expired", ())):
+            yield join_texts(": ", (name, _(move_shovels.EXPIRED_MESSAGE)))
         yield from describe_obstacles(old, new, params.vhosts, to_rabbitmq=self.to_rabbitmq)
 
     def partial_result(self, cursor: Mapping[str, Any]) -> dict[str, Any]:

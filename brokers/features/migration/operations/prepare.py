@@ -15,6 +15,9 @@ from brokers.domain.effects import Effect
 from brokers.features.migration.assessment import Assessment
 from brokers.features.migration.definitions import absent_items, match_release, missing_definitions
 from brokers.features.migration.state import PREPARE, MigrationState, embedded_row
+from brokers.features.migration.survey import (
+    survey_and_renew,
+)
 from brokers.framework.operations.base import (
     ADMINISTERS_CLUSTER,
     BackgroundOperation,
@@ -114,6 +117,7 @@ class PrepareMigration(MigrationOperation[PrepareParameters]):
         )
 
     def steps(self, cluster: Cluster, job: Job[PrepareParameters]) -> Generator[Step, None, dict[str, Any]]:
+        surveys = survey_and_renew(models.Cluster.objects.get(operations=job.pk), job.params.vhosts)
         content, order = embedded_row().adapter().content(), list(SECTIONS)
         absent = absent_items(cluster, content, job.params.selection)
         absent.sort(key=lambda item: order.index(item.section))
@@ -124,7 +128,7 @@ class PrepareMigration(MigrationOperation[PrepareParameters]):
             rejected |= {omission.item.label: omission.reason for omission in omissions}
             yield Step({}, first, len(absent), note=_("Copying definitions"))
         match_release(cluster, embedded_row().adapter(), job.params.vhosts)
-        return {"copied": len(absent) - len(rejected), "rejected": rejected}
+        return {"copied": len(absent) - len(rejected), "rejected": rejected, "surveys": surveys}
 
     def verify_result(
         self, cluster: Cluster, params: PrepareParameters, result: Mapping[str, Any]
