@@ -96,7 +96,7 @@ class Shovel(Link):
     - ``former_stream``: the ``source`` and ``uris`` of a stream that was replaced by a queue of another type.
     - ``cursor``: the history to which the offset belongs. Other brokers have none, so ``last`` holds the offset and
       the checksum of a delivered message.
-    - ``is_restored``: the shovel was created from a backup, and has not run since.
+    - ``is_restored``: the shovel was created from a backup or promoted by force, and has not run since.
     - ``is_imported``: the same for a definitions file. ``refused_revision`` is the parameter's revision at which
       the source had another consumer.
     - ``remaining``: the number of messages left to move.
@@ -310,7 +310,7 @@ class Shovel(Link):
                 progress["since"] = 0  # A start that is relative to the present would skip messages.
             if has_same_source(saved, origin):
                 kept = saved.keys() if saved["limit"] == limit else saved.keys() & _STREAM_KEYS
-                progress |= {key: saved[key] for key in kept}
+                progress |= {key: saved[key] for key in kept if key != "is_restored"}
             progress |= origin | {"limit": limit}
             if limit == "queue-length" and "remaining" not in progress:
                 progress["remaining"] = (await source.inspect_queue(self._queue, is_exact=True)).message_count

@@ -14,7 +14,7 @@ from unittest.mock import Mock
 import pytest
 
 from brokers.embedded.engine.core.amqp.table import Timestamp
-from brokers.embedded.engine.core.metadata import commands
+from brokers.embedded.engine.core.metadata import commands, site_pair
 from brokers.embedded.engine.core.metadata.budget import MAX_REMOVED_BYTES, UNFINISHED
 from brokers.embedded.engine.core.metadata.changes import standby as standby_changes
 from brokers.embedded.engine.core.metadata.commands import Command
@@ -39,6 +39,7 @@ from brokers.embedded.engine.standby.definitions import (
     StandbyDefinitions,
     split_into_entries,
 )
+from tests.unit.engine.links.test_stream_source import subscribe
 from tests.unit.engine.metadata.support import encode
 from tests.unit.engine.metadata.test_site import add_queue, apply, new_site
 
@@ -247,3 +248,27 @@ def test_the_name_of_a_shovels_queue_does_not_wait_for_a_cut() -> None:
     standby.follow(primary)
     asyncio.run(standby.definitions.apply_checkpoints({}))
     assert standby.metadata.state.vhost("/").link_checkpoints == {"shovel:s": {"queue": "own"}}
+
+
+def test_only_the_name_of_a_shovels_queue_is_announced_at_once() -> None:
+    primary = new_site()
+    for is_announced in (True, False):
+        result = apply(primary, commands.SetLinkCheckpoint("/", "shovel:s", {"queue": "own"}))
+        assert any(affects_standby(primary.state, event) for event in result.events) == is_announced
+
+
+@pytest.mark.parametrize(("replicated_queue", "since"), [(None, 0), ("before an edit", 0), ("a", 1000)])
+def test_a_stream_shovel_skips_nothing_after_a_forced_promotion(
+    replicated_queue: str | None, since: int
+) -> None:
+    primary, standby = new_site(), Standby(new_site())
+    apply(primary, commands.SetParameter(Parameter("/", "shovel", "s", {})))
+    if replicated_queue:
+        apply(primary, commands.SetLinkCheckpoint("/", "shovel:s", subscribe({}, queue=replicated_queue)[1]))
+    standby.follow(primary)
+    state = standby.metadata.state
+    state.format = standby_changes.PROMOTED_SHOVELS_FORMAT
+    apply(standby.metadata, commands.change_site(state.site.version, site_pair.promote(state.site)))
+    offset, checkpoint = subscribe(state.vhost("/").link_checkpoints.get("shovel:s", {}))
+    assert offset == Timestamp(since)
+    assert "is_restored" not in checkpoint

@@ -77,16 +77,18 @@ def assign_link(state: MetadataState, command: commands.AssignLink) -> Applied:
 
 
 def set_link_checkpoint(state: MetadataState, command: commands.SetLinkCheckpoint) -> Applied:
-    """Store a link's progress. It has no event, which would clear the route caches of all clients."""
+    """Store a link's progress. It usually has no event, which would clear the route caches of all clients."""
     vhost, link = state.vhost(command.vhost), command.link
     if command.holder not in (None, vhost.link_holders.get(link)):
         raise errors.precondition_failed("the link was claimed by another node, or deleted")
+    # A standby needs the name of a shovel's own queue at once. After a promotion, it would declare another one.
+    is_named = "queue" in command.checkpoint and "queue" not in vhost.link_checkpoints.get(link, {})
     if checkpoint := dict(command.checkpoint):
         vhost.link_checkpoints[link] = checkpoint
     else:
         vhost.link_checkpoints.pop(link, None)
     state.checkpoint_count += 1
-    return None, []
+    return None, [ParametersChanged(vhost.name)] if is_named and link.startswith(f"{SHOVEL}:") else []
 
 
 def set_stream_copy(state: MetadataState, command: commands.SetStreamCopy) -> Applied:

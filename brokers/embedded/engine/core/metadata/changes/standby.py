@@ -20,6 +20,7 @@ from brokers.embedded.engine.core.metadata.events import (
     Reason,
     SiteChanged,
 )
+from brokers.embedded.engine.core.metadata.parameters import SHOVEL
 from brokers.embedded.engine.core.metadata.site import (
     LOCAL_VHOSTS,
     PROGRESS_FIELDS,
@@ -35,6 +36,8 @@ from brokers.embedded.engine.core.routing.delayed import DELAYED_EXCHANGE_TYPE
 Change = Callable[[MetadataState, Any], Applied]
 
 MAX_NAME_BYTES = 255
+PROMOTED_SHOVELS_FORMAT = 18
+"""An older replica would not mark the shovels in a forced promotion."""
 
 
 def change_site(state: MetadataState, command: commands.ChangeSite) -> Applied:
@@ -69,6 +72,8 @@ def change_site(state: MetadataState, command: commands.ChangeSite) -> Applied:
         for queue in _sorted_queues(state):
             if queue.type == DELAY_QUEUE and not _has_delayed_exchange(state, queue):
                 events += _remove_queue(state, queue, before.is_primary_rolled_back)
+        if after.is_alone and state.format >= PROMOTED_SHOVELS_FORMAT:
+            _mark_shovels_as_restored(state)
     elif before.is_writable and not after.is_writable:
         transient = (q for q in _sorted_queues(state) if q.home is not None and q.vhost not in LOCAL_VHOSTS)
         events += state.remove_queues(transient, Reason.NODE_GONE)
@@ -76,6 +81,14 @@ def change_site(state: MetadataState, command: commands.ChangeSite) -> Applied:
         for vhost in state.vhosts.values():
             vhost.mqtt.forget_sessions()
     return None, events
+
+
+def _mark_shovels_as_restored(state: MetadataState) -> None:
+    """Keep a shovel whose progress was not replicated yet from starting at the end of its stream."""
+    for parameter in state.parameters():
+        if parameter.component == SHOVEL:
+            checkpoints, key = state.vhosts[parameter.vhost].link_checkpoints, f"{SHOVEL}:{parameter.name}"
+            checkpoints[key] = checkpoints.get(key, {}) | {"is_restored": True}
 
 
 def _sorted_queues(state: MetadataState) -> list[QueueInfo]:
