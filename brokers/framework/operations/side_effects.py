@@ -31,6 +31,7 @@ from brokers.framework.operations.destinations import (
     history_streams,
     predict_routed_volumes,
 )
+from brokers.text.naming import queue_name
 from brokers.text.translatable import gettext as _
 from brokers.text.translatable import gettext_noop
 
@@ -170,6 +171,8 @@ def federation_risks(
     cluster: Cluster, policies: Sequence[PolicyRow] = (), parameters: Sequence[ParameterKey] = ()
 ) -> list[Effect]:
     """Return a risk of loss if a change deletes a link's backlog. See ``Topology.exchanges_losing_backlog``."""
+    if policies and cluster.shovels().keeps_state:
+        return list(_link_removal_risks(cluster, policies))
     if not (names := cluster.topology().exchanges_losing_backlog(policies, parameters)):
         return []
     text = _(
@@ -178,6 +181,30 @@ def federation_risks(
         "those queues are empty."
     )
     return [side_effect("drop", "federation", text % format_names(names), (None, name)) for name in names]
+
+
+def _link_removal_risks(cluster: Cluster, changed: Sequence[PolicyRow]) -> Iterator[Effect]:
+    """Yield the risks in the embedded cluster, which deletes an upstream queue only with its link."""
+    text = _(
+        "If this change ends the federation of %s, the messages that wait at its upstream are deleted. Wait until "
+        "the link has forwarded them."
+    )
+    health, read_policies = cluster.health(), cache(cluster.topology().policies)
+    for policy in changed if health and health.unreadable else ():  # An unknown backlog is not empty.
+        if any(key.startswith("federation-upstream") for key in policy.definition):
+            yield side_effect("drop", "federation", text % policy.name)
+    for link in health.links if health else ():
+        if link.type != "exchange" or link.backlog == 0:
+            continue
+        exchange = link.destination.resource
+        matching = [
+            policy
+            for policy in (*changed, *read_policies(link.vhost))
+            if policy.vhost == link.vhost and not policy.operator and policy.applies_to(exchange, "exchanges")
+        ]
+        if min(matching, key=attrgetter("precedence"), default=None) in changed:
+            name = queue_name(link.vhost, exchange)
+            yield side_effect("drop", "federation", text % name, (None, name))
 
 
 def import_risks(cluster: Cluster, items: Iterable[Item]) -> list[Effect]:

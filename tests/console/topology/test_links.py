@@ -20,6 +20,7 @@ from brokers.features.links.graph import link_graph
 from brokers.features.links.operations import DeleteLink, SetShovel
 from brokers.framework.operations import runner
 from brokers.framework.operations.parameters import parse_parameters
+from brokers.framework.operations.side_effects import federation_risks
 from brokers.models import Cluster, Operation
 from mqconsole.audit.models import Event
 from tests.console.fakes.cluster import FakeCluster, queue
@@ -177,3 +178,18 @@ def test_a_policy_with_a_missing_upstream_is_a_failed_link(vhosts: list[str], do
         return answers[command.method]
 
     assert EmbeddedShovels(call).health().problem_counts()["federation_links_down"] == down
+
+
+@pytest.mark.parametrize("backlog", [0, 7, None])
+def test_ending_a_federation_with_a_backlog_is_a_risk_of_loss(
+    fake: FakeCluster, monkeypatch: pytest.MonkeyPatch, backlog: int | None
+) -> None:
+    monkeypatch.setattr(fake.shovels(), "keeps_state", True)
+    policy = PolicyRow("federate", "^news$", "exchanges", 1, {"federation-upstream": "out"}, vhost="/")
+    fake.topology().all_policies.append(policy)
+    fake.health_report = Health(
+        (replace(LINK, type="exchange", destination=Endpoint("", "news", "exchange"), backlog=backlog),)
+    )
+    for changed in (policy, replace(policy, name="higher", priority=2)):
+        assert bool(federation_risks(fake, [changed])) == (backlog != 0)
+    assert not federation_risks(fake, [replace(policy, name="lower", priority=0)])
