@@ -435,7 +435,10 @@ class QueueConversion:
             yield from transfer(self.temporary_name)
             if self.delete_temporary_if_empty(client):
                 return
-        raise RequestRejected(_("another client is using queue %s") % self.temporary_name)
+        raise RequestRejected(
+            _("queue %s could not be emptied; its leader has stalled, or another client is using it")
+            % self.temporary_name
+        )
 
     def _delete_classic_queue(self, client: AmqpClient) -> bool:
         """Move the bindings to the temporary queue and delete the queue. Return False if it is not empty."""
