@@ -365,6 +365,12 @@ def test_a_move_stops_when_publishers_would_overfill_the_destination(
     assert not shop.shovels().definitions
 
 
+def test_a_source_that_disappears_with_messages_is_reported(fake: FakeCluster, polls: Iterator[Step]) -> None:
+    del fake.queues["/", "orders"]
+    with pytest.raises(RequestRejected, match="has expired or was deleted"):
+        next(polls)
+
+
 def test_a_shovel_is_restarted_with_the_free_capacity_when_a_limit_appears(
     shop: FakeCluster, polls: Iterator[Step]
 ) -> None:
@@ -443,6 +449,15 @@ def test_flapping_shovel_is_abandoned_before_the_delivery_limit_is_reached(
     with pytest.raises(RequestRejected, match="or stay connected"):
         list(map(poll, range(120)))
     assert tries < 10
+
+
+def test_the_end_of_unlimited_nacks_is_a_risk_of_loss(
+    row: Cluster, fake: FakeCluster, shop: FakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fake.put(queue("orders"))
+    monkeypatch.setattr(fake, "has_unlimited_nacks", lambda vhost: True)
+    assert "A nack counts" in plan(row).refusal
+    assert not plan(row, accept_risks=["loss"]).refusal
 
 
 def test_queues_that_get_a_delivery_limit_are_named() -> None:
