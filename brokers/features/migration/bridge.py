@@ -158,6 +158,10 @@ class VHostBridge:
             "survey": {key: sorted(names) for key, names in self.survey.items()},
         }
 
+    @property
+    def has_expiring_queues(self) -> bool:
+        return any(self.survey[key] for key in self._expiring_keys.values())
+
     def stop_shovels(self) -> None:
         for link in self.links.values():
             link.stop_shovels()

@@ -311,7 +311,9 @@ class Migration(MigrationOperation[AnyMigration], MessageTransfer[AnyMigration])
                 yield replace(
                     step, note=note, is_uninterruptible=bool(link_note) and started_at < links_until
                 )
-                move_shovels.wait_for_next_poll(started_at)
+                # The backoff after a slow poll could outlast the x-expires that only the next poll renews.
+                is_urgent = any(bridge.has_expiring_queues for bridge in bridges)
+                move_shovels.wait_for_next_poll(time.monotonic() if is_urgent else started_at)
         for bridge in bridges:
             bridge.close()
         return self._build_result(params, bridges)
