@@ -115,6 +115,13 @@ nav:
       - reference/stability.md
       - reference/backup-format.md
       - changelog.md
+      - Details of features:
+          - reference/queue-behavior.md
+          - reference/mqtt-behavior.md
+          - reference/shovel-behavior.md
+          - reference/backup-behavior.md
+          - reference/rabbitmq-operations.md
+          - reference/migration.md
       - Behavior and performance:
           - reference/guarantees.md
           - reference/isolation.md
