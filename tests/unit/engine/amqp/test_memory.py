@@ -64,6 +64,17 @@ def test_an_abandoned_message_is_evicted_for_one_that_has_waited() -> None:
     assert len(honest.broker.calls_of("publish")) == 1
 
 
+def test_a_connection_whose_only_charge_is_a_reservation_can_be_evicted() -> None:
+    (client,) = clients_sharing_memory(1, MIB)
+    connection = client.connection
+    assert connection.admit_message(2 * MIB)
+    connection._reserved_bytes = 2 * MIB  # As after the start of a large MQTT packet.
+    connection.update_memory(0)
+    for _ in range(RESERVATION_TTL_CHECKS):
+        connection.owner.usage.check()
+    assert was_closed(client)
+
+
 def hold_transaction(client: Client, number: int) -> None:
     client.receive(method_frame(1, m.TxSelect()) + publish(1, b""))
 

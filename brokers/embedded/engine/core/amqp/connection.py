@@ -398,6 +398,8 @@ class Connection:
 
         A connection that holds other messages does not wait, because it could be waiting for itself.
         """
+        # The reservation can be the only charge, and ``update_memory`` then has nothing to change.
+        self.owner.evict = self._close_for_memory
         is_admitted, self._is_admitted, self._reserved_bytes = self._is_admitted, False, 0
         if is_admitted or self.memory > LARGE_BYTES or self.owner.reserve_message(size):
             return True
