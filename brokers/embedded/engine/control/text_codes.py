@@ -73,7 +73,9 @@ TEMPLATES: Final[Mapping[str, str]] = {
         "%(node)s cannot reach a majority of the cluster, so its data may be outdated; check the other nodes"
     ),
     TextCode.NOT_LEADER: gettext_noop("%(node)s is not the leader of queue %(name)s"),
-    TextCode.NO_LONGER_LEADER: gettext_noop("%(node)s cannot confirm that it is the leader of queue %(name)s"),
+    TextCode.NO_LONGER_LEADER: gettext_noop(
+        "%(node)s cannot confirm that it is the leader of queue %(name)s"
+    ),
     TextCode.ALREADY_LEADER: gettext_noop("%(node)s is already the leader of queue %(name)s"),
     TextCode.NO_TRANSFER_TARGET: gettext_noop(
         "queue %(name)s has no other reachable replica to transfer leadership to"
