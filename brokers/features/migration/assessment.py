@@ -46,8 +46,8 @@ from brokers.text.translatable import gettext_noop, join_texts
 Level = Literal["blocker", "difference", "ok"]
 
 PLANNED_RATES_PER_S: Final = {
-    "compiled": {"30-queues": 580, "window": 11_000, "64-kib": 510},
-    "interpreted": {"30-queues": 290, "window": 11_000, "64-kib": 320},
+    "compiled": {"30-queues": 540, "window": 12_000, "64-kib": 470},
+    "interpreted": {"30-queues": 220, "window": 11_000, "64-kib": 250},
 }
 """The "plan for" rates of docs/reference/performance.md, by build and by the benchmark's name."""
 MIN_MESSAGE_LIMIT_BYTES: Final = 16 << 20
