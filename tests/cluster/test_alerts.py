@@ -153,6 +153,7 @@ def test_watcher_reports_missing_celery_heartbeats(services: Services, inbox: In
     )
 
 
+@pytest.mark.extended
 def test_celery_reports_missing_watcher_and_collector_heartbeats(services: Services, inbox: Inbox) -> None:
     with services.paused("watcher"), services.paused("collector"):
         inbox.wait_for_all("firing", watcher_silent="watcher", collector_silent="collector")

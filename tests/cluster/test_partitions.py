@@ -186,6 +186,7 @@ def test_a_queue_without_a_leader_gets_no_new_binding_but_can_be_deleted(cluster
     cluster.control.call("delete_queue", {"vhost": "/", "name": "orders", "force": True})
 
 
+@pytest.mark.extended
 def test_shovel_leaves_an_isolated_node(machines: MachineCluster) -> None:
     def find_node(observer: int) -> int:
         [row] = machines.control.send(api.ListLinks(), node=f"node{observer}")

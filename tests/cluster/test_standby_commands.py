@@ -123,6 +123,7 @@ def test_commands_pair_switch_over_and_promote(sites: tuple[Site, Site], db: Non
     assert promotion.parsed_details["reason"] == "a flood"
 
 
+@pytest.mark.extended
 def test_restart_without_the_standby_is_reported_and_passes_the_probes(sites: tuple[Site, Site]) -> None:
     east, west = sites
     remedy = "standby continue-alone"

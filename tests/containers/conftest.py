@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from functools import partial
 
 import pytest
 
 from tests.containers import images
 from tests.containers.compose import docker_api
 from tests.containers.podman import Podman, isolated_podman, require_podman
-from tests.tiers import INTEGRATION, selected_tiers
 
 
 @pytest.fixture(scope="module")
@@ -22,14 +20,9 @@ def podman() -> Iterator[Podman]:
 
 
 @pytest.fixture(scope="module")
-def image(podman: Podman, request: pytest.FixtureRequest) -> str:
-    """The product image, built from this checkout and named ``mqconsole``.
-
-    The integration tier alone compiles the engine once for all its tests. Any other run uses the whole Dockerfile.
-    """
-    is_build_shared = selected_tiers(request.config) == (INTEGRATION,)
-    get_compiled_tree = partial(request.getfixturevalue, "compiled_tree") if is_build_shared else None
-    return podman.derive(images.product_image(get_compiled_tree), "mqconsole")
+def image(podman: Podman) -> str:
+    """The product image, built from this checkout and named ``mqconsole``."""
+    return podman.derive(images.product_image(), "mqconsole")
 
 
 @pytest.fixture(scope="module")

@@ -9,12 +9,9 @@ from __future__ import annotations
 import fcntl
 import hashlib
 import os
-import platform
-import re
 import ssl
-import sys
 import tempfile
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
@@ -34,32 +31,14 @@ IGNORE_FILE: Final = SOURCE_ROOT / "deploy" / "Dockerfile.dockerignore"
 GENERATED_NAMES: Final = frozenset({"__pycache__", "node_modules", ".collected"})
 DEBIAN_IMAGE: Final = "localhost/debian:bookworm"
 DEBIAN_PACKAGES: Final = "ca-certificates,netbase,python3,python3-venv,tzdata"
-SITE_PACKAGES: Final = "usr/local/lib/python3.11/site-packages"
-EXTENSIONS_STAGE: Final = re.compile(r"^FROM \S+ AS extensions$.*?(?=^FROM )", re.MULTILINE | re.DOTALL)
 BUILD_TIMEOUT_S: Final = 1400
 
 
-def product_image(get_compiled_tree: Callable[[], Path] | None = None) -> str:
-    """Return the image that ``deploy/Dockerfile`` builds from this checkout.
-
-    With ``get_compiled_tree``, the extension modules of that tree replace the stage that compiles the engine,
-    provided that the image can load them.
-    """
+def product_image() -> str:
+    """Return the image that ``deploy/Dockerfile`` builds from this checkout."""
     base = stand_in("python")
-    tag = _digest(base + __version__, [DOCKERFILE, *_context_files()])
-    options = _product_options(SOURCE_ROOT, __version__)
-    if get_compiled_tree is None or not _can_load_host_extensions():
-        _build(name := f"localhost/mqconsole-build:{tag}", base, DOCKERFILE, SOURCE_ROOT, *options)
-        return name
-    name = f"localhost/mqconsole-build:{tag}-precompiled"
-    if not _has_image(name):
-        with tempfile.TemporaryDirectory() as scratch:
-            dockerfile, extensions = Path(scratch, "Dockerfile"), Path(scratch, "extensions")
-            _stage_extensions(get_compiled_tree(), extensions / "staging" / SITE_PACKAGES)
-            text, stage_count = EXTENSIONS_STAGE.subn("", DOCKERFILE.read_text())
-            assert stage_count == 1, f"{DOCKERFILE} has no stage named 'extensions'"
-            dockerfile.write_text(text)
-            _build(name, base, dockerfile, SOURCE_ROOT, *options, f"--build-context=extensions={extensions}")
+    name = f"localhost/mqconsole-build:{_digest(base + __version__, [DOCKERFILE, *_context_files()])}"
+    _build(name, base, DOCKERFILE, SOURCE_ROOT, *_product_options(SOURCE_ROOT, __version__))
     return name
 
 
@@ -75,16 +54,6 @@ def release_image(version: str, checkout: Path) -> str:
 def _product_options(root: Path, version: str) -> list[str]:
     ignore_file = root / IGNORE_FILE.relative_to(SOURCE_ROOT)
     return [f"--ignorefile={ignore_file}", f"--build-arg=VERSION={version}", *ca_bundle_options()]
-
-
-def _can_load_host_extensions() -> bool:
-    """Return whether this machine has the Python version and the C library of the Debian 12 base image."""
-    return sys.version_info[:2] == (3, 11) and platform.libc_ver() == ("glibc", "2.36")
-
-
-def _stage_extensions(compiled_tree: Path, site_packages: Path) -> None:
-    for extension in compiled_tree.glob("brokers/**/*.so"):
-        execute(["install", "-D", extension, site_packages / extension.relative_to(compiled_tree)])
 
 
 def build_options(base: str) -> list[str]:

@@ -21,6 +21,8 @@ from tests.containers.traffic import Traffic
 from tests.prerequisites import require_program, skip_loudly
 from tests.timeouts import until, until_ready
 
+pytestmark = pytest.mark.extended
+
 READY: Final = "Server startup complete;"
 WORKER_READY: Final = " ready."
 """Celery's log line. The worker is the slowest of the console's processes to start and to stop."""
@@ -68,7 +70,6 @@ def snapshot(directory: Path) -> dict[Path, tuple[int, int, int, int]]:
     return {path: (s.st_uid, s.st_mode, s.st_size, s.st_ctime_ns) for path, s in statuses.items()}
 
 
-@pytest.mark.extended
 def test_a_compose_file_for_rabbitmq_works_with_only_the_image_changed(
     podman: Podman, image: str, docker_host: str, tmp_path: Path
 ) -> None:
@@ -145,7 +146,6 @@ def test_without_settings_guest_connects_and_the_tools_work_for_root(
     assert broker.exec("test", "-e", "/run/secrets/ca-bundle", check=False).returncode == 1
 
 
-@pytest.mark.extended
 def test_a_restricted_pod_keeps_its_messages(podman: Podman, image: str, tmp_path: Path) -> None:
     """Use a read-only root without /tmp, an unknown UID, an fsGroup, service links and a memory limit."""
     volume, group = tmp_path / "volume", 2000
@@ -184,7 +184,6 @@ def test_a_restricted_pod_keeps_its_messages(podman: Podman, image: str, tmp_pat
     assert stat.S_IMODE((volume / "mqconsole" / "secret-key").stat().st_mode) == 0o600
 
 
-@pytest.mark.extended
 def test_a_mounted_configuration_directory_overrides_the_defaults(
     podman: Podman, image: str, tmp_path: Path
 ) -> None:
@@ -214,7 +213,6 @@ def test_a_mounted_configuration_directory_overrides_the_defaults(
     assert "started TLS (SSL) listener on 0.0.0.0:5671" in broker.logs()
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(
     ("mount_point", "env"), [("/var/lib/rabbitmq/mnesia", {}), ("/data", {"RABBITMQ_MNESIA_BASE": "/data"})]
 )
@@ -237,7 +235,6 @@ def test_root_takes_over_a_bind_mount_in_the_place_of_rabbitmqs_data(
     assert "persisted" in second.exec("rabbitmqctl", "list_vhosts").stdout
 
 
-@pytest.mark.extended
 @pytest.mark.rabbitmq
 def test_a_volume_with_rabbitmqs_data_is_refused_and_left_unchanged(
     podman: Podman, image: str, tmp_path: Path
@@ -260,7 +257,6 @@ def test_a_volume_with_rabbitmqs_data_is_refused_and_left_unchanged(
     assert snapshot(volume) == before
 
 
-@pytest.mark.extended
 def test_a_derived_image_provisions_a_detached_server_and_restarts_it(podman: Podman, image: str) -> None:
     steps = [
         "! rabbitmqctl stop",

@@ -25,6 +25,7 @@ def newest(monkeypatch: pytest.MonkeyPatch) -> Iterator[Checkout]:
         yield checkout
 
 
+@pytest.mark.extended
 def test_make_run_works_on_the_newest_python(newest: Checkout) -> None:
     check_make_run(newest)
 

@@ -14,6 +14,7 @@ def test_every_covered_time_is_restored_correctly(seed: int) -> None:
     run_module("tests.sim.archive", "--seed", str(seed), "--seconds", "80")
 
 
+@pytest.mark.extended
 def test_simulation_detects_a_planted_bug() -> None:
     options = "--bug", "store_has_no_identity", "--seed", "1", "--seeds", "10"
     assert "Violation" in run_module("tests.sim.archive", *options, status=1)

@@ -49,7 +49,7 @@ def test_at_most_one_site_confirms_unless_a_plan_has_warned(max_commands: int) -
     assert check(max_commands) > 10_000
 
 
-@pytest.mark.integration
+@pytest.mark.extended
 @pytest.mark.parametrize("bug", MUTATIONS)
 def test_model_finds_a_planted_bug(monkeypatch: pytest.MonkeyPatch, bug: str) -> None:
     plant(monkeypatch, *MUTATIONS[bug])

@@ -45,13 +45,12 @@ def test_mqtt_histories_match_the_model(scenario: str, seed: int) -> None:
     simulate("--workload", "mqtt", "--scenario", scenario, "--seed", str(seed), "--nodes", "3")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("bug", "scenario", "violated"),
     [
         ("mqtt_publishes_have_no_unique_key", "no-faults", "exactly-once"),
-        pytest.param(
-            "mqtt_replies_before_saving_the_session", "crashes", "exactly-once", marks=pytest.mark.extended
-        ),
+        ("mqtt_replies_before_saving_the_session", "crashes", "exactly-once"),
         ("mqtt_takeover_leaves_the_connection_open", "no-faults", "takeover"),
     ],
 )
@@ -68,6 +67,7 @@ def test_pauses_and_slow_links_repeat_no_job() -> None:
     simulate("--workload", "pauses", "--seeds", "7", "--nodes", "3")  # One seed for each scenario.
 
 
+@pytest.mark.extended
 def test_the_pauses_workload_detects_a_planted_bug() -> None:
     options = "--workload", "pauses", "--scenario", "pause", "--bug", "new_leader_ignores_silent_nodes"
     assert any("redelivery" in simulate(*options, "--seed", str(seed), status=None) for seed in range(20))
@@ -78,6 +78,7 @@ def test_disk_damage_loses_no_message_silently(scenario: str) -> None:
     simulate(*f"--without all --with disk-damage --scenario {scenario} --nodes 3 --seconds 2".split())
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("options", ["--workload history --scenario mixed", ""])
 def test_a_run_does_not_depend_on_the_seeds_before_it(options: str) -> None:
     def run(*seeds: str) -> list[str]:
@@ -126,6 +127,7 @@ def test_two_sites_keep_their_guarantees_under_any_command(features: str, seed: 
     simulate(*f"--workload site-swarm --without all --with {features} --nodes 1 --seed {seed}".split())
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("bug", "scenario", "seed", "violated"),
     [

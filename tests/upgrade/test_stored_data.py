@@ -135,6 +135,7 @@ def test_data_directory(primary: tuple[Cluster, int], manifest: Manifest) -> Non
     broker.check_mqtt(mqtt_port, manifest)
 
 
+@pytest.mark.integration
 def test_console_database(console_check: subprocess.CompletedProcess[str]) -> None:
     assert console_check.returncode == 0, console_check.stderr
 

@@ -50,7 +50,7 @@ def test_every_periodic_task_expires_in_the_task_queue() -> None:
     assert [name for name, seconds in expiries.items() if not seconds] == []
 
 
-@pytest.mark.integration
+@pytest.mark.extended
 @pytest.mark.usefixtures("content")
 def test_tables_level_off_within_30_days(
     row: Cluster, fake: FakeCluster, settings: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -184,6 +184,7 @@ async def scan(
         selection = replace(selection, first=page.first, end=page.end)
 
 
+@pytest.mark.integration
 def test_random_selections_equal_a_naive_scan(queue: RandomQueue) -> None:
     async def check() -> None:
         queue.compact()
