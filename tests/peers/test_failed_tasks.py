@@ -182,7 +182,7 @@ def test_guide(trial: Trial, follow_until: Follow, tmp_path: Path) -> None:
         subprocess.run(["sh", "-c", command], cwd=tmp_path, env={"PATH": path}, check=True)
 
     guide = (SOURCE_ROOT / "docs/getting-started/django-celery.md").read_text()
-    guide = guide.replace("localhost:5672//", f"127.0.0.1:{trial.port}/{VHOST}")
+    guide = guide.replace("localhost:{port}//", f"127.0.0.1:{trial.port}/{VHOST}")
     create, start, send, fix = re.findall(r"```sh\n(.*?)```", guide, re.DOTALL)
     files = re.findall(r"`(shop/\w+\.py)`:\s+```python\n(.*?)```", guide, re.DOTALL)
     if trial.adapter.histories():
