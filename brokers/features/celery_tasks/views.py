@@ -102,6 +102,7 @@ class FailedTasksView(MessageBrowserView):
                 str(group["last_id"]): f"{group['name']} · {group['exception_type']}" for group in groups
             },
             "route_heading": _("Exception"),
+            "search_examples": "4711, name=shop.*, exception_type=KeyError",
         }
 
     def _list_failures(self, selection: MessageSelection, before: int | None, count: int) -> list[Row]:

@@ -78,6 +78,15 @@ def test_task_names_are_bounded() -> None:
     assert len(list(statistics.summarize("q"))) == MAX_TASK_NAMES + 1
 
 
+def test_the_suggested_searches_find_a_failure(row: Cluster, operator: Client) -> None:
+    failures = store(row, TaskStatistics()).failures
+    failures.create(queue="hello", task_id="a", name="shop.pay", args="(4711,)", exception_type="KeyError")
+    field = operator.get(PAGES[2]).text.partition('id="message-search"')[2]
+    examples = field.split('placeholder="')[1].partition('"')[0]
+    for query in examples.split(", "):
+        assert operator.get(PAGES[2], {"search": query}).context["rows"], query
+
+
 def test_an_outage_is_a_gap_and_not_zero(row: Cluster, operator: Client) -> None:
     statistics = TaskStatistics()
     statistics.advance(1000, "disconnected")
