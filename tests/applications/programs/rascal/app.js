@@ -54,7 +54,8 @@ async function work(broker) {
   subscription.on('message', (message, job, ackOrNack) => {
     run(job).then(() => ackOrNack(), (error) => ackOrNack(error, RECOVERY)).catch(console.error);
   });
-  process.once('SIGTERM', () => broker.shutdown().then(() => process.exit()));
+  // shutdown() refuses new channels before it waits for the jobs, so a pending retry would be dead-lettered.
+  process.once('SIGTERM', () => broker.unsubscribeAll().then(() => broker.shutdown()).then(() => process.exit()));
   record('ready');
 }
 
