@@ -164,6 +164,7 @@ class Command(BaseCommand):
 
     def _assess(self, embedded: Cluster) -> Assessment:
         """Print the assessment. Raises ``CommandError`` if it has blockers."""
+        self.stderr.write("Assessing RabbitMQ...", str)
         assessment = Assessment(self._row.adapter(), embedded.adapter(), self._vhosts or None)
         blockers = 0 if self._options["ignore_blockers"] else len(assessment.at_level("blocker"))
         if self._options["json"] and (self._options["check"] or blockers):
@@ -185,7 +186,10 @@ class Command(BaseCommand):
         with suppress(NotConfirmed):
             if self._options["roll_back"]:
                 survey_and_renew(embedded_row(), self._vhosts or list(MigrationState(self._row).latest))
-                self._run(ROLL_BACK, {"vhost": self._options["vhost"]})
+                operation = self._run(ROLL_BACK, {"vhost": self._options["vhost"]})
+                # Resuming the rollback of one virtual host does not roll back the others.
+                while operation.params.get("vhost") and not self._vhosts:
+                    operation = self._run(ROLL_BACK, {})
             elif MigrationState(self._row).finished is None:
                 if self._options["finish"]:
                     self._run(FINISH, {})
@@ -222,7 +226,7 @@ class Command(BaseCommand):
                 survey_and_renew(self._row, [vhost])
                 self._run(MIGRATE, {"vhost": vhost})
 
-    def _run(self, name: str, values: Mapping[str, Any]) -> None:
+    def _run(self, name: str, values: Mapping[str, Any]) -> Operation:
         """Resume the open operation of type ``name``, or else confirm a new one, and run it to its end."""
         operation = MigrationState(self._row).find_open(name, values.get("vhost"))
         if operation and self._options["accept_risk"]:  # An earlier acceptance covers only the earlier plan.
@@ -247,6 +251,7 @@ class Command(BaseCommand):
             raise_unless_done(operation)
         if name != FINISH:
             self._print(operation.step)
+        return operation
 
     def _confirm(self, name: str, values: Mapping[str, Any]) -> Operation:
         kind = OPERATION_TYPES[name]
@@ -265,7 +270,9 @@ class Command(BaseCommand):
 
     def _ask(self) -> None:
         """Raise ``NotConfirmed`` unless the user confirms the step that was printed last."""
-        if not self._options["yes"] and not (sys.stdin.isatty() and input("Continue? [y/N] ").lower() == "y"):
+        if self._options["yes"]:
+            return
+        if not sys.stdin.isatty() or input("Continue? [y/N] ").strip().lower() not in ("y", "yes"):
             self._print("This step was not run. To run it without a prompt, add --yes.")
             raise NotConfirmed
 
@@ -309,7 +316,7 @@ def format_status(rows: Sequence[Mapping[str, Any]]) -> str:
         f"{format_names(row['clients']) or 'none'}"
         for row in rows
     ]
-    is_complete = all(row["state"] == "migrated" for row in rows)
+    is_complete = all(row["state"] == "migrated" and not (row["messages"] or row["clients"]) for row in rows)
     hint = (
         "--finish. Until then, --roll-back returns to RabbitMQ."
         if is_complete

@@ -51,7 +51,7 @@ from brokers.features.moves.planning import compressed_batch_risks, move_refusal
 from brokers.framework.db.encrypted_fields import mask_secrets
 from brokers.framework.operations import runner, worker
 from brokers.framework.operations.base import Job, Plan
-from brokers.management.commands.adopt import BLOCKED_EXIT_STATUS, Command, NotConfirmed
+from brokers.management.commands.adopt import BLOCKED_EXIT_STATUS, Command, NotConfirmed, format_status
 from brokers.models import Cluster, Operation
 from brokers.system.secret_url import MASK
 from mqconsole.paths import SOURCE_ROOT
@@ -396,6 +396,37 @@ def test_an_interrupted_preparation_is_resumed(
     assert "Copied 1 definition" in adopt(url="http://127.0.0.1:15672/")
     assert Operation.objects.get().state == Operation.State.DONE
     assert MigrationState(registered).describe("/") == "prepared"
+
+
+def test_a_rollback_of_all_virtual_hosts_continues_after_resuming_that_of_one(
+    registered: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def complete(operation: Operation, command: Command) -> None:
+        operation.state = Operation.State.DONE
+        operation.save()
+
+    record(registered, MIGRATE)
+    params = {"vhost": "shop", "vhosts": ["shop"]}
+    Operation.objects.create(cluster=registered, kind=ROLL_BACK, state=Operation.State.PAUSED, params=params)
+    monkeypatch.setattr(worker, "resume", Mock())
+    monkeypatch.setattr("brokers.management.commands.adopt.run_operation", complete)
+    assert "/: rolled-back" in adopt("--roll-back", "--yes")
+
+
+@pytest.mark.parametrize(("answer", "is_confirmed"), [("y", True), ("Yes ", True), ("", False)])
+def test_the_answer_to_the_prompt_confirms_a_step(
+    registered: Cluster, monkeypatch: pytest.MonkeyPatch, answer: str, is_confirmed: bool
+) -> None:
+    monkeypatch.setattr("sys.stdin.isatty", lambda: True)
+    monkeypatch.setattr("builtins.input", Mock(side_effect=[answer, "n"]))
+    adopt()
+    assert bool(MigrationState(registered).prepared) == is_confirmed
+
+
+@pytest.mark.parametrize("usage", [{}, {"messages": 1}, {"clients": ["cron@10.0.0.1"]}])
+def test_the_finish_is_suggested_only_if_rabbitmq_is_unused(usage: dict[str, Any]) -> None:
+    row = {"vhost": "/", "state": "migrated", "messages": 0, "clients": [], **usage}
+    assert ("Next step: --finish" in format_status([row])) == (not usage)
 
 
 def test_a_blocker_refuses_the_preparation_unless_it_is_ignored(registered: Cluster, rabbit: Side) -> None:
