@@ -429,6 +429,21 @@ def test_the_finish_is_suggested_only_if_rabbitmq_is_unused(usage: dict[str, Any
     assert ("Next step: --finish" in format_status([row])) == (not usage)
 
 
+def test_a_resumed_preparation_counts_its_earlier_batches(
+    registered: Cluster, rabbit: Side, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("brokers.features.migration.operations.prepare.BATCH_SIZE", 1)
+    rabbit.declare("orders")
+    rabbit.declare("mail")
+    kind = PrepareMigration()
+    operation = runner.plan_and_confirm(kind, registered, {})
+    params = kind.load(operation.params)
+    step = next(kind.steps(rabbit, Job(operation.pk, params, {}, None, False)))
+    with pytest.raises(StopIteration) as end:
+        next(kind.steps(rabbit, Job(operation.pk, params, step.cursor, None, False)))
+    assert end.value.value["copied"] == 2
+
+
 def test_a_blocker_refuses_the_preparation_unless_it_is_ignored(registered: Cluster, rabbit: Side) -> None:
     rabbit.connect(protocol="AMQP 1.0")
     kind = PrepareMigration()

@@ -122,13 +122,16 @@ class PrepareMigration(MigrationOperation[PrepareParameters]):
         absent = absent_items(cluster, content, job.params.selection)
         absent.sort(key=lambda item: order.index(item.section))
         rejected: dict[str, str] = {}
+        copied = job.cursor.get("copied", 0)  # These are no longer absent when the operation resumes.
         for first in range(0, len(absent), BATCH_SIZE):
+            if first:  # After the last batch, a resumed operation would only repeat the rejected definitions.
+                cursor = {"copied": copied + first - len(rejected)}
+                yield Step(cursor, copied + first, copied + len(absent), note=_("Copying definitions"))
             batch = content.convert_sessions(definitions_of(absent[first : first + BATCH_SIZE]))
             omissions = content.import_definitions(batch)
             rejected |= {omission.item.label: omission.reason for omission in omissions}
-            yield Step({}, first, len(absent), note=_("Copying definitions"))
         match_release(cluster, embedded_row().adapter(), job.params.vhosts)
-        return {"copied": len(absent) - len(rejected), "rejected": rejected, "surveys": surveys}
+        return {"copied": copied + len(absent) - len(rejected), "rejected": rejected, "surveys": surveys}
 
     def verify_result(
         self, cluster: Cluster, params: PrepareParameters, result: Mapping[str, Any]
