@@ -20,6 +20,7 @@ READ_TIMEOUT_S: Final = 30
 MAX_REQUEST_ATTEMPTS: Final = 2
 """Attempts per request in botocore. The file system also retries on connection errors."""
 MAX_CONNECTION_RETRIES: Final = 4
+RETRYABLE_STATUS_CODES: Final = frozenset({429, 500, 502, 503, 504})
 
 
 def storage_options(url: str) -> dict[str, Any]:
@@ -41,7 +42,7 @@ def storage_options(url: str) -> dict[str, Any]:
 class RemoteFileSystem:
     """Wraps a remote fsspec file system and converts its libraries' exceptions to ``OSError``.
 
-    Failed or lost connections raise ``ConnectionError``.
+    Failed or lost connections, timeouts and temporary server errors raise ``ConnectionError``.
     """
 
     def __init__(self, files: Any) -> None:
@@ -57,22 +58,29 @@ class RemoteFileSystem:
         def wrapper(*args: Any, **kwargs: Any) -> Any:
             try:
                 return method(*args, **kwargs)
-            except OSError:
+            except Exception as error:
+                message = env.MQ_BACKUP_S3_ENDPOINT.redact(str(error))
+                if _is_outage(error):
+                    raise ConnectionError(message) from None
+                if isinstance(error, _request_errors()):
+                    raise OSError(message) from None
                 raise
-            except _connection_errors() as error:
-                raise ConnectionError(env.MQ_BACKUP_S3_ENDPOINT.redact(str(error))) from None
-            except _request_errors() as error:
-                raise OSError(env.MQ_BACKUP_S3_ENDPOINT.redact(str(error))) from None
 
         return wrapper
 
 
-def _connection_errors() -> tuple[type[Exception], ...]:
+def _is_outage(error: Exception) -> bool:
     from aiohttp import ClientError
-    from botocore.exceptions import HTTPClientError
+    from botocore import exceptions
     from fsspec.exceptions import FSTimeoutError
 
-    return HTTPClientError, ClientError, FSTimeoutError
+    for cause in (error, error.__cause__):  # s3fs converts most error responses to OSError.
+        if isinstance(cause, exceptions.ClientError):
+            return cause.response.get("ResponseMetadata", {}).get("HTTPStatusCode") in RETRYABLE_STATUS_CODES
+    if isinstance(error, exceptions.SSLError):
+        return False  # A retry does not fix a rejected certificate.
+    network_errors = (exceptions.ConnectionError, exceptions.HTTPClientError, ClientError, FSTimeoutError)
+    return isinstance(error, network_errors)
 
 
 def _request_errors() -> tuple[type[Exception], ...]:

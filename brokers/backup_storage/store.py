@@ -125,7 +125,9 @@ class Store:
         """Return the sorted names of all backups, including those that are incomplete."""
         try:
             self._files.invalidate_cache(self._root)
-            paths = self._files.ls(self._root, detail=False) if self._files.exists(self._root) else []
+            paths = self._files.ls(self._root, detail=False)  # ``exists`` would turn any error into False
+        except (FileNotFoundError, NotADirectoryError):
+            return []
         except OSError as error:
             raise self._listing_error(error) from error
         names = (path.rstrip("/").rsplit("/", 1)[-1] for path in paths if not self._is_link(path))
