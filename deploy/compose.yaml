@@ -79,7 +79,7 @@ services:
       MQ_HTTP_HOST: 0.0.0.0
       # The image's default would make every broker administrator a console administrator.
       MQ_BROKER_SIGN_IN: "no"
-      MQ_ALLOWED_HOSTS: ${MQ_ALLOWED_HOSTS:-localhost,127.0.0.1}
+      MQ_ALLOWED_HOSTS: ${MQ_ALLOWED_HOSTS:-localhost,127.0.0.1,console}
       DATABASE_URL: postgres://mqconsole@postgres/mqconsole
       DATABASE_PASSWORD_FILE: /run/secrets/database-password
       MQ_ADMIN_PASSWORD_FILE: /run/secrets/admin-password

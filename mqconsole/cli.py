@@ -321,7 +321,8 @@ def _require_database_file(*, can_create: bool) -> None:
     if not (can_create and ClusterConfig.path(paths.data_dir()).exists()):
         _fail(
             f"the console's database {name} does not exist. Create it with '{PROGRAM} run' or "
-            f"'{PROGRAM} migrate', or set MQ_HOME to the data directory of an existing installation."
+            f"'{PROGRAM} migrate', or set MQ_HOME to the data directory of an existing installation. "
+            "If the console runs in another container or on another machine, run this command there."
         )
     print("Creating the console's database, which records this operation.", file=sys.stderr)
     call_command("migrate", verbosity=0)

@@ -45,3 +45,18 @@ def test_protocols_file_publishes_each_port_once(tmp_path: Path) -> None:
     nodes = [services["services"][f"node{number}"] for number in (1, 2, 3)]
     assert all({"MQ_PROTOCOLS", "MQ_PEERS"} <= node["environment"].keys() for node in nodes)
     assert len({port["published"] for node in nodes for port in node["ports"]}) == 3 * 6
+
+
+def test_documented_override_gives_the_console_and_all_nodes_one_s3_store(tmp_path: Path) -> None:
+    guide = (SOURCE_ROOT / "docs/guides/compose.md").read_text(encoding="utf-8")
+    command = copy_project(tmp_path)
+    (tmp_path / "compose.override.yaml").write_text(guide.partition("```yaml")[2].partition("```")[0])
+    services = json.loads(execute(command).stdout)["services"]
+    for name in services.keys() - {"postgres"}:
+        assert services[name]["environment"]["MQ_BACKUPS"] == "s3://bucket/folder"
+        assert "MQ_BACKUP_KEY_FILE" in services[name]["environment"]
+
+
+def test_console_accepts_its_service_name(tmp_path: Path) -> None:
+    console = json.loads(execute(copy_project(tmp_path)).stdout)["services"]["console"]
+    assert "console" in console["environment"]["MQ_ALLOWED_HOSTS"].split(",")
