@@ -225,3 +225,5 @@ class DelayedSummary:
     """The full or fenced queues for which due messages are waiting."""
     unreadable_reason: str = ""
     """Why the messages cannot be read or released, or an empty string if they can."""
+    deduplicated: int | None = None
+    """The number of messages that were dropped as duplicates on arrival, since the last leader change."""

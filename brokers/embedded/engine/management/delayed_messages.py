@@ -44,6 +44,7 @@ class DelayedApi(ReadingApi):
             next=None if first is None else first / 1000,
             last=None if last is None else last / 1000,
             blocked_targets=queue.leader.limits.forwarding.blocked_names,
+            deduplicated=queue.leader.publishes.duplicate_count,
         )
 
     async def do_release_delayed(self, command: api.ReleaseDelayed, queue: LeaderQueue) -> api.Released:

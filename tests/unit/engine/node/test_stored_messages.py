@@ -219,3 +219,12 @@ def test_expired_messages_are_owed_before_they_are_marked(
         assert ending != "room" or read_bodies(broker, "full") == BODIES
 
     run(scenario)
+
+
+def test_a_delayed_exchange_counts_its_duplicates(run: Run) -> None:
+    async def scenario(broker: Broker) -> None:
+        client = await declare_work(broker, "exchange")
+        assert [await send(broker, client, job(1)) for _ in range(3)] == [1, 1, 1]
+        assert (await broker.call("waiting", name="in"))["deduplicated"] == 2
+
+    run(scenario)

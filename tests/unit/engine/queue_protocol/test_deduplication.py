@@ -24,6 +24,7 @@ from brokers.embedded.engine.core.queue.deduplication import (
 from brokers.embedded.engine.core.queue.entries import DeduplicationKey
 from brokers.embedded.engine.core.queue.settings import resolve_settings
 from brokers.embedded.engine.core.queue_protocol import messages as m
+from brokers.embedded.engine.core.queue_protocol import publishes
 from brokers.embedded.engine.core.queue_protocol.settlements import ACK, REJECT, REQUEUE
 from tests.unit.engine.queue_protocol.test_expiry_and_limits import NODE, Queue
 
@@ -199,3 +200,22 @@ def test_exempt_message_records_its_key_only_if_all_replicas_can(cluster_format:
     payload = entries.encode_publish(0, batch(queue.serial, "", {KEY_HEADER: "a"}), keys=[marker])
     queue.leader.receive(NODE, m.Publish(1, payload))
     assert queue.send("a") == expected
+
+
+@pytest.mark.parametrize("has_new_leader", [False, True])
+def test_the_leader_recognizes_a_retry_from_another_node(has_new_leader: bool) -> None:
+    queue = deduplicating_queue()
+    assert [queue.send("a", "b"), queue.send("b", attempt=1)] == [2, 2]
+    queue.consume()
+    if has_new_leader:
+        queue.fail_over()
+        queue.leader.attachments.awaited_nodes.add(NODE + 1)
+    assert [queue.send("b"), queue.send("b", traceparent="other")] == [2, 2]
+    assert [queue.send("c", "b", attempt=1) for _ in range(2)] == [4, 4]
+
+
+def test_a_possible_retry_is_stored_if_the_turn_cannot_compare_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(publishes, "MAX_COMPARED_BYTES", 1)
+    queue = deduplicating_queue()
+    queue.consume()
+    assert [queue.send("a", "b"), queue.send("a", "a", "b"), queue.send("b")] == [2, 3, 3]

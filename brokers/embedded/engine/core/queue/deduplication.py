@@ -101,8 +101,7 @@ def has_retry_count(header: bytes) -> bool:
 @dataclass
 class HeldKey:
     connections: set[int]
-    body_checksum: int
-    headers_checksum: int
+    checksums: tuple[int, int]
 
 
 class HeldKeys:
@@ -115,17 +114,27 @@ class HeldKeys:
     def hold(self, connection: int, header: bytes, body: bytes | memoryview) -> HeldKey:
         """Record a delivery for as long as the caller retains the result."""
         key = _header_digest(header) if len(self._keys) < MAX_HELD_KEYS else connection
-        held = self._keys.setdefault(key, HeldKey(set(), crc32(body), _checksum_headers(header)))
+        held = self._keys.setdefault(key, HeldKey(set(), checksum_message(header, body)))
         held.connections.add(connection)
         return held
 
     def is_retry(self, connection: int, header: bytes, body: bytes) -> bool:
         if not self._keys or (held := self._keys.get(_header_digest(header))) is None:
             return connection in self._keys
-        # Some frameworks publish on a second connection. Unlike a repetition, their copy has an attempt counter.
-        return connection in held.connections or (
-            held.headers_checksum != _checksum_headers(header) and held.body_checksum == crc32(body)
-        )
+        return connection in held.connections or is_changed_copy(held.checksums, header, body)
+
+
+def checksum_message(header: bytes, body: bytes | memoryview) -> tuple[int, int]:
+    """Return the checksums of the application's headers and of the body."""
+    return _checksum_headers(header), crc32(body)
+
+
+def is_changed_copy(original: tuple[int, int], header: bytes, body: bytes | memoryview) -> bool:
+    """Return whether a message has the body of ``original`` (see ``checksum_message``), but other headers.
+
+    Some frameworks retry on a second connection. Unlike a repetition, their copy has an attempt counter.
+    """
+    return original[0] != _checksum_headers(header) and original[1] == crc32(body)
 
 
 def _header_digest(header: bytes) -> bytes:

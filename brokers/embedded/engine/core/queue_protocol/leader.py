@@ -231,7 +231,7 @@ class QueueLeader:
         self.outbox = outbox = Outbox()
         self._requests = requests = PendingRequests(outbox)
         self._handshakes = Handshakes(group, term, outbox, restart_count)
-        self.publishes = publishes = Publishes(group, state, dispatcher, limits, recorder, outbox)
+        self.publishes = publishes = Publishes(group, state, dispatcher, limits, recorder, outbox, read)
         self.settlements = settlements = Settlements(
             group, state, dispatcher, limits, recorder, outbox, self.gate
         )
@@ -369,7 +369,8 @@ class QueueLeader:
         ``proposed``. If Raft rejects a proposal, this object must be discarded.
         """
         limits, settlements, outbox, requests = self.limits, self.settlements, self.outbox, self._requests
-        publishes = self.publishes.take_entries(now) if self.publishes.batches else []
+        unreported_end = self.consumer_nodes.inherited_end if self.attachments.awaited_nodes else 0
+        publishes = self.publishes.take_entries(now, unreported_end) if self.publishes.batches else []
         settlement_entries = settlements.take_return_entries(now) + limits.take_entries(now)
         others = self._take_other_entries(now, piggyback=bool(publishes or settlement_entries))
         if limits.pending_removals:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict, deque
 from collections.abc import Callable, Mapping
+from typing import Final
 
 from brokers.embedded.engine.core.queue import entries
 from brokers.embedded.engine.core.queue.deduplication import (
@@ -11,7 +12,9 @@ from brokers.embedded.engine.core.queue.deduplication import (
     FORWARDED_RULE,
     IN_QUEUE,
     DeduplicationRule,
+    checksum_message,
     extract_keys,
+    is_changed_copy,
 )
 from brokers.embedded.engine.core.queue.delivery import Dispatcher
 from brokers.embedded.engine.core.queue.entries import DeduplicationKey, EntryMessages
@@ -22,6 +25,34 @@ from brokers.embedded.engine.core.queue_protocol import messages as m
 from brokers.embedded.engine.core.queue_protocol.expiry_and_limits import NEVER, ExpiryAndLimits
 from brokers.embedded.engine.core.queue_protocol.outbox import Outbox
 from brokers.embedded.engine.core.queue_protocol.recorder import Recorder
+
+MAX_COMPARED_BYTES = 32 << 20
+"""The size of the unacked messages that one turn reads to recognize retries."""
+HEADER_COST_FACTOR: Final = 32
+"""A byte of a header counts as this many toward ``MAX_COMPARED_BYTES``, because it has to be parsed."""
+
+
+class _Originals:
+    """Compares the publishes of one turn with the unacked messages that have their deduplication keys."""
+
+    def __init__(self, state: QueueState, read: Callable[[int], EntryMessages]) -> None:
+        self._state, self._read = state, read
+        self._entries: dict[int, EntryMessages] = {}
+        self._checksums: dict[int, tuple[int, int]] = {}
+        self._compared_bytes = 0
+
+    def is_retry(self, position: int, header: bytes, body: bytes | memoryview) -> bool:
+        if position not in self._checksums:
+            if self._compared_bytes >= MAX_COMPARED_BYTES:
+                return True  # Storing a duplicate is safer than dropping a retry.
+            entry, base, _ = self._state.locate(position)
+            if entry not in self._entries:
+                self._entries[entry] = self._read(entry)
+                self._compared_bytes += len(self._entries[entry].payload)
+            original = self._entries[entry].message(position - base)
+            self._checksums[position] = checksum_message(original[1], original[2])
+            self._compared_bytes += HEADER_COST_FACTOR * len(original[1])
+        return is_changed_copy(self._checksums[position], header, body)
 
 
 class Publishes:
@@ -35,6 +66,7 @@ class Publishes:
         limits: ExpiryAndLimits,
         recorder: Recorder,
         outbox: Outbox,
+        read: Callable[[int], EntryMessages],
     ) -> None:
         self._group = group
         self._state = state
@@ -42,6 +74,8 @@ class Publishes:
         self._limits = limits
         self._recorder = recorder
         self._outbox = outbox
+        self._read = read
+        self._originals: _Originals | None = None
         self.exchange_deduplication: Callable[[], Mapping[str, DeduplicationRule]] = dict
         """Returns the deduplication rules of the vhost's exchanges, by exchange name."""
         self.cluster_format: Callable[[], int] = lambda: CLAIM_FORMAT
@@ -159,17 +193,32 @@ class Publishes:
             rule = rule._replace(size=rule.size + len(self._dispatcher.held))
         return extract_keys(EntryMessages(batch), rule, exchanges)
 
-    def take_entries(self, now: int) -> list[bytes]:
-        """Return one log entry for each batch that was accepted since the last call."""
-        return [self._take_entry(now) for _ in range(len(self.batches))]
+    def take_entries(self, now: int, unreported_end: int) -> list[bytes]:
+        """Return one log entry for each batch that was accepted since the last call.
 
-    def _take_entry(self, now: int) -> bytes:
+        A consumer that has not reported to this leader yet may hold any message below ``unreported_end``.
+        """
+        payloads = [self._take_entry(now, unreported_end) for _ in range(len(self.batches))]
+        self._originals = None
+        return payloads
+
+    def _take_entry(self, now: int, unreported_end: int) -> bytes:
         keys, is_high = self._batch_properties.popleft()
-        for key in keys:
+        batch: EntryMessages | None = None
+        for index, key in enumerate(keys):
             if key.scope == FORWARDED_RULE.scope:
                 self.forwarded_keys_expire_at = now + key.ttl
             elif (position := self._state.keys.find_position(key)) is not None:
                 self._limits.expire_if_due(position)
+                may_be_unacked = position < unreported_end or position in self._dispatcher.held
+                is_exempt = key.batch_index & entries.CLAIM_KEY_FLAG
+                if may_be_unacked and not is_exempt and self.cluster_format() >= CLAIM_FORMAT:
+                    # The publisher's node knows only its own consumers, and the ack would remove the last copy.
+                    batch = batch or EntryMessages(self.batches[0])
+                    originals = self._originals = self._originals or _Originals(self._state, self._read)
+                    _, header, body = batch.message(key.batch_index)
+                    if originals.is_retry(position, header, body):
+                        keys[index] = key._replace(batch_index=key.batch_index | entries.CLAIM_KEY_FLAG)
         repeated_count = self._state.keys.count_repeated(keys, now) if keys else 0
         accepted_count = self._limits.admit(self.batches[0], repeated_count)
         return entries.encode_publish(now, entries.take_batch(self.batches), accepted_count, keys, is_high)
