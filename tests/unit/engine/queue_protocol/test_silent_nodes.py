@@ -101,7 +101,7 @@ def test_a_message_in_doubt_is_delivered_before_it_expires(is_single_active: boo
     queue.now += ttl_ms
     queue.settle()
     assert (queue.state.messages, queue.current.limits.discards) == (0, {})
-    assert queue.current.limits.expiry_index is None
+    assert queue.current.limits.in_doubt_index is None
 
 
 def test_a_silent_node_without_consumers_delays_no_message() -> None:
@@ -243,3 +243,32 @@ def test_an_mqtt_session_resumes_elsewhere_but_a_shared_subscription_repeats_not
     assert consumer.held == expected
     queue.lose(2)
     assert sorted(consumer.held) == [0, 1]
+
+
+@pytest.mark.parametrize("is_group", [False, True], ids=["shared-subscription", "message-group"])
+def test_a_message_in_doubt_expires_only_if_its_group_forbids_a_second_consumer(is_group: bool) -> None:
+    ttl_ms, recipient = 10_000, "$share/workers/jobs"
+    queue = RecordingQueue(
+        QueueSettings(ttl=ttl_ms, group_header=RECIPIENT)
+        if is_group
+        else QueueSettings(ttl=ttl_ms, recipient_index=Recipients)
+    )
+    header = encode_header(BasicProperties(headers={RECIPIENT: recipient}), 1)
+    paused, other = (FakeConsumer(prefetch=count, arguments={RECIPIENT: recipient}) for count in (1, 10))
+    queue.proxies[2].consumers.attach(cast(Consumer, paused), 1, ignore)
+    for tag in (1, 2):
+        queue.proxies[1].publishes.add(Confirms(), tag, b"\0\1q", header, b"x")
+    queue.settle()
+    queue.silence(2)
+    queue.proxies[3].consumers.attach(cast(Consumer, other), 1, ignore)
+    queue.settle()
+    assert (paused.held, other.held) == ([0], [])
+    queue.now += ttl_ms - IN_DOUBT_EXPIRY_MARGIN_MS
+    queue.settle()
+    queue.settle()
+    assert other.held == ([] if is_group else [0, 1])
+    queue.now += ttl_ms
+    queue.heal(2)
+    queue.acknowledge(2, paused)
+    queue.acknowledge(3, other)
+    assert (queue.state.messages, queue.current.limits.discards) == (0, {"expired": 1} if is_group else {})

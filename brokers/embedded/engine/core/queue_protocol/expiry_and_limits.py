@@ -145,10 +145,9 @@ class ExpiryAndLimits:
         """The TTL of all messages until the log records one, which older cluster formats cannot."""
         self._expirations: OrderedDict[int, list[int]] = OrderedDict()
         self.expiry_index: ExpiryIndex | None = None
-        """Used if the messages have recipients, because an offline session can hold the head for days.
-
-        Other queues use it while they have messages in doubt.
-        """
+        """Used if the messages have recipients, because an offline session can hold the head for days."""
+        self.in_doubt_index: ExpiryIndex | None = None
+        """Finds the messages in doubt that are about to expire."""
         self.unready = dispatcher.unready = UnreadyBytes(state, read)
         for run in to_runs(self._pending_dead_letters):
             self.unready.add(*run)
@@ -162,7 +161,7 @@ class ExpiryAndLimits:
         if ttl != self._initial_ttl and not self.can_record_ttl():
             self._initial_ttl = ttl
             self._expirations.clear()
-            self.expiry_index = None
+            self.expiry_index = self.in_doubt_index = None
         self._settings_generation += settings != self.settings
         self.settings = settings
         self.accepts_all_publishes = not settings.rejects_publishes and settings.deduplication is None
@@ -480,11 +479,13 @@ class ExpiryAndLimits:
         """
         dispatcher = self._dispatcher
         if not dispatcher.in_doubt.size or dispatcher.check_expiry is None or dispatcher.groups is not None:
-            self.expiry_index = None
+            self.in_doubt_index = None
             return False
         if not dispatcher.attached:
             return False
-        index = self.expiry_index = self.expiry_index or ExpiryIndex(self._state, self.get_expiry_time)
+        if dispatcher.recipients is not None:
+            end = min(end, dispatcher.recipients.cursor)  # Later messages are not in doubt yet.
+        index = self.in_doubt_index = self.in_doubt_index or ExpiryIndex(self._state, self.get_expiry_time)
         count_before = dispatcher.in_doubt.size
         for position in index.take_expired(self._now + IN_DOUBT_EXPIRY_MARGIN_MS, end):
             # An expired message stays in doubt, because a silent consumer may still acknowledge it.

@@ -646,8 +646,8 @@ class QueueLeader:
         has_more, done = self._serve_consumers(now) if can_deliver else (False, False)
         # A message that a waiting consumer takes neither expires nor overflows. A get sees only the rest.
         has_more |= self._enforce_limits(done)
-        may_have_doubts = dispatcher.in_doubt.size > 0 or self.limits.expiry_index is not None
-        if may_have_doubts and can_deliver and dispatcher.recipients is None:
+        may_have_doubts = dispatcher.in_doubt.size > 0 or self.limits.in_doubt_index is not None
+        if may_have_doubts and can_deliver:
             has_more |= self.limits.release_expiring(self.consumer_nodes.inherited_end)
         if requests.gets and can_deliver:
             has_more |= self.deliveries.serve_gets(now)

@@ -157,6 +157,8 @@ class QueueReplica:
         size = limits.forwarding.memory_bytes()
         if recipients is not None:
             size += recipients.memory_bytes()
+        if limits.in_doubt_index is not None:
+            size += limits.in_doubt_index.memory_bytes
         return size if limits.expiry_index is None else size + limits.expiry_index.memory_bytes
 
     def _clear_cache(self) -> None:
