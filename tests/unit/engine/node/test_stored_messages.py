@@ -228,3 +228,25 @@ def test_a_delayed_exchange_counts_its_duplicates(run: Run) -> None:
         assert (await broker.call("waiting", name="in"))["deduplicated"] == 2
 
     run(scenario)
+
+
+def test_a_nowait_declaration_recreates_a_queue_that_is_deleting_itself(
+    run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(leader_module, "CLOSE_GRACE_MS", 300)
+
+    async def scenario(broker: Broker) -> None:
+        client = await declare_source(broker, "auto-delete")
+        declare = m.QueueDeclare("source", durable=True, auto_delete=True, nowait=True)
+        client.send(declare, m.BasicConsume("source", "consumer"), publish(1, routing_key="source"))
+        await client.expect(m.BasicDeliver)
+        replica = get_replica(broker, "source")
+        client.send(m.BasicNack(1, requeue=False), m.BasicCancel("consumer"))
+        await until(lambda: replica.state.closed)
+        other = await broker.connect()
+        other.send(declare, publish(1, b"new", routing_key="source"))
+        await until(lambda: list_deleted(broker))
+        await other.call(m.QueueDeclare("source", passive=True))
+        assert read_bodies(broker, "source") == [b"new"]
+
+    run(scenario)

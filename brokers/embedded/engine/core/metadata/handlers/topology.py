@@ -186,12 +186,15 @@ def _declare_passive(metadata: Metadata, context: Context, method: m.QueueDeclar
 
 
 def _reply_with_counts(queue: QueueInfo, method: m.QueueDeclare) -> Decision:
-    if method.nowait:
+    # Only the leader knows whether an auto-delete queue is being deleted, and has to be declared again.
+    if method.nowait and not queue.auto_delete:
         return None
     return QueueRequest(
         queue,
         "count",
-        lambda messages, consumers: m.QueueDeclareOk(queue.name, messages, consumers),
+        lambda messages, consumers: (
+            None if method.nowait else m.QueueDeclareOk(queue.name, messages, consumers)
+        ),
         required=method.passive and EXACT_COUNT in method.arguments,
     )
 
