@@ -170,6 +170,8 @@ class Statistics(Component):
         stats = log.stats()
         by_group = self._metadata.state.by_group
         transient_count = self._metadata.state.count_transient_queues(self._local.me.id)
+        if (internal := self._metadata.state.vhosts.get(CONSOLE_VHOST)) is not None:
+            transient_count -= sum(info.home == self._local.me.id for info in internal.queues.values())
         clients = self._broker.counters.open_totals()
         console = self._broker.registry.by_vhost.get(CONSOLE_VHOST, ())
         shares = self._broker.shares

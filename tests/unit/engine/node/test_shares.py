@@ -532,3 +532,19 @@ def test_one_virtual_host_cannot_take_all_connections(run: Run, monkeypatch: pyt
         await connect(broker, "other")
 
     run(scenario)
+
+
+def test_a_replica_that_is_loaded_before_its_declaration_is_charged(run: Run) -> None:
+    async def scenario(broker: Broker) -> None:
+        await check_confirmed(await connect(broker), "q", is_durable=True)
+        queues, state, shares = broker.node.queues, broker.node.metadata.state, broker.node.broker.shares
+        info = state.by_group.pop(state.queue("/", "q").group)
+        queues.unmeasured[info.group] = None
+        shares.update()
+        assert not shares.disk.used
+        state.by_group[info.group] = info
+        queues.announce(info)
+        shares.update()
+        assert shares.disk.used
+
+    run(scenario)

@@ -366,6 +366,8 @@ class Queues(QueueRegistry):
     def announce(self, info: QueueInfo) -> None:
         """Register a new queue. The leader of a transient queue is known at once: it is the node that stores it."""
         self.changed_groups.add(info.group)
+        if info.group in self.replicas:  # After a restart, a replica can be loaded before its vhost is known.
+            self.unmeasured[info.group] = None
         record = self.records[info.group]
         record.vhost = info.vhost
         if info.home is not None and info.home != self._me:
