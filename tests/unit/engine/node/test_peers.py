@@ -4,20 +4,26 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import socket
+import ssl
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
+import uvloop
 
 from brokers.embedded.engine.cluster_format import NEWEST_FORMAT
 from brokers.embedded.engine.config import ClusterConfig, NodeConfig
 from brokers.embedded.engine.core.peer_stream import MIN_WINDOW_BYTES
+from brokers.embedded.engine.machine_keys import unverified_client
 from brokers.embedded.engine.node.clocks import SteadyClock
 from brokers.embedded.engine.node.cluster import peers as peers_module
 from brokers.embedded.engine.node.cluster.peers import LEASE, MAX_CHANNEL_BACKLOG_BYTES, QUEUE, REPLY, Peers
 from brokers.embedded.engine.storage.sync_marker import SyncMarker
 from tests.cluster.harness import free_base_port
+from tests.cluster.test_tls import Authority
 from tests.timeouts import WAIT_TIMEOUT_S
 
 MEGABYTE = 1 << 20
@@ -228,3 +234,37 @@ def test_dialing_the_address_of_another_node_does_not_disturb_its_connection(tmp
         await second.peers.close()
 
     asyncio.run(run())
+
+
+@pytest.mark.parametrize("count", [1, 2000])
+def test_paced_tls_input_is_delivered_before_the_eof(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, count: int
+) -> None:
+    monkeypatch.setattr(peers_module, "READ_SLICE_S", 0)
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(*Authority(tmp_path / "ca").issue("/CN=127.0.0.1"))
+    peers = Mock(read_time_s=0.0)
+
+    async def run() -> None:
+        loop, closed, (near, far) = asyncio.get_running_loop(), asyncio.Event(), socket.socketpair()
+        peers.on_connection_closed = lambda connection: closed.set()
+        connection = peers_module.PeerConnection(peers, None, challenge=Mock())
+        _, sender = await asyncio.gather(
+            loop.connect_accepted_socket(lambda: connection, near, ssl=context),
+            asyncio.to_thread(unverified_client().wrap_socket, far),
+        )
+        connection._authenticated(Mock())
+        frame = (1000).to_bytes(4) + bytes([LEASE]) + bytes(999)
+        with sender:
+            sender.settimeout(WAIT_TIMEOUT_S)
+            if count == 1:  # More frames pause the transport themselves.
+                connection.transport.pause_reading()
+            await asyncio.to_thread(sender.sendall, frame * count)
+            sender.shutdown(socket.SHUT_WR)
+            for _ in range(10):
+                await asyncio.sleep(0)
+            connection._resume_reading()
+            await asyncio.wait_for(closed.wait(), WAIT_TIMEOUT_S)
+
+    uvloop.run(run())
+    assert peers.handler.on_frame.call_count == count

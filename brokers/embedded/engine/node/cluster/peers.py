@@ -253,6 +253,10 @@ class PeerConnection(asyncio.Protocol):
     def _authenticated(self, hello: auth.PeerHello) -> None:
         self._handshake = None
         self._timer.cancel()
+        # A paused TLS transport keeps reading its socket, and uvloop discards that input at an EOF. With these
+        # limits, it does not read on until the input has been delivered.
+        if (set_limits := getattr(self.transport, "set_read_buffer_limits", None)) is not None:
+            set_limits(high=1, low=0)
         if self._admission is not None:
             self._admission.authenticated()
         self.node, self.boot = hello.id, hello.boot
