@@ -12,7 +12,7 @@ from math import inf
 from typing import TYPE_CHECKING, Final
 from zlib import crc32
 
-from brokers.embedded.engine.core.accounting import BEFORE_LOGIN, DELIVERY_COPIES, measure_table
+from brokers.embedded.engine.core.accounting import BEFORE_LOGIN, DELIVERY_COPIES, Owner, measure_table
 from brokers.embedded.engine.core.amqp import constants as c
 from brokers.embedded.engine.core.amqp import errors
 from brokers.embedded.engine.core.amqp import methods as m
@@ -216,8 +216,6 @@ class Connection:
         self.state_bytes = 0
         """The memory of its channels, consumers, client properties and the deliveries that MQTT holds back."""
         self.fixed_bytes = CONNECTION_BYTES + (TLS_BYTES if tls else 0)
-        self.owner = broker.memory.create_owner(BEFORE_LOGIN, "connection", peer)
-        """The account that ``update_memory`` charges with all of the connection's memory."""
         self._buffered_bytes = self._unacked_bytes = 0
         self.has_paced_settlements = False
         self._awaited_bytes = 0
@@ -245,6 +243,8 @@ class Connection:
         self.now = self.last_received_at = self.last_sent_at = self._drained_at = now
         self.idle_ended_at = now
         self._deadline = now + settings.handshake_timeout
+        self.owner: Owner = self._create_owner(BEFORE_LOGIN)
+        """The account that ``update_memory`` charges with all of the connection's memory."""
 
     def __repr__(self) -> str:
         return f"Connection({self.peer!r}, user={self.user!r}, {self.state.value})"
@@ -335,7 +335,6 @@ class Connection:
         self._buffered_bytes = buffered_bytes
         size = self._measure_memory()
         if size != self.owner.size:
-            self.owner.evict = self._close_for_memory
             self.owner.resize_and_evict(size)
 
     def _measure_memory(self) -> int:
@@ -346,10 +345,15 @@ class Connection:
             return size + self.fixed_bytes
         return size + max(0, self.state_bytes + self._unacked_bytes - INCLUDED_STATE_BYTES)
 
+    def _create_owner(self, vhost: str) -> Owner:
+        owner = self.broker.memory.create_owner(vhost, "connection", self.peer)
+        owner.evict = self._close_for_memory
+        return owner
+
     def on_admitted(self, vhost: str) -> None:
         """Charge the connection to ``vhost`` from now on. The broker charges ``fixed_bytes``."""
         self.release_memory()
-        self.owner = self.broker.memory.create_owner(vhost, "connection", self.peer)
+        self.owner = self._create_owner(vhost)
         self.state_bytes += measure_table(self.client_properties)
 
     def release_memory(self) -> None:
@@ -398,8 +402,6 @@ class Connection:
 
         A connection that holds other messages does not wait, because it could be waiting for itself.
         """
-        # The reservation can be the only charge, and ``update_memory`` then has nothing to change.
-        self.owner.evict = self._close_for_memory
         is_admitted, self._is_admitted, self._reserved_bytes = self._is_admitted, False, 0
         if is_admitted or self.memory > LARGE_BYTES or self.owner.reserve_message(size):
             return True
