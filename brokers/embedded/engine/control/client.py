@@ -387,12 +387,13 @@ async def watch(
 
     Raises:
         ControlError: If a node rejects the watch request.
+        ValueError: If ``endpoints`` is empty.
     """
     backoff = _MIN_BACKOFF_S
     params = {"periodic": True} if is_periodic else {}
     is_reported = False
     failures: list[NodeUnreachable] = []
-    for endpoint in cycle(endpoints):
+    for endpoint in cycle(Endpoints(endpoints).candidates(None)):
         try:
             async with aclosing(_watch_node(endpoint, secret, tls, params)) as changes:
                 async for change in changes:

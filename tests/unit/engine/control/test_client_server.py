@@ -459,3 +459,11 @@ def test_only_a_read_skips_a_node_in_a_minority(monkeypatch: pytest.MonkeyPatch)
             assert (await control.call_async("ping"))["node"] == "node2"
 
     run(scenario())
+
+
+def test_a_watch_needs_an_endpoint() -> None:
+    async def scenario() -> None:
+        with pytest.raises(ValueError, match="at least one endpoint"):
+            await anext(watch([], SECRET))
+
+    asyncio.run(scenario())
