@@ -271,4 +271,6 @@ def test_a_message_in_doubt_expires_only_if_its_group_forbids_a_second_consumer(
     queue.heal(2)
     queue.acknowledge(2, paused)
     queue.acknowledge(3, other)
+    queue.now += ttl_ms  # The leader commits acks after a delay.
+    queue.settle()
     assert (queue.state.messages, queue.current.limits.discards) == (0, {"expired": 1} if is_group else {})
