@@ -80,6 +80,8 @@ class Client:
         self.vhost = ""
         self.is_local = uri.is_local
         self.may_reconnect = True
+        self.is_refused = False
+        """True if the network works, but the broker has closed the connection or has left a request unanswered."""
         self.server_properties: Table = {}
         self.frame_max = FRAME_MIN_SIZE
         self.error = self.blocked_reason = ""
@@ -281,6 +283,7 @@ class Client:
                     "the broker canceled the consumer, because its queue is deleted or unavailable"
                 )
             case m.ConnectionClose() | m.ChannelClose() if channel != _RPC_CHANNEL:
+                self.is_refused = True
                 raise LinkError(self._sanitize(method.reply_text) or f"closed with code {method.reply_code}")
             case _ if channel in self._replies:
                 if isinstance(method, m.ChannelClose):
@@ -305,4 +308,5 @@ class Client:
             if 0 < 2 * self._heartbeat_s < self._silent_s:
                 raise LinkError(f"missed heartbeats from the broker, timeout: {self._heartbeat_s} s")
             if self._replies and self._reply_wait_s > REPLY_TIMEOUT_S:
+                self.is_refused = self._silent_s < REPLY_TIMEOUT_S
                 raise LinkError(f"the broker did not reply within {REPLY_TIMEOUT_S} s")

@@ -47,6 +47,7 @@ MAX_FAILED_DELIVERIES: Final = 15
 MAX_BROKEN_DELIVERIES: Final = 2
 """The same for connections that break before a message is complete. AMQP does not report a lower delivery limit."""
 _DELIVERY_LIMIT_NOTICE: Final = "further attempts could exceed the source's delivery limit"
+_REQUEUE_NOTICE: Final = "a quorum queue may have dropped messages in flight that were at its delivery limit"
 _RESUME_PUBLISHES: Final = method_frame(MESSAGE_CHANNEL, m.ConfirmSelect(nowait=True))
 _CONSUMER_TIMEOUT: Final = {"x-consumer-timeout": 2**31 - 1}
 
@@ -107,8 +108,10 @@ class Link(ABC):
         self._failed_deliveries = 0
         """The consecutive source connections that may have used a delivery attempt of the same message."""
         self._broken_deliveries = 0
-        """The part of ``_failed_deliveries`` that had a consumer, and left no message that could be forwarded."""
-        self._has_delivery_limit = self._is_source_responsive = False
+        """The part of ``_failed_deliveries`` that may have had a consumer, and left no message to forward."""
+        self._has_delivery_limit = self._is_source_responsive = self._is_subscribing = False
+        self._may_have_requeued = False
+        """True if a source with a delivery limit has lost a subscription, until the status reports that."""
         self._memory = host.memory.create_owner(self.vhost, "link", spec.parameter.name)
         self._memory.evict = self._evict
         self._subscribed_at: float | None = None
@@ -184,7 +187,9 @@ class Link(ABC):
         method = m.BasicConsume(queue, tag, arguments={**_CONSUMER_TIMEOUT, **arguments})
         self._subscribed_at, self._is_source_responsive = time.monotonic(), False
         self._has_delivery_limit = not (source.is_mqconsole or OFFSET_ARGUMENT in arguments)
+        self._is_subscribing = True
         self.consumer_tag = (await source.request(method, m.BasicConsumeOk)).consumer_tag
+        self._is_subscribing = False
         if self._max_unacked < prefetch and self.spec.group is None:  # A federated queue has its own loop.
             source.spawn(restore_prefetch)
 
@@ -269,6 +274,8 @@ class Link(ABC):
             task.cancel()
         for client in self._clients.values():
             client.abort()
+        if self._has_delivery_limit and not all(message.is_done for message in self.forwarder.unacked):
+            _log.warning("%s has stopped; %s", self, _REQUEUE_NOTICE)
         self._discard_messages()
         if is_deleted:
             await self._try_shutdown_step(self.clean_up(), CLEANUP_TIMEOUT_S)
@@ -323,6 +330,10 @@ class Link(ABC):
                 await serve(uri)
             except Exception as error:
                 self._errors[end] = f"{end} {uri}: {describe_error(error)}"
+                if end == "source" and self._may_have_requeued:
+                    self._errors[end] += f"; {_REQUEUE_NOTICE}"
+                    self._may_have_requeued = False
+                    _log.warning("%s: %s", self, _REQUEUE_NOTICE)  # The next error replaces the status.
                 if isinstance(error, SourceInUse):
                     self._clients[end].may_reconnect = False
             if (client := self._clients.get(end)) is not None:
@@ -407,7 +418,7 @@ class Link(ABC):
             await client.wait_for_failure()
         finally:
             handled = self._delivered - self._discarded - len(forwarder.unacked)
-            self._back_off(handled)
+            self._back_off(handled, is_refused=client.is_refused)
             if self._delivered:
                 self.safe_prefetch = 1 + handled // 2 if self._has_redelivery else MAX_PREFETCH
             elif self._resubscribe_delay_s and not self.is_stopping:
@@ -418,14 +429,17 @@ class Link(ABC):
             self.row = replace(self.row, backlog=None)
             forwarder.on_source_lost()
 
-    def _back_off(self, handled: int) -> None:
+    def _back_off(self, handled: int, *, is_refused: bool = False) -> None:
         """Postpone the next subscription if this one has failed before it has handled a message."""
         if self._subscribed_at is None:
             return
         is_idle = self._is_source_responsive and not self._delivered
         has_used_attempt = self._has_delivery_limit and not (handled or is_idle)
         self._failed_deliveries = self._failed_deliveries + 1 if has_used_attempt else 0
-        is_broken = self.consumer_tag is not None and self._delivered == self._discarded
+        self._may_have_requeued = self._has_delivery_limit
+        # The source may have sent its reply and a delivery before the network failed.
+        may_have_consumer = self.consumer_tag is not None or (self._is_subscribing and not is_refused)
+        is_broken = may_have_consumer and self._delivered == self._discarded
         self._broken_deliveries = self._broken_deliveries + is_broken if has_used_attempt else 0
         delay_s = min(2 * self._resubscribe_delay_s or MIN_RESUBSCRIBE_DELAY_S, MAX_RESUBSCRIBE_DELAY_S)
         has_worked = handled or time.monotonic() - self._subscribed_at > MAX_RESUBSCRIBE_DELAY_S

@@ -107,7 +107,10 @@ class InterruptedShovel(EvictedShovel):
         self.attempts += 1
         self.last_error, self.is_stopping = self.row.error, self.attempts > DELIVERY_LIMIT
         request = source.request
-        refusal = [None, LinkError("no leader")] if self.fault == "refused" else None
+        refusal = [None, LinkError("no leader")] if self.fault in ("refused", "lost reply") else None
+        if self.fault == "refused":
+            with pytest.raises(LinkError):
+                source._on_method(0, m.ConnectionClose())
         source.request = AsyncMock(side_effect=refusal)  # type: ignore[method-assign]
         await self.consume(source, "a", 1, {})
         if self.fault == "late reset":
@@ -124,7 +127,15 @@ class InterruptedShovel(EvictedShovel):
 
 
 @pytest.mark.parametrize(
-    "fault", ["reset", "reset before the first byte", "late reset", "silence", "silence without heartbeats"]
+    "fault",
+    [
+        "lost reply",
+        "reset",
+        "reset before the first byte",
+        "late reset",
+        "silence",
+        "silence without heartbeats",
+    ],
 )
 def test_interrupted_messages_back_off_and_stop_before_the_delivery_limit(
     monkeypatch: pytest.MonkeyPatch, fault: str
@@ -134,6 +145,7 @@ def test_interrupted_messages_back_off_and_stop_before_the_delivery_limit(
     shovel = InterruptedShovel(monkeypatch, fault)
     asyncio.run(shovel._serve_end("source", shovel.spec.source_uris, shovel._consume_from))
     assert shovel.attempts == 2
+    assert "may have dropped messages" in shovel.last_error
     assert "delivery limit; restart the link" in shovel._errors["source"]
     for revision, attempts in ((shovel.spec.parameter.revision, 0), (99, 2)):  # A failover, and a restart.
         successor = InterruptedShovel(monkeypatch, fault)
