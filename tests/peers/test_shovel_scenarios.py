@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
 from pathlib import Path
@@ -109,3 +110,24 @@ def test_killed_rabbitmq_loses_nothing_at_either_end(nodes: Cluster, tmp_path: P
         until(lambda: shovels[1].destination.count() >= 100, "RabbitMQ's queue has recovered")
         for shovel in shovels:
             shovel.destination.take_all_of(100, PREFETCH)
+
+
+def test_a_stream_that_is_recreated_with_the_same_bodies_is_read_again(
+    rabbit: RabbitCluster, nodes: Cluster
+) -> None:
+    with closing(Shovel(nodes, Queue(rabbit.ports[0]), Queue(nodes.node("node1").amqp))) as shovel:
+        shovel.source.declare({"x-queue-type": "stream"})
+        shovel.source.publish(range(3))
+        shovel.define(src_consumer_args={"x-stream-offset": "first"})
+        until(lambda: (row := shovel.wait_for("running")).forwarded == 3 and not row.unacked, "it is saved")
+        assert shovel.destination.take(3) == [0, 1, 2]
+        shovel.pause()
+        next_second = int(time.time()) + 1
+        until(lambda: time.time() > next_second, "a timestamp can distinguish the streams")
+        with shovel.source.channel() as channel:
+            channel.queue_delete(shovel.source.name)
+        shovel.source.declare({"x-queue-type": "stream"})
+        shovel.source.publish(range(4))
+        shovel.pause(False)
+        assert shovel.destination.take(1) == [0]
+        shovel.wait_for("running", "the stream was replaced")

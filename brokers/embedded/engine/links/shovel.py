@@ -56,9 +56,11 @@ REREAD_TIMEOUT_S: Final = 5.0
 """A stream that delivers nothing for this long has no message at the requested offset."""
 EMPTY_STREAM_TIMEOUT_S: Final = 0.1
 """The same if its broker counts no messages. That count can be outdated, and omits a queue's history."""
+NEWER_MESSAGE_TIMEOUT_S: Final = 0.5
+"""The same for a timestamp, after the stream has just delivered a message. Most reconnects wait this long."""
 CAUGHT_UP_POLLS: Final = 3
 """A stream is read to its end if it delivers nothing while its broker answers this many polls, a second apart."""
-_STREAM_KEYS: Final = frozenset({"offset", "since", "cursor", "last"})
+_STREAM_KEYS: Final = frozenset({"offset", "since", "cursor", "last", "read_before"})
 _FILTER_ARGUMENT: Final = "x-stream-filter"
 _CURSOR_HEADER: Final = frozenset({CURSOR_ARGUMENT})
 _POSITION_HEADERS: Final = _CURSOR_HEADER | {OFFSET_ARGUMENT}
@@ -95,7 +97,7 @@ class Shovel(Link):
     - ``offset``: the next offset of a stream. Until the first delivery, ``since`` (Unix seconds) can replace it.
     - ``former_stream``: the ``source`` and ``uris`` of a stream that was replaced by a queue of another type.
     - ``cursor``: the history to which the offset belongs. Other brokers have none, so ``last`` holds the offset and
-      the checksum of a delivered message.
+      the checksum of a delivered message, and ``read_before`` a time after that delivery (Unix seconds).
     - ``is_restored``: the shovel was created from a backup or promoted by force, and has not run since.
     - ``is_imported``: the same for a definitions file. ``refused_revision`` is the parameter's revision at which
       the source had another consumer.
@@ -276,7 +278,24 @@ class Shovel(Link):
             return False
         found = _read_offset(message.header)
         # If retention has removed the message, all remaining ones follow the checkpoint.
-        return bool(found > offset or (found, crc32(message.body)) == (offset, checksum))
+        if found > offset:
+            return True
+        is_same = (found, crc32(message.body)) == (offset, checksum)
+        return is_same and not await self._is_newer_than_checkpoint(source, arguments)
+
+    async def _is_newer_than_checkpoint(self, source: Client, arguments: dict[str, Any]) -> bool:
+        """Return whether even the stream's first message was written after the checkpoint.
+
+        If the source's clock is ahead, only a stream that was younger than that difference is read again.
+        """
+        if not (read_before := self.checkpoint.get("read_before")):
+            return False
+        start = {OFFSET_ARGUMENT: Timestamp(read_before)}
+        newer = await self._peek(source, arguments | start, NEWER_MESSAGE_TIMEOUT_S)
+        if newer is None or newer.problem or _read_offset(newer.header) > self.checkpoint["last"][0]:
+            return False
+        first = await self._peek(source, arguments | {OFFSET_ARGUMENT: "first"}, REREAD_TIMEOUT_S)
+        return first is None or _read_offset(first.header) >= _read_offset(newer.header)
 
     async def _bind_queue(self, source: Client) -> str:
         """Bind a durable queue to ``src-exchange``, which collects messages while the shovel is disconnected."""
@@ -469,12 +488,12 @@ async def _is_remote_stream(client: Client, queue: str) -> bool:
 def _build_stream_progress(source: Client, message: Message, *, is_forwarded: bool) -> dict[str, Any]:
     """Return the checkpoint's keys for resuming at ``message``, or after it if it ``is_forwarded``."""
     offset = _read_offset(message.stream_header)
-    cursor, last = None, None
+    cursor, last, read_before = None, None, None
     if source.is_mqconsole:
         cursor = decode_selected_headers(message.stream_header, [CURSOR_ARGUMENT]).get(CURSOR_ARGUMENT)
     else:
-        last = [offset, crc32(message.body)]
-    return {"offset": offset + is_forwarded, "cursor": cursor, "last": last}
+        last, read_before = [offset, crc32(message.body)], int(time.time()) + 1
+    return {"offset": offset + is_forwarded, "cursor": cursor, "last": last, "read_before": read_before}
 
 
 def _read_offset(header: bytes) -> int:
