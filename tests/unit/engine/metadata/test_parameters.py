@@ -286,3 +286,15 @@ def test_restored_links_keep_their_owner_and_are_paused(
     rows: Any = asyncio.run(target.call("list_parameters", {}))
     assert [(row["owner"], row["is_paused"]) for row in rows] == [("ann", not overwrite)]
     assert compare(items_of(saved), export(site.state)) == ([], {})
+
+
+@pytest.mark.parametrize(("cluster_format", "key"), [(17, "is_imported"), (18, "offset")])
+def test_a_late_import_keeps_the_progress_of_a_shovel(site: Metadata, cluster_format: int, key: str) -> None:
+    site.state.format, checkpoints = cluster_format, site.state.vhost("/").link_checkpoints
+    mark = commands.SetLinkCheckpoint("/", "shovel:link", {"is_imported": True})
+    apply(site, mark)
+    store(site, VALUE)
+    assert "is_imported" in checkpoints["shovel:link"]
+    apply(site, commands.SetLinkCheckpoint("/", "shovel:link", {"offset": 7}))
+    apply(site, mark)
+    assert list(checkpoints["shovel:link"]) == [key]

@@ -24,6 +24,8 @@ MAX_PARAMETERS = 2000
 """Maximum runtime parameters per cluster. Every node examines all of them to find its links."""
 MAX_STREAM_COPIES = 100
 """Maximum streams whose progress a queue retains. The one that was saved longest ago is forgotten."""
+CONDITIONAL_IMPORT_FORMAT = 18
+"""From this cluster format on, an import cannot replace the checkpoint of an existing shovel."""
 
 
 def set_parameter(state: MetadataState, command: commands.SetParameter) -> Applied:
@@ -81,6 +83,12 @@ def set_link_checkpoint(state: MetadataState, command: commands.SetLinkCheckpoin
     vhost, link = state.vhost(command.vhost), command.link
     if command.holder not in (None, vhost.link_holders.get(link)):
         raise errors.precondition_failed("the link was claimed by another node, or deleted")
+    is_import = (
+        command.holder is None and "is_imported" in command.checkpoint and state.site.role != "standby"
+    )
+    is_defined = (SHOVEL, link.removeprefix(f"{SHOVEL}:")) in vhost.parameters
+    if is_import and is_defined and state.format >= CONDITIONAL_IMPORT_FORMAT:
+        return None, []  # A concurrent request has created the shovel, which may have progress already.
     # A standby needs the name of a shovel's own queue at once. After a promotion, it would declare another one.
     is_named = "queue" in command.checkpoint and "queue" not in vhost.link_checkpoints.get(link, {})
     if checkpoint := dict(command.checkpoint):
