@@ -10,10 +10,12 @@ from urllib.parse import quote
 import httpx
 import pytest
 
+from brokers.embedded.engine.control.api import ListLinks
 from tests.bench.rabbitmq import REFERENCE
 from tests.cluster.chaos_links import Network
 from tests.cluster.clients import count, get
 from tests.cluster.federation import Site
+from tests.cluster.harness import Cluster
 from tests.cluster.management_api import management_api
 from tests.timeouts import WAIT_TIMEOUT_S, until
 
@@ -169,7 +171,7 @@ def test_cut_link_catches_up_with_messages_and_bindings(pair: Pair) -> None:
 
 @our_downstream
 @pytest.mark.parametrize("lost", ["binding", "queue binding", "exchange", "queue"])
-def test_upstream_resource_is_restored(pair: Pair, lost: str) -> None:
+def test_upstream_resource_is_restored(pair: Pair, nodes: Cluster, lost: str) -> None:
     upstream, downstream = pair
     downstream.bind("a")
     downstream.federate(upstream)
@@ -188,6 +190,8 @@ def test_upstream_resource_is_restored(pair: Pair, lost: str) -> None:
     upstream.wait_for_bindings("a")
     upstream.publish("a")
     assert downstream.receive(1) == ["a"]
+    [row] = [row for row in nodes.control.send(ListLinks()) if row.vhost == downstream.vhost]
+    assert ("are not copied" in row.error) == (lost != "binding"), row.error
 
 
 @our_downstream

@@ -162,13 +162,20 @@ class FederatedExchangeLink(_FederationLink):
             definition.max_hops,
             {own_name, self.checkpoint.get("cluster_name", own_name)},
         )
-        if not self.checkpoint:
+        if is_new := not self.checkpoint:
             new_queue = name_queue(hop.upstream, hop.downstream)
             await self._refuse_source_in_use(source, new_queue)
             await self.save_checkpoint({"queue": new_queue, "cluster_name": own_name})
         queue: str = self.checkpoint["queue"]
         upstream = UpstreamExchange(source.call, hop, definition, queue)
+        is_missing = not (is_new or await upstream.is_declared())
         await upstream.declare(exchange)
+        if is_missing:
+            self._errors.pop("source", None)  # The previous connection's error would replace this one.
+            self._report(
+                "the link's queue, its binding or an exchange was missing on the upstream; "
+                "messages that were published meanwhile are not copied"
+            )
         await self._subscribe(source, queue, {})
         source.spawn(lambda: self._propagate_bindings(upstream))
         return queue

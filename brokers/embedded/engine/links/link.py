@@ -570,6 +570,12 @@ class Link(ABC):
             self.row = replace(self.row, since=time.time())
             self._report_event("status")
 
+    def _report(self, error: str) -> None:
+        """Set the last error of a link that keeps running. A repetition with other offsets is not logged."""
+        if error.partition(";")[0] != self.row.error.partition(";")[0]:
+            _log.warning("%s: %s", self, error)
+        self.row = replace(self.row, error=error, error_at=time.time())
+
     def _report_event(self, event: str) -> None:
         prefix = "shovel.worker" if self.row.kind == "shovel" else "federation.link"
         headers = link_document(self.row) | {"status": rabbitmq_state(self.row)}

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import re
 import secrets
 import time
@@ -64,8 +63,6 @@ _STREAM_KEYS: Final = frozenset({"offset", "since", "cursor", "last", "read_befo
 _FILTER_ARGUMENT: Final = "x-stream-filter"
 _CURSOR_HEADER: Final = frozenset({CURSOR_ARGUMENT})
 _POSITION_HEADERS: Final = _CURSOR_HEADER | {OFFSET_ARGUMENT}
-
-_log = logging.getLogger(__name__)
 
 
 def find_shovels(vhost: VHost) -> Iterator[LinkSpec]:
@@ -378,12 +375,6 @@ class Shovel(Link):
                 "the stream skipped offsets, which may be messages that retention has removed; "
                 f"{end - start - count} from {start} to {end - 1} were not delivered"
             )
-
-    def _report(self, error: str) -> None:
-        """Set the last error of a shovel that keeps running. A repetition with other offsets is not logged."""
-        if error.partition(";")[0] != self.row.error.partition(";")[0]:
-            _log.warning("%s: %s", self, error)
-        self.row = replace(self.row, error=error, error_at=time.time())
 
     def transform(self, message: Message) -> bool:
         if self._is_stream:

@@ -77,6 +77,15 @@ class UpstreamExchange:
     def _internal_exchange(self) -> str:
         return f"{self._queue} {self._suffix}"
 
+    async def is_declared(self) -> bool:
+        """Return whether the exchanges and the queue exist. AMQP cannot check the bindings between the exchanges."""
+        internal = [await exists(self._call, m.ExchangeDeclare(f"{self._queue} {x}")) for x in "AB"]
+        return (
+            any(internal)
+            and await exists(self._call, m.ExchangeDeclare(self._hop.upstream.exchange))
+            and await exists(self._call, m.QueueDeclare(self._queue))
+        )
+
     async def declare(self, downstream: Exchange) -> None:
         """Declare the upstream exchange and the link's queue, unless they exist."""
         definition = self._definition
