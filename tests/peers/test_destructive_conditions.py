@@ -13,6 +13,7 @@ import pika
 import pytest
 from pika.adapters.blocking_connection import BlockingChannel
 
+from brokers import adapters
 from brokers.adapters.interfaces.administration import PermissionRow
 from brokers.adapters.interfaces.cluster import Adapter
 from brokers.adapters.interfaces.histories import HistoryLimits
@@ -217,3 +218,21 @@ def test_dead_letters_that_wait_for_their_target_are_counted(cluster: Adapter, r
         until(lambda: (queue := cluster.queue("/", name)).messages and not queue.ready, "it has expired")
         assert cluster.recount(cluster.queue("/", name)).message_count == Count.estimated(1)
         channel.queue_delete(name)
+
+
+@pytest.mark.parametrize("tag", ["administrator", "policymaker"])
+def test_federation_in_an_inaccessible_vhost_is_a_risk_of_loss(options: dict[str, Any], tag: str) -> None:
+    cluster, name = adapters.connect(adapters.RABBITMQ, options), uuid4().hex
+    administration = cluster.administration()
+    administration.set_vhost(name)
+    administration.set_user(name, password="guest", tags=["monitoring", tag])
+    try:
+        definition = {"federation-upstream": name}
+        administration.set_policy(PolicyRow("federate", "topic", "exchanges", 1, definition, vhost=name))
+        cluster.shovels().put(LinkKey("federation-upstream", name, name), {"uri": "amqp://"})
+        topology = adapters.connect(adapters.RABBITMQ, options | {"user": name}).topology()
+        [exchange] = topology.exchanges_losing_backlog([], [("federation-upstream", "/", name)])
+        assert ("amq.topic" if tag == "administrator" else "cannot see") in exchange
+    finally:
+        administration.delete_vhost(name)
+        administration.delete_user(name)

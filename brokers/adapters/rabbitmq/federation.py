@@ -15,6 +15,7 @@ from brokers.adapters.rabbitmq.policies import parse_policies
 from brokers.adapters.rabbitmq.policy_resolution import match_pattern
 from brokers.embedded.engine.core.metadata.parameters import UPSTREAM, UPSTREAM_SET
 from brokers.text.naming import queue_name
+from brokers.text.translatable import gettext as _
 
 
 @expect_rabbitmq_response()
@@ -37,6 +38,11 @@ def exchanges_losing_backlog(
         if any(row["name"] == name and row["vhost"] != vhost for vhost, name in upstreams)
     }
     names = []
+    if upstreams or has_set:
+        tags = api.get("whoami")["tags"]
+        # For other users, RabbitMQ silently omits the virtual hosts in which they have no permissions.
+        if "administrator" not in (tags.split(",") if isinstance(tags, str) else tags):
+            names.append(_("any that the console's user cannot see without the administrator tag"))
     for vhost in sorted({vhost for vhost, _name in federating}):
         is_restarted = has_set or vhost in namesake_vhosts
         changed = [policy for policy in policies if policy.vhost == vhost]

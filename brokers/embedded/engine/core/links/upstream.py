@@ -78,7 +78,7 @@ class UpstreamExchange:
         return f"{self._queue} {self._suffix}"
 
     async def is_declared(self) -> bool:
-        """Return whether the exchanges and the queue exist. AMQP cannot check the bindings between the exchanges."""
+        """Return whether the exchanges and the queue exist. AMQP cannot check the propagated bindings."""
         internal = [await exists(self._call, m.ExchangeDeclare(f"{self._queue} {x}")) for x in "AB"]
         return (
             any(internal)
