@@ -31,7 +31,7 @@ from brokers.features.messages.uploads import store_upload
 from brokers.features.moves import shovels
 from brokers.features.moves.operations import to_quorum
 from brokers.framework.operations import OPERATION_TYPES, runner, worker
-from brokers.framework.operations.conservation import MessageTransfer
+from brokers.framework.operations.transfers import MessageTransfer
 from brokers.models import Cluster, Operation
 from tests.archives import archive_and_delete
 from tests.bench.rabbitmq import RabbitCluster

@@ -50,7 +50,7 @@ from brokers.framework.operations.selection import (
     MessageOperation,
     MessageParameters,
 )
-from brokers.framework.operations.side_effects import LocalTransfer
+from brokers.framework.operations.transfers import MessageTransfer
 from brokers.text.translatable import gettext as _
 from brokers.text.translatable import gettext_lazy, gettext_noop, join_texts
 
@@ -185,7 +185,7 @@ def _resolve_search(row: models.Cluster, params: RetryTasksParameters) -> RetryT
     return params.replace(search="", positions=[failure["id"] for failure in failures], masking_rules=rules)
 
 
-class RetryTasks(MessageOperation[RetryTasksParameters], LocalTransfer[RetryTasksParameters]):
+class RetryTasks(MessageOperation[RetryTasksParameters], MessageTransfer[RetryTasksParameters]):
     """Retries failed Celery tasks of a queue, by replaying the last attempt of each from the message history."""
 
     name: ClassVar[str] = "retry-tasks"

@@ -5,7 +5,7 @@ from __future__ import annotations
 import secrets
 import time
 from collections import Counter
-from collections.abc import Generator, Iterable, Iterator, Mapping
+from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from typing import Any, ClassVar, Final, TypeVar
@@ -70,7 +70,7 @@ from brokers.framework.operations.selection import (
     count_selection,
     preview_selection,
 )
-from brokers.framework.operations.side_effects import LocalTransfer
+from brokers.framework.operations.transfers import MessageTransfer, dead_letter_risks
 from brokers.framework.permissions.authorization import CLUSTER, SELECTED_QUEUES, Access, Resource
 from brokers.text import plurals
 from brokers.text.naming import queue_name
@@ -143,7 +143,7 @@ class RedriveParameters(SelectionParameters, DestinationParameters):
 AnySelection = TypeVar("AnySelection", bound=SelectionParameters)
 
 
-class Redrive(MessageOperation[RedriveParameters], LocalTransfer[RedriveParameters]):
+class Redrive(MessageOperation[RedriveParameters], MessageTransfer[RedriveParameters]):
     """Republishes selected dead letters to their original queues, another queue or an exchange.
 
     A plan that returns messages to their original queues sets ``origins`` and ``is_confined``.
@@ -255,8 +255,10 @@ class Redrive(MessageOperation[RedriveParameters], LocalTransfer[RedriveParamete
     ) -> Iterable[Transfer]:
         return Destinations(cluster, params.vhost, params).transfers()
 
-    def drained_queue(self, params: RedriveParameters) -> str:
-        return params.name
+    def indirect_risks(
+        self, cluster: Cluster, params: RedriveParameters, transfers: Sequence[Transfer]
+    ) -> Iterable[Effect]:
+        return dead_letter_risks(cluster, transfers, drained_queue=params.name)
 
     def compare_counts(
         self, cluster: Cluster, params: RedriveParameters, result: Mapping[str, Any]

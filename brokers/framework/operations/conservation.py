@@ -8,23 +8,18 @@ records. The rules about length limits, TTL, delivery limits and priorities are 
 from __future__ import annotations
 
 import time
-from abc import abstractmethod
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, Final, TypedDict, final
+from typing import Final, TypedDict
 
-from brokers import models
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.topology import Overflow, QueueBehavior
 from brokers.adapters.queue_behavior import Priorities, is_stricter
 from brokers.domain.counts import Count
 from brokers.domain.effects import Action, Effect, side_effect
 from brokers.domain.types import Queue, QueueKey
-from brokers.framework.operations.base import BackgroundOperation, Job
-from brokers.framework.operations.parameters import P
 from brokers.text.naming import queue_name
 from brokers.text.translatable import gettext as _
-from brokers.text.translatable import gettext_noop
 
 STATISTICS_TIMEOUT_S: Final = 7.0
 """Time to wait for queue sizes in the statistics. RabbitMQ emits statistics every 5 s by default."""
@@ -83,55 +78,6 @@ class Baseline(TypedDict):
     counts: dict[str, int]
     had_consumers: bool
     """True if consumers were seen at any time since the baseline was recorded."""
-
-
-class MessageTransfer(BackgroundOperation[P]):
-    """An operation that copies or moves messages. Its plan is checked for risks, and its result for losses."""
-
-    can_be_partial = True
-    confinement_note = gettext_noop(
-        "Your role is limited to some queues, so a message that is imported or sent to another queue "
-        "gets that queue's name as its routing key, and loses its CC and BCC headers."
-    )
-
-    @abstractmethod
-    def transfers(self, row: models.Cluster, cluster: Cluster, params: P) -> Iterable[Transfer]:
-        """Describe the messages that a run with the planned ``params`` would carry. Raises ``ClusterError``."""
-
-    @abstractmethod
-    def compare_counts(
-        self, cluster: Cluster, params: P, result: Mapping[str, Any]
-    ) -> Iterable[CountComparison]:
-        """Read the final counts back from the clusters. Raises ``ClusterError``."""
-
-    def other_problems(self, cluster: Cluster, params: P, result: Mapping[str, Any]) -> Iterable[str]:
-        """Verify the parts of the outcome that are not message counts, as ``verify_result`` does."""
-        return ()
-
-    @final
-    def side_effects(self, row: models.Cluster, cluster: Cluster, params: P) -> Iterable[Effect]:
-        return [
-            risk
-            for transfer in self.transfers(row, cluster, params)
-            for risk in (*preflight(transfer), *self.indirect_risks(cluster, params, transfer))
-        ]
-
-    def indirect_risks(self, cluster: Cluster, params: P, transfer: Transfer) -> Iterable[Effect]:
-        """Return the risks of ``transfer`` for other queues than its destination."""
-        return ()
-
-    def remaining_effects(self, row: models.Cluster, cluster: Cluster, job: Job[P]) -> Iterable[Effect]:
-        """Return nothing: the steps check their destinations, because only they know what remains to be sent."""
-        return ()
-
-    @final
-    def verify_result(self, cluster: Cluster, params: P, result: Mapping[str, Any]) -> Iterable[str]:
-        counts = [
-            problem
-            for comparison in self.compare_counts(cluster, params, result)
-            for problem in reconcile(comparison)
-        ]
-        return [*counts, *self.other_problems(cluster, params, result)]
 
 
 def preflight(transfer: Transfer) -> Iterator[Effect]:

@@ -14,7 +14,7 @@ from typing import Final
 from brokers.adapters.compat.policies import policy_of
 from brokers.adapters.compat.rows import as_table
 from brokers.adapters.interfaces.cluster import Cluster
-from brokers.adapters.interfaces.topology import ParameterKey, PolicyRow
+from brokers.adapters.interfaces.topology import ParameterKey, PolicyRow, QueueBehavior
 from brokers.adapters.listing import ALL, all_rows
 from brokers.adapters.policy_effect import Router, predict_losses
 from brokers.adapters.republishing import MessageSummary
@@ -25,7 +25,6 @@ from brokers.domain.errors import ClusterError
 from brokers.domain.types import Queue
 from brokers.framework.operations.cluster_checks import format_names, format_queue_names, in_memory_queues
 from brokers.framework.operations.conservation import (
-    MessageTransfer,
     Transfer,
     overflow_risks,
     recount_length_limited_queues,
@@ -36,7 +35,6 @@ from brokers.framework.operations.destinations import (
     history_streams,
     predict_routed_volumes,
 )
-from brokers.framework.operations.parameters import P
 from brokers.text.naming import queue_name
 from brokers.text.translatable import gettext as _
 from brokers.text.translatable import gettext_noop
@@ -140,54 +138,29 @@ def displacement_risks(
     size: int | None = None,
     *,
     has_ttl: bool = False,
+    route: Router | None = None,
 ) -> Iterator[Effect]:
     """Yield the risk that ``messages`` with ``size`` bytes push older ones out of the queues ``names``.
 
     This includes the queues to which they are dead-lettered without a consumer's decision.
     """
+    route = route or create_router(cluster)
     checked, reached = history_streams(cluster, vhost), set(names)
     while queues := find_queues(cluster, vhost, sorted(reached - checked)):
         checked |= reached
         behaviors = cluster.topology().behaviors(queues)
         for queue in recount_length_limited_queues(cluster, queues, behaviors):
-            transfer = Transfer(queue, behaviors[queue.key], messages, size)
-            yield from overflow_risks(transfer)
-            reached.update(_find_dead_letter_targets(cluster, transfer, has_ttl=has_ttl))
+            behavior = behaviors[queue.key]
+            risks = overflow_risks(Transfer(queue, behavior, messages, size))
+            yield from risks
+            if risks or has_ttl or can_dead_letter_unconsumed(behavior):
+                settings = behavior.settings
+                reached.update(route(vhost, settings.dead_letter_exchange, settings.dead_letter_key))
 
 
-def _find_dead_letter_targets(cluster: Cluster, transfer: Transfer, *, has_ttl: bool = False) -> list[str]:
-    vhost, settings = transfer.destination.vhost, transfer.behavior.settings
-    if (
-        has_ttl
-        or settings.ttl is not None
-        or settings.dead_letters_rejected_publishes
-        or overflow_risks(transfer)
-    ):
-        return reachable_queues(cluster, vhost, settings.dead_letter_exchange, settings.dead_letter_key)
-    return []
-
-
-class LocalTransfer(MessageTransfer[P]):
-    """A transfer that adds messages to queues of its own cluster, whose dead-letter queues can then overflow."""
-
-    def indirect_risks(self, cluster: Cluster, params: P, transfer: Transfer) -> Iterable[Effect]:
-        if not (names := _find_dead_letter_targets(cluster, transfer)):
-            return ()
-        queue = transfer.destination
-        # The text names only the destination, because the other queue can be outside the user's scope.
-        text = _(
-            "Dead letters of %s can displace older messages from a full queue. Raise that queue's limit first."
-        )
-        risks = displacement_risks(cluster, queue.vhost, names, transfer.messages, transfer.bytes)
-        return [
-            side_effect("drop", f"dead-letter-{risk.cause}", text % queue_name(*queue.key), queue.key)
-            for risk in risks
-            if risk.name != self.drained_queue(params)
-        ]
-
-    def drained_queue(self, params: P) -> str | None:
-        """Return the name of the queue that the messages leave, and that therefore has room if they return."""
-        return None
+def can_dead_letter_unconsumed(behavior: QueueBehavior) -> bool:
+    """Return whether a queue can dead-letter a message without a consumer, other than by ``drop-head``."""
+    return behavior.settings.ttl is not None or behavior.settings.dead_letters_rejected_publishes
 
 
 def forwarding_risks(

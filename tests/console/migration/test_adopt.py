@@ -1024,3 +1024,18 @@ def test_the_operation_shows_the_progress_of_its_queues(
     )
     page = login_as("admin").get(f"/clusters/old/operations/{operation.pk}/").content.decode()
     assert all(text in page for text in ("10.0.2.5:50412", "1,200", "has consumers"))
+
+
+@pytest.mark.parametrize(("dead_letters", "causes"), [(1, []), (2, ["dead-letter-drop-head=5"] * 2)])
+def test_plan_adds_up_the_backlogs_that_can_reach_a_dead_letter_queue(
+    registered: Cluster, rabbit: Side, embedded: Side, dead_letters: int, causes: list[str]
+) -> None:
+    arguments = {"x-message-ttl": 1000, "x-dead-letter-exchange": "", "x-dead-letter-routing-key": "failed"}
+    for name in ("orders", "invoices"):
+        rabbit.declare(name, messages=2, arguments=arguments)
+        embedded.declare(name, arguments=arguments)
+    rabbit.declare("failed", messages=dead_letters)
+    embedded.declare("failed", arguments={"x-max-length": 5})
+    kind = OPERATION_TYPES[MIGRATE]
+    params = kind.load({"vhost": "/", "vhosts": ["/"], "rabbitmq": registered.slug})
+    assert [risk.cause for risk in kind.side_effects(registered, rabbit, params)] == causes

@@ -487,3 +487,13 @@ def test_temporary_password_is_stable_across_versions(
     link = move_shovels.ShovelBridge(fake, target, params)
     password = "514ebe89b6f96d778991823aab0d2a2436df110a647682676c1ab95e49e734a0"
     assert link.uris() == (f"amqp://mqconsole-move-abc:{password}@mq1:5672/%2F",)
+
+
+@pytest.mark.parametrize(("messages", "is_at_risk"), [(0, False), (2, False), (3, True)])
+def test_plan_checks_the_dead_letter_queue_at_the_destination(
+    row: Cluster, fake: FakeCluster, shop: FakeCluster, messages: int, is_at_risk: bool
+) -> None:
+    arguments = {"x-message-ttl": 1000, "x-dead-letter-exchange": "", "x-dead-letter-routing-key": "failed"}
+    fake.put(queue("orders", messages=messages, ready=0, unacked=messages, arguments=arguments))
+    shop.put(queue("failed", messages=1, arguments={"x-max-length": 3}))
+    assert ("Dead letters of orders" in plan(row).refusal) == is_at_risk

@@ -13,7 +13,7 @@ from brokers.domain.effects import Effect, side_effect
 from brokers.domain.errors import ClusterUnavailable, RequestRejected
 from brokers.features.nodes.operations.leadership import Failover
 from brokers.framework.operations import OPERATION_TYPES, runner, verification
-from brokers.framework.operations.conservation import MessageTransfer
+from brokers.framework.operations.transfers import MessageTransfer
 from brokers.management.common import PARTIAL_EXIT_STATUS
 from brokers.models import Cluster, Operation
 from tests.console.dialogs import confirm, risk_values

@@ -66,7 +66,8 @@ from brokers.framework.operations.risks import (
     risk_refusal,
     risks_of_alterations,
 )
-from brokers.framework.operations.side_effects import LocalTransfer, import_risks
+from brokers.framework.operations.side_effects import import_risks
+from brokers.framework.operations.transfers import MessageTransfer, dead_letter_risks
 from brokers.framework.permissions.authorization import CLUSTER, Access
 from brokers.text import plurals
 from brokers.text.formatting import number, size
@@ -118,10 +119,17 @@ class _RestoreScope:
         by_queue = groupby(self.queue_risks(cluster), attrgetter("vhost", "name"))
         return {key: refusal for key, risks in by_queue if (refusal := risk_refusal(risks, self._params))}
 
-    def queue_risks(self, cluster: Cluster) -> Iterator[Effect]:
-        for transfer in restore_transfers(cluster, self.archive, self.targets, self.definitions().creatable):
-            if transfer.destination.type != "stream" and not transfer.destination.mqtt_role:
-                yield from preflight(transfer)
+    def queue_risks(self, cluster: Cluster) -> list[Effect]:
+        """Return the risks of a repeatable restore, sorted by queue."""
+        transfers = [
+            transfer
+            for transfer in restore_transfers(
+                cluster, self.archive, self.targets, self.definitions().creatable
+            )
+            if transfer.destination.type != "stream" and not transfer.destination.mqtt_role
+        ]
+        risks = chain(*map(preflight, transfers), dead_letter_risks(cluster, transfers))
+        return sorted(risks, key=attrgetter("vhost", "name"))
 
     def definitions(self) -> DefinitionsToRestore:
         """Return the definitions that the restore must create, compared with the cluster's current ones."""
@@ -144,7 +152,7 @@ class _RestoreScope:
         return [row for row in self.archive.manifest.read_failures if restores_all or row.key in keys]
 
 
-class Restore(LocalTransfer[RestoreParameters]):
+class Restore(MessageTransfer[RestoreParameters]):
     """Restores a backup.
 
     ``queues`` is a ``selection.Selection``, where ``[]`` selects none. If the backup or the restore covers

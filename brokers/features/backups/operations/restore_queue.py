@@ -43,7 +43,8 @@ from brokers.framework.operations.conservation import (
     recount_length_limited_queues,
 )
 from brokers.framework.operations.parameters import Internal, QueueParameters
-from brokers.framework.operations.side_effects import LocalTransfer, import_risks
+from brokers.framework.operations.side_effects import import_risks
+from brokers.framework.operations.transfers import MessageTransfer
 from brokers.text import plurals
 from brokers.text.formatting import format_utc, size
 from brokers.text.naming import queue_name
@@ -82,7 +83,7 @@ class RestoreQueueParameters(QueueParameters):
         return RestoreParameters.load({**values, "queues": [[self.vhost, self.name]]})
 
 
-class RestoreQueue(LocalTransfer[RestoreQueueParameters]):
+class RestoreQueue(MessageTransfer[RestoreQueueParameters]):
     """Restores a deleted queue with its arguments, bindings and messages from the continuous archive."""
 
     name: ClassVar[str] = "restore-queue"

@@ -40,7 +40,7 @@ from brokers.framework.operations.conservation import (
 from brokers.framework.operations.destinations import refuse_remaining_risks
 from brokers.framework.operations.parameters import Name, QueueParameters
 from brokers.framework.operations.risks import allows_alteration, risk_refusal, risks_of_alterations
-from brokers.framework.operations.side_effects import LocalTransfer
+from brokers.framework.operations.transfers import MessageTransfer
 from brokers.text import plurals
 from brokers.text.formatting import size
 from brokers.text.translatable import format_plural, gettext_lazy
@@ -51,7 +51,7 @@ class ImportParameters(QueueParameters):
     upload: Name = Field(description="ID of the export file that was uploaded for this queue.")
 
 
-class ImportMessages(QueueOperation[ImportParameters], LocalTransfer[ImportParameters]):
+class ImportMessages(QueueOperation[ImportParameters], MessageTransfer[ImportParameters]):
     """Publishes the messages of an uploaded export file to a queue."""
 
     name: ClassVar[str] = "import-messages"

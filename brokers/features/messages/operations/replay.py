@@ -71,7 +71,7 @@ from brokers.framework.operations.selection import (
     describe_omissions,
     preview_selection,
 )
-from brokers.framework.operations.side_effects import LocalTransfer
+from brokers.framework.operations.transfers import MessageTransfer
 from brokers.framework.permissions.authorization import CLUSTER, SELECTED_QUEUES, Access, Resource
 from brokers.system.polling import poll_interval
 from brokers.text import plurals
@@ -294,7 +294,7 @@ class ReplayParameters(MessageParameters, DestinationParameters):
         return self.first, self.end or 0
 
 
-class ReplayOperation(MessageOperation[ReplayParameters], LocalTransfer[ReplayParameters]):
+class ReplayOperation(MessageOperation[ReplayParameters], MessageTransfer[ReplayParameters]):
     """Republishes messages from a queue's history. Planning resolves the filters to a range of positions.
 
     A node does the work (``engine/management/replay.py``) and the worker monitors it. If the worker dies, the next

@@ -73,13 +73,13 @@ from brokers.framework.operations.base import Job, Plan, Step, refuse_if
 from brokers.framework.operations.cluster_checks import format_if_any, format_names
 from brokers.framework.operations.conservation import (
     CountComparison,
-    MessageTransfer,
     Transfer,
     compare_destination_depth,
 )
 from brokers.framework.operations.parameters import Internal, Name, Parameters
 from brokers.framework.operations.risks import is_accepted, risk_refusal
-from brokers.framework.operations.side_effects import policy_risks
+from brokers.framework.operations.side_effects import can_dead_letter_unconsumed, policy_risks
+from brokers.framework.operations.transfers import MessageTransfer, dead_letter_risks
 from brokers.text import plurals
 from brokers.text.naming import queue_name
 from brokers.text.translatable import gettext as _
@@ -255,6 +255,21 @@ class Migration(MigrationOperation[AnyMigration], MessageTransfer[AnyMigration])
                 yield Transfer(
                     emptied, replace(behavior, needs_consumers=False), 1, 0, before[key], frozenset()
                 )
+
+    def indirect_risks(
+        self, cluster: Cluster, params: AnyMigration, transfers: Sequence[Transfer]
+    ) -> Iterable[Effect]:
+        # The run waits for room only in the destinations, so the whole backlog counts for their dead letters.
+        if not any(can_dead_letter_unconsumed(transfer.behavior) for transfer in transfers):
+            return ()
+        old, new = (side.adapter() for side in self._rows(params))
+        sources = {queue.key: queue for queue in count_drained_queues(old, params.vhosts)}
+        backlogs = [
+            replace(transfer, messages=source.messages, bytes=source.bytes)
+            for transfer in transfers
+            if (source := sources.get(transfer.destination.key))
+        ]
+        return dead_letter_risks(new, backlogs)
 
     def steps(self, cluster: Cluster, job: Job[AnyMigration]) -> Generator[Step, None, dict[str, Any]]:
         params, cursor = job.params, dict(job.cursor)

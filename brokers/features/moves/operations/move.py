@@ -84,8 +84,9 @@ from brokers.framework.operations.base import (
     refuse_if_unmasking,
 )
 from brokers.framework.operations.cluster_checks import format_names
-from brokers.framework.operations.conservation import CountComparison, MessageTransfer, Transfer
+from brokers.framework.operations.conservation import CountComparison, Transfer
 from brokers.framework.operations.side_effects import create_router, import_risks
+from brokers.framework.operations.transfers import MessageTransfer, dead_letter_risks
 from brokers.framework.permissions.authorization import CLUSTER, SELECTED_QUEUES, Access, Resource
 from brokers.text import plurals
 from brokers.text.naming import queue_name
@@ -104,6 +105,13 @@ class Move(MessageTransfer[AnyMove]):
 
     def halt(self, cluster: Cluster, job: Job[AnyMove]) -> None:
         ShovelBridge.from_params(cluster, job.params).close()
+
+    def indirect_risks(
+        self, cluster: Cluster, params: AnyMove, transfers: Sequence[Transfer]
+    ) -> Iterable[Effect]:
+        empty = {name for name, entry in params.contents.items() if entry.is_complete and not entry.inspected}
+        backlogs = [transfer for transfer in transfers if transfer.destination.name not in empty]
+        return dead_letter_risks(ShovelBridge.from_params(cluster, params).target, backlogs)
 
     def compare_counts(
         self, cluster: Cluster, params: AnyMove, result: Mapping[str, Any]

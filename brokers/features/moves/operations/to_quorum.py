@@ -68,7 +68,6 @@ from brokers.framework.operations.bulk import QueuesParameters, describe_queues,
 from brokers.framework.operations.cluster_checks import format_names, format_queue_names
 from brokers.framework.operations.conservation import (
     CountComparison,
-    MessageTransfer,
     Transfer,
     baseline_of,
     compare_destination_depth,
@@ -77,6 +76,7 @@ from brokers.framework.operations.conservation import (
 )
 from brokers.framework.operations.risks import risk_refusal
 from brokers.framework.operations.side_effects import disconnection_effects
+from brokers.framework.operations.transfers import MessageTransfer
 from brokers.framework.permissions.authorization import CLUSTER, SELECTED_QUEUES, Access
 from brokers.text import plurals
 from brokers.text.formatting import duration
@@ -260,6 +260,12 @@ class ConvertToQuorum(MessageTransfer[ConvertToQuorumParameters]):
     ) -> Iterable[Effect]:
         vhost = job.params.queues[0][0]
         return disconnection_effects(queue for queue in cluster.snapshot().queues if queue.vhost == vhost)
+
+    def indirect_risks(
+        self, cluster: Cluster, params: ConvertToQuorumParameters, transfers: Sequence[Transfer]
+    ) -> Iterable[Effect]:
+        """Return nothing: a conversion adds no messages to its queues."""
+        return ()
 
     def transfers(
         self, row: models.Cluster, cluster: Cluster, params: ConvertToQuorumParameters
