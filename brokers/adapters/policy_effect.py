@@ -41,7 +41,7 @@ def predict_losses(
     return {key: count for key, count in losses if key == "expires" or not count.is_zero}
 
 
-def _drops_dead_letters(vhost: str, behavior: QueueBehavior, route: Router) -> bool:
+def drops_dead_letters(vhost: str, behavior: QueueBehavior, route: Router) -> bool:
     settings = behavior.settings
     return settings.dead_letter_exchange is None or not (
         settings.keeps_unroutable or route(vhost, settings.dead_letter_exchange, settings.dead_letter_key)
@@ -51,7 +51,7 @@ def _drops_dead_letters(vhost: str, behavior: QueueBehavior, route: Router) -> b
 def can_lose_while_waiting(vhost: str, behavior: QueueBehavior, route: Router) -> bool:
     """Return whether a queue discards messages if its deliveries stop."""
     drops_head = behavior.is_bounded and behavior.settings.overflow is Overflow.DROP_HEAD
-    return (drops_head or behavior.ttl is not None) and _drops_dead_letters(vhost, behavior, route)
+    return (drops_head or behavior.ttl is not None) and drops_dead_letters(vhost, behavior, route)
 
 
 def _compare_settings(
@@ -89,7 +89,7 @@ def _compare_settings(
     keeps_dead_letters = has_same_route and old.keeps_unroutable <= new.keeps_unroutable
     if old.dead_letter_exchange is not None and not keeps_dead_letters:
         yield "dead-letter-exchange", UNKNOWN if backlog.is_zero else backlog  # A retry queue is often empty.
-    if is_stricter(new.delivery_limit, old.delivery_limit) and _drops_dead_letters(queue.vhost, after, route):
+    if is_stricter(new.delivery_limit, old.delivery_limit) and drops_dead_letters(queue.vhost, after, route):
         yield "delivery-limit", backlog
     if queue.type == "quorum" and (
         new.retention < old.retention or new.retention_bytes < old.retention_bytes
@@ -98,7 +98,7 @@ def _compare_settings(
     is_slower = new.gate.is_paused > old.gate.is_paused or is_stricter(new.gate.rate, old.gate.rate)
     keeps_old_ttl = before.ttl is not None and not backlog.is_zero
     if is_slower and (
-        _drops_dead_letters(queue.vhost, after, route)
+        drops_dead_letters(queue.vhost, after, route)
         if keeps_old_ttl
         else can_lose_while_waiting(queue.vhost, after, route)
     ):

@@ -497,3 +497,19 @@ def test_plan_checks_the_dead_letter_queue_at_the_destination(
     fake.put(queue("orders", messages=messages, ready=0, unacked=messages, arguments=arguments))
     shop.put(queue("failed", messages=1, arguments={"x-max-length": 3}))
     assert ("Dead letters of orders" in plan(row).refusal) == is_at_risk
+
+
+@pytest.mark.parametrize(
+    ("dead_lettering", "is_at_risk"),
+    [
+        ({}, True),
+        ({"x-dead-letter-exchange": "missing"}, True),
+        ({"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "failed"}, False),
+    ],
+)
+def test_rabbitmqs_shovel_can_use_up_a_delivery_limit(
+    row: Cluster, fake: FakeCluster, shop: FakeCluster, dead_lettering: dict[str, str], is_at_risk: bool
+) -> None:
+    fake.put(queue("failed"))
+    fake.put(queue("orders", arguments={"x-delivery-limit": 5, **dead_lettering}))
+    assert ("oversized message" in plan(row).refusal) == is_at_risk

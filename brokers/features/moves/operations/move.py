@@ -15,6 +15,7 @@ from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.shovels import MOVE_PREFIX, PREFETCH, without_move_objects
 from brokers.adapters.interfaces.topology import RESERVED_PREFIX
 from brokers.adapters.listing import all_rows
+from brokers.adapters.policy_effect import drops_dead_letters
 from brokers.domain.content import Definitions
 from brokers.domain.counts import Count
 from brokers.domain.definition_items import (
@@ -156,6 +157,23 @@ def _with_duplicates_notice(summary: str, result: Mapping[str, Any]) -> str:
     )
 
 
+def _reconnect_risks(link: ShovelBridge, queues: Sequence[Queue]) -> Iterator[Effect]:
+    """Yield a risk for each source that drops a message on which RabbitMQ's shovel keeps failing."""
+    if not link.shovel_cluster.shovels().requeues_rejected:
+        return
+    text = _(
+        "%s: while the console is down, RabbitMQ's shovel retries an oversized message until the delivery limit "
+        "drops it. Set a dead-letter exchange, or accept this risk if no message exceeds the destination's "
+        "max_message_size."
+    )
+    route = create_router(link.source)
+    for key, behavior in link.source.topology().behaviors(queues).items():
+        if behavior.settings.delivery_limit is not None and drops_dead_letters(
+            link.source_vhost, behavior, route
+        ):
+            yield side_effect("drop", "reconnects", text % queue_name(*key), key)
+
+
 def _with_inspection(
     plan: Plan[AnyMove], row: models.Cluster, link: ShovelBridge, queues: Sequence[Queue]
 ) -> Plan[AnyMove]:
@@ -174,6 +192,7 @@ def _with_inspection(
         *plan.effects,
         *moved,
         *alteration_risks(link.source, queues, contents, lossy_publishers(link)),
+        *_reconnect_risks(link, queues),
         *nack_risks(link.source, link.target, queues, link.target_vhost),
     ]
     awaited = find_feeders(link.source, link.source_vhost, contents, create_router(link.source))
