@@ -513,3 +513,16 @@ def test_rabbitmqs_shovel_can_use_up_a_delivery_limit(
     fake.put(queue("failed"))
     fake.put(queue("orders", arguments={"x-delivery-limit": 5, **dead_lettering}))
     assert ("oversized message" in plan(row).refusal) == is_at_risk
+
+
+def test_stored_plan_omits_the_federated_exchanges_of_the_destination(
+    row: Cluster, fake: FakeCluster, shop: FakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    content = FakeContent()
+    content.current_definitions = {section: [] for section in SECTIONS}
+    monkeypatch.setattr(FakeCluster, "content", lambda self: content)
+    monkeypatch.setattr(shop.topology(), "exchanges_losing_backlog", lambda *_: ["payroll"])
+    params = MoveVHost().load({"vhost": "/", "to_cluster": "shop", "accept_risks": ["loss"]})
+    move_plan = MoveVHost().plan(row, row.adapter(), params)
+    assert "federation" in [effect.cause for effect in move_plan.effects]
+    assert "payroll" not in repr(move_plan)

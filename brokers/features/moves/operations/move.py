@@ -448,7 +448,7 @@ class MoveVHost(Move[MoveParameters]):
             warnings.append(
                 _("The limit max-bytes will not be copied, because RabbitMQ does not support it.")
             )
-        risks = import_risks(link.target, missing)
+        risks = dict.fromkeys(map(_hide_federated_exchange, import_risks(link.target, missing)))
         effects = [Effect("move", "vhost", vhost, vhost), *risks]
         plan = Plan(tuple(lines), tuple(warnings), {"queues": resolved.names}, resolved, effects=effects)
         return _with_inspection(plan, row, link, moving)
@@ -533,6 +533,15 @@ class MoveVHost(Move[MoveParameters]):
         moved = plurals.queues(result["queues"] - len(result.get("failed") or ()))
         text = _("%(queues)s moved to %(cluster)s.") % {"queues": moved, "cluster": result["cluster"]}
         return _with_duplicates_notice(text, result)
+
+
+def _hide_federated_exchange(risk: Effect) -> Effect:
+    """Remove the names from a federation risk, because users of the source cluster can read the stored plan."""
+    text = _(
+        "The new policies can restart or end federation links of the destination, which deletes the messages "
+        "that wait at their upstreams. Wait until the links have forwarded them."
+    )
+    return side_effect("drop", risk.cause, text) if risk.cause == "federation" else risk
 
 
 def _missing_definitions(link: ShovelBridge, params: MoveParameters) -> list[str]:
