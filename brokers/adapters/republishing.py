@@ -23,6 +23,10 @@ INSPECTION_TIMEOUT_S: Final = 4.0
 
 Dialogs repeat this after each input.
 """
+CONVERSION_NOTICE: Final = gettext_noop(
+    "Messages are read from RabbitMQ over AMQP 0-9-1. Any that were published with AMQP 1.0 or MQTT 5 lose "
+    "properties such as subject, and not all such messages can be recognized."
+)
 _DESCRIPTIONS: Final[Mapping[Alteration, str]] = {
     "amqp10": gettext_noop(
         "Messages that were published with AMQP 1.0: at least %s. The console reads and republishes them with AMQP "

@@ -14,7 +14,7 @@ from typing_extensions import TypedDict  # Pydantic needs this implementation on
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.topology import Binding, Topology
 from brokers.adapters.listing import all_rows
-from brokers.adapters.republishing import DEDUPLICATION_HEADER, MessageSummary
+from brokers.adapters.republishing import CONVERSION_NOTICE, DEDUPLICATION_HEADER, MessageSummary
 from brokers.domain.counts import Count
 from brokers.domain.effects import Effect
 from brokers.domain.errors import NotFound, RequestRejected, TemporarilyUnavailable
@@ -128,6 +128,8 @@ class Sample:
         if self.summary.has_deduplication_header:
             text = _("The header %s is removed, because queues would drop the messages as duplicates.")
             yield text % DEDUPLICATION_HEADER
+        if cluster.client_publisher() is not None:
+            yield _(CONVERSION_NOTICE)
         if self.is_complete:
             return
         text = _("Only the first %s messages were inspected for their destinations and properties.")

@@ -15,10 +15,12 @@ from django.utils import timezone
 
 from brokers import features
 from brokers.adapters.queue_behavior import behavior_of
+from brokers.adapters.republishing import ClientPublisher, MessageSummary
 from brokers.features.dead_letters.operations import Redrive
 from brokers.framework.operations import OPERATION_TYPES, guard, runner, worker
 from brokers.framework.operations.base import Plan
 from brokers.framework.operations.conservation import Transfer
+from brokers.framework.operations.destinations import Sample
 from brokers.framework.operations.risks import is_accepted
 from brokers.framework.permissions.authorization import AccessDenied
 from brokers.models import Cluster, Operation
@@ -159,3 +161,12 @@ def test_a_policy_plan_names_exchanges_and_future_losses(row: Cluster) -> None:
     text = " ".join(kind.plan(row, row.adapter(), params).lines)
     assert "because of: max-length" in text
     assert "these exchanges" in text
+
+
+def test_republishing_on_rabbitmq_warns_of_unrecognized_conversions(
+    fake: FakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    sample = Sample(1, MessageSummary(inspected=1))
+    assert not list(sample.warnings(fake))
+    monkeypatch.setattr(fake, "client_publisher", lambda: ClientPublisher("console"))
+    assert "AMQP 1.0 or MQTT 5" in " ".join(sample.warnings(fake))

@@ -13,6 +13,7 @@ from pydantic import Field
 
 from brokers import models
 from brokers.adapters.interfaces.cluster import Cluster
+from brokers.adapters.republishing import CONVERSION_NOTICE
 from brokers.backup_storage.archive.coverage import Gap
 from brokers.backup_storage.archive.queue_index import ArchivedLog
 from brokers.backup_storage.archive.recovery import ArchiveReader, RecoveryPoint
@@ -131,6 +132,7 @@ class BackUp(BackgroundOperation[BackUpParameters]):
                     "The history includes acknowledged messages, because RabbitMQ does not report which "
                     "messages were acknowledged."
                 ),
+                gettext(CONVERSION_NOTICE),
             ]
         else:
             lines = [

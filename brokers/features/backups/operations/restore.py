@@ -13,6 +13,7 @@ from typing import Any, ClassVar, Final
 from brokers import models
 from brokers.adapters.interfaces.browser import MessageSelection
 from brokers.adapters.interfaces.cluster import Cluster
+from brokers.adapters.republishing import CONVERSION_NOTICE
 from brokers.backup_storage.errors import BackupError, KeyMismatch
 from brokers.backup_storage.keys import Keys
 from brokers.backup_storage.manifest import Manifest, SavedQueue, SkippedQueue
@@ -86,9 +87,9 @@ class _RestoreScope:
         self.renaming = Renaming.parse(params.names, params.prefix)
         self.queues = select_queues(self.archive.manifest, params.queues)
         self._content = cluster.content()
-        self._is_from_rabbitmq = not is_own_cluster_id(self.archive.manifest.cluster_id)
+        self.is_from_rabbitmq = not is_own_cluster_id(self.archive.manifest.cluster_id)
         is_whole = params.queues is None and not self.archive.manifest.is_selective
-        if is_whole and self._is_from_rabbitmq and self._content.converts_mqtt_sessions:
+        if is_whole and self.is_from_rabbitmq and self._content.converts_mqtt_sessions:
             # An MQTT session without messages needs no queue, so its definitions are converted.
             self.queues = [
                 queue
@@ -142,7 +143,7 @@ class _RestoreScope:
             self.renaming,
             self._params,
             is_selective=is_selective,
-            is_from_rabbitmq=self._is_from_rabbitmq,
+            is_from_rabbitmq=self.is_from_rabbitmq,
         )
 
     def unavailable(self) -> list[SkippedQueue]:
@@ -192,6 +193,8 @@ class Restore(MessageTransfer[RestoreParameters]):
         warnings += _history_warnings(queues, params)
         warnings.append(gettext("A restore can be undone only by purging or deleting the queues."))
         lines = (*definitions.lines(), *_plan_lines(queues, renaming, params))
+        if scope.is_from_rabbitmq and queues:
+            lines += (gettext(CONVERSION_NOTICE),)
         if scope.is_repeatable:
             lines += (
                 gettext(

@@ -28,6 +28,7 @@ from brokers.adapters.interfaces.dead_letters import WHOLE_MESSAGE_BYTES, Messag
 from brokers.adapters.interfaces.messages import Messages
 from brokers.adapters.interfaces.shovels import without_move_objects
 from brokers.adapters.masked import Masker
+from brokers.adapters.republishing import CONVERSION_NOTICE
 from brokers.domain.content import Definitions
 from brokers.domain.counts import Count
 from brokers.domain.definition_items import without_link_resources
@@ -109,6 +110,8 @@ class Export(MessageOperation[ExportParameters], BackgroundOperation[ExportParam
             _("Operators can download the file from this operation's page for %s, after which it is deleted.")
             % duration(retention_period("exports").total_seconds()),
         )
+        if cluster.client_publisher() is not None:
+            lines += (_(CONVERSION_NOTICE),)
         if resolved.masking_rules:
             lines += (
                 _("Sensitive values are masked in the file. Masked messages cannot be imported again."),

@@ -14,6 +14,7 @@ from brokers import models
 from brokers.adapters.interfaces.clients import Connection
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.shovels import PREFETCH
+from brokers.adapters.republishing import CONVERSION_NOTICE
 from brokers.domain.counts import Count
 from brokers.domain.definition_items import Item, definitions_of, extract_policies, format_items
 from brokers.domain.effects import Effect
@@ -208,7 +209,11 @@ class Migration(MigrationOperation[AnyMigration], MessageTransfer[AnyMigration])
         }
         warnings += warn_of_waits([queue for queue in queues if queue.key not in work_queues], params)
         return Plan(
-            (*(line % values for line in lines), *describe_retries(keeps_exchanges=False)),
+            (
+                *(line % values for line in lines),
+                *describe_retries(keeps_exchanges=False),
+                _(CONVERSION_NOTICE),
+            ),
             (*warnings, *self._warnings(views, clients)),
             {"vhosts": params.vhosts},
             params,

@@ -16,6 +16,7 @@ from brokers.adapters.interfaces.shovels import MOVE_PREFIX, PREFETCH, without_m
 from brokers.adapters.interfaces.topology import RESERVED_PREFIX
 from brokers.adapters.listing import all_rows
 from brokers.adapters.policy_effect import drops_dead_letters
+from brokers.adapters.republishing import CONVERSION_NOTICE
 from brokers.domain.content import Definitions
 from brokers.domain.counts import Count
 from brokers.domain.definition_items import (
@@ -208,12 +209,7 @@ def _with_inspection(
         )
     if row.kind == models.Cluster.Kind.RABBITMQ:
         effects += compressed_batch_risks(link.source, queues)
-        lines.append(
-            _(
-                "The shovel uses AMQP 0-9-1. Messages that were published with AMQP 1.0 or MQTT 5 lose the "
-                "properties that AMQP 0-9-1 lacks, and not all such messages can be recognized."
-            )
-        )
+        lines.append(_(CONVERSION_NOTICE))
         if names := [name for name, entry in contents.items() if entry.has_unread_backlog]:
             text = _(
                 "%s: the messages cannot all be inspected safely, and any that were published with AMQP 1.0 or "
