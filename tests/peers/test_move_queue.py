@@ -138,7 +138,8 @@ def test_a_queue_moves_to_rabbitmq_and_back(endpoints: tuple[Endpoint, Endpoint]
     assert [embedded.leftovers(), rabbit.leftovers()] == [[], []]
     rabbit.publish(range(COUNT + 100, COUNT + 200))
 
-    operation = run_until_finished(start_move(rabbit, embedded))
+    # RabbitMQ's shovel could use up the default delivery limit.
+    operation = run_until_finished(start_move(rabbit, embedded, accept_risks=["alteration", "loss"]))
     assert operation.state == "done", operation.error
     assert [embedded.leftovers(), rabbit.leftovers()] == [[], []]
     assert list(rabbit.take()) == []

@@ -49,7 +49,7 @@ from brokers.features.migration.verification import describe_differences
 from brokers.features.moves import shovels as move_shovels
 from brokers.features.moves.planning import compressed_batch_risks, move_refusal, unknown_argument_warnings
 from brokers.framework.db.encrypted_fields import mask_secrets
-from brokers.framework.operations import runner, worker
+from brokers.framework.operations import OPERATION_TYPES, runner, worker
 from brokers.framework.operations.base import Job, Plan
 from brokers.management.commands.adopt import BLOCKED_EXIT_STATUS, Command, NotConfirmed
 from brokers.models import Cluster, Operation
