@@ -58,6 +58,7 @@ from brokers.framework.operations.selection import (
     describe_omissions,
 )
 from brokers.framework.operations.side_effects import (
+    EXPIRY_NOTICE,
     auto_delete_effects,
     displacement_risks,
     federation_risks,
@@ -488,6 +489,8 @@ def _policy_lines(
         yield _("Policy %(name)s will be created with %(settings)s.") % values
     if params.apply_to == "exchanges":
         return
+    if any(map(params.policy.definition.get, ("delivery-rate", "delivery-paused"))):
+        yield _(EXPIRY_NOTICE)
     if limits := [key for key in params.policy.definition if key in DISCARDING_KEYS]:
         yield _("Future messages can be dropped, rejected or dead-lettered because of: %s.") % ", ".join(
             limits

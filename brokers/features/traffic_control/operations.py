@@ -33,7 +33,7 @@ from brokers.framework.operations.cluster_checks import format_queue_names
 from brokers.framework.operations.filters import Filter
 from brokers.framework.operations.parameters import Internal, Name, QueueKeys
 from brokers.framework.operations.readback import METADATA_TIMEOUT_S
-from brokers.framework.operations.side_effects import create_router
+from brokers.framework.operations.side_effects import EXPIRY_NOTICE, create_router
 from brokers.text import plurals
 from brokers.text.formatting import duration, rate_limit
 from brokers.text.naming import queue_name
@@ -162,7 +162,7 @@ def _pause_lines(queues: Sequence[Queue], params: PauseParameters) -> Iterator[s
         yield _("Backlog alerts are suspended. By default, a forgotten pause raises an alert after an hour.")
     else:
         yield _("Backlog alerts are suspended during the pause.")
-    yield _("Messages with their own expiration, or with an earlier policy's TTL, can still expire.")
+    yield _(EXPIRY_NOTICE)
 
 
 def _pause_effects(cluster: Cluster, queues: Sequence[Queue], params: PauseParameters) -> Iterator[Effect]:
@@ -301,6 +301,8 @@ def _resume_lines(queues: Sequence[Queue], params: ResumeParameters) -> Iterator
                 yield _("At the current publish rate, that takes at least %s.") % duration(max(known))
     elif limited := [queue for queue in queues if _gate_of(queue).resume_rate is not None]:
         yield _("This removes the temporary rate limit of: %s.") % format_queue_names(limited)
+    if params.delivery_rate is not None:
+        yield _(EXPIRY_NOTICE)
     if configured := [queue for queue in queues if _gate_of(queue).configured_rate is not None]:
         yield _("The configured rate limit still applies to: %s.") % format_queue_names(configured)
 

@@ -39,6 +39,10 @@ from brokers.text.naming import queue_name
 from brokers.text.translatable import gettext as _
 from brokers.text.translatable import gettext_noop
 
+EXPIRY_NOTICE: Final = gettext_noop(
+    "Messages with their own expiration, or with an earlier policy's TTL, can still expire."
+)
+"""For plans that slow deliveries down. A queue's settings do not show these deadlines."""
 POLICY_LOSS_TEXTS: Final = {
     "message-ttl": gettext_noop("Messages in %(queues)s will expire if they wait longer than the new TTL."),
     "expires": gettext_noop(

@@ -170,3 +170,18 @@ def test_republishing_on_rabbitmq_warns_of_unrecognized_conversions(
     assert not list(sample.warnings(fake))
     monkeypatch.setattr(fake, "client_publisher", lambda: ClientPublisher("console"))
     assert "AMQP 1.0 or MQTT 5" in " ".join(sample.warnings(fake))
+
+
+@pytest.mark.parametrize(
+    ("name", "params"),
+    [
+        ("set-policy", {**POLICY, "definition": {"delivery-rate": 1}}),
+        ("resume-queue", {"queues": [["/", "full"]], "delivery_rate": 1}),
+    ],
+)
+def test_a_rate_limit_warns_of_an_earlier_ttl(
+    row: Cluster, owner: User, fake: FakeCluster, name: str, params: dict[str, Any]
+) -> None:
+    fake.traffic_control().pause(("/", "full"), by="admin", reason="", duration_s=None, resume_rate=None)
+    kind = OPERATION_TYPES[name]
+    assert "earlier policy's TTL" in " ".join(kind.plan(row, row.adapter(), kind.load(params)).lines)
