@@ -201,3 +201,13 @@ def test_only_the_holder_saves_progress_until_the_shovel_is_deleted() -> None:
     assert (vhost.link_holders, vhost.link_checkpoints) == ({"shovel:a": 1}, {"shovel:a": {"n": 1}})
     metadata.apply(commands.DeleteParameter("/", "shovel", "a"))
     assert (vhost.link_holders, vhost.link_checkpoints) == ({}, {})
+
+
+@pytest.mark.parametrize(("original", "exchange"), [("shop", "shop"), ("x" * 256, "mqconsole-move-1")])
+def test_only_a_valid_exchange_name_is_restored(original: str, exchange: str) -> None:
+    ends = {"src-uri": "amqp://", "src-queue": "a", "dest-uri": "amqp://", "dest-queue": "b"}
+    shovel = parse_shovel({**ends, "dest-keep-route": True})
+    header = encode_header(BasicProperties(headers={"x-moved-from-exchange": original}), 0)
+    message = Message(1, False, join_route("mqconsole-move-1", "a"), header)
+    ShovelRewriter(shovel, "name", "/", "cluster").rewrite(message, "", "", float)
+    assert message.route == join_route(exchange, "a")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import replace
 from typing import Final
 
@@ -87,7 +88,8 @@ class ShovelRewriter:
             original = decode_selected_headers(header, [_ORIGINAL_EXCHANGE]).get(_ORIGINAL_EXCHANGE)
             # Any publisher can set the header, so it counts only for a message that a move has published.
             if exchange.startswith(MOVE_PREFIX) and isinstance(original, str):
-                exchange = original
+                with suppress(ValueError):  # An invalid name must not block the messages behind it.
+                    exchange = split_route(join_route(original, key))[0]
             header = rewrite_header(header, {}, frozenset({_ORIGINAL_EXCHANGE}))
         reaches_only_queue = (exchange, key) == ("", shovel.dest_queue) and not (
             b"CC" in header and decode_selected_headers(header, ["CC", "BCC"])
