@@ -97,9 +97,9 @@ def describe_stream_risks(rabbitmq: Cluster, embedded: Cluster, state: Migration
             )
         elif copy.is_short:
             text = _(
-                "After the migration, the copy of the stream %s had fewer messages than the stream. Stored "
-                "consumer offsets or retention can explain that. Compressed batches are not copied: read them "
-                "with a stream client."
+                "After the migration, the copy of the stream %s had fewer messages than the stream, or one of "
+                "them could not be counted. Stored consumer offsets or retention can explain a difference. "
+                "Compressed batches are not copied: read them with a stream client."
             )
             yield side_effect("drop", "short-copy", text % queue_name(*stream.key), stream.key)
         else:
