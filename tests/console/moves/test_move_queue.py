@@ -487,3 +487,42 @@ def test_temporary_password_is_stable_across_versions(
     link = move_shovels.ShovelBridge(fake, target, params)
     password = "514ebe89b6f96d778991823aab0d2a2436df110a647682676c1ab95e49e734a0"
     assert link.uris() == (f"amqp://mqconsole-move-abc:{password}@mq1:5672/%2F",)
+
+
+@pytest.mark.parametrize(("messages", "is_at_risk"), [(0, False), (2, False), (3, True)])
+def test_plan_checks_the_dead_letter_queue_at_the_destination(
+    row: Cluster, fake: FakeCluster, shop: FakeCluster, messages: int, is_at_risk: bool
+) -> None:
+    arguments = {"x-message-ttl": 1000, "x-dead-letter-exchange": "", "x-dead-letter-routing-key": "failed"}
+    fake.put(queue("orders", messages=messages, ready=0, unacked=messages, arguments=arguments))
+    shop.put(queue("failed", messages=1, arguments={"x-max-length": 3}))
+    assert ("Dead letters of orders" in plan(row).refusal) == is_at_risk
+
+
+@pytest.mark.parametrize(
+    ("dead_lettering", "is_at_risk"),
+    [
+        ({}, True),
+        ({"x-dead-letter-exchange": "missing"}, True),
+        ({"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "failed"}, False),
+    ],
+)
+def test_rabbitmqs_shovel_can_use_up_a_delivery_limit(
+    row: Cluster, fake: FakeCluster, shop: FakeCluster, dead_lettering: dict[str, str], is_at_risk: bool
+) -> None:
+    fake.put(queue("failed"))
+    fake.put(queue("orders", arguments={"x-delivery-limit": 5, **dead_lettering}))
+    assert ("oversized message" in plan(row).refusal) == is_at_risk
+
+
+def test_stored_plan_omits_the_federated_exchanges_of_the_destination(
+    row: Cluster, fake: FakeCluster, shop: FakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    content = FakeContent()
+    content.current_definitions = {section: [] for section in SECTIONS}
+    monkeypatch.setattr(FakeCluster, "content", lambda self: content)
+    monkeypatch.setattr(shop.topology(), "exchanges_losing_backlog", lambda *_: ["payroll"])
+    params = MoveVHost().load({"vhost": "/", "to_cluster": "shop", "accept_risks": ["loss"]})
+    move_plan = MoveVHost().plan(row, row.adapter(), params)
+    assert "federation" in [effect.cause for effect in move_plan.effects]
+    assert "payroll" not in repr(move_plan)

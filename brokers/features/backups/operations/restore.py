@@ -13,6 +13,7 @@ from typing import Any, ClassVar, Final
 from brokers import models
 from brokers.adapters.interfaces.browser import MessageSelection
 from brokers.adapters.interfaces.cluster import Cluster
+from brokers.adapters.republishing import CONVERSION_NOTICE
 from brokers.backup_storage.errors import BackupError, KeyMismatch
 from brokers.backup_storage.keys import Keys
 from brokers.backup_storage.manifest import Manifest, SavedQueue, SkippedQueue
@@ -66,7 +67,8 @@ from brokers.framework.operations.risks import (
     risk_refusal,
     risks_of_alterations,
 )
-from brokers.framework.operations.side_effects import LocalTransfer, import_risks
+from brokers.framework.operations.side_effects import import_risks
+from brokers.framework.operations.transfers import MessageTransfer, dead_letter_risks
 from brokers.framework.permissions.authorization import CLUSTER, Access
 from brokers.text import plurals
 from brokers.text.formatting import number, size
@@ -85,9 +87,9 @@ class _RestoreScope:
         self.renaming = Renaming.parse(params.names, params.prefix)
         self.queues = select_queues(self.archive.manifest, params.queues)
         self._content = cluster.content()
-        self._is_from_rabbitmq = not is_own_cluster_id(self.archive.manifest.cluster_id)
+        self.is_from_rabbitmq = not is_own_cluster_id(self.archive.manifest.cluster_id)
         is_whole = params.queues is None and not self.archive.manifest.is_selective
-        if is_whole and self._is_from_rabbitmq and self._content.converts_mqtt_sessions:
+        if is_whole and self.is_from_rabbitmq and self._content.converts_mqtt_sessions:
             # An MQTT session without messages needs no queue, so its definitions are converted.
             self.queues = [
                 queue
@@ -118,10 +120,17 @@ class _RestoreScope:
         by_queue = groupby(self.queue_risks(cluster), attrgetter("vhost", "name"))
         return {key: refusal for key, risks in by_queue if (refusal := risk_refusal(risks, self._params))}
 
-    def queue_risks(self, cluster: Cluster) -> Iterator[Effect]:
-        for transfer in restore_transfers(cluster, self.archive, self.targets, self.definitions().creatable):
-            if transfer.destination.type != "stream" and not transfer.destination.mqtt_role:
-                yield from preflight(transfer)
+    def queue_risks(self, cluster: Cluster) -> list[Effect]:
+        """Return the risks of a repeatable restore, sorted by queue."""
+        transfers = [
+            transfer
+            for transfer in restore_transfers(
+                cluster, self.archive, self.targets, self.definitions().creatable
+            )
+            if transfer.destination.type != "stream" and not transfer.destination.mqtt_role
+        ]
+        risks = chain(*map(preflight, transfers), dead_letter_risks(cluster, transfers))
+        return sorted(risks, key=attrgetter("vhost", "name"))
 
     def definitions(self) -> DefinitionsToRestore:
         """Return the definitions that the restore must create, compared with the cluster's current ones."""
@@ -134,7 +143,7 @@ class _RestoreScope:
             self.renaming,
             self._params,
             is_selective=is_selective,
-            is_from_rabbitmq=self._is_from_rabbitmq,
+            is_from_rabbitmq=self.is_from_rabbitmq,
         )
 
     def unavailable(self) -> list[SkippedQueue]:
@@ -144,7 +153,7 @@ class _RestoreScope:
         return [row for row in self.archive.manifest.read_failures if restores_all or row.key in keys]
 
 
-class Restore(LocalTransfer[RestoreParameters]):
+class Restore(MessageTransfer[RestoreParameters]):
     """Restores a backup.
 
     ``queues`` is a ``selection.Selection``, where ``[]`` selects none. If the backup or the restore covers
@@ -184,6 +193,8 @@ class Restore(LocalTransfer[RestoreParameters]):
         warnings += _history_warnings(queues, params)
         warnings.append(gettext("A restore can be undone only by purging or deleting the queues."))
         lines = (*definitions.lines(), *_plan_lines(queues, renaming, params))
+        if scope.is_from_rabbitmq and queues:
+            lines += (gettext(CONVERSION_NOTICE),)
         if scope.is_repeatable:
             lines += (
                 gettext(

@@ -15,6 +15,8 @@ from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.shovels import MOVE_PREFIX, PREFETCH, without_move_objects
 from brokers.adapters.interfaces.topology import RESERVED_PREFIX
 from brokers.adapters.listing import all_rows
+from brokers.adapters.policy_effect import drops_dead_letters
+from brokers.adapters.republishing import CONVERSION_NOTICE
 from brokers.domain.content import Definitions
 from brokers.domain.counts import Count
 from brokers.domain.definition_items import (
@@ -84,8 +86,9 @@ from brokers.framework.operations.base import (
     refuse_if_unmasking,
 )
 from brokers.framework.operations.cluster_checks import format_names
-from brokers.framework.operations.conservation import CountComparison, MessageTransfer, Transfer
+from brokers.framework.operations.conservation import CountComparison, Transfer
 from brokers.framework.operations.side_effects import create_router, import_risks
+from brokers.framework.operations.transfers import MessageTransfer, dead_letter_risks
 from brokers.framework.permissions.authorization import CLUSTER, SELECTED_QUEUES, Access, Resource
 from brokers.text import plurals
 from brokers.text.naming import queue_name
@@ -104,6 +107,13 @@ class Move(MessageTransfer[AnyMove]):
 
     def halt(self, cluster: Cluster, job: Job[AnyMove]) -> None:
         ShovelBridge.from_params(cluster, job.params).close()
+
+    def indirect_risks(
+        self, cluster: Cluster, params: AnyMove, transfers: Sequence[Transfer]
+    ) -> Iterable[Effect]:
+        empty = {name for name, entry in params.contents.items() if entry.is_complete and not entry.inspected}
+        backlogs = [transfer for transfer in transfers if transfer.destination.name not in empty]
+        return dead_letter_risks(ShovelBridge.from_params(cluster, params).target, backlogs)
 
     def compare_counts(
         self, cluster: Cluster, params: AnyMove, result: Mapping[str, Any]
@@ -148,6 +158,23 @@ def _with_duplicates_notice(summary: str, result: Mapping[str, Any]) -> str:
     )
 
 
+def _reconnect_risks(link: ShovelBridge, queues: Sequence[Queue]) -> Iterator[Effect]:
+    """Yield a risk for each source that drops a message on which RabbitMQ's shovel keeps failing."""
+    if not link.shovel_cluster.shovels().requeues_rejected:
+        return
+    text = _(
+        "%s: while the console is down, RabbitMQ's shovel retries an oversized message until the delivery limit "
+        "drops it. Set a dead-letter exchange, or accept this risk if no message exceeds the destination's "
+        "max_message_size."
+    )
+    route = create_router(link.source)
+    for key, behavior in link.source.topology().behaviors(queues).items():
+        if behavior.settings.delivery_limit is not None and drops_dead_letters(
+            link.source_vhost, behavior, route
+        ):
+            yield side_effect("drop", "reconnects", text % queue_name(*key), key)
+
+
 def _with_inspection(
     plan: Plan[AnyMove], row: models.Cluster, link: ShovelBridge, queues: Sequence[Queue]
 ) -> Plan[AnyMove]:
@@ -166,6 +193,7 @@ def _with_inspection(
         *plan.effects,
         *moved,
         *alteration_risks(link.source, queues, contents, lossy_publishers(link)),
+        *_reconnect_risks(link, queues),
         *nack_risks(link.source, link.target, queues, link.target_vhost),
     ]
     awaited = find_feeders(link.source, link.source_vhost, contents, create_router(link.source))
@@ -181,12 +209,7 @@ def _with_inspection(
         )
     if row.kind == models.Cluster.Kind.RABBITMQ:
         effects += compressed_batch_risks(link.source, queues)
-        lines.append(
-            _(
-                "The shovel uses AMQP 0-9-1. Messages that were published with AMQP 1.0 or MQTT 5 lose the "
-                "properties that AMQP 0-9-1 lacks, and not all such messages can be recognized."
-            )
-        )
+        lines.append(_(CONVERSION_NOTICE))
         if names := [name for name, entry in contents.items() if entry.has_unread_backlog]:
             text = _(
                 "%s: the messages cannot all be inspected safely, and any that were published with AMQP 1.0 or "
@@ -421,7 +444,7 @@ class MoveVHost(Move[MoveParameters]):
             warnings.append(
                 _("The limit max-bytes will not be copied, because RabbitMQ does not support it.")
             )
-        risks = import_risks(link.target, missing)
+        risks = dict.fromkeys(map(_hide_federated_exchange, import_risks(link.target, missing)))
         effects = [Effect("move", "vhost", vhost, vhost), *risks]
         plan = Plan(tuple(lines), tuple(warnings), {"queues": resolved.names}, resolved, effects=effects)
         return _with_inspection(plan, row, link, moving)
@@ -506,6 +529,15 @@ class MoveVHost(Move[MoveParameters]):
         moved = plurals.queues(result["queues"] - len(result.get("failed") or ()))
         text = _("%(queues)s moved to %(cluster)s.") % {"queues": moved, "cluster": result["cluster"]}
         return _with_duplicates_notice(text, result)
+
+
+def _hide_federated_exchange(risk: Effect) -> Effect:
+    """Remove the names from a federation risk, because users of the source cluster can read the stored plan."""
+    text = _(
+        "The new policies can restart or end federation links of the destination, which deletes the messages "
+        "that wait at their upstreams. Wait until the links have forwarded them."
+    )
+    return side_effect("drop", risk.cause, text) if risk.cause == "federation" else risk
 
 
 def _missing_definitions(link: ShovelBridge, params: MoveParameters) -> list[str]:
