@@ -5,6 +5,7 @@ It reads the broker URL from standard input, and exits when that is closed or th
 
 from __future__ import annotations
 
+import gc
 import itertools
 import os
 import select
@@ -50,6 +51,10 @@ def _send_tasks() -> None:
                 break
             award_points.delay(order)
             render_receipt.delay(order, email=f"c-{order % 1000}@example.com")
+            if order % FAILURE_PERIOD == 0:
+                # Celery leaves the traceback of each retry, about 250 kB, in a reference cycle. It has too few
+                # tracked objects to trigger a full collection.
+                gc.collect()
     finally:
         os._exit(1 if sys.exception() else 0)  # The collector logs the status, and starts a new process.
 
