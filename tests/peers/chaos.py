@@ -236,7 +236,7 @@ def move_scenario(chaos: Chaos) -> Iterator[None]:
         name=trial.kind,
         to_cluster=chaos.plain.slug,
         to_vhost=OTHER_VHOST,
-        accept_risks=["alteration", "loss"],
+        accept_risks=["alteration"],
     )
     yield
     moved = message_numbers(chaos.trial(trial.kind, OTHER_VHOST))

@@ -138,8 +138,7 @@ def test_a_queue_moves_to_rabbitmq_and_back(endpoints: tuple[Endpoint, Endpoint]
     assert [embedded.leftovers(), rabbit.leftovers()] == [[], []]
     rabbit.publish(range(COUNT + 100, COUNT + 200))
 
-    # RabbitMQ's shovel could use up the default delivery limit.
-    operation = run_until_finished(start_move(rabbit, embedded, accept_risks=["alteration", "loss"]))
+    operation = run_until_finished(start_move(rabbit, embedded))
     assert operation.state == "done", operation.error
     assert [embedded.leftovers(), rabbit.leftovers()] == [[], []]
     assert list(rabbit.take()) == []

@@ -511,15 +511,19 @@ def test_rabbitmqs_shovel_can_use_up_a_delivery_limit(
     row: Cluster, fake: FakeCluster, shop: FakeCluster, dead_lettering: dict[str, str], is_at_risk: bool
 ) -> None:
     fake.put(queue("failed"))
-    fake.put(queue("orders", arguments={"x-delivery-limit": 5, **dead_lettering}))
-    assert ("oversized message" in plan(row).refusal) == is_at_risk
+    for size, is_large in ((16 << 20, False), (17 << 20, True)):
+        arguments = {"x-delivery-limit": 5, **dead_lettering}
+        fake.put(queue("orders", messages=1, ready=0, unacked=1, bytes=size, arguments=arguments))
+        move_plan = plan(row)
+        assert ("max_message_size" in " ".join(move_plan.lines)) == is_at_risk
+        assert ("max_message_size" in move_plan.refusal) == (is_at_risk and is_large)
 
 
 def test_stored_plan_omits_the_federated_exchanges_of_the_destination(
     row: Cluster, fake: FakeCluster, shop: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     content = FakeContent()
-    content.current_definitions = {section: [] for section in SECTIONS}
+    content.current_definitions = {section: [] for section in SECTIONS} | {"vhosts": [{"name": "/"}]}
     monkeypatch.setattr(FakeCluster, "content", lambda self: content)
     monkeypatch.setattr(shop.topology(), "exchanges_losing_backlog", lambda *_: ["payroll"])
     params = MoveVHost().load({"vhost": "/", "to_cluster": "shop", "accept_risks": ["loss"]})

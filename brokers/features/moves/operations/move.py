@@ -95,6 +95,9 @@ from brokers.text.naming import queue_name
 from brokers.text.translatable import gettext as _
 from brokers.text.translatable import gettext_lazy, gettext_noop, join_texts
 
+RABBITMQ_MAX_MESSAGE_BYTES: Final = 16 << 20
+"""The default ``max_message_size`` of RabbitMQ 4."""
+
 AnyMove = TypeVar("AnyMove", bound=MoveParameters)
 
 
@@ -158,21 +161,17 @@ def _with_duplicates_notice(summary: str, result: Mapping[str, Any]) -> str:
     )
 
 
-def _reconnect_risks(link: ShovelBridge, queues: Sequence[Queue]) -> Iterator[Effect]:
-    """Yield a risk for each source that drops a message on which RabbitMQ's shovel keeps failing."""
+def _find_dropping_sources(link: ShovelBridge, queues: Sequence[Queue]) -> list[Queue]:
+    """Return the sources that drop a message on which RabbitMQ's shovel keeps failing."""
     if not link.shovel_cluster.shovels().requeues_rejected:
-        return
-    text = _(
-        "%s: while the console is down, RabbitMQ's shovel retries an oversized message until the delivery limit "
-        "drops it. Set a dead-letter exchange, or accept this risk if no message exceeds the destination's "
-        "max_message_size."
-    )
-    route = create_router(link.source)
-    for key, behavior in link.source.topology().behaviors(queues).items():
-        if behavior.settings.delivery_limit is not None and drops_dead_letters(
-            link.source_vhost, behavior, route
-        ):
-            yield side_effect("drop", "reconnects", text % queue_name(*key), key)
+        return []
+    route, behaviors = create_router(link.source), link.source.topology().behaviors(queues)
+    return [
+        queue
+        for queue in queues
+        if behaviors[queue.key].settings.delivery_limit is not None
+        and drops_dead_letters(queue.vhost, behaviors[queue.key], route)
+    ]
 
 
 def _with_inspection(
@@ -193,9 +192,17 @@ def _with_inspection(
         *plan.effects,
         *moved,
         *alteration_risks(link.source, queues, contents, lossy_publishers(link)),
-        *_reconnect_risks(link, queues),
         *nack_risks(link.source, link.target, queues, link.target_vhost),
     ]
+    if dropping := _find_dropping_sources(link, queues):
+        text = _(
+            "%s: if a message exceeds the destination's max_message_size while the console is down, RabbitMQ's "
+            "shovel retries it until the delivery limit drops it. A dead-letter exchange prevents that loss."
+        )
+        lines.append(text % format_names([queue.name for queue in dropping]))
+        # RabbitMQ reports neither that setting nor the size of each message.
+        large = [queue for queue in dropping if count_bytes([queue]).known_part > RABBITMQ_MAX_MESSAGE_BYTES]
+        effects += [side_effect("drop", "reconnects", text % queue.name, queue.key) for queue in large]
     awaited = find_feeders(link.source, link.source_vhost, contents, create_router(link.source))
     if not isinstance(plan.params, MoveQueueParameters):
         awaited += queues
