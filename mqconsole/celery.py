@@ -6,10 +6,11 @@ import sys
 from typing import Any
 
 from celery import Celery
-from celery.signals import worker_init, worker_ready
+from celery.signals import worker_init, worker_process_init, worker_ready
 from django.conf import settings
 
 from brokers.embedded.supervisor import console_login, task_broker
+from brokers.system.allocator import start_trimming
 from monitoring.worker import HeartbeatStep
 
 logger = logging.getLogger(__name__)
@@ -49,6 +50,11 @@ class ConsoleCelery(Celery):
 def _disable_worker_events(sender: Any, **kwargs: Any) -> None:
     """Disable the messages between workers. Celery has only command-line options for this, and no settings."""
     sender.options.update(without_gossip=True, without_heartbeat=True, without_mingle=True)
+
+
+@worker_process_init.connect
+def _start_trimming(**kwargs: Any) -> None:
+    start_trimming()
 
 
 @worker_ready.connect

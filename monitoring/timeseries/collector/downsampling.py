@@ -113,16 +113,18 @@ class Downsampler:
             if self._stop.is_set():
                 return offset
             batch = pks[offset : offset + ROLLUP_BATCH_SIZE]
-            grids: dict[int, list[Grid]] = defaultdict(list)
+            encoded: dict[int, list[tuple[int, bytes | memoryview]]] = defaultdict(list)
             for pk, at, data in (
                 rows.filter(series_id__in=batch).order_by("start").values_list("series_id", "start", "data")
             ):
-                grids[pk].append(decode(data, at, fine.step))
+                encoded[pk].append((at, data))
             new_blocks = []
             earlier = (
                 dict(stored.filter(series_id__in=batch).values_list("series_id", "data")) if gaps else {}
             )
-            for pk, blocks in grids.items():
+            for pk, fine_rows in encoded.items():
+                # A whole batch takes tens of MB when decoded, and the process would retain a part of that peak.
+                blocks = [decode(data, at, fine.step) for at, data in fine_rows]
                 grid = downsample(
                     blocks, start, tier.length, tier.step, carry_forward=pk not in cluster_series
                 )

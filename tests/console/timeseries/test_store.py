@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 import time
+import weakref
 from collections.abc import Sequence
 from dataclasses import replace
 from datetime import UTC, datetime
@@ -15,7 +16,7 @@ from brokers.domain.types import Queue
 from brokers.models import Backup, BackupSchedule, Cluster
 from monitoring.models import Block, Collection, Series
 from monitoring.timeseries import backups, store
-from monitoring.timeseries.block import decode
+from monitoring.timeseries.block import Grid, decode
 from monitoring.timeseries.collector import downsampling, lease
 from monitoring.timeseries.collector.sampler import ClusterSample
 from monitoring.timeseries.live import CLUSTER, compute_metrics
@@ -313,3 +314,22 @@ def test_a_clock_jump_ends_the_block_in_progress(row: Cluster, jump_s: int) -> N
     assert block.get() == before
     collector.run(at, at + 2, lambda at: (ready("orders", 1),))
     assert block.get() == before
+
+
+@pytest.mark.usefixtures("no_pause")
+def test_roll_up_decodes_one_series_at_a_time(row: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    collector, queue_count = ManualCollector(row), 20
+    collector.run(START, START + 2, lambda at: tuple(ready(f"q{n}", at - START) for n in range(queue_count)))
+    columns: list[weakref.ref[Any]] = []
+    retained_counts = []
+
+    def decode_and_count(*arguments: Any) -> Grid:
+        grid = decode(*arguments)
+        columns.append(weakref.ref(next(iter(grid.means.values()))))
+        retained_counts.append(sum(column() is not None for column in columns))
+        return grid
+
+    monkeypatch.setattr(downsampling, "decode", decode_and_count)
+    collector.downsample(START + HOUR_S)
+    assert len(columns) >= queue_count
+    assert max(retained_counts) <= 2
