@@ -46,6 +46,7 @@ def test_split_path(
     assert split_path(path, [header.encode()]) == expected
 
 
+@pytest.mark.integration
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize(("path", "status"), [("/healthz", 200), ("/metrics", 301), ("/mq/healthz", 301)])
 def test_budgets_and_exemptions_see_the_path_without_the_prefix(

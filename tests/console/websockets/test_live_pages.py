@@ -267,6 +267,7 @@ def test_slow_browser_gets_the_full_view_later(
     socket.unsubscribe()
 
 
+@pytest.mark.integration
 @pytest.mark.django_db(transaction=True)
 def test_operations_created_by_another_process_appear(row: Cluster, fake: FakeCluster) -> None:
     socket = FakeSocket(Hub(), queue_page(row))
@@ -352,6 +353,7 @@ def test_socket_gets_the_full_view_and_then_changes(viewer: Client, fake: FakeCl
     async_to_sync(scenario)()
 
 
+@pytest.mark.integration
 @pytest.mark.usefixtures("_hosts")
 @pytest.mark.parametrize(
     "origin",
@@ -376,6 +378,7 @@ def test_socket_from_another_origin_is_denied(viewer: Client, origin: str | None
     async_to_sync(scenario)()
 
 
+@pytest.mark.integration
 @pytest.mark.usefixtures("_hosts")
 @pytest.mark.parametrize(
     ("view", "code"),
@@ -441,6 +444,7 @@ def change_password(client: Client) -> None:
     user.save()
 
 
+@pytest.mark.integration
 @pytest.mark.usefixtures("_hosts")
 @pytest.mark.parametrize(
     "change_access", [sign_out, disable, remove_role, change_role, change_own_permissions, change_password]
@@ -458,6 +462,7 @@ def test_socket_closes_when_permissions_change(
     async_to_sync(scenario)()
 
 
+@pytest.mark.integration
 @pytest.mark.usefixtures("_hosts")
 @pytest.mark.django_db(transaction=True)
 def test_failed_permission_check_closes_with_a_retryable_code(

@@ -597,6 +597,7 @@ def test_the_arguments_of_a_declaration_have_a_limit_of_values(run: Run) -> None
     run(scenario)
 
 
+@pytest.mark.integration
 def test_a_metadata_snapshot_is_written_in_slices_and_ignores_later_changes(
     run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
