@@ -463,6 +463,27 @@ def has_exited(pid: int) -> bool:
         return True
 
 
+@pytest.mark.parametrize(("limit", "key", "is_at_risk"), [(2, "a", True), (3, "a", False), (2, "b", False)])
+def test_a_restore_checks_the_dead_letter_queue_that_it_creates(
+    cluster: Cluster, row: Row, limit: int, key: str, is_at_risk: bool
+) -> None:
+    arguments = {"x-message-ttl": 10**9, "x-dead-letter-exchange": "dlx", "x-dead-letter-routing-key": "a"}
+    with channel_on(cluster, "node1") as channel:
+        channel.confirm_delivery()
+        channel.exchange_declare("dlx", durable=True)
+        channel.queue_declare("expiring", durable=True, arguments=arguments)
+        channel.queue_declare("expired", durable=True, arguments={"x-max-length": limit})
+        channel.queue_bind("expired", "dlx", key)
+        for _ in range(3):
+            channel.basic_publish("", "expiring", b"")
+        backup = back_up(row)
+        channel.queue_delete("expiring")
+        channel.queue_delete("expired")
+        channel.exchange_delete("dlx")
+    params = Restore().load({"backup": backup.name, "definitions": True, "queues": None})
+    assert ("can displace older messages" in Restore().plan(row, row.adapter(), params).refusal) == is_at_risk
+
+
 def test_the_dead_letters_of_a_deleted_queue_are_restored(cluster: Cluster, row: Row) -> None:
     arguments = {
         "x-message-ttl": 0,

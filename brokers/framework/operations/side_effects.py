@@ -129,9 +129,29 @@ def reachable_queues(cluster: Cluster, vhost: str, exchange: str | None, key: st
     return [] if exchange is None else list(predict_routed_volumes(cluster, vhost, exchange, sample))
 
 
-def create_router(cluster: Cluster) -> Router:
-    """Return ``reachable_queues`` with a cache for one plan, because many queues share a dead-letter exchange."""
-    return cache(partial(reachable_queues, cluster))
+def create_router(cluster: Cluster, created: Sequence[Item] = ()) -> Router:
+    """Return ``reachable_queues`` with a cache for one plan, because many queues share a dead-letter exchange.
+
+    The bindings among the definitions ``created`` count too. Only a new direct exchange compares their keys.
+    """
+    types = {(item["vhost"], item["name"]): item["type"] for item in created if item.section == "exchanges"}
+    bindings = defaultdict(list)
+    for item in created:
+        if item.section == "bindings":
+            bindings[item["vhost"], item["source"]].append(item)
+
+    def route(vhost: str, exchange: str | None, key: str | None) -> list[str]:
+        queues, exchanges = list[str](), [exchange]
+        for name in exchanges:
+            queues += reachable_queues(cluster, vhost, name, key)
+            for binding in bindings.get((vhost, name), ()):
+                reached = queues if binding["destination_type"] == "queue" else exchanges
+                is_match = types.get((vhost, name)) != "direct" or key in (None, binding["routing_key"])
+                if is_match and binding["destination"] not in reached:
+                    reached.append(binding["destination"])
+        return queues
+
+    return cache(route)
 
 
 def displacement_risks(
@@ -143,18 +163,27 @@ def displacement_risks(
     *,
     has_ttl: bool = False,
     route: Router | None = None,
+    planned: Sequence[Transfer] = (),
 ) -> Iterator[Effect]:
     """Yield the risk that ``messages`` with ``size`` bytes push older ones out of the queues ``names``.
 
-    This includes the queues to which they are dead-lettered without a consumer's decision.
+    This includes the queues to which they are dead-lettered without a consumer's decision. The destinations of
+    ``planned`` stand in for queues that do not exist yet.
     """
     route = route or create_router(cluster)
     checked, reached = history_streams(cluster, vhost), set(names)
-    while queues := find_queues(cluster, vhost, sorted(reached - checked)):
+    while pending := reached - checked:
         checked |= reached
-        behaviors = cluster.topology().behaviors(queues)
-        for queue in recount_length_limited_queues(cluster, queues, behaviors):
-            behavior = behaviors[queue.key]
+        queues = find_queues(cluster, vhost, sorted(pending))
+        behaviors = cluster.topology().behaviors(queues) if queues else {}
+        missing = {(vhost, name) for name in pending} - behaviors.keys()
+        for queue, behavior in (
+            *(
+                (item, behaviors[item.key])
+                for item in recount_length_limited_queues(cluster, queues, behaviors)
+            ),
+            *((item.destination, item.behavior) for item in planned if item.destination.key in missing),
+        ):
             risks = overflow_risks(Transfer(queue, behavior, messages, size))
             yield from risks
             if risks or has_ttl or can_dead_letter_unconsumed(behavior):

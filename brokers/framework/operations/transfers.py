@@ -10,6 +10,7 @@ from typing import Any, final
 from brokers import models
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.domain.counts import Count
+from brokers.domain.definition_items import Item
 from brokers.domain.effects import Effect, side_effect
 from brokers.domain.types import QueueKey
 from brokers.framework.operations.base import BackgroundOperation, Job
@@ -62,7 +63,11 @@ class MessageTransfer(BackgroundOperation[P]):
 
     def indirect_risks(self, cluster: Cluster, params: P, transfers: Sequence[Transfer]) -> Iterable[Effect]:
         """Return the risks for other queues than the destinations, which are in ``cluster`` by default."""
-        return dead_letter_risks(cluster, transfers)
+        return dead_letter_risks(cluster, transfers, created=self.created_definitions(cluster, params))
+
+    def created_definitions(self, cluster: Cluster, params: P) -> Sequence[Item]:
+        """Return the definitions that a run imports before its messages, and that can route dead letters."""
+        return ()
 
     def remaining_effects(self, row: models.Cluster, cluster: Cluster, job: Job[P]) -> Iterable[Effect]:
         """Return nothing: the steps check their destinations, because only they know what remains to be sent."""
@@ -79,13 +84,18 @@ class MessageTransfer(BackgroundOperation[P]):
 
 
 def dead_letter_risks(
-    cluster: Cluster, transfers: Sequence[Transfer], drained_queue: str | None = None
+    cluster: Cluster,
+    transfers: Sequence[Transfer],
+    drained_queue: str | None = None,
+    *,
+    created: Sequence[Item] = (),
 ) -> Iterator[Effect]:
-    """Yield a risk for each destination whose dead letters can overflow an existing queue of ``cluster``.
+    """Yield a risk for each destination whose dead letters can overflow a queue of ``cluster``.
 
-    The messages come from ``drained_queue``, which therefore has room if they return.
+    The messages come from ``drained_queue``, which therefore has room if they return. The definitions
+    ``created`` are imported first.
     """
-    route = create_router(cluster)
+    route = create_router(cluster, created)
     by_destination = {transfer.destination.key: transfer for transfer in transfers if transfer.messages != 0}
     feeders: defaultdict[QueueKey, list[QueueKey]] = defaultdict(list)
     for key, transfer in by_destination.items():
@@ -102,7 +112,9 @@ def dead_letter_risks(
         incoming = [by_destination[key] for key in {*keys, (vhost, name)} if key in by_destination]
         messages = Count.total(Count.estimated(transfer.messages) for transfer in incoming).value
         size = Count.total(Count.estimated(transfer.bytes) for transfer in incoming).value
-        for risk in displacement_risks(cluster, vhost, [name], messages, size, route=route):
+        for risk in displacement_risks(
+            cluster, vhost, [name], messages, size, route=route, planned=transfers
+        ):
             if risk.name != drained_queue:
                 for key in keys:
                     yield side_effect("drop", f"dead-letter-{risk.cause}", text % queue_name(*key), key)

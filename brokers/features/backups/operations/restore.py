@@ -21,7 +21,7 @@ from brokers.backup_storage.reader import BackupReader, select_queues
 from brokers.backup_storage.store import Store
 from brokers.domain.content import Definitions, SourceKey
 from brokers.domain.counts import Count
-from brokers.domain.definition_items import SESSION_QUEUE, is_own_cluster_id
+from brokers.domain.definition_items import SESSION_QUEUE, Item, is_own_cluster_id
 from brokers.domain.effects import Effect
 from brokers.domain.types import DELETED_PREFIX, Queue, QueueKey, count_messages
 from brokers.features.backups.message_loader import (
@@ -122,14 +122,13 @@ class _RestoreScope:
 
     def queue_risks(self, cluster: Cluster) -> list[Effect]:
         """Return the risks of a repeatable restore, sorted by queue."""
+        created = self.definitions().creatable
         transfers = [
             transfer
-            for transfer in restore_transfers(
-                cluster, self.archive, self.targets, self.definitions().creatable
-            )
+            for transfer in restore_transfers(cluster, self.archive, self.targets, created)
             if transfer.destination.type != "stream" and not transfer.destination.mqtt_role
         ]
-        risks = chain(*map(preflight, transfers), dead_letter_risks(cluster, transfers))
+        risks = chain(*map(preflight, transfers), dead_letter_risks(cluster, transfers, created=created))
         return sorted(risks, key=attrgetter("vhost", "name"))
 
     def definitions(self) -> DefinitionsToRestore:
@@ -246,6 +245,9 @@ class Restore(MessageTransfer[RestoreParameters]):
         scope = _RestoreScope(cluster, params)
         targets = [] if scope.is_repeatable else scope.targets  # One queue must not hold back the others.
         return restore_transfers(cluster, scope.archive, targets, scope.definitions().creatable)
+
+    def created_definitions(self, cluster: Cluster, params: RestoreParameters) -> Sequence[Item]:
+        return _RestoreScope(cluster, params).definitions().creatable
 
     def check_resume(self, params: RestoreParameters) -> None:
         # A restore that was started with the previous key would fail permanently with the current one.

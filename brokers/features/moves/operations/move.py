@@ -15,7 +15,7 @@ from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.shovels import MOVE_PREFIX, PREFETCH, without_move_objects
 from brokers.adapters.interfaces.topology import RESERVED_PREFIX
 from brokers.adapters.listing import all_rows
-from brokers.adapters.policy_effect import drops_dead_letters
+from brokers.adapters.policy_effect import Router, drops_dead_letters
 from brokers.adapters.republishing import CONVERSION_NOTICE
 from brokers.domain.content import Definitions
 from brokers.domain.counts import Count
@@ -115,8 +115,11 @@ class Move(MessageTransfer[AnyMove]):
         self, cluster: Cluster, params: AnyMove, transfers: Sequence[Transfer]
     ) -> Iterable[Effect]:
         empty = {name for name, entry in params.contents.items() if entry.is_complete and not entry.inspected}
-        backlogs = [transfer for transfer in transfers if transfer.destination.name not in empty]
-        return dead_letter_risks(ShovelBridge.from_params(cluster, params).target, backlogs)
+        backlogs = [
+            replace(item, messages=0) if item.destination.name in empty else item for item in transfers
+        ]
+        target = ShovelBridge.from_params(cluster, params).target
+        return dead_letter_risks(target, backlogs, created=self.created_definitions(cluster, params))
 
     def compare_counts(
         self, cluster: Cluster, params: AnyMove, result: Mapping[str, Any]
@@ -161,11 +164,11 @@ def _with_duplicates_notice(summary: str, result: Mapping[str, Any]) -> str:
     )
 
 
-def _find_dropping_sources(link: ShovelBridge, queues: Sequence[Queue]) -> list[Queue]:
+def _find_dropping_sources(link: ShovelBridge, queues: Sequence[Queue], route: Router) -> list[Queue]:
     """Return the sources that drop a message on which RabbitMQ's shovel keeps failing."""
     if not link.shovel_cluster.shovels().requeues_rejected:
         return []
-    route, behaviors = create_router(link.source), link.source.topology().behaviors(queues)
+    behaviors = link.source.topology().behaviors(queues)
     return [
         queue
         for queue in queues
@@ -194,7 +197,8 @@ def _with_inspection(
         *alteration_risks(link.source, queues, contents, lossy_publishers(link)),
         *nack_risks(link.source, link.target, queues, link.target_vhost),
     ]
-    if dropping := _find_dropping_sources(link, queues):
+    route = create_router(link.source)
+    if dropping := _find_dropping_sources(link, queues, route):
         text = _(
             "%s: if a message exceeds the destination's max_message_size while the console is down, RabbitMQ's "
             "shovel retries it until the delivery limit drops it. A dead-letter exchange prevents that loss."
@@ -203,7 +207,7 @@ def _with_inspection(
         # RabbitMQ reports neither that setting nor the size of each message.
         large = [queue for queue in dropping if count_bytes([queue]).known_part > RABBITMQ_MAX_MESSAGE_BYTES]
         effects += [side_effect("drop", "reconnects", text % queue.name, queue.key) for queue in large]
-    awaited = find_feeders(link.source, link.source_vhost, contents, create_router(link.source))
+    awaited = find_feeders(link.source, link.source_vhost, contents, route)
     if not isinstance(plan.params, MoveQueueParameters):
         awaited += queues
     elif not any(copy.consumers for copy in find_queues(link.target, link.target_vhost, list(contents))):
@@ -494,6 +498,10 @@ class MoveVHost(Move[MoveParameters]):
             if before[queue.key] != after[queue.key]:
                 emptied = replace(queue, messages=0, bytes=0)
                 yield Transfer(emptied, after[queue.key], queue.messages, queue.bytes, before[queue.key])
+
+    def created_definitions(self, cluster: Cluster, params: MoveParameters) -> Sequence[Item]:
+        link = ShovelBridge.from_params(cluster, params)
+        return list(items_of(vhost_definitions(cluster, link.source_vhost, link.target, params.type)))
 
     def steps(self, cluster: Cluster, job: Job[MoveParameters]) -> Generator[Step, None, dict[str, Any]]:
         link = ShovelBridge.from_params(cluster, job.params)
