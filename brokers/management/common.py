@@ -31,6 +31,7 @@ from brokers.management.interruption import (
 from brokers.management.options import DEST_PREFIX, add_parameter_options, read_parameter_options
 from brokers.management.subcommands import Subcommands
 from brokers.models import Cluster, Operation
+from brokers.system.allocator import start_trimming
 from brokers.system.secret_url import SecretUrl
 
 PROGRESS_BAR_WIDTH: Final = 30
@@ -297,7 +298,8 @@ def store_location(text: str) -> str:
 
 
 def run_until_signal(run: Callable[[threading.Event], None]) -> None:
-    """Call ``run`` with an event that SIGTERM or SIGINT sets."""
+    """Run a service: call ``run`` with an event that SIGTERM or SIGINT sets."""
+    start_trimming()
     stop = threading.Event()
     for signal_number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(signal_number, lambda *_: stop.set())

@@ -414,8 +414,7 @@ class RabbitMQCluster(Adapter):
 
     @expect_rabbitmq_response()
     def _is_impersonator(self) -> bool:
-        tags = self._management.get("whoami")["tags"]
-        return "impersonator" in (tags.split(",") if isinstance(tags, str) else tags)
+        return "impersonator" in self._management.user_tags()
 
     def histories(self) -> Histories:
         return RabbitMQHistories(self._management)

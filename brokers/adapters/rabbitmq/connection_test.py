@@ -95,8 +95,7 @@ def _read_cluster_view(management: Management) -> _ClusterView:
     # Never quote the response of another service that returns similar JSON.
     if not _VERSION.fullmatch(version):
         raise not_rabbitmq_error()
-    tags = management.get("whoami")["tags"]
-    tags = frozenset(tags.split(",") if isinstance(tags, str) else tags)
+    tags = management.user_tags()
     if not tags & {"administrator", "monitoring"}:
         raise RequestRejected(
             _("the user needs the monitoring or administrator tag; without it, RabbitMQ does not list nodes")

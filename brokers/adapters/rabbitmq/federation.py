@@ -38,11 +38,9 @@ def exchanges_losing_backlog(
         if any(row["name"] == name and row["vhost"] != vhost for vhost, name in upstreams)
     }
     names = []
-    if upstreams or has_set:
-        tags = api.get("whoami")["tags"]
-        # For other users, RabbitMQ silently omits the virtual hosts in which they have no permissions.
-        if "administrator" not in (tags.split(",") if isinstance(tags, str) else tags):
-            names.append(_("any that the console's user cannot see without the administrator tag"))
+    # For other users, RabbitMQ silently omits the virtual hosts in which they have no permissions.
+    if (upstreams or has_set) and "administrator" not in api.user_tags():
+        names.append(_("any that the console's user cannot see without the administrator tag"))
     for vhost in sorted({vhost for vhost, _name in federating}):
         is_restarted = has_set or vhost in namesake_vhosts
         changed = [policy for policy in policies if policy.vhost == vhost]

@@ -135,8 +135,7 @@ class HealthChecks:
         The status rows are None if the plugin's management extension is not enabled.
         """
         statuses = self._get_optional(path)
-        tags = self._api.get("whoami")["tags"]
-        if "administrator" not in (tags.split(",") if isinstance(tags, str) else tags):
+        if "administrator" not in self._api.user_tags():
             # RabbitMQ silently omits static shovels, and virtual hosts in which the user has no permissions.
             if statuses is None and not self._may_be_running(plugin):
                 return None, [], ""

@@ -92,6 +92,11 @@ class Management:
         with expect_rabbitmq_response():
             return str(self.get("overview", columns="rabbitmq_version").get("rabbitmq_version", ""))
 
+    def user_tags(self) -> frozenset[str]:
+        """Return the tags of the console's user. Older releases report them as one string."""
+        tags = self.get("whoami")["tags"]
+        return frozenset(tags.split(",") if isinstance(tags, str) else tags)
+
     def put(self, *path: str, body: Mapping[str, Any]) -> bool:
         """Create or update the resource at ``path``, and return whether it is new."""
         return self._send("PUT", path, {}, body).status == 201

@@ -11,7 +11,6 @@ from brokers.features.backups.archive.runner import follow_archives
 from brokers.features.celery_tasks.follower import follow_task_events
 from brokers.features.demo import traffic
 from brokers.management.common import run_until_signal
-from brokers.system.allocator import start_trimming
 from monitoring.timeseries.collector import runner
 
 
@@ -24,7 +23,6 @@ class Command(BaseCommand):
     requires_system_checks = ()
 
     def handle(self, *args: Any, **options: Any) -> None:
-        start_trimming()
         run_until_signal(collect)
 
 

@@ -7,7 +7,6 @@ from typing import Any
 from django.core.management.base import BaseCommand
 
 from brokers.management.common import run_until_signal
-from brokers.system.allocator import start_trimming
 from monitoring.alerts.watcher import service as watcher_service
 
 
@@ -18,5 +17,4 @@ class Command(BaseCommand):
     requires_system_checks = ()
 
     def handle(self, *args: Any, **options: Any) -> None:
-        start_trimming()
         run_until_signal(watcher_service.run)
