@@ -263,7 +263,7 @@ class Shovel(Link):
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
                 await self.wait_until(lambda: messages)
-        await self.cancel(source)
+        await self.cancel(source)  # A delivery that a slow network has delayed precedes the reply.
         source.on_message = forward
         return next(iter(messages), None)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import json
 from pathlib import Path
 from types import SimpleNamespace
@@ -40,6 +41,19 @@ def test_call_fails_immediately_when_the_peer_is_down(
         await node.stop()
 
     asyncio.run(run())
+
+
+def test_a_call_whose_send_loses_the_peer_logs_nothing(caplog: pytest.LogCaptureFixture) -> None:
+    async def run() -> None:
+        calls = make_calls(1, [])
+        peers: Any = calls._peers
+        peers.send = lambda *frame: calls.peer_down(2)
+        with pytest.raises(ControlError, match="unreachable"):
+            await calls.call_node(2, api.Ping())
+
+    asyncio.run(run())
+    gc.collect()
+    assert "never retrieved" not in caplog.text
 
 
 def make_calls(boot: int, sent: list[dict[str, Any]]) -> rpc.RpcDispatcher:

@@ -194,6 +194,7 @@ class RpcDispatcher:
             raise make_error(f"the connection to {name} was lost before it answered") from None
         finally:
             del self._pending[call_id]
+            answer.cancel()  # Otherwise, asyncio logs a failure that arrived as the call was abandoned.
 
     async def call_all(
         self, command: api.Command[api.Result], timeout_s: float = BROADCAST_TIMEOUT_S
