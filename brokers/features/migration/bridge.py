@@ -340,7 +340,7 @@ class VHostBridge:
         if history.has_consumers("old", phase.now):
             route.status = _("has consumers")
         elif not route.source:
-            route.status = _("no consumers")
+            route.status = _("counting consumers") if history.is_settling(phase.now) else _("no consumers")
 
     def _check_shovels(self, routes: Sequence[Route], views: Mapping[Side, VHostView], now: float) -> None:
         """Report the errors of the shovels, and withdraw those that cannot recover."""

@@ -32,6 +32,7 @@ from brokers.framework.operations.conservation import (
 )
 from brokers.framework.operations.parameters import Internal, Parameters, QueueParameters
 from brokers.framework.operations.risks import allows_alteration, risk_refusal, risks_of_alterations
+from brokers.text.translatable import format_plural
 from brokers.text.translatable import gettext as _
 
 ROUTING_TIMEOUT_S: Final = 2.0
@@ -132,8 +133,11 @@ class Sample:
             yield _(CONVERSION_NOTICE)
         if self.is_complete:
             return
-        text = _("Only the first %s messages were inspected for their destinations and properties.")
-        yield text % f"{self.summary.inspected:,}"
+        yield format_plural(
+            "Only %(count)s message was inspected for its destination and properties.",
+            "Only the first %(count)s messages were inspected for their destinations and properties.",
+            self.summary.inspected,
+        )
         if cluster.client_publisher() is not None:
             yield _("The run stops at the first message that would be altered, unless you accept that risk.")
 

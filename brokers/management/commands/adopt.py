@@ -316,7 +316,9 @@ def format_status(rows: Sequence[Mapping[str, Any]]) -> str:
         f"{format_names(row['clients']) or 'none'}"
         for row in rows
     ]
-    is_complete = all(row["state"] == "migrated" and not (row["messages"] or row["clients"]) for row in rows)
+    is_complete = all(
+        row["state"] == "migrated" and row["messages"] == 0 and not row["clients"] for row in rows
+    )
     hint = (
         "--finish. Until then, --roll-back returns to RabbitMQ."
         if is_complete

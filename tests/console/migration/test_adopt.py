@@ -423,7 +423,7 @@ def test_the_answer_to_the_prompt_confirms_a_step(
     assert bool(MigrationState(registered).prepared) == is_confirmed
 
 
-@pytest.mark.parametrize("usage", [{}, {"messages": 1}, {"clients": ["cron@10.0.0.1"]}])
+@pytest.mark.parametrize("usage", [{}, {"messages": 1}, {"messages": None}, {"clients": ["cron@10.0.0.1"]}])
 def test_the_finish_is_suggested_only_if_rabbitmq_is_unused(usage: dict[str, Any]) -> None:
     row = {"vhost": "/", "state": "migrated", "messages": 0, "clients": [], **usage}
     assert ("Next step: --finish" in format_status([row])) == (not usage)

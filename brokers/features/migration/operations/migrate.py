@@ -212,7 +212,7 @@ class Migration(MigrationOperation[AnyMigration], MessageTransfer[AnyMigration])
             (
                 *(line % values for line in lines),
                 *describe_retries(keeps_exchanges=False),
-                _(CONVERSION_NOTICE),
+                *(() if self.to_rabbitmq else (_(CONVERSION_NOTICE),)),
             ),
             (*warnings, *self._warnings(views, clients)),
             {"vhosts": params.vhosts},
