@@ -37,6 +37,9 @@ pytestmark = pytest.mark.extended
 REPLACED_FOLDERS: Final = ("brokers", "monitoring", "mqconsole", "templates")
 NEW_COMMIT: Final = "1234567"
 NEW_VERSION: Final = f"{RELEASE}+{NEW_COMMIT}"
+OLDER_RELEASES: Final = [
+    item for item in list_releases() if item.read_manifest()["cluster_format"] < NEWEST_FORMAT
+]
 
 
 class UpgradingCluster(Embedded):
@@ -105,7 +108,7 @@ def _replace_code(machine: Machine) -> None:
     (machine.source / ".git" / "HEAD").write_text(NEW_COMMIT)
 
 
-@pytest.fixture(params=list_releases(), ids=lambda release: release.version)
+@pytest.fixture(params=OLDER_RELEASES, ids=lambda release: release.version)
 def cluster(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[UpgradingCluster]:
     require_namespaces()
     with start_cluster(partial(UpgradingCluster, request.param), tmp_path) as cluster:

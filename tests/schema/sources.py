@@ -22,7 +22,7 @@ from brokers.embedded.engine.credentials import Rotation
 from brokers.embedded.engine.log_files import RunRecord
 from brokers.embedded.engine.node.cluster.rpc import Call, Reply
 
-RELEASED_FORMAT: Final = 17
+RELEASED_FORMAT: Final = 18
 """The newest format of the last release, or 0 before the first. Nothing up to this format can change."""
 
 ROOT_TYPES: Final[tuple[object, ...]] = (

@@ -10,7 +10,7 @@ tick.
 
 from pathlib import Path
 
-RELEASE = "1.0.0rc1"
+RELEASE = "1.0.0"
 """The release's version number, which is defined only here. The package build reads it too."""
 
 
