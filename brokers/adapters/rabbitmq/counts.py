@@ -109,7 +109,9 @@ class QueueCounts:
     def confirm(self, queues: Sequence[Queue]) -> dict[QueueKey, Queue]:
         """Return classic and quorum queues with their own totals, which are unknown if a queue does not answer."""
         if len(queues) == 1 and queues[0].type == "classic":
-            return {queues[0].key: self._read_totals(queues[0])}
+            single = self._read_totals(queues[0])
+            if single.messages is not None:  # RabbitMQ 3.10 has the totals only in a listing.
+                return {single.key: single}
         # A listing reads each queue on the node of its leader.
         rows = {
             (vhost, row["name"]): row
