@@ -530,3 +530,25 @@ def test_stored_plan_omits_the_federated_exchanges_of_the_destination(
     move_plan = MoveVHost().plan(row, row.adapter(), params)
     assert "federation" in [effect.cause for effect in move_plan.effects]
     assert "payroll" not in repr(move_plan)
+
+
+@pytest.mark.parametrize(("limit", "is_at_risk"), [(2, True), (3, False)])
+def test_vhost_plan_checks_the_dead_letter_queue_that_it_creates(
+    row: Cluster,
+    fake: FakeCluster,
+    shop: FakeCluster,
+    definitions: dict[str, Any],
+    limit: int,
+    is_at_risk: bool,
+) -> None:
+    arguments = {"x-message-ttl": 1000, "x-dead-letter-exchange": "news"}
+    queues = [
+        queue("expiring", messages=3, ready=0, unacked=3, arguments=arguments),
+        queue("orders", arguments={"x-max-length": limit}),
+    ]
+    fake.put(*queues)
+    definitions["queues"] = [
+        {"vhost": "/", "name": item.name, "arguments": item.arguments} for item in queues
+    ]
+    move_plan = MoveVHost().plan(row, fake, MoveVHost().load({"vhost": "/", "to_cluster": "shop"}))
+    assert ("Dead letters of expiring" in move_plan.refusal) == is_at_risk
