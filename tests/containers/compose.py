@@ -58,13 +58,15 @@ class Compose:
         override.write_text(json.dumps({"services": placement}))
         self.command.append(f"--file={override}")
 
-    def run(self, *arguments: Argument, check: bool = True) -> subprocess.CompletedProcess[str]:
+    def run(
+        self, *arguments: Argument, check: bool = True, stdin: str = ""
+    ) -> subprocess.CompletedProcess[str]:
         """Run a ``docker-compose`` command. Health checks run meanwhile, so ``depends_on`` and ``--wait`` work."""
         finished = threading.Event()
         checker = threading.Thread(target=self._run_health_checks, args=[finished])
         checker.start()
         try:
-            return execute([*self.command, *arguments], env=self.env, check=check)
+            return execute([*self.command, *arguments], env=self.env, check=check, stdin=stdin)
         finally:
             finished.set()
             checker.join()

@@ -187,6 +187,13 @@ def test_console_shows_the_nodes_and_creates_a_backup(deployment: Deployment, tr
     assert list(deployment.podman.volume_path("mqconsole_backups").rglob(backup["name"]))
     dump = deployment.run("exec", "-T", "postgres", "pg_dump", "--username=mqconsole", "mqconsole")
     assert backup["name"] in dump.stdout
+    section = (
+        (SOURCE_ROOT / "docs/guides/compose.md").read_text().split("To restore it,")[1].split("\n## ")[0]
+    )
+    for command, redirection in re.findall(r"^docker compose (.+?)( < console.sql)?$", section, re.MULTILINE):
+        deployment.run(*command.split(), stdin=dump.stdout if redirection else "")
+    assert "was restored" in deployment.container("console").logs()
+    assert [item["name"] for item in complete_backups()] == [backup["name"]]
 
 
 def test_killed_leader_is_replaced(deployment: Deployment, traffic: Traffic) -> None:
