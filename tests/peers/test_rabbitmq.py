@@ -14,9 +14,9 @@ from pika.exceptions import ConnectionClosedByBroker
 from brokers import adapters
 from brokers.adapters.interfaces.clients import Connection
 from brokers.adapters.interfaces.cluster import Cluster
-from brokers.domain.errors import NotFound, RequestRejected
+from brokers.domain.errors import NotFound, RequestRejected, TemporarilyUnavailable
 from brokers.domain.types import ClusterUpdate, Queue
-from tests.bench.rabbitmq import RabbitCluster
+from tests.bench.rabbitmq import OLDEST, RabbitCluster
 from tests.timeouts import until
 
 
@@ -140,7 +140,11 @@ def test_message_count_is_unknown_when_the_node_is_down(
     until(lambda: cluster.queue("/", "kept").ready, "the queue has statistics")
     two_node_rabbit.control(1, "stop_app")
     try:
-        assert cluster.queue("/", "kept").messages is None
+        if two_node_rabbit.release is OLDEST or len(two_node_rabbit.ports) > 2:
+            assert cluster.queue("/", "kept").messages is None
+        else:  # Without a majority, Khepri's metadata can be outdated too.
+            with pytest.raises(TemporarilyUnavailable, match="No majority"):
+                cluster.queue("/", "kept")
     finally:
         two_node_rabbit.control(1, "start_app")
     until(lambda: cluster.queue("/", "kept").ready == 1, "the queue has statistics again")

@@ -172,8 +172,8 @@ def test_disabled_statistics(
     try:
         html = wait_for_page(viewer, ("overview",), "Statistics could not be checked")
         assert "Cluster is healthy" not in html
-        for label in ("Ready", "Published", "Consumers"):
-            assert f"<dt>{label}</dt><dd>\N{EN DASH}" in html
+        for label in ("Ready ", "Unacked ", "Lag</a></dt> <dd>"):
+            assert f"{label}\N{EN DASH}" in " ".join(html.split())
         wait_for_page(viewer, ("node", rabbit.node(0)), "File descriptors")
         declare(api, "log", "stream")
         assert cluster.browser().bound((VHOST, "log"), MessageSelection(history=True)).end == 0
