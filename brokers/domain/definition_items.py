@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import Final
 
+from brokers.domain.types import Queue
 from brokers.embedded.engine import PRODUCT_NAME as PRODUCT_NAME
 from brokers.embedded.engine.control.definition_rows import PolicyRow
 from brokers.embedded.engine.control.definitions import OPERATOR_POLICY as OPERATOR_POLICY
@@ -65,6 +66,12 @@ def missing_password(item: Item) -> Iterator[Omission]:
 
 def extract_policies(items: Iterable[Item]) -> list[PolicyRow]:
     return [policy for item in items if (policy := item.policy)]
+
+
+def queue_from_definition(row: Row) -> Queue:
+    """Build a ``Queue`` record, without messages, from a queue's entry in exported definitions."""
+    arguments = row.get("arguments") or {}
+    return Queue(row["vhost"], row["name"], type=arguments.get("x-queue-type", "quorum"), arguments=arguments)
 
 
 def short_name(item: Item) -> str:

@@ -7,9 +7,15 @@ from typing import Any
 
 from brokers.adapters.policy_matching import PolicyMatcher
 from brokers.backup_storage.manifest import SavedQueue
-from brokers.domain.definition_items import Definitions, Item, Row, extract_policies, items_of
+from brokers.domain.definition_items import (
+    Definitions,
+    Item,
+    extract_policies,
+    items_of,
+    queue_from_definition,
+)
 from brokers.domain.entries import EXPORTED_PAUSE_FIELD
-from brokers.domain.types import DELETED_PREFIX, Queue, QueueKey
+from brokers.domain.types import DELETED_PREFIX, QueueKey
 from brokers.features.backups.renaming import Renaming
 
 
@@ -24,12 +30,6 @@ def saved_arguments(saved: Definitions, queues: Iterable[SavedQueue]) -> dict[Qu
         for queue in queues
         if not queue.delayed
     }
-
-
-def queue_from_definition(row: Row) -> Queue:
-    """Build a ``Queue`` record, without messages, from a queue's entry in exported definitions."""
-    arguments = row.get("arguments") or {}
-    return Queue(row["vhost"], row["name"], type=arguments.get("x-queue-type", "quorum"), arguments=arguments)
 
 
 def destinations(saved: Definitions, queues: Sequence[SavedQueue], renaming: Renaming) -> list[Item]:

@@ -150,7 +150,8 @@ def predict_routed_volumes(
         return sample.volumes_by_key()
     topology = cluster.topology()
     queues, exchange_types = _reachable(topology, vhost, exchange)
-    queues -= history_streams(cluster, vhost)
+    if queues:
+        queues -= history_streams(cluster, vhost)
     routed = None
     if queues and exchange_types <= KEY_ROUTED_TYPES:
         routed = _keys_by_queue(topology, vhost, exchange, sample.counts)

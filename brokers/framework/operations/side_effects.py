@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import cache, partial
 from hashlib import sha256
@@ -22,7 +22,7 @@ from brokers.domain.counts import UNKNOWN
 from brokers.domain.definition_items import OPERATOR_POLICY, UPSTREAM_SET, Item, items_of, mask_value
 from brokers.domain.effects import Action, Effect, side_effect
 from brokers.domain.errors import ClusterError
-from brokers.domain.types import Queue
+from brokers.domain.types import Queue, QueueKey
 from brokers.framework.operations.cluster_checks import format_names, format_queue_names, in_memory_queues
 from brokers.framework.operations.conservation import (
     Transfer,
@@ -129,29 +129,9 @@ def reachable_queues(cluster: Cluster, vhost: str, exchange: str | None, key: st
     return [] if exchange is None else list(predict_routed_volumes(cluster, vhost, exchange, sample))
 
 
-def create_router(cluster: Cluster, created: Sequence[Item] = ()) -> Router:
-    """Return ``reachable_queues`` with a cache for one plan, because many queues share a dead-letter exchange.
-
-    The bindings among the definitions ``created`` count too. Only a new direct exchange compares their keys.
-    """
-    types = {(item["vhost"], item["name"]): item["type"] for item in created if item.section == "exchanges"}
-    bindings = defaultdict(list)
-    for item in created:
-        if item.section == "bindings":
-            bindings[item["vhost"], item["source"]].append(item)
-
-    def route(vhost: str, exchange: str | None, key: str | None) -> list[str]:
-        queues, exchanges = list[str](), [exchange]
-        for name in exchanges:
-            queues += reachable_queues(cluster, vhost, name, key)
-            for binding in bindings.get((vhost, name), ()):
-                reached = queues if binding["destination_type"] == "queue" else exchanges
-                is_match = types.get((vhost, name)) != "direct" or key in (None, binding["routing_key"])
-                if is_match and binding["destination"] not in reached:
-                    reached.append(binding["destination"])
-        return queues
-
-    return cache(route)
+def create_router(cluster: Cluster) -> Router:
+    """Return ``reachable_queues`` with a cache for one plan, because many queues share a dead-letter exchange."""
+    return cache(partial(reachable_queues, cluster))
 
 
 def displacement_risks(
@@ -163,27 +143,25 @@ def displacement_risks(
     *,
     has_ttl: bool = False,
     route: Router | None = None,
-    planned: Sequence[Transfer] = (),
+    planned: Mapping[QueueKey, tuple[Queue, QueueBehavior]] = {},
 ) -> Iterator[Effect]:
     """Yield the risk that ``messages`` with ``size`` bytes push older ones out of the queues ``names``.
 
-    This includes the queues to which they are dead-lettered without a consumer's decision. The destinations of
-    ``planned`` stand in for queues that do not exist yet.
+    This includes the queues to which they are dead-lettered without a consumer's decision. ``planned`` has the
+    queues that do not exist yet.
     """
     route = route or create_router(cluster)
-    checked, reached = history_streams(cluster, vhost), set(names)
-    while pending := reached - checked:
+    checked, reached = set[str](), set(names)
+    while pending := sorted(reached - checked):
         checked |= reached
-        queues = find_queues(cluster, vhost, sorted(pending))
-        behaviors = cluster.topology().behaviors(queues) if queues else {}
-        missing = {(vhost, name) for name in pending} - behaviors.keys()
-        for queue, behavior in (
-            *(
-                (item, behaviors[item.key])
-                for item in recount_length_limited_queues(cluster, queues, behaviors)
-            ),
-            *((item.destination, item.behavior) for item in planned if item.destination.key in missing),
-        ):
+        targets = {name: planned[vhost, name] for name in pending if (vhost, name) in planned}
+        if queues := find_queues(cluster, vhost, pending):
+            behaviors = cluster.topology().behaviors(queues)
+            for queue in recount_length_limited_queues(cluster, queues, behaviors):
+                targets[queue.name] = queue, behaviors[queue.key]
+        for queue, behavior in targets.values():
+            if queue.type == "stream" and queue.name in history_streams(cluster, vhost):
+                continue
             risks = overflow_risks(Transfer(queue, behavior, messages, size))
             yield from risks
             if risks or has_ttl or can_dead_letter_unconsumed(behavior):

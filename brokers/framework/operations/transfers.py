@@ -9,8 +9,9 @@ from typing import Any, final
 
 from brokers import models
 from brokers.adapters.interfaces.cluster import Cluster
+from brokers.adapters.planned_routes import extend_router
 from brokers.domain.counts import Count
-from brokers.domain.definition_items import Item
+from brokers.domain.definition_items import Item, extract_policies, queue_from_definition
 from brokers.domain.effects import Effect, side_effect
 from brokers.domain.types import QueueKey
 from brokers.framework.operations.base import BackgroundOperation, Job
@@ -95,7 +96,8 @@ def dead_letter_risks(
     The messages come from ``drained_queue``, which therefore has room if they return. The definitions
     ``created`` are imported first.
     """
-    route = create_router(cluster, created)
+    topology = cluster.topology()
+    route = extend_router(create_router(cluster), topology, created)
     by_destination = {transfer.destination.key: transfer for transfer in transfers if transfer.messages != 0}
     feeders: defaultdict[QueueKey, list[QueueKey]] = defaultdict(list)
     for key, transfer in by_destination.items():
@@ -103,6 +105,9 @@ def dead_letter_risks(
         if can_dead_letter_unconsumed(transfer.behavior) or overflow_risks(transfer):
             for name in route(vhost, settings.dead_letter_exchange, settings.dead_letter_key):
                 feeders[vhost, name].append(key)
+    new_queues = [queue_from_definition(item.row) for item in created if feeders and item.section == "queues"]
+    behaviors = topology.behaviors(new_queues, extract_policies(created)) if new_queues else {}
+    planned = {queue.key: (queue, behaviors[queue.key]) for queue in new_queues}
     # The text names only the destination, because the other queue can be outside the user's scope.
     text = _(
         "Dead letters of %s can displace older messages from a full queue. Raise that queue's limit first."
@@ -112,9 +117,7 @@ def dead_letter_risks(
         incoming = [by_destination[key] for key in {*keys, (vhost, name)} if key in by_destination]
         messages = Count.total(Count.estimated(transfer.messages) for transfer in incoming).value
         size = Count.total(Count.estimated(transfer.bytes) for transfer in incoming).value
-        for risk in displacement_risks(
-            cluster, vhost, [name], messages, size, route=route, planned=transfers
-        ):
+        for risk in displacement_risks(cluster, vhost, [name], messages, size, route=route, planned=planned):
             if risk.name != drained_queue:
                 for key in keys:
                     yield side_effect("drop", f"dead-letter-{risk.cause}", text % queue_name(*key), key)

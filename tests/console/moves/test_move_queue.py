@@ -519,6 +519,16 @@ def test_rabbitmqs_shovel_can_use_up_a_delivery_limit(
         assert ("max_message_size" in move_plan.refusal) == (is_at_risk and is_large)
 
 
+def test_a_busy_queue_does_not_count_as_small(
+    row: Cluster, fake: FakeCluster, shop: FakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fake.put(
+        queue("orders", messages=1, ready=0, unacked=1, bytes=17 << 20, arguments={"x-delivery-limit": 5})
+    )
+    monkeypatch.setattr(fake, "recount_all", lambda queues: [item.with_counts(0, 1, 1) for item in queues])
+    assert "max_message_size" in plan(row).refusal
+
+
 def test_stored_plan_omits_the_federated_exchanges_of_the_destination(
     row: Cluster, fake: FakeCluster, shop: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -12,11 +12,17 @@ from brokers.adapters.queue_behavior import Priorities, QueueBehavior, behavior_
 from brokers.backup_storage.parts import clip_blocks
 from brokers.backup_storage.reader import BackupReader
 from brokers.domain.content import MAX_POSITION, SourceKey
-from brokers.domain.definition_items import Definitions, Item, extract_policies, items_of
+from brokers.domain.definition_items import (
+    Definitions,
+    Item,
+    extract_policies,
+    items_of,
+    queue_from_definition,
+)
 from brokers.domain.entries import collect_priorities
 from brokers.domain.types import Queue, QueueKey
 from brokers.features.backups.message_loader import RestoreTarget
-from brokers.features.backups.required_definitions import queue_from_definition, saved_arguments
+from brokers.features.backups.required_definitions import saved_arguments
 from brokers.framework.operations.conservation import (
     CountComparison,
     Transfer,

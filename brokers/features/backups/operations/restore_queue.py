@@ -19,7 +19,7 @@ from brokers.backup_storage.archive.recovered_queue import RecoveredQueue
 from brokers.backup_storage.archive.recovery import ArchiveReader, RecoveryPoint
 from brokers.backup_storage.manifest import SavedQueue
 from brokers.domain.counts import Count
-from brokers.domain.definition_items import extract_policies
+from brokers.domain.definition_items import extract_policies, queue_from_definition
 from brokers.domain.effects import Effect
 from brokers.features.backups.archive.runner import refresh
 from brokers.features.backups.operations.backup import (
@@ -34,7 +34,6 @@ from brokers.features.backups.operations.backup import (
 from brokers.features.backups.operations.restore import Restore, target_warnings
 from brokers.features.backups.operations.restore_definitions import DefinitionsToRestore, RestoreParameters
 from brokers.features.backups.renaming import Renaming
-from brokers.features.backups.required_definitions import queue_from_definition
 from brokers.framework.generators import map_yields
 from brokers.framework.operations.base import Job, Plan, PreconditionFailed, Step
 from brokers.framework.operations.conservation import (

@@ -274,7 +274,7 @@ class Migration(MigrationOperation[AnyMigration], MessageTransfer[AnyMigration])
             for transfer in transfers
             if (source := sources.get(transfer.destination.key))
         ]
-        return dead_letter_risks(new, backlogs)
+        return dead_letter_risks(new, backlogs, created=self._absent_items(old, new, params.vhosts))
 
     def steps(self, cluster: Cluster, job: Job[AnyMigration]) -> Generator[Step, None, dict[str, Any]]:
         params, cursor = job.params, dict(job.cursor)

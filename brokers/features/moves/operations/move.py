@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import secrets
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, ClassVar, Final, TypeVar
@@ -30,7 +30,7 @@ from brokers.domain.definition_items import (
 )
 from brokers.domain.effects import Effect, side_effect
 from brokers.domain.errors import NotFound, RequestRejected
-from brokers.domain.types import Queue, count_bytes, count_messages
+from brokers.domain.types import Queue, count_messages
 from brokers.features.moves.delays import delay_risks, find_feeders, warn_of_waits
 from brokers.features.moves.execution import (
     MoveRun,
@@ -115,9 +115,7 @@ class Move(MessageTransfer[AnyMove]):
         self, cluster: Cluster, params: AnyMove, transfers: Sequence[Transfer]
     ) -> Iterable[Effect]:
         empty = {name for name, entry in params.contents.items() if entry.is_complete and not entry.inspected}
-        backlogs = [
-            replace(item, messages=0) if item.destination.name in empty else item for item in transfers
-        ]
+        backlogs = [transfer for transfer in transfers if transfer.destination.name not in empty]
         target = ShovelBridge.from_params(cluster, params).target
         return dead_letter_risks(target, backlogs, created=self.created_definitions(cluster, params))
 
@@ -183,7 +181,12 @@ def _with_inspection(
     """Inspect the messages of ``queues``, and add the findings and the limits of the inspection to ``plan``."""
     contents = inspect_queues(link.source, queues)
     refuse_if(unconvertible_notice(contents))
-    refuse_if(byte_limit_refusal(link.target, link.target_vhost, count_bytes(queues).known_part))
+    # The recount of a busy queue has no size, so use that of its statistics.
+    sized = find_queues(
+        link.source, link.source_vhost, [queue.name for queue in queues if queue.messages != 0]
+    )
+    sizes = Counter({queue.name: queue.byte_count.known_part for queue in sized})
+    refuse_if(byte_limit_refusal(link.target, link.target_vhost, sizes.total()))
     lines = [
         _("A pause, a cancellation or a broken connection can duplicate up to %s messages of each queue.")
         % PREFETCH,
@@ -205,7 +208,7 @@ def _with_inspection(
         )
         lines.append(text % format_names([queue.name for queue in dropping]))
         # RabbitMQ reports neither that setting nor the size of each message.
-        large = [queue for queue in dropping if count_bytes([queue]).known_part > RABBITMQ_MAX_MESSAGE_BYTES]
+        large = [queue for queue in dropping if sizes[queue.name] > RABBITMQ_MAX_MESSAGE_BYTES]
         effects += [side_effect("drop", "reconnects", text % queue.name, queue.key) for queue in large]
     awaited = find_feeders(link.source, link.source_vhost, contents, route)
     if not isinstance(plan.params, MoveQueueParameters):
