@@ -43,9 +43,10 @@ django.setup()
 from brokers.features.migration import direction, links
 from brokers.features.moves import shovels
 shovels.IDLE_PERIOD_S = links.UNKNOWN_BACKLOG_PERIOD_S = direction.POLLER_TIMEOUT_S = 4.0
+direction.UNUSED_PERIOD_S = float("inf")
 django.core.management.execute_from_command_line(sys.argv)
 """
-"""Runs a management command with shorter waits."""
+"""Runs a management command with shorter waits. An unused backlog stays, however slow the machine is."""
 
 
 def connect(port: int, vhost: str = "/") -> pika.BlockingConnection:
