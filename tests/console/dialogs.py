@@ -16,7 +16,9 @@ def confirm(client: Client, url: str, form: dict[str, Any], **kwargs: Any) -> An
         if preview.context is not None and "fingerprint" in preview.context
         else ""
     )
-    return client.post(url, {"fingerprint": plan_token, **form}, **kwargs)
+    # As a browser does, submit the cutoff of a selection. On RabbitMQ, a new one changes every second.
+    cutoff = dict(re.findall(r'type="hidden" name="(end)" value="(\d+)"', preview.content.decode()))
+    return client.post(url, {"fingerprint": plan_token, **cutoff, **form}, **kwargs)
 
 
 def risk_values(dialog: str) -> list[str]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import gzip
 import json
 import re
+from collections import Counter
 from collections.abc import Iterator
 from html import unescape
 from typing import Any
@@ -92,21 +93,27 @@ def operator(db: None) -> Client:
     return client
 
 
+def scan_all(
+    trial: Trial, selection: MessageSelection, newest_first: bool = False
+) -> tuple[list[int], Counter[str]]:
+    """Return the matching positions and the gaps of all pages. A page ends when its time is up."""
+    browser = trial.adapter.browser()
+    pages = list(browser.pages(trial.queue, selection, count=50, max_bytes=0, newest_first=newest_first))
+    gaps = sum((Counter(page.search_gaps) for page in pages), Counter[str]())
+    return [row["position"] for page in pages for row in page.messages], gaps
+
+
 def test_every_search_decodes_bodies_and_reports_gaps(trial: Trial, operator: Client) -> None:
     search = {"search": "order=4711"}
-    page = trial.adapter.browser().scan(trial.queue, MessageSelection(search="4711"), count=50, max_bytes=0)
-    assert (len(page.messages), page.search_gaps) == (3, GAPS)
+    matches, gaps = scan_all(trial, MessageSelection(search="4711"))
+    assert (len(matches), gaps) == (3, GAPS)
     size = trial.adapter.browser().count(trial.queue, MessageSelection(search="price=19.90"))
     assert (size.messages, size.search_gaps) == (3, GAPS)
     for newest_first, positions in ((False, [0, 1, 2]), (True, [2, 1, 0])):
-        history = trial.adapter.browser().scan(
-            trial.queue,
-            MessageSelection(history=True, search="4711"),
-            count=50,
-            max_bytes=0,
-            newest_first=newest_first,
+        assert scan_all(trial, MessageSelection(history=True, search="4711"), newest_first) == (
+            positions,
+            GAPS,
         )
-        assert ([row["position"] for row in history.messages], history.search_gaps) == (positions, GAPS)
 
     for path in ("dead-letters/~2F/content/messages/", "queues/~2F/content/history/"):
         assert operator.get(f"/clusters/c/{path}", search).content.decode().count(WARNING) == 2
