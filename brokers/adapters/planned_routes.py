@@ -11,7 +11,8 @@ from brokers.adapters.interfaces.topology import Topology
 from brokers.adapters.policy_effect import Router
 from brokers.domain.definition_items import Item
 from brokers.domain.errors import NotFound
-from brokers.embedded.engine.core.routing.budget import WorkBudget, WorkLimitExceeded
+from brokers.embedded.engine.core.amqp.errors import WorkLimitExceeded
+from brokers.embedded.engine.core.routing.budget import WorkBudget
 from brokers.embedded.engine.core.routing.topic import TopicTrie
 
 
