@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from datetime import timedelta
-from functools import partialmethod
 from typing import Any, ClassVar, Final
 
 from django.http import QueryDict
@@ -56,12 +55,9 @@ class SetRetentionView(AccessControlView):
             None if number is None else number * TIME_UNITS[_validate_unit(form.get(f"{kind}-unit", ""))][1]
         )
 
-    clean_samples_1s = partialmethod(_period, "samples_1s")
-    clean_samples_10s = partialmethod(_period, "samples_10s")
-    clean_samples_1m = partialmethod(_period, "samples_1m")
-    clean_samples_10m = partialmethod(_period, "samples_10m")
-    clean_exports = partialmethod(_period, "exports")
-    clean_events = partialmethod(_period, "events")
+    def params(self, form: QueryDict) -> dict[str, Any]:
+        periods = {kind: self._period(kind, form) for kind in RULES}
+        return super().params(form) | periods
 
     def extra_context(self, form: QueryDict) -> dict[str, Any]:
         rows = []

@@ -55,6 +55,12 @@ def test_retention_outside_the_bounds_is_rejected(kind: str, duration: timedelta
     assert retention_period(kind) == RULES[kind].default
 
 
+@pytest.mark.parametrize("kind", RULES)
+def test_every_period_is_read_in_its_unit(admin: Client, kind: str) -> None:
+    form = {kind: str(RULES[kind].default // timedelta(hours=1)), f"{kind}-unit": "hours", "dry_run": "1"}
+    assert "Nothing will change." in admin.post(SET_URL, form).content.decode()
+
+
 def test_longer_retention_needs_no_typed_confirmation(admin: Client) -> None:
     form = {"samples_1s": "2", "samples_1s-unit": "hours"}
     plan = admin.post(SET_URL, {**form, "dry_run": "1"}).content.decode()
