@@ -1,57 +1,86 @@
-"""Predicts routes through bindings that an operation has yet to create."""
+"""Predicts routes through the exchanges and bindings that an operation has yet to create."""
 
 from __future__ import annotations
 
-from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from functools import cache
+from typing import Final
 
-from brokers.adapters.interfaces.topology import Topology
+from brokers.adapters.interfaces.topology import Binding, Exchange, ExchangeRow, ResourceKind, Topology
+from brokers.adapters.listing import ALL, all_rows
 from brokers.adapters.policy_effect import Router
-from brokers.domain.definition_items import Item
+from brokers.domain.definition_items import Item, extract_policies
 from brokers.domain.errors import NotFound
 from brokers.embedded.engine.core.amqp.errors import WorkLimitExceeded
+from brokers.embedded.engine.core.metadata.topology import Destination
+from brokers.embedded.engine.core.metadata.vhost import VHost
 from brokers.embedded.engine.core.routing.budget import WorkBudget
-from brokers.embedded.engine.core.routing.topic import TopicTrie
+from brokers.embedded.engine.core.routing.router import get_alternate_exchange
+
+KEY_ROUTED_TYPES: Final = frozenset({"direct", "fanout", "topic"})
 
 
 def extend_router(existing: Router, topology: Topology, created: Sequence[Item]) -> Router:
-    """Return a router that also follows the bindings in ``created``. In doubt, a binding matches."""
-    types = {(item["vhost"], item["name"]): item["type"] for item in created if item.section == "exchanges"}
-    bindings = defaultdict(list)
-    for item in created:
-        if item.section == "bindings":
-            bindings[item["vhost"], item["source"]].append(item)
-
-    @cache
-    def index_bindings(vhost: str, exchange: str) -> TopicTrie[int]:
-        try:
-            exchange_type = types.get((vhost, exchange)) or topology.exchange(vhost, exchange).type
-        except NotFound:  # It is a predeclared exchange of a new virtual host.
-            exchange_type = exchange.removeprefix("amq.")
-        trie = TopicTrie[int]()
-        for index, binding in enumerate(bindings[vhost, exchange]):
-            trie.add((binding["routing_key"] or "") if exchange_type in ("direct", "topic") else "#", index)
-        return trie
-
-    def match(vhost: str, exchange: str, key: str | None) -> Iterable[Item]:
-        candidates = bindings[vhost, exchange]
-        if candidates and key is not None:
-            with suppress(WorkLimitExceeded):
-                return [candidates[i] for i in index_bindings(vhost, exchange).match([key], WorkBudget())]
-        return candidates
+    """Return the router that applies once ``created`` is imported. In doubt, a message takes every route."""
+    load_model = cache(lambda vhost: _build_model(topology, vhost, created))
 
     @cache
     def route(vhost: str, exchange: str | None, key: str | None) -> list[str]:
         queues, exchanges = set[str](), [] if exchange is None else [exchange]
-        for name in exchanges:
-            queues.update(existing(vhost, name, key))
-            for binding in match(vhost, name, key):
-                if binding["destination_type"] == "queue":
-                    queues.add(binding["destination"])
-                elif binding["destination"] not in exchanges:
-                    exchanges.append(binding["destination"])
+        for name in exchanges:  # The list grows during the loop.
+            if not name:
+                queues.update(existing(vhost, name, key))
+                continue
+            for kind, destination in _find_destinations(load_model(vhost), name, key):
+                if kind == ResourceKind.QUEUE:
+                    queues.add(destination)
+                elif destination not in exchanges:
+                    exchanges.append(destination)
         return sorted(queues)
 
-    return route
+    return route if created else existing
+
+
+def _build_model(topology: Topology, vhost: str, created: Sequence[Item]) -> VHost:
+    """Combine the new definitions of ``vhost`` with its existing ones, which an import does not replace."""
+    items = [item for item in created if item["vhost"] == vhost]
+    policies = extract_policies(items)
+    exchanges = [
+        Exchange(vhost, item["name"], item["type"], arguments=item["arguments"] or {})
+        for item in items
+        if item.section == "exchanges"
+    ]
+    links = [
+        (item["source"], ResourceKind(item["destination_type"]), item["destination"], item["routing_key"])
+        for item in items
+        if item.section == "bindings"
+    ]
+    bindings = [Binding(vhost, source, kind, name, key or "") for source, kind, name, key in links]
+    with suppress(NotFound):  # The virtual host is new too.
+        exchanges += all_rows(topology.exchanges, replace(ALL, vhost=vhost))
+        bindings += all_rows(lambda query: topology.bindings(vhost, query=query))
+        policies += topology.policies(vhost)
+    model = VHost(vhost)
+    model.policies = {policy.name: policy for policy in policies if not policy.operator}
+    model.declare_predeclared()
+    for exchange in exchanges:
+        model.add_exchange(exchange)
+    for binding in bindings:
+        if binding.source in model.exchanges:
+            model.bind(binding)
+    return model
+
+
+def _find_destinations(model: VHost, name: str, key: str | None) -> Collection[Destination]:
+    if (exchange := model.exchanges.get(name)) is None:
+        return ()
+    # RabbitMQ also reports the effect of policies whose patterns the model cannot evaluate.
+    reported = exchange.alternate if isinstance(exchange, ExchangeRow) else None
+    alternates = (reported, get_alternate_exchange(model, exchange))
+    fallback = [(ResourceKind.EXCHANGE, alternate) for alternate in alternates if alternate is not None]
+    if exchange.type == "fanout" or (key is not None and exchange.type in KEY_ROUTED_TYPES):
+        with suppress(WorkLimitExceeded):
+            return model.tables[name].match([key or ""], dict, WorkBudget()) or fallback
+    return [*((binding.kind, binding.destination) for binding in model.bindings_from(name)), *fallback]

@@ -14,6 +14,7 @@ from typing_extensions import TypedDict  # Pydantic needs this implementation on
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.topology import Binding, Topology
 from brokers.adapters.listing import all_rows
+from brokers.adapters.planned_routes import KEY_ROUTED_TYPES
 from brokers.adapters.republishing import CONVERSION_NOTICE, DEDUPLICATION_HEADER, MessageSummary
 from brokers.domain.counts import Count
 from brokers.domain.effects import Effect
@@ -41,7 +42,6 @@ MAX_SINGLE_LOOKUPS: Final = 20
 """Above this number of destinations, listing all queues once is cheaper than one request per queue."""
 RECHECK_INTERVAL_S: Final = 1.0
 RECHECK_BACKOFF_FACTOR: Final = 4
-KEY_ROUTED_TYPES: Final = frozenset({"direct", "fanout", "topic"})
 
 
 class MessageVolume(TypedDict):

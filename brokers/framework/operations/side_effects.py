@@ -14,6 +14,7 @@ from typing import Final
 from brokers.adapters.compat.policies import policy_of
 from brokers.adapters.compat.rows import as_table
 from brokers.adapters.interfaces.cluster import Cluster
+from brokers.adapters.interfaces.histories import HISTORY_STREAM_PREFIX
 from brokers.adapters.interfaces.topology import ParameterKey, PolicyRow, QueueBehavior
 from brokers.adapters.listing import ALL, all_rows
 from brokers.adapters.policy_effect import Router, predict_losses
@@ -32,7 +33,6 @@ from brokers.framework.operations.conservation import (
 from brokers.framework.operations.destinations import (
     Sample,
     find_queues,
-    history_streams,
     predict_routed_volumes,
 )
 from brokers.text.naming import queue_name
@@ -144,11 +144,12 @@ def displacement_risks(
     has_ttl: bool = False,
     route: Router | None = None,
     planned: Mapping[QueueKey, tuple[Queue, QueueBehavior]] = {},
+    policies: Sequence[PolicyRow] = (),
 ) -> Iterator[Effect]:
     """Yield the risk that ``messages`` with ``size`` bytes push older ones out of the queues ``names``.
 
-    This includes the queues to which they are dead-lettered without a consumer's decision. ``planned`` has the
-    queues that do not exist yet.
+    This includes the queues to which they are dead-lettered without a consumer's decision. The queues ``planned``
+    and the ``policies`` do not exist yet.
     """
     route = route or create_router(cluster)
     checked, reached = set[str](), set(names)
@@ -156,11 +157,11 @@ def displacement_risks(
         checked |= reached
         targets = {name: planned[vhost, name] for name in pending if (vhost, name) in planned}
         if queues := find_queues(cluster, vhost, pending):
-            behaviors = cluster.topology().behaviors(queues)
+            behaviors = cluster.topology().behaviors(queues, policies)
             for queue in recount_length_limited_queues(cluster, queues, behaviors):
                 targets[queue.name] = queue, behaviors[queue.key]
         for queue, behavior in targets.values():
-            if queue.type == "stream" and queue.name in history_streams(cluster, vhost):
+            if queue.type == "stream" and queue.name.startswith(HISTORY_STREAM_PREFIX):
                 continue
             risks = overflow_risks(Transfer(queue, behavior, messages, size))
             yield from risks

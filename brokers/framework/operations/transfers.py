@@ -106,7 +106,8 @@ def dead_letter_risks(
             for name in route(vhost, settings.dead_letter_exchange, settings.dead_letter_key):
                 feeders[vhost, name].append(key)
     new_queues = [queue_from_definition(item.row) for item in created if feeders and item.section == "queues"]
-    behaviors = topology.behaviors(new_queues, extract_policies(created)) if new_queues else {}
+    policies = extract_policies(created)
+    behaviors = topology.behaviors(new_queues, policies) if new_queues else {}
     planned = {queue.key: (queue, behaviors[queue.key]) for queue in new_queues}
     # The text names only the destination, because the other queue can be outside the user's scope.
     text = _(
@@ -117,7 +118,9 @@ def dead_letter_risks(
         incoming = [by_destination[key] for key in {*keys, (vhost, name)} if key in by_destination]
         messages = Count.total(Count.estimated(transfer.messages) for transfer in incoming).value
         size = Count.total(Count.estimated(transfer.bytes) for transfer in incoming).value
-        for risk in displacement_risks(cluster, vhost, [name], messages, size, route=route, planned=planned):
+        for risk in displacement_risks(
+            cluster, vhost, [name], messages, size, route=route, planned=planned, policies=policies
+        ):
             if risk.name != drained_queue:
                 for key in keys:
                     yield side_effect("drop", f"dead-letter-{risk.cause}", text % queue_name(*key), key)

@@ -21,12 +21,15 @@ from brokers.adapters.rabbitmq.management import Management
 from brokers.adapters.rabbitmq.shovels import RabbitMQShovels
 from brokers.adapters.rabbitmq.topology import RabbitMQTopology
 from brokers.adapters.rabbitmq.unsupported import SHOVEL_DISABLED
+from brokers.domain.definition_items import Item
 from brokers.domain.errors import RequestRejected
 from brokers.embedded.engine.control.definitions import SECTIONS
 from brokers.features.moves import shovels as move_shovels
 from brokers.features.moves.operations.move import MoveQueue, MoveVHost, vhost_definitions
 from brokers.features.moves.planning import delivery_limit_warnings
 from brokers.framework.operations.base import Job, Plan, Step, refuse_if
+from brokers.framework.operations.conservation import Transfer
+from brokers.framework.operations.transfers import dead_letter_risks
 from brokers.framework.permissions.authorization import OPERATE, AccessDenied
 from brokers.models import Cluster, RoleLimit
 from brokers.system.network.safe_http import Response
@@ -562,3 +565,16 @@ def test_vhost_plan_checks_the_dead_letter_queue_that_it_creates(
     ]
     move_plan = MoveVHost().plan(row, fake, MoveVHost().load({"vhost": "/", "to_cluster": "shop"}))
     assert ("Dead letters of expiring" in move_plan.refusal) == is_at_risk
+
+
+@pytest.mark.parametrize(("name", "is_at_risk"), [("orders", True), ("mqconsole-history-orders", False)])
+def test_a_new_policy_limits_an_existing_dead_letter_stream(
+    shop: FakeCluster, name: str, is_at_risk: bool
+) -> None:
+    arguments = {"x-message-ttl": 1000, "x-dead-letter-exchange": "", "x-dead-letter-routing-key": name}
+    expiring = queue("expiring", arguments=arguments)
+    shop.put(queue(name, type="stream"))
+    transfers = [Transfer(expiring, shop.topology().behaviors([expiring])[expiring.key], 3, 3000)]
+    policy = {"vhost": "/", "name": "limit", "pattern": "orders", "definition": {"max-length-bytes": 100}}
+    assert not list(dead_letter_risks(shop, transfers))
+    assert bool(list(dead_letter_risks(shop, transfers, created=[Item("policies", policy)]))) == is_at_risk

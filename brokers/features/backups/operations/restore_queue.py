@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Generator, Iterable, Iterator, Mapping
+from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, ClassVar, Final, TypeVar
 
@@ -19,7 +19,7 @@ from brokers.backup_storage.archive.recovered_queue import RecoveredQueue
 from brokers.backup_storage.archive.recovery import ArchiveReader, RecoveryPoint
 from brokers.backup_storage.manifest import SavedQueue
 from brokers.domain.counts import Count
-from brokers.domain.definition_items import extract_policies, queue_from_definition
+from brokers.domain.definition_items import Item, extract_policies, queue_from_definition
 from brokers.domain.effects import Effect
 from brokers.features.backups.archive.runner import refresh
 from brokers.features.backups.operations.backup import (
@@ -156,6 +156,9 @@ class RestoreQueue(MessageTransfer[RestoreQueueParameters]):
             archived, PolicyMatcher().definition(archived, extract_policies(definitions.wanted))
         )
         yield Transfer(queue, behaviors[queue.key], params.messages, params.bytes, before)
+
+    def created_definitions(self, cluster: Cluster, params: RestoreQueueParameters) -> Sequence[Item]:
+        return _ArchivedQueue(params).definitions(cluster).creatable
 
     def steps(
         self, cluster: Cluster, job: Job[RestoreQueueParameters]
