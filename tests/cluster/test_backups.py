@@ -228,7 +228,14 @@ def test_deleted_queue_and_exchange_are_restored(cluster: Cluster, row: Row) -> 
                 channel.basic_ack(method.delivery_tag)
         channel.exchange_declare("news", "topic", durable=True)
         channel.queue_bind("orders", "news", "a.#")
-    cluster.wait_for(lambda: cluster.queue("orders")["messages"] == 80, "all are acknowledged")
+    # The backup reads a follower, which applies the acknowledgements after the leader.
+    cluster.wait_for(
+        lambda: all(
+            cluster.control.call("digest", {"name": "orders"}, node=node)["messages"] == 80
+            for node in cluster.names
+        ),
+        "all replicas have applied the acknowledgements",
+    )
     backup = back_up(row, seconds=0)  # Run each step in its own slice, as after a worker crash.
     assert backup.messages == 80
     assert backup.queues.get().nodes[0] != cluster.leader("orders")

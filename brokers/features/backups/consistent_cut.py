@@ -158,7 +158,8 @@ def _open_queues(
 ) -> dict[SourceKey, tuple[str, OpenedQueue] | None]:
     """Ask a replica of each queue, preferably a follower, to list its unsettled messages and retain them.
 
-    The queues are spread over the nodes, and a retry uses another replica.
+    The queues are spread over the nodes, and a retry uses another replica. A lagging follower comes last, because
+    it lists messages that were settled long ago.
     """
     results: dict[SourceKey, tuple[str, OpenedQueue] | None] = {
         key: None for key in pending if key not in source_map
@@ -167,7 +168,7 @@ def _open_queues(
     load: Counter[str] = Counter()
     for key in sorted(pending & source_map.keys()):
         candidates = [
-            (attempts[key, r.node], r.role == "leader", r.lag is None, load[r.node], r.node)
+            (attempts[key, r.node], r.behind != 0, r.role == "leader", load[r.node], r.node)
             for r in source_map[key].replicas
             if r.role in ("leader", "follower")
         ]

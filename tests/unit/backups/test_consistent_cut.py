@@ -85,6 +85,11 @@ def test_message_in_transit_is_saved_at_least_once() -> None:
     assert [call for call, _ in broker.calls] == ["open", "open", "end", "end"]
 
 
+def test_a_lagging_follower_is_not_read(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(globals(), "REPLICAS", (REPLICAS[0], Replica("n2", "follower", 900, lag_seconds=30)))
+    assert [item.nodes[0] for item in take_cut(Broker()).queues] == ["n1", "n1"]
+
+
 def test_followers_are_read_and_leaders_report_end_position() -> None:
     broker = Broker()
     saved_positions(broker)
