@@ -14,7 +14,7 @@ from datetime import UTC, datetime, timedelta
 from random import Random
 from string import Template
 from typing import Any, Final
-from urllib.parse import quote
+from urllib.parse import quote, urlencode
 
 import pytest
 from pika.exceptions import AMQPConnectionError
@@ -41,6 +41,8 @@ QUERY_PARAMETERS: Final = (
     *("sort", "columns", "page", "page=1&page_size", "page=1&name", "page=1&use_regex=true&name", "download"),
     *("lengths_incr=1&lengths_age", "msg_rates_age=60&msg_rates_incr", "disable_stats", "memory"),
 )
+QUERY_VALUES: Final = {"queue": "shop/orders"}
+"""Valid values for the REST API's required query parameters."""
 EXECUTED_OPERATIONS: Final = {
     *(
         "bind",
@@ -181,7 +183,9 @@ def test_rest_api(target: Target) -> None:
         known = create_resources(target)
         for method, template, endpoint in endpoints:
             names = known | {"pk": newest_id(target, template)}
-            path = template.format(**names)
+            required = [item["name"] for item in endpoint["parameters"] if item.get("required")]
+            query = urlencode({name: value for name, value in QUERY_VALUES.items() if name in required})
+            path = f"{template.format(**names)}?{query}".removesuffix("?")
             for body in valid_bodies(random, endpoint, known):
                 case = method, template, (body or {}).get("type")
                 expected.add(case)
@@ -202,7 +206,7 @@ def test_rest_api(target: Target) -> None:
                 url = (
                     template.format(**names | {name: text})
                     if parameter["in"] == "path"
-                    else f"{path}?{name}={text}"
+                    else f"{path}{'&' if query else '?'}{name}={text}"
                 )
                 target.send(target.rest, method, url, None if method == "GET" else mutate(random, {}))
         for operation in target.rest.get(OPERATIONS, params={"limit": 1000}).json()["operations"]:

@@ -109,7 +109,10 @@ def test_totals_include_closed_connections_and_only_visible_vhosts(
         channel.confirm_delivery()
         for key in ("orders", "orders", "nowhere"):
             channel.basic_publish("", key, b"body")
-    cluster.wait_for(lambda: get(api, "overview")["queue_totals"]["messages"] == 2, "the totals are reported")
+    # The totals are unknown, and omitted, until node1 has the first report of the new queue's leader.
+    cluster.wait_for(
+        lambda: get(api, "overview")["queue_totals"].get("messages") == 2, "the totals are reported"
+    )
     overview = get(api, "overview", auth=monitor)
     assert (overview["message_stats"]["publish"], overview["message_stats"]["drop_unroutable"]) == (3, 1)
     assert overview["object_totals"]["queues"] == 1
