@@ -80,6 +80,8 @@ class Phase:
     """The time since which the old side has no clients."""
     is_ending: bool
     """True if nothing publishes to the old side anymore, so that only a queue with messages needs a shovel."""
+    is_draining_links: bool = False
+    """True if the old side's links are about to stop, and must get no further messages."""
 
 
 @dataclass(slots=True)
@@ -162,6 +164,10 @@ class VHostBridge:
     def has_expiring_queues(self) -> bool:
         return any(self.survey[key] for key in self._expiring_keys.values())
 
+    @property
+    def is_feeding_old_side(self) -> bool:
+        return any(history.shovel == "new" for history in self.histories.values())
+
     def stop_shovels(self) -> None:
         for link in self.links.values():
             link.stop_shovels()
@@ -186,7 +192,7 @@ class VHostBridge:
         self.mirror.update(views, self._find_temporary_queues(routes, views, phase))
         for route in routes:
             if not self._hold_delayed(route, phase, is_accepted) and len(route.queues) == len(OPPOSITE):
-                self._choose_source(route, phase)
+                self._choose_source(route, phase, views["new"])
             # Clients that keep a queue from expiring do so on one side only.
             if any(queue.messages for queue in route.queues.values()):
                 for end, queue in route.queues.items():
@@ -326,7 +332,7 @@ class VHostBridge:
             route.status = _("no consumers") if history.is_timeless else describe_wait(old, history.release)
         return True
 
-    def _choose_source(self, route: Route, phase: Phase) -> None:
+    def _choose_source(self, route: Route, phase: Phase, new_view: VHostView) -> None:
         history, old = route.history, route.queues["old"]
         stand_ins = [side for side, queue in route.queues.items() if STAND_IN_ARGUMENT in queue.arguments]
         if route.is_stream:
@@ -337,6 +343,11 @@ class VHostBridge:
             route.source = choose_source(
                 history, old, now=phase.now, started_at=phase.started_at, cutover_at=phase.cutover_at
             )
+            if phase.is_draining_links and route.source == "new":
+                settings = new_view.behaviors[route.queues["new"].name].settings
+                # A queue with a limit could drop the messages that wait, which is worse than a duplicate.
+                if (settings.ttl, settings.max_length, settings.max_bytes) == (None, None, None):
+                    route.source = None
         if history.has_consumers("old", phase.now):
             route.status = _("has consumers")
         elif not route.source:

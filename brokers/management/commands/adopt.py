@@ -8,7 +8,6 @@ import sys
 import textwrap
 from argparse import ArgumentParser
 from collections.abc import Iterable, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import asdict
 from getpass import getpass
 from ipaddress import ip_address
@@ -183,7 +182,7 @@ class Command(BaseCommand):
 
     def _continue(self) -> None:
         """Run the requested or the next steps, and print the state in which they leave the migration."""
-        with suppress(NotConfirmed):
+        try:
             if self._options["roll_back"]:
                 survey_and_renew(embedded_row(), self._vhosts or list(MigrationState(self._row).latest))
                 operation = self._run(ROLL_BACK, {"vhost": self._options["vhost"]})
@@ -195,6 +194,10 @@ class Command(BaseCommand):
                     self._run(FINISH, {})
                 else:
                     self._migrate()
+        except NotConfirmed:
+            # Without an option, the command also serves to print the state.
+            if self._options["roll_back"] or self._options["finish"]:
+                raise CommandError("The step was not confirmed. Repeat the command to run it.") from None
         state = MigrationState(self._row)
         if state.finished:
             report = state.finished.result["report"]

@@ -32,7 +32,7 @@ from brokers.embedded.engine.node.resource_limits import RABBITMQ_MAX_MESSAGE_BY
 from brokers.features.backups.operations.restore_definitions import DefinitionsToRestore, RestoreParameters
 from brokers.features.clusters.forms import ClusterForm
 from brokers.features.links.operations import ResumeLink
-from brokers.features.migration import assessment, bridge, links
+from brokers.features.migration import assessment, bridge, direction, links
 from brokers.features.migration.assessment import Assessment
 from brokers.features.migration.definitions import (
     match_release,
@@ -759,6 +759,30 @@ def test_a_risk_of_loss_that_arises_after_the_plan_delays_the_transfer_of_links(
     assert "cannot be counted: late" in next(MigrateVHost().steps(rabbit, job)).note
 
 
+@pytest.mark.parametrize("arguments", [{}, {"x-message-ttl": 1000}, {"x-max-length": 10}])
+def test_shovels_run_dry_before_they_stop_unless_messages_cannot_wait(
+    registered: Cluster,
+    rabbit: Side,
+    embedded: Side,
+    monkeypatch: pytest.MonkeyPatch,
+    arguments: dict[str, int],
+) -> None:
+    rabbit.declare("inbox", consumers=1, arguments=arguments)
+    embedded.declare("inbox", messages=1, arguments=arguments)
+    params, cursor = plan_migration(registered).params, dict[str, Any](started_at=1, bridges={})
+
+    def poll_in_a_new_slice() -> tuple[str, bool]:
+        cursor.update(next(MigrateVHost().steps(rabbit, Job(1, params, cursor))).cursor)
+        return cursor["links"], bool(embedded.shovels().started("/"))
+
+    monkeypatch.setattr(direction, "SETTLE_PERIOD_S", 3600)
+    assert poll_in_a_new_slice() == ("waiting", True)
+    monkeypatch.setattr(move_shovels, "IDLE_PERIOD_S", 0)
+    assert poll_in_a_new_slice() == poll_in_a_new_slice() == ("waiting", bool(arguments))
+    cursor["drained_at"] -= 3600
+    assert poll_in_a_new_slice()[0] == "moved"
+
+
 def test_a_partner_is_a_client_even_if_its_shovel_has_the_name_of_a_paused_one(
     rabbit: Side, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -909,6 +933,14 @@ def test_access_that_was_revoked_on_rabbitmq_after_the_preparation_is_reported(
     assert "than on RabbitMQ: leaked." in passwords
     assert "not on RabbitMQ: permissions: same; users: fired." in deleted
     assert {passwords, deleted} <= set(plan_migration(registered).warnings)
+
+
+@pytest.mark.parametrize("option", ["--roll-back", "--finish"])
+def test_a_requested_step_fails_without_a_confirmation(registered: Cluster, option: str) -> None:
+    for kind in (PREPARE, MIGRATE):
+        record(registered, kind)
+    with pytest.raises(CommandError, match="not confirmed"):
+        adopt(option)
 
 
 def test_a_named_virtual_host_is_migrated_again(registered: Cluster) -> None:

@@ -303,14 +303,22 @@ class Migration(MigrationOperation[AnyMigration], MessageTransfer[AnyMigration])
                 # A single application that restarts must not start the cutover.
                 is_cutover = unused_since is not None and now >= unused_since + move_shovels.IDLE_PERIOD_S / 2
                 link_note, link_state = "", cursor.get("links", "waiting")
-                if link_state == "moving" or (link_state == "waiting" and is_cutover):
+                # RabbitMQ's shovel duplicates the messages that are in flight when it stops, so let it run dry.
+                is_draining, drained_at = link_state == "waiting" and is_cutover, None
+                if is_draining:
+                    is_fed = any(bridge.is_feeding_old_side for bridge in bridges)
+                    delay_s = direction.SETTLE_PERIOD_S if is_fed else 0
+                    drained_at = cursor.get("drained_at") or now + delay_s
+                if link_state == "moving" or (drained_at is not None and now >= drained_at):
                     if links is None:
                         links = self._transfer_links(old, new, params)
                         links_until = started_at + LINK_SLICE_S
                     link_note = next(links, "")
                     link_state = "moving" if link_note else "moved"
                 is_ending = is_cutover and link_state == "moved" and cursor.get("left") == 0
-                phase = Phase(now, cursor["started_at"], unused_since if is_cutover else None, is_ending)
+                phase = Phase(
+                    now, cursor["started_at"], unused_since if is_cutover else None, is_ending, is_draining
+                )
                 queues: dict[direction.Side, Sequence[Queue]] = {
                     "old": old.snapshot().queues,
                     "new": new.snapshot().queues,
@@ -324,7 +332,8 @@ class Migration(MigrationOperation[AnyMigration], MessageTransfer[AnyMigration])
                     has_shovels=any(bridge.has_shovels for bridge in bridges),
                     blocked=sum(bridge.blocked for bridge in bridges if is_cutover and link_state == "moved"),
                 )
-                cursor |= {"unused_since": unused_since, "links": link_state, **_report(bridges, clients)}
+                cursor |= {"unused_since": unused_since, "links": link_state, "drained_at": drained_at}
+                cursor |= _report(bridges, clients)
                 step = progress.step(cursor, QueueClients(), is_connected=True)
                 cursor = dict(step.cursor)
                 note = _describe_progress(old_row.name, cursor, clients, link_note)
