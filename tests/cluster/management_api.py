@@ -10,6 +10,7 @@ from contextlib import contextmanager
 
 import httpx
 import uvicorn
+import uvloop
 
 from brokers.embedded.http_api.asgi import ManagementApp
 from brokers.embedded.http_api.gateway import Gateway
@@ -27,7 +28,8 @@ def management_api(cluster: Cluster, node: str = "node1") -> Iterator[httpx.Clie
     server = uvicorn.Server(uvicorn.Config(app, lifespan="off", ws="none", log_config=None))
     with socket.create_server(("127.0.0.1", 0)) as listener:
         url = f"http://127.0.0.1:{listener.getsockname()[1]}/api/"
-        thread = threading.Thread(target=server.run, args=([listener],))
+        # Server.run() of uvicorn 0.35 would change the event loop policy for all later tests.
+        thread = threading.Thread(target=uvloop.run, args=(server.serve([listener]),))
         thread.start()
         try:
             with httpx.Client(

@@ -69,10 +69,12 @@ def no_control(*_: object) -> asyncio.Protocol:
     raise AssertionError("a peer was passed to the control server")
 
 
-async def start_pair(folder: Path) -> tuple[LinkEnd, LinkEnd]:
+async def start_pair(folder: Path, second_format: int | None = None) -> tuple[LinkEnd, LinkEnd]:
     """Start two nodes that listen and connect to each other."""
     config = ClusterConfig.ensure(folder, 2, free_base_port(2))
     first, second = (LinkEnd(config, node) for node in config.nodes)
+    if second_format is not None:
+        second.peers.format = second_format
     await first.peers.start([second.me], no_control)
     await second.peers.start([first.me], no_control)
     return first, second
@@ -157,8 +159,7 @@ def test_version_can_connect_to_the_next_one_until_the_cluster_format_is_upgrade
     monkeypatch.setattr(Peers, "hello", mixed_hello)
 
     async def run() -> bool:
-        first, second = await start_pair(tmp_path)
-        second.peers.format = format_
+        first, second = await start_pair(tmp_path, format_)
         async with asyncio.timeout(WAIT_TIMEOUT_S):
             while len(attempts) < 4 and not second.connected.is_set():
                 await asyncio.sleep(0.01)
