@@ -199,7 +199,7 @@ def make_unreadable(monkeypatch: pytest.MonkeyPatch, path: Path, block: int) -> 
 
     monkeypatch.setattr(os, "pread", failing_pread)
     monkeypatch.setattr(os, "pwritev", failing_pwritev)
-    monkeypatch.delattr(Path, "read_bytes")  # It would bypass ``pread``.
+    monkeypatch.setattr(Path, "read_bytes", None)  # It would bypass ``pread``.
     monkeypatch.setattr(mmap, "mmap", failing_mmap)
 
 
