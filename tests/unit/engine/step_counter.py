@@ -19,6 +19,8 @@ def count_instructions(action: Callable[[], object]) -> int:
         count += 1
         return trace
 
+    # Python 3.12 reports instructions only if some frame has requested them before settrace().
+    sys._getframe().f_trace_opcodes = True
     previous_trace = sys.gettrace()
     sys.settrace(trace)
     try:
