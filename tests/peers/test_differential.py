@@ -34,6 +34,7 @@ REGRESSION_SEEDS = (
     132079073,
     247715460,
     272599532,
+    694852993,
 )
 """Every seed that has failed. Never remove one."""
 

@@ -308,6 +308,8 @@ def test_delete_if_unused_and_if_empty(cluster: Cluster, client: Client) -> None
         "406 PRECONDITION_FAILED - queue 'q' in vhost '/' in use"
     )
     assert client.queue_requests[-1].required
+    client.counts = (1, 1)
+    assert client.refused(m.QueueDelete(queue="q", if_unused=True, if_empty=True)).endswith("not empty")
     client.counts = (1, 0)
     assert client.refused(m.QueueDelete(queue="q", if_empty=True)) == (
         "406 PRECONDITION_FAILED - queue 'q' in vhost '/' not empty"

@@ -214,12 +214,12 @@ def delete_queue(metadata: Metadata, context: Context, method: m.QueueDelete) ->
     check_exclusive_access(queue, context.connection)
 
     def on_closed(messages: int, consumers: int) -> Decision:
-        if method.if_unused and consumers:
-            return errors.in_use(ResourceKind.QUEUE, name, context.vhost)
         if method.if_empty and messages:
             return errors.precondition_failed(
                 f"{resource(ResourceKind.QUEUE, name, context.vhost)} not empty"
             )
+        if method.if_unused and consumers:
+            return errors.in_use(ResourceKind.QUEUE, name, context.vhost)
         reply = None if method.nowait else m.QueueDeleteOk(messages)
         return Commit(command, lambda result: result.error if result.error is not None else reply)
 
