@@ -29,7 +29,7 @@ from tests.peers.management_scenario import READS, SETUP, SHOVEL, TEARDOWN, Step
 
 pytestmark = pytest.mark.extended
 
-REGRESSION_SEEDS: Final = (61439551, 61439552)
+REGRESSION_SEEDS: Final = (61439551, 61439552, 694852984, 694852985)
 """Every seed that has failed. Never remove one."""
 FIRST_SEED, ROUNDS = map(int, os.environ.get("HTTP_FUZZ", "0:0").split(":"))
 SEEDS: Final = range(FIRST_SEED, FIRST_SEED + ROUNDS) or REGRESSION_SEEDS
