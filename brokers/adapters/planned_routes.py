@@ -59,7 +59,8 @@ def _build_model(topology: Topology, vhost: str, created: Sequence[Item]) -> VHo
     ]
     bindings = [Binding(vhost, source, kind, name, key or "") for source, kind, name, key in links]
     with suppress(NotFound):  # The virtual host is new too.
-        exchanges += all_rows(topology.exchanges, replace(ALL, vhost=vhost))
+        declared = all_rows(topology.exchanges, replace(ALL, vhost=vhost))
+        exchanges += declared
         bindings += all_rows(lambda query: topology.bindings(vhost, query=query))
         policies += topology.policies(vhost)
     model = VHost(vhost)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from datetime import timedelta
+from functools import partialmethod
 from typing import Any, ClassVar, Final
 
 from django.http import QueryDict
@@ -55,9 +56,13 @@ class SetRetentionView(AccessControlView):
             None if number is None else number * TIME_UNITS[_validate_unit(form.get(f"{kind}-unit", ""))][1]
         )
 
-    def params(self, form: QueryDict) -> dict[str, Any]:
-        periods = {kind: self._period(kind, form) for kind in RULES}
-        return super().params(form) | periods
+    clean_samples_1s = partialmethod(_period, "samples_1s")
+    clean_samples_10s = partialmethod(_period, "samples_10s")
+    clean_samples_1m = partialmethod(_period, "samples_1m")
+    clean_samples_10m = partialmethod(_period, "samples_10m")
+    clean_exports = partialmethod(_period, "exports")
+    clean_events = partialmethod(_period, "events")
+    clean_failed_tasks = partialmethod(_period, "failed_tasks")
 
     def extra_context(self, form: QueryDict) -> dict[str, Any]:
         rows = []
