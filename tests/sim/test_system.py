@@ -67,6 +67,28 @@ def test_pauses_and_slow_links_repeat_no_job() -> None:
     simulate("--workload", "pauses", "--seeds", "7", "--nodes", "3")  # One seed for each scenario.
 
 
+@pytest.mark.parametrize(
+    ("scenario", "seed"),
+    [
+        ("killed-machine", 0),
+        ("paused-machine", 1),
+        ("paused-machine", 19),
+        ("cut-machine", 2),
+        ("flooded-queue", 3),
+        ("delayed-messages", 4),
+        ("exclusive-consumer", 5),
+        ("slow-start", 6),
+    ],
+)
+def test_clients_of_healthy_nodes_do_not_wait_for_another_node(scenario: str, seed: int) -> None:
+    simulate("--workload", "survivors", "--scenario", scenario, "--seed", str(seed))
+
+
+@pytest.mark.parametrize(("scenario", "seed"), [("stop-all", 7), ("stop-all", 16), ("stop-one", 17)])
+def test_a_graceful_stop_repeats_no_acknowledged_job(scenario: str, seed: int) -> None:
+    simulate("--workload", "survivors", "--scenario", scenario, "--seed", str(seed))
+
+
 @pytest.mark.extended
 def test_the_pauses_workload_detects_a_planted_bug() -> None:
     options = "--workload", "pauses", "--scenario", "pause", "--bug", "new_leader_ignores_silent_nodes"

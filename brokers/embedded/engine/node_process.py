@@ -15,7 +15,6 @@ from collections.abc import Callable
 from brokers.embedded.engine.build_info import BUILD
 from brokers.embedded.engine.config import ClusterConfig, NodeConfig
 from brokers.embedded.engine.core.memory import MemoryBudget
-from brokers.embedded.engine.core.raft.records import METADATA_GROUP
 from brokers.embedded.engine.links.api import LinksApi
 from brokers.embedded.engine.management.assembly import ManagementAssembly
 from brokers.embedded.engine.node.assembly import MaintenanceAssembly
@@ -23,18 +22,17 @@ from brokers.embedded.engine.node.cluster.applier import Applier
 from brokers.embedded.engine.node.cluster.assembly import ClusterAssembly
 from brokers.embedded.engine.node.cluster.peer_dispatcher import PeerDispatcher
 from brokers.embedded.engine.node.cluster.provisioning import DefaultAccess, StartupDefinitions
+from brokers.embedded.engine.node.cluster.shutdown import Shutdown
 from brokers.embedded.engine.node.listeners.amqp import ListenerConfig
 from brokers.embedded.engine.node.listeners.assembly import MessagingAssembly
 from brokers.embedded.engine.node.listeners.broker import NodeBroker
 from brokers.embedded.engine.node.local_node import LocalNode
 from brokers.embedded.engine.node.mqtt.sessions import MqttSessions
 from brokers.embedded.engine.node.resource_limits import ResourceLimits
-from brokers.embedded.engine.node.scheduler import TICK_S, Scheduler
+from brokers.embedded.engine.node.scheduler import Scheduler
 from brokers.embedded.engine.standby.roles import SiteApi
 from brokers.system.environment import env
 
-SHUTDOWN_TIMEOUT_S = 3.0
-"""Maximum time that a shutdown waits for leadership transfers and pending acknowledgements."""
 MAX_TURN_S = 0.02
 """Maximum duration of one loop iteration, after which the sockets and the peers' heartbeats are read again."""
 
@@ -95,6 +93,7 @@ class Node:
             base, clients, maintenance, self.sites.lookup_secret, request_shutdown
         )
         self.view, self.api, self.control = management.view, management.api, management.control
+        self.shutdown = Shutdown(cluster, messaging, maintenance.draining, self.view.report_shutdown)
         self.peers.handler = PeerDispatcher(
             cluster,
             self.queues,
@@ -136,24 +135,11 @@ class Node:
         _log.info("%s serves AMQP on %s, port %s (%s build)", me.name, " and ".join(hosts), me.amqp, BUILD)
 
     async def stop(self) -> None:
-        """Transfer leaderships, close the client connections, and close the peer connections and the log."""
-        self.local.draining = True
-        self.view.report_shutdown()
+        """Finish the clients' work and transfer the leaderships, then close the peer connections and the log."""
+        self.shutdown.announce()
         await self.links.stop()
-        deadline = self.scheduler.now() + SHUTDOWN_TIMEOUT_S
         self.listener.close()
-        await self.transfer_leaderships(SHUTDOWN_TIMEOUT_S)
-        self.sockets.close_all("broker is shutting down")
-        await asyncio.sleep(TICK_S)
-        while self.scheduler.now() < deadline:
-            # Messages acknowledged during a leader change would be redelivered unless the new leader learns
-            # of it.
-            is_settling = any(proxy.settling for proxy in self.queues.proxies.values())
-            if not (
-                is_settling or any(client.is_write_deferred for client in self.sockets.by_connection.values())
-            ):
-                break
-            await asyncio.sleep(TICK_S)
+        await self.shutdown.run()
         self.lease.release()
         if self.broker.token_logins is not None:
             self.broker.token_logins.keys.close()
@@ -166,16 +152,6 @@ class Node:
         for task in self._tasks:
             task.cancel()
         await asyncio.to_thread(self.replication.log.close)
-
-    async def transfer_leaderships(self, timeout_s: float) -> None:
-        """Transfer as many leaderships to other nodes as possible within ``timeout_s``."""
-        deadline = self.scheduler.now() + timeout_s
-        groups = (METADATA_GROUP, *self.queues.replicas)
-        while self.scheduler.now() < deadline and self.maintenance.draining.transfer_leaderships(
-            groups, len(groups), allow_any_voter=True
-        ):
-            self.scheduler.wake()
-            await asyncio.sleep(TICK_S)
 
     # -- turns ----------------------------------------------------------------------------------------
 

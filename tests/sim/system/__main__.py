@@ -40,7 +40,7 @@ def main() -> int:
     parser.add_argument("--bug", default="", help="plant a bug from mutations.py")
     parser.add_argument(
         "--workload",
-        choices=("swarm", "history", "mqtt", "pauses", "sites", "site-swarm", "slow-consumers"),
+        choices=("swarm", "history", "mqtt", "pauses", "sites", "site-swarm", "slow-consumers", "survivors"),
         default="swarm",
     )
     parser.add_argument(
@@ -63,6 +63,7 @@ def main() -> int:
         "sites": run_sites,
         "pauses": run_pauses,
         "slow-consumers": run_slow_consumers,
+        "survivors": run_survivors,
     }.get(options.workload, run_scenarios)
     return run(parser, options, simulate_machine(options.seed, options.log, options.bug))
 
@@ -136,6 +137,14 @@ def run_pauses(parser: argparse.ArgumentParser, options: argparse.Namespace, mac
     if options.nodes == 1:
         parser.error("this workload runs on 3 or 5 nodes")
     return run_series(options, machine, partial(pauses.run_seed, *machine, options.nodes, options.scenario))
+
+
+def run_survivors(parser: argparse.ArgumentParser, options: argparse.Namespace, machine: Machine) -> int:
+    from tests.sim.system import survivors
+
+    if options.scenario not in (None, *survivors.SCENARIOS):
+        parser.error(f"unknown scenario {options.scenario!r}; choose from {', '.join(survivors.SCENARIOS)}")
+    return run_series(options, machine, partial(survivors.run_seed, *machine, options.scenario))
 
 
 def run_sites(parser: argparse.ArgumentParser, options: argparse.Namespace, machine: Machine) -> int:

@@ -123,7 +123,7 @@ class FaultInjector:
                 with suppress(ChangeRefused):
                     node.replication.multi.transfer(group, world.config.node(name).id)
 
-        await world.run_on(name, world.nodes[name].transfer_leaderships(0.2))
+        await world.run_on(name, world.nodes[name].shutdown.transfer_leaderships(0.2))
         peers.handler = override_methods(handler, on_frame=receive_without_metadata)
         for _ in range(4):
             await asyncio.sleep(self._rng.uniform(0.1, 1.5))
@@ -299,7 +299,7 @@ class FaultInjector:
 
     async def _transfer_leadership(self, name: str) -> None:
         if self._world.nodes[name].local.ready.is_set():
-            await self._world.nodes[name].transfer_leaderships(1.0)
+            await self._world.nodes[name].shutdown.transfer_leaderships(1.0)
 
     async def _slow_network(self, name: str) -> None:
         self._network.latency_factor = self._rng.choice([10.0, 100.0])

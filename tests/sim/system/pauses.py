@@ -177,7 +177,7 @@ class Run:
         self._set_paused([self._victim], True)
         for node in self._others:
             await asyncio.sleep(self._rng.uniform(0, 3))
-            await self._world.run_on(node, self._world.nodes[node].transfer_leaderships(1))
+            await self._world.run_on(node, self._world.nodes[node].shutdown.transfer_leaderships(1))
         self._set_paused([self._victim], False)
 
     async def _pause_majority(self) -> None:

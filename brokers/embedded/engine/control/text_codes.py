@@ -33,6 +33,7 @@ class TextCode(StrEnum):
     NO_TRANSFER_TARGET = "no-transfer-target"
     TRANSFER_TARGET_UNREACHABLE = "transfer-target-unreachable"
     TRANSFER_TARGET_DRAINED = "transfer-target-drained"
+    TRANSFER_TARGET_NOT_READY = "transfer-target-not-ready"
     TRANSFER_TARGET_LAGGING = "transfer-target-lagging"
     TRANSFER_TIMED_OUT = "transfer-timed-out"
     PUBLISHING_BLOCKED = "publishing-blocked"
@@ -85,6 +86,9 @@ TEMPLATES: Final[Mapping[str, str]] = {
     ),
     TextCode.TRANSFER_TARGET_DRAINED: gettext_noop(
         "%(node)s is drained for maintenance; return it to service or choose another node"
+    ),
+    TextCode.TRANSFER_TARGET_NOT_READY: gettext_noop(
+        "%(node)s is starting, stopping or not responding; wait for it, or choose another node"
     ),
     TextCode.TRANSFER_TARGET_LAGGING: gettext_noop(
         "%(node)s is %(lag)s entries behind the leader; clients would have to wait while it catches up"

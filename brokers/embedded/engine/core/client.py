@@ -95,6 +95,12 @@ class ConfirmSink(Publisher, Protocol):
     def missed(self, first: int, last: int) -> None:
         """Report that the queue was deleted before these messages were committed."""
 
+    def on_unavailable(self, first: int, last: int) -> bool:
+        """Report that the queue is transient and its node does not serve, so this node buffers the messages.
+
+        Return True to treat that as the queue's answer, or False to wait for one of the other calls.
+        """
+
 
 class ClientConnection(Hashable, Protocol):
     """A client of one virtual host: the unit of logins, permissions, back-pressure and statistics."""

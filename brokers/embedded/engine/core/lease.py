@@ -128,6 +128,10 @@ class TopologyLease:
         """The connected peers."""
         self.released: set[int] = set()
         """Peers that have announced their shutdown."""
+        self._active_peers: set[int] = set()
+        """Peers that have sent a grant on their current connection, which a starting node does not."""
+        self._unanswered_renewals: dict[int, bytes] = {}
+        """The latest ``RENEW`` of each peer that arrived before ``activate``."""
         self._peer_clocks: dict[int, int] = {}
         self._applied = 0
         self._is_active = False
@@ -182,6 +186,35 @@ class TopologyLease:
         """Return whether ``node`` may have a lease, as far as this node's grants tell."""
         return self.is_valid() if node == self._me else node in self._outstanding_grants(self._clock())
 
+    def is_held_by(self, node: int) -> bool:
+        """Return whether ``node`` has started, responds, and keeps up with the metadata.
+
+        A peer shows that by renewing its lease. It stops within ``LEASE_S`` of a pause or a partition.
+        """
+        if node == self._me:
+            return self.is_current()
+        if node not in self._active_peers:
+            return False
+        return not self._is_active or self._issued_grants.get(node, (0, -inf))[1] > self._clock()
+
+    def is_renewed_since(self, since: float) -> bool:
+        """Return whether this node may route, with grants that it requested at or after the clock time ``since``."""
+        return self.is_valid() and self._expires_at >= since + LEASE_S
+
+    def renew_soon(self) -> None:
+        self._renew_at = 0.0
+
+    def request_grant_reports(self) -> None:
+        """Ask the peers for their unexpired grants. ``may_be_held_by`` evaluates the replies."""
+        for node in self._peers:
+            self._send_frame(node, FrameType.BARRIER, 0, self._applied)
+
+    def may_be_held_by(self, node: int) -> bool:
+        """Return whether ``node`` has an unexpired grant from this node, or from a peer that has reported it."""
+        now = self._clock()
+        reported = [expiries.get(node, -inf) for _, expiries in self._reports.values()]
+        return node in self._outstanding_grants(now) or max(reported, default=-inf) > now
+
     def activate(self) -> None:
         """Start to hold and grant leases. Call this once a metadata command of this process has been applied.
 
@@ -191,6 +224,10 @@ class TopologyLease:
         self._is_active = True
         self._renew_at = 0.0
         self.tick()
+        # The peers learn from these grants that this node can serve.
+        renewals, self._unanswered_renewals = self._unanswered_renewals, {}
+        for node, frame in renewals.items():
+            self.receive(node, frame)
 
     def release(self) -> None:
         """Give up the lease permanently, so that peers need not wait for it to expire."""
@@ -313,6 +350,8 @@ class TopologyLease:
         Lease grants in both directions stay in force: the peer may not have noticed the loss.
         """
         self._peers.pop(node, None)
+        self._active_peers.discard(node)
+        self._unanswered_renewals.pop(node, None)
         self._peer_clocks.pop(node, None)
         self._reports.pop(node, None)
         self._peer_barriers = [barrier for barrier in self._peer_barriers if barrier[0] != node]
@@ -333,11 +372,15 @@ class TopologyLease:
         elif kind is FrameType.APPLIED:
             self._on_report(node, index, {holder: now + left * DRIFT_FACTOR for holder, left in fields}, now)
         elif kind is FrameType.RENEW:
+            if not self._is_active:
+                self._unanswered_renewals[node] = frame
             self._on_renew(node, number, index, tuple(voter for (voter,) in fields), now)
         elif kind in (FrameType.GRANT, FrameType.READ_GRANT):
+            self._active_peers.add(node)
             self._on_grant(node, kind, index, number / _MICROSECONDS + LEASE_S, now)
         else:
             self._issued_grants.pop(node, None)
+            self._active_peers.discard(node)
             self.released.add(node)
 
     def _send_frame(self, node: int, kind: FrameType, number: int, index: int, trailer: bytes = b"") -> None:

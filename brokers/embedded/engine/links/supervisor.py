@@ -101,13 +101,13 @@ class LinkSupervisor(LinkHost):
         if spec is not None and spec.group is not None and not (is_leader or holder or link):
             return None
         live = [state.nodes[node] for node in self._directory.live_nodes() if node in state.nodes]
-        eligible = [node.id for node in live if not node.drain] or [node.id for node in live]
+        eligible = sorted(self._directory.eligible_nodes() or self._directory.serving_nodes())
         if spec is not None and spec.group is not None:
             eligible = [me] if is_leader else []
         is_mine = holder == self.local.boot
         # A rehearsal is promoted with the real site's links, and would take their messages.
         is_primary = state.site.role == "primary" and not state.site.is_rehearsal
-        can_run = me in eligible and not self.local.draining and is_primary
+        can_run = me in eligible and not self.local.is_stopping and is_primary
         if self.is_active():
             self._active_at = now
         if link is not None:
@@ -121,7 +121,7 @@ class LinkSupervisor(LinkHost):
             return self._links.pop(key).stop(is_deleted=is_deleted)
         if key in self._stopped and (spec is None or not is_mine):
             return self._stopped.pop(key).stop(is_deleted=spec is None and can_run)
-        if not self.is_active() or self.local.draining:
+        if not self.is_active() or self.local.is_stopping:
             return None
         # A silent holder keeps its deliveries, so a successor would forward later messages ahead of them.
         silent = [state.nodes[node] for node in self._lost_nodes.unreachable()]
@@ -153,7 +153,7 @@ class LinkSupervisor(LinkHost):
     async def _start(self, key: LinkKey, holder: int | None) -> None:
         # Even the holder commits: its earlier claim may have timed out before all nodes knew of it.
         await self.commit(commands.AssignLink(*key, holder, self.local.boot))
-        if (spec := (await self.find_specs()).get(key)) is not None and not self.local.draining:
+        if (spec := (await self.find_specs()).get(key)) is not None and not self.local.is_stopping:
             self._links[key] = link = spec.link_type(self, spec)
             if (previous := self._stopped.pop(key, None)) is not None:
                 link.safe_prefetch = previous.safe_prefetch

@@ -182,6 +182,8 @@ class NodeApi(ManagementApi):
             raise conflict(coded_text(code, name=repr(info.name), node=target or ""))
         if best.node in self._state.draining:
             raise conflict(coded_text(TextCode.TRANSFER_TARGET_DRAINED, node=target))
+        if not self._directory.can_serve(best.node):
+            raise conflict(coded_text(TextCode.TRANSFER_TARGET_NOT_READY, node=target))
         if best.node in self._queues.fences.fenced_nodes(info.group):
             raise conflict(
                 f"the replica on {target} is fenced (it stopped applying entries) after an error; see the "
@@ -199,12 +201,10 @@ class NodeApi(ManagementApi):
         self._queues.on_hello[info.group] = on_hello
         started_at = self._scheduler.now()
         try:
-            self._replication.multi.transfer(info.group, best.node)
+            self._queues.leaders.transfer(info.group, best.node)
             # The balancer must know of an operator's choice before it sees the result.
             if not command.if_caught_up:
                 self._nodes.balancer.pin(info.group, best.node)
-            if command.if_empty:
-                self._queues.leaders.suspend(queue.replica)  # It must accept nothing more.
             self._scheduler.wake()
             async with asyncio.timeout(TRANSFER_TIMEOUT_S):
                 leader, term = await elected

@@ -193,7 +193,7 @@ class ClusterRows(Component):
         self._detect_changes(required)
 
     def report_shutdown(self) -> None:
-        """Report the shutdown to the peers, so that they can distinguish it from a crash."""
+        """Report the shutdown to the peers, which stop using this node and can tell that it has not crashed."""
         if self._is_running:
             self.refresh()
 
@@ -261,6 +261,8 @@ class ClusterRows(Component):
         self._statistics.on_peer_report(report.node)
         self._reports.on_clock_offset(node, report.node.get("clock_skew") or 0.0)
         self._node_reports[node] = report.node
+        if report.node.get("announced_shutdown"):
+            self._directory.stopping_peers[node] = report.node.get("shutdown_phase", 0)
         self._alarms.on_peer_report(node, report.node)
         self._queues.fences.on_peer_report(node, report.node.get("fenced", {}))
         self._clients[node] = report.clients

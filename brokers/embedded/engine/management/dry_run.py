@@ -82,7 +82,7 @@ class DryRun(DefinitionsApi):
             connection="",
             node=nodes[0],
             new_name=lambda prefix: prefix,
-            live_nodes=lambda: nodes,
+            placement_nodes=lambda: nodes,
             default_queue_type=self._default_queue_type,
         )
         decision = decide(self._metadata, context, method)

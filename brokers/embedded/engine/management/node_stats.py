@@ -189,7 +189,8 @@ class Statistics(Component):
             amqp=client_address(self._local.config, self._local.me),
             state=self._state(),
             is_drain_pending=self._is_drain_pending(),
-            announced_shutdown=self._local.draining,
+            announced_shutdown=self._local.is_stopping,
+            shutdown_phase=int(self._local.shutdown_phase),
             stop_requested_at=self._draining.stop_requested_at,
             pid=os.getpid(),
             boot_id=self._boot_id,
@@ -281,7 +282,7 @@ class Statistics(Component):
             row["clock_skew"] = self._clock.peer_clocks.skew(row["id"], peer_time, time.time())
 
     def _state(self) -> NodeState:
-        if self._local.draining or self._local.me.id in self._metadata.state.draining:
+        if self._local.is_stopping or self._local.me.id in self._metadata.state.draining:
             return "draining"
         return "running" if self._local.ready.is_set() else "starting"
 

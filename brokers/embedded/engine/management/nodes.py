@@ -75,10 +75,10 @@ class NodesApi(ManagementApi):
 
     async def do_drain(self, command: api.Drain) -> rows.DrainStatus:
         node, clients = self._find_node(command.node), command.close_clients
-        others = set(self._directory.live_nodes()) - self._state.draining - {node.id}
+        others = self._directory.eligible_nodes() - {node.id}
         if not others:
             raise conflict(
-                f"no reachable node can take over from {node.name}: all other nodes are drained or down"
+                f"no reachable node can take over from {node.name}: all other nodes are drained, down or not ready"
             )
         await self._committer.commit(commands.SetDrain(node.id, "clients" if clients else "leaders"))
         return self._progress(node)
@@ -134,7 +134,7 @@ class NodesApi(ManagementApi):
             state = self._state
             if (info := state.by_group.get(group)) is not None and leaving.id in info.replicas:
                 remaining = [node for node in info.replicas if node != leaving.id]
-                targets = sorted(set(self._directory.live_nodes()) - state.draining - {leaving.id})
+                targets = sorted(self._directory.eligible_nodes() - {leaving.id})
                 await self._set_replicas(
                     info, improve_spread(remaining, len(info.replicas), targets, state.domains)
                 )

@@ -4,11 +4,24 @@ from __future__ import annotations
 
 import asyncio
 import secrets
+from enum import IntEnum
 
 from brokers.embedded.engine.config import ClusterConfig, NodeConfig
 from brokers.embedded.engine.control.attachment_keys import AttachmentKeys
 from brokers.embedded.engine.control.join_secret import JoinSecret
 from brokers.system.environment import env
+
+
+class ShutdownPhase(IntEnum):
+    """The progress of a graceful stop. Nodes report it to each other (see ``node.cluster.shutdown``)."""
+
+    NONE = 0
+    ANNOUNCED = 1
+    """The node gets no new deliveries, leaders or queues."""
+    SETTLED = 2
+    """Its clients are disconnected, and their acknowledgements are committed."""
+    FINISHED = 3
+    """It has nothing more to commit, and no longer needs a majority."""
 
 
 class LocalNode:
@@ -31,8 +44,11 @@ class LocalNode:
         """True once the node has registered and its metadata is current."""
         self.ready = asyncio.Event()
         """Set when the node accepts clients."""
-        self.draining = False
-        """True once the node has begun to shut down."""
+        self.shutdown_phase = ShutdownPhase.NONE
+
+    @property
+    def is_stopping(self) -> bool:
+        return self.shutdown_phase is not ShutdownPhase.NONE
 
 
 class Credentials:

@@ -194,7 +194,7 @@ class StandbyDefinitions(SiteComponent):
 
     def _placement(self, requested_size: object) -> commands.Placement:
         size = group_size(requested_size, len(self._state.nodes))
-        return commands.Placement(size, tuple(sorted(self._directory.live_nodes())), self._local.me.id)
+        return commands.Placement(size, tuple(self._directory.placement_nodes()), self._local.me.id)
 
 
 def _is_replacement(command: DefinitionCommand) -> bool:

@@ -33,9 +33,12 @@ def test_only_a_claimed_link_connects(is_claimed: bool) -> None:
 def test_a_pause_of_the_machine_does_not_count_as_inactive(running_s: float, is_stopped: bool) -> None:
     key, link, node = ("/", SPEC.key), Mock(spec=["spec", "stop", "update_status"]), Mock(id=1, drain=False)
     link.spec = SPEC
-    host = MagicMock(_links={key: link}, _active_at=0.0, is_active=bool, local=Mock(me=node, draining=False))
+    host = MagicMock(
+        _links={key: link}, _active_at=0.0, is_active=bool, local=Mock(me=node, is_stopping=False)
+    )
     host.metadata.state = Mock(nodes={1: node}, site=Mock(role="primary", is_rehearsal=False))
     host._directory.live_nodes.return_value = [1]
+    host._directory.eligible_nodes.return_value = {1}
     host.find_holder.return_value = host.local.boot
     host._scheduler = Mock(now=lambda: 60.0, running_time=lambda: running_s)
     LinkSupervisor._find_change(host, key, SPEC)

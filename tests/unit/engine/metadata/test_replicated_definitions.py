@@ -69,7 +69,7 @@ class Standby:
         self.results: list[Result] = []
         apply(metadata, commands.change_site(0, {"role": "standby"}))
         cluster = Mock(metadata=metadata, scheduler=SimpleNamespace(now=lambda: self.now))
-        cluster.directory.live_nodes.return_value, cluster.local.me.id = [1], 1
+        cluster.directory.placement_nodes.return_value, cluster.local.me.id = [1], 1
         self.definitions = StandbyDefinitions(cluster, Mock(committer=self))
 
     async def commit(self, command: Command) -> Any:

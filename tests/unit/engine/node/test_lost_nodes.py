@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from brokers.embedded.engine.core.amqp import methods as m
 from brokers.embedded.engine.core.metadata import commands
-from brokers.embedded.engine.node.cluster.lost_nodes import depends_on_absent_node
+from brokers.embedded.engine.node.cluster.lost_nodes import depends_on_nodes
 from tests.unit.engine.metadata.support import Client, Cluster
 
-LIVE_NODES = (1, 3)
+EXITED_NODES = (2,)
 
 
 def declare(client: Client) -> None:
@@ -27,12 +27,12 @@ def test_declarations_wait_for_resources_of_an_absent_node_until_it_is_lost() ->
     state = cluster.metadata.state
     node_lost = commands.NodeLost(2, 0)
     for method in (m.QueueDeclare(queue="q"), m.ExchangeDeclare(exchange="first")):
-        assert depends_on_absent_node(state, LIVE_NODES, "/", method)
-        assert not depends_on_absent_node(state, (1, 2, 3), "/", method)
-    assert not depends_on_absent_node(state, LIVE_NODES, "/", m.ExchangeDeclare(exchange="stays"))
+        assert depends_on_nodes(state, EXITED_NODES, "/", method)
+        assert not depends_on_nodes(state, (1, 3), "/", method)
+    assert not depends_on_nodes(state, EXITED_NODES, "/", m.ExchangeDeclare(exchange="stays"))
 
     cluster.commit(node_lost)
-    assert not depends_on_absent_node(state, LIVE_NODES, "/", m.ExchangeDeclare(exchange="first"))
+    assert not depends_on_nodes(state, EXITED_NODES, "/", m.ExchangeDeclare(exchange="first"))
     declare(cluster.client("after", node=3))
     assert cluster.routed("first") == {"q"}
 
@@ -44,6 +44,6 @@ def test_exchanges_bound_to_a_surviving_queue_do_not_depend_on_the_absent_node()
     client.ok(m.QueueDeclare(queue="durable", durable=True))
     client.ok(m.QueueBind(queue="durable", exchange="second"))
     for name in ("first", "second", "new"):
-        assert not depends_on_absent_node(
-            cluster.metadata.state, LIVE_NODES, "/", m.ExchangeDeclare(exchange=name)
+        assert not depends_on_nodes(
+            cluster.metadata.state, EXITED_NODES, "/", m.ExchangeDeclare(exchange=name)
         )

@@ -414,6 +414,11 @@ class Channel:
         """Nack messages whose only destination queue was deleted before it stored them."""
         self.on_nacked(first, last)
 
+    def on_unavailable(self, first: int, last: int) -> bool:
+        """Confirm buffered messages. A transient queue does not promise that they outlive a node."""
+        self.on_acked(first, last)
+        return True
+
     # Transactions.
 
     def select_tx(self) -> None:

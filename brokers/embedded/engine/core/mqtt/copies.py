@@ -229,7 +229,10 @@ class Copier:
 
     def _copy(self) -> None:
         publishes = self._proxy.publishes
-        while self._waiting and publishes.backlog_bytes - self._waiting_bytes < MAX_UNCOMMITTED_BYTES:
+        while self._waiting and (
+            publishes.backlog_bytes - self._waiting_bytes < MAX_UNCOMMITTED_BYTES
+            or self._proxy.is_unavailable  # No commit will come, and the proxy limits its own buffer.
+        ):
             if self._step_copies >= MAX_COPIES_PER_STEP:
                 self._proxy.schedule_flush()  # Within a flush, this has no effect, but one follows the commit.
                 break
@@ -259,6 +262,10 @@ class Copier:
     def missed(self, first: int, last: int) -> None:
         """Handle the copies for a deleted queue. The sessions of a transient one have ended with their node."""
         self._on_copy_outcomes(last - first + 1, is_rejected=not self._is_transient)
+
+    def on_unavailable(self, first: int, last: int) -> bool:
+        self.on_acked(first, last)
+        return True
 
     def _on_copy_outcomes(self, count: int, *, is_rejected: bool) -> None:
         """Handle the outcome of the oldest ``count`` copies. A proxy reports outcomes in order."""

@@ -179,6 +179,11 @@ class Dispatcher:
         next_run = self._ready.next(self.state.next_position)
         return max(self._ready.sent, next_run.first if next_run is not None else 0)
 
+    @property
+    def delivered_end(self) -> int:
+        """The position at or after which no message that is still in the queue has been delivered."""
+        return max(self._ready.redelivered_end, self.held.ceiling, self.parked.ceiling, self.settling.ceiling)
+
     def find_holder(self, position: int) -> Receiver | None:
         """Return the consumer that holds the message at ``position``, or None."""
         if position not in self.held:

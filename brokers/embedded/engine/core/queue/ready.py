@@ -137,6 +137,14 @@ class ReadyMessages:
         """The position at or after which no message has been delivered."""
         return max(level.sent for level in self._levels)
 
+    @property
+    def redelivered_end(self) -> int:
+        """The position at or after which no ready message was delivered or requeued."""
+        requeued = [level.explicit.ceiling for level in self._levels]
+        return max(
+            self._redelivered_below, self.seen.ceiling, self._requeued_to_back.positions.ceiling, *requeued
+        )
+
     def mark_sent(self, end: int) -> None:
         """Mark all messages below position ``end`` as possibly delivered."""
         self._redelivered_below = max(self._redelivered_below, end)

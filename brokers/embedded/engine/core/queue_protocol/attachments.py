@@ -70,12 +70,11 @@ class Attachments:
     @property
     def is_reserved(self) -> bool:
         """True if no message may be delivered, because the only eligible consumer may be on a silent node."""
-        consumers, nodes = self._dispatcher.consumers, self.consumer_nodes
-        if consumers.is_single_active:
-            return bool(nodes.unreported) or (
-                (active := consumers.active) is not None and active.is_suspended
-            )
-        return bool(self.attach_replies) and nodes.may_have_exclusive_conflict
+        consumers = self._dispatcher.consumers
+        if not consumers.is_single_active:
+            return False
+        active = consumers.active
+        return bool(self.consumer_nodes.unreported) or (active is not None and active.is_suspended)
 
     def on_attach(self, node: int, message: m.Attach) -> None:
         key = (node, message.consumer)
@@ -245,9 +244,17 @@ class Attachments:
             self.last_consumer_left = True
 
     def send_attach_replies(self) -> None:
-        """Send the pending replies to consumers that have attached."""
-        self._outbox.messages += self.attach_replies
-        self.attach_replies = []
+        """Answer the new consumers. Refuse them if they could displace a consumer on a silent node."""
+        has_conflict = self.consumer_nodes.may_have_exclusive_conflict
+        replies, self.attach_replies = self.attach_replies, []
+        for node, reply in replies:
+            if has_conflict and isinstance(reply, m.Attached):
+                self._dispatcher.remove_consumer((node, reply.consumer))
+                self._outbox.messages.append(
+                    (node, m.Attached(self._group, reply.consumer, True, reply.order))
+                )
+            else:
+                self._outbox.messages.append((node, reply))
 
     def drop_attach_replies(self, node: int) -> None:
         """Drop the replies to new consumers that were pending before ``node`` reconnected."""

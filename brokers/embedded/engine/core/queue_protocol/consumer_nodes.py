@@ -114,6 +114,16 @@ class ConsumerNodes:
             self._uncommitted_count += 1
             self.entries.append(encode_consumer_nodes(record))
 
+    def take_back_record(self) -> bytes | None:
+        """Return an entry that records no node, if none can hold a message and the record still names some.
+
+        The leader must deliver nothing afterward.
+        """
+        dispatcher = self._dispatcher
+        if self._record.nodes and not (self.unreported or dispatcher.attached or dispatcher.settling):
+            return encode_consumer_nodes(ConsumerNodesRecord(frozenset(), False))
+        return None
+
     def on_committed(self) -> None:
         self._uncommitted_count -= 1
         self._is_growing &= self._uncommitted_count > 0

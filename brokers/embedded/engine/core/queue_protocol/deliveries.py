@@ -316,6 +316,18 @@ class Deliveries:
         self._proposed_watermark, self._watermark_step, self.is_lowering_watermark = needed, min_step, True
         return entries.encode_lower_watermark(needed)
 
+    def take_back_watermark(self) -> bytes | None:
+        """Return an entry that takes back the watermark's whole lead, or None if that covers no message.
+
+        The leader must deliver nothing afterward.
+        """
+        end = self._dispatcher.delivered_end
+        next_position = self._state.next_position
+        has_undelivered = self._state.settled.next_gap(end, next_position)[0] < next_position
+        if self._proposed_watermark > end and (has_undelivered or self._publishes.uncommitted_count):
+            return entries.encode_lower_watermark(end)
+        return None
+
     def check_watermark_lowered(self) -> bool:
         self.is_lowering_watermark = self._state.watermark > self._proposed_watermark
         return not self.is_lowering_watermark

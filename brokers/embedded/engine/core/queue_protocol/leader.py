@@ -436,6 +436,17 @@ class QueueLeader:
             others.append(self.deliveries.watermark_entry())
         return others
 
+    def take_final_entries(self) -> list[bytes]:
+        """Return the entries that tell the next leader which messages were never delivered.
+
+        Without them, it marks those below the watermark as redelivered, and may withhold them for a silent node.
+        This object must be discarded afterward.
+        """
+        if not self.consumer_nodes.is_recording or self.attachments.awaited_nodes or self.is_read_only:
+            return []
+        payloads = (self.deliveries.take_back_watermark(), self.consumer_nodes.take_back_record())
+        return [payload for payload in payloads if payload is not None]
+
     def _has_client_awaiting_ack_commit(self) -> bool:
         """Return whether a client is idle until a committed ack releases the next message of a group."""
         dispatcher = self.dispatcher
@@ -606,7 +617,7 @@ class QueueLeader:
         """Run the phases of ``pump`` that need a confirmed leadership. Return whether work remains."""
         dispatcher, consumer_nodes = self.dispatcher, self.consumer_nodes
         # A consumer is answered before its first delivery.
-        if self.attachments.attach_replies and not consumer_nodes.may_have_exclusive_conflict:
+        if self.attachments.attach_replies:
             self.attachments.send_attach_replies()
         # A held queue must not change through deliveries, expiry or limits, but still answers commands.
         if self.publishes.is_held():

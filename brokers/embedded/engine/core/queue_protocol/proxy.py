@@ -66,6 +66,8 @@ class QueueProxy:
         self.crashed = False
         """True if no replica of the queue can serve. Publishes are then nacked."""
         self.is_deleted = False
+        self.is_unavailable = False
+        """True while the queue is transient and its node does not serve. No client then waits for the leader."""
         self.is_flush_scheduled = False
         self.held_messages: deque[tuple[int, m.Message]] = deque()
         """Deliveries that the ``admit`` callback has not allowed yet, and messages that must not overtake them.
@@ -126,7 +128,10 @@ class QueueProxy:
         if self.publishes.copier is not None:
             self.publishes.copier.resume()
         self.send_buffered(with_delayed_acks=False)
-        if self.leader is None and self.requests.limit_callbacks:
+        if self.is_unavailable:
+            self.publishes.answer_buffered()
+            self.settlements.complete_commits(is_successful=True)
+        if self.requests.limit_callbacks and (self.leader is None or self.is_unavailable):
             self.requests.complete_limit_callbacks()
         if self.publishes.sent_serial < self.publishes.serial:
             self.publishes.send_pending_batches()
@@ -219,6 +224,12 @@ class QueueProxy:
         self.send(node, m.Resumed(self.group, message.term))
         self.requests.complete_limit_callbacks()
 
+    def set_unavailable(self, is_unavailable: bool) -> None:
+        if is_unavailable != self.is_unavailable:
+            self.is_unavailable = is_unavailable
+            self.publishes.is_buffer_full = False
+            self.schedule_flush()
+
     def leader_lost(self, node: int) -> None:
         """Buffer all traffic for the next leader if ``node``, now unreachable or deposed, was the leader."""
         if self.leader == node:
@@ -234,11 +245,12 @@ class QueueProxy:
             self.send(self.leader, m.Disconnected(self.group))
         self.leader = None
         self.crashed = crashed
+        self.is_unavailable = False
         self.is_deleted = not crashed
         self.publishes.on_queue_closed(lost)
         self._drop_held_messages()
         canceled = self.consumers.detach_all()
-        self.settlements.on_queue_closed()
+        self.settlements.complete_commits(is_successful=self.is_deleted)
         self.consumers.end_gets()
         self.requests.on_queue_closed()
         return canceled

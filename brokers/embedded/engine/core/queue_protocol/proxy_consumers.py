@@ -108,6 +108,10 @@ class ProxyConsumers:
         if self._proxy.leader is not None:
             self._send_attach(self._proxy.leader, number, proxied, ())
 
+    def redirect_reply(self, consumer: ClientConsumer, on_attached: Callable[[bool | None], None]) -> None:
+        """Replace the callback of an ``attach`` that the leader has not answered yet."""
+        self.by_number[consumer_number(consumer)].on_attached = on_attached
+
     def _send_attach(self, leader: int, number: int, proxied: ProxyConsumer, held: Sequence[int]) -> None:
         """Register a consumer with the leader. ``held`` lists the positions of its unacked messages."""
         consumer = proxied.consumer

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
+from itertools import takewhile
 from math import inf
 from typing import TYPE_CHECKING, Final
 
@@ -36,6 +37,10 @@ MAX_BATCH_MESSAGES = 4096
 """The max message count of a publish batch. Reaching it or ``MAX_BATCH_BYTES`` closes the batch."""
 MIN_SHARED_MESSAGE_BYTES: Final = 256
 """Batches of larger messages are encoded only when sent, so that the queues of a fan-out share the bodies."""
+BATCH_OVERHEAD_BYTES: Final = 512
+"""The memory that a closed batch needs in addition to its messages."""
+MAX_BUFFERED_BATCHES_PER_STEP: Final = 256
+"""The batches that are sent at a time after a transient queue has become available again."""
 FLAGS_OFFSET: Final = 12
 """The offset of the first octet of property flags in a content header."""
 EXPIRATION_FLAG: Final = EXPIRATION >> 8
@@ -61,7 +66,7 @@ class ConfirmRange:
 class Batch:
     """A closed batch that is not committed yet."""
 
-    __slots__ = ("closed_at", "confirms", "encode", "is_sent", "publish", "serial", "size")
+    __slots__ = ("closed_at", "confirms", "encode", "is_buffered", "is_sent", "publish", "serial", "size")
 
     def __init__(self, serial: int, size: int, confirms: list[ConfirmRange], closed_at: float) -> None:
         self.serial = serial
@@ -69,6 +74,8 @@ class Batch:
         self.confirms = confirms
         self.closed_at = closed_at
         self.is_sent = False
+        self.is_buffered = False
+        """True once its publishers know that the queue is unavailable. ``confirms`` has those that still wait."""
         self.publish: m.Publish | None = None
         self.encode: Callable[[int], m.Publish] | None = None
         """Returns the ``Publish`` message for a batch number. Set if ``publish`` is not encoded yet."""
@@ -182,6 +189,8 @@ class ProxyPublishes:
         self.is_durable = True
         self.restriction = ""
         """Why the queue may store no more messages, or an empty string. Its batches then wait."""
+        self.is_buffer_full = False
+        """True while an unavailable queue's new batches are discarded. Set by ``node.listeners.backpressure``."""
         self.sent_bytes = 0
         self.backlog_bytes = 0
         """Bytes that this node has published to the queue and that are not committed yet."""
@@ -343,6 +352,8 @@ class ProxyPublishes:
     def _reserve(self, batch: Batch) -> bool:
         """Return whether flow control allows the next batch to be sent now, and count it as sent if so."""
         backlog = self.backlog
+        if self._proxy.is_unavailable:
+            return False
         # Subscribers get their retained messages through the transient session queue even if the disks are full.
         needs_disk = self.copier is None or self.is_durable
         if needs_disk and self._node_backlog.blocked and not self.has_internal_messages:
@@ -390,11 +401,73 @@ class ProxyPublishes:
         leader = self._proxy.leader
         if leader is None:
             return
+        buffered_count = 0
         for batch in self.unconfirmed:
             if batch.serial > self.sent_serial:
+                buffered_count += batch.is_buffered
+                if buffered_count > MAX_BUFFERED_BATCHES_PER_STEP:
+                    self._proxy.schedule_flush()
+                    break
                 if not self._reserve(batch):
                     break
                 self._send_batch(leader, batch)
+
+    @property
+    def memory_bytes(self) -> int:
+        return self.backlog_bytes + BATCH_OVERHEAD_BYTES * len(self.unconfirmed)
+
+    def answer_buffered(self) -> None:
+        """Tell the publishers of the new batches that the queue is unavailable, or that its buffer is full."""
+        new = list(takewhile(lambda batch: not batch.is_buffered, reversed(self.unconfirmed)))
+        discarded = list(takewhile(lambda batch: not batch.is_sent, new)) if self.is_buffer_full else []
+        # All state changes come first, because a sink may publish again.
+        for batch in discarded:
+            self.unconfirmed.pop()
+            self.serial -= 1
+            self.count_held(-batch.size)
+        if discarded and not self.unconfirmed:
+            del self._node_backlog.proxies[self._proxy]
+        for batch in reversed(new[len(discarded) :]):
+            batch.is_buffered = True
+            for confirm in batch.confirms:
+                if confirm.sink is not None and confirm.sink.on_unavailable(confirm.first, confirm.last):
+                    confirm.sink = None
+        self._node_backlog.rejecting_queue = self._proxy.name
+        for batch in reversed(discarded):
+            for confirm in batch.confirms:
+                if confirm.sink is not None:
+                    confirm.sink.missed(confirm.first, confirm.last)
+        self._node_backlog.rejecting_queue = ""
+        if self.copier is not None and self.copier.has_work:
+            self._proxy.schedule_flush()
+
+    def find_undelivered(self) -> list[Batch]:
+        """Return the buffered batches that have never left this node, and for which no publisher waits."""
+        return [
+            batch
+            for batch in self.unconfirmed
+            if batch.is_buffered
+            and not (batch.is_sent or any(item.sink is not None for item in batch.confirms))
+        ]
+
+    def adopt(self, batches: Sequence[Batch]) -> None:
+        """Publish the result of ``find_undelivered`` of the queue that this one replaces."""
+        for original in batches:
+            self.serial += 1
+            batch = Batch(self.serial, original.size, [], original.closed_at)
+            batch.is_buffered = True
+            batch.encode = partial(self._encode_adopted, original)
+            self.unconfirmed.append(batch)
+            self._node_backlog.proxies[self._proxy] = None
+            self.count_held(batch.size)
+        self._proxy.schedule_flush()
+
+    def _encode_adopted(self, original: Batch, serial: int) -> m.Publish:
+        publish = original.publish if original.encode is None else original.encode(serial)
+        assert publish is not None  # noqa: S101  # A batch has one of the two.
+        return m.Publish(
+            self._proxy.group, entries.renumber_batch(publish.batch, self._origin, serial), publish.rest
+        )
 
     def resend(self) -> None:
         """Send all uncommitted batches to a new leader."""

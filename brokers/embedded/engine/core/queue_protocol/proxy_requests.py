@@ -57,6 +57,8 @@ class ProxyRequests:
     def await_limit(self, on_applied: Callable[[], None]) -> None:
         """Call ``on_applied`` once the leader has applied the prefetch limit that was just sent, or is lost."""
         self.limit_callbacks[self._next_request] = on_applied
+        if self._proxy.is_unavailable:
+            self._proxy.schedule_flush()
         self._proxy.send_to_leader(m.Query(self._proxy.group, self._next_request, False))
         self._next_request += 1
 

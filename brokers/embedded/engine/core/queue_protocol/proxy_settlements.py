@@ -93,6 +93,8 @@ class ProxySettlements:
         message = m.CommitSettled(self._proxy.group, self._report_number)
         self.unconfirmed.append(message)
         self._waiters[message.number] = done
+        if self._proxy.is_unavailable:
+            self._proxy.schedule_flush()
         self._proxy.send_to_leader(message)
 
     def release_acks(self) -> None:
@@ -151,11 +153,11 @@ class ProxySettlements:
             if number in self._waiters:
                 self._waiters.pop(number)(True)
 
-    def on_queue_closed(self) -> None:
-        """Complete the pending ``commit`` calls. They succeed if the queue was deleted, and fail if it crashed."""
+    def complete_commits(self, *, is_successful: bool) -> None:
+        """Complete the pending ``commit`` calls without the leader."""
         waiters, self._waiters = self._waiters, {}
         for on_settled in waiters.values():
-            on_settled(self._proxy.is_deleted)
+            on_settled(is_successful)
 
 
 def _can_acks_wait(consumer: ClientConsumer, count: int) -> bool:

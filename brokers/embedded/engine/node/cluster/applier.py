@@ -114,9 +114,12 @@ class Applier:
         self._guard.on_event(event)
         if not isinstance(event, events.QueueDeleted | events.QueueChanged | events.NodeChanged):
             self._lease.record_route_addition(get_added_subject(event))
+        if isinstance(event, events.QueueDeleted):
+            self._broker.replacements.on_queue_deleted(event)
         if isinstance(event, events.QueueCreated):
             with self._queues.fences.guard(event.info.group):
                 self._lifecycle.queue_created(event.info)
+                self._broker.replacements.on_queue_created(event.info)
         elif isinstance(event, events.QueueDeleted) and event.info.group not in self._metadata.state.by_group:
             if event.reason is events.Reason.NODE_GONE:
                 self._broker.topology.close_owner(event.info)

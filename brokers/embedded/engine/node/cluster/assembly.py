@@ -104,7 +104,7 @@ class ClusterAssembly:
             members=lambda: metadata.state.nodes.keys(),
         )
         scheduler.on_tick(Phase.LEASE, lease.tick, due_in=lease.due_in)
-        directory = ClusterDirectory(metadata, local, peers)
+        directory = ClusterDirectory(metadata, local, peers, lease)
         calls = RpcDispatcher(metadata, local, directory, peers, lease, scheduler, run_with_token)
         self.components = cluster = ClusterComponents(
             local, scheduler, clock, metadata, replication, peers, directory, lease, calls, guard

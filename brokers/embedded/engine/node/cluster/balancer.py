@@ -67,7 +67,7 @@ class Balancer:
         self._queues = queues
         self._disks = disks
         self._balance_after_s = env.MQ_BALANCE_AFTER
-        self._reachable_since: dict[int, float] = {}
+        self._serving_since: dict[int, float] = {}
         self._retry_at: dict[int, float] = {}
         self._slow_nodes: set[int] = set()
         """Nodes whose disks are much slower than those of the other nodes."""
@@ -89,12 +89,7 @@ class Balancer:
     @property
     def eligible_nodes(self) -> set[int]:
         """The nodes that may receive leaders."""
-        state = self._metadata.state
-        return (
-            {node for node in self._directory.live_nodes() if node in state.nodes}
-            - state.draining
-            - self._slow_nodes
-        )
+        return self._directory.eligible_nodes() - self._slow_nodes
 
     def plan(self) -> list[LeaderTransfer]:
         """Return the transfers that would balance the leaders, except those that recently failed."""
@@ -180,18 +175,19 @@ class Balancer:
         state = self._metadata.state
         if not state.automatic_balance:
             return "automatic balancing is disabled"
-        missing = sorted(set(state.nodes) - set(self._directory.live_nodes()))
+        missing = sorted(state.nodes.keys() - self._directory.serving_nodes() - state.draining)
         now = self._scheduler.now()
         recently_returned = [
             node
             for node in self.eligible_nodes
-            if now - self._reachable_since.get(node, now) < self._balance_after_s
+            if now - self._serving_since.get(node, now) < self._balance_after_s
         ]
         if recently_returned:
             name = self._directory.node_name(min(recently_returned))
             return f"{name} has been back for less than {self._balance_after_s} s"
-        if missing and not state.draining.issuperset(missing):
-            return f"{self._directory.node_name(missing[0])} is down"
+        if missing:
+            condition = "not ready" if missing[0] in self._directory.live_nodes() else "down"
+            return f"{self._directory.node_name(missing[0])} is {condition}"
         busy = self._disks.busy_nodes(self.eligible_nodes)
         if busy:
             return (
@@ -223,7 +219,8 @@ class Balancer:
             # Every node tracks this, because any of them can become the metadata leader.
             if self._is_repairing and not self.paused_reason:
                 self._is_repairing = not is_balanced(self._leaders(), eligible)
-        self._reachable_since = {node: self._reachable_since.get(node, now) for node in live}
+        serving = self._directory.serving_nodes()
+        self._serving_since = {node: self._serving_since.get(node, now) for node in serving}
         if now < self._next_round_at or not self._replication.multi.is_leader(METADATA_GROUP):
             return
         self._next_round_at = now + ROUND_INTERVAL_S

@@ -1,8 +1,9 @@
-"""Looks up the names of nodes and queues, and which nodes are reachable."""
+"""Looks up the names of nodes and queues, which nodes are reachable, and which can serve."""
 
 from __future__ import annotations
 
 from brokers.embedded.engine.cluster_format import NEWEST_FORMAT
+from brokers.embedded.engine.core.lease import TopologyLease
 from brokers.embedded.engine.core.metadata.state_machine import Metadata
 from brokers.embedded.engine.node.cluster.peers import Peers
 from brokers.embedded.engine.node.local_node import LocalNode
@@ -11,16 +12,41 @@ from brokers.embedded.engine.node.local_node import LocalNode
 class ClusterDirectory:
     """Looks up node names, queue names and reachable nodes in the metadata and the peer connections."""
 
-    def __init__(self, metadata: Metadata, local: LocalNode, peers: Peers) -> None:
+    def __init__(self, metadata: Metadata, local: LocalNode, peers: Peers, lease: TopologyLease) -> None:
         self._metadata = metadata
         self._local = local
         self._peers = peers
+        self._lease = lease
+        self.stopping_peers: dict[int, int] = {}
+        """The ``ShutdownPhase`` of each connected peer that is stopping. ``ClusterRows`` records it."""
         self.last_frame_at: dict[int, float] = {}
         """Event loop time of the latest message from each peer. Written by ``PeerDispatcher``."""
 
     def live_nodes(self) -> list[int]:
         """Return the IDs of this node and of all connected peers, in ascending order."""
         return sorted((self._local.me.id, *self._peers.connections))
+
+    def can_serve(self, node: int) -> bool:
+        """Return whether a queue leader on ``node`` would serve clients now, and keep doing so.
+
+        This is the condition for receiving leaders and new queues. A connected node does not meet it while it is
+        starting, paused, behind with the metadata, or stopping.
+        """
+        return self._lease.is_held_by(node) and not self.is_stopping(node)
+
+    def is_stopping(self, node: int) -> bool:
+        return self._local.is_stopping if node == self._local.me.id else node in self.stopping_peers
+
+    def serving_nodes(self) -> set[int]:
+        return {node for node in self._metadata.state.nodes if self.can_serve(node)}
+
+    def eligible_nodes(self) -> set[int]:
+        """Return the nodes that can serve, and that no operator has drained."""
+        return self.serving_nodes() - self._metadata.state.draining
+
+    def placement_nodes(self) -> list[int]:
+        """Return the nodes for the replicas of a new queue: those that can serve, or else the connected ones."""
+        return sorted(self.serving_nodes()) or self.live_nodes()
 
     def node_name(self, node: int) -> str:
         info = self._metadata.state.nodes.get(node)

@@ -17,12 +17,14 @@ if TYPE_CHECKING:
 MAX_CONCURRENT_TRANSFERS = 100
 STOP_ANNOUNCEMENT_TTL_S = 15.0
 """An announced stop is forgotten after this time, because the node may not be stopped after all."""
+MAX_UNREADY_LEADERSHIP_S = 1.0
+"""A node gives up its leaderships once others have been able to serve for this long, while it has not."""
 
 _log = logging.getLogger(__name__)
 
 
 class Draining:
-    """Transfers queue leaderships away from this node if it is drained, or if its replica has failed."""
+    """Transfers leaderships away from this node if it is drained or cannot serve, or if its replica has failed."""
 
     def __init__(self, cluster: ClusterComponents, messaging: MessagingComponents) -> None:
         self._metadata = cluster.metadata
@@ -34,6 +36,7 @@ class Draining:
         self._broker = messaging.broker
         self._stop_requested_at = 0.0
         self._stop_expires_at = float("-inf")
+        self._unready_since: float | None = None
 
     @property
     def is_requested(self) -> bool:
@@ -62,6 +65,11 @@ class Draining:
     def check(self) -> None:
         """Start leadership transfers and, when none remain, disconnect the clients. Called twice a second."""
         info = self._metadata.state.nodes.get(self._local.me.id)
+        if self._check_unready():
+            # Raft elects any node with a complete log, also one that is still applying it.
+            if self.transfer_leaderships((METADATA_GROUP, *self._queues.replicas)):
+                self._scheduler.wake()
+            return
         if info is None or not info.drain:
             self.transfer_leaderships(self._queues.fences.local)
             return
@@ -75,11 +83,22 @@ class Draining:
                 _log.info("closed %d client connections because %s is drained", closed, info.name)
         self._scheduler.wake()
 
+    def _check_unready(self) -> bool:
+        """Return whether only other nodes have been able to serve for ``MAX_UNREADY_LEADERSHIP_S``."""
+        directory, now = self._directory, self._scheduler.running_time()
+        is_unready = not (directory.can_serve(self._local.me.id) or self._local.is_stopping)
+        # A starting node may not have applied the list of members yet.
+        if not (is_unready and any(map(directory.can_serve, directory.live_nodes()))):
+            self._unready_since = None
+        elif self._unready_since is None:
+            self._unready_since = now
+        return self._unready_since is not None and now - self._unready_since >= MAX_UNREADY_LEADERSHIP_S
+
     def progress(self, node: int, connections: int) -> DrainStatus:
         """Return the drain progress of ``node``, as far as this node knows it."""
         state = self._metadata.state
         live = set(self._directory.live_nodes())
-        candidates = live - state.draining - {node}
+        candidates = self._directory.eligible_nodes() - {node}
         led_groups = [
             group
             for group, info in state.by_group.items()
@@ -117,7 +136,7 @@ class Draining:
                 if target is None:
                     continue
                 try:
-                    multi.transfer(group, target)
+                    self._queues.leaders.transfer(group, target)
                 except ChangeRefused as error:
                     _log.debug("group %d: leadership transfer postponed: %s", group, error)
             in_progress += 1
@@ -126,12 +145,18 @@ class Draining:
         return in_progress
 
     def choose_successor(self, status: Status, *, allow_any_voter: bool = False) -> int | None:
-        """Return the most up-to-date reachable voter that is neither drained nor fenced, or None.
+        """Return the most up-to-date voter that can serve and is neither drained nor fenced, or None.
 
         With ``allow_any_voter``, fall back to a drained or fenced voter.
         """
         excluded = {*self._metadata.state.draining, *self._queues.fences.fenced_nodes(status.group)}
-        voters = [f for f in status.followers if f.reachable and f.node in status.membership.voters]
+        voters = [
+            follower
+            for follower in status.followers
+            if follower.reachable
+            and follower.node in status.membership.voters
+            and self._directory.can_serve(follower.node)
+        ]
         eligible = [follower for follower in voters if follower.node not in excluded]
         best = max(
             eligible or (voters if allow_any_voter else ()), key=lambda follower: follower.match, default=None

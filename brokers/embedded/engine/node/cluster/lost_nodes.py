@@ -1,4 +1,7 @@
-"""Decides when a silent node is *lost*: its consumers' messages are requeued, and its transient queues are deleted.
+"""Decides what becomes of a node that does not serve.
+
+Its transient queues are *unavailable* as soon as it has no lease, so that no client waits for them. Later the node
+is *lost*: its consumers' messages are requeued, and its transient queues are deleted.
 
 A node counts only the time during which it was in contact with a majority. Only the metadata leader deletes queues.
 """
@@ -10,12 +13,14 @@ from collections.abc import Collection
 from typing import TYPE_CHECKING
 
 from brokers.embedded.engine.core.amqp.methods import ExchangeDeclare, Method, QueueDeclare
+from brokers.embedded.engine.core.lease import LEASE_S
 from brokers.embedded.engine.core.metadata import commands
 from brokers.embedded.engine.core.metadata.budget import MAX_REMOVED_BYTES
 from brokers.embedded.engine.core.metadata.state import MetadataState
 from brokers.embedded.engine.core.metadata.topology import Destination, NodeInfo, ResourceKind
 from brokers.embedded.engine.core.metadata.vhost import VHost
 from brokers.embedded.engine.core.raft.records import METADATA_GROUP
+from brokers.embedded.engine.node.clocks import monotonic_s
 from brokers.embedded.engine.node.scheduler import Phase
 
 if TYPE_CHECKING:
@@ -26,12 +31,14 @@ if TYPE_CHECKING:
 ISOLATION_MARGIN_S = 1.0
 """A silent node is lost this long after the isolation timeout, counted from its disconnection. By then it has
 closed its clients' connections, so two clients never own the same message or exclusive queue."""
+EXIT_CHECK_S = 3.0
+"""Declarations wait at most this long for the verdict on a node that refuses connections. It takes about 1 s."""
 
 _log = logging.getLogger(__name__)
 
 
-def depends_on_absent_node(state: MetadataState, live: Collection[int], vhost: str, method: Method) -> bool:
-    """Return whether ``method`` declares something that will be deleted if a node outside ``live`` is lost.
+def depends_on_nodes(state: MetadataState, nodes: Collection[int], vhost: str, method: Method) -> bool:
+    """Return whether ``method`` declares something that will be deleted if one of ``nodes`` is lost.
 
     That is one of the node's transient queues, or an auto-delete exchange that leads only to such queues.
     """
@@ -45,7 +52,7 @@ def depends_on_absent_node(state: MetadataState, live: Collection[int], vhost: s
         target = ResourceKind.EXCHANGE, method.exchange
     else:
         return False
-    return any(node not in live and _is_deleted_with_node(virtual_host, target, node) for node in state.nodes)
+    return any(_is_deleted_with_node(virtual_host, target, node) for node in nodes)
 
 
 def _is_deleted_with_node(vhost: VHost, target: Destination, node: int) -> bool:
@@ -85,7 +92,9 @@ class LostNodes:
         self._members: set[int] = set()
         self._lost: set[int] = set()
         self._proposed_index = 0
-        cluster.scheduler.on_tick(Phase.ISOLATION, self.tick)
+        self._without_lease_since: dict[int, float] = {}
+        self._unavailable: set[int] = set()
+        cluster.scheduler.on_tick(Phase.ISOLATION, self.tick, is_pending=self._needs_tick)
 
     def unreachable(self) -> set[int]:
         """Return the nodes that have no connection but may still have clients."""
@@ -100,7 +109,46 @@ class LostNodes:
     def is_lost(self, node: int) -> bool:
         return node in self._lost
 
+    def undecided(self) -> list[int]:
+        """Return the disconnected nodes whose transient queues are about to be deleted or declared unavailable."""
+        return [
+            node
+            for node in self._metadata.state.nodes.keys() - self._directory.live_nodes()
+            if node not in self._unavailable or node in self._lost or self._is_checking_exit(node)
+        ]
+
+    def _is_checking_exit(self, node: int) -> bool:
+        is_open = node in self._peers.stopped and node not in self._lost
+        return is_open and self._absent_for_s.get(node, 0.0) < EXIT_CHECK_S
+
+    def _needs_tick(self) -> bool:
+        for node in self._without_lease_since:
+            if node not in self._unavailable or self._lease.is_held_by(node) or self._is_checking_exit(node):
+                return True
+        return False
+
     def tick(self) -> None:
+        self._find_unavailable()
+        self._find_lost()
+
+    def _find_unavailable(self) -> None:
+        lease, previous = self._lease, self._without_lease_since
+        self._without_lease_since = {
+            node: previous.get(node) or monotonic_s()
+            for node in self._metadata.state.nodes
+            if node != self._local.me.id and not lease.is_held_by(node)
+        }
+        if not (previous or self._without_lease_since):
+            return
+        if self._without_lease_since.keys() - previous.keys():
+            lease.renew_soon()
+        # A node that is cut off sees its peers fail while its own lease is still valid. It must confirm nothing.
+        self._unavailable = {
+            node for node, since in self._without_lease_since.items() if lease.is_renewed_since(since)
+        }
+        self._queues.set_unavailable_homes(self._unavailable)
+
+    def _find_lost(self) -> None:
         now, has_lease = self._scheduler.running_time(), self._lease.is_current()
         elapsed_s, self._last_tick_at = now - self._last_tick_at, now
         nodes = self._metadata.state.nodes
@@ -116,16 +164,19 @@ class LostNodes:
                 absent_for_s = self._absent_for_s[other.id] = (
                     self._absent_for_s.get(other.id, -elapsed_s) + elapsed_s
                 )
-                if absent_for_s >= self._timeout_for(other):
+                is_overdue = absent_for_s >= self._isolation.timeout_s + ISOLATION_MARGIN_S
+                if is_overdue or other.id in self._lost or self._check_exited(other.id, absent_for_s):
                     self._declare_lost(other)
 
-    def _timeout_for(self, other: NodeInfo) -> float:
-        # A firewall between machines can imitate an exit. That may repeat deliveries, but must not delete queues.
-        if other.id in self._lease.released or (
-            other.id in self._peers.stopped and self._peers.is_local(other.id)
-        ):
-            return 0.0
-        return self._isolation.timeout_s + ISOLATION_MARGIN_S
+    def _check_exited(self, node: int, absent_for_s: float) -> bool:
+        """Return whether the process of a disconnected node has ended."""
+        if node not in self._peers.stopped:
+            return node in self._lease.released
+        if self._peers.is_local(node) or node in self._lease.released:
+            return True
+        # A firewall between two machines can imitate an exit. The node then still renews its lease with others.
+        self._lease.request_grant_reports()
+        return absent_for_s >= LEASE_S and not self._lease.may_be_held_by(node)
 
     def _declare_lost(self, other: NodeInfo) -> None:
         """Delete the transient queues of a lost node, with one command at a time until all are gone."""

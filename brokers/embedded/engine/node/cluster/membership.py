@@ -63,6 +63,7 @@ class Memberships:
         self._directory = cluster.directory
         self._logged_reason = ""
         self._format_held_until = 0.0
+        self._directory = cluster.directory
         self._replication = cluster.replication
         self._service = service
         self._queues = queues
@@ -196,8 +197,9 @@ class Memberships:
             return set(status.membership.voters) == desired and not status.membership.learners
         try:
             if self._local.me.id not in target.voters:
-                successor = max((f for f in status.followers if f.node in desired), key=lambda f: f.match)
-                self._replication.multi.transfer(group, successor.node)
+                followers = [f for f in status.followers if f.node in desired]
+                successor = max(followers, key=lambda f: (self._directory.can_serve(f.node), f.match))
+                self._queues.leaders.transfer(group, successor.node)
             else:
                 self._replication.multi.change_membership(group, target)
                 _log.info("group %d: changing membership to %s", group, target)

@@ -68,6 +68,7 @@ class MessagingAssembly:
             base.service,
             queues,
             isolation,
+            self.lost_nodes,
             backpressure,
             self.replies,
             ClientControls(connections, flow, self.shares, scheduler.slice, revocation),

@@ -3,10 +3,13 @@
 Publishes wait in this node's proxy of the queue until they are committed. While a proxy
 makes progress, its backlog counts toward its virtual host's limit in ``alarms``. A proxy that has stalled, or whose
 queue is over its share of a node (see ``shares``), is taken out of that sum and limited separately.
+
+An unavailable transient queue delays no publisher. Its proxy buffers messages up to a limit, and discards the rest.
 """
 
 from __future__ import annotations
 
+import logging
 from collections import Counter
 from collections.abc import Container
 from dataclasses import dataclass, field
@@ -40,11 +43,18 @@ have to wait.
 UNAVAILABLE_MEMORY_FRACTION = 0.25
 """Fraction of the memory limit for the backlog of proxies without a leader. Clients that reconnect are not bounded
 by throttling, so publishes beyond this are rejected. A virtual host's restricted queues may have half as much."""
+BUFFER_MEMORY_FRACTION = 0.25
+"""Fraction of the memory limit for the messages to unavailable transient queues.
+
+A queue may use as much as remains free, so one that is flooded leaves room for the others.
+"""
 RESTRICTED_STALLED_AFTER_S = 30.0
 """The time without progress after which a virtual host's restricted queues reject publishes that exceed their
 memory limit, so that its other queues keep working. Until then, all publishers of the virtual host wait."""
 RESTRICTED_NOTIFY_AFTER_S = 0.5
 """Publishers receive ``connection.blocked`` only when a queue has refused their messages for this long."""
+
+_log = logging.getLogger(__name__)
 
 
 @dataclass(slots=True)
@@ -78,6 +88,7 @@ class QueueBackpressure:
         self._restricted_bytes: Counter[str] = Counter()
         self._rejecting_vhosts: set[str] = set()
         self._max_leaderless_bytes = alarms.memory_limit * UNAVAILABLE_MEMORY_FRACTION
+        self._max_buffered_bytes = alarms.memory_limit * BUFFER_MEMORY_FRACTION
         self._check_at = 0.0
         cluster.scheduler.on_tick(
             Phase.BACKPRESSURE, self.tick, is_pending=lambda: self._stalled or queues.restrictions
@@ -113,9 +124,12 @@ class QueueBackpressure:
         self._find_stalled(now)
         stalled_bytes = self._exempt_stalled()
         self._limit_restricted(now)
+        self._limit_buffers()
         throttled: set[ClientConnection] = set()
         reasons: dict[ClientConnection, str] = {}
         for proxy in self._stalled:
+            if proxy.is_unavailable:
+                continue
             backlog = self._backlogs[proxy]
             proxy.is_congested = (
                 bool(proxy.publishes.restriction)
@@ -151,6 +165,18 @@ class QueueBackpressure:
         }
         self._rejecting_vhosts = full - self._alarms.congested_vhosts.keys()
 
+    def _limit_buffers(self) -> None:
+        sizes = {proxy: proxy.publishes.memory_bytes for proxy in self._stalled if proxy.is_unavailable}
+        room = self._max_buffered_bytes - sum(sizes.values())
+        for proxy, size in sizes.items():
+            if size >= room and not proxy.publishes.is_buffer_full:
+                proxy.publishes.is_buffer_full = True
+                _log.warning(
+                    "discarding new messages for the transient %s until its node returns: %d bytes are buffered",
+                    self._directory.queue_name(proxy.group),
+                    size,
+                )
+
     def _describe_leaderless(self, proxy: QueueProxy) -> str:
         return f"{self._directory.queue_name(proxy.group)} has no leader"
 
@@ -160,11 +186,15 @@ class QueueBackpressure:
             backlog.exempt_bytes = backlog.exempt_sent_bytes = 0
         self._leaderless_bytes = 0
         self._restricted_bytes.clear()
+        buffered = Counter[VhostBacklog]()
         total, slow, slow_sent = Counter[VhostBacklog](), Counter[VhostBacklog](), Counter[VhostBacklog]()
         for proxy in self._stalled:
             publishes, backlog = proxy.publishes, proxy.publishes.backlog
-            total[backlog] += publishes.backlog_bytes
             backlog.exempt_sent_bytes += publishes.sent_bytes
+            if proxy.is_unavailable:
+                buffered[backlog] += publishes.backlog_bytes
+                continue
+            total[backlog] += publishes.backlog_bytes
             if proxy.leader is None:
                 self._leaderless_bytes += publishes.backlog_bytes
             elif publishes.restriction:
@@ -173,7 +203,7 @@ class QueueBackpressure:
                 slow[backlog] += publishes.backlog_bytes
                 slow_sent[backlog] += publishes.sent_bytes
         limit = EXEMPT_BACKLOG_FACTOR * self._alarms.throttle_bytes
-        for backlog, size in total.items():
+        for backlog, size in (total + buffered).items():
             backlog.exempt_bytes = size - max(0, slow[backlog] - limit)
             backlog.exempt_sent_bytes -= max(0, slow_sent[backlog] - limit)
             backlog.resume()
@@ -187,10 +217,11 @@ class QueueBackpressure:
             backlog = previous.get(proxy)
             if backlog is None or backlog.committed != proxy.publishes.committed_batches:
                 backlog = _Backlog(proxy.publishes.committed_batches, now, now)
-            if proxy.leader is not None:
+            if proxy.leader is not None or proxy.is_unavailable:
                 backlog.leader_seen_at = now
             self._backlogs[proxy] = backlog
-            if now - backlog.progress_at >= STALLED_AFTER_S or proxy.publishes.restriction:
+            is_waiting = proxy.is_unavailable or proxy.publishes.restriction
+            if is_waiting or now - backlog.progress_at >= STALLED_AFTER_S:
                 self._stalled.append(proxy)
 
 

@@ -42,6 +42,7 @@ from brokers.embedded.engine.node.listeners.firehose import Firehose
 from brokers.embedded.engine.node.listeners.logins import Logins
 from brokers.embedded.engine.node.listeners.publish_router import PublishRouter
 from brokers.embedded.engine.node.listeners.refusals import Refusals
+from brokers.embedded.engine.node.listeners.replacements import QueueReplacements
 from brokers.embedded.engine.node.listeners.requests import Requests
 from brokers.embedded.engine.node.listeners.revocation import Revocation
 from brokers.embedded.engine.node.listeners.subscriptions import Subscriptions
@@ -50,6 +51,7 @@ from brokers.system.environment import env
 
 if TYPE_CHECKING:
     from brokers.embedded.engine.node.cluster.isolation import Isolation
+    from brokers.embedded.engine.node.cluster.lost_nodes import LostNodes
     from brokers.embedded.engine.node.layers import ClusterComponents
     from brokers.embedded.engine.node.listeners.backpressure import QueueBackpressure
     from brokers.embedded.engine.node.listeners.http_backend import HttpBackend
@@ -98,6 +100,7 @@ class NodeBroker:
         service: MetadataService,
         queues: Queues,
         isolation: Isolation,
+        lost_nodes: LostNodes,
         backpressure: QueueBackpressure,
         replies: DirectReplies,
         clients: ClientControls,
@@ -142,6 +145,7 @@ class NodeBroker:
             self.counters,
             self.activity,
             self.shares,
+            lost_nodes,
         )
         self.subscriptions = Subscriptions(
             metadata,
@@ -154,6 +158,7 @@ class NodeBroker:
             self.requests,
             self.activity,
         )
+        self.replacements = QueueReplacements(cluster, queues, self.topology, self.subscriptions)
         self.logins = Logins(self._metadata, console, scheduler.loop, self.refusals)
         self.token_logins: TokenLogins | None = None
         if oauth is not None:

@@ -256,11 +256,12 @@ class PublishRouter:
         return self._firehose.target(target, queues) if vhost.tracing else target
 
     def _needs_ordering(self, connection: ClientConnection, queues: Sequence[QueueInfo]) -> bool:
-        """Return whether the connection has ever had a route on which a retry could be reordered or copied."""
+        """Return whether the connection has ever had a route on which it may have to retry a publish."""
         for queue in queues:
             settings = self._queues.current_settings(queue.group)
             # Any queue rejects publishes while it is fenced.
             is_at_risk = len(queues) > 1 or settings is None or settings.rejects_publishes
+            is_at_risk |= queue.home not in (None, self._me)  # See ``OrderedPublishes.on_unavailable``.
             if is_at_risk and connection not in self._ordered:
                 self._ordered[connection] = {}
                 connection.routes.clear()  # A cached route would bypass the messages that are held back.

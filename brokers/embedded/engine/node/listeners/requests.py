@@ -95,6 +95,7 @@ class Request:
         "failure",
         "fall_back",
         "grace_s",
+        "is_from_application",
         "is_nowait",
         "last_sent_at",
         "on_end",
@@ -117,6 +118,8 @@ class Request:
         self.subject: tuple[str, str] | None = None
         """The vhost and name of the queue or exchange that the request declares or binds, if it exists."""
         self.is_nowait = is_nowait
+        self.is_from_application = False
+        """False for the requests of operators, of the management API and of the broker itself."""
         self.started_at = now
         self.grace_s = 0.0
         """The additional time that the request waits without a leader."""
@@ -132,6 +135,31 @@ class Request:
     def wait_for(self, dependency: Dependency, withdraw: Withdraw = _nothing_to_withdraw) -> None:
         """Record what the request waits for next, and the callback that stops that step from being resent."""
         self.dependency, self._withdraw, self.fall_back = dependency, withdraw, None
+
+    def if_unavailable(self, proxy: QueueProxy, proceed: Callable[[], None]) -> None:
+        """Call ``proceed``, possibly at once, if the current step waits for an unavailable transient queue."""
+        previous = self.fall_back
+
+        def fall_back(waited_s: float) -> None:
+            if proxy.is_unavailable:
+                self.fall_back = None
+                proceed()
+            elif previous is not None:
+                previous(waited_s)
+
+        self.fall_back = fall_back
+        if proxy.is_unavailable:
+            self.step(fall_back)(0.0)
+
+    def give_up(self, make_error: Callable[[str], AmqpError], reason: str) -> None:
+        """Fail the request: at once, or if it may have taken effect, once it can no longer do so unexpectedly."""
+        self.withdraw()
+        if self.last_sent_at is None:
+            self.finish(make_error(reason))
+        else:
+            # First in the text, which AMQP truncates to 255 bytes.
+            error = make_error(f"the outcome is unknown: {reason}")
+            self.failure = OutcomeUnknownError(error.code, error.text)
 
     def step(self, callback: Callable[..., None]) -> Callable[..., None]:
         """Wrap ``callback`` to run only while the request is pending. An exception in it fails the request."""
@@ -217,7 +245,8 @@ class Requests:
         self._pending[request] = None
         if owner is not None:
             self._by_owner[owner] = request
-            request.grace_s = 0.0 if owner.connection.is_direct else self._grace_s
+            request.is_from_application = not owner.connection.is_direct
+            request.grace_s = self._grace_s if request.is_from_application else 0.0
         return request
 
     def remove(self, request: Request) -> None:
@@ -272,13 +301,9 @@ class Requests:
                 request.dependency, now - request.started_at, request.grace_s, is_isolated=is_isolated
             )
             if reason:
-                request.withdraw()
-                request.failure = _build_error(
-                    request.dependency, reason, was_sent=request.last_sent_at is not None
-                )
-        if request.failure is not None and (
-            request.last_sent_at is None or now >= request.last_sent_at + MAX_EFFECT_DELAY_S
-        ):
+                request.give_up(request.dependency.make_error, reason)
+        sent_at = request.last_sent_at
+        if request.failure is not None and sent_at is not None and now >= sent_at + MAX_EFFECT_DELAY_S:
             request.finish(request.failure)
 
 
@@ -333,11 +358,3 @@ def _timeout_reason(dependency: Dependency, waited_s: float, grace_s: float, *, 
     elif waited_s >= timeout_s:
         return f"{name} has had no leader for {timeout_s:g} s: a majority of its replicas is unreachable"
     return ""
-
-
-def _build_error(dependency: Dependency, reason: str, *, was_sent: bool) -> AmqpError:
-    if not was_sent:
-        return dependency.make_error(reason)
-    # First in the text, which AMQP truncates to 255 bytes.
-    error = dependency.make_error(f"the outcome is unknown: {reason}")
-    return OutcomeUnknownError(error.code, error.text)

@@ -75,6 +75,8 @@ class Subscriptions:
         self._requests = requests
         self._activity = activity
         self._next_consumer = 0
+        self._unattached: set[ClientConsumer] = set()
+        """The consumers that were admitted to an unavailable transient queue, until its leader has them."""
 
     def consume(
         self, channel: ClientChannel, consumer: ClientConsumer, method: m.BasicConsume, done: ReplyCallback
@@ -107,10 +109,46 @@ class Subscriptions:
                 self._activity.record("consumes", consumer.channel.connection, info)
                 done(m.BasicConsumeOk(consumer.tag))
 
+        def admit_without_leader() -> None:
+            if consumer.exclusive:  # Only the leader knows whether the queue has other consumers.
+                request.give_up(errors.access_refused, self._topology.describe_unavailable(info))
+                return
+            self._unattached.add(consumer)
+            proxy.consumers.redirect_reply(consumer, partial(self._on_attached_late, consumer))
+            on_attached(False)
+
         request.wait_for(
             queue_dependency(info, proxy), lambda: proxy.consumers.release(consumer, self._peers.format)
         )
         proxy.consumers.attach(consumer, self._next_consumer_id(), request.step(on_attached))
+        request.if_unavailable(proxy, admit_without_leader)
+
+    def _on_attached_late(self, consumer: ClientConsumer, in_use: bool | None) -> None:
+        self._unattached.discard(consumer)
+        if in_use is None:
+            consumer.on_queue_closed()
+        elif in_use:
+            consumer.on_revoked()
+
+    def take_unattached(self, proxy: QueueProxy) -> list[ClientConsumer]:
+        """Remove the consumers that the leader of a deleted queue never had. Pass them to ``reattach`` later."""
+        consumers = [
+            item.consumer for item in proxy.consumers.by_number.values() if item.consumer in self._unattached
+        ]
+        for consumer in consumers:
+            proxy.consumers.release(consumer, self._peers.format)
+        return consumers
+
+    def reattach(self, consumers: Sequence[ClientConsumer], info: QueueInfo | None) -> bool:
+        """Attach ``consumers`` to the queue ``info``, or cancel them if it is None. Return whether any remained."""
+        remaining = [consumer for consumer in consumers if consumer in self._unattached]
+        for consumer in remaining:
+            on_attached = partial(self._on_attached_late, consumer)
+            if info is None:
+                on_attached(None)
+            else:
+                self._queues.proxy(info).consumers.attach(consumer, self._next_consumer_id(), on_attached)
+        return bool(remaining)
 
     def get(
         self,
@@ -149,10 +187,20 @@ class Subscriptions:
                 proxy.consumers.hold(holder)
             done(delivery, ready, holder)
 
+        def answer_without_leader() -> None:
+            if request.is_from_application:
+                request.withdraw()
+                done(None, 0, holder)
+            else:  # An operator must not take the queue for empty.
+                request.give_up(errors.internal_error, self._topology.describe_unavailable(info))
+
         request.wait_for(queue_dependency(info, proxy), lambda: proxy.consumers.cancel_get(holder))
-        proxy.consumers.get(holder, method.no_ack, request.step(on_result))
+        if not proxy.is_unavailable:
+            proxy.consumers.get(holder, method.no_ack, request.step(on_result))
+        request.if_unavailable(proxy, answer_without_leader)
 
     def cancel(self, consumer: ClientConsumer) -> None:
+        self._unattached.discard(consumer)
         if self._replies.is_reply_consumer(consumer):
             self._replies.forget(consumer.channel)
         elif (proxy := self._current_proxy(consumer)) is not None:
@@ -165,6 +213,7 @@ class Subscriptions:
         # The management API and the links of any cluster only pass messages on, so they cannot fail to process one.
         is_broker = channel.connection.is_direct or ORDERED_PUBLISHES in channel.connection.client_properties
         for consumer in consumers:
+            self._unattached.discard(consumer)
             if consumer.handle is not None and (proxy := self._current_proxy(consumer)) is not None:
                 if is_broker:
                     consumer.attempted = ()
@@ -183,10 +232,12 @@ class Subscriptions:
         info = self._metadata.state.by_group.get(proxy.group)
         if info is not None and consumed:
             self._activity.record("left", connection, info)
-        if info is None or (proxy.leader is None and not info.auto_delete):
+        if info is None or proxy.is_unavailable or (proxy.leader is None and not info.auto_delete):
             return
         may_auto_delete = info.auto_delete and consumed
-        finish = self._topology.cleanups.begin(connection).finish
+        cleanup = self._topology.cleanups.begin(connection)
+        finish = cleanup.finish
+        cleanup.if_unavailable(proxy, finish)
 
         def on_queue_counts(ready: int | None, consumers: int) -> None:
             if may_auto_delete and ready is not None and not consumers:

@@ -32,7 +32,7 @@ from brokers.embedded.engine.core.metadata.redeclarations import find_subject
 from brokers.embedded.engine.core.metadata.state_machine import Result
 from brokers.embedded.engine.core.metadata.topology import DELAY_QUEUE, QueueInfo
 from brokers.embedded.engine.core.raft.records import METADATA_GROUP
-from brokers.embedded.engine.node.cluster.lost_nodes import depends_on_absent_node
+from brokers.embedded.engine.node.cluster.lost_nodes import LostNodes, depends_on_nodes
 from brokers.embedded.engine.node.cluster.metadata_forwarder import has_pending_removal
 from brokers.embedded.engine.node.cluster.metadata_service import MetadataService, PendingCommand
 from brokers.embedded.engine.node.listeners.client_activity import ClientActivity
@@ -80,7 +80,10 @@ class TopologyRequests:
         counters: Counters,
         activity: ClientActivity,
         shares: Shares,
+        lost_nodes: LostNodes,
     ) -> None:
+        self._lost_nodes = lost_nodes
+        self._directory = cluster.directory
         self._shares = shares
         self._metadata = cluster.metadata
         self._me = cluster.local.me.id
@@ -209,7 +212,7 @@ class TopologyRequests:
             self._me,
             # A retry must use the queue name that the HTTP backend was asked about.
             cache(_new_name) if isinstance(principal, Account) else _new_name,
-            self._live_nodes,
+            self._directory.placement_nodes,
             last_queue,
             self.default_queue_type,
             self._is_event_exchange_enabled,
@@ -248,8 +251,9 @@ class TopologyRequests:
         self, request: Request, context: Context, method: m.Method, *, has_awaited_log: bool = False
     ) -> None:
         def can_decide() -> bool:
-            return self._lease.is_valid() and not depends_on_absent_node(
-                self._metadata.state, self._live_nodes(), context.vhost, method
+            # A client that reconnects after its node has exited must get new queues, and not the doomed ones.
+            return self._lease.is_valid() and not depends_on_nodes(
+                self._metadata.state, self._lost_nodes.undecided(), context.vhost, method
             )
 
         retry = partial(self._decide, request, context, method)
@@ -289,7 +293,9 @@ class TopologyRequests:
         info = self._metadata.state.queue(context.vhost, resolve_queue_name(context, method.queue))
         is_fenced = self._queues.fences.is_unavailable(info, self._live_nodes())
         needs_leader = isinstance(decision, Commit) and not is_fenced
-        return QueueRequest(info, "count", lambda messages, consumers: decision, required=needs_leader)
+        return QueueRequest(
+            info, "count", lambda messages, consumers: decision, required=needs_leader, may_skip_home=True
+        )
 
     def _log_applied_condition(self) -> Callable[[], bool]:
         """Return a condition that is true once the entries now in the metadata log are applied or truncated."""
@@ -368,6 +374,15 @@ class TopologyRequests:
                 request.withdraw()
                 proceed_without_leader()
 
+        def skip_home() -> None:
+            if query.may_skip_home or is_optional():
+                request.withdraw()
+                proceed_without_leader()
+                return
+            # An application keeps its connection, on which other consumers may be running jobs.
+            make_error = errors.resource_locked if request.is_from_application else errors.internal_error
+            request.give_up(make_error, self.describe_unavailable(info))
+
         def answer(messages: int | None, consumers: int) -> None:
             if proxy.crashed and is_optional():
                 proceed_without_leader()
@@ -415,6 +430,14 @@ class TopologyRequests:
             lambda: self._running_time() if proxy.requests.withdraw(number) else None,
         )
         request.fall_back = fall_back
+        request.if_unavailable(proxy, skip_home)
+
+    def describe_unavailable(self, info: QueueInfo) -> str:
+        """Return why a request that needs the node of an unavailable transient queue is refused."""
+        return (
+            f"{errors.resource('queue', info.name, info.vhost)} is transient, and its node "
+            f"{self._directory.node_name(info.members[0])} does not respond; try again later"
+        )
 
 
 def _new_name(prefix: str) -> str:

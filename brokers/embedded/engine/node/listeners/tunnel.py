@@ -73,6 +73,6 @@ class TunnelHandshake(asyncio.Protocol):
         reply = handshake.receive(line)
         # A tunnel ends with the secrets, but not with its key's period, which would interrupt operations.
         keys.abort_when_revoked(handshake.secret, self._transport, time.time())
-        if not self._local.ready.is_set() or self._local.draining:
+        if not self._local.ready.is_set() or self._local.is_stopping:
             raise unavailable(f"{self._local.me.name} is starting or shutting down")
         return reply

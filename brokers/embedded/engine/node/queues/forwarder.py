@@ -69,6 +69,13 @@ class _TargetSink(Generic[Receipt]):
     def missed(self, first: int, last: int) -> None:
         self.forwarder.answer(self, first, last, lambda attempt: attempt.deleted)
 
+    def on_unavailable(self, first: int, last: int) -> bool:
+        # Never a confirm: the source would remove its own copy, which may be durable.
+        if not self.forwarder.retries_unavailable(self.proxy):
+            return False
+        self.missed(first, last)
+        return True
+
 
 class Forwarder(Generic[Receipt]):
     """Publishes messages to queues, and reports the outcome of each one exactly once.
@@ -157,6 +164,10 @@ class Forwarder(Generic[Receipt]):
 
     def is_final(self, proxy: QueueProxy) -> bool:
         """Return whether a rejection by the queue of ``proxy`` is final, so that the message is not retried."""
+        return False
+
+    def retries_unavailable(self, proxy: QueueProxy) -> bool:
+        """Return whether to retry a message later, instead of waiting for the unavailable queue of ``proxy``."""
         return False
 
     def _needs_stored_overflow(self, proxy: QueueProxy) -> bool:
@@ -339,6 +350,10 @@ class RetryingForwarder(PositionForwarder):
     def is_final(self, proxy: QueueProxy) -> bool:
         return super().is_final(proxy) or not (self.retries_when_full or proxy.crashed)
 
+    def retries_unavailable(self, proxy: QueueProxy) -> bool:
+        # Waiting would fill the window of all targets. If the buffered copy arrives, its identity drops the retry.
+        return not self._needs_stored_overflow(proxy)
+
     def _is_complete(self, attempt: Attempt[int]) -> bool:
         position = attempt.receipt
         self.sending.remove(position)
@@ -361,9 +376,12 @@ class RetryingForwarder(PositionForwarder):
         )
         if target.delay >= REPORT_DELAY_MS and not target.was_reported:
             target.was_reported = True
+            state = "fenced" if proxy.crashed else "unavailable" if proxy.is_unavailable else "full"
             _log.warning(
                 "%s wait for queue '%s', which is %s; they are kept and retried until it accepts them",
-                *(self._description, proxy.name, "fenced" if proxy.crashed else "full"),
+                self._description,
+                proxy.name,
+                state,
             )
 
     def _unblock_if_drained(self, group: int) -> None:

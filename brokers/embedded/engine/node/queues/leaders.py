@@ -209,10 +209,10 @@ class Leaders:
     def can_route(self) -> bool:
         """Return whether this node may forward stored messages. Its bindings must be known to be current.
 
-        A node that is shutting down could not remove them afterward. Such nodes can pass a leadership back and
-        forth, and each new leader would forward the same messages again. The same holds for a site in a switchover.
+        A node that is shutting down may not be able to remove them afterward, and the next leader would forward
+        them again. The same holds for a site in a switchover.
         """
-        is_stopping = self._local.draining or self._guard.site.role == "draining"
+        is_stopping = self._local.is_stopping or self._guard.site.role == "draining"
         return self._lease.is_valid() and not is_stopping and not self._guard.is_lag_exceeded()
 
     def suspicion_count(self) -> int:
@@ -296,6 +296,21 @@ class Leaders:
         """Stop the replica's leader, and start a new one if this node still leads the group afterward."""
         self.stop(replica)
         self._set_state(replica, LeaderState.AWAITING_LOG)
+
+    def retire(self, group: int) -> None:
+        """Let the leader of ``group`` record what it has delivered, and suspend it."""
+        replica = self._replicas.get(group)
+        if replica is not None and replica.leader is not None:
+            with self.fences.guard(group):
+                for payload in replica.leader.take_final_entries():
+                    replica.propose(payload)
+            self.suspend(replica)
+            self._scheduler.wake()
+
+    def transfer(self, group: int, target: int) -> None:
+        """Start to transfer the leadership of any Raft group. Raise ``ChangeRefused`` unless ``target`` votes."""
+        self.retire(group)
+        self._replication.multi.transfer(group, target)
 
     def close(self, group: int, reason: Reason) -> None:
         """Close a queue that this node leads, so that it accepts nothing more and is deleted."""

@@ -96,6 +96,7 @@ class Queues(QueueRegistry):
         self.publish_backlog = PublishBacklog()
         self.restrictions: dict[int, str] = {}
         """Why the publishes to a queue must wait, by Raft group ID. See ``restrict``."""
+        self._unavailable_homes: set[int] = set()
         self.traffic: defaultdict[tuple[int, int], int] = defaultdict(int)
         """The messages that the local leaders have accepted from each node. ``Balancer`` clears it."""
         self.hello_count = 0
@@ -177,6 +178,7 @@ class Queues(QueueRegistry):
             )
             self.proxies[info.group] = proxy
             proxy.publishes.is_durable = info.home is None
+            proxy.is_unavailable = info.home in self._unavailable_homes
             proxy.publishes.restriction = self.restrictions.get(info.group, "")
             for extension in self.extensions:
                 extension.on_proxy_created(info, proxy)
@@ -200,6 +202,14 @@ class Queues(QueueRegistry):
             if proxy is not None and proxy.publishes.restriction != restrictions.get(group, ""):
                 proxy.publishes.restriction = restrictions.get(group, "")
                 proxy.schedule_flush()
+
+    def set_unavailable_homes(self, nodes: set[int]) -> None:
+        """Let no client wait for the transient queues of ``nodes``, and resume those of all other nodes."""
+        changed, self._unavailable_homes = nodes ^ self._unavailable_homes, nodes
+        for node in sorted(changed):
+            for info in self._metadata.state.transient_queues_on(node):
+                if (proxy := self.proxies.get(info.group)) is not None:
+                    proxy.set_unavailable(node in nodes)
 
     def _admit_delivery(self, consumer: ClientConsumer) -> bool:
         if not self._guard.is_active() and consumer.channel.connection.vhost not in LOCAL_VHOSTS:
@@ -474,20 +484,22 @@ class Queues(QueueRegistry):
         elif self.max_delivery_bytes:
             max_bytes = self.max_delivery_bytes.get((node, vhost), UNLIMITED)
         is_full = max_bytes == NO_DELIVERIES or (is_large and state.bytes > state.messages * max_bytes)
-        if not is_full and (node == self._me or self._is_peer_ready(node)):
+        if not is_full and self._takes_deliveries(node):
             return True
         self._throttled_by_peer.setdefault(node, set()).add(replica.group)
         return False
 
-    def _is_peer_ready(self, node: int) -> bool:
-        # A silent node would keep the messages for as long as it is paused.
+    def _takes_deliveries(self, node: int) -> bool:
+        # A stopping node would return the messages, and a silent one would keep them for as long as it is paused.
+        if node == self._me:
+            return not self._local.shutdown_phase
+        if node in self._directory.stopping_peers:
+            return False
         return self._replication.multi.is_peer_alive(node) and not self._peers.is_backlogged(node, DELIVERY)
 
     def resume_throttled(self) -> None:
         """Resume deliveries to the peers that respond again, or whose backlog has drained."""
-        for node in [
-            node for node in self._throttled_by_peer if node == self._me or self._is_peer_ready(node)
-        ]:
+        for node in [node for node in self._throttled_by_peer if self._takes_deliveries(node)]:
             for group in self._throttled_by_peer.pop(node):
                 replica = self.replicas.get(group)
                 if replica is not None and replica.leader is not None:

@@ -148,6 +148,14 @@ class OrderedPublishes:
     def missed(self, first: int, last: int) -> None:
         self._report_outcomes(self._sink.missed, first, last, includes_held=True)
 
+    def on_unavailable(self, first: int, last: int) -> bool:
+        """Wait if a message has no other queue: a link must not drain its source into a queue that may be gone."""
+        attempts = [self._channel.unconfirmed[tag] for tag in range(first, last + 1)]
+        if not all(item.stored or item.is_rejected or item.unanswered_count > 1 for item in attempts):
+            return False
+        self.on_acked(first, last)
+        return True
+
     def _report_outcomes(
         self,
         reply: Callable[[int, int], None],

@@ -132,6 +132,10 @@ class ConfirmAggregator:
                 del self._outstanding[tag]
                 self.publisher.on_acked(tag, tag)
 
+    def on_unavailable(self, first: int, last: int) -> bool:
+        self.on_acked(first, last)
+        return True
+
     def _reject(self, tag: int) -> None:
         del self._outstanding[tag]
         self._nacked_tags.discard(tag)

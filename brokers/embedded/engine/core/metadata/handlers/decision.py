@@ -19,8 +19,8 @@ from brokers.embedded.engine.core.queue.empty_check import EmptyCheck
 class Context:
     """The client on whose behalf an AMQP method runs. A ``user`` of None is an operator, with all permissions.
 
-    ``new_name(prefix)`` generates a unique name for a server-named queue. ``live_nodes()`` returns the nodes
-    that can host replicas, including this one. ``last_queue`` is the queue last declared on the channel, if
+    ``new_name(prefix)`` generates a unique name for a server-named queue. ``placement_nodes()`` returns the nodes
+    that can host new replicas. ``last_queue`` is the queue last declared on the channel, if
     any, which an empty queue name refers to. ``default_queue_type`` is the node's default, for vhosts that have
     none. ``is_event_exchange_enabled`` lets users without a monitoring tag bind to the event exchange.
     ``is_forced`` lets an operator delete a queue that has no leader, and whose messages are therefore unknown.
@@ -31,7 +31,7 @@ class Context:
     connection: str
     node: int
     new_name: Callable[[str], str]
-    live_nodes: Callable[[], Collection[int]]
+    placement_nodes: Callable[[], Collection[int]]
     last_queue: str = ""
     default_queue_type: str = "classic"
     is_event_exchange_enabled: bool = False
@@ -48,6 +48,9 @@ class QueueRequest:
 
     If ``required`` is false and the leader is unavailable, ``then`` gets an estimate. If the queue is deleted
     before it responds, the method is decided again.
+
+    A request to an unavailable transient queue never waits. It is refused if it is ``required``, unless it
+    ``may_skip_home``.
     """
 
     info: QueueInfo
@@ -56,6 +59,7 @@ class QueueRequest:
     required: bool = True
     if_unused: bool = False
     if_empty: EmptyCheck = EmptyCheck.NONE
+    may_skip_home: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -141,12 +141,12 @@ def declare_queue(metadata: Metadata, context: Context, method: m.QueueDeclare) 
     if is_transient:
         return Commit(commands.DeclareQueue(queue), then)
     size = group_size(requested_group_size(arguments), len(metadata.state.nodes))
-    live_nodes, leaders = context.live_nodes(), metadata.state.leader_counts
+    nodes, leaders = context.placement_nodes(), metadata.state.leader_counts
     # Clients that start together declare on all nodes at once. Balancing after each of their commands would
     # separate many leaders from their clients, although the total is balanced anyway.
-    has_fewest_leaders = all(leaders.get(context.node, 0) <= leaders.get(node, 0) for node in live_nodes)
+    has_fewest_leaders = all(leaders.get(context.node, 0) <= leaders.get(node, 0) for node in nodes)
     prefers_local = has_fewest_leaders and context.user is not None
-    placement = commands.Placement(size, tuple(sorted(live_nodes)), context.node, prefers_local)
+    placement = commands.Placement(size, tuple(sorted(nodes)), context.node, prefers_local)
     return Commit(commands.DeclareQueue(queue, placement), then)
 
 
@@ -229,7 +229,16 @@ def delete_queue(metadata: Metadata, context: Context, method: m.QueueDelete) ->
         return QueueRequest(queue, "close", on_closed, if_unused=method.if_unused, if_empty=check)
     # Closed first, so that the queue confirms nothing while the deletion is undecided.
     needs_leader = method.if_unused or not context.is_forced
-    return QueueRequest(queue, "close", on_closed, required=needs_leader, if_unused=method.if_unused)
+    # An operator was shown the queue's messages, and has to force a deletion that cannot count them.
+    may_skip_home = not method.if_unused and context.user is not None
+    return QueueRequest(
+        queue,
+        "close",
+        on_closed,
+        required=needs_leader,
+        if_unused=method.if_unused,
+        may_skip_home=may_skip_home,
+    )
 
 
 def purge_queue(metadata: Metadata, context: Context, method: m.QueuePurge) -> Decision:
@@ -299,7 +308,7 @@ def declare_exchange(metadata: Metadata, context: Context, method: m.ExchangeDec
         check_hash_arguments(method.arguments)
     if is_delayed:
         size = group_size(None, len(metadata.state.nodes))
-        placement = commands.Placement(size, tuple(sorted(context.live_nodes())), context.node)
+        placement = commands.Placement(size, tuple(sorted(context.placement_nodes())), context.node)
         return Commit(commands.DeclareExchange(exchange, placement), reply_after_commit(reply))
     return Commit(commands.DeclareExchange(exchange), reply_after_commit(reply))
 

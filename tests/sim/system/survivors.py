@@ -1,0 +1,489 @@
+"""One of three machines fails, starts slowly or stops, and the clients of the others must not wait for it.
+
+The times are virtual, so their limits do not depend on the machine that runs the simulation.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import random
+import struct
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Final
+
+from brokers.embedded.engine.control.protocol import ControlError
+from brokers.embedded.engine.core.amqp import methods as m
+from brokers.embedded.engine.node.cluster.peers import Peers
+from brokers.embedded.engine.node.cluster.startup import Startup
+from brokers.embedded.engine.node.listeners import backpressure
+from brokers.system.environment import env
+from tests.sim.system.clients import Arguments, Client, ConnectionClosed
+from tests.sim.system.loop import Loop
+from tests.sim.system.machine import current_process, patch_attributes
+from tests.sim.system.network import Network
+from tests.sim.system.world import Violation, World
+
+MAX_WAIT_AFTER_KILL_S: Final = 2.0
+MAX_WAIT_AFTER_CUT_S: Final = 3.0
+MEMORY_LIMIT_BYTES: Final = 1 << 30
+BUFFER_BYTES: Final = 4 << 20
+LOCAL: Final[Arguments] = {"x-queue-leader-locator": "client-local"}
+
+
+class Application(Client):
+    """A client that records its deliveries and confirms, and acknowledges each message unless it is told not to."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.bodies: list[bytes] = []
+        self.redelivered: list[bytes] = []
+        self.has_auto_ack = True
+        self.published_count = 0
+        self.confirms: dict[int, bool] = {}
+        self.on_message, self.on_confirm = self._on_message, self._on_confirm
+
+    def _on_message(self, tag: int, redelivered: bool, body: bytes) -> None:
+        self.bodies.append(body)
+        if redelivered:
+            self.redelivered.append(body)
+        if self.has_auto_ack and not self.is_closed:
+            self.ack(tag)
+
+    def _on_confirm(self, tag: int, multiple: bool, is_ack: bool) -> None:
+        for number in range(1 if multiple else tag, tag + 1):
+            self.confirms.setdefault(number, is_ack)
+
+    async def send(self, exchange: str, key: str, bodies: Iterable[bytes], **headers: int) -> list[bool]:
+        """Publish ``bodies``, and return for each whether it was confirmed or rejected."""
+        first = self.published_count + 1
+        for body in bodies:
+            self.publish_to(exchange, key, body, {f"x-{name}": value for name, value in headers.items()}, 0)
+            self.published_count += 1
+        while len(self.confirms) < self.published_count:
+            self.check_open()
+            await asyncio.sleep(0.01)
+        return [self.confirms[tag] for tag in range(first, self.published_count + 1)]
+
+
+def numbered(count: int, size: int = 0) -> list[bytes]:
+    return [(b"%d" % number).ljust(size) for number in range(count)]
+
+
+def require(condition: bool, failure: str) -> None:
+    if not condition:
+        raise Violation(failure)
+
+
+class Run:
+    def __init__(self, world: World) -> None:
+        self._world, self._loop, self._rng = world, world.loop, world.rng
+        self._victim, self._survivor, self._third = self._rng.sample(world.names, 3)
+
+    async def execute(self, scenario: str) -> None:
+        world = self._world
+        for node in world.names:
+            world.start(node)
+        await world.until(world.is_ready, "all nodes are ready")
+        await asyncio.sleep(self._rng.uniform(4, 5))
+        await SCENARIOS[scenario](self)
+        require(not world.errors.messages, f"errors: {world.errors.messages}")
+
+    # -- helpers --------------------------------------------------------------------------------------
+
+    async def _connect(self, node: str = "") -> Application:
+        client = await Application.connect(self._world.config.node(node or self._survivor).amqp)
+        await client.confirm()
+        return client
+
+    async def _subscribe(self, node: str, declaration: m.QueueDeclare, exchange: str = "") -> Application:
+        client = await self._connect(node)
+        if exchange:
+            await client.request(m.ExchangeDeclare(exchange=exchange, type="fanout", auto_delete=True))
+        await client.request(declaration)
+        if exchange:
+            await client.request(m.QueueBind(queue=declaration.queue, exchange=exchange))
+        await client.consume(declaration.queue, 100)
+        return client
+
+    @asynccontextmanager
+    async def _within(self, seconds: float, action: str) -> AsyncIterator[None]:
+        try:
+            async with asyncio.timeout(seconds):
+                yield
+        except TimeoutError:
+            raise Violation(f"waiting: {action} took more than {seconds:g} s") from None
+
+    async def _expect_bodies(self, client: Application, bodies: list[bytes], seconds: float) -> None:
+        deadline = self._loop.now + seconds
+        while len(client.bodies) < len(bodies) and self._loop.now < deadline:  # noqa: ASYNC110  # Virtual time.
+            await asyncio.sleep(0.02)
+        require(not client.is_closed, f"disconnection: {client.close_reason}")
+        require(
+            client.bodies == bodies,
+            f"delivery: expected {len(bodies)} messages in {seconds:g} s, got {len(client.bodies)}: "
+            f"{[body[:8] for body in client.bodies[:10]]}",
+        )
+
+    async def _expect_refusal(self, code: int, method: m.Method) -> None:
+        client = await self._connect()
+        try:
+            await client.request(method)
+        except ConnectionClosed as error:
+            require(str(error).startswith(str(code)), f"refusal: {method} failed with {error}")
+        else:
+            raise Violation(f"refusal: {method} succeeded")
+
+    def _pause(self) -> None:
+        self._world.processes[self._victim].stopped = True
+
+    def _resume(self) -> None:
+        self._loop.resume(self._world.processes[self._victim])
+
+    def _cut(self) -> None:
+        self._world.network.cuts = {frozenset((self._victim, node)) for node in (self._survivor, self._third)}
+
+    # -- transient queues -----------------------------------------------------------------------------
+
+    async def killed_machine(self) -> None:
+        """Publishers continue, canceled consumers learn of it, and a reconnecting client gets its names back."""
+        private, shared = m.QueueDeclare(queue="private", exclusive=True), m.QueueDeclare(queue="shared")
+        await self._subscribe(self._victim, private, "events")
+        await self._subscribe(self._victim, shared)
+        server = await self._subscribe(self._third, shared)
+        observer = await self._subscribe(self._third, m.QueueDeclare(queue="other", exclusive=True), "events")
+        publisher = await self._connect()
+        self._world.kill(self._victim)
+        async with self._within(MAX_WAIT_AFTER_KILL_S, "the recovery"):
+            await asyncio.sleep(0.02)
+            confirms = await publisher.send("events", "", [b"event"]) + await publisher.send(
+                "", "shared", [b"call"]
+            )
+            returned = await self._subscribe(self._survivor, private, "events")
+            await self._world.until(lambda: server.is_closed, "the consumer of the lost queue is canceled")
+            server = await self._subscribe(self._third, shared)
+            await publisher.send("events", "", [b"later"])
+        require(confirms == [True, True], f"confirms: {confirms}")
+        await self._expect_bodies(observer, [b"event", b"later"], 0.1)
+        await self._expect_bodies(returned, [b"later"], 0.1)
+        await self._expect_bodies(server, [b"call"], 0.1)
+
+    async def paused_machine(self) -> None:
+        """No request waits, and the paused node keeps its queues, its consumers and all confirmed messages."""
+        subscriber = await self._subscribe(
+            self._victim, m.QueueDeclare(queue="private", exclusive=True), "events"
+        )
+        owner = await self._connect(self._victim)
+        for name in ("plain", "used", "doomed", "late"):
+            await owner.request(m.QueueDeclare(queue=name))
+        await owner.send("", "used", [b"job"])
+        worker = await self._connect()
+        worker.has_auto_ack = False
+        await worker.call(60, 10, struct.pack(">IHB", 0, 5, 1), (60, 11))
+        await worker.consume("used", 5)
+        await self._expect_bodies(worker, [b"job"], 1)
+        self._pause()
+
+        async def publish(client: Application) -> None:
+            require(all(await client.send("events", "", numbered(300))), "confirms: a publish was rejected")
+
+        async def get(client: Application) -> None:
+            require(await client.get("plain") is None, "delivery: a get has returned a message")
+
+        async def leave(client: Application) -> None:
+            await worker.request(m.BasicQos(prefetch_count=9, global_=True))
+            worker.ack(1)
+            await worker.cancel()
+
+        async def commit(_: Application) -> None:
+            client = await Application.connect(self._world.config.node(self._survivor).amqp)
+            await client.request(m.TxSelect())
+            client.publish("plain", b"committed")
+            await client.request(m.TxCommit())
+
+        late = await self._connect()
+        requests: list[Callable[[Application], Awaitable[object]]] = [
+            publish,
+            get,
+            leave,
+            commit,
+            lambda client: client.request(m.QueueDeclare(queue="plain")),
+            lambda client: client.request(m.QueueDeclare(queue="plain", passive=True)),
+            lambda client: client.request(m.QueueBind(queue="plain", exchange="amq.direct")),
+            lambda client: client.request(
+                m.ExchangeDeclare(exchange="events", type="fanout", auto_delete=True)
+            ),
+            lambda client: client.request(m.QueueDelete(queue="doomed")),
+            lambda _: late.consume("late", 10),
+            lambda _: self._expect_refusal(405, m.QueueDeclare(queue="private", exclusive=True)),
+            lambda _: self._expect_refusal(405, m.QueuePurge(queue="plain")),
+            lambda _: self._expect_refusal(405, m.QueueDelete(queue="plain", if_empty=True)),
+            lambda _: self._expect_refusal(403, m.BasicConsume("plain", "c", exclusive=True)),
+        ]
+        # The requests are either in flight when the pause is detected, or arrive after that.
+        delay_s = self._rng.choice([0.0, 0.0, 1.8, 5.0])
+        await asyncio.sleep(delay_s)
+
+        async def run(number: int) -> None:
+            async with self._within(max(0.3, MAX_WAIT_AFTER_CUT_S - delay_s), f"request {number}"):
+                await requests[number](await self._connect())
+
+        await asyncio.gather(*map(run, range(len(requests))))
+        await (await self._connect()).send("", "late", [b"late"])
+        await asyncio.sleep(self._rng.choice([0, 5, 12]))
+        self._resume()
+        await self._expect_bodies(subscriber, numbered(300), 3)
+        await self._expect_bodies(late, [b"late"], 1)
+        await owner.consume("plain", 10)
+        await self._expect_bodies(owner, [b"committed"], 1)
+        require(not subscriber.redelivered, f"redelivery: {subscriber.redelivered}")
+        require(await (await self._connect()).get("used") is None, "redelivery: an acknowledged job")
+        await self._expect_refusal(404, m.QueueDeclare(queue="doomed", passive=True))
+
+    async def cut_machine(self) -> None:
+        """A client that moves to a healthy node is answered at once, and its queue works after the node is lost."""
+        declaration = m.QueueDeclare(queue="subscription", auto_delete=True)
+        await self._subscribe(self._victim, declaration, "events")
+        await self._subscribe(self._survivor, m.QueueDeclare(queue="remote"))
+        isolated = await self._connect(self._victim)
+        self._cut()
+        isolated.publish("remote", b"never confirmed")
+        async with self._within(MAX_WAIT_AFTER_CUT_S, "the recovery"):
+            moved = await self._subscribe(self._survivor, declaration, "events")
+        await asyncio.sleep(2)
+        publisher = await self._connect(self._rng.choice([self._survivor, self._third]))
+        async with self._within(0.1, "a confirm"):
+            await publisher.send("events", "", [b"meanwhile"])
+        await self._expect_bodies(moved, [b"meanwhile"], env.MQ_ISOLATION_TIMEOUT + 3)
+        await publisher.send("events", "", [b"later"])
+        await self._expect_bodies(moved, [b"meanwhile", b"later"], 0.1)
+        require(not isolated.confirms, "minority: the isolated node has confirmed a message")
+
+    async def flooded_queue(self) -> None:
+        """The buffer for an unavailable queue is bounded, and neither its publisher nor other queues notice that."""
+        flooded = await self._subscribe(self._victim, m.QueueDeclare(queue="flooded"), "events")
+        quiet = await self._subscribe(self._victim, m.QueueDeclare(queue="quiet"))
+        observer = await self._subscribe(self._third, m.QueueDeclare(queue="all", durable=True), "events")
+        publisher, bodies = await self._connect(), numbered(400, 20_000)
+        self._pause()
+        await asyncio.sleep(MAX_WAIT_AFTER_CUT_S)
+        for start in range(0, len(bodies), 4):
+            async with self._within(0.5, "a confirm"):
+                require(
+                    all(await publisher.send("events", "", bodies[start : start + 4])), "confirms: rejected"
+                )
+            await asyncio.sleep(0.03)
+        require(await publisher.send("", "flooded", [b"lost"]) == [False], "confirms: a discarded message")
+        require(await publisher.send("", "quiet", [b"kept"]) == [True], "confirms: a flood took all room")
+        buffered = self._world.nodes[self._survivor].queues.publish_backlog.size
+        require(buffered < BUFFER_BYTES, f"memory: {buffered} bytes are buffered")
+        await self._expect_bodies(observer, bodies, 2)
+        self._resume()
+        await asyncio.sleep(5)
+        await self._expect_bodies(quiet, [b"kept"], 0)
+        require(len(flooded.bodies) > 10, "delivery: the buffered messages were lost")
+        await publisher.send("", "flooded", [b"again"])
+        await self._expect_bodies(
+            flooded, [*bodies[: len(flooded.bodies) - (b"again" in flooded.bodies)], b"again"], 1
+        )
+
+    async def delayed_messages(self) -> None:
+        """An unavailable subscriber delays no other subscriber's messages, and later gets each of its own once."""
+        publisher, bodies = await self._connect(), numbered(1500)
+        arguments = {"x-delayed-type": "fanout"}
+        await publisher.request(
+            m.ExchangeDeclare(exchange="later", type="x-delayed-message", arguments=arguments)
+        )
+        subscribers = []
+        for node in (self._victim, self._third):
+            subscribers.append(await self._subscribe(node, m.QueueDeclare(queue=node, exclusive=True)))
+            await subscribers[-1].request(m.QueueBind(queue=node, exchange="later"))
+        await publisher.send("later", "", bodies, delay=1500)
+        await asyncio.sleep(1)
+        self._pause()
+        # The rate depends on the seed's thresholds, so only the pauses are limited.
+        while (count := len(subscribers[1].bodies)) < len(bodies):
+            await asyncio.sleep(MAX_WAIT_AFTER_CUT_S)
+            require(
+                len(subscribers[1].bodies) > count, f"waiting: deliveries have stopped after {count} messages"
+            )
+        await self._expect_bodies(subscribers[1], bodies, 0)
+        self._resume()
+        await self._expect_bodies(subscribers[0], bodies, 90)
+        await asyncio.sleep(8)  # Longer than the backoff, so that a duplicate would have arrived.
+        await self._expect_bodies(subscribers[0], bodies, 0)
+
+    async def exclusive_consumer(self) -> None:
+        """A second exclusive consumer is refused at once, although the first one's node also led the queue."""
+        first = await self._connect(self._victim)
+        await first.declare("locked", LOCAL)
+        await first.request(m.BasicConsume("locked", "c", exclusive=True))
+        await first.send("", "locked", [b"job"])
+        await self._expect_bodies(first, [b"job"], 1)
+        self._pause()
+        async with self._within(MAX_WAIT_AFTER_CUT_S, "the refusal"):
+            await self._expect_refusal(403, m.BasicConsume("locked", "c", exclusive=True))
+        self._resume()
+        await (await self._connect()).send("", "locked", [b"next"])
+        await self._expect_bodies(first, [b"job", b"next"], 3)
+
+    # -- starts and stops -----------------------------------------------------------------------------
+
+    async def slow_start(self) -> None:
+        """A node that is connected but still starting gets no leaders: by balancing, placement, a drain or a failover."""
+        world, client = self._world, await self._connect()
+        queues = [f"queue-{number}" for number in range(9)]
+        for queue in queues:
+            await client.declare(queue, {})
+            await client.send("", queue, [b"job"])  # A declaration does not wait for the first election.
+        await world.shut_down(self._victim)
+        may_join, join = asyncio.Event(), Startup.join
+
+        async def join_late(startup: Startup) -> None:
+            if current_process().name == self._victim:
+                await may_join.wait()
+            await join(startup)
+
+        async def use_queues(seconds: float, max_wait_s: float) -> None:
+            deadline = self._loop.now + seconds
+            while self._loop.now < deadline:
+                for queue in queues:
+                    async with self._within(max_wait_s, f"a publish to {queue}"):
+                        await client.send("", queue, [b"job"])
+                await asyncio.sleep(1)
+
+        patch_attributes(Startup, {"join": join_late})
+        world.start(self._victim)
+        await use_queues(env.MQ_BALANCE_AFTER + 8, 0.5)
+        async with self._within(0.5, "a declaration"):
+            queues.append("new")
+            await client.declare("new", {})
+        failover = {"vhost": "/", "name": "new", "target": self._victim}
+        try:
+            await world.run_on(
+                self._survivor, world.apis[self._survivor].call("transfer_leadership", failover)
+            )
+        except ControlError:
+            pass
+        else:
+            raise Violation("failover: a starting node has accepted a leadership")
+        await world.call("drain", {"node": self._third}, [self._survivor])
+        await use_queues(4, 0.5)
+        await world.call("undrain", {"node": self._third}, [self._survivor])
+        # The starting node wins some elections, and has to pass those leaderships on.
+        client = await self._connect(self._third)
+        world.kill(self._survivor)
+        world.start(self._survivor)
+        await use_queues(6, MAX_WAIT_AFTER_CUT_S)
+        may_join.set()
+        await world.until(world.is_ready, "all nodes are ready")
+
+    async def stop_all(self) -> None:
+        """Machines that stop together, on slow disks and a few seconds apart, repeat no acknowledged job."""
+        await self._stop_under_load(self._world.names, skew_s=self._rng.choice([0, 0.2, 4]))
+
+    async def stop_one(self) -> None:
+        await self._stop_under_load([self._victim], skew_s=0)
+
+    async def _stop_under_load(self, nodes: list[str], skew_s: float) -> None:
+        """Also check that only the messages that a consumer has received are marked as redelivered."""
+        world, jobs = self._world, numbered(150)
+        queues: dict[str, Arguments] = {
+            "classic": {},
+            "quorum": {"x-queue-type": "quorum"},
+            "priority": {"x-max-priority": 2},
+        }
+        received: dict[str, set[bytes]] = {queue: set() for queue in queues}
+        acknowledged: dict[str, set[bytes]] = {queue: set() for queue in queues}
+        faults: list[str] = []
+
+        async def work(node: str, queue: str, job_s: float) -> None:
+            client = await self._connect(node)
+            inbox: asyncio.Queue[tuple[int, bytes]] = asyncio.Queue()
+
+            def on_message(tag: int, redelivered: bool, body: bytes) -> None:
+                if body in acknowledged[queue]:
+                    faults.append(f"repetition: the acknowledged job {body!r} of {queue} was delivered again")
+                elif redelivered and body not in received[queue]:
+                    faults.append(f"redelivery: job {body!r} of {queue} is marked, but was never delivered")
+                received[queue].add(body)
+                inbox.put_nowait((tag, body))
+
+            client.on_message = on_message
+            try:
+                await client.consume(queue, 2)
+                while True:
+                    tag, body = await inbox.get()
+                    await asyncio.sleep(job_s)
+                    client.ack(tag)
+                    await client.request(
+                        m.BasicQos(prefetch_count=2)
+                    )  # The reply proves that the ack was read.
+                    acknowledged[queue].add(body)
+            except ConnectionClosed:
+                return
+
+        async def stop(node: str) -> None:
+            await asyncio.sleep(self._rng.uniform(0, skew_s))
+            await world.shut_down(node)
+
+        for queue, arguments in queues.items():
+            client = await self._connect(self._rng.choice(world.names))
+            await client.declare(queue, {**arguments, **LOCAL})
+            await client.send("", queue, jobs)
+        for node in world.names:
+            world.processes[node].sync_duration_s = self._rng.choice([0.001, 0.05, 0.2])
+        workers = [
+            asyncio.create_task(work(node, queue, self._rng.choice([0.2, 0.2, 1.3])))
+            for node in world.names
+            for queue in queues
+        ]
+        await asyncio.sleep(self._rng.uniform(2, 3))
+        await asyncio.gather(*map(stop, nodes))
+        for node in nodes:
+            world.start(node)
+        await asyncio.sleep(0.1)
+        await world.until(world.is_ready, "all nodes are ready")
+        workers += [asyncio.create_task(work(self._victim, queue, 0)) for queue in queues]
+        await world.until(
+            lambda: all(len(seen) == len(jobs) for seen in received.values()), "all jobs are delivered"
+        )
+        if faults:
+            raise Violation(
+                f"{max(faults)} ({len(faults)} faults)"
+            )  # A repetition sorts last, and is the worst.
+
+
+SCENARIOS: Final[dict[str, Callable[[Run], Awaitable[None]]]] = {
+    "killed-machine": Run.killed_machine,
+    "paused-machine": Run.paused_machine,
+    "cut-machine": Run.cut_machine,
+    "flooded-queue": Run.flooded_queue,
+    "delayed-messages": Run.delayed_messages,
+    "exclusive-consumer": Run.exclusive_consumer,
+    "slow-start": Run.slow_start,
+    "stop-all": Run.stop_all,
+    "stop-one": Run.stop_one,
+}
+
+
+def run_seed(
+    loop: Loop, network: Network, rng: random.Random, scenario: str | None, seed: int, home: Path
+) -> list[str]:
+    """Run one seed, and return the name of the violated property, if there is one."""
+    scenario = scenario or list(SCENARIOS)[seed % len(SCENARIOS)]
+    # All simulated nodes have one address, but a refused connection must prove no more than between machines.
+    patch_attributes(Peers, {"is_local": lambda peers, node: False})
+    os.environ["MQ_MEMORY_LIMIT"] = str(MEMORY_LIMIT_BYTES)
+    vars(backpressure)["BUFFER_MEMORY_FRACTION"] = BUFFER_BYTES / MEMORY_LIMIT_BYTES
+    world = World(loop, network, rng, home, 0)
+    logging.getLogger("brokers").addHandler(world.errors)
+    try:
+        loop.run(Run(world).execute(scenario))
+    except (Violation, ConnectionClosed) as violation:
+        print(f"seed {seed}, {scenario}: {violation}")
+        return [str(violation).partition(":")[0]]
+    return []
