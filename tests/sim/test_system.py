@@ -84,7 +84,9 @@ def test_clients_of_healthy_nodes_do_not_wait_for_another_node(scenario: str, se
     simulate("--workload", "survivors", "--scenario", scenario, "--seed", str(seed))
 
 
-@pytest.mark.parametrize(("scenario", "seed"), [("stop-all", 7), ("stop-all", 16), ("stop-one", 17)])
+@pytest.mark.parametrize(
+    ("scenario", "seed"), [("stop-all", 1), ("stop-all", 4), ("stop-all", 7), ("stop-one", 17)]
+)
 def test_a_graceful_stop_repeats_no_acknowledged_job(scenario: str, seed: int) -> None:
     simulate("--workload", "survivors", "--scenario", scenario, "--seed", str(seed))
 

@@ -119,7 +119,7 @@ class Run:
 
     async def _expect_bodies(self, client: Application, bodies: list[bytes], seconds: float) -> None:
         deadline = self._loop.now + seconds
-        while len(client.bodies) < len(bodies) and self._loop.now < deadline:  # noqa: ASYNC110  # Virtual time.
+        while len(client.bodies) < len(bodies) and self._loop.now < deadline:
             await asyncio.sleep(0.02)
         require(not client.is_closed, f"disconnection: {client.close_reason}")
         require(
@@ -263,7 +263,7 @@ class Run:
         require(not isolated.confirms, "minority: the isolated node has confirmed a message")
 
     async def flooded_queue(self) -> None:
-        """The buffer for an unavailable queue is bounded, and neither its publisher nor other queues notice that."""
+        """The buffer for an unavailable queue is bounded, without delaying publishers or other queues."""
         flooded = await self._subscribe(self._victim, m.QueueDeclare(queue="flooded"), "events")
         quiet = await self._subscribe(self._victim, m.QueueDeclare(queue="quiet"))
         observer = await self._subscribe(self._third, m.QueueDeclare(queue="all", durable=True), "events")
@@ -293,7 +293,7 @@ class Run:
     async def delayed_messages(self) -> None:
         """An unavailable subscriber delays no other subscriber's messages, and later gets each of its own once."""
         publisher, bodies = await self._connect(), numbered(1500)
-        arguments = {"x-delayed-type": "fanout"}
+        arguments: dict[str, object] = {"x-delayed-type": "fanout"}
         await publisher.request(
             m.ExchangeDeclare(exchange="later", type="x-delayed-message", arguments=arguments)
         )
@@ -333,7 +333,7 @@ class Run:
     # -- starts and stops -----------------------------------------------------------------------------
 
     async def slow_start(self) -> None:
-        """A node that is connected but still starting gets no leaders: by balancing, placement, a drain or a failover."""
+        """A node that is still starting gets no leaders: by balancing, placement, a drain or a failover."""
         world, client = self._world, await self._connect()
         queues = [f"queue-{number}" for number in range(9)]
         for queue in queues:

@@ -276,7 +276,7 @@ class Node:
     announced_shutdown: bool | None = None
     """True if the node announced a graceful shutdown in its last report. None if that is not known."""
     shutdown_phase: int = 0
-    """The progress of that shutdown, by which nodes that stop together wait for each other. 0 before release 1.1."""
+    """The progress of that shutdown, by which nodes that stop together wait for each other."""
     stop_requested_at: float | None = None
     """Unix time since which ``mqconsole cluster prepare-stop`` has been announcing that the node will stop."""
     unroutable_rate: float | None = None

@@ -198,7 +198,7 @@ class TopologyLease:
         return not self._is_active or self._issued_grants.get(node, (0, -inf))[1] > self._clock()
 
     def is_renewed_since(self, since: float) -> bool:
-        """Return whether this node may route, with grants that it requested at or after the clock time ``since``."""
+        """Return whether this node may route, with grants that it requested no earlier than ``since``."""
         return self.is_valid() and self._expires_at >= since + LEASE_S
 
     def renew_soon(self) -> None:

@@ -34,5 +34,6 @@ def test_attempts_are_reported_as_far_as_the_format_allows(
     properties = {ORDERED_PUBLISHES: True} if client == "link" else {}
     connection = Mock(is_direct=client == "management", client_properties=properties)
     subscriptions = Mock(Subscriptions, _peers=Mock(format=cluster_format), _current_proxy=lambda _: proxy)
+    subscriptions._unattached = set()
     Subscriptions.release(subscriptions, Mock(connection=connection), [consumer])
     assert requests == [expected]

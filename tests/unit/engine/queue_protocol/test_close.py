@@ -35,6 +35,9 @@ class Publisher:
     def missed(self, first: int, last: int) -> None:
         self.missed_tags += range(first, last + 1)
 
+    def on_unavailable(self, first: int, last: int) -> bool:
+        return False
+
 
 Answers = list[tuple[int | None, int]]
 

@@ -82,6 +82,9 @@ class Confirms:
     def missed(self, first: int, last: int) -> None:
         raise AssertionError(f"publishes {first} to {last} were reported as missed although the queue exists")
 
+    def on_unavailable(self, first: int, last: int) -> bool:
+        return False
+
 
 class World:
     """Three nodes that share one committed log. Raft is tested separately."""

@@ -81,7 +81,8 @@ class QueueLifecycle:
                 self._replication.multi.campaign(info.group, self._scheduler.now())
 
     def queue_deleted(self, info: QueueInfo, reason: events.Reason, is_replayed: bool) -> None:
-        if not is_replayed:  # The previous process has reported the deletion.
+        # The previous process has reported a replayed deletion, and the running nodes those that this one missed.
+        if not is_replayed and (self._local.has_joined or info.home == self._local.me.id):
             self._report_discarded(info, reason)
         self._delays.remove(info.group)
         self._dead_letters.forget(info.group)
