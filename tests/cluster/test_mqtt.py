@@ -391,3 +391,18 @@ def test_the_http_backend_decides_by_client_id(tmp_path: Path) -> None:
         )
         for request in service.requests
     } == {(path, "d1") for path in PATHS}
+
+
+def test_a_publisher_does_not_wait_for_a_clean_session_on_a_paused_node(
+    cluster: MqttCluster, connect: Connect
+) -> None:
+    subscriber, publisher = connect("node3", "display"), connect("node1", "sensor")
+    subscriber.subscribe("temperature")
+    payloads = [b"%d" % number for number in range(20)]
+    cluster.pause("node3")
+    try:
+        for payload in payloads:
+            publisher.publish("temperature", payload)
+    finally:
+        cluster.resume("node3")
+    assert subscriber.payloads(len(payloads)) == payloads

@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pika
 import pytest
 from pika.adapters.blocking_connection import BlockingChannel
-from pika.exceptions import AMQPError, ConnectionClosedByBroker, NackError
+from pika.exceptions import AMQPError, ConnectionClosedByBroker
 
 from brokers.embedded.engine.control import api
 from tests.bench.rawclient import RawClient
@@ -137,9 +137,9 @@ def test_the_owner_of_an_exclusive_queue_is_closed_if_its_node_was_declared_lost
         cluster.pause("node3")
         wait_until_down(cluster, "node3", "node1")
         successor.confirm_delivery()
-        with pytest.raises(NackError):
-            successor.basic_publish("", "lock", b"never stored")
-        successor.queue_declare("lock", exclusive=True)
+        successor.basic_publish("", "lock", b"for the previous owner")
+        cluster.wait_for(lambda: not cluster.snapshot("node1")["queues"], "the queue is deleted")
+        assert successor.queue_declare("lock", exclusive=True).method.message_count == 0
         cluster.resume("node3")
         assert wait_until_closed(cluster, owner.connection)[0] == 320
 

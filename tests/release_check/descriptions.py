@@ -49,6 +49,7 @@ DESCRIPTIONS: Final = {
     "seeds-history": "Simulated AMQP clients under partitions, compared with a sequential model",
     "seeds-mqtt": "Simulated MQTT clients under faults: QoS, sessions, retained messages and wills",
     "seeds-pauses": "Simulated workers on nodes that pause or lag: no repeated job and no disconnection",
+    "seeds-survivors": "Simulated machines that fail, start slowly or stop: no client of another node waits",
     "seeds-sites": "A simulated primary and its standby: the recovery point, and only one active site",
     "seeds-site-swarm": "Two simulated sites with random features and operator commands",
     "seeds-slow-consumers": "Simulated consumers that read nothing during long tasks",

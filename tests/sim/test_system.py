@@ -74,6 +74,7 @@ def test_pauses_and_slow_links_repeat_no_job() -> None:
         ("paused-machine", 1),
         ("paused-machine", 19),
         ("cut-machine", 2),
+        ("reset-link", 9),
         ("flooded-queue", 3),
         ("delayed-messages", 4),
         ("exclusive-consumer", 5),

@@ -17,12 +17,13 @@ from typing import Final
 
 from brokers.embedded.engine.control.protocol import ControlError
 from brokers.embedded.engine.core.amqp import methods as m
+from brokers.embedded.engine.core.raft.records import METADATA_GROUP
 from brokers.embedded.engine.node.cluster.peers import Peers
 from brokers.embedded.engine.node.cluster.startup import Startup
 from brokers.embedded.engine.node.listeners import backpressure
 from brokers.system.environment import env
 from tests.sim.system.clients import Arguments, Client, ConnectionClosed
-from tests.sim.system.loop import Loop
+from tests.sim.system.loop import Loop, owner
 from tests.sim.system.machine import current_process, patch_attributes
 from tests.sim.system.network import Network
 from tests.sim.system.world import Violation, World
@@ -176,10 +177,10 @@ class Run:
         subscriber = await self._subscribe(
             self._victim, m.QueueDeclare(queue="private", exclusive=True), "events"
         )
-        owner = await self._connect(self._victim)
+        resident = await self._connect(self._victim)
         for name in ("plain", "used", "doomed", "late"):
-            await owner.request(m.QueueDeclare(queue=name))
-        await owner.send("", "used", [b"job"])
+            await resident.request(m.QueueDeclare(queue=name))
+        await resident.send("", "used", [b"job"])
         worker = await self._connect()
         worker.has_auto_ack = False
         await worker.call(60, 10, struct.pack(">IHB", 0, 5, 1), (60, 11))
@@ -237,8 +238,8 @@ class Run:
         self._resume()
         await self._expect_bodies(subscriber, numbered(300), 3)
         await self._expect_bodies(late, [b"late"], 1)
-        await owner.consume("plain", 10)
-        await self._expect_bodies(owner, [b"committed"], 1)
+        await resident.consume("plain", 10)
+        await self._expect_bodies(resident, [b"committed"], 1)
         require(not subscriber.redelivered, f"redelivery: {subscriber.redelivered}")
         require(await (await self._connect()).get("used") is None, "redelivery: an acknowledged job")
         await self._expect_refusal(404, m.QueueDeclare(queue="doomed", passive=True))
@@ -261,6 +262,34 @@ class Run:
         await publisher.send("events", "", [b"later"])
         await self._expect_bodies(moved, [b"meanwhile", b"later"], 0.1)
         require(not isolated.confirms, "minority: the isolated node has confirmed a message")
+
+    async def reset_link(self) -> None:
+        """A firewall that resets the link to the metadata leader looks like an exit, but deletes no queue."""
+        world, network = self._world, self._world.network
+        leader = next(
+            name for name, node in world.nodes.items() if node.replication.multi.is_leader(METADATA_GROUP)
+        )
+        victim = next(name for name in world.names if name != leader)
+        subscriber = await self._subscribe(victim, m.QueueDeclare(queue="private", exclusive=True), "events")
+        publisher = await self._connect(leader)
+        blocked = {(leader, world.config.node(victim).peer), (victim, world.config.node(leader).peer)}
+        connect, can_relay = network.connect, Peers._can_relay
+
+        async def refuse(factory: Callable[[], asyncio.Protocol], port: int) -> object:
+            if (process := owner.get()) is not None and (process.name, port) in blocked:
+                raise ConnectionRefusedError(f"connection to port {port} refused")
+            return await connect(factory, port)
+
+        patch_attributes(network, {"connect": refuse})
+        patch_attributes(Peers, {"_can_relay": lambda peers, node: False})  # An overloaded relay can be late.
+        for name, peer in ((leader, victim), (victim, leader)):
+            connection = world.nodes[name].peers.connections[world.config.node(peer).id]
+            connection.transport.abort()
+        async with self._within(MAX_WAIT_AFTER_CUT_S, "a confirm"):
+            await publisher.send("events", "", [b"event"])
+        await asyncio.sleep(5)
+        patch_attributes(Peers, {"_can_relay": can_relay})
+        await self._expect_bodies(subscriber, [b"event"], 3)
 
     async def flooded_queue(self) -> None:
         """The buffer for an unavailable queue is bounded, without delaying publishers or other queues."""
@@ -467,6 +496,7 @@ SCENARIOS: Final[dict[str, Callable[[Run], Awaitable[None]]]] = {
     "slow-start": Run.slow_start,
     "stop-all": Run.stop_all,
     "stop-one": Run.stop_one,
+    "reset-link": Run.reset_link,
 }
 
 
