@@ -109,6 +109,7 @@ nav:
       - reference/metrics-reference.md
       - reference/alert-catalog.md
       - reference/limits.md
+      - reference/boundaries.md
       - reference/retention.md
       - reference/compatibility.md
       - reference/rabbitmq-releases.md

@@ -14,7 +14,9 @@ from tests.cluster.harness import Cluster
 def test_node_consumer_timeout_applies_unless_the_queue_overrides_it(
     make_cluster: Callable[..., Cluster],
 ) -> None:
-    cluster = make_cluster(nodes=1, env={"MQ_CONSUMER_TIMEOUT": "1000"}).start()
+    cluster = make_cluster(
+        nodes=1, env={"MQ_CONSUMER_TIMEOUT": "1000", "MQ_CONSUMER_TIMEOUT_GRACE": "0"}
+    ).start()
     with channel_on(cluster, cluster.names[0]) as channel:
         for queue, arguments in (("patient", {"x-consumer-timeout": 600_000}), ("work", {})):
             channel.queue_declare(queue, durable=True, arguments=arguments)

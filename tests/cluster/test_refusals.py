@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 from collections.abc import Callable
 from typing import Any
 
@@ -10,8 +11,10 @@ from pika.exceptions import AMQPError
 
 from brokers.domain.refusals import Refusal, list_refusals
 from brokers.embedded.engine.control.rows import Node, parse_row
+from brokers.embedded.engine.core.amqp.constants import PROTOCOL_HEADER
 from tests.cluster.clients import channel_on
 from tests.cluster.harness import Cluster
+from tests.timeouts import WAIT_TIMEOUT_S
 
 
 def test_refusals_are_reported_and_logged(cluster: Cluster) -> None:
@@ -56,3 +59,18 @@ def test_refusals_are_reported_and_logged(cluster: Cluster) -> None:
         assert (change.act, change.target, change.user) == ("deleted", key[1], "guest")
     log = cluster.log_path("node1").read_text()
     assert all(f"reason {reason}, target '{target}'" in log for reason, target, _ in requests)
+
+
+def test_an_amqp_1_0_client_is_reported_with_the_remedy(cluster: Cluster) -> None:
+    with socket.create_connection(("127.0.0.1", cluster.node("node1").amqp), WAIT_TIMEOUT_S) as client:
+        client.sendall(b"AMQP\x03\x01\x00\x00")
+        assert client.recv(8) == PROTOCOL_HEADER
+
+    def reported() -> list[Refusal]:
+        nodes = [parse_row(Node, row) for row in cluster.snapshot()["nodes"]]
+        return [refusal for refusal in list_refusals(nodes) if refusal.reason == "protocol"]
+
+    (refusal,) = cluster.wait_for(reported, "the refusal is reported")
+    assert refusal.is_fault
+    assert refusal.text.startswith("AMQP 1.0 is not supported; use an AMQP 0-9-1 client")
+    assert refusal.text in cluster.log_path("node1").read_text()

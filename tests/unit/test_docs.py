@@ -15,6 +15,7 @@ import pytest
 
 from brokers.embedded.engine.core.queue.arguments import QUEUE_ARGUMENTS
 from mqconsole import cli, paths, reference
+from tests.peers.boundaries import table as boundaries
 
 ROOT: Final = paths.SOURCE_ROOT
 SECTIONS: Final = (".", "getting-started", "guides", "reference", "internals")
@@ -85,3 +86,13 @@ def test_troubleshooting_quotes_real_messages() -> None:
     source = re.sub(r"\{[^{}\n]+\}|%(\(\w+\))?[.\d]*[dsr]", "<>", source)
     assert messages
     assert [message for message in messages if re.sub(r"<\w+>", "<>", message) not in source] == []
+
+
+def test_the_page_of_boundaries_has_the_tested_table() -> None:
+    page = boundaries.PAGE.read_text(encoding="utf-8")
+    assert page == boundaries.update_page(page), "run python -m tests.peers.boundaries.table"
+
+
+def test_exactly_the_boundaries_that_are_stricter_than_rabbitmqs_have_a_reason() -> None:
+    rows: list[boundaries.Timeout | boundaries.Limit] = [*boundaries.TIMEOUTS, *boundaries.LIMITS]
+    assert [row.name for row in rows if row.is_stricter != bool(row.reason)] == []

@@ -64,6 +64,7 @@ _ADVICE: Final = {
     "certificate": gettext_noop(
         "Renew the certificate, or make the client and the node trust each other's CA."
     ),
+    "protocol": gettext_noop("Switch the application to a client library for AMQP 0-9-1."),
     "invalid": gettext_noop("Correct the request in the client."),
 }
 

@@ -119,6 +119,8 @@ class Broker(Section):
     """Max client connections per node. The default is at most 80% of the file descriptor limit."""
     MQ_CONSUMER_TIMEOUT = Variable(integer(0), 1_800_000)
     """Delivery acknowledgement timeout in milliseconds; 0 disables it"""
+    MQ_CONSUMER_TIMEOUT_GRACE = Variable(integer(0), 60_000)
+    """Milliseconds by which a consumer may exceed its acknowledgement timeout, as between RabbitMQ's checks"""
     MQ_DEFAULT_QUEUE_TYPE = Variable(choice("classic", "quorum", "stream"), "classic")
     """[Default queue type](queues.md#set-a-default-queue-type) of the virtual hosts that have none"""
     # A lost peer connection is detected after 2 s, and a relay takes more time. The default outlasts a pause of

@@ -11,6 +11,7 @@ import os
 import random
 from pathlib import Path
 
+from brokers.system.environment import env
 from tests.sim.system.clients import Arguments, Client, ConnectionClosed
 from tests.sim.system.loop import Loop
 from tests.sim.system.network import Network
@@ -76,7 +77,7 @@ async def check_attempts(world: World, ending: str) -> None:
         world.nodes[name].broker.disconnect(lambda connection: True, "closed by an operator")
     elif ending == "shutdown":
         await world.shut_down(name)
-    await asyncio.sleep(6)
+    await asyncio.sleep(6 + (env.MQ_CONSUMER_TIMEOUT_GRACE / 1000 if ending == "consumer timeout" else 0))
     left = await (await Client.connect(world.config.node(other).amqp)).declare(ending, ARGUMENTS)
     if not (0 < left < count if ending in ("crash", "consumer timeout") else left == count):
         raise Violation(f"{left} of {count} messages are left after the {ending}")

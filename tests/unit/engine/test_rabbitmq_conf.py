@@ -53,6 +53,7 @@ def values(configuration: Configuration) -> dict[str, str]:
         ("log.file.level = debug\nlog.console.level = warning", {"NODE_LOG_LEVEL": "warning"}),
         ("log.console = true\nlog.console.formatter = json", {"LOG_CONSOLE": "yes", "LOG_FORMAT": "json"}),
         ("consumer_timeout = undefined", {"CONSUMER_TIMEOUT": "0"}),
+        ("channel_tick_interval = 500", {"CONSUMER_TIMEOUT_GRACE": "500"}),
         ("auth_backends.1 = internal\ncluster_partition_handling = pause_minority", {}),
         (
             "management.listener.port = 1\nmanagement.listener.ssl = true\nmanagement.listener.ip = ::1",

@@ -278,6 +278,7 @@ RULES: Final = (
     Rule("MQ_MAX_MESSAGE_SIZE", ("max_message_size",), limited(1, amqp.MAX_MESSAGE_BYTES, "bytes")),
     Rule("MQ_MAX_CONNECTIONS", ("connection_max",), _connection_limit),
     Rule("MQ_CONSUMER_TIMEOUT", ("consumer_timeout",), first(_consumer_timeout)),
+    Rule("MQ_CONSUMER_TIMEOUT_GRACE", ("channel_tick_interval",), first(syntax.integer)),
     Rule("MQ_MACHINE_MEMORY_LIMIT", ("vm_memory_high_watermark.absolute",), first(syntax.size)),
     Rule("MQ_MEMORY_HIGH_WATERMARK", ("vm_memory_high_watermark.relative",), first(syntax.ratio)),
     Rule("MQ_TOTAL_MEMORY", ("total_memory_available_override_value",), first(syntax.size)),

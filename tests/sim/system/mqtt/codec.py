@@ -57,11 +57,11 @@ def _split_by_length(data: bytes) -> tuple[bytes, bytes] | None:
     return None
 
 
-def _string(data: bytes) -> bytes:
+def encode_string(data: bytes) -> bytes:
     return struct.pack(">H", len(data)) + data
 
 
-def _packet(type_: Type, *parts: bytes, flags: int = 0) -> bytes:
+def encode_packet(type_: Type, *parts: bytes, flags: int = 0) -> bytes:
     if type_ in (Type.PUBREL, Type.SUBSCRIBE, Type.UNSUBSCRIBE):
         flags = 2
     return bytes([type_ * 16 + flags]) + _with_length(b"".join(parts))
@@ -70,41 +70,41 @@ def _packet(type_: Type, *parts: bytes, flags: int = 0) -> bytes:
 class Codec(NamedTuple):
     is_v5: bool
 
-    def _properties(self, data: bytes = b"") -> bytes:
+    def properties(self, data: bytes = b"") -> bytes:
         return _with_length(data) if self.is_v5 else b""
 
     def connect(
         self, client_id: str, is_clean: bool, expiry_s: int, receive_maximum: int, will: Will | None
     ) -> bytes:
-        flags, payload = 2 * is_clean, _string(client_id.encode())
+        flags, payload = 2 * is_clean, encode_string(client_id.encode())
         if will is not None:
             flags += 4 + 8 * will.qos + 32 * will.is_retained
-            payload += self._properties(struct.pack(">BI", 24, will.delay_s))
-            payload += _string(will.topic.encode()) + _string(will.payload)
-        properties = self._properties(struct.pack(">BIBH", 17, expiry_s, 33, receive_maximum))
-        return _packet(
-            Type.CONNECT, _string(b"MQTT"), bytes([4 + self.is_v5, flags, 0, 0]), properties, payload
+            payload += self.properties(struct.pack(">BI", 24, will.delay_s))
+            payload += encode_string(will.topic.encode()) + encode_string(will.payload)
+        properties = self.properties(struct.pack(">BIBH", 17, expiry_s, 33, receive_maximum))
+        return encode_packet(
+            Type.CONNECT, encode_string(b"MQTT"), bytes([4 + self.is_v5, flags, 0, 0]), properties, payload
         )
 
     def publish(
         self, topic: str, payload: bytes, qos: int, packet_id: int, is_retained: bool, is_duplicate: bool
     ) -> bytes:
-        head = _string(topic.encode()) + struct.pack(">H", packet_id) * (qos > 0) + self._properties()
-        return _packet(Type.PUBLISH, head, payload, flags=8 * is_duplicate + 2 * qos + is_retained)
+        head = encode_string(topic.encode()) + struct.pack(">H", packet_id) * (qos > 0) + self.properties()
+        return encode_packet(Type.PUBLISH, head, payload, flags=8 * is_duplicate + 2 * qos + is_retained)
 
     def acknowledge(self, type_: Type, packet_id: int) -> bytes:
-        return _packet(type_, struct.pack(">H", packet_id))
+        return encode_packet(type_, struct.pack(">H", packet_id))
 
     def subscribe(self, packet_id: int, topic_filters: list[str], qos: int) -> bytes:
-        items = [_string(name.encode()) + bytes([qos]) for name in topic_filters]
-        return _packet(Type.SUBSCRIBE, struct.pack(">H", packet_id), self._properties(), *items)
+        items = [encode_string(name.encode()) + bytes([qos]) for name in topic_filters]
+        return encode_packet(Type.SUBSCRIBE, struct.pack(">H", packet_id), self.properties(), *items)
 
     def unsubscribe(self, packet_id: int, topic_filter: str) -> bytes:
-        name = _string(topic_filter.encode())
-        return _packet(Type.UNSUBSCRIBE, struct.pack(">H", packet_id), self._properties(), name)
+        name = encode_string(topic_filter.encode())
+        return encode_packet(Type.UNSUBSCRIBE, struct.pack(">H", packet_id), self.properties(), name)
 
     def disconnect(self) -> bytes:
-        return _packet(Type.DISCONNECT)
+        return encode_packet(Type.DISCONNECT)
 
     def split(self, data: bytes) -> tuple[list[Packet], bytes]:
         """Return the complete packets in ``data``, and the bytes that follow them."""

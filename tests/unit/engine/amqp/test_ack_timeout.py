@@ -14,8 +14,10 @@ def client_with_unacked(count: int) -> tuple[Client, Channel]:
     return client, consumer.channel
 
 
-def check_timeout(channel: Channel, now: float, limit: int | None = 1000) -> AmqpError | None:
-    return channel.ack_timeout.check(channel, now, lambda consumer: limit)
+def check_timeout(
+    channel: Channel, now: float, limit: int | None = 1000, grace_ms: int = 0
+) -> AmqpError | None:
+    return channel.ack_timeout.check(channel, now, lambda consumer: limit, grace_ms)
 
 
 def test_overdue_delivery_returns_error_with_the_timeout_value() -> None:
@@ -27,6 +29,13 @@ def test_overdue_delivery_returns_error_with_the_timeout_value() -> None:
     assert (error.code, error.scope) == (406, "channel")
     assert error.text.startswith("PRECONDITION_FAILED - delivery acknowledgement on channel 1 timed out.")
     assert "1000 ms" in error.text
+
+
+def test_the_grace_period_delays_the_error_but_is_not_part_of_its_text() -> None:
+    _, channel = client_with_unacked(1)
+    assert check_timeout(channel, 0.0, grace_ms=60_000) is None
+    assert check_timeout(channel, 60.9, grace_ms=60_000) is None
+    assert "used: 1000 ms" in str(check_timeout(channel, 61.0, grace_ms=60_000))
 
 
 def test_timer_restarts_only_when_oldest_delivery_is_settled() -> None:

@@ -42,7 +42,7 @@ def test_the_server_closes_and_waits_for_close_ok() -> None:
 def test_wait_for_close_ok_times_out() -> None:
     client = open_client()
     client.connection.close("x")
-    client.advance_time(9.9)
+    client.advance_time(29.9)
     assert not client.connection.is_closed
     client.advance_time(0.2)
     assert client.connection.is_closed

@@ -103,7 +103,7 @@ def test_blocked_client_is_not_closed_for_missed_heartbeats() -> None:
     assert not client.connection.is_closed
     assert heartbeats == 500
     client.broker.flow.release(1)
-    client.advance_time(3.9)
+    client.advance_time(5.9)
     assert not client.connection.is_closed
     client.advance_time(0.2)
     assert client.connection.is_closed

@@ -39,7 +39,7 @@ def test_amqplain_accepts_a_table_without_length_prefix() -> None:
 
 
 @pytest.mark.parametrize(
-    "garbage", [b"GET / HTTP/1.1\r\n\r\n", b"AMQP\x00\x01\x00\x00", b"\x16\x03\x01", b"AMQQ"]
+    "garbage", [b"GET / HTTP/1.1\r\n\r\n", b"AMQP\x01\x01\x00\x0a", b"\x16\x03\x01", b"AMQQ"]
 )
 def test_invalid_protocol_header_is_answered_with_the_supported_header(garbage: bytes) -> None:
     client = Client()
@@ -48,6 +48,16 @@ def test_invalid_protocol_header_is_answered_with_the_supported_header(garbage: 
     assert client.connection.is_closed
     assert "bad protocol header" in client.connection.reason
     assert client.broker.calls == [("closed",)]
+
+
+@pytest.mark.parametrize("protocol_id", [0, 2, 3], ids=["plain", "tls", "sasl"])
+@pytest.mark.parametrize("first_read", range(1, 9))
+def test_an_amqp_1_0_client_is_refused_with_the_remedy(protocol_id: int, first_read: int) -> None:
+    client, header = Client(), b"AMQP%c\x01\x00\x00" % protocol_id
+    client.receive(header[:first_read])
+    client.receive(header[first_read:])
+    assert client.output() == PROTOCOL_HEADER
+    assert client.connection.reason.startswith("AMQP 1.0 is not supported; use an AMQP 0-9-1 client")
 
 
 def assert_closes_with(client: Client, code: int, text: str) -> m.ConnectionClose:
@@ -183,8 +193,8 @@ def test_methods_out_of_order_are_channel_errors(sent: list[m.Method], state: st
 
 def test_frame_size_is_limited_before_tuning() -> None:
     client = Client()
-    client.receive(PROTOCOL_HEADER + frame(1, 0, bytes(4097)))
-    assert_closes_with(client, 501, "FRAME_ERROR - type 1, all octets = <<>>: {frame_too_large,4097,4088}")
+    client.receive(PROTOCOL_HEADER + frame(1, 0, bytes(8193)))
+    assert_closes_with(client, 501, "FRAME_ERROR - type 1, all octets = <<>>: {frame_too_large,8193,8184}")
 
 
 def test_oversized_frame_is_rejected_from_its_header() -> None:
@@ -278,11 +288,11 @@ def test_any_output_resets_the_heartbeat_timer() -> None:
     assert client.output() == b""
 
 
-def test_connection_is_closed_after_two_missed_heartbeat_intervals() -> None:
+def test_connection_is_closed_after_three_missed_heartbeat_intervals() -> None:
     client = open_client(tune_ok=m.ConnectionTuneOk(10, 4096, 4))
     client.advance_time(7)
     client.receive(HEARTBEAT)
-    client.advance_time(7.9)
+    client.advance_time(11.9)
     assert not client.connection.is_closed
     client.advance_time(0.2)
     assert client.connection.is_closed

@@ -122,9 +122,9 @@ def test_the_periodic_work_does_not_grow_with_idle_connections_and_queues(
 @pytest.mark.parametrize(
     ("protocol", "heartbeat", "timeout_s", "reply"),
     [
-        ("amqp", HEARTBEAT, 40, HEARTBEAT * 3),
-        ("mqtt", b"\xc0\0", 30, b"\xd0\0"),
-        ("stomp", b"\n", 40, b"\n" * 3),
+        ("amqp", HEARTBEAT, 60, HEARTBEAT * 3),
+        ("mqtt", b"\xc0\0", 45, b"\xd0\0"),
+        ("stomp", b"\n", 60, b"\n" * 3),
     ],
     ids=PROTOCOLS,
 )
@@ -149,7 +149,7 @@ def test_an_idle_connection_gets_heartbeats_and_times_out_punctually(
 
 @pytest.mark.parametrize(
     ("protocol", "heartbeat", "timeout_s"),
-    [("amqp", HEARTBEAT, 2), ("mqtt", b"\xc0\0", 1.5), ("stomp", b"\n", 2)],
+    [("amqp", HEARTBEAT, 3), ("mqtt", b"\xc0\0", 2.25), ("stomp", b"\n", 3)],
     ids=PROTOCOLS,
 )
 def test_a_timeout_counts_from_the_input_and_not_from_the_tick_before_it(
@@ -164,8 +164,8 @@ def test_a_timeout_counts_from_the_input_and_not_from_the_tick_before_it(
             scheduler.tick(now)
             now += 0.24
             client.send(heartbeat)
-            for step_s, is_closed in ((timeout_s / 10 - 0.001, False), (0.002, True)):
-                for _ in range(10):
+            for step_s, is_closed in ((timeout_s / 20 - 0.0005, False), (0.001, True)):
+                for _ in range(20):
                     now += step_s
                     scheduler.tick(now)
                 client.socket.tick()
@@ -202,7 +202,7 @@ def test_a_delivery_to_an_idle_connection_starts_the_consumer_timeout(
         await until(lambda: client.data)
         channel = client.socket.connection.channels[1]
         assert channel.consumers["ctag"].busy_since >= 30
-        clock.advance(15)
+        clock.advance(15 + 60)  # The timeout has a grace period of a minute.
         assert channel.unacked
         clock.advance(8)
         assert not channel.unacked
@@ -221,6 +221,29 @@ def test_an_idle_connection_has_the_whole_close_timeout(run: Run, monkeypatch: p
         assert not connection.is_closed
         clock.advance(3)
         assert connection.is_closed
+
+    run(scenario)
+
+
+@pytest.mark.parametrize(("is_closed_by_client", "linger_s"), [(True, 30), (False, 3)])
+def test_a_client_that_closes_has_the_close_timeout_to_read_its_output(
+    run: Run, monkeypatch: pytest.MonkeyPatch, is_closed_by_client: bool, linger_s: int
+) -> None:
+    async def scenario(broker: Broker) -> None:
+        client = await broker.connect()
+        socket = client.socket
+        monkeypatch.setattr(client, "is_closing", lambda: False)
+        monkeypatch.setattr(client, "can_write_eof", lambda: True)
+        monkeypatch.setattr(client, "write_eof", lambda: None)
+        started_at = broker.node.scheduler.loop.time()
+        if is_closed_by_client:
+            client.send(method_frame(0, m.ConnectionClose()))
+        else:
+            socket.connection.drop("missed heartbeats")
+        await until(lambda: socket._linger_timer)
+        assert socket._linger_timer is not None
+        timer_started_at = socket._linger_timer.when() - linger_s
+        assert started_at - 0.01 <= timer_started_at <= broker.node.scheduler.loop.time() + 0.01
 
     run(scenario)
 

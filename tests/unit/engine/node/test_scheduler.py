@@ -214,7 +214,7 @@ def test_consumer_timeout_is_at_most_two_checks_late(run: Run) -> None:
         client.send(publish(1))
         await client.expect(m.BasicDeliver)
         channel = client.socket.connection.channels[1]
-        scheduler.advance(5)
+        scheduler.advance(5 + 60)  # The timeout has a grace period of a minute.
         assert channel.unacked
         scheduler.advance(2 * (consumer_timeouts.CHECK_INTERVAL_S + TICK_S))
         assert not channel.unacked

@@ -104,6 +104,12 @@ def test_delivery_limit_overrides_unlimited(
     assert effective.delivery_limit == expected
 
 
+def test_only_a_quorum_queue_outlives_its_expiry_by_rabbitmqs_check_interval() -> None:
+    assert resolve_settings({"x-expires": 1000}, "classic").expires == 1000
+    assert resolve_settings({"x-expires": 1000}, "quorum").expires == 6000
+    assert resolve_settings({}, "quorum").expires is None
+
+
 def test_zero_consumer_timeout_means_unset() -> None:
     assert (
         resolve_settings({"x-consumer-timeout": 0}, "classic", {"consumer-timeout": 5000}).consumer_timeout

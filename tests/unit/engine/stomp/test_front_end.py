@@ -78,9 +78,9 @@ def test_heartbeats() -> None:
     client.connection.tick(1.0)
     assert client.connection.take_output() == [b"\n"]
     client.connection.receive(b"\n", 5.0)
-    client.connection.tick(10.9)
+    client.connection.tick(13.9)
     assert client.connection.is_running
-    client.connection.tick(11.0)
+    client.connection.tick(14.0)
     assert "missed heartbeats" in client.connection.reason
 
 

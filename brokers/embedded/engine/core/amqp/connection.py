@@ -484,10 +484,13 @@ class Connection:
         return self.now if self.clock is None else self.clock()
 
     def _next_heartbeat_at(self) -> float:
-        return min(self.last_received_at + 2 * self.heartbeat, self.last_sent_at + self.heartbeat / 2)
+        return min(
+            self.last_received_at + c.MAX_SILENT_HEARTBEATS * self.heartbeat,
+            self.last_sent_at + self.heartbeat / 2,
+        )
 
     def _check_heartbeat(self, now: float) -> None:
-        if now - self.last_received_at >= 2 * self.heartbeat:
+        if now - self.last_received_at >= c.MAX_SILENT_HEARTBEATS * self.heartbeat:
             self.drop(f"missed heartbeats from client, timeout: {self.heartbeat}s")
         elif now - self.last_sent_at >= self.heartbeat / 2:
             self.last_sent_at = now
@@ -650,12 +653,17 @@ class Connection:
     def _protocol_header(self, buf: bytes) -> bytes:
         """Validate the protocol header and return the bytes after it, or nothing if it is incomplete or invalid."""
         size = len(c.PROTOCOL_HEADER)
-        if not c.PROTOCOL_HEADER.startswith(buf[:size]):
-            self.write(c.PROTOCOL_HEADER)
-            self.drop(f"bad protocol header {buf[:size]!r}")
+        if len(buf) < size and any(
+            known.startswith(buf) for known in (c.PROTOCOL_HEADER, *c.AMQP_1_0_HEADERS)
+        ):
+            self._read_buffer.put_back(buf, len(buf) + 1)
             return b""
-        if len(buf) < size:
-            self._read_buffer.put_back(buf, size)
+        header = buf[:size]
+        if header != c.PROTOCOL_HEADER:
+            self.write(c.PROTOCOL_HEADER)
+            self.drop(
+                c.AMQP_1_0_REFUSAL if header in c.AMQP_1_0_HEADERS else f"bad protocol header {header!r}"
+            )
             return b""
         self.state = ConnectionState.STARTING
         properties = dict(self.broker.server_properties())
@@ -795,7 +803,9 @@ class Connection:
             self.report_close(exc)
             self.end(str(exc))
             return
-        self._begin_closing(exc, self.settings.close_timeout)
+        self._begin_closing(
+            exc, self.settings.close_timeout if self.user else self.settings.handshake_timeout
+        )
         self.send(m.ConnectionClose(exc.code, exc.reply_text(), exc.class_id, exc.method_id))
         if self.is_blocked:
             self.unblock()  # the client's close-ok is queued behind its blocked publishes
@@ -806,7 +816,7 @@ class Connection:
         self._release()
         self.state = ConnectionState.CLOSING
         self.reason = str(exc)
-        self._deadline = self.current_time() + timeout
+        self._deadline = max(self.now, self.current_time()) + timeout
 
     def on_channel_drained(self) -> None:
         """Continue closing, if the client has left while the channel's input was held."""

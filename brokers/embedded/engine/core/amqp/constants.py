@@ -8,6 +8,12 @@ from enum import Enum, IntEnum
 from typing import Final
 
 PROTOCOL_HEADER: Final = b"AMQP\x00\x00\x09\x01"
+AMQP_1_0_HEADERS: Final = (b"AMQP\x00\x01\x00\x00", b"AMQP\x02\x01\x00\x00", b"AMQP\x03\x01\x00\x00")
+"""The headers of AMQP 1.0 itself, of its TLS layer and of its SASL layer (sections 2.2, 5.2.1 and 5.3.1)."""
+AMQP_1_0_REFUSAL: Final = (
+    "AMQP 1.0 is not supported; use an AMQP 0-9-1 client, "
+    "such as spring-boot-starter-rabbitmq in Spring Boot 4.2"
+)
 
 FRAME_METHOD: Final = 1
 FRAME_HEADER: Final = 2
@@ -19,7 +25,14 @@ FRAME_OVERHEAD: Final = 8
 """Octets of a frame that are not payload: type, channel, size and the end octet."""
 
 FRAME_MIN_SIZE: Final = 4096
-"""The frame size every peer must accept, and the limit that holds before ``connection.tune-ok``."""
+"""The frame size that every peer must accept."""
+
+MAX_SILENT_HEARTBEATS: Final = 3
+"""An AMQP or STOMP client is dropped after this many heartbeat timeouts without input.
+
+The specification says two. RabbitMQ checks once per timeout, so it allows two to three, and clients that
+block during a job depend on that.
+"""
 
 CLASS_CONNECTION: Final = 10
 CLASS_BASIC: Final = 60
@@ -97,11 +110,11 @@ class ConnectionSettings:
     """The maximum number of open channels per connection. 0 means no limit."""
     heartbeat: int = 60
     """The proposed heartbeat timeout, which the client may override. 0 proposes no heartbeats."""
-    handshake_frame_max: int = FRAME_MIN_SIZE
+    handshake_frame_max: int = 8192
     """The largest frame accepted before ``connection.tune-ok``. It has to hold the password or token."""
     handshake_timeout: float = 10.0
-    close_timeout: float = 10.0
-    """The timeout for the client's ``close-ok``."""
+    close_timeout: float = 30.0
+    """The time that an authenticated client has to send ``close-ok``, or to read the output before ours."""
     silent_close_delay: float = 3.0
     """The delay before closing a connection that sent invalid frames or a wrong password."""
     mechanisms: tuple[str, ...] = ALL_MECHANISMS

@@ -102,11 +102,11 @@ class AckTimeoutMonitor:
         self._since = 0.0
 
     def check(
-        self, channel: Channel, now: float, get_timeout_ms: Callable[[Consumer], int | None]
+        self, channel: Channel, now: float, get_timeout_ms: Callable[[Consumer], int | None], grace_ms: int
     ) -> AmqpError | None:
         """Return the error that closes ``channel`` if its oldest unacked delivery has timed out, or else None.
 
-        ``get_timeout_ms`` returns a consumer's timeout, or None for no timeout.
+        ``get_timeout_ms`` returns a consumer's timeout, or None for no timeout. ``grace_ms`` is added to it.
         """
         tag = next(iter(channel.unacked), 0)
         if tag != self._tag:
@@ -115,7 +115,7 @@ class AckTimeoutMonitor:
             return None
         consumer, _ = channel.unacked[tag]
         timeout_ms = get_timeout_ms(consumer)
-        if timeout_ms is None or (now - self._since) * 1000 < timeout_ms:
+        if timeout_ms is None or (now - self._since) * 1000 < timeout_ms + grace_ms:
             return None
         return precondition_failed(
             f"delivery acknowledgement on channel {channel.number} {ACK_TIMEOUT_MARKER}. "

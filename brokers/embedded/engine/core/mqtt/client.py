@@ -35,6 +35,11 @@ if TYPE_CHECKING:
 
 MAX_CLIENT_ID_BYTES: Final = 233
 """The max size of a client ID, so that the queue name in its permissions has at most 255 bytes."""
+MAX_SILENT_KEEP_ALIVES: Final = 2.25
+"""A client is dropped after this many keep alive intervals without input.
+
+The specification says 1.5 (section 3.1.2.10). RabbitMQ checks every 0.75 intervals, so it allows 1.5 to 2.25.
+"""
 MAX_FILTERS_PER_PACKET: Final = 1024
 MAX_FILTERS_PER_CHANGE = 64
 """More filters are committed in several steps, because each node applies a change without interruption."""
@@ -461,7 +466,7 @@ class MqttFrontEnd:
             self.connection.write(encode_packet(packets.CONNACK, bytes((0, _V3_RETURN_CODES[reason]))))
 
     def next_heartbeat_at(self) -> float:
-        return self.connection.last_received_at + 1.5 * self.connection.heartbeat
+        return self.connection.last_received_at + MAX_SILENT_KEEP_ALIVES * self.connection.heartbeat
 
     def check_heartbeat(self, now: float) -> None:
         connection = self.connection
@@ -472,7 +477,9 @@ class MqttFrontEnd:
             connection.write(encode_packet(packets.PINGRESP, b""))
         if now >= self.next_heartbeat_at():
             self._silence_ms = int(1000 * (now - connection.last_received_at))
-            explanation = f"no packet within 1.5 times the keep alive of {self.connection.heartbeat} s"
+            explanation = (
+                f"no packet within {MAX_SILENT_KEEP_ALIVES} times the keep alive of {connection.heartbeat} s"
+            )
             self.connection.fail(MqttError(Reason.KEEP_ALIVE_TIMEOUT, explanation))
 
     def save(self, then: Callable[[], None]) -> None:

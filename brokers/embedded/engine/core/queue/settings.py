@@ -27,6 +27,8 @@ from brokers.embedded.engine.core.queue.entries import RetryDelay
 
 DEFAULT_DELIVERY_LIMIT = 20
 """The default delivery limit of a quorum queue, as in RabbitMQ 4."""
+QUORUM_EXPIRY_GRACE_MS = 5000
+"""Added to the ``x-expires`` of a quorum queue, which RabbitMQ checks only at this interval."""
 DEFAULT_RETENTION_BYTES = 1 << 30
 DEFAULT_RETENTION_MS = 24 * 3600 * 1000
 """By default, a replicated queue retains settled messages up to this age and ``DEFAULT_RETENTION_BYTES``."""
@@ -209,9 +211,12 @@ def _read_settings(arguments: Arguments, type_: str, policy: Mapping[str, object
     combined = {f"x-{key.removeprefix('x-')}": value for key, value in policy.items()} | {**arguments}
     max_length, overflow = reader.limit("max-length"), reader.overflow()
     delayed_retry = reader.delayed_retry()
+    expires = reader.limit("expires")
+    if expires is not None and type_ == "quorum":
+        expires += QUORUM_EXPIRY_GRACE_MS
     return QueueSettings(
         ttl=reader.limit("message-ttl"),
-        expires=reader.limit("expires"),
+        expires=expires,
         max_length=max_length,
         max_bytes=reader.limit("max-length-bytes"),
         overflow=overflow,

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from brokers.embedded.engine.core.amqp import methods as m
 from brokers.embedded.engine.core.amqp.channel import MAX_AUTHORIZATION_WAITS
-from brokers.embedded.engine.core.amqp.constants import MAX_SHORT, Reply
+from brokers.embedded.engine.core.amqp.constants import MAX_SHORT, MAX_SILENT_HEARTBEATS, Reply
 from brokers.embedded.engine.core.amqp.errors import (
     AmqpError,
     AuthorizationPending,
@@ -176,13 +176,13 @@ class StompFrontEnd:
 
     def next_heartbeat_at(self) -> float:
         return min(
-            self._connection.last_received_at + (2 * self._receive_interval_s or inf),
+            self._connection.last_received_at + (MAX_SILENT_HEARTBEATS * self._receive_interval_s or inf),
             self._connection.last_sent_at + (self._send_interval_s / 2 or inf),
         )
 
     def check_heartbeat(self, now: float) -> None:
         connection = self._connection
-        if 0 < 2 * self._receive_interval_s <= now - connection.last_received_at:
+        if 0 < MAX_SILENT_HEARTBEATS * self._receive_interval_s <= now - connection.last_received_at:
             connection.drop(f"missed heartbeats from client, timeout: {self._receive_interval_s:g}s")
         elif 0 < self._send_interval_s / 2 <= now - connection.last_sent_at:
             connection.last_sent_at = now

@@ -60,7 +60,7 @@ READ_BYTES_RANGE = 4 << 10, 256 << 10
 """Reads are smaller when memory is low, because thousands of sockets can be readable at once."""
 FREE_MEMORY_TO_READ_SIZE_RATIO = 64
 LINGER_TIMEOUT_S = 3.0
-"""Time for a client to read the final frames and close its side. RabbitMQ allows 30 s."""
+"""Time to read the final frames and close its side, for a client that the node has dropped or refused."""
 
 MAX_CONNECTIONS = 25_000
 MAX_HANDSHAKES_PER_ADDRESS = 4096
@@ -150,7 +150,7 @@ class AmqpSocket(asyncio.BufferedProtocol):
             peer=f"{peer[0]}:{peer[1]} -> {local_address[0]}:{local_address[1]}",
             loopback=is_loopback,
             tls=transport.get_extra_info("ssl_object") is not None,
-            now=self._running_time(),
+            now=self._running_time.read_at(self._scheduler.loop.time()),
         )
         connection.is_tunneled = self._is_tunneled
         if connection.tls and not self._is_tunneled and self._config.tls is not None:
@@ -474,7 +474,11 @@ class AmqpSocket(asyncio.BufferedProtocol):
                 if error.errno != errno.ENOTCONN:  # The client has closed first, which the next read reports.
                     raise
         if self._linger_timer is None:
-            self._linger_timer = asyncio.get_running_loop().call_later(LINGER_TIMEOUT_S, transport.abort)
+            connection = self.connection
+            # The ``close-ok`` for a slow consumer can be behind many unread deliveries.
+            is_closed_by_client = connection.user and not connection.is_close_reported
+            timeout_s = connection.settings.close_timeout if is_closed_by_client else LINGER_TIMEOUT_S
+            self._linger_timer = asyncio.get_running_loop().call_later(timeout_s, transport.abort)
 
     def _should_read(self) -> bool:
         """Return whether to keep reading. A client that causes replies and does not read them is eventually paused.

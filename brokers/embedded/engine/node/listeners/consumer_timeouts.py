@@ -28,6 +28,8 @@ class AckTimeouts:
         self._now = scheduler.running_time  # The acks that arrive during a pause of this node are not late.
         self._queues = queues
         self._default_timeout_ms = env.MQ_CONSUMER_TIMEOUT
+        # RabbitMQ checks a channel once a minute, so a job that overruns the timeout by less can succeed there.
+        self._grace_ms = env.MQ_CONSUMER_TIMEOUT_GRACE
         sockets.checks.append(
             RecurringCheck(scheduler, Phase.CLIENTS, self._check, CHECK_INTERVAL_S, MAX_CHECKS_PER_TICK)
         )
@@ -37,7 +39,7 @@ class AckTimeouts:
         connection, now = client.connection, self._now()
         channels = () if connection.is_closed else tuple(connection.channels.values())
         for channel in channels:
-            error = channel.ack_timeout.check(channel, now, self._enforced_timeout_ms)
+            error = channel.ack_timeout.check(channel, now, self._enforced_timeout_ms, self._grace_ms)
             if error is not None:
                 channel.fail(error)
         return 1 + len(channels)

@@ -11,7 +11,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from brokers.embedded.engine.control.rows import REFUSAL_BURST_S, Refusal, Row, row_of
-from brokers.embedded.engine.core.amqp.constants import AMQP_PROTOCOL
+from brokers.embedded.engine.core.amqp.constants import AMQP_1_0_REFUSAL, AMQP_PROTOCOL
 from brokers.embedded.engine.core.amqp.routes import PUBLISH_IDS
 from brokers.embedded.engine.core.metadata.authorization import CONSOLE_USER, DEFAULT_EXCHANGE_NAME
 from brokers.embedded.engine.node.observers import observer
@@ -50,6 +50,7 @@ _REASONS: Final = {
     "permission": r"ACCESS_REFUSED - .*refused for user '.*'$|NOT_ALLOWED - access to vhost .*'$",
     "limit": r"RESOURCE_ERROR|QUOTA_EXCEEDED|.* reached\b",
     "certificate": r"TLS handshake .*(CERTIFICATE|UNKNOWN_CA)",
+    "protocol": re.escape(AMQP_1_0_REFUSAL),
     "invalid": r"",
 }
 """The start of the error texts of each reason. Clients match on these texts too, so they are stable."""
@@ -118,7 +119,7 @@ class Refusals:
         elif reason == "rejected" and rejecting_queue:
             target = "queue", rejecting_queue
         # Devices, browsers and idle publishers often vanish. A link or an HTTP request reports its own errors.
-        is_harmless = not connection.mechanism or (
+        is_harmless = (not connection.mechanism and reason != "protocol") or (
             reason == "heartbeat" and not (queues and connection.protocol == AMQP_PROTOCOL)
         )
         if reason == "heartbeat" and connection.client_id and any(item.unacked for item in channels):

@@ -1,0 +1,51 @@
+"""RabbitMQ 4.2 has the timeouts and limits of the table. tests/cluster/test_boundaries.py checks this broker's."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from functools import partial
+
+import pytest
+
+from tests.bench.rabbitmq import REFERENCE, RabbitCluster, Release
+from tests.cluster.harness import free_port
+from tests.cluster.test_tls import Authority
+from tests.peers.boundaries.clients import Ports
+from tests.peers.boundaries.probes import CONSUMER_TIMEOUT_MS, RETURNED_REPLIES, find_returned_replies
+from tests.peers.boundaries.table import LIMITS, TIMEOUTS, Limit, Timeout, find_mismatches
+from tests.peers.clients import require_rabbitmq
+
+
+@pytest.fixture(scope="module")
+def ports(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Ports]:
+    """The ports of a separate RabbitMQ node, because the shared one has shortened check intervals."""
+    require_rabbitmq(REFERENCE)
+    folder = tmp_path_factory.mktemp("boundaries")
+    cert, key = Authority(folder / "ca").issue("/CN=node")
+    amqp_tls, stomp, web_mqtt = (free_port() for _ in range(3))
+    settings = (
+        f"ssl_options.certfile = {cert}",
+        f"ssl_options.keyfile = {key}",
+        f"listeners.ssl.1 = 127.0.0.1:{amqp_tls}",
+        f"stomp.listeners.tcp.1 = 127.0.0.1:{stomp}",
+        "web_mqtt.tcp.ip = 127.0.0.1",
+        f"web_mqtt.tcp.port = {web_mqtt}",
+        f"consumer_timeout = {CONSUMER_TIMEOUT_MS}",
+    )
+    with RabbitCluster(folder / "rabbit", plugins=("mqtt", "stomp", "web_mqtt"), settings=settings) as rabbit:
+        yield Ports(rabbit.ports[0], amqp_tls, rabbit.mqtt_ports[0], stomp, web_mqtt)
+
+
+# The timeouts run alone, because load would shift a probe against the phase of RabbitMQ's checks.
+@pytest.mark.parametrize("rows", [TIMEOUTS, LIMITS], ids=["timeouts", "limits"])
+def test_rabbitmq_matches_the_table(ports: Ports, rows: tuple[Timeout | Limit, ...]) -> None:
+    mismatches = find_mismatches({row.name: partial(row.check_rabbitmq, ports) for row in rows})
+    assert not mismatches, "\n".join(mismatches)
+
+
+def test_only_a_reply_to_an_invalid_address_is_returned(rabbits: Callable[[Release], RabbitCluster]) -> None:
+    rabbit = rabbits(REFERENCE)
+    if len(rabbit.ports) < 2:
+        rabbit.add_node()
+    for server_port in rabbit.ports[:2]:
+        assert find_returned_replies(rabbit.ports[0], server_port) == RETURNED_REPLIES
