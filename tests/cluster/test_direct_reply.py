@@ -7,6 +7,7 @@ import pytest
 
 from tests.cluster.clients import channel_on, connect, count, get
 from tests.cluster.harness import Cluster
+from tests.peers.boundaries.probes import RETURNED_REPLIES, find_returned_replies
 
 REPLY_TO = "amq.rabbitmq.reply-to"
 
@@ -47,6 +48,13 @@ def request_and_reply(cluster: Cluster, client_node: str, server_node: str) -> N
         with pytest.raises(pika.exceptions.ChannelClosedByBroker) as error:
             server.queue_declare(properties.reply_to, passive=True)
         assert close_reason(error)[0] == 404
+
+
+@pytest.mark.parametrize("server_node", ["node1", "node2"])
+def test_only_a_reply_to_an_invalid_address_is_returned(cluster: Cluster, server_node: str) -> None:
+    assert (
+        find_returned_replies(cluster.node("node1").amqp, cluster.node(server_node).amqp) == RETURNED_REPLIES
+    )
 
 
 def test_invalid_direct_reply_to_usage_is_rejected(cluster: Cluster) -> None:

@@ -140,7 +140,8 @@ class Alarms:
             _log.warning("publishers %s", f"blocked: {reason}" if reason else "unblocked")
         load, peers = self._queues.publish_backlog, self._peers
         load.blocked = DISK in self._cluster_alarms
-        if not any(peers.is_backlogged(node, REPLY) for node in peers.connections):
+        backlogged = (node for node in peers.connections if peers.is_backlogged(node, REPLY))
+        if all(map(self._replies.is_silent, backlogged)):  # The replies for a silent node are held instead.
             self._replies.sending_vhosts.clear()
         throttled = dict.fromkeys([*self._find_throttled(), *self._replies.sending_vhosts], "")
         self._flow.hold_vhosts(throttled | self.congested_vhosts | self._shares.blocked_vhosts)

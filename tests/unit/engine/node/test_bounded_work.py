@@ -483,7 +483,7 @@ def test_a_backlog_of_direct_replies_throttles_only_their_virtual_host(
             alarms.tick()
             assert not flow.is_blocking
             assert not flow.vhosts
-            client.send(publish(1, exchange="", routing_key="amq.rabbitmq.reply-to.2.x"))
+            client.send(publish(1, exchange="", routing_key="amq.rabbitmq.reply-to.1.x"))
             await until(lambda: flow.vhosts == {"/": ""})
             assert not flow.is_blocking
         await until(lambda: not flow.vhosts)

@@ -57,12 +57,11 @@ class MessagingAssembly:
             lambda node, parts, address: peers.send(node, REPLY, parts, address),
             lease.is_current,
             self.lost_nodes.is_silent,
+            lambda node: node in peers.connections,
         )
         alarms = Alarms(cluster, queues, flow, self.shares, self.replies)
         backpressure = QueueBackpressure(cluster, queues, alarms, connections)
-        scheduler.on_tick(
-            Phase.QUEUES, self.replies.resume_deliveries, is_pending=self.replies.has_held_replies
-        )
+        scheduler.on_tick(Phase.QUEUES, self.replies.tick, is_pending=self.replies.needs_tick)
         broker = NodeBroker(
             cluster,
             base.service,

@@ -58,7 +58,7 @@ class DirectReplies:
     ``send(node, parts, address)`` sends a frame to a peer, in order with the other frames for that address,
     and returns False if the peer is unreachable. Replies are held while ``is_current()`` is false, because
     the node may have missed a revocation. The replies for a peer are held while ``is_silent(node)``: it may be
-    paused, and its clients may still wait for them.
+    paused, and its clients may still wait for them. A client of this node never waits for such a peer.
     """
 
     def __init__(
@@ -67,9 +67,11 @@ class DirectReplies:
         send: Callable[[int, Sequence[bytes], str], bool],
         is_current: Callable[[], bool] = lambda: True,
         is_silent: Callable[[int], bool] = lambda node: False,
+        is_connected: Callable[[int], bool] = lambda node: True,
     ) -> None:
         self._is_current = is_current
-        self._is_silent = is_silent
+        self.is_silent = is_silent
+        self._is_connected = is_connected
         self._held: dict[int, list[tuple[str, bytes, bytes, bytes]]] = {}
         self._held_bytes = 0
         self._me = me
@@ -77,10 +79,11 @@ class DirectReplies:
         self._queue = ReplyQueue()
         self._consumers: dict[str, ClientConsumer] = {}
         self._addresses: dict[ClientChannel, str] = {}
-        self._pending_queries: dict[int, Callable[[bool], None]] = {}
+        self._pending_queries: dict[int, tuple[int, Callable[[bool], None]]] = {}
+        """The queried node and the callback, by query ID."""
         self._last_query_id = 0
         self.sending_vhosts: set[str] = set()
-        """The virtual hosts that have published replies since the last tick without a backlog to any peer."""
+        """The virtual hosts that have published replies since the last tick at which no live peer had a backlog."""
 
     # -- channels -------------------------------------------------------------------------------------
 
@@ -125,11 +128,15 @@ class DirectReplies:
     def exists(self, address: str, on_result: Callable[[bool], None]) -> None:
         """Call ``on_result`` with whether a channel has this address.
 
-        For an address on a peer the callback runs later, and never if that peer is lost in the meantime.
+        For an address on a peer the callback can run later. An address on a silent peer counts as existing,
+        because replies to it are held.
         """
-        node = _node_of(address)
+        node = node_of(address)
         if node is None or node == self._me:
             on_result(address in self._consumers)
+            return
+        if self.is_silent(node):
+            on_result(True)
             return
         self._last_query_id += 1
         raw = address.encode()
@@ -138,31 +145,44 @@ class DirectReplies:
         ):
             on_result(False)
             return
-        self._pending_queries[self._last_query_id] = on_result
+        self._pending_queries[self._last_query_id] = node, on_result
         if len(self._pending_queries) > MAX_PENDING_QUERIES:
             del self._pending_queries[next(iter(self._pending_queries))]
 
     def deliver(self, address: str, route: bytes, header: bytes, body: bytes) -> None:
         """Deliver a reply to the channel that has ``address``, if there is one."""
-        node = _node_of(address)
+        node = node_of(address)
         if node is None:
             return
         if self._can_send_to(node):
             if self._held:
-                self.resume_deliveries()
+                self._resume_deliveries()
             self._send_reply(node, address, route, header, body)
         elif self._held_bytes < MAX_HELD_BYTES:
             self._held.setdefault(node, []).append((address, route, header, body))
             self._held_bytes += ITEM_OVERHEAD_BYTES + len(route) + len(header) + len(body)
 
     def _can_send_to(self, node: int) -> bool:
-        return self._is_current() if node == self._me else not self._is_silent(node)
+        return self._is_current() if node == self._me else not self.is_silent(node)
 
-    def has_held_replies(self) -> bool:
-        return bool(self._held)
+    def needs_tick(self) -> bool:
+        return bool(self._held or self._pending_queries)
 
-    def resume_deliveries(self) -> None:
-        """Send the held replies that need not wait any longer. Called on every tick."""
+    def tick(self) -> None:
+        """Send held replies, and answer the queries to peers that have stopped responding."""
+        self._resume_deliveries()
+        for number, (node, _) in list(self._pending_queries.items()):
+            is_silent = self.is_silent(node)
+            if is_silent or not self._is_connected(node):
+                self._finish_query(number, is_silent)
+
+    def _finish_query(self, number: int, exists: bool) -> None:
+        if number in self._pending_queries:
+            _, on_result = self._pending_queries.pop(number)
+            on_result(exists)
+
+    def _resume_deliveries(self) -> None:
+        """Send the held replies that need not wait any longer."""
         for node in list(filter(self._can_send_to, self._held)):
             for address, route, header, body in self._held.pop(node):
                 self._held_bytes -= ITEM_OVERHEAD_BYTES + len(route) + len(header) + len(body)
@@ -194,9 +214,7 @@ class DirectReplies:
             self._send(node, [_RESULT_FRAME.pack(EXISTS_RESULT, number, queried in self._consumers)], queried)
         elif kind == EXISTS_RESULT and len(frame) == _RESULT_FRAME.size:
             _, number, exists = _RESULT_FRAME.unpack(frame)
-            on_result = self._pending_queries.pop(number, None)
-            if on_result is not None:
-                on_result(exists)
+            self._finish_query(number, exists)
         else:
             raise ValueError(
                 f"malformed direct reply-to message from another node: kind {kind}, {len(frame)} bytes"
@@ -215,11 +233,12 @@ class ReplyTarget:
     def publish(
         self, channel: ClientChannel, tag: int, route: bytes, header: bytes, body: bytes, mandatory: bool
     ) -> None:
-        """Deliver a reply to its consumer. No queue receives the message, so a mandatory one is also returned."""
+        """Deliver a reply to its consumer, and confirm it at once.
+
+        As in RabbitMQ 4.2, the reply counts as routed even if its consumer is gone, so it is never returned.
+        """
         self._replies.sending_vhosts.add(channel.connection.vhost)
         self._replies.deliver(self._address, route, header, body)
-        if mandatory:
-            channel.returned(route, header, body)
         if tag:
             channel.on_acked(tag, tag)
 
@@ -237,7 +256,7 @@ def _vhost_tag(vhost: str) -> str:
     return sha256(vhost.encode("utf-8", "surrogateescape")).hexdigest()[:12]
 
 
-def _node_of(address: str) -> int | None:
+def node_of(address: str) -> int | None:
     """Return the node that issued the address, or None if the address is malformed."""
     number, dot, _ = address.removeprefix(ADDRESS_PREFIX).partition(".")
     return int(number) if dot and address.isascii() and number.isdigit() and len(number) < 6 else None

@@ -28,6 +28,7 @@ from brokers.embedded.engine.node.listeners.direct_reply_to import (
     DirectReplies,
     ReplyTarget,
     is_reachable_from,
+    node_of,
 )
 from brokers.embedded.engine.node.listeners.firehose import Firehose
 from brokers.embedded.engine.node.queues.ordered import (
@@ -135,7 +136,7 @@ class PublishRouter:
             self._metadata, connection.vhost, connection.principal, exchange, (key,), budget
         )
         if key.startswith(ADDRESS_PREFIX) and exchange == DEFAULT_EXCHANGE:
-            if not is_reachable_from(key, vhost.name):
+            if node_of(key) not in self._metadata.state.nodes or not is_reachable_from(key, vhost.name):
                 return self._target_for_queues(connection, vhost, exchange, key, ())
             self._traffic.counters(vhost, exchange).routed += 1  # This route is resolved for each message.
             reply = ReplyTarget(self._replies, key)
