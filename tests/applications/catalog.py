@@ -17,6 +17,7 @@ PYTHON: Final = (sys.executable, "-m")
 @dataclass(frozen=True)
 class Application:
     name: str
+    job_queue: str
     producer: tuple[str, ...]
     worker: tuple[str, ...] = ()
     """The default is the producer's command with the argument ``worker``."""
@@ -28,6 +29,10 @@ class Application:
     """The number of a worker's connections whose loss it records."""
     error_queue: str | None = None
     """None if the application retries without a limit."""
+    has_transient_queues: bool = False
+    """True if each worker declares transient queues, which exist only on its node."""
+    is_polling: bool = False
+    """True if the workers use ``basic.get``, so that one of them can take all jobs."""
     backlog_bytes: int = 1024
     """The size of the jobs that fill the prefetch buffers."""
     needs: Path = PROGRAMS
@@ -42,10 +47,17 @@ APPLICATIONS: Final = {
     application.name: application
     for application in (
         Application(
-            "celery", (*PYTHON, f"{PACKAGE}.celery_app"), (*PYTHON, *CELERY_WORKER), concurrency=2, prefetch=8
+            "celery",
+            "celery.jobs",
+            (*PYTHON, f"{PACKAGE}.celery_app"),
+            (*PYTHON, *CELERY_WORKER),
+            concurrency=2,
+            prefetch=8,
+            has_transient_queues=True,
         ),
         Application(
             "dramatiq",
+            "dramatiq.jobs",
             (*PYTHON, f"{PACKAGE}.dramatiq_app"),
             (*PYTHON, *DRAMATIQ_WORKER),
             concurrency=8,
@@ -53,23 +65,32 @@ APPLICATIONS: Final = {
             connections=2,
             error_queue="dramatiq.jobs.XQ",
         ),
-        Application("pika", (*PYTHON, f"{PACKAGE}.pika_app"), prefetch=4, backlog_bytes=4 << 20),
+        Application("pika", "pika.jobs", (*PYTHON, f"{PACKAGE}.pika_app"), prefetch=4, backlog_bytes=4 << 20),
         Application(
             "symfony",
+            "symfony.jobs",
             ("php", str(PROGRAMS / "symfony.php")),
             error_queue="symfony.failed",
+            is_polling=True,
             needs=Path("/usr/share/php/Symfony/Component/Messenger/Bridge/Amqp"),
         ),
         Application(
             "rascal",
+            "rascal.jobs",
             ("node", str(PROGRAMS / "rascal/app.js")),
             concurrency=10,
             prefetch=10,
             error_queue="rascal.dead",
             needs=PROGRAMS / "rascal/node_modules/rascal",
         ),
-        Application("masstransit-imitation", IMITATIONS, prefetch=16, error_queue="masstransit-jobs_error"),
-        Application("spring-imitation", IMITATIONS, prefetch=20, error_queue="spring.errors"),
+        Application(
+            "masstransit-imitation",
+            "masstransit-jobs",
+            IMITATIONS,
+            prefetch=16,
+            error_queue="masstransit-jobs_error",
+        ),
+        Application("spring-imitation", "spring.jobs", IMITATIONS, prefetch=20, error_queue="spring.errors"),
     )
 }
 

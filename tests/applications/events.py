@@ -13,12 +13,31 @@ from typing import Final
 from tests.applications.catalog import APPLICATIONS
 from tests.applications.clusters import Cluster
 from tests.applications.fleet import JOB_TYPES, QUIET_S, Fleet
-from tests.applications.judge import Period
+from tests.applications.judge import Outage, Period, VoidRun
 
 STALL_TIMEOUT_S: Final = 45.0
 SLOW_LINK_S: Final = 8.0
 CPU_QUOTA_S: Final = 30.0
 CPU_QUOTA_BURST_JOBS: Final = 50
+
+OUTAGE_S: Final = 45.0
+"""Longer than the 33 s after which mqconsole declares a silent node lost."""
+OUTAGE_JOB_INTERVAL_S: Final = 0.25
+"""The resolution of the measured stalls."""
+OUTAGE_STALL_TIMEOUT_S: Final = 20.0
+SHORT_OUTAGE_S: Final = 5.0
+"""Even with ``OUTAGE_STALL_TIMEOUT_S``, this outage is shorter than the isolation timeout."""
+RESTART_DOWN_S: Final = 40.0
+RESTART_THROTTLED_S: Final = 20.0
+REJOIN_S: Final = 10.0
+"""The measurement continues for this time after a node has returned, because leaders then move to it."""
+KILL_STALL_TARGET_S: Final = 2.0
+CUT_STALL_TARGET_S: Final = 3.0
+GRACEFUL_ACK_MARGIN_S: Final = 0.5
+"""The time that a framework gets to send the acknowledgment of a finished job. A graceful stop must store it."""
+BACKLOG_JOB_S: Final = 0.25
+BACKLOG_ROUNDS: Final = 8
+"""The number of jobs in the backlog for each job that the workers can run at once."""
 
 
 def steady_traffic(fleet: Fleet, period: Period, seconds: float = 5.0) -> None:
@@ -119,9 +138,135 @@ def rolling_restart(fleet: Fleet, period: Period, cluster: Cluster) -> None:
                 with fleet.traffic("plain", "delayed"):
                     _check_progress(fleet, period)
                     cluster.start_node(number)
-            fleet.hold([fleet.workers[number]])  # This waits until the node's workers have reconnected.
-            fleet.dependency.release()
+            _wait_until_working(fleet, [fleet.workers[number]])
             fleet.settle()
+
+
+def machine_killed(
+    fleet: Fleet, period: Period, cluster: Cluster, seconds: float = OUTAGE_S, rejoin_s: float = REJOIN_S
+) -> None:
+    with _machine_outage(fleet, period, cluster, KILL_STALL_TARGET_S, rejoin_s) as (victim, outage):
+        cluster.kill_node(victim)
+        _stay_down(fleet, period, seconds)
+        outage.ended_at = time.time()
+        cluster.start_node(victim)
+
+
+def machine_cut_off(fleet: Fleet, period: Period, cluster: Cluster) -> None:
+    with _machine_outage(fleet, period, cluster, CUT_STALL_TARGET_S) as (victim, outage):
+        outage.must_disconnect = False  # RabbitMQ's timeouts are longer than the outage.
+        with cluster.cut_off(victim):
+            _stay_down(fleet, period, OUTAGE_S)
+        outage.ended_at = time.time()
+
+
+def slow_restart(fleet: Fleet, period: Period, cluster: Cluster) -> None:
+    with _machine_outage(fleet, period, cluster, KILL_STALL_TARGET_S) as (victim, outage):
+        outage.ack_margin_s = GRACEFUL_ACK_MARGIN_S
+        cluster.stop_node(victim)
+        cluster.verify_stopped(victim)
+        _stay_down(fleet, period, RESTART_DOWN_S)
+        outage.ended_at = time.time()
+        cluster.start_node_slowly(victim, RESTART_THROTTLED_S)
+
+
+def all_machines_stopped(fleet: Fleet, period: Period, cluster: Cluster) -> None:
+    """Stop all nodes while the workers acknowledge a backlog, and start them again.
+
+    No publish is in flight, because the frameworks would publish it again.
+    """
+    period.has_outage = True
+    period.interrupted_jobs += 1
+    period.disconnected_workers += len(fleet.workers)
+    with fleet.traffic():
+        fleet.settle()
+        fleet.hold(fleet.workers, is_saturating=True)
+        for name in fleet.names:
+            for _ in range(BACKLOG_ROUNDS * APPLICATIONS[name].concurrency * len(fleet.workers)):
+                fleet.submit(name)
+        fleet.wait_until_published()
+        fleet.dependency.duration_s = BACKLOG_JOB_S
+        try:
+            fleet.dependency.release()
+            fleet.hold(fleet.workers[:1])
+            fleet.wait_until_published()
+            time.sleep(2 * GRACEFUL_ACK_MARGIN_S)
+            outage = period.outage = Outage(frozenset(fleet.workers), time.time(), GRACEFUL_ACK_MARGIN_S)
+            cluster.stop_all_nodes()
+        finally:
+            fleet.dependency.duration_s = 0.0
+        fleet.dependency.release()
+        time.sleep(SHORT_OUTAGE_S)
+        outage.ended_at = time.time()
+        cluster.start_all_nodes()
+    with fleet.traffic("plain"):
+        _wait_until_working(fleet, fleet.workers)
+
+
+@contextmanager
+def _machine_outage(
+    fleet: Fleet, period: Period, cluster: Cluster, stall_target_s: float, rejoin_s: float = REJOIN_S
+) -> Iterator[tuple[int, Outage]]:
+    """Yield the number of the victim, for a block that takes it down and restores it during steady traffic.
+
+    The victim's workers are running a job. The producers and the other workers are connected to the other nodes.
+    As in ``rolling_restart``, no job fails or has a result.
+    """
+    period.has_outage = True
+    period.interrupted_jobs += 1
+    period.disconnected_workers += 1
+    with fleet.traffic():
+        fleet.settle()
+        victim = _prepare_victim(fleet, cluster)
+    workers = [fleet.workers[victim]]
+    with fleet.traffic("plain", interval_s=OUTAGE_JOB_INTERVAL_S):
+        fleet.hold(workers)
+        steady_traffic(fleet, period, QUIET_S)
+        outage = period.outage = Outage(
+            frozenset(workers), time.time(), QUIET_S, stall_target_s=stall_target_s
+        )
+        yield victim, outage
+        time.sleep(rejoin_s)
+        outage.observed_until = time.time()
+    with fleet.traffic("plain"):
+        _wait_until_working(fleet, workers)
+
+
+def _prepare_victim(fleet: Fleet, cluster: Cluster) -> int:
+    """Return the node whose loss costs most: it leads the metadata and the job queues, and has transient queues."""
+    applications = [APPLICATIONS[name] for name in fleet.names]
+    placement = cluster.read_placement()
+    if (victim := placement.metadata_leader) is None:
+        raise VoidRun("the metadata has no leader")
+    if any(item.has_transient_queues for item in applications) and victim not in placement.transient_homes:
+        raise VoidRun(f"node {victim} has no transient queues")
+    fleet.restart_producers(avoided_url=cluster.urls[victim])
+    queues = [item.job_queue for item in applications if item.job_queue in placement.leaders]
+
+    def transfer_leadership() -> list[str]:
+        leaders = cluster.read_placement().leaders
+        if elsewhere := [queue for queue in queues if leaders[queue] != victim]:
+            cluster.request_leadership(victim, elsewhere)
+        return elsewhere
+
+    fleet.require(transfer_leadership, f"node {victim} does not lead the queues")
+    return victim
+
+
+def _stay_down(fleet: Fleet, period: Period, seconds: float) -> None:
+    """Let the interrupted jobs end, and continue the traffic until ``seconds`` after the start of the outage."""
+    assert period.outage is not None
+    fleet.dependency.release()
+    # Delays start only now. Dramatiq's workers publish a delayed job again, which the fault could interrupt.
+    with fleet.traffic("plain", "plain", "plain", "delayed"):
+        time.sleep(max(0.0, period.outage.started_at + seconds - time.time()))
+    _check_progress(fleet, period, OUTAGE_STALL_TIMEOUT_S)
+
+
+def _wait_until_working(fleet: Fleet, workers: list[str]) -> None:
+    """Wait until these workers have reconnected, and have received a job."""
+    fleet.hold(workers)
+    fleet.dependency.release()
 
 
 @contextmanager
@@ -132,7 +277,7 @@ def _running_jobs(fleet: Fleet, number: int) -> Iterator[None]:
     fleet.dependency.release()
 
 
-def _check_progress(fleet: Fleet, period: Period) -> None:
+def _check_progress(fleet: Fleet, period: Period, timeout_s: float = STALL_TIMEOUT_S) -> None:
     """Wait until each application has submitted and finished a new job."""
     since = time.time()
 
@@ -141,7 +286,7 @@ def _check_progress(fleet: Fleet, period: Period) -> None:
         finished = fleet.records("finished", since=since)
         return set(fleet.names) - {record.application for record in finished if record.job in new_jobs}
 
-    period.stalled.update(fleet.wait(list_stalled, STALL_TIMEOUT_S))
+    period.stalled.update(fleet.wait(list_stalled, timeout_s))
 
 
 APPLICATION_EVENTS: Final[dict[str, Callable[[Fleet, Period], None]]] = {
@@ -151,10 +296,22 @@ APPLICATION_EVENTS: Final[dict[str, Callable[[Fleet, Period], None]]] = {
     "failing-dependency": failing_dependency,
 }
 """The events that work with any broker."""
+MACHINE_EVENTS: Final[dict[str, Callable[[Fleet, Period, Cluster], None]]] = {
+    "machine-killed": machine_killed,
+    "slow-restart": slow_restart,
+    "all-machines-stopped": all_machines_stopped,
+    # This is last, because an idle connection can notice its loss a minute later, in the following event.
+    "machine-cut-off": machine_cut_off,
+}
+"""The events that have their own table, with the survivors' stalls."""
+SHORT_KILL: Final = "machine-killed-5s"
+"""A variant for CI, which is not part of the complete run."""
 CLUSTER_EVENTS: Final[dict[str, Callable[[Fleet, Period, Cluster], None]]] = {
     **{f"pause-{seconds}s": partial(pauses, seconds=seconds) for seconds in (1, 4, 10, 20)},
     "slow-link": slow_link,
     "cpu-quota": cpu_quota,
     "rolling-restart": rolling_restart,
+    **MACHINE_EVENTS,
+    SHORT_KILL: partial(machine_killed, seconds=SHORT_OUTAGE_S, rejoin_s=0.0),
 }
-EVENTS: Final = (*APPLICATION_EVENTS, *CLUSTER_EVENTS)
+EVENTS: Final = tuple(event for event in (*APPLICATION_EVENTS, *CLUSTER_EVENTS) if event != SHORT_KILL)

@@ -63,6 +63,7 @@ class Fleet:
         interval_s: float = JOB_INTERVAL_S,
     ) -> None:
         self._interval_s = interval_s
+        self._avoided_url: str | None = None
         self.urls = list(urls)
         """A change applies to the processes that start afterwards."""
         self.names = list(names)
@@ -127,8 +128,9 @@ class Fleet:
     def _spawn(self, name: str, process: str) -> subprocess.Popen[bytes]:
         application = APPLICATIONS[name]
         if process == PRODUCER:
-            first = self.names.index(name) % len(self.urls)
-            command, urls = application.producer, self.urls[first:] + self.urls[:first]
+            urls = [url for url in self.urls if url != self._avoided_url]
+            first = self.names.index(name) % len(urls)
+            command, urls = application.producer, urls[first:] + urls[:first]
         else:
             command = application.worker or (*application.producer, "worker")
             urls = [self.urls[self.workers.index(process)]]
@@ -177,11 +179,16 @@ class Fleet:
 
     def move_producers(self, urls: Sequence[str]) -> None:
         """Restart the producers with other URLs, as in a migration."""
+        self.urls = list(urls)
+        self.restart_producers()
+
+    def restart_producers(self, avoided_url: str | None = None) -> None:
+        """Restart the producers, which from now on use all URLs other than ``avoided_url``."""
+        self._avoided_url = avoided_url
         with self.traffic():
             self.wait_until_published()
             self.require(self._unanswered_calls, "results are missing")
             self.stop([PRODUCER])
-            self.urls = list(urls)
             self.start([PRODUCER])
 
     def move_workers(self, urls: Sequence[str]) -> None:
@@ -210,14 +217,16 @@ class Fleet:
                 pipe.flush()
 
     @contextmanager
-    def traffic(self, *job_types: str) -> Iterator[None]:
+    def traffic(self, *job_types: str, interval_s: float | None = None) -> Iterator[None]:
         """Limit the steady traffic to these types of jobs. Without any, suspend it."""
         with self._traffic_lock:
-            previous, self._job_types = self._job_types, job_types
+            previous = self._job_types, self._interval_s
+            self._job_types = job_types
+            self._interval_s = interval_s or self._interval_s
         try:
             yield
         finally:
-            self._job_types = previous
+            self._job_types, self._interval_s = previous
 
     def _send_traffic(self) -> None:
         while not self._closed.wait(self._interval_s):
@@ -279,7 +288,7 @@ class Fleet:
 
     def _unanswered_calls(self) -> list[str]:
         jobs = judge.count_by_job(self.records("called", "answered"))
-        return [name for name, job in jobs.items() if judge.is_owed(job)]
+        return [name for name, job in jobs.items() if judge.is_owed(job) and name not in self.abandoned_jobs]
 
     def _owed_jobs(self) -> set[str]:
         jobs = judge.count_by_job(self.records())

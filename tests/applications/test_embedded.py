@@ -8,13 +8,14 @@ from typing import Final
 import pytest
 
 from tests.applications.__main__ import main
+from tests.applications.events import SHORT_KILL
 from tests.applications.fleet import Fleet
 from tests.applications.judge import violations
 from tests.applications.runner import Outcomes, run_brokers
 from tests.cluster.harness import Cluster
 from tests.cluster.machines import require_namespaces
 
-SHORT_EVENTS: Final = ("tasks-20s", "failing-dependency", "pause-4s")
+SHORT_EVENTS: Final = ("tasks-20s", "failing-dependency", "pause-4s", SHORT_KILL)
 
 
 @pytest.fixture(scope="module")

@@ -28,6 +28,7 @@ AMQP_PORT: Final = 5672
 CLOSED_PORT: Final = 9
 ROUND_TRIP_MS: Final = 1.5
 CALIBRATION_ROUNDS: Final = 3
+RABBITMQ_OUTPUT: Final = "output"
 MTU_BYTES: Final = 65_000
 """The network is emulated in a process, so large packets leave more CPU time for the brokers."""
 
@@ -94,6 +95,15 @@ def start_rabbitmq(
     machine: Machine, members: Sequence[Machine], settings: Sequence[str] = ()
 ) -> subprocess.Popen[bytes]:
     """Start or restart a node, with additional lines for ``rabbitmq.conf``, and wait until it is ready."""
+    process = spawn_rabbitmq(machine, members, settings)
+    wait_for_rabbitmq(machine)
+    return process
+
+
+def spawn_rabbitmq(
+    machine: Machine, members: Sequence[Machine], settings: Sequence[str] = ()
+) -> subprocess.Popen[bytes]:
+    """Like ``start_rabbitmq``, but return at once."""
     home = machine.home
     home.mkdir(parents=True, exist_ok=True)
     cookie = home / ".erlang.cookie"
@@ -114,9 +124,8 @@ def start_rabbitmq(
         "RABBITMQ_CONFIG_FILE": str(home / "rabbitmq.conf"),
         "ERL_CRASH_DUMP": str(home / "erl_crash.dump"),
     }
-    log = home / "output"
-    with machine.inside(), log.open("wb") as output:
-        process = subprocess.Popen(
+    with machine.inside(), (home / RABBITMQ_OUTPUT).open("wb") as output:
+        return subprocess.Popen(
             [str(rabbitmq.REFERENCE.scripts / "rabbitmq-server")],
             env={**os.environ, **environment, **machine.settings},
             stdout=output,
@@ -124,8 +133,10 @@ def start_rabbitmq(
             start_new_session=True,
             preexec_fn=terminate_with_parent(),
         )
+
+
+def wait_for_rabbitmq(machine: Machine) -> None:
     until_ready(
-        lambda: rabbitmq.STARTUP_MESSAGE in log.read_text(errors="replace"),
+        lambda: rabbitmq.STARTUP_MESSAGE in (machine.home / RABBITMQ_OUTPUT).read_text(errors="replace"),
         f"RabbitMQ starts on {machine.address}",
     )
-    return process

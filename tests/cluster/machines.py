@@ -86,7 +86,13 @@ class Machine:
 
     def run_nodes(self, *arguments: str, **environment: str) -> None:
         """Start the machine's nodes and wait until they are ready."""
+        self.spawn_nodes(*arguments, **environment)
+        self.wait_for_nodes()
+
+    def spawn_nodes(self, *arguments: str, **environment: str) -> None:
         self.start("manage.py", "cluster", "run", *arguments, **environment)
+
+    def wait_for_nodes(self) -> None:
         self.wait_for("the cluster is ready")
 
     def run_console(self, until: str = "Ctrl-C", **environment: str) -> None:

@@ -34,7 +34,7 @@ DESCRIPTIONS: Final = {
     "standby": "Two sites of three processes over TLS, with kills during switchovers",
     "cluster": "Real node processes: failover, partitions, disk damage, backups, upgrades and the APIs",
     "isolation": "A hostile client cannot stop the clients of another virtual host",
-    "applications": "Applications on real frameworks through slow tasks, pauses and restarts, beside RabbitMQ",
+    "applications": "Applications on real frameworks through slow tasks and machine faults, beside RabbitMQ",
     "browser": "The console's pages in Chromium",
     "kubernetes": "The Helm chart on a Kubernetes cluster of one node",
     "compose-upgrade": "The upgrade of two Compose sites from the previous release, with a crash and a rollback",

@@ -95,7 +95,7 @@ FOLDERS: Final = (
     Folder("isolation", ("isolation/*",), (*BROKER, "tests/isolation/*"), runs_alone=True),
     # Two clusters and 56 client processes. Each file is a part of its own.
     Folder(
-        "applications", ("applications/*",), (*PRODUCT, "tests/applications/*"), shards=3, runs_alone=True
+        "applications", ("applications/*",), (*PRODUCT, "tests/applications/*"), shards=6, runs_alone=True
     ),
     Folder("browser", ("browser/*",), (*PAGES, *DOCUMENTATION, "deploy/*"), shards=6),
     # Five brokers and a control plane miss their liveness probes if they share two cores with other parts.

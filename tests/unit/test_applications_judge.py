@@ -132,4 +132,4 @@ def test_table_replaces_the_one_in_the_documentation() -> None:
     ]
     page = report.replace_results(report.PAGE.read_text(encoding="utf-8"), table)
     assert table in page
-    assert page.count("| Event | Broker |") == 1
+    assert page.count("| Event | Broker | Jobs |") == 1

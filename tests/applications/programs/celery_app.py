@@ -1,4 +1,8 @@
-"""Celery with late acknowledgments, configured as in "Using Quorum Queues" in its documentation."""
+"""Celery with late acknowledgments, configured as in "Using Quorum Queues" in its documentation.
+
+Gossip and mingle are enabled by default. With them and with task events, every process publishes to the transient
+queues of all workers, and waits for the confirms.
+"""
 
 from __future__ import annotations
 
@@ -19,6 +23,8 @@ app.conf.update(
     task_default_exchange="celery.tasks",
     task_default_exchange_type="topic",
     task_acks_late=True,
+    task_send_sent_event=True,
+    worker_send_task_events=True,
     broker_transport_options={"confirm_publish": True},
 )
 
