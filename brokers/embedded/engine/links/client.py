@@ -11,7 +11,12 @@ from typing import Any, Final, NoReturn, TypeVar
 
 from brokers.embedded.engine.core.accounting import Owner, ResourceAccount
 from brokers.embedded.engine.core.amqp import methods as m
-from brokers.embedded.engine.core.amqp.constants import FRAME_MIN_SIZE, MAX_MESSAGE_BYTES, PROTOCOL_HEADER
+from brokers.embedded.engine.core.amqp.constants import (
+    FRAME_MIN_SIZE,
+    MAX_MESSAGE_BYTES,
+    MAX_SILENT_HEARTBEATS,
+    PROTOCOL_HEADER,
+)
 from brokers.embedded.engine.core.amqp.errors import AmqpError
 from brokers.embedded.engine.core.amqp.frames import HEARTBEAT, method_frame
 from brokers.embedded.engine.core.amqp.table import Table
@@ -305,7 +310,7 @@ class Client:
             if self.may_read.is_set():
                 self._silent_s += step_s
                 self._reply_wait_s += 0 if self.blocked_reason else step_s
-            if 0 < 2 * self._heartbeat_s < self._silent_s:
+            if 0 < MAX_SILENT_HEARTBEATS * self._heartbeat_s < self._silent_s:
                 raise LinkError(f"missed heartbeats from the broker, timeout: {self._heartbeat_s} s")
             if self._replies and self._reply_wait_s > REPLY_TIMEOUT_S:
                 self.is_refused = self._silent_s < REPLY_TIMEOUT_S

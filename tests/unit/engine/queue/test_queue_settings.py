@@ -105,9 +105,10 @@ def test_delivery_limit_overrides_unlimited(
 
 
 def test_only_a_quorum_queue_outlives_its_expiry_by_rabbitmqs_check_interval() -> None:
-    assert resolve_settings({"x-expires": 1000}, "classic").expires == 1000
-    assert resolve_settings({"x-expires": 1000}, "quorum").expires == 6000
-    assert resolve_settings({}, "quorum").expires is None
+    assert resolve_settings({"x-expires": 1000}, "classic").expiry_grace_ms == 0
+    quorum = resolve_settings({"x-expires": 1000}, "quorum")
+    assert quorum.expiry_grace_ms == 5000
+    assert quorum.expires == 1000  # Plans show this value to operators.
 
 
 def test_zero_consumer_timeout_means_unset() -> None:

@@ -28,7 +28,7 @@ FRAME_MIN_SIZE: Final = 4096
 """The frame size that every peer must accept."""
 
 MAX_SILENT_HEARTBEATS: Final = 3
-"""An AMQP or STOMP client is dropped after this many heartbeat timeouts without input.
+"""An AMQP or STOMP client, or a link's broker, is dropped after this many heartbeat timeouts without input.
 
 The specification says two. RabbitMQ checks once per timeout, so it allows two to three, and clients that
 block during a job depend on that.

@@ -134,6 +134,8 @@ class QueueSettings:
     """For sessions that end with their connections: the backlog in bytes above which a session is ended."""
     is_last_value: bool = False
     """True if the recipient is the routing key, and only its latest message is kept."""
+    expiry_grace_ms: int = 0
+    """The time for which an unused queue outlives ``expires``."""
     expires_messages: bool = True
     """False for streams and for a delayed exchange's queue, where the TTL starts only when a message is released.
     """
@@ -211,12 +213,10 @@ def _read_settings(arguments: Arguments, type_: str, policy: Mapping[str, object
     combined = {f"x-{key.removeprefix('x-')}": value for key, value in policy.items()} | {**arguments}
     max_length, overflow = reader.limit("max-length"), reader.overflow()
     delayed_retry = reader.delayed_retry()
-    expires = reader.limit("expires")
-    if expires is not None and type_ == "quorum":
-        expires += QUORUM_EXPIRY_GRACE_MS
     return QueueSettings(
         ttl=reader.limit("message-ttl"),
-        expires=expires,
+        expires=reader.limit("expires"),
+        expiry_grace_ms=QUORUM_EXPIRY_GRACE_MS if type_ == "quorum" else 0,
         max_length=max_length,
         max_bytes=reader.limit("max-length-bytes"),
         overflow=overflow,

@@ -450,7 +450,7 @@ class ExpiryAndLimits:
         if self.settings.stream:
             has_more |= self._apply_stream_retention()
         if self.settings.expires is not None:
-            self._check_queue_expiry(self.settings.expires, count_consumers())
+            self._check_queue_expiry(self.settings.expires + self.settings.expiry_grace_ms, count_consumers())
         return has_more
 
     def _expire_behind_head(self, recipients: RecipientIndex) -> bool:
