@@ -74,6 +74,9 @@ def test_pauses_and_slow_links_repeat_no_job() -> None:
         ("paused-machine", 1),
         ("paused-machine", 19),
         ("cut-machine", 2),
+        ("replaced-queues", 10),
+        ("moving-clients", 11),
+        ("link-publishes", 12),
         ("reset-link", 9),
         ("flooded-queue", 3),
         ("delayed-messages", 4),
@@ -86,7 +89,8 @@ def test_clients_of_healthy_nodes_do_not_wait_for_another_node(scenario: str, se
 
 
 @pytest.mark.parametrize(
-    ("scenario", "seed"), [("stop-all", 1), ("stop-all", 4), ("stop-all", 7), ("stop-one", 17)]
+    ("scenario", "seed"),
+    [("stop-all", 1), ("stop-all", 4), ("stop-all", 7), ("stop-one", 17), ("stop-one", 970018)],
 )
 def test_a_graceful_stop_repeats_no_acknowledged_job(scenario: str, seed: int) -> None:
     simulate("--workload", "survivors", "--scenario", scenario, "--seed", str(seed))

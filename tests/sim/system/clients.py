@@ -36,6 +36,8 @@ class ConnectionClosed(Exception):
 class Client(asyncio.Protocol):
     """A connection with one channel."""
 
+    start_ok = START_OK
+
     def __init__(self) -> None:
         self.is_closed = False
         self.is_reset = False
@@ -66,7 +68,7 @@ class Client(asyncio.Protocol):
     async def _open(self) -> None:
         self._write(b"AMQP\x00\x00\x09\x01")
         await self._expect((10, 10))
-        self._write(method_frame(0, START_OK))
+        self._write(method_frame(0, self.start_ok))
         await self._expect((10, 30))
         self._write(TUNE_OK)
         self._write(method(10, 40, short("/") + short("") + b"\x00", 0))

@@ -21,8 +21,9 @@ from brokers.embedded.engine.core.raft.records import METADATA_GROUP
 from brokers.embedded.engine.node.cluster.peers import Peers
 from brokers.embedded.engine.node.cluster.startup import Startup
 from brokers.embedded.engine.node.listeners import backpressure
+from brokers.embedded.engine.node.queues.ordered import ORDERED_PUBLISHES
 from brokers.system.environment import env
-from tests.sim.system.clients import Arguments, Client, ConnectionClosed
+from tests.sim.system.clients import START_OK, Arguments, Client, ConnectionClosed
 from tests.sim.system.loop import Loop, owner
 from tests.sim.system.machine import current_process, patch_attributes
 from tests.sim.system.network import Network
@@ -68,6 +69,10 @@ class Application(Client):
             self.check_open()
             await asyncio.sleep(0.01)
         return [self.confirms[tag] for tag in range(first, self.published_count + 1)]
+
+
+class Link(Application):
+    start_ok = m.ConnectionStartOk({ORDERED_PUBLISHES: True}, response=START_OK.response)
 
 
 def numbered(count: int, size: int = 0) -> list[bytes]:
@@ -146,6 +151,18 @@ class Run:
 
     def _cut(self) -> None:
         self._world.network.cuts = {frozenset((self._victim, node)) for node in (self._survivor, self._third)}
+
+    def _delay_start(self, node: str) -> asyncio.Event:
+        """Let the next process of ``node`` connect to its peers, but not register until the event is set."""
+        may_join, join = asyncio.Event(), Startup.join
+
+        async def join_late(startup: Startup) -> None:
+            if current_process().name == node:
+                await may_join.wait()
+            await join(startup)
+
+        patch_attributes(Startup, {"join": join_late})
+        return may_join
 
     # -- transient queues -----------------------------------------------------------------------------
 
@@ -263,6 +280,53 @@ class Run:
         await self._expect_bodies(moved, [b"meanwhile", b"later"], 0.1)
         require(not isolated.confirms, "minority: the isolated node has confirmed a message")
 
+    async def replaced_queues(self) -> None:
+        """Queues that share an auto-delete exchange get their bindings back, and a declaration alone suffices."""
+        declarations = [m.QueueDeclare(queue=f"queue-{number}", auto_delete=True) for number in range(3)]
+        polled = m.QueueDeclare(queue="polled")
+        for declaration in declarations:
+            await self._subscribe(self._victim, declaration, "events")
+        await (await self._connect(self._victim)).request(polled)
+        self._cut()
+        moved = [await self._subscribe(self._survivor, item, "events") for item in declarations[:2]]
+        poller = await self._connect(self._third)
+        await poller.request(polled)
+        await asyncio.sleep(2)
+        await poller.send("", "polled", [b"job"])
+        await asyncio.sleep(env.MQ_ISOLATION_TIMEOUT + 2)
+        await poller.send("events", "", [b"event"])
+        for client in moved:
+            await self._expect_bodies(client, [b"event"], 0.1)
+        delivery = await poller.get("polled")
+        require(delivery is not None and delivery[2] == b"job", f"delivery: the poller got {delivery}")
+        await self._expect_refusal(404, m.QueueDeclare(queue=declarations[2].queue, passive=True))
+
+    async def moving_clients(self) -> None:
+        """A client that leaves a stopping or slowly restarting node gets new queues, and not the doomed ones."""
+        world = self._world
+        declarations = [m.QueueDeclare(queue="private", exclusive=True), m.QueueDeclare(queue="shared")]
+        clients = [await self._subscribe(self._victim, declaration) for declaration in declarations]
+        stopping = asyncio.create_task(world.shut_down(self._victim))
+        await world.until(lambda: clients[0].is_closed, "the clients are disconnected")
+        await self._check_new_queues(declarations, self._third)
+        await stopping
+        world.start(self._victim)
+        await asyncio.sleep(0.1)
+        await world.until(world.is_ready, "all nodes are ready")
+        self._delay_start(self._third)
+        world.kill(self._third)
+        world.start(self._third)
+        await asyncio.sleep(0.3)
+        await self._check_new_queues(declarations, self._survivor)
+
+    async def _check_new_queues(self, declarations: list[m.QueueDeclare], node: str) -> None:
+        async with self._within(MAX_WAIT_AFTER_KILL_S, "the recovery"):
+            clients = [await self._subscribe(node, declaration) for declaration in declarations]
+        await asyncio.sleep(4)
+        for client, declaration in zip(clients, declarations, strict=True):
+            await client.send("", declaration.queue, [b"job"])
+            await self._expect_bodies(client, [b"job"], 0.1)
+
     async def reset_link(self) -> None:
         """A firewall that resets the link to the metadata leader looks like an exit, but deletes no queue."""
         world, network = self._world, self._world.network
@@ -345,6 +409,26 @@ class Run:
         await asyncio.sleep(8)  # Longer than the backoff, so that a duplicate would have arrived.
         await self._expect_bodies(subscribers[0], bodies, 0)
 
+    async def link_publishes(self) -> None:
+        """A link acknowledges its source after a confirm, so it gets one only if a queue has stored the message."""
+        for queue in ("first", "second"):
+            await self._subscribe(self._victim, m.QueueDeclare(queue=queue), "events")
+        link = await Link.connect(self._world.config.node(self._survivor).amqp)
+        await link.confirm()
+        self._pause()
+        await asyncio.sleep(MAX_WAIT_AFTER_CUT_S)
+        waiting = asyncio.create_task(link.send("events", "", [b"buffered"]))
+        await asyncio.sleep(2)
+        require(not waiting.done(), "confirms: a link's message was confirmed, but no queue has stored it")
+        self._resume()
+        require(await waiting == [True], "confirms: the message was rejected")
+        await self._subscribe(self._third, m.QueueDeclare(queue="third"), "events")
+        self._pause()
+        async with self._within(MAX_WAIT_AFTER_CUT_S, "a link's confirm"):
+            require(
+                await link.send("events", "", [b"stored"]) == [True], "confirms: the message was rejected"
+            )
+
     async def exclusive_consumer(self) -> None:
         """A second exclusive consumer is refused at once, although the first one's node also led the queue."""
         first = await self._connect(self._victim)
@@ -369,12 +453,7 @@ class Run:
             await client.declare(queue, {})
             await client.send("", queue, [b"job"])  # A declaration does not wait for the first election.
         await world.shut_down(self._victim)
-        may_join, join = asyncio.Event(), Startup.join
-
-        async def join_late(startup: Startup) -> None:
-            if current_process().name == self._victim:
-                await may_join.wait()
-            await join(startup)
+        may_join = self._delay_start(self._victim)
 
         async def use_queues(seconds: float, max_wait_s: float) -> None:
             deadline = self._loop.now + seconds
@@ -384,7 +463,6 @@ class Run:
                         await client.send("", queue, [b"job"])
                 await asyncio.sleep(1)
 
-        patch_attributes(Startup, {"join": join_late})
         world.start(self._victim)
         await use_queues(env.MQ_BALANCE_AFTER + 8, 0.5)
         async with self._within(0.5, "a declaration"):
@@ -497,6 +575,9 @@ SCENARIOS: Final[dict[str, Callable[[Run], Awaitable[None]]]] = {
     "stop-all": Run.stop_all,
     "stop-one": Run.stop_one,
     "reset-link": Run.reset_link,
+    "replaced-queues": Run.replaced_queues,
+    "moving-clients": Run.moving_clients,
+    "link-publishes": Run.link_publishes,
 }
 
 

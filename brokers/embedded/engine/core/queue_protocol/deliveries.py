@@ -95,6 +95,7 @@ class Deliveries:
         self.lower_watermark_at = NEVER
         """The time (ms) at which the leader must call ``lower_watermark``."""
         self.is_lowering_watermark = False
+        self.may_raise_watermark = True
 
     def on_get(self, node: int, message: m.Get) -> None:
         self.get_count += 1
@@ -285,7 +286,7 @@ class Deliveries:
         # The cursor is expensive to find, and never beyond the end of the queue.
         if self._proposed_watermark - self._state.next_position >= margin or self.is_lowering_watermark:
             return False
-        if self._dispatcher.is_gated and self._gate.paused:
+        if not self.may_raise_watermark or (self._dispatcher.is_gated and self._gate.paused):
             return False
         if not (self._requests.gets or self._dispatcher.has_demand()) or self._limits.holds_first_deliveries:
             return False

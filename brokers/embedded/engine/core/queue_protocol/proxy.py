@@ -68,6 +68,8 @@ class QueueProxy:
         self.is_deleted = False
         self.is_unavailable = False
         """True while the queue is transient and its node does not serve. No client then waits for the leader."""
+        self.is_redeclared = False
+        """True if an application has declared the queue while it was unavailable, until its leader returns."""
         self.is_flush_scheduled = False
         self.held_messages: deque[tuple[int, m.Message]] = deque()
         """Deliveries that the ``admit`` callback has not allowed yet, and messages that must not overtake them.
@@ -212,6 +214,7 @@ class QueueProxy:
         self.send_buffered()
         self.leader = node
         self.crashed = False
+        self.is_redeclared = False
         self.term = message.term
         self.send(node, m.Resuming(self.group, message.number))
         # Resend settlements first. Their messages are no longer reported as held, and must not be

@@ -37,7 +37,7 @@ MAX_BATCH_MESSAGES = 4096
 """The max message count of a publish batch. Reaching it or ``MAX_BATCH_BYTES`` closes the batch."""
 MIN_SHARED_MESSAGE_BYTES: Final = 256
 """Batches of larger messages are encoded only when sent, so that the queues of a fan-out share the bodies."""
-BATCH_OVERHEAD_BYTES: Final = 512
+BATCH_OVERHEAD_BYTES: Final = 1300
 """The memory that a closed batch needs in addition to its messages."""
 MAX_BUFFERED_BATCHES_PER_STEP: Final = 256
 """The batches that are sent at a time after a transient queue has become available again."""

@@ -147,7 +147,7 @@ class Draining:
     def choose_successor(self, status: Status, *, allow_any_voter: bool = False) -> int | None:
         """Return the most up-to-date voter that can serve and is neither drained nor fenced, or None.
 
-        With ``allow_any_voter``, fall back to a drained or fenced voter.
+        With ``allow_any_voter``, fall back to any that is not stopping: an election could choose it too.
         """
         excluded = {*self._metadata.state.draining, *self._queues.fences.fenced_nodes(status.group)}
         voters = [
@@ -155,9 +155,13 @@ class Draining:
             for follower in status.followers
             if follower.reachable
             and follower.node in status.membership.voters
-            and self._directory.can_serve(follower.node)
+            and not self._directory.is_stopping(follower.node)
         ]
-        eligible = [follower for follower in voters if follower.node not in excluded]
+        eligible = [
+            follower
+            for follower in voters
+            if follower.node not in excluded and self._directory.can_serve(follower.node)
+        ]
         best = max(
             eligible or (voters if allow_any_voter else ()), key=lambda follower: follower.match, default=None
         )

@@ -92,6 +92,7 @@ class LostNodes:
         self._members: set[int] = set()
         self._lost: set[int] = set()
         self._proposed_index = 0
+        self._reported: set[int] = set()
         self._without_lease_since: dict[int, float] = {}
         self._unavailable: set[int] = set()
         cluster.scheduler.on_tick(Phase.ISOLATION, self.tick, is_pending=self._needs_tick)
@@ -110,12 +111,20 @@ class LostNodes:
         return node in self._lost
 
     def undecided(self) -> list[int]:
-        """Return the disconnected nodes whose transient queues are about to be deleted or declared unavailable."""
-        return [
-            node
-            for node in self._metadata.state.nodes.keys() - self._directory.live_nodes()
-            if node not in self._unavailable or node in self._lost or self._is_checking_exit(node)
-        ]
+        """Return the peers whose transient queues are about to be deleted or declared unavailable."""
+        peers = [info for info in self._metadata.state.nodes.values() if info.id != self._local.me.id]
+        return [info.id for info in peers if self._is_undecided(info)]
+
+    def _is_undecided(self, other: NodeInfo) -> bool:
+        node = other.id
+        if node in self._peers.connections:
+            return self._directory.is_stopping(node) or self._has_restarted(other)
+        return node not in self._unavailable or node in self._lost or self._is_checking_exit(node)
+
+    def _has_restarted(self, other: NodeInfo) -> bool:
+        """Return whether a new process of a node has connected, but has not registered yet."""
+        connection = self._peers.connections.get(other.id)
+        return connection is not None and connection.boot != other.boot
 
     def _is_checking_exit(self, node: int) -> bool:
         is_open = node in self._peers.stopped and node not in self._lost
@@ -159,6 +168,10 @@ class LostNodes:
             if other.id == self._local.me.id or other.id in self._peers.connections:
                 self._absent_for_s.pop(other.id, None)
                 self._lost.discard(other.id)
+                if self._has_restarted(other):  # Its own registration can take minutes.
+                    self._delete_transient_queues(other)
+                else:
+                    self._reported.discard(other.id)
             elif has_lease:  # Otherwise, this node may be the one that is cut off.
                 # The first interval does not count, because the peer may have disconnected at its end.
                 absent_for_s = self._absent_for_s[other.id] = (
@@ -179,11 +192,14 @@ class LostNodes:
         return absent_for_s >= LEASE_S and not self._lease.may_be_held_by(node)
 
     def _declare_lost(self, other: NodeInfo) -> None:
-        """Delete the transient queues of a lost node, with one command at a time until all are gone."""
-        replication, is_new = self._replication, other.id not in self._lost
-        if is_new:
+        if other.id not in self._lost:
             self._lost.add(other.id)
             self._queues.leaders.peer_lost(other.id)
+        self._delete_transient_queues(other)
+
+    def _delete_transient_queues(self, other: NodeInfo) -> None:
+        """Delete the queues of a node's registered process, with one command at a time until all are gone."""
+        replication = self._replication
         if (
             replication.multi.is_leader(METADATA_GROUP)
             and self._lease.is_valid()
@@ -191,7 +207,8 @@ class LostNodes:
             >= min(self._proposed_index, replication.multi.status(METADATA_GROUP).last)
             and self._metadata.state.transient_queues_on(other.id)
         ):
-            if is_new:
+            if other.id not in self._reported:
+                self._reported.add(other.id)
                 _log.warning("%s is lost: deleting its transient queues", other.name)
             # Proposed directly, not submitted: the verdict must never be forwarded to a later leader.
             verdict = commands.Proposal(

@@ -14,6 +14,7 @@ from functools import partial
 from math import inf
 from typing import TYPE_CHECKING, Final
 
+from brokers.embedded.engine.core.metadata import commands
 from brokers.embedded.engine.core.raft.records import METADATA_GROUP
 from brokers.embedded.engine.node.local_node import ShutdownPhase
 from brokers.embedded.engine.node.scheduler import TICK_S
@@ -53,6 +54,7 @@ class Shutdown:
         self._multi = cluster.replication.multi
         self._queues = messaging.queues
         self._sockets = messaging.sockets
+        self._topology = messaging.broker.topology
         self._draining = draining
         self._report = report
         self._started_at = inf
@@ -106,6 +108,10 @@ class Shutdown:
                 proxy.requests.await_limit(lambda: None)
         await self._wait_until(self._are_clients_idle, CLIENT_GRACE_S)
         self._sockets.close_all("broker is shutting down")
+        # The clients declare their transient queues again on other nodes, which wait for this deletion.
+        if self._metadata.state.transient_queues_on(self._local.me.id):
+            deletion = commands.NodeLost(self._local.me.id, self._local.boot)
+            self._topology.submit_until_applied(deletion, lambda result: None)
         await asyncio.sleep(TICK_S)
 
     def _are_clients_idle(self) -> bool:

@@ -1,15 +1,16 @@
 """Completes the requests that this node has answered for an unavailable transient queue which then is deleted.
 
-The result is the same as if the clients had waited for the deletion: a consumer gets a new queue with the same
-bindings, and a confirmed message goes to the next queue of that name. See docs/decisions/0157-unavailable-nodes.md.
+The result is the same as if the clients had waited for the deletion: a declaration or a consumer gets a new queue
+with the same bindings, and a confirmed message goes to the next queue of that name.
+See docs/decisions/0157-unavailable-nodes.md.
 """
 
 from __future__ import annotations
 
 import logging
+from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import replace
-from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from brokers.embedded.engine.core.amqp.errors import AmqpError
@@ -17,7 +18,14 @@ from brokers.embedded.engine.core.amqp.methods import QueueDelete
 from brokers.embedded.engine.core.metadata import commands
 from brokers.embedded.engine.core.metadata.events import QueueDeleted, Reason
 from brokers.embedded.engine.core.metadata.placement import group_size
-from brokers.embedded.engine.core.metadata.topology import Binding, Exchange, QueueInfo
+from brokers.embedded.engine.core.metadata.topology import (
+    Binding,
+    Definition,
+    Destination,
+    Exchange,
+    QueueInfo,
+    ResourceKind,
+)
 from brokers.embedded.engine.node.scheduler import Phase
 
 if TYPE_CHECKING:
@@ -43,6 +51,30 @@ class _Buffer(NamedTuple):
     expires_at: float
 
 
+class _RemovedDefinitions:
+    """The bindings and auto-delete exchanges that were removed together with queues."""
+
+    def __init__(self, definitions: Sequence[Definition]) -> None:
+        self._exchanges: dict[tuple[str, str], Exchange] = {}
+        self._bindings: defaultdict[tuple[str, Destination], list[Binding]] = defaultdict(list)
+        for item in definitions:
+            if isinstance(item, Exchange):
+                self._exchanges[item.vhost, item.name] = item
+            else:
+                self._bindings[item.vhost, item.target].append(item)
+
+    def find_routes_to(self, queue: QueueInfo) -> tuple[list[Exchange], list[Binding]]:
+        """Return the exchanges and bindings that led to ``queue``, also through other removed exchanges."""
+        exchanges: dict[str, Exchange] = {}
+        bindings = list(self._bindings[queue.vhost, (ResourceKind.QUEUE, queue.name)])
+        for binding in bindings:  # The list grows by the bindings of each exchange that is found.
+            source = self._exchanges.get((queue.vhost, binding.source))
+            if source is not None and source.name not in exchanges:
+                exchanges[source.name] = source
+                bindings += self._bindings[queue.vhost, (ResourceKind.EXCHANGE, source.name)]
+        return list(exchanges.values()), bindings
+
+
 class QueueReplacements:
     """Passes a deleted transient queue's waiting consumers and buffered messages on to its replacement."""
 
@@ -62,52 +94,83 @@ class QueueReplacements:
         self._subscriptions = subscriptions
         self._buffers: dict[tuple[str, str], _Buffer] = {}
         """By virtual host and queue name, oldest first."""
+        self._removed: list[Definition] = []
+        self._needed: list[tuple[QueueInfo, list[ClientConsumer]]] = []
+        """The queues that the current commands have deleted and that clients still need, with their consumers."""
         cluster.scheduler.on_tick(Phase.SLOW_CHECKS, self._expire_buffers)
 
     def on_queue_deleted(self, event: QueueDeleted) -> None:
         """Take over from the queue's proxy. Call this before the proxy is removed."""
         info = event.info
+        if info.home in (None, self._me) or event.reason not in AUTOMATIC_DELETIONS:
+            return
+        self._removed += event.removed
         proxy = self._queues.proxies.get(info.group)
         # The next owner of an exclusive name, or of an MQTT session queue, is another client.
         if proxy is None or info.exclusive is not None or proxy.publishes.copier is not None:
             return
-        if info.home in (None, self._me) or event.reason not in AUTOMATIC_DELETIONS:
-            return
         if batches := proxy.publishes.find_undelivered():
+            self._buffers.pop((info.vhost, info.name), None)
             self._buffers[info.vhost, info.name] = _Buffer(batches, self._now() + REDECLARE_TIMEOUT_S)
-        if consumers := self._subscriptions.take_unattached(proxy):
-            self._declare_again(event, consumers)
+        consumers = self._subscriptions.take_unattached(proxy)
+        # An auto-delete queue that gets no consumer would never be deleted.
+        if consumers or (proxy.is_redeclared and not info.auto_delete):
+            self._needed.append((info, consumers))
 
     def on_queue_created(self, info: QueueInfo) -> None:
         buffer = self._buffers.pop((info.vhost, info.name), None)
         if buffer is not None and self._metadata.state.vhosts[info.vhost].queues.get(info.name) is info:
             self._queues.proxy(info).publishes.adopt(buffer.batches)
 
-    def _declare_again(self, event: QueueDeleted, consumers: Sequence[ClientConsumer]) -> None:
-        """Declare the deleted queue on this node, with its bindings and their auto-delete exchanges."""
-        info = event.info
+    def replace_deleted(self) -> None:
+        """Declare the needed queues on this node. Call this after the events of the applied commands.
+
+        An auto-delete exchange that several queues share is removed only with the last of them.
+        """
+        removed, self._removed = self._removed, []
+        needed, self._needed = self._needed, []
+        if needed:
+            index = _RemovedDefinitions(removed)
+            for info, consumers in needed:
+                self._declare(info, consumers, *index.find_routes_to(info))
+
+    def _declare(
+        self,
+        deleted: QueueInfo,
+        consumers: list[ClientConsumer],
+        exchanges: list[Exchange],
+        bindings: list[Binding],
+    ) -> None:
         size = group_size(None, len(self._metadata.state.nodes))
         placement = commands.Placement(size, tuple(self._directory.placement_nodes()), self._me)
-        report = partial(_report_failure, info)
-        for exchange in event.removed:
-            if isinstance(exchange, Exchange):
-                self._topology.submit(commands.DeclareExchange(exchange, placement), report)
-        declaration = commands.DeclareQueue(replace(info, home=self._me, group=0, uid=""))
-        self._topology.submit(declaration, partial(self._on_declared, info, consumers))
-        for binding in event.removed:
-            if isinstance(binding, Binding):
-                self._topology.submit(commands.Bind(binding), report)
+        changes: list[commands.Command] = [
+            *(commands.DeclareExchange(exchange, placement) for exchange in exchanges),
+            commands.DeclareQueue(replace(deleted, home=self._me, group=0, uid="")),
+            *map(commands.Bind, bindings),
+        ]
+        outcomes: list[AmqpError | None] = []
 
-    def _on_declared(
-        self, deleted: QueueInfo, consumers: Sequence[ClientConsumer], result: Result | AmqpError
-    ) -> None:
+        def on_result(result: Result | AmqpError) -> None:
+            outcomes.append(result if isinstance(result, AmqpError) else result.error)
+            if len(outcomes) == len(changes):
+                self._finish(deleted, consumers, next(filter(None, outcomes), None))
+
+        for change in changes:
+            self._topology.submit(change, on_result)
+
+    def _finish(self, deleted: QueueInfo, consumers: list[ClientConsumer], error: AmqpError | None) -> None:
+        """Attach the consumers. After an error, cancel them: without its bindings, the queue would stay empty."""
         vhost = self._metadata.state.vhosts.get(deleted.vhost)
         info = None if vhost is None else vhost.queues.get(deleted.name)
-        if info is None or isinstance(result, AmqpError) or result.error is not None:
-            _report_failure(deleted, result)
-            self._subscriptions.reattach(consumers, None)
-        elif not self._subscriptions.reattach(consumers, info) and info.auto_delete:
-            # The consumers have left meanwhile, and a queue that never had one is not deleted automatically.
+        if error is not None:
+            _log.warning(
+                "cannot replace the transient queue '%s' in vhost '%s', so its consumers are canceled: %s",
+                deleted.name,
+                deleted.vhost,
+                error.text,
+            )
+        has_consumers = self._subscriptions.reattach(consumers, info if error is None else None)
+        if info is not None and info.auto_delete and not has_consumers:
             deletion = QueueDelete(queue=info.name, if_unused=True)
             self._topology.administer(info.vhost, deletion, lambda reply: None)
 
@@ -122,13 +185,3 @@ class QueueReplacements:
                 name,
                 vhost,
             )
-
-
-def _report_failure(info: QueueInfo, result: Result | AmqpError) -> None:
-    if (error := result if isinstance(result, AmqpError) else result.error) is not None:
-        _log.warning(
-            "cannot restore the transient queue '%s' in vhost '%s' for its consumers: %s",
-            info.name,
-            info.vhost,
-            error.text,
-        )

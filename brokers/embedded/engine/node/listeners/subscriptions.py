@@ -140,7 +140,7 @@ class Subscriptions:
         return consumers
 
     def reattach(self, consumers: Sequence[ClientConsumer], info: QueueInfo | None) -> bool:
-        """Attach ``consumers`` to the queue ``info``, or cancel them if it is None. Return whether any remained."""
+        """Attach ``consumers`` to the queue ``info``, or cancel them if it is None. Return whether it got any."""
         remaining = [consumer for consumer in consumers if consumer in self._unattached]
         for consumer in remaining:
             on_attached = partial(self._on_attached_late, consumer)
@@ -148,7 +148,7 @@ class Subscriptions:
                 on_attached(None)
             else:
                 self._queues.proxy(info).consumers.attach(consumer, self._next_consumer_id(), on_attached)
-        return bool(remaining)
+        return bool(remaining) and info is not None
 
     def get(
         self,

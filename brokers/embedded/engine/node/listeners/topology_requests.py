@@ -364,6 +364,9 @@ class TopologyRequests:
 
         def proceed_without_leader() -> None:
             # The count is only an estimate, but an unavailable queue must not look empty.
+            proxy.is_redeclared |= (
+                query.is_declaration and proxy.is_unavailable and request.is_from_application
+            )
             messages = max(int(query.action == "count"), 0 if replica is None else replica.state.messages)
             self._execute(request, query.then(messages, 0), retry)
 

@@ -42,6 +42,8 @@ class Attempt:
     reached: dict[int, set[str]]
     """The recipients that already have their copy, for each MQTT session queue that has not stored all copies."""
     is_rejected: bool = False
+    is_committed: bool = False
+    """True once a queue has committed the message in this attempt."""
 
     @property
     def size(self) -> int:
@@ -139,6 +141,8 @@ class OrderedPublishes:
             self._channel.active.pop(self._proxy, None)
 
     def on_acked(self, first: int, last: int) -> None:
+        for tag in range(first, last + 1):
+            self._channel.unconfirmed[tag].is_committed = True
         self._report_outcomes(self._sink.on_acked, first, last, includes_held=False)
 
     def on_nacked(self, first: int, last: int) -> None:
@@ -149,11 +153,11 @@ class OrderedPublishes:
         self._report_outcomes(self._sink.missed, first, last, includes_held=True)
 
     def on_unavailable(self, first: int, last: int) -> bool:
-        """Wait if a message has no other queue: a link must not drain its source into a queue that may be gone."""
+        """Leave the outcome to a message's other queues, or else wait: a link must not drain into a buffer."""
         attempts = [self._channel.unconfirmed[tag] for tag in range(first, last + 1)]
-        if not all(item.stored or item.is_rejected or item.unanswered_count > 1 for item in attempts):
+        if not all(item.is_committed or item.is_rejected or item.unanswered_count > 1 for item in attempts):
             return False
-        self.on_acked(first, last)
+        self._report_outcomes(self._sink.missed, first, last, includes_held=False)
         return True
 
     def _report_outcomes(

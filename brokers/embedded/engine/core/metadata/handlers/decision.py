@@ -60,6 +60,8 @@ class QueueRequest:
     if_unused: bool = False
     if_empty: EmptyCheck = EmptyCheck.NONE
     may_skip_home: bool = False
+    is_declaration: bool = False
+    """True if the request would have created the queue, had it not existed."""
 
 
 @dataclass(frozen=True, slots=True)

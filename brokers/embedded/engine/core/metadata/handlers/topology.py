@@ -196,6 +196,7 @@ def _reply_with_counts(queue: QueueInfo, method: m.QueueDeclare) -> Decision:
             None if method.nowait else m.QueueDeclareOk(queue.name, messages, consumers)
         ),
         required=method.passive and EXACT_COUNT in method.arguments,
+        is_declaration=not method.passive,
     )
 
 
