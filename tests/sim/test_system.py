@@ -90,7 +90,14 @@ def test_clients_of_healthy_nodes_do_not_wait_for_another_node(scenario: str, se
 
 @pytest.mark.parametrize(
     ("scenario", "seed"),
-    [("stop-all", 1), ("stop-all", 4), ("stop-all", 7), ("stop-one", 17), ("stop-one", 970018)],
+    [
+        ("stop-all", 1),
+        ("stop-all", 4),
+        ("stop-all", 7),
+        ("stop-one", 17),
+        ("stopping-subscriber", 13),
+        ("stop-one", 970018),
+    ],
 )
 def test_a_graceful_stop_repeats_no_acknowledged_job(scenario: str, seed: int) -> None:
     simulate("--workload", "survivors", "--scenario", scenario, "--seed", str(seed))

@@ -361,6 +361,7 @@ class Run:
         quiet = await self._subscribe(self._victim, m.QueueDeclare(queue="quiet"))
         observer = await self._subscribe(self._third, m.QueueDeclare(queue="all", durable=True), "events")
         publisher, bodies = await self._connect(), numbered(400, 20_000)
+        bystander = await self._subscribe(self._survivor, m.QueueDeclare(queue="local"))
         self._pause()
         await asyncio.sleep(MAX_WAIT_AFTER_CUT_S)
         for start in range(0, len(bodies), 4):
@@ -375,7 +376,10 @@ class Run:
         require(buffered < BUFFER_BYTES, f"memory: {buffered} bytes are buffered")
         await self._expect_bodies(observer, bodies, 2)
         self._resume()
-        await asyncio.sleep(5)
+        for _ in range(100):
+            async with self._within(0.2, "a confirm while the buffer is sent"):
+                await bystander.send("", "local", [b"job"])
+            await asyncio.sleep(0.05)
         await self._expect_bodies(quiet, [b"kept"], 0)
         require(len(flooded.bodies) > 10, "delivery: the buffered messages were lost")
         await publisher.send("", "flooded", [b"again"])
@@ -465,6 +469,10 @@ class Run:
 
         world.start(self._victim)
         await use_queues(env.MQ_BALANCE_AFTER + 8, 0.5)
+        self._pause()  # An overloaded node runs only now and then.
+        async with self._within(0.1, "a topology change"):
+            await client.request(m.ExchangeDeclare(exchange="new", type="fanout"))
+        self._resume()
         async with self._within(0.5, "a declaration"):
             queues.append("new")
             await client.declare("new", {})
@@ -491,6 +499,20 @@ class Run:
     async def stop_all(self) -> None:
         """Machines that stop together, on slow disks and a few seconds apart, repeat no acknowledged job."""
         await self._stop_under_load(self._world.names, skew_s=self._rng.choice([0, 0.2, 4]))
+
+    async def stopping_subscriber(self) -> None:
+        """A stopping node serves its transient queues for as long as it confirms messages for them."""
+        subscriber = await self._subscribe(
+            self._victim, m.QueueDeclare(queue="private", exclusive=True), "events"
+        )
+        subscriber.has_auto_ack = False  # The node then waits for its whole grace period.
+        publisher = await self._connect()
+        await publisher.send("events", "", [b"first"])
+        stopping = asyncio.create_task(self._world.shut_down(self._victim))
+        await asyncio.sleep(0.3)
+        await publisher.send("events", "", [b"last"])
+        await self._expect_bodies(subscriber, [b"first", b"last"], 0.1)
+        await stopping
 
     async def stop_one(self) -> None:
         await self._stop_under_load([self._victim], skew_s=0)
@@ -578,6 +600,7 @@ SCENARIOS: Final[dict[str, Callable[[Run], Awaitable[None]]]] = {
     "replaced-queues": Run.replaced_queues,
     "moving-clients": Run.moving_clients,
     "link-publishes": Run.link_publishes,
+    "stopping-subscriber": Run.stopping_subscriber,
 }
 
 

@@ -63,7 +63,7 @@ class FrameType(IntEnum):
     RENEW = 2
     """Requests a lease grant.
 
-    Carries the sender's clock in microseconds, its applied index and the voters it knows.
+    Carries the sender's clock in microseconds, its applied index and, once it has started, the voters it knows.
     """
     GRANT = 3
     """Grants a lease. Carries the clock reading from ``RENEW`` and the applied index of the granting node."""
@@ -131,7 +131,7 @@ class TopologyLease:
         self._active_peers: set[int] = set()
         """Peers that have sent a grant on their current connection, which a starting node does not."""
         self._unanswered_renewals: dict[int, bytes] = {}
-        """The latest ``RENEW`` of each peer that arrived before ``activate``."""
+        """The latest ``RENEW`` of each started peer that arrived before ``activate``."""
         self._peer_clocks: dict[int, int] = {}
         self._applied = 0
         self._is_active = False
@@ -193,9 +193,9 @@ class TopologyLease:
         """
         if node == self._me:
             return self.is_current()
-        if node not in self._active_peers:
-            return False
-        return not self._is_active or self._issued_grants.get(node, (0, -inf))[1] > self._clock()
+        if not self._is_active:
+            return node in self._unanswered_renewals
+        return node in self._active_peers and self._issued_grants.get(node, (0, -inf))[1] > self._clock()
 
     def is_renewed_since(self, since: float) -> bool:
         """Return whether this node may route, with grants that it requested no earlier than ``since``."""
@@ -312,7 +312,8 @@ class TopologyLease:
             self._decided_at, self._checkpoint = self._checkpoint[0], (now, status)
 
     def _renew(self, node: int, now: float) -> None:
-        voters = b"".join(map(_VOTER.pack, self.voters))
+        # Without voters, the peer only notes the clock. A grant to a starting node would delay all barriers.
+        voters = b"".join(map(_VOTER.pack, self.voters)) if self._is_active else b""
         self._send_frame(node, FrameType.RENEW, int(now * _MICROSECONDS), self._applied, voters)
 
     def applying(self, index: int) -> None:
@@ -372,7 +373,7 @@ class TopologyLease:
         elif kind is FrameType.APPLIED:
             self._on_report(node, index, {holder: now + left * DRIFT_FACTOR for holder, left in fields}, now)
         elif kind is FrameType.RENEW:
-            if not self._is_active:
+            if fields and not self._is_active:
                 self._unanswered_renewals[node] = frame
             self._on_renew(node, number, index, tuple(voter for (voter,) in fields), now)
         elif kind in (FrameType.GRANT, FrameType.READ_GRANT):

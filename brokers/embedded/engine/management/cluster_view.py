@@ -262,7 +262,7 @@ class ClusterRows(Component):
         self._reports.on_clock_offset(node, report.node.get("clock_skew") or 0.0)
         self._node_reports[node] = report.node
         if report.node.get("announced_shutdown"):
-            self._directory.stopping_peers[node] = report.node.get("shutdown_phase", 0)
+            self._directory.stopping_nodes[node] = report.node.get("shutdown_phase", 0)
         self._alarms.on_peer_report(node, report.node)
         self._queues.fences.on_peer_report(node, report.node.get("fenced", {}))
         self._clients[node] = report.clients

@@ -39,8 +39,9 @@ MIN_SHARED_MESSAGE_BYTES: Final = 256
 """Batches of larger messages are encoded only when sent, so that the queues of a fan-out share the bodies."""
 BATCH_OVERHEAD_BYTES: Final = 1300
 """The memory that a closed batch needs in addition to its messages."""
-MAX_BUFFERED_BATCHES_PER_STEP: Final = 256
-"""The batches that are sent at a time after a transient queue has become available again."""
+MAX_CATCH_UP_BATCHES: Final = 256
+MAX_CATCH_UP_BYTES: Final = 2 << 20
+"""With ``MAX_CATCH_UP_BATCHES``, limits the buffered messages in flight to a queue that is available again."""
 FLAGS_OFFSET: Final = 12
 """The offset of the first octet of property flags in a content header."""
 EXPIRATION_FLAG: Final = EXPIRATION >> 8
@@ -401,16 +402,20 @@ class ProxyPublishes:
         leader = self._proxy.leader
         if leader is None:
             return
-        buffered_count = 0
-        for batch in self.unconfirmed:
+        for index, batch in enumerate(self.unconfirmed):
             if batch.serial > self.sent_serial:
-                buffered_count += batch.is_buffered
-                if buffered_count > MAX_BUFFERED_BATCHES_PER_STEP:
-                    self._proxy.schedule_flush()
-                    break
+                is_catching_up = batch.is_buffered and not batch.is_sent
+                if is_catching_up and (
+                    index >= MAX_CATCH_UP_BATCHES or self.sent_bytes >= MAX_CATCH_UP_BYTES
+                ):
+                    break  # The next commit continues.
                 if not self._reserve(batch):
                     break
                 self._send_batch(leader, batch)
+
+    @property
+    def has_buffered_batches(self) -> bool:
+        return bool(self.unconfirmed) and self.unconfirmed[0].is_buffered
 
     @property
     def memory_bytes(self) -> int:
@@ -504,7 +509,7 @@ class ProxyPublishes:
                 measurements = self._proxy.measurements
                 latency_s = measurements.clock() - batch.closed_at
                 measurements[self._proxy.group, "confirm_latency"].add(latency_s, confirmed)
-        if self.copier is not None and self.copier.has_work:
+        if (waiting and waiting[0].is_buffered) or (self.copier is not None and self.copier.has_work):
             self._proxy.schedule_flush()
         if self.backlog.waiting:
             self.backlog.resume()

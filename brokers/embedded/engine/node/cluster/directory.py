@@ -17,8 +17,8 @@ class ClusterDirectory:
         self._local = local
         self._peers = peers
         self._lease = lease
-        self.stopping_peers: dict[int, int] = {}
-        """The ``ShutdownPhase`` of each connected peer that is stopping. ``ClusterRows`` records it."""
+        self.stopping_nodes: dict[int, int] = {}
+        """The ``ShutdownPhase`` of this node and of each connected peer, if it is stopping."""
         self.last_frame_at: dict[int, float] = {}
         """Event loop time of the latest message from each peer. Written by ``PeerDispatcher``."""
 
@@ -32,10 +32,7 @@ class ClusterDirectory:
         This is the condition for receiving leaders and new queues. A connected node does not meet it while it is
         starting, paused, behind with the metadata, or stopping.
         """
-        return self._lease.is_held_by(node) and not self.is_stopping(node)
-
-    def is_stopping(self, node: int) -> bool:
-        return self._local.is_stopping if node == self._local.me.id else node in self.stopping_peers
+        return self._lease.is_held_by(node) and node not in self.stopping_nodes
 
     def serving_nodes(self) -> set[int]:
         return {node for node in self._metadata.state.nodes if self.can_serve(node)}

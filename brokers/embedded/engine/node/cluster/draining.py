@@ -155,7 +155,7 @@ class Draining:
             for follower in status.followers
             if follower.reachable
             and follower.node in status.membership.voters
-            and not self._directory.is_stopping(follower.node)
+            and follower.node not in self._directory.stopping_nodes
         ]
         eligible = [
             follower

@@ -118,7 +118,7 @@ class LostNodes:
     def _is_undecided(self, other: NodeInfo) -> bool:
         node = other.id
         if node in self._peers.connections:
-            return self._directory.is_stopping(node) or self._has_restarted(other)
+            return node in self._directory.stopping_nodes or self._has_restarted(other)
         return node not in self._unavailable or node in self._lost or self._is_checking_exit(node)
 
     def _has_restarted(self, other: NodeInfo) -> bool:

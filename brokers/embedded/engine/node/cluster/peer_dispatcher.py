@@ -55,7 +55,7 @@ class PeerDispatcher:
         self._replication.multi.connection_down(node, self._scheduler.now())
         self._queues.peer_down(node, is_rerouted=node in self._peers.connections)
         self._lease.peer_down(node)
-        self._directory.stopping_peers.pop(node, None)
+        self._directory.stopping_nodes.pop(node, None)
         self._calls.peer_down(node)
         self._isolation.peer_down()
         if node in self._lease.released:

@@ -60,7 +60,7 @@ class Shutdown:
         self._started_at = inf
 
     def announce(self) -> None:
-        """Stop the deliveries to this node, on all nodes."""
+        """Stop the deliveries of durable queues to this node, on all nodes."""
         self._started_at = self._scheduler.now()
         self._enter(ShutdownPhase.ANNOUNCED)
 
@@ -90,6 +90,7 @@ class Shutdown:
 
     def _enter(self, phase: ShutdownPhase) -> None:
         self._local.shutdown_phase = phase
+        self._directory.stopping_nodes[self._local.me.id] = phase
         self._report()
 
     async def _wait_until(self, condition: Callable[[], bool], timeout_s: float = inf) -> None:
@@ -151,7 +152,7 @@ class Shutdown:
         return has_majority and bool(serving) and not _is_majority(serving, members)
 
     def _have_peers_reached(self, phase: ShutdownPhase) -> bool:
-        return all(reached >= phase for reached in self._directory.stopping_peers.values())
+        return all(reached >= phase for reached in self._directory.stopping_nodes.values())
 
     async def _retire_leaders(self) -> None:
         """Commit the final entries of the leaders that no other node has taken over."""

@@ -191,7 +191,7 @@ class QueueBackpressure:
         for proxy in self._stalled:
             publishes, backlog = proxy.publishes, proxy.publishes.backlog
             backlog.exempt_sent_bytes += publishes.sent_bytes
-            if proxy.is_unavailable:
+            if proxy.is_unavailable or publishes.has_buffered_batches:
                 buffered[backlog] += publishes.backlog_bytes
                 continue
             total[backlog] += publishes.backlog_bytes
@@ -220,7 +220,9 @@ class QueueBackpressure:
             if proxy.leader is not None or proxy.is_unavailable:
                 backlog.leader_seen_at = now
             self._backlogs[proxy] = backlog
-            is_waiting = proxy.is_unavailable or proxy.publishes.restriction
+            is_waiting = (
+                proxy.is_unavailable or proxy.publishes.has_buffered_batches or proxy.publishes.restriction
+            )
             if is_waiting or now - backlog.progress_at >= STALLED_AFTER_S:
                 self._stalled.append(proxy)
 

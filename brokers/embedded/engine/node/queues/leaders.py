@@ -267,7 +267,9 @@ class Leaders:
         self._set_state(replica, LeaderState.AWAITING_CONSUMERS)
         leader.publishes.is_held = partial(self.is_held, replica.group)
         # A stopping node may have no time left to take the watermark back again.
-        leader.deliveries.may_raise_watermark = not self._local.is_stopping
+        leader.deliveries.may_raise_watermark = not (
+            self._local.is_stopping and isinstance(replica, DurableReplica)
+        )
         leader.limits.can_record_ttl = self._can_record_ttl
         leader.dispatcher.is_out_of_time = self._is_slice_over
         self._on_started(replica, leader)

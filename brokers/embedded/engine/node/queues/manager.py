@@ -84,6 +84,7 @@ class Queues(QueueRegistry):
         self._scheduler = cluster.scheduler
         self._clock = cluster.clock
         self._directory = cluster.directory
+        self._stopping_nodes = cluster.directory.stopping_nodes
         self._peers = cluster.peers
         self._replication = cluster.replication
         self._guard = cluster.guard
@@ -484,22 +485,22 @@ class Queues(QueueRegistry):
         elif self.max_delivery_bytes:
             max_bytes = self.max_delivery_bytes.get((node, vhost), UNLIMITED)
         is_full = max_bytes == NO_DELIVERIES or (is_large and state.bytes > state.messages * max_bytes)
-        if not is_full and self._takes_deliveries(node):
+        # A stopping node would return the messages. Those of a transient queue may have no later chance.
+        is_leaving = node in self._stopping_nodes and isinstance(replica, DurableReplica)
+        if not (is_full or is_leaving) and (node == self._me or self._is_peer_ready(node)):
             return True
         self._throttled_by_peer.setdefault(node, set()).add(replica.group)
         return False
 
-    def _takes_deliveries(self, node: int) -> bool:
-        # A stopping node would return the messages, and a silent one would keep them for as long as it is paused.
-        if node == self._me:
-            return not self._local.shutdown_phase
-        if node in self._directory.stopping_peers:
-            return False
+    def _is_peer_ready(self, node: int) -> bool:
+        # A silent node would keep the messages for as long as it is paused.
         return self._replication.multi.is_peer_alive(node) and not self._peers.is_backlogged(node, DELIVERY)
 
     def resume_throttled(self) -> None:
         """Resume deliveries to the peers that respond again, or whose backlog has drained."""
-        for node in [node for node in self._throttled_by_peer if self._takes_deliveries(node)]:
+        for node in [
+            node for node in self._throttled_by_peer if node == self._me or self._is_peer_ready(node)
+        ]:
             for group in self._throttled_by_peer.pop(node):
                 replica = self.replicas.get(group)
                 if replica is not None and replica.leader is not None:
