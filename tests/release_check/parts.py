@@ -140,7 +140,7 @@ SEEDED_PARTS: Final = (
             "sites": 2,
             "site-swarm": 2,
             "slow-consumers": 4,
-            "survivors": 14,
+            "survivors": 15,
         }.items()
     ),
     Part("seeds-disk-damage", f"{SYSTEM} swarm --with disk-damage", SIMULATOR, batch_size=5),

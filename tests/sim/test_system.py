@@ -77,6 +77,7 @@ def test_pauses_and_slow_links_repeat_no_job() -> None:
         ("replaced-queues", 10),
         ("moving-clients", 11),
         ("link-publishes", 12),
+        ("resubscribing-server", 14),
         ("reset-link", 9),
         ("flooded-queue", 3),
         ("delayed-messages", 4),

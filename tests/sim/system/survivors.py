@@ -301,6 +301,24 @@ class Run:
         require(delivery is not None and delivery[2] == b"job", f"delivery: the poller got {delivery}")
         await self._expect_refusal(404, m.QueueDeclare(queue=declarations[2].queue, passive=True))
 
+    async def resubscribing_server(self) -> None:
+        """A server that subscribes again a second after its cancellation, like oslo.messaging, misses no call."""
+        declaration = m.QueueDeclare(queue="calls")
+        await (await self._connect(self._victim)).request(declaration)
+        server = await self._subscribe(self._third, declaration)
+        await server.request(m.QueueBind(queue="calls", exchange="amq.fanout"))
+        caller = await self._connect()
+        self._cut()
+        async with self._within(MAX_WAIT_AFTER_CUT_S, "a confirm"):
+            await caller.send("amq.fanout", "", [b"in flight"])
+        await self._world.until(lambda: server.is_closed, "the server is canceled")
+        await asyncio.sleep(0.5)
+        await caller.send("amq.fanout", "", [b"meanwhile"])
+        await asyncio.sleep(0.5)
+        await self._expect_bodies(
+            await self._subscribe(self._third, declaration), [b"in flight", b"meanwhile"], 0.1
+        )
+
     async def moving_clients(self) -> None:
         """A client that leaves a stopping or slowly restarting node gets new queues, and not the doomed ones."""
         world = self._world
@@ -601,6 +619,7 @@ SCENARIOS: Final[dict[str, Callable[[Run], Awaitable[None]]]] = {
     "moving-clients": Run.moving_clients,
     "link-publishes": Run.link_publishes,
     "stopping-subscriber": Run.stopping_subscriber,
+    "resubscribing-server": Run.resubscribing_server,
 }
 
 

@@ -447,12 +447,11 @@ class ProxyPublishes:
             self._proxy.schedule_flush()
 
     def find_undelivered(self) -> list[Batch]:
-        """Return the buffered batches that have never left this node, and for which no publisher waits."""
+        """Return the buffered batches for which no publisher waits, so that only this node can repeat them."""
         return [
             batch
             for batch in self.unconfirmed
-            if batch.is_buffered
-            and not (batch.is_sent or any(item.sink is not None for item in batch.confirms))
+            if batch.is_buffered and all(item.sink is None for item in batch.confirms)
         ]
 
     def adopt(self, batches: Sequence[Batch]) -> None:

@@ -85,6 +85,7 @@ class QueueReplacements:
         topology: TopologyRequests,
         subscriptions: Subscriptions,
     ) -> None:
+        self._local = cluster.local
         self._me = cluster.local.me.id
         self._metadata = cluster.metadata
         self._directory = cluster.directory
@@ -112,9 +113,12 @@ class QueueReplacements:
         if batches := proxy.publishes.find_undelivered():
             self._buffers.pop((info.vhost, info.name), None)
             self._buffers[info.vhost, info.name] = _Buffer(batches, self._now() + REDECLARE_TIMEOUT_S)
+        # Earlier consumers are canceled, and need a moment to subscribe again. Their queue must not miss messages.
+        had_consumers = event.reason is Reason.NODE_GONE and bool(proxy.consumers.by_number)
+        is_in_use = proxy.is_redeclared or had_consumers
         consumers = self._subscriptions.take_unattached(proxy)
         # An auto-delete queue that gets no consumer would never be deleted.
-        if consumers or (proxy.is_redeclared and not info.auto_delete):
+        if consumers or (is_in_use and not (info.auto_delete or self._local.is_stopping)):
             self._needed.append((info, consumers))
 
     def on_queue_created(self, info: QueueInfo) -> None:
