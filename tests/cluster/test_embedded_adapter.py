@@ -15,6 +15,7 @@ from brokers.adapters.listing import Query
 from brokers.domain.counts import UNKNOWN, Count
 from brokers.domain.errors import NotFound, RequestRejected, TemporarilyUnavailable
 from brokers.domain.types import CONSOLE_VHOST, Queue
+from brokers.embedded.engine.control.rows import ClientAction
 from tests.cluster.clients import channel_on
 from tests.cluster.harness import Cluster
 from tests.timeouts import until
@@ -249,6 +250,10 @@ def test_users_vhosts_and_permissions(cluster: Cluster, adapter: EmbeddedCluster
 
 
 def test_shared_administration_reports_the_nodes_errors_and_no_api_changes(adapter: EmbeddedCluster) -> None:
+    def list_policy_events() -> list[ClientAction]:
+        return [event for event in adapter.clients().queue_events(0) if event.resource == "policy"]
+
+    earlier_events = list_policy_events()  # Other files share the cluster.
     administration = adapter.administration()
     with pytest.raises(NotFound, match="no user 'nobody'"):
         administration.set_permission(PermissionRow(user="nobody", vhost="/"))
@@ -258,7 +263,7 @@ def test_shared_administration_reports_the_nodes_errors_and_no_api_changes(adapt
         administration.set_permission(PermissionRow(user="guest", vhost=CONSOLE_VHOST))
     administration.set_policy(PolicyRow("p", "^none$", vhost="/", definition={"max-length": 1}))
     administration.delete_policy("/", "p")
-    assert [event for event in adapter.clients().queue_events(0) if event.resource == "policy"] == []
+    assert [event for event in list_policy_events() if event not in earlier_events] == []
 
 
 def test_many_queues_are_counted_exactly_with_few_calls(adapter: EmbeddedCluster) -> None:

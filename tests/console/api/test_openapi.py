@@ -82,7 +82,10 @@ def test_get_responses_match_the_document(api: Client, row: Cluster, document: d
 
 def test_node_and_queue_schemas_have_every_field_of_the_adapter_records() -> None:
     # The raw histograms are exported only to Prometheus, and the storage also to RabbitMQ's API.
-    assert len(NodeDetail.model_fields.keys() - {"status"} | {"histograms"}) == len(fields(Node))
+    # Only other nodes use ``shutdown_phase``.
+    assert len(NodeDetail.model_fields.keys() - {"status"} | {"histograms", "shutdown_phase"}) == len(
+        fields(Node)
+    )
     # Only plans use ``exact_counts``, and only the diagnosis uses ``evidence``.
     assert len(
         QueueDetail.model_fields.keys() - {"lag"} | {"evidence", "histograms", "storage", "exact_counts"}
