@@ -37,7 +37,7 @@ LOCAL: Final[Arguments] = {"x-queue-leader-locator": "client-local"}
 
 
 class Application(Client):
-    """A client that records its deliveries and confirms, and acknowledges each message unless it is told not to."""
+    """A client that records its deliveries and confirms, and acknowledges each message if ``has_auto_ack``."""
 
     def __init__(self) -> None:
         super().__init__()

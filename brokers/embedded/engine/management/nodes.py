@@ -114,7 +114,7 @@ class NodesApi(ManagementApi):
         if leaving.id == self._local.me.id:
             raise conflict(f"{leaving.name} cannot remove itself; send the request to another node")
         others = set(self._state.nodes) - {leaving.id}
-        if 2 * len(others & set(self._directory.live_nodes())) <= len(others):
+        if not self._directory.has_live_majority(others):
             raise conflict(
                 f"without {leaving.name}, no majority would be reachable; start the other nodes first"
             )
@@ -200,8 +200,7 @@ class NodesApi(ManagementApi):
             raise not_found(f"queue {info.name!r} has no replica on {node.name}")
         if not remaining:
             raise conflict(f"the replica on {node.name} is the only replica of queue {info.name!r}")
-        live = set(self._directory.live_nodes())
-        if 2 * len(live & set(remaining)) <= len(remaining):
+        if not self._directory.has_live_majority(remaining):
             raise conflict(
                 f"without {node.name}, queue {info.name!r} would have no reachable majority; start its "
                 "other replicas first"

@@ -2,11 +2,18 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
+
 from brokers.embedded.engine.cluster_format import NEWEST_FORMAT
 from brokers.embedded.engine.core.lease import TopologyLease
 from brokers.embedded.engine.core.metadata.state_machine import Metadata
 from brokers.embedded.engine.node.cluster.peers import Peers
 from brokers.embedded.engine.node.local_node import LocalNode
+
+
+def is_majority(nodes: Collection[int], members: Collection[int]) -> bool:
+    """Return whether ``nodes`` include more than half of ``members``."""
+    return 2 * sum(member in nodes for member in members) > len(members)
 
 
 class ClusterDirectory:
@@ -25,6 +32,9 @@ class ClusterDirectory:
     def live_nodes(self) -> list[int]:
         """Return the IDs of this node and of all connected peers, in ascending order."""
         return sorted((self._local.me.id, *self._peers.connections))
+
+    def has_live_majority(self, members: Collection[int]) -> bool:
+        return is_majority(self.live_nodes(), members)
 
     def can_serve(self, node: int) -> bool:
         """Return whether a queue leader on ``node`` would serve clients now, and keep doing so.

@@ -85,7 +85,8 @@ class Draining:
 
     def _check_unready(self) -> bool:
         """Return whether only other nodes have been able to serve for ``MAX_UNREADY_LEADERSHIP_S``."""
-        directory, now = self._directory, self._scheduler.running_time()
+        directory = self._directory
+        now = self._scheduler.running_time()
         is_unready = not (directory.can_serve(self._local.me.id) or self._local.is_stopping)
         # A starting node may not have applied the list of members yet.
         if not (is_unready and any(map(directory.can_serve, directory.live_nodes()))):

@@ -141,7 +141,8 @@ class LostNodes:
         self._find_lost()
 
     def _find_unavailable(self) -> None:
-        lease, previous = self._lease, self._without_lease_since
+        lease = self._lease
+        previous = self._without_lease_since
         self._without_lease_since = {
             node: previous.get(node) or monotonic_s()
             for node in self._metadata.state.nodes

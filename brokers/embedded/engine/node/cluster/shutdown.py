@@ -1,21 +1,22 @@
 """The part of a graceful stop for which a node needs its peers.
 
-The node first stops the deliveries to its consumers, then commits their acknowledgements, then hands over its
-queues, and only then leaves. Nodes that stop together pass each ``ShutdownPhase`` together, so that none takes the
-majority away from another.
+The node first stops the deliveries to its consumers, then commits their acknowledgements, then transfers its
+leaderships, and only then leaves. Nodes that stop together pass each ``ShutdownPhase`` together, so that none
+takes the majority away from another.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from functools import partial
 from math import inf
 from typing import TYPE_CHECKING, Final
 
 from brokers.embedded.engine.core.metadata import commands
 from brokers.embedded.engine.core.raft.records import METADATA_GROUP
+from brokers.embedded.engine.node.cluster.directory import is_majority
 from brokers.embedded.engine.node.local_node import ShutdownPhase
 from brokers.embedded.engine.node.scheduler import TICK_S
 
@@ -137,19 +138,19 @@ class Shutdown:
 
     def _can_commit(self, group: int) -> bool:
         info = self._metadata.state.by_group.get(group)
-        live = self._directory.live_nodes()
         # A queue's leader runs only with a topology lease, which needs a majority of the cluster.
         return (
             info is not None
-            and _is_majority(live, info.members)
-            and _is_majority(live, self._metadata.state.nodes)
+            and self._directory.has_live_majority(info.members)
+            and self._directory.has_live_majority(self._metadata.state.nodes)
         )
 
     def _ends_majority_of_others(self) -> bool:
         """Return whether other nodes have clients, and have a majority only together with stopping nodes."""
-        members, serving = self._metadata.state.nodes, self._directory.serving_nodes()
-        has_majority = _is_majority(self._directory.live_nodes(), members)
-        return has_majority and bool(serving) and not _is_majority(serving, members)
+        members = self._metadata.state.nodes
+        serving = self._directory.serving_nodes()
+        has_majority = self._directory.has_live_majority(members)
+        return has_majority and bool(serving) and not is_majority(serving, members)
 
     def _have_peers_reached(self, phase: ShutdownPhase) -> bool:
         return all(reached >= phase for reached in self._directory.stopping_nodes.values())
@@ -168,7 +169,3 @@ class Shutdown:
             return False
         status = self._multi.status(group)
         return status.commit < status.last
-
-
-def _is_majority(nodes: Collection[int], members: Collection[int]) -> bool:
-    return 2 * sum(member in nodes for member in members) > len(members)

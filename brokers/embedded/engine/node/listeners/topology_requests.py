@@ -89,7 +89,6 @@ class TopologyRequests:
         self._me = cluster.local.me.id
         self._loop = cluster.scheduler.loop
         self._running_time = cluster.scheduler.running_time
-        self._live_nodes = cluster.directory.live_nodes
         self._replication, multi = cluster.replication, cluster.replication.multi
         self._service = service
         self._lease = lease = cluster.lease
@@ -291,7 +290,7 @@ class TopologyRequests:
         if not isinstance(method, m.QueueBind) or isinstance(decision, AmqpError):
             return decision
         info = self._metadata.state.queue(context.vhost, resolve_queue_name(context, method.queue))
-        is_fenced = self._queues.fences.is_unavailable(info, self._live_nodes())
+        is_fenced = self._queues.fences.is_unavailable(info, self._directory.live_nodes())
         needs_leader = isinstance(decision, Commit) and not is_fenced
         return QueueRequest(
             info, "count", lambda messages, consumers: decision, required=needs_leader, may_skip_home=True
@@ -363,15 +362,15 @@ class TopologyRequests:
             )
 
         def proceed_without_leader() -> None:
-            # The count is only an estimate, but an unavailable queue must not look empty.
             proxy.is_redeclared |= (
                 query.is_declaration and proxy.is_unavailable and request.is_from_application
             )
+            # The count is only an estimate, but an unavailable queue must not look empty.
             messages = max(int(query.action == "count"), 0 if replica is None else replica.state.messages)
             self._execute(request, query.then(messages, 0), retry)
 
         def fall_back(waited_s: float) -> None:
-            has_majority = 2 * len(set(info.members) & set(self._live_nodes())) > len(info.members)
+            has_majority = self._directory.has_live_majority(info.members)
             is_overdue = not has_majority or (proxy.leader is None and waited_s >= COUNT_TIMEOUT_S)
             if is_overdue and is_optional() and self._lease.is_valid():
                 request.withdraw()

@@ -206,7 +206,8 @@ class Queues(QueueRegistry):
 
     def set_unavailable_homes(self, nodes: set[int]) -> None:
         """Let no client wait for the transient queues of ``nodes``, and resume those of all other nodes."""
-        changed, self._unavailable_homes = nodes ^ self._unavailable_homes, nodes
+        changed = nodes ^ self._unavailable_homes
+        self._unavailable_homes = nodes
         for node in sorted(changed):
             for info in self._metadata.state.transient_queues_on(node):
                 if (proxy := self.proxies.get(info.group)) is not None:
