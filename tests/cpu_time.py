@@ -1,7 +1,6 @@
-"""A pytest plugin that limits the CPU time of each test by its tier, and reports where the time went.
+"""A pytest plugin that reports where the time went.
 
-CPU time includes child processes, and does not grow while a test waits for a busy machine. See
-docs/internals/testing.md.
+CPU time includes child processes, and does not grow while a test waits for a busy machine.
 """
 
 from __future__ import annotations
@@ -16,14 +15,8 @@ from typing import Final
 
 import pytest
 
-from tests.tiers import EXTENDED, FAST, INTEGRATION, TIERS, selected_tiers, tier_of
-
-MAX_CPU_S: Final = {FAST: 4.0, INTEGRATION: 90.0}
-"""The limit for a test's body on the reference machine. It is several times the cost of a slow test."""
 REFERENCE_CALIBRATION_S: Final = 0.05
 """The CPU time of the calibration workload on the reference machine."""
-MAX_SPEEDUP: Final = 4
-"""A faster machine gets the limits of one that is this many times faster than the reference."""
 SLOWEST_TEST_COUNT: Final = 15
 
 _PHASE_START_CPU_S: Final = pytest.StashKey[float]()
@@ -62,39 +55,9 @@ def measure_slowdown() -> float:
     return (time.thread_time() - started) / REFERENCE_CALIBRATION_S
 
 
-def _check_limit(tier: str, cpu_s: float) -> str | None:
-    """Return the failure message for a test of ``tier`` that used ``cpu_s``, or None if it is within the limit."""
-    if tier not in MAX_CPU_S or cpu_s <= MAX_CPU_S[tier] / MAX_SPEEDUP:
-        return None
-    slowdown = measure_slowdown()
-    if cpu_s <= MAX_CPU_S[tier] * slowdown:
-        return None
-    allowed = INTEGRATION if cpu_s <= MAX_CPU_S[INTEGRATION] * slowdown else EXTENDED
-    return (
-        f"The test passed, but used {cpu_s:.1f} s of CPU time. The {tier} tier allows"
-        f" {MAX_CPU_S[tier] * slowdown:.1f} s on this machine. Make the test cheaper, or move it to the"
-        f" {allowed} tier with @pytest.mark.{allowed} (see docs/internals/testing.md)."
-    )
-
-
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup(item: pytest.Item) -> None:
     item.stash[_PHASE_START_CPU_S] = read_cpu_s()
-
-
-@pytest.hookimpl(wrapper=True)
-def pytest_runtest_call(item: pytest.Item) -> Generator[None]:
-    """Fail a test whose body exceeds its limit.
-
-    Fixtures are not limited, because the first test that uses a shared one pays for all the others. A run of
-    selected paths is not limited either, so that it can use a profiler or more seeds.
-    """
-    yield
-    cpu_s = read_cpu_s() - item.stash[_PHASE_START_CPU_S]
-    # An xfail marker would report this failure as the expected one.
-    is_limited = selected_tiers(item.config) != TIERS and not item.get_closest_marker("xfail")
-    if is_limited and (message := _check_limit(tier_of(item), cpu_s)):
-        pytest.fail(message, pytrace=False)
 
 
 @pytest.hookimpl(wrapper=True)

@@ -1,7 +1,6 @@
-"""A pytest plugin that assigns every test to exactly one tier and selects tiers with ``--tier``.
+"""A pytest plugin that assigns every test to one tier, and selects tiers with ``--tier``.
 
-A test belongs to the tier of its folder, unless a marker with the name of a later tier moves it there.
-See docs/internals/testing.md.
+A test runs in the tier of its folder, or one tier later if it is marked ``slow``. See docs/internals/testing.md.
 """
 
 from __future__ import annotations
@@ -17,26 +16,27 @@ FAST: Final = "fast"
 INTEGRATION: Final = "integration"
 EXTENDED: Final = "extended"
 TIERS: Final = (FAST, INTEGRATION, EXTENDED)
+SLOW: Final = "slow"
 
 FOLDER_TIERS: Final = {
-    "client_suites": EXTENDED,
     "containers": INTEGRATION,
     "packaging": INTEGRATION,
     "peers": INTEGRATION,
+    "client_suites": EXTENDED,
     "applications": INTEGRATION,
     "browser": INTEGRATION,
     "cluster": INTEGRATION,
     "isolation": INTEGRATION,
+    "sim": INTEGRATION,
     "upgrade": FAST,
     "smoke": FAST,
-    "sim": FAST,
     "console": FAST,
     "unit": FAST,
 }
-"""The default tier of each folder in ``tests/``. Folders run in this order: slow files first, so that all workers
-finish at about the same time."""
+"""The tier of each folder in ``tests/``. Folders run in this order: slow files first, so that all workers finish at
+about the same time."""
 
-_MODULE_MARKER: Final = re.compile(r"^pytestmark = \[?(?:pytest\.mark\.(\w+))?", re.MULTILINE)
+_SLOW_MODULE: Final = re.compile(rf"^pytestmark = .*\bpytest\.mark\.{SLOW}\b", re.MULTILINE)
 
 
 def selected_tiers(config: pytest.Config) -> tuple[str, ...]:
@@ -46,9 +46,14 @@ def selected_tiers(config: pytest.Config) -> tuple[str, ...]:
 
 
 def tier_of(item: pytest.Item) -> str:
-    """Return the latest tier among the test's folder and markers."""
-    marked = [marker.name for marker in item.iter_markers() if marker.name in TIERS]
-    return max([FOLDER_TIERS[folder_of(item.path, item.config)], *marked], key=TIERS.index)
+    return _find_tier(folder_of(item.path, item.config), is_slow=item.get_closest_marker(SLOW) is not None)
+
+
+def _find_tier(folder: str, *, is_slow: bool) -> str:
+    tier = FOLDER_TIERS.get(folder, FAST)
+    if not is_slow:
+        return tier
+    return INTEGRATION if tier == FAST else EXTENDED
 
 
 @cache
@@ -68,8 +73,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    for tier in TIERS[1:]:
-        config.addinivalue_line("markers", f"{tier}: moves a test to the {tier} tier")
+    config.addinivalue_line("markers", f"{SLOW}: runs a test one tier later than its folder")
 
 
 def pytest_report_header(config: pytest.Config) -> str:
@@ -79,13 +83,13 @@ def pytest_report_header(config: pytest.Config) -> str:
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
     """Do not import the folders and modules of later tiers, whose dependencies may not be installed.
 
-    Markers only move tests to a later tier, so no test is missed.
+    The marker only moves tests to a later tier, so no test is missed.
     """
-    tiers = [FOLDER_TIERS.get(folder_of(collection_path, config), FAST)]
-    if collection_path.suffix == ".py":
-        markers = _MODULE_MARKER.findall(collection_path.read_text(encoding="utf-8"))
-        tiers += [marker for marker in markers[-1:] if marker in TIERS]
-    return True if max(map(TIERS.index, tiers)) > max(map(TIERS.index, selected_tiers(config))) else None
+    is_slow = collection_path.suffix == ".py" and bool(
+        _SLOW_MODULE.search(collection_path.read_text(encoding="utf-8"))
+    )
+    tier = _find_tier(folder_of(collection_path, config), is_slow=is_slow)
+    return True if TIERS.index(tier) > max(map(TIERS.index, selected_tiers(config))) else None
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -39,7 +39,7 @@ from tests.bench.rabbitmq import ONE_SCHEDULER, REFERENCE
 from tests.bench.results import INTERPRETED
 from tests.cluster.machines import Machine, Machines
 from tests.cpu_quota import cpu_group
-from tests.timeouts import WAIT_TIMEOUT_S, until_ready
+from tests.timeouts import WAIT_TIMEOUT_S, until
 
 C = TypeVar("C", bound="Cluster")
 
@@ -260,7 +260,7 @@ class Embedded(Cluster):
             return ControlClient.from_config(ClusterConfig.load(self.machines[0].home)).send(command)
 
     def _wait_until_complete(self) -> None:
-        until_ready(
+        until(
             lambda: all(sees_all_nodes(machine, INTERPRETED) for machine in self.machines),
             "all nodes are running",
         )

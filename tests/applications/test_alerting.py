@@ -9,7 +9,7 @@ import pytest
 from tests.applications import alerting
 from tests.applications.recordings import Recording
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 
 def test_each_incident_notifies_once_and_ends_with_its_remedy(tmp_path: Path) -> None:

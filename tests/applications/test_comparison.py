@@ -13,7 +13,7 @@ from tests.bench.rabbitmq import REFERENCE
 from tests.cluster.machines import require_namespaces
 from tests.prerequisites import skip_loudly
 
-pytestmark = [pytest.mark.extended, pytest.mark.rabbitmq]
+pytestmark = pytest.mark.slow
 
 
 PAUSES: Final = [event for event in EVENTS if event.startswith("pause-")]

@@ -13,7 +13,7 @@ from tests.applications.judge import violations
 from tests.applications.runner import run_brokers
 from tests.applications.test_comparison import require_both_brokers
 
-pytestmark = [pytest.mark.extended, pytest.mark.rabbitmq]
+pytestmark = pytest.mark.slow
 
 
 def test_no_lost_machine_costs_more_than_on_rabbitmq(tmp_path: Path) -> None:

@@ -8,7 +8,7 @@ import pytest
 
 from tests.applications.test_comparison import PAUSES, compare
 
-pytestmark = [pytest.mark.extended, pytest.mark.rabbitmq]
+pytestmark = pytest.mark.slow
 
 
 def test_no_pause_costs_more_than_on_rabbitmq(tmp_path: Path) -> None:

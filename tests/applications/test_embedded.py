@@ -34,14 +34,14 @@ def list_urls(cluster: Cluster) -> list[str]:
     return [f"amqp://guest:guest@127.0.0.1:{node.amqp}" for node in cluster.config.nodes]
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 @pytest.mark.parametrize("work", [("--seconds", "5"), ("--events", "deployment")], ids=" ".join)
 def test_command_runs_against_a_url(tmp_path: Path, work: tuple[str, str]) -> None:
     with Cluster(tmp_path / "broker", nodes=1) as cluster:
         assert main(["--urls", *list_urls(cluster.start()), *work, "--out", str(tmp_path)]) == 0
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_applications_move_to_another_broker(tmp_path: Path) -> None:
     with Cluster(tmp_path / "old", nodes=1) as old, Cluster(tmp_path / "new", nodes=1) as new:
         with Fleet(list_urls(old.start()), tmp_path) as fleet:

@@ -32,7 +32,7 @@ from tests.cluster.upgrade_sites import HTTP_PORT, LOGGED_FAULT, confirm_upgrade
 from tests.timeouts import WAIT_TIMEOUT_S, until
 from tests.upgrade.releases import ENVIRONMENT, Release, list_releases
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 REPLACED_FOLDERS: Final = ("brokers", "monitoring", "mqconsole", "templates")
 NEW_COMMIT: Final = "1234567"

@@ -22,7 +22,7 @@ from tests.bench import builds, rabbitmq
 from tests.bench.deployments import Deployment, Node
 from tests.bench.results import BUILDS
 from tests.cluster.machines import Machine, Machines
-from tests.timeouts import until_ready
+from tests.timeouts import until
 
 AMQP_PORT: Final = 5672
 CLOSED_PORT: Final = 9
@@ -54,7 +54,7 @@ def on_machines(broker: str) -> Iterator[Deployment]:
         nodes = [Node(AMQP_PORT, machine.pids, machine.inside) for machine in machines.all]
         deployment = Deployment(nodes, round_trip_ms=round_trip_ms)
         if broker in BUILDS:
-            deployment.wait_until_ready = lambda: until_ready(
+            deployment.wait_until_ready = lambda: until(
                 lambda: all(sees_all_nodes(machine, broker) for machine in machines.all),
                 "all nodes are running",
             )
@@ -136,7 +136,7 @@ def spawn_rabbitmq(
 
 
 def wait_for_rabbitmq(machine: Machine) -> None:
-    until_ready(
+    until(
         lambda: rabbitmq.STARTUP_MESSAGE in (machine.home / RABBITMQ_OUTPUT).read_text(errors="replace"),
         f"RabbitMQ starts on {machine.address}",
     )

@@ -23,7 +23,7 @@ from tests.bench.processes import resident_mb
 from tests.bench.results import Metrics
 from tests.bench.workloads import CpuMeter, Trial
 from tests.cluster.harness import free_port
-from tests.timeouts import until_ready
+from tests.timeouts import until
 
 SESSIONS = 10_000
 MAX_HANDSHAKES: Final = 100
@@ -55,7 +55,7 @@ def _run_mosquitto(home: Path, port: int) -> Iterator[Node]:
     command = [str(MOSQUITTO_PROGRAM), "-c", str(config)]
     with subprocess.Popen(command, preexec_fn=terminate_with_parent()) as process:
         try:
-            until_ready(partial(_is_listening, port), "Mosquitto accepts connections")
+            until(partial(_is_listening, port), "Mosquitto accepts connections")
             yield Node(port, lambda: [process.pid], mqtt_port=port)
         finally:
             process.kill()

@@ -16,7 +16,7 @@ from typing import Final, Self
 
 from brokers.embedded.supervisor.child import terminate_with_parent
 from tests.cluster.harness import free_base_port, free_port
-from tests.timeouts import WAIT_TIMEOUT_S, until_ready
+from tests.timeouts import WAIT_TIMEOUT_S, until
 
 FAST_TICKS: Final = "-rabbit quorum_tick_interval 500 -rabbit stream_tick_interval 500"
 """Make quorum queues and streams report their metrics every 500 ms."""
@@ -228,7 +228,7 @@ class RabbitCluster:
                 raise RuntimeError(f"RabbitMQ node {number} exited during startup:\n{output[-2000:]}")
             return STARTUP_MESSAGE in output
 
-        until_ready(has_started, f"RabbitMQ node {number} starts (see {log})")
+        until(has_started, f"RabbitMQ node {number} starts (see {log})")
 
     def version(self) -> str:
         """Return the exact RabbitMQ version, for example "4.2.5"."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 import socket
 import struct
 
-from tests.timeouts import WAIT_TIMEOUT_S, ConnectTimeout
+from tests.timeouts import WAIT_TIMEOUT_S
 
 _FRAME_HEADER = struct.Struct(">BHI")
 FRAME_END = b"\xce"
@@ -78,14 +78,6 @@ class RawClient:
     """A connection with channel 1 open."""
 
     def __init__(self, port: int, host: str = "127.0.0.1", vhost: str = "/", heartbeat_s: int = 0) -> None:
-        try:
-            self._open(host, port, vhost, heartbeat_s)
-        except TimeoutError as error:
-            raise ConnectTimeout(
-                f"no AMQP connection to {host}:{port} within {WAIT_TIMEOUT_S:g} s"
-            ) from error
-
-    def _open(self, host: str, port: int, vhost: str, heartbeat_s: int) -> None:
         self.socket = socket.create_connection((host, port), timeout=WAIT_TIMEOUT_S)
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self._buffer = b""

@@ -23,7 +23,7 @@ from brokers.embedded.supervisor.child import PROJECT_ROOT, terminate_with_paren
 from tests.cluster.harness import Cluster, free_port
 from tests.prerequisites import skip_loudly
 from tests.strict_templates import MARKER
-from tests.timeouts import WAIT_TIMEOUT_S, ReadinessTimeout
+from tests.timeouts import WAIT_TIMEOUT_S
 
 CHROMIUM: Final = next(
     filter(None, map(shutil.which, ("chromium-headless-shell", "chromium", "chromium-browser"))), None
@@ -101,14 +101,6 @@ for user in User.objects.all():
 TIMEOUT_MS: Final = round(1000 * WAIT_TIMEOUT_S)
 """Time allowed for a page to show something, far more than it normally needs."""
 expect.set_options(timeout=TIMEOUT_MS)
-
-
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Add the ``browser`` marker to every test in this folder."""
-    here = Path(__file__).parent
-    for item in items:
-        if here in item.path.parents:
-            item.add_marker(pytest.mark.browser)
 
 
 def require_chromium() -> None:
@@ -241,7 +233,7 @@ class Console:
         while not self._is_healthy():
             assert self._process.poll() is None, self.log.read_text()
             if time.monotonic() > deadline:
-                raise ReadinessTimeout(f"the web server did not start within {START_TIMEOUT_S:g} s")
+                raise AssertionError(f"the web server did not start within {START_TIMEOUT_S:g} s")
             time.sleep(0.05)
 
     @property

@@ -18,7 +18,7 @@ from tests.browser.crawl import CrawledPage, crawl_pages, swap_content
 from tests.cluster.clients import channel_on
 from tests.prerequisites import skip_loudly
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 DEAD_LETTER_COUNT: Final = 5
 CLUSTER: Final = "/clusters/local"

@@ -7,7 +7,7 @@ from playwright.sync_api import Page, Request, Route, expect
 
 from tests.browser.conftest import PASSWORD, Console, sign_in
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 
 def _plug_in_key(page: Page) -> None:

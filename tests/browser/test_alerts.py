@@ -12,7 +12,7 @@ from playwright.sync_api import Page, expect
 from tests.browser.conftest import Console, sign_in
 from tests.notification_receivers import Mailbox, Webhook
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 MAIL_SETTINGS_SCRIPT = """
 from django.conf import settings

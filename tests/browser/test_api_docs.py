@@ -7,7 +7,7 @@ from playwright.sync_api import Page, expect
 
 from tests.browser.conftest import Console, sign_in
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 
 def test_api_documentation_lists_and_expands_endpoints(console: Console, page: Page) -> None:

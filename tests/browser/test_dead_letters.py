@@ -70,7 +70,7 @@ def test_dead_letters_are_grouped_escaped_and_exported(console: Console, page: P
             channel.queue_delete(queue)
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_dead_letters_can_be_selected_edited_throttled_and_discarded(
     console: Console, page: Page, tmp_path: Path
 ) -> None:

@@ -22,7 +22,7 @@ from tests.browser.demo_steps import confirm, open_overview
 from tests.cluster.stack import Stack
 from tests.timeouts import WAIT_TIMEOUT_S
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture(scope="module")

@@ -12,7 +12,7 @@ from playwright.sync_api import Page, expect
 from tests.browser.clicks import at_most_clicks
 from tests.browser.conftest import PASSWORD, TIMEOUT_MS, Console, sign_in
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture

@@ -16,7 +16,7 @@ from tests.browser.conftest import Console, sign_in
 from tests.browser.traffic import declare
 from tests.timeouts import WAIT_TIMEOUT_S
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 COLLECTOR_SCRIPT = "from django.core.management import call_command\ncall_command('collect')"
 

@@ -121,7 +121,7 @@ def test_leader_failure_and_recovery_are_shown_live(console: Console, page: Page
     assert set(publisher.confirmed) <= set(drain(cluster.node(survivor).amqp, "payments"))
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_overview_shows_node_failure_and_recovery(console: Console, page: Page) -> None:
     sign_in(page, console, "viewer")
     verdict = page.locator("#health-summary")
@@ -133,7 +133,7 @@ def test_overview_shows_node_failure_and_recovery(console: Console, page: Page) 
     expect(verdict).to_contain_text("Cluster is healthy")
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_page_shows_lost_connection_and_catches_up(console: Console, page: Page) -> None:
     port = console.cluster.node("node1").amqp
     declare(port, "letters")
@@ -151,7 +151,7 @@ def test_page_shows_lost_connection_and_catches_up(console: Console, page: Page)
     assert was_not_reloaded(page)
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_websocket_reconnects_after_a_temporary_authorization_failure(console: Console, page: Page) -> None:
     """The server closes with code 4503 when, for example, the database is briefly unavailable."""
     opened: list[str] = []
@@ -173,7 +173,7 @@ def test_websocket_reconnects_after_a_temporary_authorization_failure(console: C
     expect(page.locator("#socket")).to_be_hidden()
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_focus_and_selection_survive_live_updates(console: Console, page: Page) -> None:
     port = console.cluster.node("node1").amqp
     declare(port, "focus")
@@ -189,7 +189,7 @@ def test_focus_and_selection_survive_live_updates(console: Console, page: Page) 
     expect(link).to_be_focused()
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_search_as_you_type_keeps_focus_and_updates_results_live(console: Console, page: Page) -> None:
     port = console.cluster.node("node1").amqp
     for name in ("zebra.one", "zebra.two"):
@@ -215,7 +215,7 @@ def test_search_as_you_type_keeps_focus_and_updates_results_live(console: Consol
     expect(rows).to_have_count(2)
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_signing_out_closes_other_pages(console: Console, page: Page) -> None:
     sign_in(page, console, "viewer")
     other = page.context.new_page()

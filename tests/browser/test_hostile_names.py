@@ -24,7 +24,7 @@ from tests.browser.conftest import PASSWORD, TIMEOUT_MS, Console, sign_in
 from tests.browser.crawl import CrawledPage, crawl_pages, swap_content
 from tests.cluster.harness import Cluster
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 MARKER: Final = "owned"
 NAME: Final = (
@@ -130,7 +130,7 @@ def test_a_link_to_a_dialog_inserts_only_the_html_of_a_cluster_page(console: Con
         try:
             channel.basic_publish("", queue, queue.encode())
             for path in (f"{queue_path}messages/0/?download", "/clusters/local/queues/?format=csv"):
-                console.cluster.wait_until_ready(
+                console.cluster.wait_for(
                     lambda path=path: queue in page.request.get(f"{console.url}{path}").text(),  # type: ignore[misc]
                     "the download contains the markup",
                 )

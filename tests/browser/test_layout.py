@@ -12,7 +12,7 @@ from tests.browser.conftest import Console, sign_in
 from tests.browser.traffic import Publisher, declare
 from tests.cluster.clients import channel_on
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 MAX_LAYOUT_SHIFT: Final = 0.1
 """Cumulative layout shift that counts as good (web.dev/cls)."""

@@ -11,7 +11,7 @@ from tests.browser.clicks import at_most_clicks
 from tests.browser.conftest import Console, sign_in
 from tests.cluster.clients import channel_on
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 
 def publish(console: Console, *customers: str) -> None:

@@ -12,9 +12,9 @@ from playwright.sync_api import Page, expect
 from brokers.embedded.engine.config import NodeConfig
 from tests.cluster.harness import free_base_port, free_port
 from tests.cluster.stack import RunProcess, is_listening
-from tests.timeouts import WAIT_TIMEOUT_S, until, until_ready
+from tests.timeouts import WAIT_TIMEOUT_S, until
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 TIMEOUT_MS = 1000 * WAIT_TIMEOUT_S
 
@@ -34,7 +34,7 @@ def test_guest_signs_in_sees_live_updates_and_is_warned(page: Page, tmp_path: Pa
     )
     api = httpx.Client(base_url=f"http://127.0.0.1:{port}/api/", timeout=WAIT_TIMEOUT_S, trust_env=False)
     try:
-        until_ready(lambda: is_listening(port), "the management port is open")
+        until(lambda: is_listening(port), "the management port is open")
         page.goto(f"http://rabbitmq.localhost:{port}/")  # It reloads until the console has started.
         page.locator("[name=username]").fill("guest")
         page.locator("[name=password]").fill("guest")

@@ -10,7 +10,7 @@ from playwright.sync_api import Page, expect
 
 from tests.browser.conftest import Console, sign_in
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 BODY = '\ufeff\n{"order":4711,\r\n"price":19.90,"price":12345678901234567.89,"paid":true,"to":"Zo\\u00eb"}\r'
 

@@ -13,7 +13,7 @@ from tests.browser.conftest import Console, sign_in
 from tests.browser.worker import run_worker
 from tests.cluster.clients import channel_on
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 ORDER_COUNT = 200
 CUSTOMER_COUNT = 100

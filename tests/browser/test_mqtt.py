@@ -11,7 +11,7 @@ from tests.browser.conftest import Console, sign_in
 from tests.cluster.harness import free_base_port
 from tests.cluster.mqtt import connected
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture

@@ -12,7 +12,7 @@ from tests.browser.conftest import TIMEOUT_MS, Console, sign_in
 from tests.browser.traffic import declare
 from tests.prerequisites import skip_loudly
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 
 def test_keyboard_shortcuts_navigate_and_open_help(console: Console, page: Page) -> None:

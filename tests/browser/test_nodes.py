@@ -8,7 +8,7 @@ from playwright.sync_api import Page, expect
 from tests.browser.conftest import Console, sign_in
 from tests.browser.traffic import declare
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 RUN_WORKER_SCRIPT = (
     "from brokers.models import Operation\n"

@@ -27,10 +27,10 @@ from tests.cluster.harness import Cluster, free_port
 from tests.cluster.stack import is_listening
 from tests.console.accounts.identity_provider import run_provider
 from tests.prerequisites import skip_loudly
-from tests.timeouts import until_ready
+from tests.timeouts import until
 from tests.url_patterns import path_of, patterns
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 PREFIX: Final = "/mq"
 URL_ATTRIBUTE: Final = re.compile(r'\s(?:href|src|action|formaction|hx-get|hx-post|ws-connect)="([^"]*)"')
@@ -110,7 +110,7 @@ def serve(directory: Path, migrated: Path, mode: str, **env: str) -> Iterator[Si
         console.prepare()
         console.start()
         stack.callback(lambda: print(console.log.read_text()[-4000:]))
-        until_ready(lambda: is_listening(port) and is_listening(management), "both proxies are listening")
+        until(lambda: is_listening(port) and is_listening(management), "both proxies are listening")
         yield site
 
 

@@ -18,7 +18,7 @@ from tests.browser.test_backups import RUN_WORKER_SCRIPT
 from tests.cluster.clients import channel_on
 from tests.notification_receivers import Webhook
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 ARCHIVE_AND_DELETE_SCRIPT: Final = (
     "from brokers.models import Cluster\n"

@@ -15,7 +15,7 @@ from tests.browser.clicks import at_most_clicks
 from tests.browser.conftest import Console, sign_in
 from tests.celery_client import TRACE_ID, dead_letter_tasks
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 
 def test_find_the_failing_task_and_its_trace(console: Console, page: Page) -> None:

@@ -14,7 +14,7 @@ from tests.browser.clicks import at_most_clicks
 from tests.browser.conftest import Console, sign_in
 from tests.cluster.clients import channel_on
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 EXCHANGES: Final = tuple(f"zoom.{number}" for number in range(5))
 """A chain of exchanges that is wider than a laptop's screen."""

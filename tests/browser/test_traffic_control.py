@@ -14,7 +14,7 @@ from playwright.sync_api import Page, expect
 from tests.browser.clicks import at_most_clicks
 from tests.browser.conftest import Console, sign_in
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 QUEUES: Final = ("gated-1", "gated-2")
 BACKLOG: Final = 50

@@ -15,7 +15,7 @@ from tests.cluster.harness import Cluster, free_port
 from tests.prerequisites import require_program
 from tests.timeouts import WAIT_TIMEOUT_S
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 EXCHANGE_MESSAGES: Final = """async ([mqttUrl, stompUrl, timeoutMs]) => {
   const exchange = async () => {

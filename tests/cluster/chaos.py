@@ -29,7 +29,7 @@ from tests.cluster.chaos_traffic import ChaosTraffic
 from tests.cluster.harness import Cluster
 from tests.cluster.traced_node import TRACE_ENV
 from tests.power_loss import cut_power
-from tests.timeouts import WAIT_TIMEOUT_S, ReadinessTimeout
+from tests.timeouts import WAIT_TIMEOUT_S
 
 QUEUE_COUNT = 3
 PUBLISH_INTERVAL_S = 0.02
@@ -410,7 +410,7 @@ def main(run_seed: Callable[[Path, int, float], Outcome], description: str | Non
         with tempfile.TemporaryDirectory() as home:
             try:
                 outcome = run_seed(Path(home), seed, options.seconds)
-            except (AssertionError, ReadinessTimeout) as error:
+            except AssertionError as error:
                 failed += 1
                 print(f"FAILED {error}", flush=True)
                 if options.keep is not None:

@@ -28,7 +28,7 @@ from brokers.embedded.engine.control.protocol import ControlError
 from brokers.embedded.supervisor.child import PROJECT_ROOT, terminate_with_parent
 from brokers.embedded.supervisor.nodes import are_all_nodes_ready, has_quorum
 from tests.bench.rawclient import RawClient
-from tests.timeouts import WAIT_TIMEOUT_S, ReadinessTimeout
+from tests.timeouts import WAIT_TIMEOUT_S
 
 PORT_SLOTS: Final = 24
 """The maximum number of test processes that can allocate ports on one machine at the same time."""
@@ -227,7 +227,7 @@ class Cluster:
             leader: str | None = self.queue(queue, vhost)["leader"]
             return leader
 
-        return self.wait_until_ready(current_leader, f"queue {queue!r} has a leader")
+        return self.wait_for(current_leader, f"queue {queue!r} has a leader")
 
     def followers(self, queue: str, vhost: str = "/") -> list[str]:
         """Return the running nodes that are not the leader of ``queue``."""
@@ -242,25 +242,23 @@ class Cluster:
             leader: str | None = self.queue(queue, vhost, node=others[0])["leader"]
             return leader if leader != other_than else None
 
-        return self.wait_until_ready(new_leader, f"queue {queue!r} has a leader other than {other_than}")
+        return self.wait_for(new_leader, f"queue {queue!r} has a leader other than {other_than}")
 
     def wait_for_quorum(self, node: str | None = None) -> dict[str, Any]:
         """Wait until the cluster has a quorum and return that snapshot."""
-        return self.wait_until_ready(
+        return self.wait_for(
             lambda: _snapshot_if(has_quorum, self.snapshot(node)), "the cluster has a quorum"
         )
 
     def wait_until_complete(self) -> None:
         """Wait until every running node reports a leader and all nodes as running."""
         for name in self.running():
-            self.wait_until_ready(
-                partial(self._sees_all_running, name), f"{name} reports all nodes as running"
-            )
+            self.wait_for(partial(self._sees_all_running, name), f"{name} reports all nodes as running")
 
     def wait_until_running(self, name: str) -> None:
         """Wait until every running node reports ``name`` as running."""
         for observer in self.running():
-            self.wait_until_ready(
+            self.wait_for(
                 partial(self._sees_running, observer, name), f"{observer} reports {name} as running"
             )
 
@@ -276,31 +274,7 @@ class Cluster:
     def wait_for(
         self, condition: Callable[[], T | None], description: str, timeout: float = WAIT_TIMEOUT_S
     ) -> T:
-        """Poll ``condition`` and return its first true value. A ``ControlError`` counts as false.
-
-        Raise ``AssertionError`` on timeout, so the test is never rerun. Use this to wait for messages.
-        """
-        return self._poll(condition, description, timeout, AssertionError)
-
-    def wait_until_ready(
-        self, condition: Callable[[], T | None], description: str, timeout: float = WAIT_TIMEOUT_S
-    ) -> T:
-        """Like ``wait_for``, for process start and elections only. Raise ``ReadinessTimeout`` on timeout.
-
-        Raise ``AssertionError`` instead if a node has crashed: a slow machine does not explain that.
-        """
-        try:
-            return self._poll(condition, description, timeout, ReadinessTimeout)
-        except ReadinessTimeout as error:
-            expected = (None, 0, -signal.SIGKILL, -signal.SIGTERM)
-            crashed = [name for name, process in self._processes.items() if process.poll() not in expected]
-            if crashed:
-                raise AssertionError(f"{', '.join(crashed)} crashed; {error}") from error
-            raise
-
-    def _poll(
-        self, condition: Callable[[], T | None], description: str, timeout: float, failure: type[Exception]
-    ) -> T:
+        """Poll ``condition`` and return its first true value. A ``ControlError`` counts as false."""
         deadline = time.monotonic() + timeout
         while True:
             try:
@@ -310,7 +284,11 @@ class Cluster:
             except ControlError as error:
                 last_result = error
             if time.monotonic() > deadline:
-                raise failure(f"not within {timeout:g} s: {description}; last seen: {last_result!r:.2000}")
+                exit_codes = {name: process.poll() for name, process in self._processes.items()}
+                raise AssertionError(
+                    f"not within {timeout:g} s: {description}; exit codes: {exit_codes};"
+                    f" last seen: {last_result!r:.2000}"
+                )
             time.sleep(self.poll_interval_s)
 
     def log_path(self, name: str) -> Path:

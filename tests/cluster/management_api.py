@@ -50,7 +50,7 @@ def running_api(cluster: Cluster) -> Iterator[httpx.Client]:
         spec.argv, cwd=spec.cwd, env=spec.environment(), preexec_fn=terminate_with_parent()
     ) as process:
         try:
-            cluster.wait_until_ready(lambda: http_api.is_listening(cluster.config), "the API listens")
+            cluster.wait_for(lambda: http_api.is_listening(cluster.config), "the API listens")
             with httpx.Client(
                 auth=("guest", "guest"),
                 timeout=WAIT_TIMEOUT_S,

@@ -25,10 +25,9 @@ from hypothesis import strategies as st
 from brokers.embedded.engine.control.protocol import ControlError
 from tests.bench.rawclient import RawClient, frame, method
 from tests.cluster.harness import Cluster
-from tests.timeouts import ReadinessTimeout
 from tests.unit.engine import value_strategies
 
-FAILURES = (AssertionError, ControlError, OSError, ReadinessTimeout)
+FAILURES = (AssertionError, ControlError, OSError)
 VHOST = "random"
 QUEUES = (b"q", b"dead", b"other", b"memory")
 EXCHANGES = (

@@ -312,7 +312,7 @@ class Scenarios(CommonScenarios):
             assert shovel.destination.take(1) == [number]
             until(lambda: (row := shovel.wait_for("running")).forwarded and not row.unacked, "it is saved")
 
-    @pytest.mark.extended
+    @pytest.mark.slow
     @pytest.mark.parametrize(("start", "expected"), [("next", [3]), ("last", [2, 3]), ("1h", [0, 1, 2, 3])])
     def test_relative_start_in_a_remote_stream(self, shovel: Shovel, start: str, expected: list[int]) -> None:
         shovel.source.declare({"x-queue-type": "stream"})

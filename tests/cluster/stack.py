@@ -24,7 +24,7 @@ from brokers.embedded.engine.processes import running_nodes
 from brokers.embedded.supervisor.child import PROJECT_ROOT, terminate_with_parent
 from tests.cluster.harness import Cluster, free_base_port, free_port, remove_home
 from tests.cluster.services import pause_process_group
-from tests.timeouts import WAIT_TIMEOUT_S, ReadinessTimeout
+from tests.timeouts import WAIT_TIMEOUT_S
 
 START_TIMEOUT_S: Final = WAIT_TIMEOUT_S
 """The startup timeout: six Python processes must start on a machine that is busy with other tests."""
@@ -77,7 +77,7 @@ class RunProcess:
         while "  Stop " not in (text := self.output_path.read_text()):
             assert self.process.poll() is None, f"the process exited with {self.process.returncode}:\n{text}"
             if time.monotonic() > deadline:
-                raise ReadinessTimeout(f"not up within {START_TIMEOUT_S:g} s:\n{text}")
+                raise AssertionError(f"not up within {START_TIMEOUT_S:g} s:\n{text}")
             time.sleep(0.1)
         return text
 
@@ -194,7 +194,7 @@ class Stack:
 
     def wait_for_restart(self, service: str, pid: int) -> None:
         """Wait until the supervisor has replaced the service's process ``pid``."""
-        self.cluster.wait_until_ready(lambda: self.pid(service) != pid, f"{service} is restarted")
+        self.cluster.wait_for(lambda: self.pid(service) != pid, f"{service} is restarted")
 
     @contextmanager
     def paused(self, service: str) -> Iterator[None]:

@@ -15,7 +15,7 @@ from tests.cluster.machines import Machine, Machines, require_namespaces
 from tests.cluster.test_machines import DRAIN_SCRIPT, PUBLISH_SCRIPT, run, wait_for_nodes
 from tests.timeouts import until
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture

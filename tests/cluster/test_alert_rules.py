@@ -32,7 +32,7 @@ from tests.cluster.test_tls import Authority
 from tests.notification_receivers import Mailbox, Webhook
 from tests.operations import run_to_success
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 WINDOW_S: Final = 4
 """The window of rate and forecast rules in these tests."""

@@ -141,7 +141,7 @@ def test_node_down_is_notified_and_resolved(services: Services, inbox: Inbox) ->
     assert inbox.wait_for_next("node-down", "resolved", "node3")["alert"]["resolved"]
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_watcher_reports_missing_celery_heartbeats(services: Services, inbox: Inbox) -> None:
     with services.paused("beat"), services.paused("worker"):
         inbox.wait_for_all("firing", beat_silent="beat", worker_silent="worker")
@@ -153,14 +153,14 @@ def test_watcher_reports_missing_celery_heartbeats(services: Services, inbox: In
     )
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_celery_reports_missing_watcher_and_collector_heartbeats(services: Services, inbox: Inbox) -> None:
     with services.paused("watcher"), services.paused("collector"):
         inbox.wait_for_all("firing", watcher_silent="watcher", collector_silent="collector")
     inbox.wait_for_all("resolved", watcher_silent="watcher", collector_silent="collector")
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_notification_is_sent_when_whole_cluster_is_stopped(
     services: Services, inbox: Inbox, heartbeat_hook: Webhook
 ) -> None:

@@ -34,7 +34,7 @@ from tests.operations import run_to_success
 from tests.recovery import recover_contents
 from tests.timeouts import WAIT_TIMEOUT_S, until
 
-pytestmark = [pytest.mark.extended, pytest.mark.django_db]
+pytestmark = [pytest.mark.slow, pytest.mark.django_db]
 
 KEY = "a key that is long enough"
 

@@ -253,7 +253,7 @@ def wait_for_round(archiver: subprocess.Popen[bytes], moment: float) -> None:
     raise AssertionError(f"the archiver exited with {archiver.wait()}")
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 @pytest.mark.parametrize("cluster", [3], indirect=True)
 def test_recovery_under_traffic_survives_leader_and_archiver_kills(cluster: Cluster, row: Archive) -> None:
     """At every sampled point in time, recovery returns the messages that were unsettled then."""

@@ -34,9 +34,9 @@ from brokers.embedded.supervisor.child import terminate_with_parent
 from tests.cluster.machines import Machines, require_namespaces
 from tests.cluster.stack import ADMIN, WebSession
 from tests.prerequisites import skip_loudly
-from tests.timeouts import WAIT_TIMEOUT_S, until_ready
+from tests.timeouts import WAIT_TIMEOUT_S, until
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 POSTGRES: Final = max(Path("/usr/lib/postgresql").glob("*/bin/postgres"), default=None)
 CONSOLE_URL: Final = "http://localhost:8000"
@@ -128,7 +128,7 @@ def installation(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Installat
         started.start_database(stack)
         for console in started.consoles:
             console.wait_for("Ctrl-C")
-        until_ready(lambda: len(started.config.nodes) == 3, "the console knows all members")
+        until(lambda: len(started.config.nodes) == 3, "the console knows all members")
         yield started
 
 
@@ -176,7 +176,7 @@ def test_the_nodes_page_restarts_a_node_but_cannot_add_one(installation: Install
         plan = re.search(r'name="fingerprint" value="(\w+)"', session.get(f"{path}node3/restart/"))
         assert plan is not None
         session.post(f"{path}node3/restart/", fingerprint=plan[1], reason="a test", typed="node3")
-        until_ready(lambda: len(running_pids() - before) == 1, "a worker has restarted node3")
+        until(lambda: len(running_pids() - before) == 1, "a worker has restarted node3")
 
 
 def test_only_the_console_user_can_use_the_tunnel_and_it_can_use_nothing_else(
@@ -190,7 +190,7 @@ def test_only_the_console_user_can_use_the_tunnel_and_it_can_use_nothing_else(
             "set_permissions", {"user": "app", "vhost": "/", "configure": "", "write": "", "read": ""}
         )
         node = installation.config.node("node1")
-        until_ready(
+        until(
             lambda: succeeds(lambda: log_in(socket.create_connection((node.host, node.amqp)), "app", "app")),
             "an application can log in on the AMQP port",
         )
@@ -264,26 +264,26 @@ def test_the_worker_fails_over_and_audits_the_nodes_reports(installation: Instal
 
     for machine in installation.consoles:
         machine.halt()
-    until_ready(lambda: count_workers() == 0, "the old workers are gone")
+    until(lambda: count_workers() == 0, "the old workers are gone")
     console.destroy()
     change_routes("add")  # The new worker can only connect to the first node.
     console.start(*RUN)
     console.wait_for("Ctrl-C")
-    until_ready(count_workers, "the new worker consumes")
+    until(count_workers, "the new worker consumes")
     change_routes("delete")
     first.halt()
     with console.inside():
-        until_ready(
+        until(
             lambda: succeeds(lambda: EmbeddedCluster(console.home).connector()().close()),
             "a node accepts logins",
         )
     installation.nodes[1].manage("cluster", "invite")
     installation.send_task("mqconsole.audit.tasks.export_audit_head")
-    until_ready(
+    until(
         lambda: "machines.invited" in installation.audited_kinds(),
         "the worker has imported the reports",
     )
-    until_ready(
+    until(
         lambda: installation.audited_kinds().count("credentials.rotation-finished") == 3,
         "all rotations are audited",
     )
@@ -306,7 +306,7 @@ def test_a_new_console_starts_without_a_majority_and_shows_it(installation: Inst
     console.wait_for("Ctrl-C")
     with console.inside():
         session = WebSession(CONSOLE_URL, *ADMIN)
-        until_ready(
+        until(
             lambda: "1 of 3 nodes running" in session.get("/clusters/local/nodes/"),
             "the page shows the outage",
         )

@@ -160,7 +160,7 @@ def test_backup_omits_the_messages_of_a_queue_that_is_deleted_during_it(
     assert (backup.partial, backup.messages, backup.removed_messages) == (False, 3, 3)
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_backup_waits_for_a_majority_after_a_power_cut(
     cluster: Cluster, row: Row, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -170,7 +170,7 @@ def test_backup_waits_for_a_majority_after_a_power_cut(
         cluster.kill(name)
     cluster.start_node("node1")
     # Without a majority, the node has not applied its log, and knows no queue.
-    cluster.wait_until_ready(lambda: not cluster.control.send(api.GetSnapshot())["queues"], "node1 answers")
+    cluster.wait_for(lambda: not cluster.control.send(api.GetSnapshot())["queues"], "node1 answers")
     with pytest.raises(TemporarilyUnavailable):
         row.adapter().content().definitions()
     with pytest.raises(TemporarilyUnavailable):

@@ -24,7 +24,7 @@ from tests.cluster.s3 import BUCKET, KEYS, FlakyProxy, s3_store
 from tests.cluster.test_backups import back_up, drain, fill, restore
 from tests.operations import run_to_success
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 NAME = "local-20260101-000000-abcd"
 PART = "queues/000001/000001.mqb.zst"

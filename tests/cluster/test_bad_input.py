@@ -19,7 +19,7 @@ from tests.cluster.harness import Cluster
 from tests.cluster.traffic import Traffic
 from tests.timeouts import WAIT_TIMEOUT_S
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 QUEUE = "orders"
 PROTOCOL_HEADER = b"AMQP\x00\x00\x09\x01"

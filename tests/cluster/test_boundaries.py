@@ -41,7 +41,7 @@ def ports(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Ports]:
     "rows",
     [
         pytest.param([*SHORT_TIMEOUTS, *LIMITS], id="short"),
-        pytest.param(LONG_TIMEOUTS, id="long", marks=pytest.mark.extended),
+        pytest.param(LONG_TIMEOUTS, id="long", marks=pytest.mark.slow),
     ],
 )
 def test_the_broker_matches_the_table(ports: Ports, rows: list[Timeout | Limit]) -> None:

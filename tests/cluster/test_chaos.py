@@ -21,7 +21,7 @@ def test_no_message_is_lost_under_random_faults(tmp_path: Path) -> None:
     chaos(tmp_path, 1, DURATION_S)
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_no_message_is_lost_when_second_machine_fails_during_replacement(tmp_path: Path) -> None:
     require_namespaces()
     with SharedClusterRunner() as runner:
@@ -29,7 +29,7 @@ def test_no_message_is_lost_when_second_machine_fails_during_replacement(tmp_pat
     assert outcome.faults == {"machine lost, and the next one fails": 1}
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", REGRESSION_SEEDS)
 def test_regression_seed_of_machine_faults_passes(tmp_path: Path, seed: int) -> None:
     require_namespaces()

@@ -170,7 +170,7 @@ def test_start_is_idempotent_and_rejects_different_node_count(command: ClusterCo
     assert "stop it before changing these settings" in result.stderr
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_killed_supervisor_stops_its_nodes_and_next_start_works(command: ClusterCommand) -> None:
     command.start(nodes=1)
     pids = [node["pid"] for node in command.nodes().values()]
@@ -192,7 +192,7 @@ def test_port_in_use_is_reported_and_nothing_is_left_running(command: ClusterCom
     assert HomeLock.holder(command.home) is None
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_crash_looping_node_is_reported_with_its_log(command: ClusterCommand) -> None:
     command.start(nodes=1)
     stop_in_background(command.home)
@@ -206,7 +206,7 @@ def test_crash_looping_node_is_reported_with_its_log(command: ClusterCommand) ->
     assert HomeLock.holder(command.home) is None
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_start_does_not_list_a_node_that_cannot_start(command: ClusterCommand) -> None:
     command.start(3)
     stop_in_background(command.home)

@@ -10,7 +10,7 @@ from brokers.embedded.engine.config import ClusterConfig
 from tests.bench.rawclient import RawClient
 from tests.cluster.harness import Cluster
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 
 def test_new_nodes_join_as_learners_and_become_voters(make_cluster: Callable[..., Cluster]) -> None:

@@ -18,7 +18,7 @@ from tests.cluster.clients import channel_on
 from tests.cluster.harness import Cluster
 from tests.timeouts import WAIT_TIMEOUT_S
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 MAX_LOST_S = 15.0
 """The most data that a killed collector may lose: five seconds plus a margin for a slow machine."""

@@ -13,7 +13,7 @@ import pytest
 
 from tests.cluster.services import Services
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 BACKUP_KEY = "a backup key for tests alone"
 ADD_DATA = """

@@ -129,7 +129,7 @@ def restart_with_damage(cluster: Cluster, damage: dict[str, list[int]]) -> None:
     cluster.start()
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_every_replica_is_damaged_in_other_messages(make_cluster: Callable[..., Cluster]) -> None:
     cluster = make_cluster().start()
     publish(cluster, range(20))
@@ -140,7 +140,7 @@ def test_every_replica_is_damaged_in_other_messages(make_cluster: Callable[..., 
         assert (totals["found"], totals["repaired"]) == (3, 3)
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_queue_without_an_intact_copy_is_fenced_until_it_is_salvaged(
     make_cluster: Callable[..., Cluster],
 ) -> None:
@@ -168,7 +168,7 @@ def test_queue_without_an_intact_copy_is_fenced_until_it_is_salvaged(
     consume(cluster, [*range(5, 9), *range(10, 21)])
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_completely_destroyed_segment_is_repaired(make_cluster: Callable[..., Cluster]) -> None:
     cluster = make_cluster().start()
     traffic = fill_and_stop(cluster)

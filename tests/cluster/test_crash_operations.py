@@ -29,7 +29,7 @@ from tests.cluster.clients import connect, count
 from tests.cluster.stack import ADMIN, WAIT_TIMEOUT_S, Stack
 from tests.cluster.traffic import Traffic
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 MESSAGE_COUNT = 1200
 """The number of messages that each operation processes."""

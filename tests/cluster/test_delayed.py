@@ -84,7 +84,7 @@ def test_delayed_messages_survive_full_cluster_restart(delayed: Cluster) -> None
         assert count(channel, "q") == 0
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_many_messages_due_at_once_are_all_released(delayed: Cluster) -> None:
     total = 5_000
     with channel_on(delayed, "node1") as channel:

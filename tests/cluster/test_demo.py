@@ -24,7 +24,7 @@ from monitoring.timeseries import backups
 from tests.cluster.harness import Cluster
 from tests.timeouts import until
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture

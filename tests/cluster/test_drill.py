@@ -132,7 +132,7 @@ def test_queue_leadership_transfer_drill(cluster_with_queue: Cluster) -> None:
     assert result["node"] == leader != result["leader"]
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_node_pause_drill_reports_affected_queues(cluster_with_queue: Cluster) -> None:
     leader = cluster_with_queue.leader(QUEUE)
     result = run_drill(cluster_with_queue, "node", "pause", [leader])
@@ -208,7 +208,7 @@ def test_probes_detect_lost_messages(cluster_with_queue: Cluster) -> None:
     probes.delete()
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_cluster_drill_kills_a_node_and_waits_for_its_restart(shared_cluster: Cluster) -> None:
     # This must be the last test: nodes started by the ``auto_restart`` thread exit with it.
     with auto_restart(shared_cluster):

@@ -277,7 +277,7 @@ def test_many_queues_are_counted_exactly_with_few_calls(adapter: EmbeddedCluster
     assert call.call_count < len(queues)
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_only_confirmed_reads_need_a_majority(tmp_path: Path) -> None:
     with Cluster(tmp_path / "home", 3) as cluster:
         adapter = EmbeddedCluster(cluster.start().config.home)

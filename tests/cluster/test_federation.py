@@ -111,7 +111,7 @@ def test_chain_of_unnamed_clusters_is_not_a_loop(make_cluster: MakeCluster, open
     assert last.receive(1) == ["a"]
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_promoted_standby_continues_with_the_upstream_queue(
     make_cluster: MakeCluster, open_site: OpenSite
 ) -> None:
@@ -140,7 +140,7 @@ def test_promoted_standby_continues_with_the_upstream_queue(
     assert open_site(standby).receive(2) == ["a", "b"]
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 @pytest.mark.parametrize("resource", ["events", "inbox"])
 @pytest.mark.parametrize("killed", ["link", "upstream"])
 def test_kills_lose_no_message(
@@ -180,7 +180,7 @@ def test_kills_lose_no_message(
     assert copies <= len(keys) + prefetch
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_only_queues_with_consumers_connect_among_many(cluster: Cluster, open_site: OpenSite) -> None:
     upstream, downstream = open_site(cluster, "up").create(), open_site(cluster, "down").create()
     for number in range(MAX_IDLE_LINKS):

@@ -18,7 +18,7 @@ from tests.cluster.harness import Cluster
 from tests.timeouts import WAIT_TIMEOUT_S
 
 pytestmark = [
-    pytest.mark.extended,
+    pytest.mark.slow,
     pytest.mark.skipif(not isfunction(QueueState.apply), reason="compiled methods cannot be patched"),
 ]
 

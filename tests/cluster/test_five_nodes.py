@@ -17,7 +17,7 @@ from tests.cluster.clients import channel_on
 from tests.cluster.harness import Cluster
 from tests.operations import run_until_finished
 
-pytestmark = [pytest.mark.extended, pytest.mark.django_db]
+pytestmark = [pytest.mark.slow, pytest.mark.django_db]
 
 
 def test_only_queues_with_five_replicas_survive_the_loss_of_any_two_nodes(

@@ -20,7 +20,7 @@ from tests.cluster.clients import channel_on
 from tests.cluster.harness import Cluster
 from tests.timeouts import WAIT_TIMEOUT_S
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 
 def declare(cluster: Cluster, queues: Mapping[str, Collection[int]]) -> None:

@@ -14,7 +14,7 @@ from brokers.embedded.supervisor.forced_recovery import invitation_reports
 from tests.cluster.machines import INVITATION_PREFIX, Machine, Machines, require_namespaces
 from tests.timeouts import WAIT_TIMEOUT_S, until
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 PUBLISH_SCRIPT = """
 import pika, sys

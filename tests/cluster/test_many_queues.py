@@ -12,7 +12,7 @@ from tests.bench.rawclient import RawClient
 from tests.cluster.harness import Cluster
 from tests.timeouts import WAIT_TIMEOUT_S
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 QUEUE_COUNT = 150
 

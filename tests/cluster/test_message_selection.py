@@ -186,7 +186,7 @@ def trial(node: Cluster, db: None, settings: Any, request: pytest.FixtureRequest
 
 @pytest.mark.parametrize(
     "seed",
-    [pytest.param(seed, marks=() if seed in (0, 1, 10) else pytest.mark.extended) for seed in range(20)],
+    [pytest.param(seed, marks=() if seed in (0, 1, 10) else pytest.mark.slow) for seed in range(20)],
 )
 @pytest.mark.parametrize(("action", "history"), ACTIONS)
 def test_an_action_affects_the_listed_messages(trial: Trial, action: str, history: bool, seed: int) -> None:

@@ -16,7 +16,7 @@ from tests.cluster.harness import Cluster
 from tests.cluster.management_api import management_api
 from tests.operations import run_until_finished
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 
 def test_a_queue_moves_there_and_back(

@@ -29,7 +29,7 @@ from tests.cluster.test_stomp import Client as StompClient
 from tests.operations import run_to_success, run_until_finished
 from tests.timeouts import until
 
-pytestmark = [pytest.mark.extended, pytest.mark.django_db]
+pytestmark = [pytest.mark.slow, pytest.mark.django_db]
 
 QUEUE: Final = get_replicated_queue("lamp")
 NEIGHBOR: Final = next(name for n in range(99) if get_replicated_queue(name := f"fan{n}") == QUEUE)

@@ -15,7 +15,7 @@ from brokers.embedded.engine.processes import running_nodes
 from tests.cluster.machines import Machines, require_namespaces
 from tests.timeouts import until
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 
 def test_log_of_a_node_on_another_machine(tmp_path: Path) -> None:

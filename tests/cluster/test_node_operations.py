@@ -133,7 +133,7 @@ def test_hung_node_is_killed_and_restarted(supervised: tuple[EmbeddedCluster, in
     assert (process.pid != before, process.state, process.is_supervised) == (True, "normal", True)
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_nodes_restart_join_and_leave_while_a_client_publishes(
     supervised: tuple[EmbeddedCluster, int], home: Path
 ) -> None:

@@ -110,7 +110,7 @@ def test_clients_on_both_ends_of_a_broken_link_are_served(machines: MachineClust
     assert "node1 cannot reach node3 directly" in machines.machines[1].manage("cluster", "status")
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_a_pause_shorter_than_the_isolation_timeout_deletes_no_queue(
     make_cluster: Callable[..., Cluster],
 ) -> None:
@@ -127,7 +127,7 @@ def test_a_pause_shorter_than_the_isolation_timeout_deletes_no_queue(
         assert count(paused, "replies") == count(paused, "events") == 0
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_the_owner_of_an_exclusive_queue_is_closed_if_its_node_was_declared_lost(
     make_cluster: Callable[..., Cluster],
 ) -> None:
@@ -144,7 +144,7 @@ def test_the_owner_of_an_exclusive_queue_is_closed_if_its_node_was_declared_lost
         assert wait_until_closed(cluster, owner.connection)[0] == 320
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_a_queue_without_a_majority_blocks_only_its_own_publishers(cluster: Cluster) -> None:
     with channel_on(cluster, "node3") as channel:
         channel.queue_declare("stuck", durable=True, arguments={"x-quorum-initial-group-size": 1})
@@ -172,7 +172,7 @@ def test_a_queue_without_a_majority_blocks_only_its_own_publishers(cluster: Clus
     flood.socket.close()
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_a_queue_without_a_leader_gets_no_new_binding_but_can_be_deleted(cluster: Cluster) -> None:
     """An earlier delete with an unknown outcome may have closed the queue, and would remove the binding later."""
     with channel_on(cluster, "node3") as channel:
@@ -186,7 +186,7 @@ def test_a_queue_without_a_leader_gets_no_new_binding_but_can_be_deleted(cluster
     cluster.control.call("delete_queue", {"vhost": "/", "name": "orders", "force": True})
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_shovel_leaves_an_isolated_node(machines: MachineCluster) -> None:
     def find_node(observer: int) -> int:
         [row] = machines.control.send(api.ListLinks(), node=f"node{observer}")

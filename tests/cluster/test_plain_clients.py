@@ -112,7 +112,6 @@ def test_python_tutorial_client(port: int) -> None:
     assert python(PIKA_RECEIVER) == "[x] Received b'Hello World!'"
 
 
-@pytest.mark.java
 def test_java_tutorial_client(port: int, tmp_path: Path) -> None:
     require_java()
     factory_setup = f'factory.setHost("localhost"); factory.setHandshakeTimeout({1000 * WAIT_TIMEOUT_S:.0f});'

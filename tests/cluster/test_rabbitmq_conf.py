@@ -20,7 +20,7 @@ from tests.cluster.test_tls import Authority
 from tests.timeouts import WAIT_TIMEOUT_S
 from tests.unit.engine.test_proxy_protocol import v2_header
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 MakeCluster = Callable[..., Cluster]
 

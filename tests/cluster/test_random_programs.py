@@ -9,7 +9,7 @@ import pytest
 from tests.cluster.harness import Cluster
 from tests.cluster.random_programs import ProgramRunner, run
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 
 def test_random_client_and_operator_actions_do_not_harm_nodes(make_cluster: Callable[..., Cluster]) -> None:

@@ -72,7 +72,7 @@ def find_reader(cluster: Cluster) -> int:
     return max(pid for pid in descendants(node) if pid != node and is_alive(pid))
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", [signal.SIGSTOP, signal.SIGKILL])
 def test_a_starved_or_killed_reader_is_replaced(cluster: Cluster, fault: signal.Signals) -> None:
     assert search(cluster, lambda: os.kill(find_reader(cluster), fault)) == (MATCHES, {})

@@ -254,7 +254,7 @@ def test_large_body_can_be_edited_or_preserved(cluster: Cluster) -> None:
     assert edited == [(2, b"b" * (3 << 20)), (3, body)]
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_body_larger_than_max_response_is_read_in_chunks(cluster: Cluster) -> None:
     body = bytes(range(256)) * (52 << 12)
     with channel_on(cluster, "node1") as channel:

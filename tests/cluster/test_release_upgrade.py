@@ -112,7 +112,7 @@ def test_upgrade_with_the_standby_first_and_a_crash(release: Path, sites: Sites,
     assert read_cluster_files(upgraded) == files
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 @with_console
 def test_upgrade_with_the_primary_first(sites: SitesWithConsole, clients: Clients) -> None:
     """The console's machine is last, so its new console finishes the operation that the old one has started."""
@@ -128,7 +128,7 @@ def test_upgrade_with_the_primary_first(sites: SitesWithConsole, clients: Client
     check_guarantees(sites, clients)
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 @with_console
 def test_rollback_before_the_last_machine(release: Path, sites: SitesWithConsole, clients: Clients) -> None:
     (old_version,) = sites.read_versions()

@@ -16,7 +16,7 @@ from tests.cluster.clients import channel_on
 from tests.cluster.harness import Cluster
 from tests.prerequisites import require_program, skip_loudly
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 QUEUE = "pressed"
 

@@ -32,7 +32,7 @@ from tests.cluster.test_machines import wait_for_nodes
 from tests.cluster.traffic import Traffic
 from tests.timeouts import WAIT_TIMEOUT_S, until
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 
 def manage(home: Path, *arguments: str) -> str:

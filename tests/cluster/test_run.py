@@ -21,7 +21,7 @@ from tests.cluster.harness import free_base_port, free_port
 from tests.cluster.stack import RunProcess
 from tests.timeouts import WAIT_TIMEOUT_S, until
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 
 def assert_nothing_is_exposed(home: Path) -> None:

@@ -15,7 +15,7 @@ from brokers.management.commands.cluster import EXIT_DATA_LOSS
 from tests.cluster.harness import free_base_port
 from tests.timeouts import WAIT_TIMEOUT_S, until
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 BODIES = [f"order-{number:03}".encode() for number in range(20)]
 DAMAGED = BODIES[7]

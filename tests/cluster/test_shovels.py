@@ -223,7 +223,7 @@ def test_delete_after_counts_equal_bodies(shovel: Shovel) -> None:
     assert shovel.destination.count() == 33
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_delete_after_does_not_wait_for_a_full_prefetch_of_one_group(
     make_cluster: Callable[..., Cluster],
 ) -> None:
@@ -281,7 +281,7 @@ def test_own_queue_is_deleted_with_the_shovel(shovel: Shovel, cluster: Cluster) 
     until(lambda: len(cluster.snapshot()["queues"]) == 1, "only the destination remains")
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_blocked_shovel_holds_a_bounded_number_of_bytes(shovel: Shovel) -> None:
     shovel.source.declare()
     shovel.source.publish(range(12), size=3 << 20)
@@ -350,7 +350,7 @@ def test_shovel_has_only_the_access_of_its_owner(shovel: Shovel, cluster: Cluste
     shovel.wait_for("error", "loopback")
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_silent_broker_is_detected_by_heartbeats(shovel: Shovel) -> None:
     shovel.fill(100, 1000)
     proxy = shovel.throttle(shovel.destination)
@@ -395,7 +395,7 @@ def test_shovel_moves_after_a_failure_of_its_node(
     cluster.wait_for(lambda: not shovel.exists(), "the shovel has deleted itself")
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 @pytest.mark.parametrize("end", ["source", "destination"])
 def test_killed_end(shovel: Shovel, make_cluster: Callable[..., Cluster], end: str) -> None:
     remote = make_cluster(1).start()
@@ -411,7 +411,7 @@ def test_killed_end(shovel: Shovel, make_cluster: Callable[..., Cluster], end: s
     shovel.destination.take_all_of(100, PREFETCH)
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_rolling_restart(shovel: Shovel, cluster: Cluster) -> None:
     shovel.fill(0)
     shovel.define()
@@ -422,7 +422,7 @@ def test_rolling_restart(shovel: Shovel, cluster: Cluster) -> None:
     shovel.destination.take_all_of(90, PREFETCH)
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_standby_gets_no_offset_before_the_messages(make_cluster: Callable[..., Cluster]) -> None:
     primary, standby = make_cluster(1).start(), make_cluster(1).start()
     follow(primary, standby)
@@ -449,7 +449,7 @@ def test_standby_gets_no_offset_before_the_messages(make_cluster: Callable[..., 
     shovel.destination.take_all_of(PREFETCH, PREFETCH)
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_standby_resumes_a_stream_after_a_switchover(make_cluster: Callable[..., Cluster]) -> None:
     primary, standby = make_cluster(1).start(), make_cluster(1).start()
     follow(primary, standby)
@@ -470,7 +470,7 @@ def test_standby_resumes_a_stream_after_a_switchover(make_cluster: Callable[...,
     assert shovel.destination.take(PREFETCH + 1) == list(range(PREFETCH + 1))
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_forced_promotion_does_not_reuse_offsets(make_cluster: Callable[..., Cluster]) -> None:
     primary, standby = make_cluster(1).start(), make_cluster(1).start()
     follow(primary, standby)

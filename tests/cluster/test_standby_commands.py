@@ -123,7 +123,7 @@ def test_commands_pair_switch_over_and_promote(sites: tuple[Site, Site], db: Non
     assert promotion.parsed_details["reason"] == "a flood"
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_restart_without_the_standby_is_reported_and_passes_the_probes(sites: tuple[Site, Site]) -> None:
     east, west = sites
     remedy = "standby continue-alone"
@@ -160,7 +160,7 @@ def test_restart_without_the_standby_is_reported_and_passes_the_probes(sites: tu
         until(lambda: "waiting_for" not in api.get("queues").text, "no queue waits")
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_rest_api_pairs_limits_and_detaches(sites: tuple[Site, Site], db: None, settings: Any) -> None:
     east, west = sites
     owner = User.objects.create_superuser("ana")

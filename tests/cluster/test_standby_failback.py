@@ -123,7 +123,7 @@ def pair(sites: tuple[Site, Site], db: None, settings: Any, tmp_path: Path) -> t
     return sites
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_every_confirmed_message_survives_a_failover_and_the_failback(sites: tuple[Site, Site]) -> None:
     first, second = sites
     confirmed = first.publish("orders", range(100))

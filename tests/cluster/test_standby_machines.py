@@ -22,7 +22,7 @@ from tests.cluster.harness import Control
 from tests.cluster.machines import Machine, Machines, require_namespaces
 from tests.timeouts import WAIT_TIMEOUT_S, until
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 MAX_LAG_S = 5.0
 

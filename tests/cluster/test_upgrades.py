@@ -80,7 +80,7 @@ def next_release(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return create_next_release(tmp_path_factory.mktemp("next"))
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_upgrade_loses_nothing_and_can_be_rolled_back(
     tmp_path: Path, next_release: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -15,7 +15,7 @@ from tests.cluster.harness import Cluster
 from tests.cluster.test_cluster_command import ClusterCommand
 from tests.cluster.test_forced_recovery import declare, publish, take_all
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 
 def status_when_waiting(cluster: Cluster, cause: str, exit_code: int = EXIT_NO_MAJORITY) -> str:

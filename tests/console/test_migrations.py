@@ -14,7 +14,7 @@ import pytest
 from brokers.framework.db.migration_history import PRE_RELEASE_MIGRATION
 from tests.timeouts import WAIT_TIMEOUT_S
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 
 def run_python(home: Path, code: str) -> subprocess.CompletedProcess[str]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Final
 
-from tests.timeouts import until_ready
+from tests.timeouts import until
 
 CGROUP_ROOT: Final = Path("/sys/fs/cgroup")
 CPU_SHARES: Final = 8 * 1024
@@ -39,5 +39,5 @@ def remove_cgroup(cgroup: Path) -> None:
     for child in cgroup.iterdir():
         if child.is_dir():
             remove_cgroup(child)
-    until_ready(lambda: not (cgroup / "cgroup.procs").read_text(), f"the end of the processes in {cgroup}")
+    until(lambda: not (cgroup / "cgroup.procs").read_text(), f"the end of the processes in {cgroup}")
     cgroup.rmdir()

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from tests.containers.podman import Argument, Container, Podman, execute
 from tests.prerequisites import find_program, skip_loudly
-from tests.timeouts import until_ready
+from tests.timeouts import until
 
 
 def require_tool(name: str) -> str:
@@ -29,7 +29,7 @@ def docker_api(podman: Podman) -> Iterator[str]:
     command = [*podman.command, "system", "service", "--time=0", f"unix://{socket}"]
     with subprocess.Popen(command, env=podman.env, cwd=podman.directory) as service:
         try:
-            until_ready(socket.exists, "Podman serves Docker's API")
+            until(socket.exists, "Podman serves Docker's API")
             yield f"unix://{socket}"
         finally:
             service.kill()

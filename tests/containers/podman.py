@@ -19,7 +19,7 @@ from typing import Any, Final
 
 from tests.containers.cgroups import CGROUP_ROOT, create_cgroup, remove_cgroup
 from tests.prerequisites import require_program, skip_loudly
-from tests.timeouts import WAIT_TIMEOUT_S, until_ready
+from tests.timeouts import WAIT_TIMEOUT_S, until
 
 Argument = str | Path
 
@@ -196,7 +196,7 @@ class Container:
             assert not has_exited, f"{self.name} exited before it logged {text!r}:\n{self.logs()}"
             return False
 
-        until_ready(is_logged, f"{self.name} logs {text!r}")
+        until(is_logged, f"{self.name} logs {text!r}")
 
     def wait_until_healthy(self) -> None:
         """Run the container's health check until it passes."""
@@ -205,7 +205,7 @@ class Container:
             assert self.is_running(), f"{self.name} exited:\n{self.logs()}"
             return self.podman.run("healthcheck", "run", self.name, check=False).returncode == 0
 
-        until_ready(is_healthy, f"{self.name} is healthy")
+        until(is_healthy, f"{self.name} is healthy")
 
     def wait(self) -> int:
         """Wait until the container has exited, and return its exit code."""

@@ -208,7 +208,7 @@ def test_service_monitor_selects_one_service_with_its_port(control_plane: Contro
     assert monitor["endpoints"][0]["port"] in [port["name"] for port in service["spec"]["ports"]]
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_generated_secrets_survive_an_upgrade_and_a_reinstallation(control_plane: ControlPlane) -> None:
     release = Release(control_plane, "secrets")
     release.helm("install")
@@ -222,7 +222,7 @@ def test_generated_secrets_survive_an_upgrade_and_a_reinstallation(control_plane
     assert release.secrets() == secrets
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_shrink_job_runs_only_when_scaling_down(control_plane: ControlPlane) -> None:
     release = Release(control_plane, "hooks")
     release.helm("install")
@@ -233,7 +233,7 @@ def test_shrink_job_runs_only_when_scaling_down(control_plane: ControlPlane) -> 
     assert arguments[-2:] == ["--keep", "mqconsole-0.mqconsole-headless.hooks.svc.cluster.local"]
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_configuration_change_updates_the_pod_template(control_plane: ControlPlane) -> None:
     release = Release(control_plane, "templates")
     release.helm("install")
@@ -245,7 +245,7 @@ def test_configuration_change_updates_the_pod_template(control_plane: ControlPla
     assert release.get("statefulset", "mqconsole")["spec"]["template"] != template
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_scheduler_spreads_the_nodes_across_zones(control_plane: ControlPlane) -> None:
     """Uses Node objects without kubelets. They have no volumes, so the pods are created without their claims."""
     kubeconfig = f"--kubeconfig={control_plane.kubeconfig}"

@@ -22,7 +22,7 @@ from tests.containers.podman import Podman, execute
 from tests.containers.traffic import Traffic
 from tests.timeouts import WAIT_TIMEOUT_S, until
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 NODES: Final = ("node1", "node2", "node3")
 CLUSTER: Final = ("mqconsole", "cluster")

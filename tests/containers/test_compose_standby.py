@@ -14,7 +14,7 @@ from tests.containers.podman import Podman, execute
 from tests.containers.test_compose_cluster import NODES, Deployment, copy_files
 from tests.containers.traffic import Traffic
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 ADDRESSES: Final = {"east": "192.0.2.10", "west": "198.51.100.10"}
 """The addresses of the guide's two hosts."""

@@ -26,7 +26,7 @@ from tests.containers.test_compose_standby import ADDRESSES, add_address, pair
 from tests.timeouts import until
 from tests.upgrade.releases import find_last_release
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 RELEASE_FORMAT: Final = NEWEST_FORMAT - 1
 OVERRIDES: Final = ("compose.protocols.yaml", "compose.standby.yaml")

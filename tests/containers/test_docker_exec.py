@@ -15,7 +15,7 @@ from tests.containers.podman import Podman
 from tests.peers.clients import require_rabbitmq
 from tests.timeouts import WAIT_TIMEOUT_S
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 NODE = "rabbit@rabbit1"
 

@@ -13,7 +13,7 @@ from tests.containers.test_image import READY, api, curl, sign_in
 from tests.containers.traffic import Traffic
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_an_external_user_can_use_amqp_the_api_and_the_console(
     podman: Podman, image: str, tmp_path: Path
 ) -> None:

@@ -19,9 +19,9 @@ from tests.containers.compose import Compose
 from tests.containers.podman import Container, Podman, execute
 from tests.containers.traffic import Traffic
 from tests.prerequisites import require_program, skip_loudly
-from tests.timeouts import until, until_ready
+from tests.timeouts import until
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 READY: Final = "Server startup complete;"
 WORKER_READY: Final = " ready."
@@ -53,7 +53,7 @@ def api(broker: Container, path: str, login: str = "guest:guest") -> Any:
 
 def sign_in(podman: Podman, url: str, user: str, password: str, cookies: Path) -> None:
     """Wait for the console, and sign in with its form."""
-    until_ready(lambda: curl(podman, f"{url}/healthz")[0] == 200, "the console responds")
+    until(lambda: curl(podman, f"{url}/healthz")[0] == 200, "the console responds")
     browser: tuple[str | Path, ...] = ("--location", "--cookie", cookies, "--cookie-jar", cookies)
     form = curl(podman, f"{url}/login/", *browser)[1]
     token = re.search(r'name="csrfmiddlewaretoken" value="(\w+)"', form)
@@ -235,7 +235,6 @@ def test_root_takes_over_a_bind_mount_in_the_place_of_rabbitmqs_data(
     assert "persisted" in second.exec("rabbitmqctl", "list_vhosts").stdout
 
 
-@pytest.mark.rabbitmq
 def test_a_volume_with_rabbitmqs_data_is_refused_and_left_unchanged(
     podman: Podman, image: str, tmp_path: Path
 ) -> None:
@@ -279,7 +278,7 @@ def test_a_derived_image_provisions_a_detached_server_and_restarts_it(podman: Po
     broker = podman.start("broker", podman.derive(image, "derived", "\n".join(instructions)))
     broker.wait_for_log("provisioned")
     broker.wait_until_healthy()
-    until_ready(lambda: curl(podman, f"http://{broker.address()}:15672/api/vhosts")[0], "the API responds")
+    until(lambda: curl(podman, f"http://{broker.address()}:15672/api/vhosts")[0], "the API responds")
     assert api(broker, "vhosts/shop")["name"] == "shop"
     assert broker.stop() == 0, broker.logs()
     assert podman.start("other", image, "sh", "-c", "exit 7").wait() == 7

@@ -13,7 +13,7 @@ from tests.containers import images
 from tests.containers.podman import Podman, execute
 from tests.prerequisites import require_program
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 
 def test_make_image_builds_the_image_with_its_health_check_and_version(podman: Podman) -> None:

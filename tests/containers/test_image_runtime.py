@@ -18,9 +18,9 @@ from tests.containers.cgroups import CGROUP_ROOT
 from tests.containers.podman import Container, Podman
 from tests.containers.test_image import NODE_ONLY, READY, WORKER_READY, api, curl, sign_in, snapshot
 from tests.containers.traffic import Traffic
-from tests.timeouts import until_ready
+from tests.timeouts import until
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 CONSOLE_READY: Final = "Sign in "
 
@@ -132,7 +132,7 @@ def test_the_console_recovers_and_runs_alerts_and_backups_in_one_process(
         "SELECT count(*) FROM monitoring_heartbeat "
         "WHERE name IN ('beat', 'worker', 'checks', 'watcher', 'collector') HAVING count(*) = 5",
     ):
-        until_ready(partial(has_row, query), query)
+        until(partial(has_row, query), query)
     assert broker.stop() == 0
     assert re.findall(r"(\w+) restarted", broker.logs()) == ["web"]
 

@@ -13,7 +13,7 @@ import pytest
 from tests.containers.podman import Container, Podman
 from tests.timeouts import until
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 COOKIE = {"RABBITMQ_ERLANG_COOKIE": "the cookie of this test"}
 HOSTS = ("mq1", "mq2", "mq3")

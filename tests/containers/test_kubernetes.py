@@ -23,9 +23,9 @@ from tests.containers.kubernetes.release import Release
 from tests.containers.kubernetes.sandbox import open_sandbox
 from tests.containers.podman import Podman
 from tests.prerequisites import skip_loudly
-from tests.timeouts import WAIT_TIMEOUT_S, until, until_ready
+from tests.timeouts import WAIT_TIMEOUT_S, until
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 IMAGE: Final = "localhost/mqconsole:1"
 NEXT_IMAGE: Final = "localhost/mqconsole:2"
@@ -227,7 +227,6 @@ def test_tls_definitions_and_postgresql_with_an_arbitrary_uid(
     release.uninstall()
 
 
-@pytest.mark.rabbitmq
 def test_console_runs_rabbitmq_tools_with_kubectl_exec(
     node: Node, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -251,9 +250,7 @@ def test_console_runs_rabbitmq_tools_with_kubectl_exec(
     }
     control_plane = node.control_plane
     control_plane.create_namespace("shop", pod_security="privileged")
-    until_ready(
-        lambda: control_plane.get("serviceaccounts", "--namespace=shop")["items"], "the service account"
-    )
+    until(lambda: control_plane.get("serviceaccounts", "--namespace=shop")["items"], "the service account")
     volumes = [{"name": "installation", "hostPath": {"path": installation}}]
     control_plane.apply(
         {

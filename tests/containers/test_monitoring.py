@@ -10,7 +10,7 @@ from tests.containers.podman import Podman, execute
 from tests.containers.test_image import READY, api, curl
 from tests.timeouts import until
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 CLIENT = """
 import sys, pika

@@ -9,10 +9,10 @@ import pytest
 
 from tests.containers.podman import Podman
 from tests.containers.test_image import curl
-from tests.timeouts import until_ready
+from tests.timeouts import until
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_console_and_api_are_served_under_the_prefix(podman: Podman, image: str, tmp_path: Path) -> None:
     config, cookies = tmp_path / "rabbitmq.conf", tmp_path / "cookies"
     config.write_text("management.path_prefix = /ops/mq\n")
@@ -22,7 +22,7 @@ def test_console_and_api_are_served_under_the_prefix(podman: Podman, image: str,
             "prefixed", image, options=("--volume", f"{config}:/etc/rabbitmq/rabbitmq.conf:ro")
         )
         url = f"http://{broker.address()}:15672/ops/mq"
-        until_ready(lambda: curl(podman, f"{url}/healthz")[0] == 200, "the console responds")
+        until(lambda: curl(podman, f"{url}/healthz")[0] == 200, "the console responds")
         browser: tuple[str | Path, ...] = ("--location", "--cookie", cookies, "--cookie-jar", cookies)
         token = re.findall(r'name="csrfmiddlewaretoken" value="(\w+)"', curl(podman, url, *browser)[1])[0]
         fields = f"csrfmiddlewaretoken={token}&username=guest&password=guest"

@@ -12,9 +12,9 @@ import pytest
 
 from tests.containers.podman import Container, Podman
 from tests.containers.test_image import NODE_ONLY, READY
-from tests.timeouts import until_ready
+from tests.timeouts import until
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture(autouse=True)
@@ -100,24 +100,20 @@ def test_a_list_of_the_first_node_forms_one_cluster_even_if_that_node_loses_its_
         # Until the leader's first report, a node lists every running replica as a follower.
         return "leader" in status and status.count("follower") == 2
 
-    until_ready(has_three_voters, "the queue has three voting replicas")
+    until(has_three_voters, "the queue has three voting replicas")
     first.exec("rabbitmq-upgrade", "await_online_quorum_plus_one")  # The metadata needs them too.
     first.remove()
     first = start_listed(podman, image, "first", ["first"])
     # If no member contacts it in time, it starts alone, and a member then makes it join.
-    until_ready(
-        lambda: "orders" in first.exec("rabbitmqctl", "list_queues", check=False).stdout, "it has joined"
-    )
+    until(lambda: "orders" in first.exec("rabbitmqctl", "list_queues", check=False).stdout, "it has joined")
 
 
 def test_every_node_of_a_cluster_serves_the_console(podman: Podman, image: str) -> None:
     hosts = ["first", "second", "third"]
     nodes = [start_listed(podman, image, name, hosts, command=()) for name in hosts]
     request = ("wget", "--no-proxy", "-qO-", "http://127.0.0.1:15672/login/")
-    until_ready(
-        lambda: sum("only nodes run here" in node.logs() for node in nodes) == 2, "one console is left"
-    )
-    until_ready(
+    until(lambda: sum("only nodes run here" in node.logs() for node in nodes) == 2, "one console is left")
+    until(
         lambda: all("csrfmiddlewaretoken" in node.exec(*request, check=False).stdout for node in nodes),
         "every management port shows the sign-in form",
     )
@@ -127,9 +123,7 @@ def test_a_node_that_waits_for_its_peers_passes_ping_but_serves_no_clients(
     podman: Podman, image: str
 ) -> None:
     first = start_listed(podman, image, "first", ["second"])
-    until_ready(
-        lambda: first.exec("rabbitmq-diagnostics", "ping", check=False).returncode == 0, "ping succeeds"
-    )
+    until(lambda: first.exec("rabbitmq-diagnostics", "ping", check=False).returncode == 0, "ping succeeds")
     assert "waiting for second" in first.exec("rabbitmqctl", "status").stdout
     assert first.exec("rabbitmq-diagnostics", "check_running", check=False).returncode != 0
     start_listed(podman, image, "second", ["first"])
@@ -150,7 +144,7 @@ def test_the_console_reports_weak_credentials(podman: Podman, image: str) -> Non
                 re.search(rf"(?m)^mqconsole_{name}\S* {value}\b", text) for name, value in expected.items()
             )
 
-        until_ready(has_values, f"the metrics are {expected}")
+        until(has_values, f"the metrics are {expected}")
 
     wait_for_values(remote_guest=1, weak_cookie=1)
     broker.exec("rabbitmqctl", "change_password", "guest", "another password")

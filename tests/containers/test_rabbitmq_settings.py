@@ -11,9 +11,9 @@ import pytest
 
 from tests.containers.podman import Container, Podman
 from tests.containers.test_image import NODE_ONLY, READY, api, curl
-from tests.timeouts import until_ready
+from tests.timeouts import until
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture(autouse=True)
@@ -113,7 +113,7 @@ def test_pods_form_one_cluster(podman: Podman, image: str, tmp_path: Path, setti
 
     def wait_for_all_nodes(pod: Container) -> None:
         pod.wait_for_log(READY)
-        until_ready(
+        until(
             lambda: [node["name"] for node in api(pod, "nodes", "app:secret") if node["running"]] == names,
             f"{pod.name} lists all nodes",
         )
@@ -125,7 +125,7 @@ def test_pods_form_one_cluster(podman: Podman, image: str, tmp_path: Path, setti
         wait_for_all_nodes(pod)
     assert names[2] in first.exec("rabbitmqctl", "-n", names[2], "status").stdout
     for pod in (second, third):
-        until_ready(partial(is_ready, pod), f"{pod.name} votes")
+        until(partial(is_ready, pod), f"{pod.name} votes")
 
     first.remove()
     without_volume = start(0)

@@ -15,9 +15,9 @@ from mqconsole.paths import SOURCE_ROOT
 from tests.containers import images
 from tests.containers.podman import Container, Podman
 from tests.containers.traffic import Traffic
-from tests.timeouts import until, until_ready
+from tests.timeouts import until
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 HOSTS: Final = ("mq1", "mq2", "mq3")
 UNIT: Final = "mqconsole-cluster"
@@ -48,7 +48,7 @@ def boot(podman: Podman, name: str) -> Container:
     # With cgroup v1, systemd would create a host-wide hierarchy for every unused controller in this file.
     options.append("--security-opt=mask=/proc/cgroups")
     machine = podman.start(name, images.stand_in("systemd"), options=options)
-    until_ready(partial(succeeds, machine, "systemctl is-system-running"), f"{name} has booted")
+    until(partial(succeeds, machine, "systemctl is-system-running"), f"{name} has booted")
     return machine
 
 
@@ -83,7 +83,7 @@ def test_node_only_machines(podman: Podman, image: str) -> None:
     for machine in machines:
         shell(machine, start)
     for machine in machines:
-        until_ready(partial(succeeds, machine, check), f"{machine.name} is ready")
+        until(partial(succeeds, machine, check), f"{machine.name} is ready")
     traffic = Traffic(podman, image, HOSTS, "app", secret)
     traffic.wait_for_progress()
 
@@ -121,7 +121,7 @@ def test_console_machine(podman: Podman) -> None:
         machine, "sed -i /^PrivateUsers/d /lib/systemd/system/redis-server.service; systemctl daemon-reload"
     )
     shell(machine, "systemctl start nginx postgresql redis-server")
-    until_ready(partial(succeeds, machine, "pg_isready"), "PostgreSQL is ready")
+    until(partial(succeeds, machine, "pg_isready"), "PostgreSQL is ready")
     shell(machine, create_user + create_database + create_env + copy_nginx)
     shell(
         machine,
@@ -135,7 +135,7 @@ def test_console_machine(podman: Podman) -> None:
     shell(machine, start)
     request = "import urllib.request as r; r.urlopen('https://mq.example.org/readyz')"
     is_ready = f'SSL_CERT_FILE=/etc/ssl/mqconsole/fullchain.pem python -c "{request}"'
-    until_ready(partial(succeeds, machine, is_ready), "the console is ready")
+    until(partial(succeeds, machine, is_ready), "the console is ready")
     shell(machine, f"{AS_SERVICE} backup create --no-messages")
     open_shell, commands = list_backups.split("\n", 1)
     assert "local-" in shell(machine, f"{open_shell} <<'END'\n{commands}END")
@@ -146,9 +146,9 @@ def test_console_machine(podman: Podman) -> None:
     shell(machine, f"systemctl stop {UNIT}; systemctl start {UNIT}")
     assert "No migrations to apply" in shell(machine, migrate_and_restart)
     answers = "python -c \"import socket; socket.create_connection(('127.0.0.1', 8000))\""
-    until_ready(partial(succeeds, machine, answers), "the first web process answers")
+    until(partial(succeeds, machine, answers), "the first web process answers")
     shell(machine, "systemctl restart mqconsole-web@8001")
-    until_ready(partial(succeeds, machine, is_ready), "the console is ready again")
+    until(partial(succeeds, machine, is_ready), "the console is ready again")
 
     shipped = {path.stem.rstrip("@") for path in (SOURCE_ROOT / "deploy" / "systemd").glob("*.service")}
     units = json.loads(shell(machine, "systemctl list-units --all --output=json 'mqconsole-*'"))

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Final
 
 from tests.exposure.configurations import PASSWORDS
-from tests.timeouts import WAIT_TIMEOUT_S, until_ready
+from tests.timeouts import WAIT_TIMEOUT_S, until
 
 ADDRESS: Final = "192.0.2.1"
 CLUSTER_PORTS: Final = {4369, 25672}
@@ -119,7 +119,7 @@ def main(folder: Path, mount: str, ready: str, *command: str) -> None:
     log = folder / "output"
     with log.open("wb") as output:
         server = subprocess.Popen(command, stdout=output, stderr=output)
-    until_ready(lambda: ready in log.read_text() or server.poll() is not None, "the broker starts")
+    until(lambda: ready in log.read_text() or server.poll() is not None, "the broker starts")
     assert server.poll() is None, log.read_text()[:3000]
     sockets = subprocess.check_output(["ss", "-Hltn"], text=True).splitlines()
     ports = sorted({int(line.split()[3].rpartition(":")[2]) for line in sockets} - CLUSTER_PORTS)

@@ -30,9 +30,9 @@ def runner(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Runner]:
 @pytest.mark.parametrize(
     "name",
     [
-        *(pytest.param(name, marks=pytest.mark.integration) for name in REPRESENTATIVE_ATTACKS),
+        *REPRESENTATIVE_ATTACKS,
         *(
-            pytest.param(name, marks=pytest.mark.extended)
+            pytest.param(name, marks=pytest.mark.slow)
             for name in ATTACKS
             if name not in REPRESENTATIVE_ATTACKS
         ),

@@ -24,7 +24,7 @@ from tests.release_check.audit import (
     read_python_lock,
 )
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 ACCEPTED_ADVISORIES: Final[dict[str, str]] = {}
 """The IDs of advisories that do not affect the project, with the reason. The release check's report lists them."""

@@ -83,10 +83,7 @@ with Cluster(pathlib.Path(sys.argv[1]), nodes=1) as cluster:
 
 @pytest.mark.parametrize(
     "workload",
-    [
-        pytest.param(name, marks=() if name in CI_SIMULATIONS else pytest.mark.extended)
-        for name in SIMULATIONS
-    ],
+    [pytest.param(name, marks=() if name in CI_SIMULATIONS else pytest.mark.slow) for name in SIMULATIONS],
 )
 def test_both_builds_produce_the_same_history(
     compiled_tree: Path, interpreted_tree: Path, workload: str
@@ -99,7 +96,7 @@ def test_both_builds_produce_the_same_history(
 
 
 @pytest.mark.parametrize(
-    "suite", ["failover", *(pytest.param(name, marks=pytest.mark.extended) for name in ("cluster", "unit"))]
+    "suite", ["failover", *(pytest.param(name, marks=pytest.mark.slow) for name in ("cluster", "unit"))]
 )
 def test_selected_tests_pass_on_the_compiled_build(compiled_tree: Path, tmp_path: Path, suite: str) -> None:
     options = f"--basetemp={tmp_path / 'tests'}", "--exitfirst"

@@ -24,7 +24,7 @@ from tests.cluster.stack import ADMIN, RunProcess, WebSession
 from tests.prerequisites import skip_loudly
 from tests.timeouts import WAIT_TIMEOUT_S
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 INSTALL_TIMEOUT_S: Final = 1100
 PRIVATE_FILES: Final = (

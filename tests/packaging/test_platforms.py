@@ -25,7 +25,7 @@ def newest(monkeypatch: pytest.MonkeyPatch) -> Iterator[Checkout]:
         yield checkout
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_make_run_works_on_the_newest_python(newest: Checkout) -> None:
     check_make_run(newest)
 

@@ -35,7 +35,7 @@ from tests.peers.clients import require_rabbitmq
 from tests.peers.operation_runner import VHOST, Trial
 from tests.timeouts import WAIT_TIMEOUT_S, until
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 REGRESSION_SEEDS: Final = (61439551,)
 """Every seed that has failed. Never remove one."""

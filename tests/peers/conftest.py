@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from functools import cache
-from pathlib import Path
-from typing import Any, Final
+from typing import Any
 
 import pytest
 
@@ -21,35 +20,6 @@ from tests.cluster.harness import Cluster as EmbeddedNodes
 from tests.cluster.harness import free_base_port, remove_home
 from tests.peers.clients import FailingClients, require_rabbitmq
 from tests.timeouts import WAIT_TIMEOUT_S
-
-SMOKE_MODULES: Final = (
-    *("test_definitions", "test_differential", "test_message_safety", "test_rabbitmq_backups"),
-    *("test_rabbitmq_dead_letters", "test_rabbitmq_tail", "test_rabbitmq_tasks", "test_rabbitmq_topology"),
-    "test_link_uris",
-    "test_releases",
-)
-"""The modules whose tests run in CI. Those of the others belong to the extended tier."""
-SMOKE_TESTS: Final = (
-    "TestOwnShovel::test_cut_connection",
-    "TestOwnShovel::test_delete_after",
-    "TestOwnShovel::test_full_destination_keeps_the_order_and_the_delivery_limit",
-    "TestOwnShovel::test_properties_and_forward_headers",
-    "TestOwnShovel::test_stream_resumes_at_its_offset",
-    "TestOwnShovel::test_unroutable_messages_wait_for_a_binding",
-)
-"""The tests of other modules that also run in CI."""
-
-
-@pytest.hookimpl(tryfirst=True)
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Mark all tests in this directory as requiring RabbitMQ, and assign their tier."""
-    here = Path(__file__).parent
-    for item in items:
-        if here in item.path.parents:
-            item.add_marker(pytest.mark.rabbitmq)
-            is_smoke = item.path.stem in SMOKE_MODULES or item.nodeid.partition("[")[0].endswith(SMOKE_TESTS)
-            if not is_smoke:
-                item.add_marker(pytest.mark.extended)
 
 
 @pytest.fixture(scope="package", autouse=True)
@@ -74,7 +44,7 @@ def _extend_timeouts() -> Iterator[None]:
 
 @pytest.fixture(
     scope="package",
-    params=[REFERENCE, pytest.param(OLDEST, marks=pytest.mark.extended)],
+    params=[REFERENCE, pytest.param(OLDEST, marks=pytest.mark.slow)],
     ids=lambda release: release.series,
 )
 def release(request: pytest.FixtureRequest) -> Release:

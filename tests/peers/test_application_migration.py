@@ -14,6 +14,8 @@ from tests.applications.judge import void_reasons
 from tests.peers.test_migration import Site, site
 from tests.prerequisites import skip_loudly
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["site"]
 
 LONG_DELAY_S: Final = 60

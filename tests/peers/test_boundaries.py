@@ -15,6 +15,8 @@ from tests.peers.boundaries.probes import CONSUMER_TIMEOUT_MS, RETURNED_REPLIES,
 from tests.peers.boundaries.table import LIMITS, TIMEOUTS, Limit, Timeout, find_mismatches
 from tests.peers.clients import require_rabbitmq
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def ports(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Ports]:

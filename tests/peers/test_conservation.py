@@ -40,6 +40,8 @@ from tests.operations import run_to_success, run_until_finished
 from tests.peers.clients import ONE_RELEASE
 from tests.timeouts import until
 
+pytestmark = pytest.mark.slow
+
 RANDOM_EXAMPLES: Final = int(os.environ.get("CONSERVATION_EXAMPLES", "0"))
 SOURCE: Final = "orders"
 CASES: Final = [

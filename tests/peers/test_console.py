@@ -5,6 +5,7 @@ from __future__ import annotations
 import shutil
 from pathlib import Path
 
+import pytest
 from playwright.sync_api import expect, sync_playwright
 
 from tests.bench.rabbitmq import RabbitCluster
@@ -12,6 +13,8 @@ from tests.browser.conftest import ARGUMENTS, CHROMIUM, TIMEOUT_MS, Console, req
 from tests.browser.traffic import declare
 from tests.cluster.harness import Cluster
 from tests.peers.clients import ONE_RELEASE
+
+pytestmark = pytest.mark.slow
 
 QUEUE = "console.orders"
 

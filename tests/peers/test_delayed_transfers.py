@@ -20,6 +20,8 @@ from tests.peers.test_migration import Application, Site, connect, site
 from tests.peers.test_move_queue import Endpoint, endpoints
 from tests.timeouts import WAIT_TIMEOUT_S, until
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["endpoints", "site"]
 
 TO_MAIL: Final = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "mail"}

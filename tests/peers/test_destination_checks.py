@@ -19,6 +19,8 @@ from tests.peers.amqp10 import amqp10_connection
 from tests.peers.test_move_safety import QUEUE, Broker
 from tests.timeouts import WAIT_TIMEOUT_S, until
 
+pytestmark = pytest.mark.slow
+
 api, embedded, shop = test_move_safety.api, test_move_safety.embedded, test_move_safety.shop
 
 DAY_MS = 86_400_000

@@ -33,6 +33,8 @@ from brokers.models import Cluster, Operation
 from tests.bench.rabbitmq import REFERENCE, RabbitCluster, Release
 from tests.timeouts import until
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def row(db: None, options: dict[str, Any], monkeypatch: pytest.MonkeyPatch) -> Cluster:

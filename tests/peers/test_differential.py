@@ -21,7 +21,7 @@ from tests.timeouts import WAIT_TIMEOUT_S
 VHOST = "differential"
 FIRST_SEED, SEED_COUNT = map(int, os.environ.get("DIFFERENTIAL", "0:5").split(":"))
 SEEDS = [
-    pytest.param(FIRST_SEED + index, marks=() if index < 2 else pytest.mark.extended)
+    pytest.param(FIRST_SEED + index, marks=() if index < 2 else pytest.mark.slow)
     for index in range(SEED_COUNT)
 ]
 REGRESSION_SEEDS = (
@@ -65,7 +65,7 @@ def test_regression_seed_passes(runner: Runner, seed: int) -> None:
     test_both_brokers_agree(runner, seed)
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 @pytest.mark.parametrize("difference", DIFFERENCES, ids=lambda difference: difference.name)
 def test_each_deliberate_difference_still_exists(runner: Runner, difference: Difference) -> None:
     mismatch = runner.compare(difference.example, CAREFUL_PAUSE_S)

@@ -13,6 +13,8 @@ from tests.exposure.configurations import DEPLOYMENTS, RECORDING, read_expected
 from tests.exposure.record import observe
 from tests.peers.clients import require_rabbitmq
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("name", DEPLOYMENTS)
 def test_recording_is_current(name: str, tmp_path: Path) -> None:

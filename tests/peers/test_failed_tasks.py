@@ -31,6 +31,8 @@ from tests.peers.failing_celery_app import create_app
 from tests.peers.operation_runner import Trial
 from tests.timeouts import until
 
+pytestmark = pytest.mark.slow
+
 VHOST = "failed-tasks"
 Follow = Callable[[Callable[[], object]], object]
 
@@ -114,7 +116,7 @@ def count(state: str) -> int:
     return FailedTask.objects.filter(state=state).count()
 
 
-@pytest.mark.parametrize("queue_type", ["classic", pytest.param("quorum", marks=pytest.mark.extended)])
+@pytest.mark.parametrize("queue_type", ["classic", pytest.param("quorum", marks=pytest.mark.slow)])
 def test_each_failed_task_is_retried_once(
     trial: Trial, follow_until: Follow, queue_type: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -175,7 +177,7 @@ def test_a_flood_is_dropped_and_shown_as_a_gap(
     assert {gap.cause for gap in TaskRecords.load(trial.row, VHOST).statistics.gaps} == {"overflow"}
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_guide(trial: Trial, follow_until: Follow, tmp_path: Path) -> None:
     def run(command: str) -> None:
         path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"

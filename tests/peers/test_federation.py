@@ -19,6 +19,8 @@ from tests.cluster.harness import Cluster
 from tests.cluster.management_api import management_api
 from tests.timeouts import WAIT_TIMEOUT_S, until
 
+pytestmark = pytest.mark.slow
+
 MakeSite = Callable[[str], Site]
 Pair = tuple[Site, Site]
 OURS, RABBITMQ = "ours", "rabbitmq"

@@ -22,6 +22,8 @@ from tests.operations import run_to_success
 from tests.peers.clients import ONE_RELEASE
 from tests.timeouts import until
 
+pytestmark = pytest.mark.slow
+
 ORDERS: Final = {"vhost": "/", "name": "orders"}
 KEY: Final = ("/", "orders")
 COUNT: Final = 1200

@@ -23,6 +23,8 @@ from tests.cluster.test_rabbitmq_conf import MakeCluster, configure
 from tests.peers.clients import require_rabbitmq
 from tests.timeouts import WAIT_TIMEOUT_S
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["make_cluster"]
 
 OPERATIONS: dict[str, Callable[[Any], object]] = {

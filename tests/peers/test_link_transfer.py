@@ -26,6 +26,8 @@ from tests.bench.rabbitmq import RabbitCluster
 from tests.cluster.harness import Cluster as EmbeddedNodes
 from tests.timeouts import until
 
+pytestmark = pytest.mark.slow
+
 QUEUES = ("orders", "events", "audit")
 NUMBERS = count()
 

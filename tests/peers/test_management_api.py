@@ -28,6 +28,8 @@ from tests.peers.management_differences import PAGE, Difference, Entry, compare,
 from tests.peers.management_scenario import PASSWORD, READS, SETUP, TEARDOWN, Step, active_client
 from tests.timeouts import until
 
+pytestmark = pytest.mark.slow
+
 STATISTICS_TIMEOUT_S: Final = 120.0
 """Time for which the reads are repeated while RabbitMQ may still be collecting statistics."""
 

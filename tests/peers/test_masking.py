@@ -39,6 +39,8 @@ from tests.timeouts import until
 from tests.unit.bodies.test_masking import CARD
 from tests.url_patterns import path_of, patterns
 
+pytestmark = pytest.mark.slow
+
 trial = test_message_content.trial
 
 CANARY = re.compile(f"canary|{CARD[:10]}|{b'canary'.hex(' ')}|{CARD[:6].encode().hex(' ')}")

@@ -27,6 +27,8 @@ from tests.peers.operation_runner import Trial
 from tests.peers.test_rabbitmq_dead_letter_pages import submit_operation, wait_for_text
 from tests.timeouts import until
 
+pytestmark = pytest.mark.slow
+
 ORDER = b'\n{"order":4711,\r\n"price":19.90,"price":12345678901234567.89}\n'
 COMPRESSED = gzip.compress(ORDER, mtime=1)
 MESSAGES = (

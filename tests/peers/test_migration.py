@@ -34,6 +34,8 @@ from tests.cluster.harness import Cluster as EmbeddedNodes
 from tests.peers.clients import require_rabbitmq
 from tests.timeouts import until
 
+pytestmark = pytest.mark.slow
+
 BACKLOG: Final = 1200
 CONSOLE: Final = """
 import django, sys

@@ -32,6 +32,8 @@ from tests.cluster.harness import Cluster as EmbeddedNodes
 from tests.operations import run_until_finished
 from tests.timeouts import until
 
+pytestmark = pytest.mark.slow
+
 COUNT: Final = 2000
 
 

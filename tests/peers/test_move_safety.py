@@ -32,6 +32,8 @@ from tests.operations import run_to_success, run_until_finished
 from tests.peers.amqp10 import amqp10_connection, require_proton
 from tests.timeouts import until
 
+pytestmark = pytest.mark.slow
+
 QUEUE = "orders"
 
 

@@ -50,6 +50,8 @@ from tests.bench.rabbitmq import OLDEST, REFERENCE, RabbitCluster, Release
 from tests.peers.operation_runner import COUNT, VHOST, Trial
 from tests.timeouts import until
 
+pytestmark = pytest.mark.slow
+
 UNSUPPORTED_BY_RABBITMQ: Final = {
     *("add-node", "set-auto-rebalance", "kill", "consolidate-nodes", "remove-node", "restart", "upgrade"),
     *(

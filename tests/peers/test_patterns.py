@@ -7,11 +7,15 @@ import subprocess
 from pathlib import Path
 from random import Random
 
+import pytest
+
 from brokers.text.patterns.regex import MATCH_NOTHING, compile_stored
 from tests.bench.rabbitmq import REFERENCE
 from tests.peers.clients import require_rabbitmq
 from tests.timeouts import WAIT_TIMEOUT_S
 from tests.unit.test_patterns import random_name, random_pattern, random_syntax
+
+pytestmark = pytest.mark.slow
 
 PROGRAM = """
 {ok, Cases} = file:consult("cases"),

@@ -19,6 +19,8 @@ from brokers.domain.types import ClusterUpdate, Queue
 from tests.bench.rabbitmq import OLDEST, RabbitCluster
 from tests.timeouts import until
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def channel(rabbit: RabbitCluster) -> Iterator[BlockingChannel]:

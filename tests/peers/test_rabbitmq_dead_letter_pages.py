@@ -22,6 +22,8 @@ from tests.operations import run_to_success
 from tests.peers.clients import DEAD_LETTER_COUNT, FailingClients
 from tests.timeouts import until
 
+pytestmark = pytest.mark.slow
+
 EDITED = '{"order": "edited"}'
 
 

@@ -112,7 +112,7 @@ def test_console_crash_during_a_batch_loses_no_message(
     assert programs.count(programs.dead) == DEAD_LETTER_COUNT // 2
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_redrive_skips_undeliverable_messages_when_workers_change(
     cluster: Cluster, programs: FailingClients
 ) -> None:

@@ -11,6 +11,8 @@ from monitoring.diagnosis.report import Report
 from tests.bench.rabbitmq import RabbitCluster
 from tests.timeouts import until
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("kind", ["classic", "quorum"])
 def test_the_diagnosis_follows_the_consumers(rabbit: RabbitCluster, cluster: Cluster, kind: str) -> None:

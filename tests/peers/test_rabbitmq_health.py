@@ -32,7 +32,7 @@ from tests.peers.amqp10 import amqp10_connection, require_proton
 from tests.peers.clients import ONE_RELEASE, require_rabbitmq
 from tests.timeouts import until
 
-pytestmark = ONE_RELEASE
+pytestmark = [pytest.mark.slow, ONE_RELEASE]
 
 VHOST = "health"
 UNREACHABLE = "amqp://ann:s3cret@127.0.0.1:1"

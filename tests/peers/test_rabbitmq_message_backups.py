@@ -22,6 +22,8 @@ from tests.bench.rabbitmq import RabbitCluster
 from tests.operations import run_to_success
 from tests.timeouts import until
 
+pytestmark = pytest.mark.slow
+
 NAME: Final = "backed-up"
 KEY: Final = ("/", NAME)
 EARLY: Final = 3

@@ -13,6 +13,8 @@ from tests.bench.rabbitmq import RabbitCluster
 from tests.cluster.test_message_selection import ACTIONS, check_action
 from tests.peers.operation_runner import Trial
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.django_db
 @pytest.mark.parametrize("seed", range(3))

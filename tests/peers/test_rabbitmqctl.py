@@ -14,6 +14,8 @@ from tests.cluster.ctl.runner import FIRST_NODE, Ctl, Result
 from tests.cluster.harness import Cluster
 from tests.timeouts import WAIT_TIMEOUT_S
 
+pytestmark = pytest.mark.slow
+
 SETUP = (
     "add_vhost ctl",
     "add_user ctl secret",

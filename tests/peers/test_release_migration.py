@@ -21,7 +21,7 @@ from tests.bench.rabbitmq import OLDEST, REFERENCE, RabbitCluster, Release
 from tests.operations import run_to_success
 from tests.timeouts import until
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 VHOST: Final = "upgraded"
 

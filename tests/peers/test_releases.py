@@ -177,7 +177,7 @@ def test_a_migration_from_4_3_selects_unlimited_nacks(
     embedded.administration().delete_vhost(VHOST)
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_the_new_leader_is_read_back(
     two_node_rabbit: RabbitCluster,
     options: dict[str, Any],

@@ -24,6 +24,8 @@ from tests.cluster.harness import free_base_port
 from tests.peers.clients import require_rabbitmq
 from tests.timeouts import WAIT_TIMEOUT_S
 
+pytestmark = pytest.mark.slow
+
 BODIES: Final = [f"order {number}".encode() for number in range(200)]
 
 

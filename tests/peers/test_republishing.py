@@ -33,6 +33,8 @@ from tests.operations import run_to_success, run_until_finished
 from tests.peers.amqp10 import amqp10_connection, require_proton
 from tests.timeouts import WAIT_TIMEOUT_S, until
 
+pytestmark = pytest.mark.slow
+
 SOURCE, TARGET = "source", "target"
 UNCONVERTIBLE: dict[str, Any] = {"body": b"x", "inferred": True, "properties": {"id": uuid.UUID(int=1)}}
 CAUSE = "queue 'source'.*UUID.*AMQP 1.0 client"

@@ -12,6 +12,8 @@ from tests.bench.rabbitmq import RabbitCluster
 from tests.cluster.harness import Cluster
 from tests.timeouts import WAIT_TIMEOUT_S, until
 
+pytestmark = pytest.mark.slow
+
 BODIES = [bytes([number]) * (200_000 if number % 50 == 1 else number) for number in range(200)]
 OPTIONS: dict[str, dict[str, object]] = {
     "on-confirm": {"src-prefetch-count": 7, "dest-add-forward-headers": True},

@@ -17,6 +17,8 @@ from tests.cluster.shovels import PREFETCH, CommonScenarios, Queue, Scenarios, S
 from tests.peers.clients import require_rabbitmq
 from tests.timeouts import WAIT_TIMEOUT_S, until
 
+pytestmark = pytest.mark.slow
+
 
 class RabbitShovel(Shovel):
     url = ""

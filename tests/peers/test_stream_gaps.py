@@ -34,6 +34,8 @@ from tests.operations import run_to_success, run_until_finished
 from tests.peers.amqp10 import amqp10_connection, require_proton
 from tests.timeouts import WAIT_TIMEOUT_S, until
 
+pytestmark = pytest.mark.slow
+
 STREAM: Final = "log"
 BATCH: Final = 10
 

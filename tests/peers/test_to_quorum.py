@@ -24,6 +24,8 @@ from tests.bench.rabbitmq import RabbitCluster
 from tests.operations import run_to_success, run_until_finished
 from tests.timeouts import until
 
+pytestmark = pytest.mark.slow
+
 VHOST: Final = "mirrored"
 """A dedicated virtual host, because a conversion disconnects all of its clients."""
 BACKLOG: Final = 1500

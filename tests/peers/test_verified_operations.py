@@ -19,6 +19,8 @@ from tests.bench.rabbitmq import REFERENCE, RabbitCluster, Release
 from tests.peers.operation_runner import COUNT, Trial
 from tests.timeouts import until
 
+pytestmark = pytest.mark.slow
+
 VHOST: Final = "verified"
 FULL_PERMISSIONS: Final = {"configure": ".*", "write": ".*", "read": ".*"}
 

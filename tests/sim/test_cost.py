@@ -24,19 +24,18 @@ def count_calls(*arguments: str, status: int = 0) -> str:
     return run_module("tests.sim.system.cost", *arguments, status=status)
 
 
-@pytest.mark.integration
 def test_calls_per_message_match_the_baseline() -> None:
     count_calls()
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_a_planted_regression_fails_and_is_named() -> None:
     output = count_calls("--only", "one-queue", "--bug", "publish_batches_are_small", status=1)
     assert "FAILED: remove the new cost" in output
     assert "storage/batch:frame_batch" in output
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_counts_depend_on_neither_the_environment_nor_earlier_workloads(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

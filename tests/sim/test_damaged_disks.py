@@ -7,8 +7,6 @@ import pytest
 from tests.sim.commands import run_module
 from tests.sim.system.damaged_disks import SCENARIOS
 
-pytestmark = pytest.mark.integration
-
 
 @pytest.mark.parametrize("scenario", SCENARIOS)
 def test_data_loss_is_reported(scenario: str) -> None:

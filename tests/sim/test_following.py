@@ -6,8 +6,6 @@ import pytest
 
 from tests.sim.commands import run_module
 
-pytestmark = pytest.mark.integration
-
 
 def test_leaders_follow_their_publishers_without_redeliveries_and_respect_a_manual_transfer() -> None:
     run_module("tests.sim.system.following", "follow")
@@ -21,6 +19,6 @@ def test_a_skew_without_a_fault_moves_no_queue_with_messages() -> None:
     run_module("tests.sim.system.following", "skew")
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_rebalancing_does_not_undo_a_failover() -> None:
     run_module("tests.sim.system.following", "pin")

@@ -8,8 +8,6 @@ from tests.sim.mutations import MUTATIONS
 from tests.sim.options import Options
 from tests.sim.world import World
 
-pytestmark = pytest.mark.integration
-
 SEEDS = 400
 """The rarest bug appears in one run out of fifty."""
 

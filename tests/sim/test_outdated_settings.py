@@ -6,8 +6,6 @@ import pytest
 
 from tests.sim.commands import run_module
 
-pytestmark = pytest.mark.integration
-
 
 @pytest.mark.parametrize("scenario", ["restart", "lagging", "time-slices"])
 def test_a_deleted_policy_drops_nothing(scenario: str) -> None:

@@ -10,7 +10,6 @@ from tests.sim.world import World
 SEEDS_PER_CHUNK = 25
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("chunk", range(4))
 def test_raft_invariants_hold_and_most_proposals_are_confirmed(chunk: int) -> None:
     confirmed = proposed = 0

@@ -12,8 +12,6 @@ from brokers.embedded.supervisor.child import PROJECT_ROOT
 from tests.prerequisites import skip_loudly
 from tests.sim.commands import REGRESSION_SEEDS_FILE, load_regression_seeds, run_module
 
-pytestmark = pytest.mark.integration
-
 
 class KnownViolation(Exception):
     """A seed has failed in the way that its open issue describes."""

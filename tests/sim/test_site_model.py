@@ -43,13 +43,13 @@ def plant(monkeypatch: pytest.MonkeyPatch, name: str, mutation: Mutation) -> Non
 
 @pytest.mark.parametrize(
     "max_commands",
-    [pytest.param(2, marks=pytest.mark.integration), pytest.param(3, marks=pytest.mark.extended)],
+    [2, pytest.param(3, marks=pytest.mark.slow)],
 )
 def test_at_most_one_site_confirms_unless_a_plan_has_warned(max_commands: int) -> None:
     assert check(max_commands) > 10_000
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 @pytest.mark.parametrize("bug", MUTATIONS)
 def test_model_finds_a_planted_bug(monkeypatch: pytest.MonkeyPatch, bug: str) -> None:
     plant(monkeypatch, *MUTATIONS[bug])
@@ -57,7 +57,7 @@ def test_model_finds_a_planted_bug(monkeypatch: pytest.MonkeyPatch, bug: str) ->
         check(2)
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_model_finds_that_an_old_acknowledgement_counts(monkeypatch: pytest.MonkeyPatch) -> None:
     def ignore_version(react: Mutation, site: Any, cluster: str, other: Any, **flags: bool) -> Any:
         if site.role == "primary":

@@ -2,11 +2,7 @@
 
 from __future__ import annotations
 
-import pytest
-
 from tests.sim.commands import run_module
-
-pytestmark = pytest.mark.integration
 
 
 def test_slow_consumers_lose_and_repeat_nothing() -> None:

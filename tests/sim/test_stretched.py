@@ -9,8 +9,6 @@ import pytest
 from tests.sim.commands import run_module
 from tests.sim.system.stretched import WINDOW
 
-pytestmark = pytest.mark.integration
-
 MAX_PROCESSING_MS = 10
 """The virtual time that a confirm may take in addition to its round trips and their jitter."""
 
@@ -20,7 +18,7 @@ MAX_PROCESSING_MS = 10
     [
         (100, 3),
         *(
-            pytest.param(*case, marks=pytest.mark.extended)
+            pytest.param(*case, marks=pytest.mark.slow)
             for case in [(10, 3), (10, 5), (50, 3), (50, 5), (100, 5)]
         ),
     ],

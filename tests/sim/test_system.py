@@ -8,12 +8,10 @@ import pytest
 
 from tests.sim.commands import run_module
 
-pytestmark = pytest.mark.integration
-
 simulate = partial(run_module, "tests.sim.system")
 
 
-@pytest.mark.parametrize("options", ["", pytest.param("--usual-thresholds", marks=pytest.mark.extended)])
+@pytest.mark.parametrize("options", ["", pytest.param("--usual-thresholds", marks=pytest.mark.slow)])
 def test_combined_features_neither_lose_nor_multiply_messages(options: str) -> None:
     assert "feature pairs covered" in simulate("--seeds", "3", *options.split())
 
@@ -22,7 +20,7 @@ def test_combined_features_neither_lose_nor_multiply_messages(options: str) -> N
     "options",
     [
         pytest.param((), id="random"),
-        pytest.param(("--usual-thresholds",), id="usual", marks=pytest.mark.extended),
+        pytest.param(("--usual-thresholds",), id="usual", marks=pytest.mark.slow),
     ],
 )
 @pytest.mark.parametrize(
@@ -45,7 +43,7 @@ def test_mqtt_histories_match_the_model(scenario: str, seed: int) -> None:
     simulate("--workload", "mqtt", "--scenario", scenario, "--seed", str(seed), "--nodes", "3")
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("bug", "scenario", "violated"),
     [
@@ -104,7 +102,7 @@ def test_a_graceful_stop_repeats_no_acknowledged_job(scenario: str, seed: int) -
     simulate("--workload", "survivors", "--scenario", scenario, "--seed", str(seed))
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_the_pauses_workload_detects_a_planted_bug() -> None:
     options = "--workload", "pauses", "--scenario", "pause", "--bug", "new_leader_ignores_silent_nodes"
     assert any("redelivery" in simulate(*options, "--seed", str(seed), status=None) for seed in range(20))
@@ -115,7 +113,7 @@ def test_disk_damage_loses_no_message_silently(scenario: str) -> None:
     simulate(*f"--without all --with disk-damage --scenario {scenario} --nodes 3 --seconds 2".split())
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 @pytest.mark.parametrize("options", ["--workload history --scenario mixed", ""])
 def test_a_run_does_not_depend_on_the_seeds_before_it(options: str) -> None:
     def run(*seeds: str) -> list[str]:
@@ -164,7 +162,7 @@ def test_two_sites_keep_their_guarantees_under_any_command(features: str, seed: 
     simulate(*f"--workload site-swarm --without all --with {features} --nodes 1 --seed {seed}".split())
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("bug", "scenario", "seed", "violated"),
     [

@@ -18,7 +18,7 @@ from tests.bench.workloads import Limits, Trial, Workload, connect_traffic, fill
 from tests.cpu_quota import CGROUPS
 from tests.prerequisites import skip_loudly
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 
 def test_bench_writes_the_results_the_page_and_a_plot(tmp_path: Path) -> None:

@@ -13,7 +13,7 @@ from tests.cluster.clients import channel_on, count, get
 from tests.cluster.harness import Cluster
 from tests.cluster.traffic import Traffic
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 QUEUE: Final = "orders"
 BODIES: Final = [f"order {number}".encode() for number in range(50)]

@@ -18,7 +18,7 @@ from tests.bench.load import PERSISTENT, Consumer, Loop, MeasurementError, Publi
 from tests.bench.rawclient import frame, method
 from tests.bench.results import BROKERS, CLASSIC, COMPILED, DISK, FLOOR, INTERPRETED, RABBITMQ, Result, Run
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 CASES = {case.key: case for case in ROWS}
 MAX_PAGE_WORDS = 1500

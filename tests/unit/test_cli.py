@@ -59,7 +59,7 @@ def test_a_full_disk_ends_a_server_without_a_traceback(
     assert "Free some disk space" in capsys.readouterr().err
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_an_invalid_limit_is_reported_before_a_node_starts(tmp_path: Path) -> None:
     assert "whole number of bytes" in run_cli(tmp_path, "run", MQ_DISK_FREE_LIMIT="2GB").stderr
     assert not (tmp_path / "cluster").exists()
@@ -98,7 +98,7 @@ def test_help_and_version_create_no_data_directory(
     assert not (tmp_path / "home").exists()
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "variables", "expected"),
     [
@@ -122,7 +122,7 @@ def test_errors_have_advice_and_no_traceback(
     assert "Traceback" not in result.stderr
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_an_empty_database_is_reported(tmp_path: Path) -> None:
     (tmp_path / "console.sqlite3").touch()
     assert "Run 'mqconsole migrate'" in run_cli(tmp_path, "backup", "list").stderr

@@ -44,7 +44,7 @@ def parsers() -> dict[str, ArgumentParser]:
     return reference.command_parsers()
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_site_builds_without_warnings_or_external_assets(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "mkdocs", "build", "--strict", "--site-dir", str(tmp_path)]
     build = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)

@@ -116,7 +116,7 @@ def test_schema_agrees_with_the_constants_of_the_engine() -> None:
     assert described == [str(DEFAULT_NODES), str(DEFAULT_AMQP_PORT), str(MEMORY_HIGH_WATERMARK)]
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_only_the_schema_reads_the_variables() -> None:
     assert [path for path in SOURCES if DIRECT_READ.search(path.read_text())] == []
 

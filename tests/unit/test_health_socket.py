@@ -15,7 +15,7 @@ from tests.prerequisites import require_program
 SCRIPT = Path(__file__).parents[2] / "deploy" / "mqconsole-health.sh"
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_the_probe_script(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     require_program("nc.openbsd", "netcat-openbsd")
     (tmp_path / "mqconsole").symlink_to("/bin/echo")

@@ -6,7 +6,7 @@ import pytest
 
 from mqconsole.paths import SOURCE_ROOT
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 
 def test_compilation_stage_has_every_module_that_it_imports() -> None:

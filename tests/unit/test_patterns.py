@@ -82,9 +82,9 @@ def test_backtracking_of_the_reference_is_interrupted() -> None:
         search_in_python("^(a+)+b", "a" * 28)
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.usefixtures("cpu_timer")
-@pytest.mark.parametrize("count", [1000, pytest.param(200_000, marks=pytest.mark.extended)])
+@pytest.mark.parametrize("count", [1000, pytest.param(200_000, marks=pytest.mark.slow)])
 def test_random_expressions_match_as_in_python(count: int) -> None:
     random, compared = Random(count), 0
     for _ in range(count):

@@ -28,7 +28,7 @@ server.run()
 """
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_the_web_server_stops_while_a_request_is_incomplete(tmp_path: Path) -> None:
     result = subprocess.run(
         [sys.executable, "-c", STOP_WITH_AN_INCOMPLETE_REQUEST],

@@ -22,7 +22,7 @@ from tests.release_check.revisions import list_changed_files, list_regression_se
 from tests.release_check.runner import Runner
 from tests.timeouts import until
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 PYTEST_EXAMPLE = "PYTEST_DISABLE_PLUGIN_AUTOLOAD=1 python -m pytest ../test_example.py"
 

@@ -13,7 +13,7 @@ import pytest
 from tests.soak.report import PAGE_FILE, Report
 from tests.soak.verdicts import DAY_S, RULES, Outcome, judge
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 RUN_S = 7200
 TALLY = {"submitted": 9, "unconfirmed": 0, "lost": [], "repeated": ["job-1"]}

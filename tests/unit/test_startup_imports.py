@@ -12,7 +12,7 @@ import pytest
 from mqconsole import cli, paths
 from tests.timeouts import WAIT_TIMEOUT_S
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 CONSOLE_PACKAGES = {"celery", "django", "kombu", "monitoring", "ninja"}
 SLOW_MODULES = {

@@ -44,7 +44,7 @@ def test_no_published_name_is_removed() -> None:
     )
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.django_db
 def test_previous_release_can_use_the_migrated_tables() -> None:
     """Its processes still run during an upgrade. They select its columns, and insert rows without the new ones."""

@@ -135,7 +135,7 @@ def test_data_directory(primary: tuple[Cluster, int], manifest: Manifest) -> Non
     broker.check_mqtt(mqtt_port, manifest)
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_console_database(console_check: subprocess.CompletedProcess[str]) -> None:
     assert console_check.returncode == 0, console_check.stderr
 
@@ -148,7 +148,7 @@ def test_archive(home: Path, manifest: Manifest) -> None:
     check_archive(home, manifest)
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_standby_is_promoted(home: Path, manifest: Manifest) -> None:
     with running(home.with_name("standby")) as (cluster, mqtt_port):
         assert_matches(cluster.control.call("standby_status"), {"role": "standby", "epoch": 1}, "the site")
@@ -159,7 +159,7 @@ def test_standby_is_promoted(home: Path, manifest: Manifest) -> None:
         broker.check_mqtt(mqtt_port, manifest, has_wills=False)
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 @pytest.mark.parametrize("source", ["backup", "archive"])
 def test_restore_into_a_new_cluster(
     home: Path, manifest: Manifest, source: str, monkeypatch: pytest.MonkeyPatch
@@ -187,7 +187,7 @@ def test_damaged_backup_or_archive_is_noticed(home: Path, manifest: Manifest, pa
         (check_archive if "chunks" in pattern else check_backup)(home, manifest)
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_lost_message_is_noticed(primary: tuple[Cluster, int], manifest: Manifest) -> None:
     with channel_on(primary[0], "node1", vhost="snapshot") as channel:
         get(channel, "classic")
@@ -196,7 +196,7 @@ def test_lost_message_is_noticed(primary: tuple[Cluster, int], manifest: Manifes
         broker.check_messages(primary[0], manifest)
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_changed_row_is_noticed(release: Release, home: Path) -> None:
     with closing(sqlite3.connect(home / "console.sqlite3")) as database, database:
         database.execute("UPDATE monitoring_rule SET threshold = 11")

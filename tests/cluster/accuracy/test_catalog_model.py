@@ -16,7 +16,7 @@ from tests.cluster.clients import channel_on
 from tests.cluster.harness import Cluster
 from tests.console.alerts.catalog.model import Load, QueueSpec, create_models, phases
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 DURATION_S: Final = 20
 RATE: Final = 10

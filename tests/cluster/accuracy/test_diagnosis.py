@@ -27,7 +27,7 @@ from tests.cluster.harness import Cluster
 from tests.cluster.monitoring import OPERATOR, AlertHarness, create_channels
 from tests.notification_receivers import Mailbox, Webhook
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 API: Final = "/api/v1/clusters/local"
 BASELINE_SAMPLES: Final = 8

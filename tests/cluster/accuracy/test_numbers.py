@@ -31,7 +31,7 @@ from tests.cluster.fuzz.target import Target
 from tests.cluster.stack import Stack
 from tests.timeouts import WAIT_TIMEOUT_S
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 Bounds = Sequence[tuple[float, float]]
 """The lowest and the highest possible value for each message."""

@@ -30,10 +30,10 @@ from tests.timeouts import WAIT_TIMEOUT_S
 HERE = Path(__file__).parent
 CLIENT_POSITIONS = (
     ("pika", "leader"),
-    pytest.param(("pika", "follower"), marks=pytest.mark.extended),
-    pytest.param(("pika", "failover"), marks=pytest.mark.extended),
+    pytest.param(("pika", "follower"), marks=pytest.mark.slow),
+    pytest.param(("pika", "failover"), marks=pytest.mark.slow),
     ("amqplib", "failover"),
-    pytest.param(("java", "failover"), marks=pytest.mark.java),
+    ("java", "failover"),
 )
 
 _names = count(1)

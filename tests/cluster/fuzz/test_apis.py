@@ -27,7 +27,7 @@ from tests.cluster.fuzz.target import OPERATIONS, Target
 from tests.cluster.stack import ADMIN
 from tests.peers.management_scenario import READS, SETUP, SHOVEL, TEARDOWN, Step
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 REGRESSION_SEEDS: Final = (61439551, 61439552, 694852984, 694852985)
 """Every seed that has failed. Never remove one."""

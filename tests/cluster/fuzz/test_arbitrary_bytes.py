@@ -24,7 +24,7 @@ from tests.cluster.fuzz.target import OPERATIONS, Target
 from tests.timeouts import WAIT_TIMEOUT_S
 from tests.url_patterns import path_of, patterns
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 NAME: Final = "n\0\x1b\t\"'<%s{0}\u2028😀"
 """The names of resources must be UTF-8."""

@@ -25,9 +25,9 @@ from brokers.embedded.supervisor import http_api
 from brokers.embedded.supervisor.child import terminate_with_parent
 from tests.cluster.harness import free_base_port, free_port
 from tests.cluster.stack import RunProcess, is_listening
-from tests.timeouts import WAIT_TIMEOUT_S, until, until_ready
+from tests.timeouts import WAIT_TIMEOUT_S, until
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 LOCAL_PASSWORD = "the local admin's password"
 UNVERIFIED = ssl._create_unverified_context()  # noqa: S323  the test certificate names no host
@@ -253,7 +253,7 @@ def test_https_port_of_another_process_serves_the_console_url(container: Contain
         spec.argv, cwd=spec.cwd, env=spec.environment() | settings, preexec_fn=terminate_with_parent()
     ) as process:
         try:
-            until_ready(lambda: is_listening(port), "the HTTPS port is open")
+            until(lambda: is_listening(port), "the HTTPS port is open")
             assert sign_in(browser, "guest", "guest")
             assert container.websocket_status(browser, origin) == 101
         finally:

@@ -17,9 +17,9 @@ from brokers.embedded.supervisor.child import terminate_with_parent
 from tests.cluster.harness import Cluster, free_port
 from tests.cluster.management_api import running_api
 from tests.prerequisites import find_program, skip_loudly
-from tests.timeouts import WAIT_TIMEOUT_S, until, until_ready
+from tests.timeouts import WAIT_TIMEOUT_S, until
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 LISTED_KINDS = (
     *("connections", "channels", "consumers", "exchanges", "queues", "bindings", "users", "vhosts"),
@@ -126,7 +126,7 @@ def test_flower_shows_queue_lengths(node: Cluster, tmp_path: Path) -> None:
             return {queue["name"]: queue["messages"] for queue in queues}
 
         try:
-            until_ready(is_listening, "Flower listens")
+            until(is_listening, "Flower listens")
             until(lambda: lengths() == {"celery": 3}, "Flower reports the waiting tasks")
             assert "celery" in client.get("/broker").raise_for_status().text
         finally:

@@ -163,7 +163,7 @@ def drain_stale_node(site: Site) -> None:
         return all(group["leader"] not in (None, STALE_NODE) for group in groups)
 
     site.call("drain", node=STALE_NODE)
-    site.cluster.wait_until_ready(is_drained, f"{STALE_NODE} is drained")
+    site.cluster.wait_for(is_drained, f"{STALE_NODE} is drained")
 
 
 def wait_until_isolated(site: Site) -> None:
@@ -174,7 +174,7 @@ def wait_until_isolated(site: Site) -> None:
             return True
         return False
 
-    site.cluster.wait_until_ready(is_refused, f"{STALE_NODE} has lost its majority")
+    site.cluster.wait_for(is_refused, f"{STALE_NODE} has lost its majority")
 
 
 def healthy(matrix: Matrix) -> None:
@@ -270,7 +270,7 @@ def restored(matrix: Matrix) -> None:
     [
         pytest.param(healthy, QUICK_EXAMPLES, id="healthy"),
         *(
-            pytest.param(state, ALL_EXAMPLES, id=state.__name__, marks=pytest.mark.extended)
+            pytest.param(state, ALL_EXAMPLES, id=state.__name__, marks=pytest.mark.slow)
             for state in (stale_statistics, stale_metadata, leaderless, restored)
         ),
     ],

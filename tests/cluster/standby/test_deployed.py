@@ -24,7 +24,7 @@ from tests.cluster.test_standby_failback import Killed, Site
 from tests.cluster.traffic import Traffic
 from tests.timeouts import WAIT_TIMEOUT_S, until
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 MAX_LAG_S: Final = 10.0
 SWITCHOVER_ROLES: Final = ("primary", "draining", "demoted", "standby")

@@ -95,7 +95,7 @@ def test_node_serves_only_after_a_poll_that_the_standby_has_received(make_cluste
     assert poll(3, [1])
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_full_standby_does_not_make_the_primary_retain_messages(make_cluster: MakeCluster) -> None:
     primary, standby = make_cluster(1).start(), make_cluster(1, {"MQ_DISK_FREE_LIMIT": str(1 << 60)}).start()
     primary.control.send(api.DeclareQueue(vhost="/", name="long"))
@@ -110,7 +110,7 @@ def test_full_standby_does_not_make_the_primary_retain_messages(make_cluster: Ma
     wait_for_round(standby)
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_standby_reports_an_idle_queue_that_it_has_lost(make_cluster: MakeCluster) -> None:
     primary, standby = make_cluster(1).start(), make_cluster(3).start()
     follow(primary, standby)
@@ -131,7 +131,7 @@ def coordinator(site: Cluster) -> str:
     )
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_switchover_waits_for_an_idle_queue_that_the_standby_has_lost(make_cluster: MakeCluster) -> None:
     primary, standby = make_cluster(1).start(), make_cluster(3).start()
     follow(primary, standby)
@@ -153,7 +153,7 @@ def test_switchover_waits_for_an_idle_queue_that_the_standby_has_lost(make_clust
     assert (status(primary).role, status(standby).role) == ("primary", "standby")
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_rolled_back_queue_without_a_leader_is_not_deleted(make_cluster: MakeCluster) -> None:
     primary, standby = make_cluster(1).start(), make_cluster(3).start()
     follow(primary, standby)
@@ -176,7 +176,7 @@ def test_rolled_back_queue_without_a_leader_is_not_deleted(make_cluster: MakeClu
     standby.wait_for(lambda: status(standby).rolled_back_queues == 3, "all queues are retained")
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_largest_messages_on_two_nodes_do_not_stop_the_replication(make_cluster: MakeCluster) -> None:
     memory = {"MQ_MEMORY_LIMIT": str(4 << 30)}
     primary, standby = make_cluster(2, memory).start(), make_cluster(1, memory).start()

@@ -15,7 +15,7 @@ from tests.cluster.mqtt import connected
 from tests.cluster.test_standby_failback import NODE, Site
 from tests.timeouts import WAIT_TIMEOUT_S, until
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 QUEUES: dict[str, dict[str, object]] = {
     "orders": {},

@@ -22,7 +22,7 @@ from mqconsole.audit.models import Event
 from tests.console.fakes.cluster import FakeCluster, queue
 from tests.timeouts import WAIT_TIMEOUT_S
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 SECRET = "correct horse battery"
 

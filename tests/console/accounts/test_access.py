@@ -28,7 +28,7 @@ def page_url(name: str, args: tuple[str, ...]) -> str:
     return reverse(name, args=("local", *args))
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize("name", PAGES)
 @pytest.mark.parametrize(("role", "status"), [("", 403), ("viewer", 200), ("operator", 200), ("admin", 200)])
 def test_pages_require_a_role(

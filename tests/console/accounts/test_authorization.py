@@ -255,7 +255,7 @@ def test_a_dialog_stays_open_and_explains_a_denied_choice(
 # -- stored operations
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_the_original_of_an_edited_message_needs_read_access(
     grant: Grant, dead_letter_queue: FakeDeadLetters, operator: Client
 ) -> None:

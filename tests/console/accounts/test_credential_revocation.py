@@ -29,7 +29,7 @@ from tests.console.security.test_authentication_attacks import (
     totp_code_for_user,
 )
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 NEW_PASSWORD = "several good words"
 SETTINGS_URL = "/clusters/local/settings"

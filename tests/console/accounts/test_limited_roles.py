@@ -41,7 +41,7 @@ from tests.console.alert_factories import create_lagging_alert
 from tests.console.fakes.cluster import FakeCluster, queue
 from tests.url_patterns import path_of, patterns
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 OTHER_QUEUE: Final = "vault"
 """A queue outside the scope of every user in these tests."""

@@ -25,7 +25,7 @@ from tests.console.security.test_authentication_attacks import (
 )
 from tests.timeouts import WAIT_TIMEOUT_S
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 LIMIT = 4
 ATTACKER_ADDRESS = "203.0.113.9"

@@ -35,7 +35,7 @@ from mqconsole.audit.models import Event
 from tests.console.accounts.identity_provider import Provider, run_provider
 from tests.console.security.test_authentication_attacks import totp_code, totp_code_for_user
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 LOGIN_URL = "/login/oidc/sso/login/"
 

@@ -266,7 +266,7 @@ def test_requests_are_rate_limited(api: Callable[..., ApiClient], settings: Any)
     assert 429 in bad
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_openapi_schema_covers_every_url(row: Cluster) -> None:
     paths = {"/" + re.sub(r"<\w+:(\w+)>", r"{\1}", str(entry.pattern)) for entry in urls.urlpatterns}
     assert set(openapi_schema()["paths"]) == paths - {"/{rest}", "/openapi.json"}

@@ -15,7 +15,7 @@ from brokers.models import Cluster
 from mqconsole.accounts.models import ApiToken, User
 from mqconsole.paths import SOURCE_ROOT
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 USERS_URL = "/admin/accounts/user/"
 

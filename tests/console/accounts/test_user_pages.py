@@ -85,7 +85,7 @@ def test_changes_require_reauthentication(admin: Client, create_user: Callable[[
     assert not Group.objects.filter(name="shop").exists()
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_custom_role_and_its_scope(admin: Client, fake: FakeCluster) -> None:
     fake.put(queue("shop.orders"))
     form = {"name": "shop", "permissions": [OPERATE], "clusters": "*", "vhosts": "", "queues": "shop.*"}

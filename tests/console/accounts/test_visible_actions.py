@@ -20,7 +20,7 @@ from tests.console.fakes.dead_letters import KEY, FakeDeadLetters, make_dead_let
 from tests.console.security.test_permission_matrix import URL_ARGUMENTS
 from tests.url_patterns import path_of, patterns, permissions_of
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 VOID_ELEMENTS: Final = {
     "area",

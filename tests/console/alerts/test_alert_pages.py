@@ -36,7 +36,7 @@ from tests.console.alert_factories import (
 from tests.console.fakes.cluster import FakeCluster, queue
 from tests.console.series_factories import ManualCollector
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 ALERTS_URL = "/clusters/local/alerts/"
 

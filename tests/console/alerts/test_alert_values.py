@@ -25,7 +25,7 @@ from tests.console.alerts.test_evaluation import Clock
 from tests.console.fakes.cluster import FakeCluster, queue
 from tests.console.series_factories import ManualCollector
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 REFRESH_S = writer.VALUE_REFRESH_INTERVAL.total_seconds() + 1
 

@@ -264,7 +264,7 @@ def test_pending_alert_that_clears_is_deleted(clock: Clock, fake: FakeCluster) -
     assert not AlertChange.objects.exists()
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_flapping_alert_stops_notifying(clock: Clock, fake: FakeCluster, channel: Channel) -> None:
     Rule.objects.filter(slug="queue-without-leader").update(duration=0, keep_firing=0)
     for _ in range(6):
@@ -349,7 +349,7 @@ def test_custom_rule_text_includes_the_value(clock: Clock, fake: FakeCluster) ->
     assert Alert.objects.get().text == "orders: Many orders: 1,234 (More than 5 ready messages)."
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_many_alerts_are_written_in_batches_with_few_queries(
     clock: Clock, fake: FakeCluster, django_assert_max_num_queries: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -24,7 +24,7 @@ from tests.console.accounts.test_tokens import ApiClient
 from tests.console.alerts.test_evaluation import Clock
 from tests.console.fakes.cluster import FakeCluster, node, queue
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 URL = "/clusters/local"
 

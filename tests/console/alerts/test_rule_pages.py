@@ -18,7 +18,7 @@ from tests.console.alert_factories import create_custom_rule, create_node_down_a
 from tests.console.fakes.cluster import queue
 from tests.console.series_factories import ManualCollector
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 RULES_URL = "/clusters/local/alerts/rules/"
 FORM = {

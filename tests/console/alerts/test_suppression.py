@@ -73,7 +73,7 @@ def fail_briefly(clock: Clock, fake: FakeCluster) -> None:
         Notification.objects.update(state=Notification.State.DELIVERED)
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_second_brief_outage_of_a_node_is_notified_after_five_minutes(
     clock: Clock, fake: FakeCluster
 ) -> None:
@@ -88,7 +88,7 @@ def test_second_brief_outage_of_a_node_is_notified_after_five_minutes(
     assert queued_notifications() == [FIRING, RESOLVED] * 2
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize(("is_leaderless", "outage_s"), [(False, 30), (True, 5)])
 def test_second_outage_of_a_node_is_notified_if_it_lasts_or_affects_clients(
     clock: Clock, fake: FakeCluster, is_leaderless: bool, outage_s: int

@@ -70,7 +70,7 @@ def test_watcher_takes_over_within_two_periods_and_hands_back(start: datetime, f
     assert not watcher.is_active
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_watcher_reports_disabled_checks(start: datetime, fake: FakeCluster) -> None:
     """A user can disable the periodic task in the admin, while beat and the worker keep running."""
     watcher = Watcher(start)

@@ -25,7 +25,7 @@ from mqconsole.api.views import NodeDetail, QueueDetail
 from tests.console.alert_factories import create_node_down_alert
 from tests.console.fakes.cluster import FakeCluster, queue
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 CLUSTER_URL = "/api/v1/clusters/local"
 FAILOVER = {"type": "failover", "params": {"vhost": "/", "name": "hello"}}

@@ -157,7 +157,7 @@ def test_api_lists_operation_types(token: Callable[..., str]) -> None:
     assert kinds["drain"]["params"]["properties"]["clients"]["default"] is False
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", SAMPLE_PARAMS)
 def test_duplicate_operation_is_never_started(
     send: Callable[..., tuple[int, dict[str, Any]]], row: Cluster, kind: str
@@ -188,7 +188,7 @@ def test_dry_run_returns_the_plan(send: Callable[..., tuple[int, dict[str, Any]]
     assert not Operation.objects.exists()
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", SAMPLE_PARAMS)
 def test_destructive_operation_requires_reauthentication(
     send: Callable[..., tuple[int, dict[str, Any]]], kind: str
@@ -285,7 +285,7 @@ def test_invalid_parameters_return_422(
     assert not Operation.objects.exists()
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_cli_accepts_the_same_operations_as_the_api(row: Cluster, fake: FakeCluster) -> None:
     fake.put(queue("hello", ready=3, messages=3))
 

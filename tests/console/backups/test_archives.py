@@ -41,7 +41,7 @@ from tests.console.dialogs import confirm
 from tests.console.fakes.cluster import FakeCluster
 from tests.console.fakes.logs import FakeLogs, LoggedContent
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 BACKUPS_URL = "/clusters/local/backups/"
 SETTINGS_URL = f"{BACKUPS_URL}archive/"

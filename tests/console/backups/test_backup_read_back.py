@@ -26,7 +26,7 @@ from tests.console.fakes.content import FakeContent, run_to_success
 from tests.console.messages.test_replay import FakeRetained
 from tests.operations import run_until_finished
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 GAP = Gap(10, 110, "compressed")
 GAP_TEXT = "Unreadable messages: 100 (offsets 10-109)"

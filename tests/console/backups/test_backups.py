@@ -188,7 +188,7 @@ def test_missing_queues_are_preselected_for_restore(
     assert checked == {"orders"}
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_restore_plans_validates_and_applies_renames(
     backup: Backup, content: FakeContent, operator: Client
 ) -> None:

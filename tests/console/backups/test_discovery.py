@@ -27,7 +27,7 @@ def unlisted_backup(backup: Backup) -> str:
     return name
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_adopted_backup_is_listed_and_can_be_restored(
     unlisted_backup: str, row: Cluster, content: FakeContent, operator: Client
 ) -> None:

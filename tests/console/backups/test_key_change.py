@@ -19,7 +19,7 @@ from tests.console.fakes.content import FakeContent, run_to_success
 KEY, OTHER_KEY = "the first key for tests", "the second key for tests"
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize("is_key_id_stored", [True, False], ids=["current", "release-0.9"])
 def test_backup_with_another_key_does_not_count(
     row: Cluster,
@@ -56,7 +56,7 @@ def test_retention_does_not_mark_a_backup_with_another_key_as_damaged(
     assert not Backup.objects.get().problem
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("before", "after", "does_schedule_continue"), [("", KEY, True), (KEY, OTHER_KEY, True), (KEY, "", False)]
 )

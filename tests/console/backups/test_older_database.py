@@ -12,7 +12,7 @@ from brokers.framework.operations import worker
 from brokers.models import Backup, BackupSchedule, Cluster, Operation
 from tests.console.fakes.content import FakeContent, run_to_success
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 
 def read_store(settings: Any) -> dict[Path, bytes]:

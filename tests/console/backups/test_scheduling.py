@@ -75,7 +75,7 @@ def test_invalid_schedule_is_rejected(operator: Client, invalid: dict[str, str])
     assert not BackupSchedule.objects.exists()
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "weaker",
     [
@@ -145,7 +145,7 @@ def test_schedule_command(row: Cluster, capsys: pytest.CaptureFixture[str]) -> N
     assert Operation.objects.filter(state="done").count() == 3
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_disabling_the_archive_requires_name_and_reason(
     row: Cluster, logs: FakeLogs, operator: Client
 ) -> None:

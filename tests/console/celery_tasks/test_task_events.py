@@ -110,7 +110,7 @@ def test_occasional_failures_stay_below_the_threshold(interval_s: int) -> None:
         assert next(statistics.summarize("q")).failure_share < 0.25
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_a_rare_broken_task_notifies_once(row: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     Route.objects.create(channel=Channel.objects.create(name="all", kind="webhook", settings={}))
     Rule.objects.exclude(slug="tasks-failing").update(enabled=False)

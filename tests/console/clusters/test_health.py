@@ -30,7 +30,7 @@ from monitoring.timeseries.subject import Subject
 from tests.console.alerts.test_evaluation import Clock
 from tests.console.fakes.cluster import FakeCluster, node, queue
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 OVERVIEW_URL = "/clusters/local/"
 CONSUMERS_PATH = reverse("queue-consumers", args=("local", "/", "hello")).removeprefix(OVERVIEW_URL)

@@ -12,7 +12,7 @@ from brokers.features.clusters.views.saved_views import MAX_SAVED_VIEWS
 from brokers.models import Cluster, SavedView
 from tests.console.fakes.cluster import FakeCluster
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 SAVED_VIEWS_URL = "/clusters/local/views/"
 QUEUES_URL = "/clusters/local/queues/"

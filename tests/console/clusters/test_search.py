@@ -29,7 +29,7 @@ def test_deleted_queue_is_found_by_its_last_event(viewer: Client, fake: FakeClus
     assert "purged" not in page, "events of an existing queue should not be shown"
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_pages_and_actions_are_found(row: Cluster, login_as: Callable[[str], Client]) -> None:
     admin = login_as("admin")
     for text, path in (

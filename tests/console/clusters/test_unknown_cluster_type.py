@@ -25,7 +25,7 @@ def unknown_cluster(row: Cluster, fake: FakeCluster) -> Cluster:
     return Cluster.objects.create(slug="abroad", name="Abroad", kind="pigeons")
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_live_pages_of_an_unknown_kind_do_not_crash(unknown_cluster: Cluster, viewer: Client) -> None:
     viewer.raise_request_exception = False
     values = {"cluster": unknown_cluster.slug, "vhost": "/", "name": "hello"}

@@ -11,7 +11,7 @@ from brokers.models import Operation
 from tests.console.fakes.clients import channel, connection, consumer
 from tests.console.fakes.cluster import FakeCluster
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 LIST_PAGES = ("connections", "channels", "consumers")
 

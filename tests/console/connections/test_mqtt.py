@@ -25,7 +25,7 @@ from tests.console.dialogs import confirm
 from tests.console.fakes.cluster import FakeCluster, queue
 from tests.timeouts import until
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 CLUSTER: Final = "/clusters/local"
 SESSIONS, RETAINED = f"{CLUSTER}/mqtt/", f"{CLUSTER}/mqtt/retained/"

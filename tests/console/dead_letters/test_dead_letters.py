@@ -104,7 +104,7 @@ def test_queue_with_unknown_message_count_is_listed(
     assert f'href="{QUEUE_URL}"' in viewer.get(DEAD_LETTERS_URL).content.decode()
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_unreadable_queue_shows_the_reason_and_offers_a_policy(
     operator: Client, dead_letters: FakeDeadLetters, fake: FakeCluster
 ) -> None:
@@ -248,7 +248,7 @@ def test_planned_messages_that_were_not_found_are_reported() -> None:
     assert "Not found in the queue: 3 messages." in Discard().summary(result)
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_a_large_body_is_edited_as_a_file(operator: Client, dead_letters: FakeDeadLetters) -> None:
     dead_letters.messages[7] |= {"truncated": True, "payload_bytes": 300_000}
     html = operator.get(f"{QUEUE_URL}redrive/?position=7", headers=HTMX).content.decode()

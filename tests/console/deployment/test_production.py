@@ -27,7 +27,7 @@ from brokers.embedded.supervisor.child import terminate_with_parent
 from monitoring.broadcast import REDIS_CHANNEL
 from tests.cluster.harness import free_port
 from tests.prerequisites import skip_loudly
-from tests.timeouts import WAIT_TIMEOUT_S, until_ready
+from tests.timeouts import WAIT_TIMEOUT_S, until
 
 ROOT: Final = Path(__file__).parents[3]
 PASSWORD: Final = "a password for tests alone"
@@ -43,7 +43,7 @@ MISSING_PACKAGES: Final = [
     )
     if not found
 ]
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -103,7 +103,7 @@ class Production:
 
         self._stack.callback(end)
         if port is not None:
-            until_ready(
+            until(
                 lambda: is_listening(port) or process.poll() is not None, f"{command[0]} accepts connections"
             )
             assert process.poll() is None, Path(log.name).read_text()
@@ -157,7 +157,7 @@ class Production:
             result = subprocess.run([str(POSTGRES.parent / command[0]), *command[1:]], capture_output=True)
             return result.returncode == 0 or b"already exists" in result.stderr
 
-        until_ready(create_database, "PostgreSQL accepts queries")
+        until(create_database, "PostgreSQL accepts queries")
 
     def _start_proxy(self) -> None:
         certificate, key = self.home / "fullchain.pem", self.home / "privkey.pem"
@@ -360,9 +360,7 @@ with ThreadPoolExecutor(8) as pool:
 
 def test_console_works_while_redis_rejects_it(production: Production) -> None:
     def wait_for_status(status: str) -> None:
-        until_ready(
-            lambda: f'"redis": "{status}"' in Browser(production).request("GET", "/readyz")[1], status
-        )
+        until(lambda: f'"redis": "{status}"' in Browser(production).request("GET", "/readyz")[1], status)
 
     wait_for_status("ok")
     server: Any = Redis.from_url(production.env["REDIS_URL"])
@@ -379,4 +377,4 @@ def test_console_works_while_redis_rejects_it(production: Production) -> None:
         with server.pubsub(ignore_subscribe_messages=True) as subscription:
             subscription.subscribe(REDIS_CHANNEL)
             Browser(production).sign_in()
-            until_ready(subscription.get_message, "changes are announced again")
+            until(subscription.get_message, "changes are announced again")

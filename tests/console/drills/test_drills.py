@@ -26,7 +26,7 @@ from brokers.models import Cluster, Operation
 from tests.console.dialogs import confirm
 from tests.console.fakes.cluster import FakeCluster, queue
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 QUEUE_DRILL_URL = "/clusters/local/queues/~2F/hello/drill/"
 NODE_DRILL_URL = "/clusters/local/nodes/node2/drill/"

@@ -26,7 +26,7 @@ from tests.console.fakes.cluster import FakeCluster, queue
 from tests.console.fakes.dead_letters import KEY, FakeDeadLetters, make_dead_letter
 from tests.console.fakes.messages import FakeMessages, message
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 QUEUE_URL = "/clusters/local/dead-letters/~2F/orders.dead/"
 

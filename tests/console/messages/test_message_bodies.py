@@ -16,7 +16,7 @@ from tests.console.fakes.cluster import FakeCluster, queue
 from tests.console.fakes.messages import message
 from tests.unit.bodies.test_message_body import AVRO_SCHEMA, TEXT, as_protobuf, avro_record
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 ADD_SCHEMA_URL = "/admin/brokers/messageschema/add/"
 MESSAGES_URL = "/clusters/local/queues/~2F/orders.eu/messages/"

@@ -80,7 +80,7 @@ def listed(client: Client, url: str) -> list[str]:
     return list(table.values())
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize("budget_s", [0, 60])
 @pytest.mark.parametrize("page_size", [3, 50])
 def test_results_are_newest_first_across_queues_requests_and_pages(

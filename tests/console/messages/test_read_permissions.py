@@ -17,7 +17,7 @@ from tests.console.fakes.cluster import FakeCluster, queue
 from tests.console.fakes.dead_letters import KEY, FakeDeadLetters, make_dead_letter
 from tests.url_patterns import path_of, patterns
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 SECRET = "4711-0815"
 """Appears in message bodies, in a header and in an operation's result."""

@@ -173,7 +173,7 @@ def test_history_and_replay_urls() -> None:
     assert reverse("replay", args=("local", "/", "hello")) == REPLAY_URL
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_history_escapes_message_contents(viewer: Client, retained: FakeRetained) -> None:
     for url in (HISTORY_URL, f"{HISTORY_URL}?first=3", f"{HISTORY_URL}7/"):
         html = viewer.get(url).content.decode()
@@ -198,14 +198,14 @@ def test_history_is_searched_by_outcome_and_consumer(viewer: Client, retained: F
     assert "No matching messages" in viewer.get(f"{HISTORY_URL}?consumer=nobody&before=40").text
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_history_reports_invalid_input(viewer: Client, retained: FakeRetained) -> None:
     assert "position must be a whole number" in viewer.get(f"{HISTORY_URL}?first=x").content.decode()
     assert "enter the time in the format" in viewer.get(f"{HISTORY_URL}?at=yesterday").content.decode()
     assert viewer.get(f"{HISTORY_URL}100/").status_code == 404
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_times_are_in_the_users_zone(operator: Client, retained: FakeRetained) -> None:
     operator.cookies["zone"] = "Asia/Shanghai"
     for typed in ("2026-01-31T12:00", "2026-01-31T04:00Z"):

@@ -1024,7 +1024,7 @@ def test_a_link_is_resumed_on_rabbitmq_without_the_embedded_cluster(
     assert not kind.plan(registered, rabbit, kind.load({"vhost": "/", "name": "out"})).refusal
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("write", "read", "is_refused"),
     [

@@ -141,7 +141,7 @@ def test_unmovable_queue_is_rejected_with_a_reason(
     assert message in plan(row, **params).refusal
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_page_explains_a_missing_shovel_plugin_or_destination(
     row: Cluster, fake: FakeCluster, login_as: Callable[[str], Client], shop: FakeCluster
 ) -> None:

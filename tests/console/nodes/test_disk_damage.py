@@ -18,7 +18,7 @@ from tests.console.fakes.cluster import FakeCluster, node, queue
 from tests.console.fakes.nodes import DAMAGE
 from tests.console.nodes.test_operations import plan, run_operation
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 ORDERS = {"vhost": "/", "name": "orders"}
 QUEUE_URL = reverse("queue", args=("local", "/", "orders"))

@@ -378,7 +378,7 @@ def test_upgrade_can_be_canceled_and_rolled_back(row: Cluster, fake: FakeCluster
     assert "return them to service first: node3" in plan("upgrade", row, version="2").refusal
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_pages_show_an_upgrade_and_ask_for_the_version(operator: Client, fake: FakeCluster) -> None:
     url, nodes = f"{CLUSTER_URL}nodes/upgrade/", f"{CLUSTER_URL}nodes/"
     assert "one machine" in operator.get(url).content.decode()

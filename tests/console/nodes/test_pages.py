@@ -136,7 +136,7 @@ def test_the_matrix_is_filtered_and_sorted(
     assert [item.name for item in page.context(page.state)["rows"]] == names
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_ten_thousand_queues_are_paged(row: Cluster, fake: FakeCluster) -> None:
     fake.queues = {(q.vhost, q.name): q for q in (queue(f"q{number:05}") for number in range(10_000))}
     page = ReplicasPage(row, f"{CLUSTER_URL}replicas/", {}, QueryDict("page=200"))

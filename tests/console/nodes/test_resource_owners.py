@@ -25,7 +25,7 @@ from tests.console.clusters.test_health import firing_after_a_while, page
 from tests.console.fakes.cluster import FakeCluster, node, queue
 from tests.console.nodes.test_operations import plan
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 MIB = 1 << 20
 ORDERS = ResourceOwner("queue", "shop", "orders", 90 * MIB)

@@ -24,7 +24,7 @@ from tests.console.notification_factories import (
 )
 from tests.notification_receivers import Webhook
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture

@@ -39,7 +39,7 @@ from tests.notification_receivers import Mailbox, Webhook
 
 State = Notification.State
 
-pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("row")]
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("row")]
 
 
 @pytest.fixture(autouse=True)

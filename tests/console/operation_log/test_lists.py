@@ -21,7 +21,7 @@ from mqconsole.accounts.models import User
 from mqconsole.audit import chain
 from mqconsole.audit.models import Event
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 OPERATIONS_URL = "/clusters/local/operations/"
 AUDIT_URL = "/clusters/local/audit/"

@@ -33,7 +33,7 @@ from brokers.models import Operation
 from brokers.text.translatable import gettext
 from tests.timeouts import until
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 
 class CountingParameters(Parameters):

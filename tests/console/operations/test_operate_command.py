@@ -16,7 +16,7 @@ from mqconsole import cli
 from mqconsole.audit.models import Event
 from tests.console.fakes.cluster import FakeCluster
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 CREATE_USER = ("operate", "set-broker-user", "--user=app", "--new")
 

@@ -23,7 +23,7 @@ from tests.console.fakes.cluster import FakeCluster, queue
 from tests.console.fakes.content import FakeContent, run_to_success
 from tests.operations import run_until_finished
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 State = Operation.State
 

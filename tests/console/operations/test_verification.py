@@ -110,7 +110,7 @@ def test_command_accepts_the_options_that_the_error_suggests(capsys: pytest.Capt
     assert Operation.objects.get().state == Operation.State.DONE
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_the_dialog_asks_to_accept_each_risk(operator: Client, risky: list[Effect]) -> None:
     dialog = operator.get(DIALOG_URL).content.decode()
     assert risky[0].text in dialog

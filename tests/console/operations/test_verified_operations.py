@@ -126,7 +126,7 @@ def operate(row: Cluster, name: str, /, **params: Any) -> Operation:
     return operation
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "params", "method", "response"), IGNORED_WRITES)
 def test_operation_fails_if_the_broker_ignores_its_write(
     row: Cluster,

@@ -200,7 +200,7 @@ def test_panels_of_the_dashboard_do_not_overlap() -> None:
     assert len(set(ids)) == len(ids)
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_promtool_accepts_rules_config_and_metrics(metrics_pages: list[str], tmp_path: Path) -> None:
     if PROMTOOL is None:
         skip_loudly("promtool is not installed: it is part of the Debian package prometheus")

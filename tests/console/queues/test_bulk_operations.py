@@ -18,7 +18,7 @@ from brokers.framework.operations.bulk import Action, BackgroundBulkOperation, Q
 from brokers.models import Cluster, Operation
 from tests.console.fakes.cluster import FakeCluster, queue
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 PURGE_URL = reverse("queues-purge", args=("local",))
 

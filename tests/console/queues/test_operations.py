@@ -15,7 +15,7 @@ from tests.console.fakes.cluster import FakeCluster, queue
 from tests.console.fakes.messages import message
 from tests.console.ui.test_pages import XSS_PAYLOAD, plain_text
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 HELLO = ("/", "hello")
 

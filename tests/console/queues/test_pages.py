@@ -103,7 +103,7 @@ def many_queues(count: int) -> list[Queue]:
     ]
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_ten_thousand_queues_render_quickly(
     viewer: Client, fake: FakeCluster, capsys: pytest.CaptureFixture[str]
 ) -> None:

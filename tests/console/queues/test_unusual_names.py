@@ -25,7 +25,7 @@ from monitoring.timeseries.collector import events
 from tests.console.fakes.cluster import FakeCluster, queue
 from tests.console.series_factories import ManualCollector
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 NUL_NAME = "a\0b"
 MODELS = (Alert, AlertChange, BackupQueue, Event, Notification, Operation, Series)

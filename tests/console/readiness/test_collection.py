@@ -26,7 +26,7 @@ from tests.console.fakes.cluster import FakeCluster, node, queue
 from tests.console.fakes.content import FakeContent, run_to_success
 from tests.console.fakes.standby import FakeStandby, other_site, standby_site
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 
 def test_a_detected_location_overrides_the_declared_one(

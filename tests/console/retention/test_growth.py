@@ -50,7 +50,7 @@ def test_every_periodic_task_expires_in_the_task_queue() -> None:
     assert [name for name, seconds in expiries.items() if not seconds] == []
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 @pytest.mark.usefixtures("content")
 def test_tables_level_off_within_30_days(
     row: Cluster, fake: FakeCluster, settings: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -115,7 +115,7 @@ def test_open_alert_keeps_its_newest_notification_and_is_not_sent_again(row: Clu
     assert outbox.enqueue_missed() == 0
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_open_alert_keeps_a_notification_of_each_cause(row: Cluster) -> None:
     create_email_channel("ops@example.com")
     first = fire_alert(seconds_ago=LONG_AGO.total_seconds())

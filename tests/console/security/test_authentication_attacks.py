@@ -40,7 +40,7 @@ from tests.console.fakes.cluster import FakeCluster, queue
 from tests.console.fakes.dead_letters import KEY, FakeDeadLetters, make_dead_letter
 from tests.timeouts import WAIT_TIMEOUT_S
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 PASSWORD = "a long password"
 DISCARD_URL = "/clusters/local/dead-letters/~2F/orders.dead/discard/"

@@ -10,7 +10,7 @@ from brokers.models import Cluster
 from tests.console.dialogs import risk_values
 from tests.console.fakes.cluster import FakeCluster, queue
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 
 @pytest.mark.usefixtures("content")

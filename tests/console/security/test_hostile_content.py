@@ -19,7 +19,7 @@ from brokers.models import Cluster, Operation
 from tests.console.fakes.cluster import FakeCluster, queue
 from tests.console.fakes.dead_letters import KEY, FakeDeadLetters, make_dead_letter
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 HOSTILE_STRINGS: Final = [
     "<script>window.hurt=1</script>",

@@ -21,7 +21,7 @@ from mqconsole.http_limits import MAX_WEBSOCKET_MESSAGE_BYTES, _log_access
 from mqconsole.paths import SOURCE_ROOT
 from tests.timeouts import WAIT_TIMEOUT_S, until
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 MIB = 1 << 20
 MAX_CONNECTIONS = 8

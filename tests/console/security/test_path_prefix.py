@@ -46,7 +46,7 @@ def test_split_path(
     assert split_path(path, [header.encode()]) == expected
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize(("path", "status"), [("/healthz", 200), ("/metrics", 301), ("/mq/healthz", 301)])
 def test_budgets_and_exemptions_see_the_path_without_the_prefix(
@@ -75,7 +75,7 @@ def test_links_in_notifications_ignore_the_prefix_of_the_request(settings: Any, 
         assert absolute_url(reverse("runbooks")) == "https://example.org/mq/runbooks/"
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_the_configured_prefix_completes_the_base_url_and_names_secure_cookies(tmp_path: Path) -> None:
     code = "from django.conf import settings; print(settings.MQ_BASE_URL, settings.SESSION_COOKIE_NAME)"
     env = {"MQ_MANAGEMENT_PATH_PREFIX": "mq/", "MQ_BASE_URL": "https://example.org/", "MQ_HTTPS": "yes"}

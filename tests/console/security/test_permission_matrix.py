@@ -27,7 +27,7 @@ from tests.console.fakes.cluster import FakeCluster
 from tests.timeouts import WAIT_TIMEOUT_S
 from tests.url_patterns import path_of, patterns, permissions_of
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 ROLES: Final = ("", "observer", "viewer", "operator", "admin")
 METHODS: Final = ("get", "post", "put", "patch", "delete")

@@ -55,7 +55,7 @@ class FlakyQueue:
         return self.accepted[place.serial - 1], len(messages) - self.accepted[place.serial - 1]
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(10))
 def test_each_message_is_restored_once_and_in_order(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(message_loader, "REPEATABLE_BATCH_MESSAGES", 5)

@@ -30,7 +30,7 @@ from mqconsole.celery import app
 from mqconsole.telemetry import tracing
 from tests.console.fakes.cluster import FakeCluster
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 PLAN_TOKEN_FORM = {"fingerprint": plan_fingerprint(Plan(basis={"leader": "node1", "term": 3}))}
 ROUTE = "POST /clusters/<slug:cluster>/queues/<name:vhost>/<name:name>/failover/"

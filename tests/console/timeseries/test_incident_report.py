@@ -24,7 +24,7 @@ from tests.console.alert_factories import create_lagging_alert, create_node_down
 from tests.console.fakes.cluster import queue
 from tests.console.series_factories import ManualCollector
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 REPORT: Final = "/clusters/local/events/report/"
 MARKDOWN: Final = MarkdownIt("commonmark").enable(["table", "strikethrough"])

@@ -19,7 +19,7 @@ from monitoring.timeseries.views.selection import MAX_SERIES, parse_series_query
 from tests.console.fakes.cluster import FakeCluster, queue
 from tests.console.series_factories import ManualCollector
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 DAY_S = 86_400
 

@@ -25,7 +25,7 @@ from monitoring.timeseries.tiers import TIERS
 from tests.console.fakes.cluster import node, queue
 from tests.console.series_factories import NODES, ManualCollector
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 HOUR_S = 3600
 DAY_S = 86_400

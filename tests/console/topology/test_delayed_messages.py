@@ -56,7 +56,7 @@ def test_delayed_messages_are_shown(delayed_cluster: FakeCluster, viewer: Client
     assert viewer.get(f"{DELAYED_URL}7/").status_code == 404
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_release_selected_messages_and_discard_the_rest(
     delayed_cluster: FakeCluster, operator: Client
 ) -> None:

@@ -22,7 +22,7 @@ from brokers.adapters.listing import Listing
 from brokers.models import Operation
 from tests.console.fakes.cluster import FakeCluster, queue
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture

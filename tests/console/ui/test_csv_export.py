@@ -13,7 +13,7 @@ from brokers.adapters.interfaces.clients import Connection
 from brokers.adapters.interfaces.topology import PolicyRow
 from tests.console.fakes.cluster import FakeCluster, queue
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 CLUSTER_URL = "/clusters/local/"
 

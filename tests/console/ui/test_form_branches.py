@@ -15,7 +15,7 @@ from brokers.models import Cluster
 from mqconsole.accounts import reauthentication
 from mqconsole.accounts.models import ApiToken, User
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture

@@ -86,7 +86,7 @@ def test_every_state_has_an_icon_and_a_label() -> None:
     assert "&lt;b&gt;" in templatetag_formatting.status("<b>")
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @given(st.text(min_size=1))
 def test_any_name_round_trips_through_a_url(name: str) -> None:
     segment = NameConverter().to_url(name)

@@ -83,7 +83,7 @@ def test_section_has_its_own_entry_if_the_user_may_not_open_its_parent(operator:
     assert "Timeline" not in entries
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", Cluster.Kind.values)
 @pytest.mark.parametrize("role", BUILTIN_ROLES)
 def test_common_tasks_are_two_clicks_from_the_overview(

@@ -14,7 +14,7 @@ from brokers.domain.types import LeaderChange, Node, Replica
 from brokers.models import Cluster, Event, Operation
 from tests.console.fakes.cluster import FakeCluster, queue
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 XSS_PAYLOAD = "<script>alert(1)</script>\"'><img src=x onerror=alert(2)>"
 UNUSUAL_NAMES = [

@@ -24,7 +24,7 @@ from brokers.text.translatable import gettext as _
 from mqconsole.audit import chain
 from tests.console.fakes.cluster import FakeCluster
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 ENGLISH = "node2 is now the leader (previously node1). The queue was unavailable for 12 ms."
 CHINESE = "现在由 node2 领导"

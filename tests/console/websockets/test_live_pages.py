@@ -174,7 +174,7 @@ class ThreadRecordingCluster(FakeCluster):
         super()._check_available()
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_live_pages_never_query_the_cluster_while_rendering(
     row: Cluster, create_user: Callable[[str], User], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -267,7 +267,7 @@ def test_slow_browser_gets_the_full_view_later(
     socket.unsubscribe()
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.django_db(transaction=True)
 def test_operations_created_by_another_process_appear(row: Cluster, fake: FakeCluster) -> None:
     socket = FakeSocket(Hub(), queue_page(row))
@@ -353,7 +353,7 @@ def test_socket_gets_the_full_view_and_then_changes(viewer: Client, fake: FakeCl
     async_to_sync(scenario)()
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.usefixtures("_hosts")
 @pytest.mark.parametrize(
     "origin",
@@ -378,7 +378,7 @@ def test_socket_from_another_origin_is_denied(viewer: Client, origin: str | None
     async_to_sync(scenario)()
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.usefixtures("_hosts")
 @pytest.mark.parametrize(
     ("view", "code"),
@@ -444,7 +444,7 @@ def change_password(client: Client) -> None:
     user.save()
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.usefixtures("_hosts")
 @pytest.mark.parametrize(
     "change_access", [sign_out, disable, remove_role, change_role, change_own_permissions, change_password]
@@ -462,7 +462,7 @@ def test_socket_closes_when_permissions_change(
     async_to_sync(scenario)()
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.usefixtures("_hosts")
 @pytest.mark.django_db(transaction=True)
 def test_failed_permission_check_closes_with_a_retryable_code(
@@ -517,7 +517,7 @@ def test_the_pages_of_one_user_do_not_delay_other_users(
     assert [renderers.index(renderer) for renderer in rendered] == [0, 3, 1, 3, 2, 3]
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.usefixtures("_hosts")
 @pytest.mark.django_db(transaction=True)
 def test_a_user_gets_only_a_share_of_the_sockets(

@@ -20,7 +20,7 @@ from tests.console.alert_factories import create_node_down_alert
 from tests.console.fakes.cluster import node, queue
 from tests.url_patterns import path_of, patterns
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 PAGES = (
     "",

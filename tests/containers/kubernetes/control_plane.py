@@ -15,7 +15,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from tests.containers.compose import require_tool
 from tests.containers.kubernetes.sandbox import ADDRESS, Sandbox
-from tests.timeouts import until_ready
+from tests.timeouts import until
 
 FEATURE_GATES: Final = "PodTopologyLabelsAdmission=true"
 """Copies a node's zone label to its pods. Kubernetes 1.35 and later do this by default."""
@@ -48,8 +48,8 @@ class ControlPlane:
             "--kubelet-preferred-address-types=InternalIP",
             f"--feature-gates={FEATURE_GATES}",
         )
-        until_ready(self.certificate.exists, "the API server's certificate")
-        until_ready(lambda: not self.try_kubectl("get", "--raw=/readyz").returncode, "the API server")
+        until(self.certificate.exists, "the API server's certificate")
+        until(lambda: not self.try_kubectl("get", "--raw=/readyz").returncode, "the API server")
 
     def _write_kubeconfig(self, token: str) -> None:
         cluster = {"server": f"https://{ADDRESS}:6443", "certificate-authority": str(self.certificate)}

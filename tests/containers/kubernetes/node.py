@@ -20,7 +20,7 @@ from tests.containers.kubernetes.control_plane import ControlPlane
 from tests.containers.kubernetes.sandbox import ADDRESS, SUBNET
 from tests.containers.podman import Podman
 from tests.prerequisites import require_program, skip_loudly
-from tests.timeouts import until_ready
+from tests.timeouts import until
 
 CNI_PLUGINS: Final = Path("/usr/lib/cni")
 PAUSE_IMAGE: Final = "localhost/pause:test"
@@ -112,7 +112,7 @@ class Node:
             f"--root-ca-file={control_plane.certificate}",
             "--pvclaimbinder-sync-period=2s",
         )
-        until_ready(lambda: not self.sandbox.run("ctr", "version", check=False).returncode, "containerd")
+        until(lambda: not self.sandbox.run("ctr", "version", check=False).returncode, "containerd")
         self.ctr("images", "import", _write_pause_image(control_plane.directory / "pause.tar"))
         self._start(
             "kubelet",
@@ -126,7 +126,7 @@ class Node:
         self.sandbox.start(
             "coredns", require_tool("coredns"), "-conf", control_plane.write("Corefile", corefile)
         )
-        until_ready(self._is_schedulable, "the Kubernetes node")
+        until(self._is_schedulable, "the Kubernetes node")
 
     def _start(self, name: str, *args: str) -> None:
         control_plane = self.control_plane

@@ -17,7 +17,7 @@ from typing import Final
 
 from tests.containers.cgroups import create_cgroup, own_cgroups, remove_cgroup
 from tests.prerequisites import require_program, skip_loudly
-from tests.timeouts import until_ready
+from tests.timeouts import until
 
 ADDRESS: Final = "10.244.0.1"
 SUBNET: Final = "10.244.0.0/24"
@@ -91,7 +91,7 @@ def open_sandbox(directory: Path) -> Iterator[Sandbox]:
         )
         cleanup.callback(unshare.wait)
         cleanup.callback(unshare.kill)
-        until_ready(lambda: (directory / "ready").exists() or unshare.poll() is not None, "the sandbox")
+        until(lambda: (directory / "ready").exists() or unshare.poll() is not None, "the sandbox")
         assert unshare.poll() is None, "sandbox.sh failed"
         init_pid = int(Path(f"/proc/{unshare.pid}/task/{unshare.pid}/children").read_text())
         sandbox = Sandbox(directory, init_pid, list(cgroups.values()))

@@ -11,7 +11,7 @@ from monitoring.alerts.rules.defaults import BUILTIN_RULES
 from monitoring.alerts.rules.grouping import GroupMember, find_causes
 from tests.unit.alerts.recorded_day import HOUR, MINUTE, LoadProfile, QueueSimulation
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 DEPLOYS: Final = ((10 * HOUR, 10 * HOUR + MINUTE), (15 * HOUR, 15 * HOUR + 90))
 FAILOVERS: Final = (13 * HOUR,)

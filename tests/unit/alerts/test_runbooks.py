@@ -121,7 +121,7 @@ def test_units_make_targets_and_variables_exist(slug: str) -> None:
         assert variable in _source_text(), variable
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize("slug", sorted(RUNBOOKS))
 def test_ui_labels_match_the_console(slug: str) -> None:
     for label in UI_LABEL.findall(CODE.sub("", RUNBOOKS[slug])):

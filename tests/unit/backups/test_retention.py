@@ -21,7 +21,7 @@ def retained(backups: list[Backup], daily: int, weekly: int, monthly: int, last:
     return [backup for backup in backups if backup not in to_delete]
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_newest_backup_of_each_day_week_and_month_is_retained() -> None:
     hourly = [make_backup(NOON - timedelta(hours=hour)) for hour in range(24 * 90)]
     remaining = retained(hourly, 3, 2, 2)

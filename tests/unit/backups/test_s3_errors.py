@@ -12,7 +12,7 @@ from s3fs.errors import translate_boto_error
 from brokers.backup_storage.errors import StoreFailed, StoreUnavailable
 from brokers.backup_storage.store import Store
 
-pytestmark = pytest.mark.integration  # The fast tier runs without the s3 extra.
+pytestmark = pytest.mark.slow  # The fast tier runs without the s3 extra.
 
 ENDPOINT: Final = "http://127.0.0.1:9"
 

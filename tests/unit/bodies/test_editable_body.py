@@ -40,7 +40,7 @@ def test_json_keeps_every_token() -> None:
     assert reading.raw == DOCUMENT
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @given(st.lists(JSON_VALUES, max_size=3))
 def test_indentation_matches_the_standard_library(value: object) -> None:
     expected = json.dumps(value, indent=2, ensure_ascii=False)

@@ -72,7 +72,7 @@ def test_a_path_that_would_match_nothing_is_rejected(path: str) -> None:
         parse_path(path)
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "unit", ["a", "4", "4112 ", "a@", "a.", "a'", "\\", " ", "[", '"', "eyJ", "taxid ", "%4"]
 )

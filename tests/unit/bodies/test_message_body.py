@@ -146,7 +146,7 @@ def test_hostile_body_is_truncated_or_rejected(body: Body) -> None:
     assert len((reading.text or "").encode()) <= 2 * MAX_CHARS
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_resource_exhaustion_does_not_affect_other_bodies() -> None:
     # An array of 2**60 nulls, each of which encodes as zero bytes.
     bomb = Body(b"\x80\x80\x80\x80\x80\x80\x80\x80\x20\x00", schema=NULL_ARRAY_SCHEMA)
@@ -176,7 +176,7 @@ def test_decoder_that_waits_does_not_affect_other_bodies() -> None:
     assert result.stdout.split() == ["{}", "{}"]
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_invalid_schema_is_rejected() -> None:
     validate_schema(AVRO_SCHEMA)
     validate_schema(as_protobuf())

@@ -10,7 +10,7 @@ from mypyc.primitives import bytes_ops, registry
 from compile_engine import COMPILED_MODULES, ENGINE, SOURCE_ROOT
 from tests.compiled_rules import find_problems
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 
 def test_the_engine_follows_the_rules() -> None:

@@ -276,7 +276,7 @@ def test_listed_machines_form_exactly_one_cluster(volume_loss: float) -> None:
         assert volume_loss or len(world.clusters) == 1, seed
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize("hosts", ["abc", "abcd", "abcde"])
 def test_machines_behind_one_unreliable_dns_name_form_exactly_one_cluster(hosts: str) -> None:
     for seed in range(40):

@@ -329,7 +329,7 @@ def test_console_logging_copies_the_log(tmp_path: Path, capfd: pytest.CaptureFix
     assert capfd.readouterr().out == log.path.read_text() != ""
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize("command", [("config", "check"), ("manage", "config", "check")])
 def test_config_check_shows_sources_and_masks_secrets(tmp_path: Path, command: tuple[str, ...]) -> None:
     write(tmp_path, {"rabbitmq.conf": "heartbeat = 5\nunknown = 1"})
@@ -342,14 +342,14 @@ def test_config_check_shows_sources_and_masks_secrets(tmp_path: Path, command: t
     assert sum(line.startswith("warning: 'unknown'") for line in lines) == 1
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_config_check_shows_the_stored_amqp_port(tmp_path: Path) -> None:
     ClusterConfig.ensure(tmp_path, 1, 7740)
     result = run_cli(tmp_path, "config", "check")
     assert re.search(r"^MQ_AMQP_PORT +7740 +\S+/cluster\.json$", result.stdout, re.MULTILINE), result.stdout
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_config_check_masks_the_password_in_a_url(tmp_path: Path) -> None:
     result = run_cli(
         tmp_path,
@@ -364,7 +364,7 @@ def test_config_check_masks_the_password_in_a_url(tmp_path: Path) -> None:
     assert "hunter2" not in result.stdout
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_config_check_loads_the_files_that_a_node_would(tmp_path: Path) -> None:
     write(tmp_path, {"etc/rabbitmq.conf": f"{TLS}load_definitions = a.pem", "etc/a.pem": "garbage"})
     result = run_cli(tmp_path / "home", "config", "check", MQ_CONFIG_DIR=str(tmp_path / "etc"))
@@ -374,7 +374,7 @@ def test_config_check_loads_the_files_that_a_node_would(tmp_path: Path) -> None:
     assert not (tmp_path / "home").exists()
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_config_check_reports_definitions_that_would_stop_startup(tmp_path: Path) -> None:
     definitions = '{"parameters": [{"component": "shovel"}], "queues": [{"vhost": "missing", "name": "q"}]}'
     write(tmp_path, {"rabbitmq.conf": "load_definitions = d.json", "d.json": definitions})
@@ -383,7 +383,7 @@ def test_config_check_reports_definitions_that_would_stop_startup(tmp_path: Path
     assert re.search(r"warning: .*parameters\[0\].*\nerror: .*queues\[0\]", result.stdout)
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_static_shovels_are_refused(tmp_path: Path) -> None:
     shovels = '[{rabbitmq_shovel, [{shovels, [{s, [{source, [{uris, ["amqp://ann:hunter2@h"]}]}]}]}]}].'
     write(tmp_path, {"advanced.config": shovels, "enabled_plugins": "[rabbitmq_shovel,rabbitmq_federation]."})
@@ -392,7 +392,7 @@ def test_static_shovels_are_refused(tmp_path: Path) -> None:
     assert not re.search("hunter2|not available", result.stdout)
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_config_check_validates_the_http_ports(tmp_path: Path) -> None:
     write(tmp_path, {"rabbitmq.conf": "management.tcp.port = 5673"})
     result = run_cli(tmp_path, "config", "check", MQ_NODES="3", MQ_AMQP_PORT="5672")
@@ -400,7 +400,7 @@ def test_config_check_validates_the_http_ports(tmp_path: Path) -> None:
     assert "error: the management HTTP port of node1 would be 5673" in result.stdout
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_an_error_prevents_starting_but_not_stopping(tmp_path: Path) -> None:
     write(tmp_path, {"data/rabbitmq.conf": "auth_backends.1 = ldap"})
     data = ("--data", str(tmp_path / "data"))

@@ -278,7 +278,7 @@ async def test_request_that_returns_to_a_management_port_is_not_forwarded_again(
         assert (await reader.readline()).startswith(b"HTTP/1.1 508")
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @scenario
 async def test_request_is_relayed_once_to_the_machine_with_the_console(tmp_path: Path) -> None:
     ClusterConfig.ensure(tmp_path, 1, 7001)

@@ -46,7 +46,7 @@ def client_of(node: StubNode, host: str = "127.0.0.1", **options: Any) -> httpx.
     return httpx.AsyncClient(transport=httpx.ASGITransport(app, client=(host, 1)), base_url="http://mq:15672")
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_throttled_logins_do_not_delay_other_users(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(login_queue, "MAX_WAITING_PER_CLIENT", 100)
 

@@ -215,7 +215,7 @@ def test_repeated_resets_delete_no_data(tmp_path: Path, monkeypatch: pytest.Monk
     assert [cluster_ids.index(content["cluster_id"]) for content in retained] == list(range(7))
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_wrong_cookies_are_rejected_and_throttled(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with Server(tmp_path).running():

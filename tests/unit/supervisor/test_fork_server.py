@@ -15,7 +15,7 @@ from brokers.embedded.supervisor.fork_server import ForkServer
 from brokers.embedded.supervisor.supervisor import StartFailed, Supervisor
 from tests.unit.supervisor.test_supervisor import is_alive, script, wait_until
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 SERVER_SCRIPT = """
 import sys

@@ -95,7 +95,7 @@ def run_node(home: Path, code: str, oom_kills: Callable[[], int] = lambda: 3) ->
 KILL = "import os; os.kill(os.getpid(), 9)"
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("code", "expected"),
     [

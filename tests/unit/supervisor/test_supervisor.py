@@ -136,7 +136,7 @@ def test_process_is_restarted_if_the_output_cannot_be_written(tmp_path: Path) ->
     assert "cannot write to standard output" in (tmp_path / "supervisor.log").read_text()
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_restart_backoff_grows_up_to_limit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(child_module, "INITIAL_BACKOFF_S", 0.01)
     monkeypatch.setattr(child_module, "MAX_BACKOFF_S", 0.04)
@@ -149,7 +149,7 @@ def test_restart_backoff_grows_up_to_limit(tmp_path: Path, monkeypatch: pytest.M
     assert delays[:5] == ["0.01 s", "0.02 s", "0.04 s", "0.04 s", "0.04 s"]
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_backoff_resets_after_stable_uptime(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(child_module, "INITIAL_BACKOFF_S", 0.01)
     monkeypatch.setattr(child_module, "BACKOFF_RESET_S", 0.0)

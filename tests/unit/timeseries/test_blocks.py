@@ -51,7 +51,7 @@ def test_tier_steps_and_lengths_divide_evenly() -> None:
     ]
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @given(values)
 def test_counts_round_trip_exactly(column: list[float]) -> None:
     grid = Grid(0, 1, len(column), {"ready": array("f", column)})
@@ -59,7 +59,7 @@ def test_counts_round_trip_exactly(column: list[float]) -> None:
     assert arrays_equal(decoded, grid.means["ready"])
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @given(values, values)
 def test_columns_are_decoded_independently(first: list[float], second: list[float]) -> None:
     slots = min(len(first), len(second))

@@ -28,7 +28,7 @@ def untranslated_messages(language: str) -> list[str]:
     return sorted(untranslated)
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize("language", translations.LANGUAGES)
 def test_no_translations_are_missing(language: str) -> None:
     assert untranslated_messages(language) == []

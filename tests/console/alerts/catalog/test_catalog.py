@@ -17,7 +17,7 @@ from tests.console.alerts.catalog.prometheus import MAX_DELAY_S, Prometheus
 from tests.console.alerts.catalog.runner import Received, run
 from tests.console.fakes.cluster import FakeCluster
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 ENTRIES: Final = load_entries()
 _shared_runs: dict[str, list[Received]] = {}
@@ -25,7 +25,7 @@ _shared_runs: dict[str, list[Received]] = {}
 
 def create_case(entry: Entry, broker: Broker) -> object:
     """Return the test parameters. Each variant takes over a minute of CPU time, so CI runs only one."""
-    marks = [] if broker == "embedded" else [pytest.mark.extended]
+    marks = [] if broker == "embedded" else [pytest.mark.slow]
     if broker in entry.gaps:
         marks.append(pytest.mark.xfail(reason=entry.gaps[broker], raises=AssertionError, strict=True))
     return pytest.param(entry, broker, id=f"{broker}-{entry.id}", marks=marks)

@@ -16,7 +16,7 @@ from brokers.embedded.engine.core.amqp.properties import BasicProperties, encode
 from tests.unit.engine.amqp.recording import Client, delivery, handshake, outstanding, publish
 from tests.unit.engine.amqp.strategies import methods
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 # This session exercises both scanner paths: the fast path and the frame-by-frame path.
 

@@ -42,7 +42,7 @@ def test_multiple_ack_resumes_after_gap_is_closed() -> None:
     assert decode_methods(tracker.encode_acks(7, 8)) == [m.BasicAck(8, True)]
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @given(st.data())
 def test_every_message_gets_its_own_outcome_in_any_order(data: st.DataObject) -> None:
     """Check against a model client that applies acks and nacks according to the specification."""

@@ -601,7 +601,7 @@ def test_credit_of_canceled_consumer_is_reassigned() -> None:
     assert queue.limits == [("one", 1)]
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @given(st.data())
 def test_settlement_matches_a_reference_model(data: st.DataObject) -> None:
     client, consumers = client_with_consumers("one", "two")

@@ -17,7 +17,7 @@ from brokers.embedded.engine.core.amqp.properties import encode_header
 from tests.unit.engine.amqp.recording import Client, delivery, open_client, publish, split_frames
 from tests.unit.engine.amqp.strategies import methods, properties
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 ENGINE_FILES_GLOB = f"{Path(engine.__file__).parent}/*"
 """Only allocations in these files count, because other threads in the test process also allocate."""

@@ -15,7 +15,7 @@ from tests.unit.engine.amqp.recording import protocol_error
 from tests.unit.engine.amqp.strategies import properties
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @given(properties, st.integers(0, 2**64 - 1))
 def test_properties_round_trip(given_properties: BasicProperties, size: int) -> None:
     header = encode_header(given_properties, size)
@@ -33,7 +33,7 @@ def test_property_encoding_matches_the_specification() -> None:
     )
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @given(properties, st.data())
 def test_truncated_headers_are_syntax_errors(given_properties: BasicProperties, data: st.DataObject) -> None:
     header = encode_header(given_properties, 0)

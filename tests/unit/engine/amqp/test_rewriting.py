@@ -10,7 +10,7 @@ from brokers.embedded.engine.core.amqp.table import encode_field
 from brokers.embedded.engine.core.messages.dead_lettering import rewrite_header
 from tests.unit.engine.amqp.strategies import properties
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 
 def test_annotate_replaces_reply_to_and_sets_and_removes_headers() -> None:

@@ -40,7 +40,7 @@ def table_of(field: bytes) -> bytes:
     return len(content).to_bytes(4, "big") + content
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @given(tables)
 def test_table_round_trip(table: dict[str, object]) -> None:
     decoded = decode(encode_table(table))
@@ -190,7 +190,7 @@ def test_random_bytes_decode_or_raise_a_syntax_error(raw: bytes) -> None:
     assert_decode_and_check_agree(raw)
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @given(tables, st.data())
 def test_corrupted_tables_decode_or_raise_a_syntax_error(
     table: dict[str, object], data: st.DataObject

@@ -298,7 +298,7 @@ def test_watch_times_out_on_a_silent_node_but_not_on_an_idle_one(
     run(scenario())
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_server_closes_even_when_a_watcher_never_reads(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(server, "_CLOSE_TIMEOUT_S", 0.05)
 

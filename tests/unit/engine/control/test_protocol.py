@@ -21,7 +21,7 @@ json_values = st.recursive(
 )
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @settings(max_examples=50)
 @given(st.lists(st.dictionaries(st.text(), json_values), max_size=5), st.integers(1, 50))
 def test_messages_round_trip_with_any_chunk_size(messages: list[dict[str, object]], size: int) -> None:

@@ -117,7 +117,7 @@ def test_an_incomplete_search_is_reported(
     assert examine("tenant=acme", content_type, encoding, body) == MATCH
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_a_nested_bomb_costs_work_in_proportion_to_its_size() -> None:
     bomb = gzip.compress(gzip.compress(bytes(50 << 20)))
     assert len(decode_body(header_of(None, "gzip, gzip"), bomb).data) < 1 << 20

@@ -26,7 +26,7 @@ from brokers.embedded.engine.core.metadata.topology import (
 )
 from tests.unit.engine.metadata.support import HASH, Cluster
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 QUEUE = QueueInfo("/", "q", True, False, None, {"x-max-length": 1}, 0)
 EXCHANGE = Exchange("/", "e", "x-delayed-message", arguments={"x-delayed-type": "headers"})

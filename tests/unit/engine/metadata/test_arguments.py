@@ -50,7 +50,7 @@ def with_types(value: object) -> object:
     return (type(value), value)
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @settings(deadline=None)
 @given(tables)
 def test_json_round_trip_is_lossless(table: dict[str, object]) -> None:
@@ -58,7 +58,7 @@ def test_json_round_trip_is_lossless(table: dict[str, object]) -> None:
     assert with_types(arguments_from_json(json.loads(text))) == with_types(table)
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @settings(deadline=None)
 @given(tables)
 def test_canonical_form_ignores_only_key_order(table: dict[str, object]) -> None:

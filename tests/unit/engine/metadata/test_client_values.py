@@ -24,7 +24,7 @@ from brokers.embedded.engine.core.routing.tracing import trace
 from tests.unit.engine import value_strategies
 from tests.unit.engine.metadata.support import Client, Cluster
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 
 def assert_snapshot_round_trip(cluster: Cluster) -> None:

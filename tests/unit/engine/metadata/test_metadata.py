@@ -140,7 +140,7 @@ def check_consistent(metadata: Metadata) -> None:
         assert vhost.tables.keys() == vhost.exchanges.keys()
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @settings(max_examples=120, deadline=None)
 @given(st.lists(any_command, max_size=40), st.data())
 def test_replicas_converge_for_any_commands(command_list: list[Command], data: st.DataObject) -> None:
@@ -169,7 +169,7 @@ def test_replicas_converge_for_any_commands(command_list: list[Command], data: s
     check_consistent(replica)
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @settings(max_examples=60, deadline=None)
 @given(st.lists(any_command, max_size=30))
 def test_rejected_command_changes_nothing(command_list: list[Command]) -> None:
@@ -184,7 +184,7 @@ def test_rejected_command_changes_nothing(command_list: list[Command]) -> None:
             assert metadata.snapshot() == before
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @settings(max_examples=60, deadline=None)
 @given(st.lists(any_command, max_size=30), st.lists(any_command, max_size=30))
 def test_restore_emits_queue_events(before: list[Command], after: list[Command]) -> None:

@@ -65,7 +65,7 @@ def test_replicas_on_one_machine_spread_to_new_machines() -> None:
     assert improve_spread([1], 1, [4], machines) == (1,)
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @given(
     st.lists(st.tuples(st.sampled_from("abcd"), st.sampled_from("12")), min_size=3, max_size=9),
     st.integers(1, 3),

@@ -201,7 +201,7 @@ def test_a_definition_with_an_unknown_field_is_not_removed() -> None:
     assert "app" in standby.metadata.state.users
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_an_exchange_with_many_bindings_is_replaced_in_steps() -> None:
     primary, metadata = new_site(), new_site()
     bindings = [Binding("/", "a", ResourceKind.EXCHANGE, "amq.topic", str(key)) for key in range(2500)]

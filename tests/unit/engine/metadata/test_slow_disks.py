@@ -46,7 +46,7 @@ def test_single_slow_write_does_not_flag_disk() -> None:
         assert not disks[1].slow_nodes(NODES, sample / 2)
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_backoff_doubles_when_disk_is_flagged_again() -> None:
     disks = {node: SlowDiskDetector() for node in NODES}
     detections, was_slow = 0, False

@@ -31,7 +31,7 @@ from tests.unit.engine.amqp import strategies as amqp
 from tests.unit.engine.amqp.recording import protocol_error
 from tests.unit.engine.mqtt.node import QUEUE, Node
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 
 def join(*parts: bytes | st.SearchStrategy[bytes]) -> st.SearchStrategy[bytes]:

@@ -597,7 +597,7 @@ def test_the_arguments_of_a_declaration_have_a_limit_of_values(run: Run) -> None
     run(scenario)
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_a_metadata_snapshot_is_written_in_slices_and_ignores_later_changes(
     run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -687,7 +687,7 @@ def test_deleted_queues_leave_the_view_whichever_update_sees_them_first(run: Run
     run(scenario)
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize("in_transaction", [False, True])
 @pytest.mark.parametrize("route", ["static", "cc", "headers"])
 def test_a_publish_over_the_budget_closes_only_its_channel(
@@ -717,7 +717,7 @@ def test_a_publish_over_the_budget_closes_only_its_channel(
     run(scenario)
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_the_control_api_enforces_the_limits(run: Run) -> None:
     async def scenario(broker: Broker) -> None:
         client = await broker.connect()
@@ -752,7 +752,7 @@ def test_the_control_api_enforces_the_limits(run: Run) -> None:
     run(scenario)
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize("holder", ["source", "delayed"])
 def test_a_stored_message_over_the_budget_is_kept_until_it_can_be_routed(
     run: Run, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, holder: str
@@ -791,7 +791,7 @@ def test_queues_with_messages_over_the_budget_share_one_retry_schedule() -> None
     assert backoff.reserve(10 * pause) == 11 * pause
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_a_firehose_copy_over_the_budget_does_not_fail_the_publisher(
     run: Run, caplog: pytest.LogCaptureFixture
 ) -> None:

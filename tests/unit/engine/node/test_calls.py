@@ -105,7 +105,7 @@ def test_a_call_that_was_delayed_in_transit_is_rejected_without_effect() -> None
     asyncio.run(run())
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_ask_all_reports_the_nodes_that_timed_out(monkeypatch: pytest.MonkeyPatch) -> None:
     async def run() -> None:
         node_calls, pong = make_calls(1, []), {"node": "node1", "version": "1", "build": "compiled"}

@@ -43,7 +43,7 @@ from brokers.embedded.engine.node.listeners.direct_reply_to import ADDRESS_PREFI
 from brokers.embedded.engine.node.listeners.logins import Logins
 from tests.unit.engine import value_strategies
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 routes = st.sampled_from(("", "k", "\udcff", "é" * 127, "a.b")).map(lambda key: join_route("", key))
 

@@ -375,7 +375,7 @@ def test_a_standby_follows_the_log_past_the_entry(payload: bytes) -> None:
     assert can_replicate(Entry(1, 1, 1, KIND_DATA, payload))
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize("has_room", [True, False])
 def test_an_auto_delete_queue_waits_for_its_dead_letters_for_a_limited_time(
     run: Run, has_room: bool, monkeypatch: pytest.MonkeyPatch

@@ -92,7 +92,7 @@ class Clock:
         return self._node.view.status()["nodes"][0]
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_the_periodic_work_does_not_grow_with_idle_connections_and_queues(
     run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -224,7 +224,7 @@ def test_a_malformed_frame_is_rejected(frame: bytes) -> None:
         Network().leases[1].receive(2, frame)
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
 def test_a_lease_holder_has_applied_every_acknowledged_change(seed: int) -> None:
     rng = random.Random(seed)

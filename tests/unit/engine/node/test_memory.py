@@ -90,7 +90,7 @@ def test_a_metadata_snapshot_is_in_memory_only_once(run: Run, monkeypatch: pytes
     run(scenario)
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_caches_alone_never_raise_the_alarm(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario(broker: Broker) -> None:
         node, client = broker.node, await broker.connect()

@@ -99,7 +99,7 @@ def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Machine:
     return Machine(tmp_path)
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize("isolated_starts", [0, 1, 5])
 @pytest.mark.parametrize("disk", ["current", "stopped image", "running image", "empty"])
 def test_outdated_disk_is_recognized_after_starts_without_peers(
@@ -131,7 +131,7 @@ def test_later_peer_detects_an_outdated_disk_that_the_first_peer_missed(machine:
     assert machine.is_outdated(new)
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_image_is_recognized_each_time_it_is_restored(machine: Machine) -> None:
     record = machine.run_with_peer()
     machine.take_image()

@@ -51,7 +51,7 @@ def test_long_frame_does_not_overtake_earlier_frames_in_its_lane() -> None:
     assert [frame[:5] for frame in lane_frames] == [b"first", b"thent"]
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(30))
 def test_every_frame_arrives_intact_and_in_lane_order(seed: int) -> None:
     rng = random.Random(seed)

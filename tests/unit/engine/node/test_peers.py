@@ -80,7 +80,7 @@ async def start_pair(folder: Path, second_format: int | None = None) -> tuple[Li
     return first, second
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_slow_peer_causes_backpressure_without_losing_the_connection(tmp_path: Path) -> None:
     async def run() -> None:
         first, second = await start_pair(tmp_path)

@@ -27,7 +27,7 @@ from tests.unit.engine.node.test_forwarding import get_replica
 
 __all__ = ["run"]
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 NUMBERS = [-MAX_LONG - 1, -1, 0, 1, 99, 255, 1000, 2**31, MAX_TTL_MS, MAX_LONG]
 TEXTS = ["", "\0", "\udcff", "é" * 127, "0", str(MAX_TTL_MS), "9" * 19, "0.001", "9" * 12 + "Y"]

@@ -184,7 +184,7 @@ async def scan(
         selection = replace(selection, first=page.first, end=page.end)
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_random_selections_equal_a_naive_scan(queue: RandomQueue) -> None:
     async def check() -> None:
         queue.compact()
@@ -205,7 +205,7 @@ def test_random_selections_equal_a_naive_scan(queue: RandomQueue) -> None:
     asyncio.run(check())
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_a_row_shows_the_outcome_that_selects_it(queue: RandomQueue) -> None:
     source = Source(queue.replicas[0], InlineReader())
     traces = asyncio.run(source.read_journals(MessageTraces(sorted(queue.outcomes))))
@@ -264,7 +264,7 @@ def test_messages_without_a_trace_are_reported(queue: RandomQueue) -> None:
     )
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_the_cause_index_follows_the_queue(queue: RandomQueue) -> None:
     async def check() -> None:
         index = CauseIndex(Source(queue.replicas[0], reader := InlineReader()), lambda _: True)

@@ -114,7 +114,7 @@ def test_max_bytes_blocks_one_virtual_host_until_messages_are_removed(run: Run, 
     run(scenario)
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize("is_durable", [True, False])
 def test_dead_letters_at_max_bytes_are_copied_only_as_fast_as_they_are_consumed(
     run: Run, is_durable: bool
@@ -154,7 +154,7 @@ def test_an_old_unacked_message_does_not_keep_a_drained_queue_restricted(run: Ru
     run(scenario)
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize("has_ttl", [True, False])
 def test_deduplication_keys_of_a_restricted_queue_expire_or_are_purged(
     run: Run, monkeypatch: pytest.MonkeyPatch, has_ttl: bool
@@ -283,7 +283,7 @@ def test_large_messages_wait_only_for_output_that_a_client_is_reading(
     run(scenario)
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize("ending", ["delivered", "disconnected", "deleted"])
 @pytest.mark.parametrize("size", [200_000, 500_000])
 def test_held_deliveries_are_charged_and_limited(
@@ -403,7 +403,7 @@ def test_many_publishers_of_a_full_queue_wait_until_it_is_abandoned(
     run(scenario)
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize("target_count", [1, 20])
 def test_dead_letters_do_not_fill_the_disk(
     run: Run, monkeypatch: pytest.MonkeyPatch, target_count: int

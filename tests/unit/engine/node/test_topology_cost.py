@@ -12,7 +12,7 @@ from brokers.embedded.engine.core.raft.records import METADATA_GROUP
 from brokers.embedded.engine.node.cluster import snapshots
 from tests.unit.engine.node.test_queue_rows import declare, node_with_queues
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 
 def test_deleting_a_queue_appends_one_metadata_entry(tmp_path: Path) -> None:

@@ -210,7 +210,7 @@ steps = st.lists(
 )
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @given(steps)
 def test_messages_are_never_lost_or_assigned_twice(plan: list[tuple[str, int]]) -> None:
     state = QueueState()

@@ -17,7 +17,7 @@ from tests.unit.engine.queue.ready import purge
 from tests.unit.engine.queue.ready import ready as ready_of
 from tests.unit.engine.queue.test_priorities import open_state, priorities, publish
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 CONSUMERS = 3
 STEPS = (

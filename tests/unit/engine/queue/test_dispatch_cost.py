@@ -19,7 +19,7 @@ from tests.unit.engine.queue.ready import purge
 from tests.unit.engine.queue.test_priorities import open_state, priorities, publish
 from tests.unit.engine.step_counter import count_instructions
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 BASE_MESSAGE_COUNT = 300
 PRIORITIES = 10

@@ -35,7 +35,7 @@ SAMPLE_JOURNAL = Journal(
 )
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @given(JOURNALS)
 def test_journal_round_trip(journal: Journal) -> None:
     payload = encode_journal(journal)

@@ -144,7 +144,7 @@ steps = st.lists(
 )
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @given(steps)
 def test_messages_are_never_lost_assigned_twice_or_out_of_priority_order(plan: list[tuple[str, int]]) -> None:
     state = open_state(x_max_priority=4)

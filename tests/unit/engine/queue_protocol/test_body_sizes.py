@@ -17,7 +17,7 @@ from tests.unit.engine.queue_protocol.test_expiry_and_limits import DLX, NODE, Q
 from tests.unit.engine.queue_protocol.test_quorum_queues import RETRY
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(5))
 @pytest.mark.parametrize(
     "arguments",

@@ -26,7 +26,7 @@ from tests.unit.engine import value_strategies
 from tests.unit.engine.queue_protocol.test_expiry_and_limits import Queue
 from tests.unit.engine.queue_protocol.test_leader_and_proxy import FakeConsumer, World
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 ROUTE = b"\x00\x01q"
 

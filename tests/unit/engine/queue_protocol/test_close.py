@@ -165,7 +165,7 @@ def test_new_leader_completes_a_pending_delete(world: World) -> None:
     assert (leader(world).commands.closed, leader(world).delete_reason) == (True, Reason.DELETED)
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @given(st.lists(st.sampled_from(["publish", "close", "step", "settle", "take", "elect"]), max_size=40))
 def test_confirmed_messages_were_consumed_before_the_queue_closed(steps: list[str]) -> None:
     world = World()

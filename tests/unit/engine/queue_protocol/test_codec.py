@@ -55,7 +55,7 @@ def instances(cls: type[m.Message]) -> st.SearchStrategy[m.Message]:
     return st.builds(cls, **strategies)
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize("cls", m.Message.__args__, ids=lambda cls: cls.__name__)
 def test_round_trip(cls: type) -> None:
     @given(instances(cls))

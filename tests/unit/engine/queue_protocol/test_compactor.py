@@ -127,7 +127,7 @@ class Queue:
         assert len({repr(replicated_state(replica.state)) for replica in self.replicas}) == 1
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(15))
 def test_no_unsettled_message_is_lost(seed: int) -> None:
     rng = random.Random(seed)
@@ -176,7 +176,7 @@ def log_bytes(replica: Replica) -> int:
     return sum(map(len, replica.log.values()))
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_a_few_old_messages_do_not_pin_the_log() -> None:
     queue = Queue()
     queue.publish(10)
@@ -202,7 +202,7 @@ def test_nothing_is_rewritten_without_disk_space() -> None:
     queue.check()
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_move_finishes_despite_heavy_publishing() -> None:
     """Each turn publishes more bytes than one turn moves, and more than the allowed slack."""
     queue = Queue()
@@ -214,7 +214,7 @@ def test_move_finishes_despite_heavy_publishing() -> None:
     assert queue.written < queue.published / 4
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_large_old_messages_are_not_rewritten_repeatedly() -> None:
     """Their size must not be estimated from the small messages that pass through the queue."""
     queue = Queue()
@@ -237,7 +237,7 @@ def test_old_messages_spread_over_too_many_entries_are_not_moved(monkeypatch: py
     assert queue.written
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_endlessly_requeued_messages_do_not_pin_the_log() -> None:
     queue = Queue()
     for _ in range(5):

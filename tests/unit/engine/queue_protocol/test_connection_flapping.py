@@ -16,7 +16,7 @@ from brokers.embedded.engine.core.client import Outcome
 from brokers.embedded.engine.core.queue_protocol.leader import QueueLeader
 from tests.unit.engine.queue_protocol.test_leader_and_proxy import GROUP, Confirms, FakeConsumer, World
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 NODES = (1, 2, 3)
 

@@ -23,7 +23,7 @@ from brokers.embedded.engine.core.raft import codec as raft_codec
 from brokers.embedded.engine.core.raft.messages import AppendEntries
 from brokers.embedded.engine.core.raft.records import KIND_DATA, Entry
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 MEGABYTE = 1 << 20
 BODY = bytes(64 * MEGABYTE)

@@ -262,7 +262,7 @@ class SessionMachine(RuleBasedStateMachine):
                 last[node_name] = int(number)
 
 
-TestSessions = pytest.mark.integration(SessionMachine.TestCase)
+TestSessions = pytest.mark.slow(SessionMachine.TestCase)
 TestSessions.settings = settings(max_examples=150, stateful_step_count=30, deadline=None)
 
 

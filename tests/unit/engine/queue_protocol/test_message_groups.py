@@ -393,7 +393,7 @@ class GroupsModel(RuleBasedStateMachine):
             assert not [position for position in live if position not in waiting and is_deliverable(position)]
 
 
-TestGroupsModel = pytest.mark.integration(GroupsModel.TestCase)
+TestGroupsModel = pytest.mark.slow(GroupsModel.TestCase)
 TestGroupsModel.settings = settings(stateful_step_count=40, deadline=None)
 
 

@@ -249,7 +249,7 @@ def test_no_ack_consumer_is_not_starved_by_a_consumer_with_a_backlog() -> None:
     assert worker.received_from("b") == [0, 1, 2]
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(30))
 def test_random_workload_delivers_every_message_within_prefetch_limits(seed: int) -> None:
     random = Random(seed)

@@ -85,7 +85,7 @@ tables = st.dictionaries(st.sampled_from(["a", "b", "c", "x-d"]), values, max_si
 modes = st.sampled_from([None, "all", "any", "all-with-x", "any-with-x"])
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @given(st.lists(st.tuples(tables, modes), max_size=8), st.sets(st.integers(0, 7)), tables)
 def test_headers_table_returns_exactly_the_matching_bindings(
     bound: list[tuple[dict[str, object], str | None]], removed: set[int], headers: dict[str, object]

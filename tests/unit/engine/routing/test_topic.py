@@ -39,7 +39,7 @@ def matches(pattern: str, key: str) -> bool:
     return matches_from(0, 0)
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @settings(deadline=None)
 @given(st.lists(patterns, max_size=20, unique=True), keys)
 def test_matches_as_the_naive_matcher_does(bound: list[str], key: str) -> None:
@@ -49,7 +49,7 @@ def test_matches_as_the_naive_matcher_does(bound: list[str], key: str) -> None:
     assert sorted(matched(trie, key)) == sorted(pattern for pattern in bound if matches(pattern, key))
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @settings(deadline=None)
 @given(st.lists(st.tuples(patterns, st.integers(0, 2)), max_size=20), st.data(), keys)
 def test_remove_preserves_other_bindings_and_prunes_nodes(

@@ -100,7 +100,7 @@ _names = st.sampled_from(["a", "b", "c"])
 _keys = st.sampled_from(["k", "k.l", "*.l", "#", ""])
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @settings(deadline=None, max_examples=60)
 @given(
     types=st.lists(st.sampled_from(["direct", "fanout", "topic", "headers"]), min_size=3, max_size=3),

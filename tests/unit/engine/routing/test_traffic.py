@@ -106,7 +106,7 @@ def test_redeclared_exchange_starts_from_zero() -> None:
     assert node.drop(connection).exchange.totals == (1, 0, 1, 0)
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize(("connections", "expected_flows"), [(1, 1024), (100, 2000)])
 def test_flows_are_bounded_and_deleted_exchanges_leave_nothing(
     connections: int, expected_flows: int, monkeypatch: pytest.MonkeyPatch

@@ -146,7 +146,7 @@ EXPENSIVE_OPERATIONS = [
 ]
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize("prepare", EXPENSIVE_OPERATIONS)
 def test_the_budget_bounds_the_instructions_executed(prepare: Callable[[], Operation]) -> None:
     operation = prepare()
@@ -159,7 +159,7 @@ def test_the_budget_bounds_the_instructions_executed(prepare: Callable[[], Opera
     assert count_instructions(run) < SMALL_BUDGET * MAX_INSTRUCTIONS_PER_STEP
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("type_", "key", "arguments", "reached"),
     [

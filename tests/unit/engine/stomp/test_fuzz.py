@@ -15,7 +15,7 @@ from tests.unit.engine.amqp.recording import route
 from tests.unit.engine.amqp.strategies import properties
 from tests.unit.engine.stomp.client import Client, frame, parse
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 _ODD_VALUES = ["", "-1", "9" * 30, "x" * 300, "\udcff", "true"]
 _HEADERS = {

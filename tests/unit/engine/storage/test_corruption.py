@@ -121,7 +121,7 @@ def _compact_all(folder: Path) -> None:
         log.log.close()
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize("clean", [True, False])
 @pytest.mark.parametrize("seed", range(8))
 def test_bit_flip_never_causes_silent_data_loss(tmp_path, clean, seed):

@@ -20,7 +20,7 @@ from tests.unit.engine.storage.model import State, after_restart, apply, differe
 from tests.unit.engine.storage.power_loss_disk import PowerCut, PowerDisk
 from tests.unit.engine.storage.temporary_log import SMALL_SETTINGS, LogHarness
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 
 @pytest.mark.parametrize("seed", range(int(os.environ.get("STORAGE_SEEDS", "20"))))

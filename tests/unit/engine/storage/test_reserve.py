@@ -15,7 +15,7 @@ from brokers.embedded.engine.storage.errors import LogFull
 from brokers.embedded.engine.storage.lineage import FILE_BYTES
 from tests.unit.engine.storage.temporary_log import SMALL_SETTINGS, LogHarness, NoSyncDisk, entry
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 SETTINGS = replace(SMALL_SETTINGS, segment_bytes=1 << 18)
 LARGE_ENTRY_BYTES = 20_000
