@@ -7,12 +7,13 @@ ASSETS := assets/node_modules/.installed
 RASCAL := tests/applications/programs/rascal
 TRANSLATIONS := locale/zh_Hans/LC_MESSAGES/django.mo
 PYTEST_ARGS ?=
+MINUTES ?= 20
 IMAGE ?= mqconsole
 VERSION = $(shell sed -n 's/^RELEASE = "\(.*\)"/\1/p' brokers/embedded/engine/__init__.py)
 CONTAINER_ENGINE ?= $(if $(shell command -v docker),docker,podman)
 WORKERS ?= $(shell nproc 2>/dev/null || getconf _NPROCESSORS_ONLN)
 
-.PHONY: help run demo nodes setup test test-integration release-check test-programs rabbitmq container-tools
+.PHONY: help run demo nodes setup test test-integration release-check fuzz test-programs rabbitmq container-tools
 .PHONY: bench bench-startup bench-console lock lint lint-code lint-format lint-types lint-imports lint-templates
 
 help:
@@ -22,7 +23,8 @@ help:
 	@echo "make setup  create the virtual environment in $(VENV) and install the dependencies"
 	@echo "make test   run the fast tests; needs no root and no system packages"
 	@echo "make test-integration  run the slower tests, with real clusters, a browser and RabbitMQ; .ci/run adds make test and make lint"
-	@echo "make release-check  run every check, with fresh seeds (hours, resumable); ARGS=--help lists options"
+	@echo "make release-check  run every deterministic check on this commit, and write a report with one verdict"
+	@echo "make fuzz   search for new faults with fresh seeds for MINUTES=$(MINUTES); ARGS=--help lists options"
 	@echo "make lint   run the linters"
 	@echo "make bench  benchmark both builds beside RabbitMQ 4.2 (about an hour) and update the documentation; BENCH_ARGS=--help lists options"
 	@echo "make bench-startup  benchmark the first start and the idle memory"
@@ -65,7 +67,7 @@ dist: $(VENV)/.dev-installed
 # With CI set, an audit that cannot reach its database fails instead of being skipped.
 .PHONY: audit sbom
 audit: $(VENV)/.test-installed $(AUDIT_VENV)/.installed
-	@export CI=1 && $(PYTEST) --tb=short -rP tests/packaging/test_audit.py
+	@export CI=1 && $(PYTEST) --tb=short -rP tests/packaging/online_audit.py
 
 sbom: $(AUDIT_VENV)/.installed
 	$(AUDIT_VENV)/bin/python -m tests.release_check.sbom dist/mqconsole-$(VERSION).cdx.json
@@ -119,7 +121,7 @@ $(AUDIT_VENV)/.installed: requirements/audit.lock requirements/setup.sh
 PYTEST = home=$$(mktemp -d) && trap 'rm -rf "$$home"' EXIT \
 	&& PYTHONDONTWRITEBYTECODE= MQ_HOME="$$home" $(BIN)/python -m pytest
 # The limit keeps the workers within the port ranges of tests/cluster/harness.py.
-PARALLEL = --maxprocesses 16 --dist loadfile --no-loadscope-reorder
+PARALLEL = --maxprocesses 16
 
 test: $(VENV)/.test-installed $(ASSETS) $(TRANSLATIONS)
 	@$(PYTEST) --tier fast -n $(WORKERS) $(PARALLEL) --junitxml=reports/fast.xml $(PYTEST_ARGS)
@@ -130,7 +132,10 @@ test-integration: test-programs
 
 release-check: test-programs $(AUDIT_VENV)/.installed
 	@sh requirements/debian.sh extended
-	@exec $(BIN)/python -m tests.release_check $(ARGS)
+	@exec $(BIN)/python -m tests.release_check
+
+fuzz: test-programs
+	@exec $(BIN)/python -m tests.fuzz --minutes $(MINUTES) $(ARGS)
 
 test-programs: $(VENV)/.dev-installed $(ASSETS) $(TRANSLATIONS) rabbitmq container-tools
 	@sh requirements/debian.sh integration

@@ -23,7 +23,8 @@ from xdist.scheduler import LoadFileScheduling
 
 from brokers.embedded.supervisor.child import PROJECT_ROOT
 from brokers.framework.operations import identity
-from tests.cluster.harness import failures
+from tests.cluster.fork_server import ForkServers
+from tests.cluster.harness import Cluster, failures
 from tests.prerequisites import require_program
 from tests.timeouts import WAIT_TIMEOUT_S
 
@@ -109,6 +110,13 @@ def generation_file(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     with pytest.MonkeyPatch.context() as patched:
         patched.setattr(identity, "GENERATION_FILE", str(path))
         yield path
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _fork_nodes() -> Iterator[None]:
+    with closing(ForkServers()) as servers, pytest.MonkeyPatch.context() as patched:
+        patched.setattr(Cluster, "fork_servers", servers)
+        yield
 
 
 @pytest.fixture(autouse=True)

@@ -12,7 +12,7 @@ from typing import Final, NoReturn
 import pytest
 
 MISSING_PREREQUISITE: Final = "missing prerequisite: "
-"""The start of the reason for a skip that makes a release check incomplete."""
+"""The start of the reason for a skip with which a release check does not pass."""
 
 
 def skip_loudly(reason: str) -> NoReturn:

@@ -103,7 +103,8 @@ def pytest_pycollect_makemodule(module_path: Path, parent: pytest.Collector) -> 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     selected = selected_tiers(config)
-    if selected == TIERS:
+    is_worker = hasattr(config, "workerinput")
+    if selected == TIERS and not is_worker:  # The paths run in the given order.
         return
     config.hook.pytest_deselected(items=[item for item in items if tier_of(item) not in selected])
     folders = list(FOLDER_TIERS)

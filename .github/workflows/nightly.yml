@@ -32,18 +32,7 @@ jobs:
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none
-      # Otherwise the next run's fresh seeds would hide a failure.
-      - uses: actions/cache/restore@v4
-        with:
-          path: reports/failed-seeds
-          key: failed-seeds-${{ github.run_id }}-${{ github.run_attempt }}
-          restore-keys: failed-seeds-
-      - run: make release-check ARGS="--seed-minutes 10"
-      - if: ${{ always() }}
-        uses: actions/cache/save@v4
-        with:
-          path: reports/failed-seeds
-          key: failed-seeds-${{ github.run_id }}-${{ github.run_attempt }}
+      - run: make release-check
       - name: Show the report
         if: ${{ always() }}
         run: cat reports/release-check/report.md >>"$GITHUB_STEP_SUMMARY"

@@ -12,7 +12,7 @@ jobs:
   release-check:
     uses: ./.github/workflows/nightly.yml
 
-  # This fails if an advisory database does not answer. The release check repeats it for the report.
+  # This fails if an advisory database does not answer.
   audit:
     runs-on: ubuntu-24.04
     timeout-minutes: 30

@@ -1,14 +1,15 @@
-"""The short variant. Without RabbitMQ's counts, only the unavoidable repetitions are allowed."""
+"""Every event on this broker alone. Without RabbitMQ's counts, only the unavoidable repetitions are allowed."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
 import pytest
 
 from tests.applications.__main__ import main
-from tests.applications.events import SHORT_KILL
+from tests.applications.events import EVENTS, SHORT_KILL
 from tests.applications.fleet import Fleet
 from tests.applications.judge import violations
 from tests.applications.runner import Outcomes, run_brokers
@@ -16,18 +17,33 @@ from tests.cluster.harness import Cluster
 from tests.cluster.machines import require_namespaces
 
 SHORT_EVENTS: Final = ("tasks-20s", "failing-dependency", "pause-4s", SHORT_KILL)
+LONG_EVENTS: Final = tuple(event for event in EVENTS if event not in SHORT_EVENTS)
+
+
+def run_cluster(events: Sequence[str], folder: Path) -> Outcomes:
+    require_namespaces()
+    return run_brokers(["mqconsole"], events, folder)["mqconsole"]
 
 
 @pytest.fixture(scope="module")
-def outcomes(tmp_path_factory: pytest.TempPathFactory) -> Outcomes:
-    require_namespaces()
-    folder = tmp_path_factory.mktemp("applications")
-    return run_brokers(["mqconsole"], SHORT_EVENTS, folder)["mqconsole"]
+def short_outcomes(tmp_path_factory: pytest.TempPathFactory) -> Outcomes:
+    return run_cluster(SHORT_EVENTS, tmp_path_factory.mktemp("applications"))
+
+
+@pytest.fixture(scope="module")
+def long_outcomes(tmp_path_factory: pytest.TempPathFactory) -> Outcomes:
+    return run_cluster(LONG_EVENTS, tmp_path_factory.mktemp("applications"))
 
 
 @pytest.mark.parametrize("event", SHORT_EVENTS)
-def test_event_costs_the_applications_nothing(outcomes: Outcomes, event: str) -> None:
-    assert violations(outcomes[event]) == []
+def test_short_event_costs_the_applications_nothing(short_outcomes: Outcomes, event: str) -> None:
+    assert violations(short_outcomes[event]) == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("event", LONG_EVENTS)
+def test_long_event_costs_the_applications_nothing(long_outcomes: Outcomes, event: str) -> None:
+    assert violations(long_outcomes[event]) == []
 
 
 def list_urls(cluster: Cluster) -> list[str]:

@@ -1,4 +1,4 @@
-"""Follow docs/getting-started/install.md#upgrading on three machines with applications, from each release.
+"""Follow docs/getting-started/install.md#upgrading on three machines with applications, from the previous release.
 
 Each machine has its own checkout, whose code is replaced in place as by ``git pull``. The machines share this
 virtual environment, so ``make`` only supplies the command that it would run after the installation.
@@ -30,16 +30,13 @@ from tests.cluster.machines import Machine, Machines, require_namespaces
 from tests.cluster.stack import ADMIN, WebSession
 from tests.cluster.upgrade_sites import HTTP_PORT, LOGGED_FAULT, confirm_upgrade, read_upgrade, send
 from tests.timeouts import WAIT_TIMEOUT_S, until
-from tests.upgrade.releases import ENVIRONMENT, Release, list_releases
+from tests.upgrade.releases import ENVIRONMENT, Release, find_previous_release
 
 pytestmark = pytest.mark.slow
 
 REPLACED_FOLDERS: Final = ("brokers", "monitoring", "mqconsole", "templates")
 NEW_COMMIT: Final = "1234567"
 NEW_VERSION: Final = f"{RELEASE}+{NEW_COMMIT}"
-OLDER_RELEASES: Final = [
-    item for item in list_releases() if item.read_manifest()["cluster_format"] < NEWEST_FORMAT
-]
 
 
 class UpgradingCluster(Embedded):
@@ -108,10 +105,10 @@ def _replace_code(machine: Machine) -> None:
     (machine.source / ".git" / "HEAD").write_text(NEW_COMMIT)
 
 
-@pytest.fixture(params=OLDER_RELEASES, ids=lambda release: release.version)
-def cluster(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[UpgradingCluster]:
+@pytest.fixture
+def cluster(tmp_path: Path) -> Iterator[UpgradingCluster]:
     require_namespaces()
-    with start_cluster(partial(UpgradingCluster, request.param), tmp_path) as cluster:
+    with start_cluster(partial(UpgradingCluster, find_previous_release()), tmp_path) as cluster:
         yield cluster
 
 

@@ -19,7 +19,7 @@ from functools import cache, partial
 from itertools import cycle
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Final, Self, TypeVar
+from typing import Any, ClassVar, Final, Self, TypeVar
 
 from brokers.embedded.engine.config import ClusterConfig, NodeConfig
 from brokers.embedded.engine.control.api import READ_TIMEOUT_S
@@ -28,6 +28,7 @@ from brokers.embedded.engine.control.protocol import ControlError
 from brokers.embedded.supervisor.child import PROJECT_ROOT, terminate_with_parent
 from brokers.embedded.supervisor.nodes import are_all_nodes_ready, has_quorum
 from tests.bench.rawclient import RawClient
+from tests.cluster.fork_server import ForkedNode, ForkServers
 from tests.timeouts import WAIT_TIMEOUT_S
 
 PORT_SLOTS: Final = 24
@@ -72,6 +73,8 @@ class Cluster:
     """The Python arguments that start a node."""
     poll_interval_s = 0.05
     """The polling interval of ``wait_for``."""
+    fork_servers: ClassVar[ForkServers | None] = None
+    """Tests set this to start nodes faster. Benchmarks do not, because they measure starts and memory."""
 
     def __init__(
         self, home: Path, nodes: int = 3, env: dict[str, str] | None = None, base: int | None = None
@@ -79,7 +82,7 @@ class Cluster:
         self.config = ClusterConfig.ensure(home, nodes, base or free_base_port(nodes))
         self.control = Control.from_config(self.config)
         self._env = env or {}
-        self._processes: dict[str, subprocess.Popen[bytes]] = {}
+        self._processes: dict[str, subprocess.Popen[bytes] | ForkedNode] = {}
 
     def __enter__(self) -> Self:
         return self
@@ -158,16 +161,22 @@ class Cluster:
             raise AssertionError(f"{name} is already running as process {process.pid}")
         log = self.log_path(name)
         log.parent.mkdir(parents=True, exist_ok=True)
+        command = [sys.executable, *self.program, "--home", str(self.home_of(name)), "--name", name]
+        variables = {**self._env, **self.env_of(name), **(env or {})}
+        environment = {**os.environ, "PYTHONUNBUFFERED": "1", **variables}
+        # Other variables can affect the interpreter, which a forked node has already started.
+        has_only_settings = all(variable.startswith("MQ_") for variable in variables)
+        is_ordinary = (
+            self.program == Cluster.program and self.source_of(name) == PROJECT_ROOT and has_only_settings
+        )
+        if is_ordinary and self.fork_servers is not None and self.fork_servers.can_fork():
+            self._processes[name] = self.fork_servers.fork(name, command, environment, log)
+            return
         with log.open("ab") as output:
             self._processes[name] = subprocess.Popen(
-                [
-                    sys.executable,
-                    *self.program,
-                    *("--home", str(self.home_of(name))),
-                    *("--name", name),
-                ],
+                command,
                 cwd=self.source_of(name),
-                env={**os.environ, "PYTHONUNBUFFERED": "1", **self._env, **self.env_of(name), **(env or {})},
+                env=environment,
                 stdin=subprocess.DEVNULL,
                 stdout=output,
                 stderr=subprocess.STDOUT,

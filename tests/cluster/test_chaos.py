@@ -1,4 +1,4 @@
-"""Short chaos runs. ``make release-check`` runs longer ones."""
+"""Short chaos runs. ``make fuzz`` runs longer ones."""
 
 from __future__ import annotations
 
@@ -13,8 +13,6 @@ from tests.cluster.machines import require_namespaces
 DURATION_S = 15.0
 SECOND_FAILURE_SEED = 7
 """This seed's first fault is the worst that a three-node cluster can survive."""
-REGRESSION_SEEDS = (124280729,)
-"""Every seed of ``chaos_machines`` that has failed. Never remove one."""
 
 
 def test_no_message_is_lost_under_random_faults(tmp_path: Path) -> None:
@@ -27,11 +25,3 @@ def test_no_message_is_lost_when_second_machine_fails_during_replacement(tmp_pat
     with SharedClusterRunner() as runner:
         outcome = runner.run_seed(tmp_path, SECOND_FAILURE_SEED, 1)
     assert outcome.faults == {"machine lost, and the next one fails": 1}
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", REGRESSION_SEEDS)
-def test_regression_seed_of_machine_faults_passes(tmp_path: Path, seed: int) -> None:
-    require_namespaces()
-    with SharedClusterRunner() as runner:
-        runner.run_seed(tmp_path, seed, 2 * DURATION_S)

@@ -21,16 +21,16 @@ from tests.cluster.machines import Machine, Machines, require_namespaces
 from tests.cluster.upgrade_clients import Clients, assert_received
 from tests.cluster.upgrade_sites import Sites, SitesWithConsole
 from tests.timeouts import until
-from tests.upgrade.releases import ENVIRONMENT, find_last_release
+from tests.upgrade.releases import ENVIRONMENT, find_previous_release
 
-RELEASE_FORMAT = NEWEST_FORMAT - 1
+RELEASE_FORMAT = find_previous_release().cluster_format
 with_console = pytest.mark.parametrize("sites", [SitesWithConsole], ids=["console"], indirect=True)
 
 
 @pytest.fixture(scope="module")
 def release(tmp_path_factory: pytest.TempPathFactory) -> Path:
     require_namespaces()
-    return find_last_release(RELEASE_FORMAT).check_out(tmp_path_factory.mktemp("release"))
+    return find_previous_release().check_out(tmp_path_factory.mktemp("release"))
 
 
 @pytest.fixture
@@ -103,13 +103,16 @@ def test_upgrade_with_the_standby_first_and_a_crash(release: Path, sites: Sites,
     ledger = sites.recover(archived_by_release)["ledger"]
     assert_received(confirmed_by_release["ledger"], ledger, "the release's part of the archive")
 
-    # Rollback is no longer possible.
+    # Rollback is possible as long as the format is the release's.
     upgraded.stop()
     files = read_cluster_files(upgraded)
     sites.install(upgraded, release)
-    with pytest.raises(AssertionError, match=f"has format {NEWEST_FORMAT}, but"):
+    if RELEASE_FORMAT == NEWEST_FORMAT:
         upgraded.run_nodes()
-    assert read_cluster_files(upgraded) == files
+    else:
+        with pytest.raises(AssertionError, match=f"has format {NEWEST_FORMAT}, but"):
+            upgraded.run_nodes()
+        assert read_cluster_files(upgraded) == files
 
 
 @pytest.mark.slow

@@ -20,6 +20,7 @@ from brokers.embedded.engine import __version__
 from mqconsole.paths import SOURCE_ROOT
 from tests.containers.podman import Argument, Podman, execute
 from tests.prerequisites import require_program
+from tests.upgrade.releases import find_previous_release
 
 CACHE_DIR: Final = (
     Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache").resolve() / "mqconsole-images"
@@ -49,6 +50,12 @@ def release_image(version: str, checkout: Path) -> str:
     dockerfile = checkout / DOCKERFILE.relative_to(SOURCE_ROOT)
     _build(name, base, dockerfile, checkout, *_product_options(checkout, version))
     return name
+
+
+def previous_release_image() -> str:
+    release = find_previous_release()
+    with tempfile.TemporaryDirectory() as checkout:
+        return release_image(release.version, release.check_out(Path(checkout)))
 
 
 def _product_options(root: Path, version: str) -> list[str]:
@@ -142,3 +149,7 @@ def _digest(seed: str, files: Iterable[Path]) -> str:
     for path in files:
         digest.update(f"\0{path.relative_to(SOURCE_ROOT)}\0".encode() + path.read_bytes())
     return digest.hexdigest()[:16]
+
+
+if __name__ == "__main__":
+    print(product_image(), previous_release_image(), stand_in("postgres"), sep="\n")

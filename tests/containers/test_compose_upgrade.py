@@ -24,11 +24,11 @@ from tests.containers.podman import Podman
 from tests.containers.test_compose_cluster import CLUSTER, NODES, Deployment, copy_files
 from tests.containers.test_compose_standby import ADDRESSES, add_address, pair
 from tests.timeouts import until
-from tests.upgrade.releases import find_last_release
+from tests.upgrade.releases import find_previous_release
 
 pytestmark = pytest.mark.slow
 
-RELEASE_FORMAT: Final = NEWEST_FORMAT - 1
+RELEASE_FORMAT: Final = find_previous_release().cluster_format
 OVERRIDES: Final = ("compose.protocols.yaml", "compose.standby.yaml")
 ACK_AFTER_DISCONNECT: Final = re.compile(r".* worker \| .* Couldn't ack \d+, reason:\w*Connection")
 """Celery logs this, with a traceback, if its node stops while a task runs. The task is then redelivered."""
@@ -98,7 +98,7 @@ class ComposeSites(PairedSites[Node]):
 
 @pytest.fixture(scope="module")
 def old(podman: Podman, tmp_path_factory: pytest.TempPathFactory) -> Version:
-    release = find_last_release(RELEASE_FORMAT)
+    release = find_previous_release()
     checkout = release.check_out(tmp_path_factory.mktemp("release"))
     image = podman.derive(images.release_image(release.version, checkout), "mqconsole:release")
     return Version(release.version, image, checkout)

@@ -1,4 +1,4 @@
-"""``make image``. Without cached layers, the build takes most of the time that a part of the release check has."""
+"""``make image``."""
 
 from __future__ import annotations
 

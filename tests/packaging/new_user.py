@@ -1,6 +1,6 @@
 """``make run`` and ``make test`` in a fresh copy, without root, on conda-forge's build of each supported Python.
 
-The release check has a part for each version. The tiers do not collect this file.
+The release check has a step for each version. The tiers do not collect this file.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from brokers.embedded.supervisor.child import PROJECT_ROOT
 from tests.cluster.stack import Stack
 from tests.packaging.test_distribution import copy_source, execute
 from tests.prerequisites import skip_loudly
-from tests.release_check.parts import PYTHON_VERSIONS
+from tests.release_check.steps import PYTHON_VERSIONS
 from tests.timeouts import WAIT_TIMEOUT_S
 
 UNPRIVILEGED_ID: Final = 65534
@@ -93,4 +93,4 @@ def test_make_run(checkout: Checkout) -> None:
 
 
 def test_make_test(checkout: Checkout) -> None:
-    subprocess.run([*checkout.make, "test", "WORKERS=1"], check=True)
+    subprocess.run([*checkout.make, "test"], check=True)

@@ -13,7 +13,7 @@ import pytest
 
 from brokers.embedded.supervisor.child import PROJECT_ROOT
 from tests.packaging.new_user import Checkout, check_make_run, fresh_checkout
-from tests.release_check.parts import PYTHON_VERSIONS
+from tests.release_check.steps import PYTHON_VERSIONS
 
 TOO_NEW: Final = f"sys.version_info = (3, {int(PYTHON_VERSIONS[-1].removeprefix('3.')) + 1}, 0)"
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 import subprocess
 from pathlib import Path
 
@@ -14,8 +13,6 @@ from brokers.embedded.engine import RELEASE
 from mqconsole.paths import SOURCE_ROOT
 from tests.containers.compose import require_tool
 from tests.containers.podman import execute
-from tests.release_check.__main__ import parse_arguments, select_parts
-from tests.release_check.parts import list_parts
 from tests.timeouts import WAIT_TIMEOUT_S
 from tests.upgrade.releases import format_chart_version
 
@@ -38,10 +35,7 @@ def test_release_waits_for_the_nightly_release_check() -> None:
     jobs = yaml.safe_load((WORKFLOWS / "release.yml").read_text())["jobs"]
     assert "release-check" in jobs["draft"]["needs"]
     nightly = yaml.safe_load((SOURCE_ROOT / jobs["release-check"]["uses"]).read_text())
-    commands = [step.get("run", "") for step in nightly["jobs"]["release-check"]["steps"]]
-    [arguments] = re.findall(r'^make release-check ARGS="(.*)"$', "\n".join(commands), re.MULTILINE)
-    parts = list_parts()
-    assert select_parts(parts, parse_arguments(arguments.split())) == parts
+    assert {"run": "make release-check"} in nightly["jobs"]["release-check"]["steps"]
 
 
 def test_release_requires_the_audit() -> None:

@@ -1,123 +1,85 @@
-"""Run every check that has not yet passed on this commit, and write reports/release-check/report.md."""
+"""Run every deterministic check on this commit, and write the verdict to reports/release-check/report.md."""
 
 from __future__ import annotations
 
 import argparse
 import os
-import secrets
-import signal
+import shlex
+import shutil
 import sys
-import threading
+import time
 from collections.abc import Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
-from fnmatch import fnmatch
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 from typing import Final
 
 from mqconsole.paths import SOURCE_ROOT
-from tests.release_check.parts import Part, list_parts, select_covering
-from tests.release_check.results import ResultStore
-from tests.release_check.revisions import list_changed_files, read_revision
-from tests.release_check.runner import Interrupted, Runner
+from tests.commands import CommandRunner
+from tests.release_check.report import Run, StepResult, format_report, read_junit_report
+from tests.release_check.revisions import list_changed_files, run_git
+from tests.release_check.steps import Stage, Step, list_stages
 
-MAX_SEED_MINUTES: Final = 10
-"""This leaves half of a part's time limit for its last batch of seeds."""
-
-
-def run_parts(
-    runner: Runner, parts: Sequence[Part], selected: Sequence[Part], jobs: int, repeat_seeded: bool = False
-) -> bool:
-    """Run the selected parts that have not passed on this revision. Return whether all of them have passed now.
-
-    With ``repeat_seeded``, the parts that draw seeds run even if they have passed.
-    """
-    store, report_lock = runner.store, threading.Lock()
-    futures: dict[str | None, Future[None]] = {}
-
-    def run(part: Part) -> None:
-        if part.needs in futures:
-            futures[part.needs].result()
-        result = runner.run(part)
-        with report_lock:
-            print(f"{part.name}: {result.outcome} in {result.duration_s / 60:.1f} min", flush=True)
-            store.write_report(parts, read_revision(runner.root))
-
-    revision = read_revision(runner.root)
-    pending = [
-        part
-        for part in selected
-        if not store.has_passed(part, revision) or (repeat_seeded and part.batch_size)
-    ]
-    print(f"Running {len(pending)} of {len(parts)} parts. Their logs are in {store.directory}.", flush=True)
-    for runs_alone in (False, True):
-        with ThreadPoolExecutor(1 if runs_alone else jobs) as pool:
-            for part in pending:
-                if part.runs_alone == runs_alone:
-                    futures[part.name] = pool.submit(run, part)
-    try:
-        for future in futures.values():
-            future.result()
-    except Interrupted:
-        print("Interrupted. Run the same command to continue.")
-    # The files may have changed during the run.
-    revision = read_revision(runner.root)
-    print(store.write_report(parts, revision), f"See {store.report_path}.")
-    return not runner.stopping.is_set() and all(store.has_passed(part, revision) for part in selected)
+STEP_TIMEOUT_S: Final = 4 * 3600
+"""The limit for a step that hangs. pytest ends a single test that hangs much earlier."""
+MAX_CORES: Final = 8
+"""This keeps the workers within the port ranges of tests/cluster/harness.py."""
 
 
-def parse_arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
-    parser = argparse.ArgumentParser(prog="make release-check ARGS=", description=__doc__)
-    parser.add_argument("--since", metavar="COMMIT", help="only the parts that cover the files changed since")
-    parser.add_argument("--only", nargs="+", metavar="PART", help="only these parts; wildcards are allowed")
-    parser.add_argument(
-        "--list", action="store_true", help="print the selected parts instead of running them"
+def run_step(runner: CommandRunner, step: Step, directory: Path, has_low_priority: bool) -> StepResult:
+    junit_path = directory / f"{step.name}.xml"
+    pytest_options = shlex.join([f"--junitxml={junit_path}", "--override-ini=junit_family=xunit1"])
+    started_at = time.monotonic()
+    outcome = runner.run(
+        step.command,
+        directory / f"{step.name}.log",
+        STEP_TIMEOUT_S,
+        variables={"PYTEST_ADDOPTS": pytest_options},
+        has_low_priority=has_low_priority,
     )
-    parser.add_argument(
-        "--seed", type=int, help="run the seeded parts again, from this seed (default: random)"
-    )
-    parser.add_argument(
-        "--seed-minutes",
-        type=int,
-        default=2,
-        choices=range(MAX_SEED_MINUTES + 1),
-        metavar="MINUTES",
-        help=f"how long each seeded part draws seeds (default: %(default)s, max: {MAX_SEED_MINUTES})",
-    )
-    # Most parts often wait for elections and timers.
-    default_jobs = min(16, (os.cpu_count() or 1) * 3 // 2)
-    parser.add_argument("--jobs", type=int, default=default_jobs, help="parts at once (default: %(default)s)")
-    return parser.parse_args(arguments)
+    duration_s = time.monotonic() - started_at
+    print(f"{step.name}: {outcome} in {duration_s / 60:.1f} min", flush=True)
+    cases = list(read_junit_report(junit_path)) if junit_path.exists() else []
+    return StepResult(step, outcome, duration_s, cases)
 
 
-def select_parts(parts: Sequence[Part], options: argparse.Namespace) -> list[Part]:
-    """Return the parts that ``--since`` and ``--only`` select, and the parts that they need."""
-    selected = parts
-    if options.since:
-        selected = select_covering(parts, list_changed_files(SOURCE_ROOT, options.since))
-    for pattern in options.only or ():
-        if not any(fnmatch(part.name, pattern) for part in parts):
-            raise SystemExit(f"No part matches {pattern!r}. Pass --list to see the parts.")
-    if options.only:
-        selected = [part for part in selected if any(fnmatch(part.name, only) for only in options.only)]
-    return [part for part in parts if part in selected or any(other.needs == part.name for other in selected)]
+def run_stage(runner: CommandRunner, stage: Stage, directory: Path) -> list[StepResult]:
+    def run_steps(steps: Sequence[Step], has_low_priority: bool) -> list[StepResult]:
+        return [run_step(runner, step, directory, has_low_priority) for step in steps]
+
+    with ThreadPoolExecutor(2) as pool:
+        foreground = pool.submit(run_steps, stage.foreground, has_low_priority=False)
+        background = pool.submit(run_steps, stage.background, has_low_priority=True)
+        return [*foreground.result(), *background.result()]
 
 
-def main(arguments: Sequence[str] | None = None) -> int:
-    options = parse_arguments(arguments)
-    parts = list_parts()
-    selected = select_parts(parts, options)
-    if options.list:
-        print(*(part.name for part in selected), sep="\n")
-        return 0
-    if not selected:
-        print(f"No selected part covers a change since {options.since}, so nothing was checked.")
-        return 0
-    first_seed = secrets.randbelow(10**9) if options.seed is None else options.seed
-    store = ResultStore(SOURCE_ROOT / "reports")
-    runner = Runner(SOURCE_ROOT, store, first_seed, options.seed_minutes * 60)
-    is_under_nohup = signal.getsignal(signal.SIGHUP) == signal.SIG_IGN
-    for signal_number in (signal.SIGINT, signal.SIGTERM, *([] if is_under_nohup else [signal.SIGHUP])):
-        signal.signal(signal_number, lambda *_: runner.stopping.set())
-    return 0 if run_parts(runner, parts, selected, options.jobs, options.seed is not None) else 1
+def run_release_check(runner: CommandRunner, stages: Sequence[Stage], directory: Path) -> Run:
+    """Run all steps, also after a failure. Replace ``directory`` with their logs and the report."""
+    if directory.exists():
+        shutil.rmtree(directory)
+    directory.mkdir(parents=True)
+    started_at = time.monotonic()
+    date = time.strftime("%Y-%m-%d", time.gmtime())
+    commit = run_git(runner.root, "rev-parse", "HEAD").strip()
+    changed_files = set(list_changed_files(runner.root, commit))
+    if changed_files:
+        print("The checkout has uncommitted changes, so the report will say that the commit has not passed.")
+    print(f"Checking commit {commit}. The logs are in {directory}.", flush=True)
+    results = [result for stage in stages for result in run_stage(runner, stage, directory)]
+    changed_files.update(list_changed_files(runner.root, commit))
+    run = Run(commit, sorted(changed_files), date, time.monotonic() - started_at, results)
+    (directory / "report.md").write_text(format_report(run), encoding="utf-8")
+    return run
+
+
+def main() -> int:
+    argparse.ArgumentParser(prog="make release-check", description=__doc__).parse_args()
+    runner = CommandRunner(SOURCE_ROOT)
+    runner.stop_on_signals()
+    directory = SOURCE_ROOT / "reports" / "release-check"
+    run = run_release_check(runner, list_stages(min(os.cpu_count() or 1, MAX_CORES)), directory)
+    problems = run.list_problems()
+    print(*problems, f"{run.verdict} See {directory / 'report.md'}.", sep="\n")
+    return 1 if problems else 0
 
 
 if __name__ == "__main__":

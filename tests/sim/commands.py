@@ -4,19 +4,9 @@ from __future__ import annotations
 
 import subprocess
 import sys
-import tomllib
-from pathlib import Path
-from typing import Any, Final
 
 from brokers.embedded.supervisor.child import PROJECT_ROOT
 from tests.timeouts import WAIT_TIMEOUT_S
-
-REGRESSION_SEEDS_FILE: Final = Path(__file__).with_name("regression_seeds.toml")
-
-
-def load_regression_seeds() -> list[dict[str, Any]]:
-    """Return the entries of ``REGRESSION_SEEDS_FILE``, which describes their keys."""
-    return list(tomllib.loads(REGRESSION_SEEDS_FILE.read_text(encoding="utf-8"))["seeds"])
 
 
 def run_module(module: str, *arguments: str, status: int | None = 0) -> str:

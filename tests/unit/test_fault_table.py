@@ -1,23 +1,37 @@
-"""Each command in docs/internals/faults.md names a test or a regression seed that exists."""
+"""Each command in docs/internals/faults.md names a test or a regression seed that CI runs."""
 
 from __future__ import annotations
 
 import re
+import subprocess
+import sys
+
+import pytest
 
 from mqconsole.paths import SOURCE_ROOT
-from tests.sim.commands import load_regression_seeds
+from tests.fuzz.seeds import load_regression_seeds
+from tests.tiers import EXTENDED
+
+pytestmark = pytest.mark.slow
 
 
-def is_guard(cell: str, seed_commands: set[str]) -> bool:
-    if match := re.fullmatch(r"`pytest (tests/\S+\.py)(?:::(\w+))?`", cell):
-        path, name = SOURCE_ROOT / match[1], match[2]
-        return path.is_file() and (name is None or f"def {name}(" in path.read_text(encoding="utf-8"))
-    return cell in {f"`python -m {command}`" for command in seed_commands}
-
-
-def test_every_fault_has_a_guard() -> None:
+def list_guards() -> list[str]:
+    """Return the commands in the column "Guarded by"."""
     lines = (SOURCE_ROOT / "docs/internals/faults.md").read_text(encoding="utf-8").splitlines()
     cells = {line.split("|")[-2].strip() for line in lines if line.startswith("|")} - {"Guarded by", "---"}
-    seed_commands = {seed["command"] for seed in load_regression_seeds()}
-    assert cells
-    assert [cell for cell in sorted(cells) if not is_guard(cell, seed_commands)] == []
+    return sorted(cell.strip("`") for cell in cells)
+
+
+def test_ci_runs_every_guard() -> None:
+    guards = list_guards()
+    tests = [guard.removeprefix("pytest ") for guard in guards if guard.startswith("pytest ")]
+    simulations = {f"python -m {seed.command}" for seed in load_regression_seeds() if seed.is_simulation}
+    assert [guard for guard in guards if not guard.startswith("pytest ") and guard not in simulations] == []
+
+    # pytest fails if a named test does not exist. It lists every case that is in the extended tier.
+    command = [sys.executable, "-m", "pytest", "--collect-only", "-q", "--tier", EXTENDED, *tests]
+    result = subprocess.run(command, cwd=SOURCE_ROOT, capture_output=True, text=True, check=False)
+    assert result.returncode == pytest.ExitCode.NO_TESTS_COLLECTED, result.stdout + result.stderr
+    deselected = re.search(r"(\d+) deselected", result.stdout)
+    assert deselected is not None
+    assert int(deselected[1]) >= len(tests) > 0

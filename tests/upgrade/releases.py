@@ -15,6 +15,7 @@ from typing import Any, Final
 
 from packaging.version import Version
 
+from brokers.embedded.engine import RELEASE
 from brokers.embedded.supervisor.child import PROJECT_ROOT
 from tests.prerequisites import require_program, skip_loudly
 
@@ -44,6 +45,10 @@ class Release:
     def commit(self) -> str:
         """The commit whose code wrote the data. Build it to run this release."""
         return (self.folder / "commit").read_text(encoding="ascii").strip()
+
+    @property
+    def cluster_format(self) -> int:
+        return int(self.read_manifest()["cluster_format"])
 
     def check_out(self, folder: Path) -> Path:
         """Write the code to the empty ``folder``, and return it. Skip the test if Git lacks the commit."""
@@ -122,12 +127,17 @@ def list_final_releases() -> list[Release]:
     return [release for release in list_releases() if not parse_version(release.version).is_prerelease]
 
 
-def find_last_release(cluster_format: int) -> Release:
-    """Return the newest stored release whose cluster format is ``cluster_format``."""
-    *_, release = (
-        item for item in list_releases() if item.read_manifest()["cluster_format"] == cluster_format
-    )
-    return release
+def find_previous_release() -> Release:
+    """Return the release from which this code upgrades: the newest patch of the previous feature release.
+
+    ``RELEASE`` changes only when a release is made. Until then, the changelog shows that this code is newer.
+    """
+    changelog = (PROJECT_ROOT / "CHANGELOG.md").read_text(encoding="utf-8")
+    releases = list_final_releases()
+    if not re.search(r"^## \[Unreleased\]\s+### ", changelog, re.MULTILINE):
+        series = parse_version(RELEASE).release[:2]
+        releases = [release for release in releases if parse_version(release.version).release[:2] < series]
+    return releases[-1]
 
 
 def describe_body(body: bytes) -> str:

@@ -26,6 +26,32 @@ def test_pre_releases_precede_their_release(releases_dir: Path) -> None:
     assert [release.version for release in list_releases()] == versions
 
 
+@pytest.mark.parametrize(
+    ("version", "unreleased", "expected"),
+    [
+        ("1.1.0", "### Fixed", "1.1.0"),
+        ("1.1.0", "", "1.0.1"),
+        ("1.1.1", "", "1.0.1"),
+        ("1.2.0rc1", "", "1.1.0"),
+    ],
+)
+def test_upgrades_start_from_the_previous_feature_release(
+    releases_dir: Path,
+    tmp_path_factory: pytest.TempPathFactory,
+    monkeypatch: pytest.MonkeyPatch,
+    version: str,
+    unreleased: str,
+    expected: str,
+) -> None:
+    for stored in ("0.9.0", "1.0.0", "1.0.1", "1.1.0", "1.2.0rc1"):
+        (releases_dir / stored).mkdir()
+    root = tmp_path_factory.mktemp("checkout")
+    (root / "CHANGELOG.md").write_text(f"## [Unreleased]\n\n{unreleased}\n\n## [{version}]\n\n### Added\n")
+    monkeypatch.setattr(releases, "PROJECT_ROOT", root)
+    monkeypatch.setattr(releases, "RELEASE", version)
+    assert releases.find_previous_release().version == expected
+
+
 def test_pre_release_does_not_end_a_deprecation_period(
     releases_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

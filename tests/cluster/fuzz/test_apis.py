@@ -1,12 +1,11 @@
 """Fuzzes the management API from its route table, and the REST API from its OpenAPI document.
 
-``HTTP_FUZZ=seed:rounds`` selects the run. See docs/internals/testing.md.
+Each seed is one round. ``--seed`` and ``--seeds`` replace the regression seeds. See docs/internals/testing.md.
 """
 
 from __future__ import annotations
 
 import json
-import os
 import re
 from collections.abc import Iterator
 from contextlib import suppress
@@ -25,14 +24,11 @@ from tests.cluster.clients import channel_on
 from tests.cluster.fuzz.mutations import TEXTS, mutate, mutate_body, url_text
 from tests.cluster.fuzz.target import OPERATIONS, Target
 from tests.cluster.stack import ADMIN
+from tests.fuzz.plugin import select_seeds
 from tests.peers.management_scenario import READS, SETUP, SHOVEL, TEARDOWN, Step
 
 pytestmark = pytest.mark.slow
 
-REGRESSION_SEEDS: Final = (61439551, 61439552, 694852984, 694852985)
-"""Every seed that has failed. Never remove one."""
-FIRST_SEED, ROUNDS = map(int, os.environ.get("HTTP_FUZZ", "0:0").split(":"))
-SEEDS: Final = range(FIRST_SEED, FIRST_SEED + ROUNDS) or REGRESSION_SEEDS
 MUTATIONS: Final = 8
 """The number of mutations of each request in a round."""
 MAX_GROWTH_BYTES: Final = 200 << 20
@@ -75,10 +71,15 @@ MESSAGE: Final = {
 }
 
 
-def rounds(target: Target) -> Iterator[Random]:
+@pytest.fixture
+def seeds(request: pytest.FixtureRequest) -> list[int]:
+    return select_seeds(request.config, request.path)
+
+
+def rounds(target: Target, seeds: list[int]) -> Iterator[Random]:
     """Yield each round's generator. Afterward, remove the round's resources and check the processes."""
     baseline: dict[int, int] = {}
-    for number in SEEDS:
+    for number in seeds:
         print(f"seed {number}")
         target.observe()
         yield Random(number)
@@ -101,9 +102,9 @@ def rounds(target: Target) -> Iterator[Random]:
     assert target.tailed_messages
 
 
-def test_management_api(target: Target) -> None:
+def test_management_api(target: Target, seeds: list[int]) -> None:
     reached: set[Route] = set()
-    for random in rounds(target):
+    for random in rounds(target, seeds):
         # The last steps close the connection.
         with suppress(AMQPConnectionError), channel_on(target.stack.cluster, "node1", vhost="shop"):
             channel = target.stack.cluster.wait_for(
@@ -171,7 +172,7 @@ def mutate_url(random: Random, route: Route, segments: list[str]) -> str:
     return "/".join([*segments[:index], url_text(random) or "x", *segments[index + 1 :]])
 
 
-def test_rest_api(target: Target) -> None:
+def test_rest_api(target: Target, seeds: list[int]) -> None:
     document = target.rest.get("openapi.json").json()
     endpoints = [
         (method.upper(), path[1:], endpoint)
@@ -179,7 +180,7 @@ def test_rest_api(target: Target) -> None:
         for method, endpoint in methods.items()
     ]
     expected, reached = set(), set()
-    for random in rounds(target):
+    for random in rounds(target, seeds):
         known = create_resources(target)
         for method, template, endpoint in endpoints:
             names = known | {"pk": newest_id(target, template)}

@@ -1,0 +1,42 @@
+# Checked with actionlint, but not yet run on GitHub. See docs/internals/releasing.md.
+name: Fuzz
+
+on:
+  schedule:
+    - cron: "17 4 * * *"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  fuzz:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 360
+    # The tests need Debian 12's packages, and root for network namespaces and Podman.
+    container:
+      image: python:3.11-bookworm
+      options: --privileged --init --shm-size=1g
+      # Podman cannot keep its layers on the container's overlay file system.
+      volumes: [/tmp]
+    env:
+      XDG_CACHE_HOME: /tmp/cache
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+          # Tests read the history of the regression seeds, and run the commit of the previous release.
+          fetch-depth: 0
+      - run: git config --system --add safe.directory '*'
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
+      - run: make fuzz MINUTES=240
+      - name: Show the new regression seeds
+        if: ${{ failure() }}
+        run: git diff | tee reports/fuzz/seeds.patch
+      - if: ${{ failure() }}
+        uses: actions/upload-artifact@v4
+        with:
+          name: fuzz
+          path: reports/fuzz/

@@ -1,0 +1,157 @@
+"""Search for faults with fresh seeds, and add each seed that fails to tests/fuzz/regression_seeds.toml."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import re
+import secrets
+import sys
+import threading
+import time
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final
+
+from mqconsole.paths import SOURCE_ROOT
+from tests.commands import CommandRunner, Outcome
+from tests.fuzz.seeds import REGRESSION_SEEDS_FILE, add_regression_seed
+from tests.fuzz.targets import TARGETS, Target
+
+BATCH_TIMEOUT_S: Final = 30 * 60
+FAILED_SEEDS: Final = re.compile(r"failed: \[([\d, ]+)\]")
+"""The summary of a target that has run several seeds."""
+
+
+@dataclass
+class Progress:
+    """The work of one target so far."""
+
+    target: Target
+    next_seed: int
+    seed_count: int = 0
+    duration_s: float = 0.0
+    is_running: bool = False
+    failed_commands: list[str] = field(default_factory=list)
+
+
+class Fuzzer:
+    """Shares the time equally among the targets. A target stops at its first failure, which may recur often."""
+
+    def __init__(
+        self,
+        runner: CommandRunner,
+        targets: Sequence[Target],
+        first_seed: int,
+        logs_dir: Path,
+        seeds_file: Path,
+    ) -> None:
+        self.progress = [Progress(target, first_seed) for target in targets]
+        self._runner = runner
+        self._logs_dir = logs_dir
+        self._seeds_file = seeds_file
+        self._lock = threading.Lock()
+
+    def run(self, duration_s: float, jobs: int) -> None:
+        """Start batches of seeds for ``duration_s``, and wait for their end."""
+        self._logs_dir.mkdir(parents=True, exist_ok=True)
+        deadline = time.monotonic() + duration_s
+        with ThreadPoolExecutor(jobs) as pool:
+            for job in [pool.submit(self._run_batches, deadline) for _ in range(jobs)]:
+                job.result()
+
+    def _run_batches(self, deadline: float) -> None:
+        while time.monotonic() < deadline and not self._runner.stopping.is_set():
+            with self._lock:
+                candidates = [progress for progress in self.progress if not progress.failed_commands]
+                if not candidates:
+                    return
+                progress = min(candidates, key=lambda item: (item.is_running, item.duration_s))
+                seeds = range(progress.next_seed, progress.next_seed + progress.target.batch_size)
+                progress.next_seed = seeds.stop
+                progress.is_running = True
+            self._run_batch(progress, seeds)
+
+    def _run_batch(self, progress: Progress, seeds: range) -> None:
+        target = progress.target
+        log_path = self._logs_dir / f"{target.name}-{seeds.start}.log"
+        started_at = time.monotonic()
+        outcome = self._runner.run(f"python -m {target.format_command(seeds)}", log_path, BATCH_TIMEOUT_S)
+        with self._lock:
+            progress.is_running = False
+            progress.duration_s += time.monotonic() - started_at
+            if outcome != Outcome.INTERRUPTED:
+                progress.seed_count += len(seeds)
+            if outcome in (Outcome.PASSED, Outcome.INTERRUPTED):
+                log_path.unlink(missing_ok=True)
+                return
+            for failed_seeds in _find_failed_seeds(log_path.read_text(errors="replace"), seeds):
+                command = target.format_command(failed_seeds)
+                add_regression_seed(command, self._seeds_file)
+                progress.failed_commands.append(command)
+                print(f"{outcome.upper()}: python -m {command}\n    The log is {log_path}", flush=True)
+
+
+def _find_failed_seeds(output: str, batch: range) -> list[range]:
+    """Return each seed that ``output`` names as failed, or the whole batch if it names none."""
+    numbers = map(int, re.findall(r"\d+", " ".join(FAILED_SEEDS.findall(output))))
+    return [range(seed, seed + 1) for seed in numbers if seed in batch] or [batch]
+
+
+def format_summary(progress: Sequence[Progress]) -> str:
+    lines = [f"{'Target':16} {'Seeds':>6} {'Minutes':>8}  Result"]
+    for item in progress:
+        result = "passed" if item.seed_count else "not run: no time was left"
+        if item.failed_commands:
+            result = "FAILED"
+        lines.append(f"{item.target.name:16} {item.seed_count:6} {item.duration_s / 60:8.1f}  {result}")
+    return "\n".join(lines)
+
+
+def parse_arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
+    names = [target.name for target in TARGETS]
+    parser = argparse.ArgumentParser(prog="make fuzz ARGS=", description=__doc__)
+    parser.add_argument(
+        "--minutes", type=float, default=20, help="how long to start new seeds (default: %(default)s)"
+    )
+    parser.add_argument(
+        "--only", nargs="+", choices=names, default=names, metavar="TARGET", help=f"any of {', '.join(names)}"
+    )
+    parser.add_argument("--seed", type=int, help="the first seed of each target (default: random)")
+    parser.add_argument(
+        "--jobs", type=int, default=os.cpu_count() or 1, help="processes at once (default: %(default)s)"
+    )
+    return parser.parse_args(arguments)
+
+
+def main(arguments: Sequence[str] | None = None) -> int:
+    options = parse_arguments(arguments)
+    targets = []
+    for target in TARGETS:
+        if target.name not in options.only:
+            continue
+        if reason := target.unavailable_reason():
+            print(f"Skipping {target.name}: {reason}")
+        else:
+            targets.append(target)
+    first_seed = secrets.randbelow(10**9) if options.seed is None else options.seed
+    print(
+        f"Running {len(targets)} targets for {options.minutes:g} minutes, from seed {first_seed}.", flush=True
+    )
+    runner = CommandRunner(SOURCE_ROOT)
+    runner.stop_on_signals()
+    fuzzer = Fuzzer(runner, targets, first_seed, SOURCE_ROOT / "reports" / "fuzz", REGRESSION_SEEDS_FILE)
+    fuzzer.run(options.minutes * 60, options.jobs)
+    print(format_summary(fuzzer.progress))
+    if any(progress.failed_commands for progress in fuzzer.progress):
+        print(
+            f"The failed seeds are now in {REGRESSION_SEEDS_FILE}. Fix their faults, and describe them there."
+        )
+        return 1
+    return 0 if any(progress.seed_count for progress in fuzzer.progress) else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())
