@@ -132,6 +132,8 @@ test-integration: test-programs
 
 release-check: test-programs $(AUDIT_VENV)/.installed
 	@sh requirements/debian.sh extended
+	@# Without root and Podman, the tests of containers are skipped, and the check does not pass.
+	-@$(BIN)/python -m tests.containers.images
 	@exec $(BIN)/python -m tests.release_check
 
 fuzz: test-programs

@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-import pytest
 from playwright.sync_api import Page, Request, Route, expect
 
 from tests.browser.conftest import PASSWORD, Console, sign_in
-
-pytestmark = pytest.mark.slow
 
 
 def _plug_in_key(page: Page) -> None:

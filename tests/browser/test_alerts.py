@@ -12,8 +12,6 @@ from playwright.sync_api import Page, expect
 from tests.browser.conftest import Console, sign_in
 from tests.notification_receivers import Mailbox, Webhook
 
-pytestmark = pytest.mark.slow
-
 MAIL_SETTINGS_SCRIPT = """
 from django.conf import settings
 settings.EMAIL_HOST, settings.EMAIL_PORT, settings.MQ_BASE_URL = {mail.hostname!r}, {mail.port}, {url!r}
@@ -127,6 +125,7 @@ def test_node_down_alert_is_notified_acknowledged_and_resolved(
     expect(firing).not_to_contain_text("node2 is down.")
 
 
+@pytest.mark.slow
 def test_rule_form_shows_a_live_preview(console: Console, page: Page) -> None:
     sign_in(page, console, "admin")
     page.goto(f"{console.url}/clusters/local/alerts/rules/new/")

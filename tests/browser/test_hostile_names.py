@@ -24,8 +24,6 @@ from tests.browser.conftest import PASSWORD, TIMEOUT_MS, Console, sign_in
 from tests.browser.crawl import CrawledPage, crawl_pages, swap_content
 from tests.cluster.harness import Cluster
 
-pytestmark = pytest.mark.slow
-
 MARKER: Final = "owned"
 NAME: Final = (
     f"\"'><script>{MARKER}()</script><img src=x onerror={MARKER}()><b hx-get=/{MARKER} hx-trigger=load>"
@@ -88,6 +86,7 @@ def _fill(channel: Any) -> None:
     channel.basic_consume(NAME, lambda *args: None, consumer_tag=NAME)
 
 
+@pytest.mark.slow
 def test_names_are_never_executed(console: Console, chromium: Browser) -> None:
     context = chromium.new_context(bypass_csp=True, viewport=PHONE)
     context.set_default_timeout(TIMEOUT_MS)

@@ -6,14 +6,11 @@ import json
 from pathlib import Path
 
 import pika
-import pytest
 from playwright.sync_api import Page, expect
 
 from tests.browser.conftest import Console, sign_in
 from tests.browser.worker import run_worker
 from tests.cluster.clients import channel_on
-
-pytestmark = pytest.mark.slow
 
 ORDER_COUNT = 200
 CUSTOMER_COUNT = 100

@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-import pytest
 from playwright.sync_api import Page, expect
 
 from tests.browser.conftest import Console, sign_in
 from tests.browser.traffic import declare
-
-pytestmark = pytest.mark.slow
 
 RUN_WORKER_SCRIPT = (
     "from brokers.models import Operation\n"

@@ -4,12 +4,9 @@ from __future__ import annotations
 
 import re
 
-import pytest
 from playwright.sync_api import Page, expect
 
 from tests.browser.conftest import PASSWORD, Console, sign_in
-
-pytestmark = pytest.mark.slow
 
 QUEUE = "tickets"
 

@@ -160,7 +160,6 @@ def test_backup_omits_the_messages_of_a_queue_that_is_deleted_during_it(
     assert (backup.partial, backup.messages, backup.removed_messages) == (False, 3, 3)
 
 
-@pytest.mark.slow
 def test_backup_waits_for_a_majority_after_a_power_cut(
     cluster: Cluster, row: Row, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -6,14 +6,11 @@ from collections.abc import Iterable
 from pathlib import Path
 
 import pika
-import pytest
 from pika.adapters.blocking_connection import BlockingChannel
 
 from tests.cluster.clients import channel_on, count, get
 from tests.cluster.faulty_node import CLOCK_OFFSET_ENV
 from tests.cluster.harness import Cluster
-
-pytestmark = pytest.mark.slow
 
 HOUR_S = 3600
 TTL_MS = HOUR_S // 2 * 1000

@@ -129,7 +129,6 @@ def restart_with_damage(cluster: Cluster, damage: dict[str, list[int]]) -> None:
     cluster.start()
 
 
-@pytest.mark.slow
 def test_every_replica_is_damaged_in_other_messages(make_cluster: Callable[..., Cluster]) -> None:
     cluster = make_cluster().start()
     publish(cluster, range(20))

@@ -21,8 +21,6 @@ from tests.cluster.harness import free_base_port, free_port
 from tests.cluster.stack import RunProcess
 from tests.timeouts import WAIT_TIMEOUT_S, until
 
-pytestmark = pytest.mark.slow
-
 
 def assert_nothing_is_exposed(home: Path) -> None:
     """Check the queues, file modes and command lines of a new installation."""
@@ -100,6 +98,7 @@ def test_run_stop_and_run_again(tmp_path: Path) -> None:
         restarted.process.kill()
 
 
+@pytest.mark.slow
 def test_ports_in_use_are_reported_with_their_settings(tmp_path: Path) -> None:
     amqp = free_base_port(3)
     with socket.create_server(("127.0.0.1", 0)) as other, socket.create_server(("127.0.0.1", amqp + 2)):

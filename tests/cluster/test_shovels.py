@@ -470,7 +470,6 @@ def test_standby_resumes_a_stream_after_a_switchover(make_cluster: Callable[...,
     assert shovel.destination.take(PREFETCH + 1) == list(range(PREFETCH + 1))
 
 
-@pytest.mark.slow
 def test_forced_promotion_does_not_reuse_offsets(make_cluster: Callable[..., Cluster]) -> None:
     primary, standby = make_cluster(1).start(), make_cluster(1).start()
     follow(primary, standby)

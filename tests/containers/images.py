@@ -2,6 +2,8 @@
 
 Images are kept in one store in the user's cache, and tagged with a digest of their sources. All workers and
 checkouts share them. Builds use the host's network, to reach the package indexes.
+
+``python -m tests.containers.images`` builds the images that do not depend on this checkout.
 """
 
 from __future__ import annotations
@@ -10,6 +12,7 @@ import fcntl
 import hashlib
 import os
 import ssl
+import sys
 import tempfile
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
@@ -19,7 +22,7 @@ from typing import Final
 from brokers.embedded.engine import __version__
 from mqconsole.paths import SOURCE_ROOT
 from tests.containers.podman import Argument, Podman, execute
-from tests.prerequisites import require_program
+from tests.prerequisites import find_program, require_program
 from tests.upgrade.releases import find_previous_release
 
 CACHE_DIR: Final = (
@@ -152,4 +155,8 @@ def _digest(seed: str, files: Iterable[Path]) -> str:
 
 
 if __name__ == "__main__":
-    print(product_image(), previous_release_image(), stand_in("postgres"), sep="\n")
+    if os.geteuid() != 0 or find_program("podman") is None:
+        sys.exit("The images for the tests were not built, because that needs root and Podman.")
+    for context in sorted(STAND_INS_DIR.iterdir()):
+        print(stand_in(context.name))
+    print(previous_release_image())

@@ -214,7 +214,8 @@ def test_documented_install_commands_work(venv: Path, tmp_path: Path) -> None:
         r"```sh\n(.*?)```", (source / "docs/getting-started/install.md").read_text(), re.DOTALL
     )
     assert len(blocks) >= 4
-    env = {"PATH": f"{venv / 'bin'}:{os.environ['PATH']}"}
+    # The image's build uses the real optimization level.
+    env = {"PATH": f"{venv / 'bin'}:{os.environ['PATH']}", "CFLAGS": "-O0"}
     for block in blocks:
         # Otherwise pip would skip a wheel whose version is already installed.
         execute("pip", "uninstall", "--yes", "mqconsole", cwd=source, env=env)

@@ -14,6 +14,7 @@ PYTHON_VERSIONS: Final[list[str]] = re.findall(
 )
 """The supported versions, oldest first."""
 
+IMAGE_PATH: Final = "tests/containers/test_image_build.py"
 REAL_TIME_PATHS: Final = (
     "tests/applications",
     "tests/isolation",
@@ -71,9 +72,7 @@ def list_stages(cores: int) -> list[Stage]:
                 Step("real-time", _run_tests(*REAL_TIME_PATHS), "The tests that need the whole machine"),
             ),
             background=(
-                Step(
-                    "images", "python -m tests.containers.images", "The container images that the tests use"
-                ),
+                Step("image", _run_tests(IMAGE_PATH), "The container image, which later tests use"),
                 Step(
                     "lint", "make --keep-going lint", "Code style, types, the direction of imports, templates"
                 ),
@@ -95,7 +94,9 @@ def list_stages(cores: int) -> list[Stage]:
                 # These tests often wait for elections and timers.
                 Step(
                     "processes",
-                    _run_tests("tests", ignored=(*REAL_TIME_PATHS, *CPU_BOUND_PATHS), workers=2 * cores),
+                    _run_tests(
+                        "tests", ignored=(IMAGE_PATH, *REAL_TIME_PATHS, *CPU_BOUND_PATHS), workers=2 * cores
+                    ),
                     "All other tests: real nodes, RabbitMQ, Chromium, packages and containers",
                 ),
             )

@@ -29,7 +29,7 @@ from tests.cluster.harness import free_port
 from tests.prerequisites import skip_loudly
 from tests.timeouts import WAIT_TIMEOUT_S, until
 
-ROOT: Final = Path(__file__).parents[3]
+ROOT: Final = Path(__file__).parents[2]
 PASSWORD: Final = "a password for tests alone"
 REDIS_PASSWORD: Final = "redis-password-for-tests"
 POSTGRES: Final = next(iter(sorted(Path("/usr/lib/postgresql").glob("*/bin/postgres"), reverse=True)), None)
