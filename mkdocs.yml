@@ -137,6 +137,7 @@ nav:
       - internals/architecture.md
       - contributing.md
       - internals/testing.md
+      - internals/simulators.md
       - internals/faults.md
       - internals/benchmarks.md
       - internals/soak-test.md

@@ -97,7 +97,6 @@ def run(*command: object) -> str:
             list(map(str, command)), capture_output=True, text=True, timeout=WAIT_TIMEOUT_S
         )
     except subprocess.TimeoutExpired as error:
-        # A consumer that never exits may be waiting for a lost message, so the test must not be rerun.
         raise AssertionError(f"the client did not finish within {WAIT_TIMEOUT_S:g} s") from error
     assert result.returncode == 0, result.stderr
     return result.stdout.strip()

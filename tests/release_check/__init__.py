@@ -1,1 +1,1 @@
-"""``make release-check``: every check of the project, in resumable parts. See docs/internals/testing.md."""
+"""``make release-check``: every deterministic check, with one verdict. See docs/internals/testing.md."""

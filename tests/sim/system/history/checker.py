@@ -41,7 +41,7 @@ Evidence = Operation | Delivery | Connection
 
 
 class Property(StrEnum):
-    """See the table in docs/internals/testing.md."""
+    """See the table in docs/internals/simulators.md."""
 
     DURABILITY = "durability"
     REFUSED = "refused"

@@ -1,1 +1,1 @@
-"""The history workload for MQTT clients. See docs/internals/testing.md."""
+"""The history workload for MQTT clients. See docs/internals/simulators.md."""

@@ -31,7 +31,7 @@ MIN_DUPLICATE_DELAY_S = 0.5
 
 
 class Property(StrEnum):
-    """See the table in docs/internals/testing.md."""
+    """See the table in docs/internals/simulators.md."""
 
     DURABILITY = "durability"
     EXACTLY_ONCE = "exactly-once"

@@ -1,1 +1,1 @@
-"""The sites workload: a primary and its standby under faults. See docs/internals/testing.md."""
+"""The sites workload: a primary and its standby under faults. See docs/internals/simulators.md."""

@@ -20,7 +20,7 @@ IN_FLIGHT_S = 0.01
 
 
 class Property(StrEnum):
-    """See the table in docs/internals/testing.md."""
+    """See the table in docs/internals/simulators.md."""
 
     DURABILITY = "durability"
     RECOVERY_POINT = "recovery-point"

@@ -1,4 +1,4 @@
 """The swarm workload: each seed combines a random subset of all features and faults.
 
-See docs/internals/testing.md.
+See docs/internals/simulators.md.
 """

@@ -19,7 +19,7 @@ from tests.sim.system.world import World
 
 
 class Scenario(StrEnum):
-    """The damage of a run. See docs/internals/testing.md."""
+    """The damage of a run. See docs/internals/simulators.md."""
 
     SCATTERED = "scattered"
     ONE_INTACT = "one-intact"
