@@ -83,7 +83,7 @@ def _publish(name: str, packet_id: int, body: bytes) -> bytes:
     return _packet(0x32, _text(f"devices/{name}") + packet_id.to_bytes(2) + body)
 
 
-class Client:
+class MqttClient:
     """An MQTT 3.1.1 client for packets below 16 KiB. It acknowledges deliveries, and counts packets by type."""
 
     __slots__ = ("_rest", "counts", "has_session", "socket")
@@ -130,9 +130,9 @@ class Clients(ExitStack):
         self._trial = trial
         self._selector = self.enter_context(selectors.DefaultSelector())
 
-    def connect(self, node: int, name: str, *, is_persistent: bool) -> Client:
+    def connect(self, node: int, name: str, *, is_persistent: bool) -> MqttClient:
         nodes = self._trial.deployment.nodes
-        client = Client(nodes[node % len(nodes)].mqtt_port, name, is_persistent=is_persistent)
+        client = MqttClient(nodes[node % len(nodes)].mqtt_port, name, is_persistent=is_persistent)
         self._selector.register(self.enter_context(client.socket), selectors.EVENT_READ, client)
         return client
 
@@ -142,13 +142,13 @@ class Clients(ExitStack):
         for key, _ in events:
             key.data.read()
 
-    def wait_for(self, clients: Sequence[Client], kind: int) -> None:
+    def wait_for(self, clients: Sequence[MqttClient], kind: int) -> None:
         for client in clients:
             while not client.counts[kind]:
                 self.poll()
 
-    def connect_all(self, count: int, nodes: Sequence[int], *, is_persistent: bool) -> list[Client]:
-        clients: list[Client] = []
+    def connect_all(self, count: int, nodes: Sequence[int], *, is_persistent: bool) -> list[MqttClient]:
+        clients: list[MqttClient] = []
         for number in range(count):
             self.wait_for(clients[-MAX_HANDSHAKES : 1 - MAX_HANDSHAKES], _CONNACK)
             self._trial.check_setup_time(number, count, f"clients connected to nodes {nodes}")
@@ -158,7 +158,7 @@ class Clients(ExitStack):
         self.wait_for(clients, _CONNACK)
         return clients
 
-    def subscribe_all(self, clients: Sequence[Client]) -> None:
+    def subscribe_all(self, clients: Sequence[MqttClient]) -> None:
         for number, client in enumerate(clients):
             if number >= MAX_HANDSHAKES:
                 self.wait_for([clients[number - MAX_HANDSHAKES]], _SUBACK)

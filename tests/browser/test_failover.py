@@ -4,21 +4,13 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Callable
 
 import pytest
 from playwright.sync_api import Page, WebSocketRoute, expect
 
 from tests.browser.conftest import TIMEOUT_MS, Console, sign_in
 from tests.browser.traffic import Publisher, declare, drain
-from tests.timeouts import WAIT_TIMEOUT_S
-
-
-def wait_for(condition: Callable[[], bool], description: str) -> None:
-    deadline = time.monotonic() + WAIT_TIMEOUT_S
-    while not condition():
-        assert time.monotonic() < deadline, description
-        time.sleep(0.05)
+from tests.timeouts import until
 
 
 def depth(page: Page) -> int:
@@ -53,7 +45,7 @@ def test_failover_while_a_client_publishes(console: Console, page: Page) -> None
     with Publisher(follower_port, "orders") as publisher:
         for _ in range(3):
             shown = depth(page)
-            wait_for(lambda shown=shown: depth(page) > shown, "the queue depth updates live")  # type: ignore[misc]  # a bool all the same
+            until(lambda shown=shown: depth(page) > shown, "the queue depth updates live")  # type: ignore[misc]  # a bool all the same
         expect(page.locator("#queue-stats")).not_to_contain_text("Published 0/s")
         assert leader(page) == first
 
@@ -77,7 +69,7 @@ def test_failover_while_a_client_publishes(console: Console, page: Page) -> None
         expect(page.locator("#last-failover")).to_contain_text(re.compile(r"unavailable for [\d.]+ (ms|s)"))
         expect(page.locator("#queue-operations")).to_contain_text(f"{chosen} is now the leader")
         assert leader(page) == chosen
-        wait_for(lambda: len(publisher.confirmed) > before + 100, "the publisher resumes")
+        until(lambda: len(publisher.confirmed) > before + 100, "the publisher resumes")
 
     assert publisher.error is None
     assert cluster.leader("orders") == chosen
@@ -103,14 +95,14 @@ def test_leader_failure_and_recovery_are_shown_live(console: Console, page: Page
     open_queue(page, console, "payments")
 
     with Publisher(cluster.node(survivor).amqp, "payments") as publisher:
-        wait_for(lambda: depth(page) > 20, "messages arrive")
+        until(lambda: depth(page) > 20, "messages arrive")
         cluster.kill(first)
         lost = page.locator("#replicas tbody tr", has=page.get_by_text(first, exact=True))
         expect(lost).to_contain_text("down")
         expect(page.locator("#last-failover")).to_contain_text(f"{first} → ")
         expect(page.locator("#last-failover")).to_contain_text(re.compile(r"unavailable for [\d.]+ (ms|s)"))
         before = len(publisher.confirmed)
-        wait_for(lambda: len(publisher.confirmed) > before + 100, "the publisher resumes")
+        until(lambda: len(publisher.confirmed) > before + 100, "the publisher resumes")
 
         cluster.start_node(first)
         expect(lost).to_contain_text("follower")
@@ -144,7 +136,7 @@ def test_page_shows_lost_connection_and_catches_up(console: Console, page: Page)
     console.kill()
     expect(banner).to_contain_text("Connection lost")
     with Publisher(port, "letters") as publisher:
-        wait_for(lambda: len(publisher.confirmed) >= 50, "messages arrive while the web server is down")
+        until(lambda: len(publisher.confirmed) >= 50, "messages arrive while the web server is down")
     console.start()
     expect(banner).to_be_hidden()
     expect(page.locator("#queue-messages")).to_have_text(f"{len(publisher.confirmed)}")

@@ -82,7 +82,7 @@ def shortstr(text: bytes) -> bytes:
     return bytes((len(text),)) + text
 
 
-class Client:
+class ReconnectingClient:
     """A client that reopens closed channels and connections, and tracks its unacked delivery tags."""
 
     def __init__(self, port: int) -> None:
@@ -394,7 +394,9 @@ class ProgramRunner:
     def run_program(self, steps: list[Step]) -> None:
         """Run one program. Raise AssertionError if it harmed a node."""
         nodes = self.cluster.config.nodes
-        clients = [Client(nodes[(self.report.programs + index) % len(nodes)].amqp) for index in range(2)]
+        clients = [
+            ReconnectingClient(nodes[(self.report.programs + index) % len(nodes)].amqp) for index in range(2)
+        ]
         for step in steps:
             if isinstance(step, Call):
                 # JSON cannot represent some values.

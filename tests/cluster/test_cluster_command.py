@@ -8,8 +8,7 @@ import signal
 import socket
 import subprocess
 import sys
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -24,7 +23,7 @@ from brokers.embedded.supervisor.background import start_in_background, stop_in_
 from brokers.embedded.supervisor.child import PROJECT_ROOT
 from brokers.embedded.supervisor.home import HomeLock
 from tests.cluster.harness import free_base_port
-from tests.timeouts import WAIT_TIMEOUT_S
+from tests.timeouts import WAIT_TIMEOUT_S, until
 
 
 class ClusterCommand:
@@ -83,14 +82,6 @@ def command(tmp_path: Path) -> Iterator[ClusterCommand]:
         pytest.fail(f"the supervisor {holder.pid} outlived 'cluster stop'")
 
 
-def wait_for(condition: Callable[[], Any], description: str) -> Any:
-    deadline = time.monotonic() + WAIT_TIMEOUT_S
-    while not (value := condition()):
-        assert time.monotonic() < deadline, f"not within {WAIT_TIMEOUT_S:g} s: {description}"
-        time.sleep(0.05)
-    return value
-
-
 def is_alive(pid: int) -> bool:
     """Return whether the process is running. A zombie is not."""
     try:
@@ -122,7 +113,7 @@ def test_cluster_start_status_stop_and_restart(command: ClusterCommand) -> None:
         channel.queue_declare("orders", durable=True)
         channel.confirm_delivery()
         channel.basic_publish("", "orders", b"one", pika.BasicProperties(delivery_mode=2))
-    wait_for(lambda: command.messages("orders") == 1, "the message is counted")
+    until(lambda: command.messages("orders") == 1, "the message is counted")
     (queue,) = command.status()["queues"]
     assert queue["messages"] == 1
     assert set(queue) == {"vhost", "name", "leader", "replicas", "messages"}
@@ -149,7 +140,7 @@ def test_a_killed_node_is_started_again(command: ClusterCommand) -> None:
     pid = command.nodes()["node1"]["pid"]
     os.kill(pid, signal.SIGKILL)
 
-    wait_for(lambda: running_nodes(command.home).get("node1", pid) != pid, "node1 has a new PID")
+    until(lambda: running_nodes(command.home).get("node1", pid) != pid, "node1 has a new PID")
     command.start()  # This only waits for the running cluster.
     assert command.nodes()["node1"]["state"] == "running"
     assert "node1 was killed by SIGKILL" in (command.home / "logs" / "supervisor.log").read_text()
@@ -177,7 +168,7 @@ def test_killed_supervisor_stops_its_nodes_and_next_start_works(command: Cluster
     holder = HomeLock.holder(command.home)
     assert holder is not None
     os.kill(holder.pid, signal.SIGKILL)
-    wait_for(lambda: HomeLock.holder(command.home) is None, "the supervisor has exited")
+    until(lambda: HomeLock.holder(command.home) is None, "the supervisor has exited")
     command.start()
     assert not any(map(is_alive, pids))
     assert {node["state"] for node in command.nodes().values()} == {"running"}

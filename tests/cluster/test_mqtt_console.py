@@ -25,7 +25,7 @@ from brokers.models import Cluster as Row
 from tests.cluster.clients import channel_on
 from tests.cluster.harness import Cluster, free_base_port
 from tests.cluster.mqtt import connected
-from tests.cluster.test_stomp import Client as StompClient
+from tests.cluster.test_stomp import StompClient
 from tests.operations import run_to_success, run_until_finished
 from tests.timeouts import until
 

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import os
 import signal
-import time
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -22,7 +21,7 @@ from brokers.embedded.supervisor.background import start_in_background, stop_in_
 from brokers.framework.operations import OPERATION_TYPES
 from tests.browser.traffic import Publisher, declare, drain
 from tests.cluster.harness import Control, free_base_port, remove_home
-from tests.timeouts import WAIT_TIMEOUT_S
+from tests.timeouts import until
 
 QUEUES = [f"n{number}" for number in range(6)]
 OTHER_QUEUE = "other"
@@ -56,13 +55,6 @@ def run_operation(port: EmbeddedCluster, kind: str, **params: Any) -> dict[str, 
     return OPERATION_TYPES[kind].run(port, plan.params, lambda percent, step: None)
 
 
-def wait_for(condition: Callable[[], bool], description: str) -> None:
-    deadline = time.monotonic() + WAIT_TIMEOUT_S
-    while not condition():
-        assert time.monotonic() < deadline, description
-        time.sleep(0.1)
-
-
 def leaders(adapter: EmbeddedCluster) -> Counter[str | None]:
     return Counter(queue.leader for queue in adapter.snapshot().queues if queue.name in QUEUES)
 
@@ -79,26 +71,26 @@ def metadata_voters(home: Path) -> set[str]:
 def test_drain_undrain_and_rebalance_do_not_affect_clients(supervised: tuple[EmbeddedCluster, int]) -> None:
     adapter, base = supervised
     led_queue = QUEUES[1]
-    wait_for(lambda: not leaders(adapter)[None], "all queues have a leader")
+    until(lambda: not leaders(adapter)[None], "all queues have a leader")
     if adapter.queue("/", led_queue).leader != "node2":
         adapter.transfer_leadership("/", led_queue, "node2")
     with Publisher(base + 1, led_queue) as on_drained_node, Publisher(base, QUEUES[0]) as on_other_node:
-        wait_for(
+        until(
             lambda: min(len(on_drained_node.confirmed), len(on_other_node.confirmed)) > 50,
             "both clients are publishing",
         )
         result = run_operation(adapter, "drain", node="node2")
         assert (result["moved"] > 0, result["stuck"]) == (True, 0)
-        wait_for(lambda: not leaders(adapter)["node2"], "node2 leads no queue")
+        until(lambda: not leaders(adapter)["node2"], "node2 leads no queue")
         before = len(on_drained_node.confirmed)
-        wait_for(
+        until(
             lambda: len(on_drained_node.confirmed) > before + 50,
             "the client on the drained node keeps publishing",
         )
         run_operation(adapter, "undrain", node="node2")
         moved = run_operation(adapter, "rebalance")
         assert (moved["moved"] > 0, moved["left"]) == (True, 0)
-        wait_for(lambda: leaders(adapter) == {"node1": 2, "node2": 2, "node3": 2}, "the leaders are balanced")
+        until(lambda: leaders(adapter) == {"node1": 2, "node2": 2, "node3": 2}, "the leaders are balanced")
     assert (on_drained_node.error, on_other_node.error) == (None, None)
     for publisher, name in ((on_drained_node, led_queue), (on_other_node, QUEUES[0])):
         assert drain(base, name) == publisher.confirmed
@@ -114,7 +106,7 @@ def test_hung_node_is_killed_and_restarted(supervised: tuple[EmbeddedCluster, in
     )
     os.kill(before, signal.SIGSTOP)
     try:
-        wait_for(lambda: states(adapter)["node3"] == "down", "node3 is reported as down")
+        until(lambda: states(adapter)["node3"] == "down", "node3 is reported as down")
         assert (
             "is not responding"
             in OPERATION_TYPES["restart"].plan(models.Cluster(), adapter, {"node": "node3"}).refusal
@@ -124,7 +116,7 @@ def test_hung_node_is_killed_and_restarted(supervised: tuple[EmbeddedCluster, in
             in OPERATION_TYPES["kill"].plan(models.Cluster(), adapter, {"node": "node3"}).lines[0]
         )
         run_operation(adapter, "kill", node="node3")
-        wait_for(lambda: states(adapter)["node3"] == "running", "node3 is running again")
+        until(lambda: states(adapter)["node3"] == "running", "node3 is running again")
     finally:
         with suppress(ProcessLookupError):
             os.kill(before, signal.SIGCONT)
@@ -152,7 +144,7 @@ def test_nodes_restart_join_and_leave_while_a_client_publishes(
         }
         with pytest.raises(RequestRejected, match="still has replicas"):
             adapter.node_control().remove_node(added)
-        wait_for(lambda: added in metadata_voters(home), "the new node is a voter")
+        until(lambda: added in metadata_voters(home), "the new node is a voter")
         pid = running_nodes(home)[added]
 
         removal = run_operation(adapter, "remove-node", node=added)
@@ -163,13 +155,13 @@ def test_nodes_restart_join_and_leave_while_a_client_publishes(
             "node3",
         }
         assert {node.name for node in adapter.status().nodes} == {"node1", "node2", "node3"}
-        wait_for(lambda: metadata_voters(home) == {"node1", "node2", "node3"}, "the node no longer votes")
-        wait_for(lambda: not Path(f"/proc/{pid}").exists(), "the removed node's process has exited")
+        until(lambda: metadata_voters(home) == {"node1", "node2", "node3"}, "the node no longer votes")
+        until(lambda: not Path(f"/proc/{pid}").exists(), "the removed node's process has exited")
         assert ClusterConfig.load(home).next_free_id == 5
         with pytest.raises(NotFound):
             adapter.node_control().remove_node(added)
 
         count = len(publisher.confirmed)
-        wait_for(lambda: len(publisher.confirmed) > count + 20, "the client keeps publishing")
+        until(lambda: len(publisher.confirmed) > count + 20, "the client keeps publishing")
     assert publisher.error is None
     assert drain(base, OTHER_QUEUE) == publisher.confirmed

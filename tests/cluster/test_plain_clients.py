@@ -92,12 +92,7 @@ def is_free(port: int) -> bool:
 
 def run(*command: object) -> str:
     """Run a client, assert that it succeeds, and return its output."""
-    try:
-        result = subprocess.run(
-            list(map(str, command)), capture_output=True, text=True, timeout=WAIT_TIMEOUT_S
-        )
-    except subprocess.TimeoutExpired as error:
-        raise AssertionError(f"the client did not finish within {WAIT_TIMEOUT_S:g} s") from error
+    result = subprocess.run(list(map(str, command)), capture_output=True, text=True, timeout=WAIT_TIMEOUT_S)
     assert result.returncode == 0, result.stderr
     return result.stdout.strip()
 

@@ -26,7 +26,7 @@ class StompCluster(Cluster):
         return {"MQ_STOMP_PORT": str(self.first_stomp_port)}
 
 
-class Client:
+class StompClient:
     """A stomp.py connection whose incoming frames a test can wait for."""
 
     def __init__(self, port: int) -> None:
@@ -52,7 +52,7 @@ class Client:
         assert self.receipt() == "subscribed"
 
 
-Connect = Callable[[str], Client]
+Connect = Callable[[str], StompClient]
 
 
 @pytest.fixture(scope="module")
@@ -70,10 +70,10 @@ def cluster(_stomp_cluster: StompCluster) -> StompCluster:
 
 @pytest.fixture
 def connect(cluster: StompCluster) -> Iterator[Connect]:
-    clients: list[Client] = []
+    clients: list[StompClient] = []
 
-    def connect_to(node: str) -> Client:
-        clients.append(Client(cluster.first_stomp_port + cluster.names.index(node)))
+    def connect_to(node: str) -> StompClient:
+        clients.append(StompClient(cluster.first_stomp_port + cluster.names.index(node)))
         return clients[-1]
 
     yield connect_to

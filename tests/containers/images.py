@@ -35,7 +35,8 @@ IGNORE_FILE: Final = SOURCE_ROOT / "deploy" / "Dockerfile.dockerignore"
 GENERATED_NAMES: Final = frozenset({"__pycache__", "node_modules", ".collected"})
 DEBIAN_IMAGE: Final = "localhost/debian:bookworm"
 DEBIAN_PACKAGES: Final = "ca-certificates,netbase,python3,python3-venv,tzdata"
-BUILD_TIMEOUT_S: Final = 1400
+BUILD_TIMEOUT_S: Final = 3600
+"""The product's image takes about 10 minutes of CPU time, and the release check builds it at a low priority."""
 
 
 def product_image() -> str:

@@ -40,7 +40,7 @@ class Version(NamedTuple):
     checkout: Path
 
 
-class Node:
+class NodeContainer:
     """The container of a node, whichever one currently has its volume."""
 
     def __init__(self, site: Deployment, service: str) -> None:
@@ -57,13 +57,17 @@ class Node:
             yield
 
 
-class ComposeSites(PairedSites[Node]):
+class ComposeSites(PairedSites[NodeContainer]):
     """A primary site with the console and the archive, and a standby site of three nodes."""
 
     def __init__(self, east: Deployment, west: Deployment) -> None:
         self.east, self.west = east, west
         backups = east.podman.volume_path(f"{east.project}_backups") / "backups"
-        super().__init__([Node(east, node) for node in NODES], [Node(west, node) for node in NODES], backups)
+        super().__init__(
+            [NodeContainer(east, node) for node in NODES],
+            [NodeContainer(west, node) for node in NODES],
+            backups,
+        )
         self._removed_logs: list[str] = []
 
     def replace(self, site: Deployment, service: str, version: Version) -> None:
@@ -151,7 +155,9 @@ def clients(sites: ComposeSites) -> Iterator[Clients]:
     clients.stop()
 
 
-def replace_nodes(sites: ComposeSites, clients: Clients, nodes: list[Node], version: Version) -> None:
+def replace_nodes(
+    sites: ComposeSites, clients: Clients, nodes: list[NodeContainer], version: Version
+) -> None:
     """Replace nodes of sites in which at least one node still runs the release."""
     for node in nodes:
         clients.wait_for_progress()

@@ -18,7 +18,7 @@ from tests.cluster.test_tls import Authority
 from tests.containers.compose import require_tool
 from tests.containers.kubernetes.client import ClientPod
 from tests.containers.kubernetes.control_plane import ControlPlane
-from tests.containers.kubernetes.node import ZONE, Node, require_node
+from tests.containers.kubernetes.node import ZONE, KubernetesNode, require_node
 from tests.containers.kubernetes.release import Release
 from tests.containers.kubernetes.sandbox import open_sandbox
 from tests.containers.podman import Podman
@@ -46,10 +46,10 @@ REMOTE_GUEST_CLIENT: Final = "import amqp; amqp.Connection('mqconsole', 'guest',
 
 
 @pytest.fixture(scope="module")
-def node(tmp_path_factory: pytest.TempPathFactory, podman: Podman, image: str) -> Iterator[Node]:
+def node(tmp_path_factory: pytest.TempPathFactory, podman: Podman, image: str) -> Iterator[KubernetesNode]:
     require_node()
     with open_sandbox(tmp_path_factory.mktemp("kubernetes")) as sandbox:
-        node = Node(ControlPlane(sandbox))
+        node = KubernetesNode(ControlPlane(sandbox))
         node.create_volumes(10)
         node.load_image(podman, podman.derive(image, IMAGE))
         node.ctr("images", "tag", IMAGE, NEXT_IMAGE)
@@ -92,14 +92,14 @@ def evict(release: Release, pod: str) -> None:
     release.kubectl("create", f"--raw={path}", "--filename=-", stdin=json.dumps(eviction))
 
 
-def test_sandbox_protects_the_host(node: Node) -> None:
+def test_sandbox_protects_the_host(node: KubernetesNode) -> None:
     for name in ("vm/swappiness", "kernel/panic_on_warn"):
         assert node.sandbox.run("test", "-w", f"/proc/sys/{name}", check=False).returncode != 0
     assert node.sandbox.run("cat", "/proc/1/comm").stdout == "catatonit\n"
     assert any((cgroup / "kubepods").exists() for cgroup in node.sandbox.cgroups)
 
 
-def test_cluster_lifecycle_loses_no_message(node: Node) -> None:
+def test_cluster_lifecycle_loses_no_message(node: KubernetesNode) -> None:
     release = Release(node.control_plane, "lifecycle", VALUES)
     release.helm("install")
     secrets = release.secrets()
@@ -168,7 +168,7 @@ def test_cluster_lifecycle_loses_no_message(node: Node) -> None:
 
 
 def test_tls_definitions_and_postgresql_with_an_arbitrary_uid(
-    node: Node, podman: Podman, postgres_image: str, tmp_path: Path
+    node: KubernetesNode, podman: Podman, postgres_image: str, tmp_path: Path
 ) -> None:
     node.load_image(podman, postgres_image)
     kubectl = node.control_plane.kubectl
@@ -228,7 +228,7 @@ def test_tls_definitions_and_postgresql_with_an_arbitrary_uid(
 
 
 def test_console_runs_rabbitmq_tools_with_kubectl_exec(
-    node: Node, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    node: KubernetesNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if not REFERENCE.is_installed:
         skip_loudly("RabbitMQ is not installed: run `make rabbitmq`")

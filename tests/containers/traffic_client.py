@@ -26,7 +26,7 @@ PUBLISH_INTERVAL_S: Final = 0.02
 RECONNECT_INTERVAL_S: Final = 0.3
 
 
-class Client:
+class TrafficClient:
     def __init__(self, queue: str, user: str, password: str, vhost: str, *hosts: str) -> None:
         self.queue, self.hosts = queue, hosts
         self.options: dict[str, Any] = {"userid": user, "password": password, "virtual_host": vhost}
@@ -103,4 +103,4 @@ class Client:
 
 
 if __name__ == "__main__":
-    Client(*sys.argv[1:]).run()
+    TrafficClient(*sys.argv[1:]).run()

@@ -14,6 +14,8 @@ PYTHON_VERSIONS: Final[list[str]] = re.findall(
 )
 """The supported versions, oldest first."""
 
+NO_HANG_TIMEOUT: Final = "--override-ini=faulthandler_timeout=0"
+"""For a single test that takes many minutes of CPU time at a low priority. The step still has its time limit."""
 IMAGE_PATH: Final = "tests/containers/test_image_build.py"
 REAL_TIME_PATHS: Final = (
     "tests/applications",
@@ -49,8 +51,10 @@ class Stage:
     background: tuple[Step, ...] = ()
 
 
-def _run_tests(*paths: str, ignored: tuple[str, ...] = (), workers: int = 0) -> str:
-    return " ".join(("python -m pytest", f"-n {workers}", *paths, *(f"--ignore={path}" for path in ignored)))
+def _run_tests(*arguments: str, ignored: tuple[str, ...] = (), workers: int = 0) -> str:
+    return " ".join(
+        ("python -m pytest", f"-n {workers}", *arguments, *(f"--ignore={path}" for path in ignored))
+    )
 
 
 def _check_python(version: str) -> Step:
@@ -59,7 +63,7 @@ def _check_python(version: str) -> Step:
     selection = f"{version} and test_make_run" if is_running else version
     return Step(
         f"python-{version}",
-        f"python -m pytest -s -o faulthandler_timeout=0 tests/packaging/new_user.py -k '{selection}'",
+        f"python -m pytest -s {NO_HANG_TIMEOUT} tests/packaging/new_user.py -k '{selection}'",
         f"`make run`{'' if is_running else ' and `make test`'} in a fresh copy, without root",
     )
 
@@ -72,7 +76,11 @@ def list_stages(cores: int) -> list[Stage]:
                 Step("real-time", _run_tests(*REAL_TIME_PATHS), "The tests that need the whole machine"),
             ),
             background=(
-                Step("image", _run_tests(IMAGE_PATH), "The container image, which later tests use"),
+                Step(
+                    "image",
+                    _run_tests(NO_HANG_TIMEOUT, IMAGE_PATH),
+                    "The container image, which later tests use",
+                ),
                 Step(
                     "lint", "make --keep-going lint", "Code style, types, the direction of imports, templates"
                 ),

@@ -92,7 +92,7 @@ def require_node() -> None:
         pytest.skip("the sandbox can confine a kubelet only on a machine with cgroup v1")
 
 
-class Node:
+class KubernetesNode:
     """Starts everything that runs pods for a control plane, and waits until the node is ready."""
 
     def __init__(self, control_plane: ControlPlane) -> None:
