@@ -19,6 +19,7 @@ from django_celery_beat.schedulers import DatabaseScheduler, ModelEntry
 from brokers.framework.db import leases
 from brokers.framework.db.polling import prepare, recycle_connection
 from brokers.models import Operation
+from brokers.system import clock
 from monitoring import heartbeats
 from monitoring.models import Notification, Route
 from monitoring.models.alerts import Heartbeat
@@ -76,8 +77,8 @@ class Scheduler(DatabaseScheduler):
     def tick(self, *args: Any, **kwargs: Any) -> float:
         """Send the due tasks if this instance holds the lease. Return the seconds until the next call."""
         recycle_connection()
-        if time.monotonic() >= self._next_renewal:
-            self._next_renewal = time.monotonic() + HEARTBEAT_INTERVAL_S
+        if clock.monotonic() >= self._next_renewal:
+            self._next_renewal = clock.monotonic() + HEARTBEAT_INTERVAL_S
             try:
                 self._renew_or_acquire_lease()
             except Error:
@@ -125,7 +126,7 @@ class Scheduler(DatabaseScheduler):
             return super().apply_async(*args, **kwargs)
         except SchedulingError:
             leases.release(_heartbeat_queryset(), self._lease_token)
-            self._lease_token, self._next_renewal = "", time.monotonic() + 2 * HEARTBEAT_INTERVAL_S
+            self._lease_token, self._next_renewal = "", clock.monotonic() + 2 * HEARTBEAT_INTERVAL_S
             raise
 
 

@@ -23,9 +23,11 @@ from xdist.scheduler import LoadFileScheduling
 
 from brokers.embedded.supervisor.child import PROJECT_ROOT
 from brokers.framework.operations import identity
+from brokers.system import clock
 from tests.cluster.harness import failures
 from tests.prerequisites import require_program
 from tests.timeouts import WAIT_TIMEOUT_S
+from tests.virtual_clock import VirtualClock
 
 # Otherwise every test client scans all static files before its first request.
 console.WHITENOISE_AUTOREFRESH = True
@@ -116,6 +118,14 @@ def _forget_generation(generation_file: Path) -> Iterator[None]:
     """Prevent the reset of the database after a test from counting as a restore."""
     yield
     generation_file.unlink(missing_ok=True)
+
+
+@pytest.fixture
+def virtual_clock() -> Iterator[VirtualClock]:
+    """Skip the console's sleeps. Do not use this with a real broker, which needs real time."""
+    replacement = VirtualClock()
+    with clock.override(replacement):
+        yield replacement
 
 
 @pytest.fixture(scope="session")

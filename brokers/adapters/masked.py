@@ -11,7 +11,6 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import asdict, dataclass, replace
 from functools import cache, partial
-from time import monotonic
 from typing import Any, Final
 
 from django.utils.crypto import salted_hmac
@@ -54,6 +53,7 @@ from brokers.embedded.engine.control.dead_letter_causes import (
 )
 from brokers.embedded.engine.control.error_headers import SUMMARY_HEADERS
 from brokers.embedded.engine.control.gate_rows import MAX_NAME_CHARACTERS
+from brokers.system import clock
 from brokers.text.bodies.bounded_json import MAX_CHARS
 from brokers.text.bodies.json_text import is_json
 from brokers.text.bodies.masking import MASK, Mask
@@ -111,12 +111,12 @@ class Masker:
         """Return ``rows`` as the user may see them. A row that differs from its original has ``masked`` set."""
         if not (mask := self.mask_for(queue[0])):
             return rows
-        deadline = monotonic() + self.timeout_s
+        deadline = clock.monotonic() + self.timeout_s
         batches = (rows[start : start + BATCH_SIZE] for start in range(0, len(rows), BATCH_SIZE))
         bodies = (body for batch in batches for body in self.decode(batch, queue[1]))
         return [
             _mask_message(mask, row, next(bodies))
-            if monotonic() < deadline
+            if clock.monotonic() < deadline
             else _mask_message(mask, {**row, "headers": {MASK: MASK}, "masked": True}, _UNDECODED)
             for row in rows
         ]

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import secrets
-import time
 from array import array
 from collections.abc import Iterator, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -20,6 +19,7 @@ from brokers.backup_storage.keys import Keys
 from brokers.backup_storage.parts import put_blocks, put_file, split_into_parts
 from brokers.domain.entries import BlockReader, MessageBlock, QueueState
 from brokers.domain.errors import ClusterError, NotFound
+from brokers.system import clock
 
 
 @dataclass(slots=True)
@@ -123,7 +123,7 @@ class BaseSnapshotWriter:
     def _write_snapshot(self, job: BaseSnapshotJob, node: str) -> None:
         queue = job.queue
         # A snapshot's age is measured in the times of rounds, which do not follow a clock that is set back.
-        started_at = max(time.time(), job.moment)
+        started_at = max(clock.time(), job.moment)
         identity, dump = self._logs.open_snapshot(node, queue.group, job.archived_index)
         state = QueueState.load(dump)
         job.error = None

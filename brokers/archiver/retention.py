@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import math
 import re
-import time
 from collections.abc import Callable, Collection, Generator, Iterator
 from dataclasses import replace
 from typing import Final
@@ -21,6 +20,7 @@ from brokers.backup_storage.archive.queue_index import ArchivedLogs
 from brokers.backup_storage.archive.store import FILE_PATTERN, FOLDER_PATTERN, ArchiveStore
 from brokers.backup_storage.keys import Keys
 from brokers.backup_storage.store import PARTIAL_SUFFIX
+from brokers.system import clock
 from brokers.text.translatable import gettext as _
 
 PRUNE_INTERVAL_S: Final = 3600.0
@@ -72,7 +72,7 @@ class Pruner:
 
         Raises BackupError, which ends the pass.
         """
-        self._manifest, now = manifest, time.monotonic()
+        self._manifest, now = manifest, clock.monotonic()
         is_due = now - self._started_at >= (URGENT_PRUNE_INTERVAL_S if is_urgent else PRUNE_INTERVAL_S)
         if retention_s != self._retention_s or (is_due and self._steps is None):
             self._steps, self._started_at, self._retention_s = self._prune(), now, retention_s
@@ -80,7 +80,7 @@ class Pruner:
         deadline = now + (URGENT_TIME_SLICE_S if is_urgent or is_overdue else TIME_SLICE_S)
         steps, self._steps = self._steps, None
         for _step in steps or ():
-            if time.monotonic() >= deadline:
+            if clock.monotonic() >= deadline:
                 self._steps = steps
                 return
 

@@ -9,7 +9,6 @@ import logging
 import secrets
 import socket
 import threading
-import time
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
@@ -23,6 +22,7 @@ from brokers.backup_storage.archive.store import ArchiveStore, Fence, NodeDisk
 from brokers.backup_storage.errors import BackupError, StoreFull
 from brokers.backup_storage.keys import Keys
 from brokers.domain.errors import ClusterError
+from brokers.system import clock
 from brokers.system.environment import env
 from brokers.text.translatable import gettext as _
 from brokers.text.translatable import serialize
@@ -49,7 +49,7 @@ class ArchiverService:
         self._archiver: Archiver | None = None
         self._target: tuple[str, str, int] | None = None
         """The archive's name and store, and the site's epoch. An ``Archiver`` serves only one."""
-        self._step_started_at = time.monotonic()
+        self._step_started_at = clock.monotonic()
         self._next_check_at = 0.0
 
     def run(self, stop: threading.Event) -> None:
@@ -57,13 +57,13 @@ class ArchiverService:
         worker = threading.Thread(target=self._work, args=(stop,), name="rounds", daemon=True)
         worker.start()
         while worker.is_alive():
-            is_hung = time.monotonic() - self._step_started_at > MAX_ROUND_S
+            is_hung = clock.monotonic() - self._step_started_at > MAX_ROUND_S
             self._send_heartbeat(replace(self._report, is_ready=self._report.is_ready and not is_hung))
             worker.join(HEARTBEAT_INTERVAL_S)
         self._send_heartbeat(replace(self._report, is_ready=False, is_stopping=True))
 
     def _send_heartbeat(self, report: ArchiverReport) -> None:
-        sent_at = time.monotonic()
+        sent_at = clock.monotonic()
         try:
             self._state = self._cluster.logs().send_heartbeat(report), sent_at
         except ClusterError as error:
@@ -73,13 +73,13 @@ class ArchiverService:
     def _work(self, stop: threading.Event) -> None:
         try:
             while not stop.is_set():
-                self._step_started_at = time.monotonic()
+                self._step_started_at = clock.monotonic()
                 try:
                     interval_s = self._step()
                 except ClusterError as error:
                     self._record_failure(error)
                     interval_s = ROUND_INTERVAL_S
-                stop.wait(max(0.0, interval_s - (time.monotonic() - self._step_started_at)))
+                stop.wait(max(0.0, interval_s - (clock.monotonic() - self._step_started_at)))
         finally:
             self._close()
 
@@ -92,7 +92,7 @@ class ArchiverService:
         # Another writer would start the pruning again, which alone can free the space.
         is_ready |= isinstance(error, StoreFull) and self._archiver is not None and self._archiver.is_pruning
         self._report = replace(report, problem=problem, is_ready=is_ready)
-        self._next_check_at = time.monotonic() + STORE_CHECK_INTERVAL_S
+        self._next_check_at = clock.monotonic() + STORE_CHECK_INTERVAL_S
 
     def _step(self) -> float:
         """Write a round, or check that this machine could. Return the interval until the next step."""
@@ -107,12 +107,12 @@ class ArchiverService:
             self._report = replace(self._report, name=config.name)
         if state.writer != token:
             self._close()
-            if time.monotonic() >= self._next_check_at:
+            if clock.monotonic() >= self._next_check_at:
                 verify_archive_identity(*self._open_store(config), config.name)
                 self._report = replace(self._report, is_ready=True, problem="")
-                self._next_check_at = time.monotonic() + STORE_CHECK_INTERVAL_S
+                self._next_check_at = clock.monotonic() + STORE_CHECK_INTERVAL_S
             return HEARTBEAT_INTERVAL_S
-        if time.monotonic() - sent_at > ARCHIVER_LEASE_S:
+        if clock.monotonic() - sent_at > ARCHIVER_LEASE_S:
             return HEARTBEAT_INTERVAL_S  # Base snapshots continue. The fence stops them if the lease is lost.
         if self._archiver is None:
             store, keys = self._open_store(config)

@@ -16,7 +16,6 @@ from __future__ import annotations
 import json
 import logging
 import math
-import time
 from collections.abc import Collection, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
@@ -61,6 +60,7 @@ from brokers.domain.definition_items import mask_definitions
 from brokers.domain.entries import decode_entries, extend_checksum
 from brokers.domain.errors import ClusterError, ClusterUnavailable
 from brokers.domain.types import DELETED_PREFIX
+from brokers.system import clock
 from brokers.text.translatable import gettext as _
 
 logger = logging.getLogger(__name__)
@@ -445,10 +445,10 @@ class Archiver:
             chunk.add(group, log.end + 1, end, data, checksum)
         outcome, unreadable_since = (
             head.compare(end, checksum),
-            self._unreadable_since.pop(group, time.monotonic()),
+            self._unreadable_since.pop(group, clock.monotonic()),
         )
         if outcome == "behind" and not (data or is_truncated):
-            if time.monotonic() - unreadable_since < READ_RETRY_S:
+            if clock.monotonic() - unreadable_since < READ_RETRY_S:
                 self._unreadable_since[group] = unreadable_since
             else:
                 outcome = "released"
@@ -486,7 +486,7 @@ class Archiver:
             if isinstance(job.error, StoreFailed):
                 self._store_errors[group] = str(job.error)
             delay_s = FULL_STORE_RETRY_DELAY_S if isinstance(job.error, StoreFull) else SNAPSHOT_RETRY_DELAY_S
-            self._retry_at[group] = time.monotonic() + delay_s
+            self._retry_at[group] = clock.monotonic() + delay_s
         return completed
 
     def _schedule_snapshots(
@@ -506,7 +506,7 @@ class Archiver:
         self, queue: LoggedQueue, manifest: ManifestWriter, min_index: int, checksum: int | None = None
     ) -> None:
         """Start a snapshot at ``min_index`` or later. ``checksum`` identifies the archived log there."""
-        if queue.group in self._jobs or time.monotonic() < self._retry_at.get(queue.group, 0.0):
+        if queue.group in self._jobs or clock.monotonic() < self._retry_at.get(queue.group, 0.0):
             return
         segment, boots = manifest.segment.number, self._boots
         job = self._jobs[queue.group] = self._snapshot_writer.start(
@@ -571,7 +571,7 @@ def _next_round_time(manifest: ManifestWriter) -> float:
 
     Round times must increase. If the clock was set back, the repeated time range is recorded as a gap.
     """
-    now, head = math.floor(time.time() * 1000) / 1000, manifest.head
+    now, head = math.floor(clock.time() * 1000) / 1000, manifest.head
     is_recorded = any(gap.reason == "clock" and gap.overlaps(now, now) for gap in head.gaps)
     if head.moment - now > MAX_STALENESS_S and not is_recorded:
         logger.error(

@@ -1,1 +1,1 @@
-"""The process's surroundings: environment variables, memory, disks, the network and tracing."""
+"""The process's surroundings: environment variables, memory, disks, the clock, the network and tracing."""

@@ -186,7 +186,7 @@ class Hub:
 
     def _run(self) -> None:
         while True:
-            self._wake.wait(poll_interval(self._operation_seen_at, FEED_POLL_INTERVAL_S))
+            self._wake.wait(self._feed_interval_s(time.monotonic()))
             self._wake.clear()
             started, cpu_time = time.monotonic(), time.thread_time()
             try:
@@ -198,10 +198,13 @@ class Hub:
             elapsed, cpu_time = time.monotonic() - started, time.thread_time() - cpu_time
             time.sleep(max(0.0, 1 / MAX_RENDERS_PER_S - elapsed, IDLE_RATIO * cpu_time))
 
+    def _feed_interval_s(self, now: float) -> float:
+        return poll_interval(now - self._operation_seen_at, FEED_POLL_INTERVAL_S)
+
     def _poll_feed(self, now: float) -> None:
         if now < self._feed_due or not self._views:
             return
-        self._feed_due = now + poll_interval(self._operation_seen_at, FEED_POLL_INTERVAL_S)
+        self._feed_due = now + self._feed_interval_s(now)
         close_old_connections()
         if (newest := Operation.objects.aggregate(last=Max("pk"))["last"]) != self._newest_operation:
             self._newest_operation, self._operation_seen_at, self._feed_due = newest, now, now

@@ -23,6 +23,7 @@ from brokers.models import Backup, Cluster
 from mqconsole.accounts.models import User
 from tests.console.fakes.cluster import FakeCluster, queue
 from tests.console.fakes.content import FakeContent, run_to_success
+from tests.virtual_clock import VirtualClock
 
 ROLES = ("viewer", "operator", "admin")
 
@@ -51,8 +52,8 @@ def _reset_locale() -> Iterator[None]:
 
 
 @pytest.fixture
-def fake(monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeCluster]:
-    """Return a fake cluster that replaces the embedded one."""
+def fake(monkeypatch: pytest.MonkeyPatch, virtual_clock: VirtualClock) -> Iterator[FakeCluster]:
+    """Return a fake cluster that replaces the embedded one. Operations on it run on the virtual clock."""
     cluster = FakeCluster(queue("hello"), queue("orders", leader="node2"), queue("invoices", vhost="billing"))
     monkeypatch.setitem(adapters.ADAPTER_FACTORIES, adapters.EMBEDDED, lambda options: cluster)
     watchers: dict[int, watcher.ClusterWatcher] = {}

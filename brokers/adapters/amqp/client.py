@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import json
 import socket
-import time
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
@@ -36,6 +35,7 @@ from brokers.embedded.engine.core.amqp.properties import (
     encode_header,
     property_offset,
 )
+from brokers.system import clock
 from brokers.system.network import safe_http
 from brokers.text.translatable import gettext as _
 from brokers.text.translatable import join_texts
@@ -176,7 +176,7 @@ class AmqpClient:
 
     def open(self, user: str, password: str, vhost: str, connection_name: str = "") -> None:
         """Log in and open the channel within ``REPLY_TIMEOUT_S``. The broker displays ``connection_name``."""
-        deadline = time.monotonic() + REPLY_TIMEOUT_S
+        deadline = clock.monotonic() + REPLY_TIMEOUT_S
         self._send(constants.PROTOCOL_HEADER)
         start = self._await(methods.ConnectionStart, deadline)
         if b"PLAIN" not in start.mechanisms.split():
@@ -214,7 +214,7 @@ class AmqpClient:
         self._is_closing = True
         try:
             self._send_method(methods.ConnectionClose(reply_text="bye"), 0)
-            self._await(methods.ConnectionCloseOk, time.monotonic() + timeout)
+            self._await(methods.ConnectionCloseOk, clock.monotonic() + timeout)
         except ClusterError:
             return  # The error has closed the connection, and the broker requeues unacked messages.
         self._frames.close()
@@ -260,9 +260,9 @@ class AmqpClient:
 
     def measure_round_trip(self) -> float:
         """Return the seconds that a request without a queue takes. Resets the prefetch count."""
-        started_at = time.monotonic()
+        started_at = clock.monotonic()
         self.call(methods.BasicQos(prefetch_count=0), methods.BasicQosOk)
-        return time.monotonic() - started_at
+        return clock.monotonic() - started_at
 
     def is_empty_and_unused(self, queue: str) -> bool:
         """Return whether a queue certainly has no ready message and no consumer. May requeue one message.
@@ -369,7 +369,7 @@ class AmqpClient:
 
     def next(self, timeout: float = REPLY_TIMEOUT_S) -> DeliveredMessage | None:
         """Return the next message, or None if none arrives within ``timeout`` seconds."""
-        deadline = time.monotonic() + timeout
+        deadline = clock.monotonic() + timeout
         while not self._buffered:
             if not self._receive(deadline, PARTIAL_MESSAGE_TIMEOUT_S):
                 return None
@@ -443,7 +443,7 @@ class AmqpClient:
         Closes the connection and raises ``TemporarilyUnavailable`` if confirms are still missing after
         ``timeout`` seconds.
         """
-        deadline = time.monotonic() + timeout
+        deadline = clock.monotonic() + timeout
         while self._unconfirmed:
             if not self._receive(deadline, 0.0):
                 detail = f": {self._blocked_reason}" if self._blocked_reason else ""
@@ -457,13 +457,13 @@ class AmqpClient:
     def call(self, method: methods.Method, reply_type: type[M]) -> M:
         """Send a method and wait for its reply."""
         self._send_method(method)
-        return self._await(reply_type, time.monotonic() + REPLY_TIMEOUT_S)
+        return self._await(reply_type, clock.monotonic() + REPLY_TIMEOUT_S)
 
     def _call_all(self, calls: Iterable[methods.Method], reply_type: type[M]) -> None:
         """Send several methods in one write and wait for all replies."""
         frames = [method_frame(1, method) for method in calls]
         self._send(b"".join(frames))
-        deadline = time.monotonic() + REPLY_TIMEOUT_S
+        deadline = clock.monotonic() + REPLY_TIMEOUT_S
         for _frame in frames:
             self._await(reply_type, deadline)
 

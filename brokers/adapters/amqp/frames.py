@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import socket
-import time
 from dataclasses import dataclass
 from typing import Final
 
@@ -21,6 +20,7 @@ from brokers.embedded.engine.core.amqp.errors import AmqpError
 from brokers.embedded.engine.core.amqp.frames import FRAME
 from brokers.embedded.engine.core.amqp.methods import BasicDeliver, Method, decode_method
 from brokers.embedded.engine.core.amqp.properties import body_size, check_header
+from brokers.system import clock
 
 MAX_BODY_BYTES: Final = 128 << 20
 """The largest body that the client reads. This is RabbitMQ's default limit."""
@@ -153,7 +153,7 @@ class FrameSocket:
     def _fill_buffer(self, size: int, deadline: float) -> None:
         """Read until the buffer holds ``size`` unconsumed bytes."""
         while len(self._buffer) - self._offset < size:
-            remaining_s = deadline - time.monotonic()
+            remaining_s = deadline - clock.monotonic()
             if remaining_s <= 0:
                 raise TimeoutError
             self._socket.settimeout(remaining_s)

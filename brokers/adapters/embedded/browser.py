@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace
@@ -27,6 +26,7 @@ from brokers.adapters.republishing import INSPECTION_TIMEOUT_S
 from brokers.domain.content import SourceKey
 from brokers.domain.errors import UpgradeRequired
 from brokers.embedded.engine.control import api
+from brokers.system import clock
 from brokers.text.translatable import gettext_noop
 
 SelectionCommand = TypeVar("SelectionCommand", bound=api.Selection[Any])
@@ -105,11 +105,11 @@ class EmbeddedBrowser(ControlCalls, MessageBrowser):
         )
 
     def count(self, queue: SourceKey, selection: MessageSelection, limit: int | None = None) -> MessageCount:
-        total, deadline = MessageCount(), time.monotonic() + INSPECTION_TIMEOUT_S
+        total, deadline = MessageCount(), clock.monotonic() + INSPECTION_TIMEOUT_S
         selection = self.bound(queue, selection)
         total.end, end = selection.first, selection.end or 0
         while total.end < end and total.messages != limit:
-            is_inspected = not total.messages or time.monotonic() < deadline
+            is_inspected = not total.messages or clock.monotonic() < deadline
             part, position = self._count_part(
                 queue, replace(selection, first=total.end), limit and limit - total.messages, is_inspected
             )

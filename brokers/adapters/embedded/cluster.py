@@ -94,6 +94,7 @@ from brokers.embedded.engine.plugins import active_plugins
 from brokers.embedded.engine.processes import node_name
 from brokers.embedded.supervisor import amqp_tunnel, console_host
 from brokers.embedded.supervisor.attach import is_attached
+from brokers.system import clock
 from brokers.system.hardware import machine_boot_id
 from brokers.text.translatable import gettext as _
 from brokers.text.translatable import gettext_noop
@@ -245,11 +246,11 @@ class EmbeddedCluster(Adapter):
                 can_change = has_links or health != Health(checks=LINK_CHECKS)
                 if change.lost is not None:
                     health = poll = None
-                elif poll is None and (change.full or (can_change and time.monotonic() >= next_poll_at)):
+                elif poll is None and (change.full or (can_change and clock.monotonic() >= next_poll_at)):
                     poll = asyncio.get_running_loop().run_in_executor(None, self.health)
                     await asyncio.wait([poll], timeout=_FIRST_HEALTH_TIMEOUT_S if change.full else 0)
                 if poll is not None and poll.done():
-                    health, poll, next_poll_at = poll.result(), None, time.monotonic() + _HEALTH_INTERVAL_S
+                    health, poll, next_poll_at = poll.result(), None, clock.monotonic() + _HEALTH_INTERVAL_S
                 yield replace(change, health=health)
 
     async def _watch_nodes_and_queues(

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
@@ -33,6 +32,7 @@ from brokers.embedded.engine.core.queue.arguments import check_queue_arguments
 from brokers.embedded.engine.core.routing.patterns import check_pattern
 from brokers.embedded.engine.core.routing.tables import TABLES
 from brokers.embedded.engine.core.routing.topic import check_binding_key
+from brokers.system import clock
 from brokers.text.translatable import gettext as _
 
 MAX_READ_BYTES: Final = 4 << 20
@@ -142,16 +142,16 @@ class EmbeddedContent(ControlCalls, Content):
         command = api.BackupWrite(
             place.origin, place.serial, data, mark, place.is_query, **queue_params(queue)
         )
-        deadline = time.monotonic() + LEADER_TIMEOUT_S
+        deadline = clock.monotonic() + LEADER_TIMEOUT_S
         while True:
             try:
                 node = self._leaders.get(queue) or self._find_leader(queue)
                 response = self._call(command, node)
             except TemporarilyUnavailable:
                 self._leaders.pop(queue, None)  # The next attempt looks up the leader again.
-                if time.monotonic() > deadline:
+                if clock.monotonic() > deadline:
                     raise
-                time.sleep(LEADER_POLL_INTERVAL_S)
+                clock.sleep(LEADER_POLL_INTERVAL_S)
             except ClusterError:
                 self._leaders.pop(queue, None)
                 raise

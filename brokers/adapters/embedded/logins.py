@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import threading
-import time
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -13,6 +12,7 @@ from brokers.embedded.engine.config import ClusterConfig, ConfigError
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.client import cached_client
 from brokers.embedded.engine.control.protocol import ACCESS_REFUSED, ControlError
+from brokers.system import clock
 
 LOOKUP_TIMEOUT_S: Final = 1.0
 """The timeout for looking up a broker user. It is short, because a page waits for the answer."""
@@ -76,13 +76,13 @@ class RemoteGuestCheck:
 
     def is_allowed(self, home: Path) -> bool:
         """Return whether ``guest`` can log in remotely. While one caller asks a node, others use the cache."""
-        if time.monotonic() >= self._next_check and self._lock.acquire(blocking=False):
+        if clock.monotonic() >= self._next_check and self._lock.acquire(blocking=False):
             try:
                 self._is_allowed = bool(_call(home, api.AllowsRemoteGuest(), LOOKUP_TIMEOUT_S))
-                self._next_check = time.monotonic() + GUEST_CHECK_INTERVAL_S
+                self._next_check = clock.monotonic() + GUEST_CHECK_INTERVAL_S
             except BrokerUnavailable as error:
                 _log.debug("cannot check whether guest can log in remotely: %s", error)
-                self._next_check = time.monotonic() + GUEST_RETRY_INTERVAL_S
+                self._next_check = clock.monotonic() + GUEST_RETRY_INTERVAL_S
             finally:
                 self._lock.release()
         return self._is_allowed

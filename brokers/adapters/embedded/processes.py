@@ -78,7 +78,7 @@ try:
         if paused and not is_stopped:
             sys.exit()  # the node was resumed
         paused = is_stopped
-        time.sleep(0.5)
+        clock.sleep(0.5)
     os.kill(pid, signal.SIGCONT)
 except OSError:
     pass  # the node has exited

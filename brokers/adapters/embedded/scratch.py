@@ -10,7 +10,6 @@ import socket
 import subprocess
 import sys
 import tempfile
-import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
@@ -25,6 +24,7 @@ from brokers.embedded.engine.config import ClusterConfig
 from brokers.embedded.engine.rabbitmq_conf.supported import RULES
 from brokers.embedded.supervisor.child import PROJECT_ROOT, terminate_with_parent
 from brokers.embedded.supervisor.nodes import node_process_spec
+from brokers.system import clock
 
 START_TIMEOUT_S: Final = 60.0
 STOP_TIMEOUT_S: Final = 10.0
@@ -65,16 +65,16 @@ class ScratchCluster:
 
         Raises ``ClusterUnavailable`` if it fails to start.
         """
-        deadline = time.monotonic() + START_TIMEOUT_S
+        deadline = clock.monotonic() + START_TIMEOUT_S
         last_error = "no response"
-        while time.monotonic() < deadline and self.process.poll() is None:
+        while clock.monotonic() < deadline and self.process.poll() is None:
             try:
                 if all(node.state == "running" for node in self.cluster.status().nodes):
                     return
             except ClusterError as error:
                 last_error = str(error)
             yield
-            time.sleep(POLL_INTERVAL_S)
+            clock.sleep(POLL_INTERVAL_S)
         tail = self.log.read_text(errors="replace")[-2000:]
         raise ClusterUnavailable(f"the scratch cluster failed to start: {last_error}\n{tail}")
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import marshal
 import random
-import time
 from collections.abc import AsyncGenerator, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, suppress
 from dataclasses import replace
@@ -103,6 +102,7 @@ from brokers.domain.types import (
     Queue,
     QueueKey,
 )
+from brokers.system import clock
 from brokers.text.translatable import gettext as _
 from brokers.text.translatable import join_texts
 
@@ -365,11 +365,11 @@ class RabbitMQCluster(Adapter):
 
     def _await_other_leader(self, queue: Queue) -> str:
         """Return the queue's leader once it has changed, or after the timeout. Raises ``OutcomeUnknown``."""
-        deadline = time.monotonic() + LEADER_CHANGE_TIMEOUT_S
+        deadline = clock.monotonic() + LEADER_CHANGE_TIMEOUT_S
         while (leader := self._latest_queue(*queue.key).leader) in (None, queue.leader):
-            if time.monotonic() >= deadline:
+            if clock.monotonic() >= deadline:
                 break
-            time.sleep(LEADER_POLL_INTERVAL_S)
+            clock.sleep(LEADER_POLL_INTERVAL_S)
         if leader is None:
             raise OutcomeUnknown(_("RabbitMQ has not reported a new leader of %s yet") % queue.name)
         return leader
@@ -517,7 +517,7 @@ class RabbitMQCluster(Adapter):
         retry_delay = _INITIAL_RETRY_DELAY_S
         tracker = ChangeTracker()
         while True:
-            started_at = time.monotonic()
+            started_at = clock.monotonic()
             try:
                 change = await asyncio.to_thread(self._poll, tracker)
             except ClusterError as error:
@@ -526,7 +526,7 @@ class RabbitMQCluster(Adapter):
                 await asyncio.sleep(retry_delay * random.uniform(0.5, 1.0))  # noqa: S311  jitter, not a secret
                 retry_delay = min(2 * retry_delay, _MAX_RETRY_DELAY_S)
                 continue
-            retry_delay, elapsed = _INITIAL_RETRY_DELAY_S, time.monotonic() - started_at
+            retry_delay, elapsed = _INITIAL_RETRY_DELAY_S, clock.monotonic() - started_at
             yield replace(change, health=await asyncio.to_thread(self.health))
             await asyncio.sleep(max(POLL_INTERVAL_S, min(POLL_BACKOFF_FACTOR * elapsed, _MAX_RETRY_DELAY_S)))
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Final
@@ -11,6 +10,7 @@ from brokers.adapters.amqp.client import AmqpClient, DeliveredMessage
 from brokers.adapters.compat.rows import Row, as_table
 from brokers.adapters.rabbitmq.dead_letters.identity import MessageIdentifier, UnackedMessage
 from brokers.domain.errors import ClusterError, RequestRejected, TemporarilyUnavailable
+from brokers.system import clock
 from brokers.text.translatable import gettext as _
 
 MAX_READ_MESSAGES: Final = 50_000
@@ -91,7 +91,7 @@ class QueueReader:
         self._settled = 0
         self._was_redelivered = False
         self._prefetch = MAX_PREFETCH if constraints.has_single_active_consumer else INITIAL_PREFETCH
-        self._started_at = time.monotonic()
+        self._started_at = clock.monotonic()
         try:
             consumers = client.count(queue)[1]
             if consumers > self._allowed_consumers and are_consumers_disconnected():
@@ -135,7 +135,7 @@ class QueueReader:
     def _next_delivery(self) -> DeliveredMessage | None:
         if self.delivered_count >= self.ready or self.delivered_count - self._settled >= MAX_READ_MESSAGES:
             return None
-        if time.monotonic() - self._started_at > MAX_HOLD_S:
+        if clock.monotonic() - self._started_at > MAX_HOLD_S:
             raise TemporarilyUnavailable(
                 _("RabbitMQ took more than %s s to deliver the queue's messages") % f"{MAX_HOLD_S:.0f}"
             )
@@ -143,12 +143,12 @@ class QueueReader:
             if self._constraints.has_single_active_consumer and self.consumers:
                 return None
             self._add_consumer()
-        deadline = time.monotonic() + 20 * IDLE_TIMEOUT_S
+        deadline = clock.monotonic() + 20 * IDLE_TIMEOUT_S
         while (delivery := self._client.next(IDLE_TIMEOUT_S)) is None:
             # The remaining messages may have expired or been purged.
             if not self._client.count(self._queue)[0]:
                 return None
-            if time.monotonic() > deadline:
+            if clock.monotonic() > deadline:
                 raise TemporarilyUnavailable(_("the queue has messages, but RabbitMQ is not delivering them"))
         self.delivered_count += 1
         self._was_redelivered = delivery.redelivered
@@ -167,7 +167,7 @@ class QueueReader:
 
         The broker requeues and redelivers them after the consumer timeout or a leader change.
         """
-        if time.monotonic() - self._started_at > MAX_HOLD_S / 3:
+        if clock.monotonic() - self._started_at > MAX_HOLD_S / 3:
             return False
         try:
             self._client.count(self._queue)
@@ -203,12 +203,12 @@ class QueueReader:
 
     def _wait_for_exclusive_access(self) -> int:
         """Wait until the queue has no other consumers, and return its number of ready messages."""
-        deadline = time.monotonic() + self._access_timeout_s
+        deadline = clock.monotonic() + self._access_timeout_s
         while True:
             ready, consumers = self._client.count(self._queue)
             if consumers <= self._allowed_consumers + self.consumers:
                 return ready
-            if time.monotonic() > deadline:
+            if clock.monotonic() > deadline:
                 raise TemporarilyUnavailable(
                     _(
                         "the queue has consumers: an application, or another view or operation of this "
@@ -216,7 +216,7 @@ class QueueReader:
                         "application, or wait for the other operation to finish."
                     )
                 )
-            time.sleep(0.05)
+            clock.sleep(0.05)
 
     def _add_consumer(self) -> None:
         prefetch = max(

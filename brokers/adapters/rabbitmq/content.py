@@ -7,7 +7,6 @@ them.
 from __future__ import annotations
 
 import re
-import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
@@ -68,6 +67,7 @@ from brokers.embedded.engine.core.metadata.global_parameters import CLUSTER_ID
 from brokers.embedded.engine.core.queue.deduplication import DEDUPLICATION_HEADERS
 from brokers.embedded.engine.core.queue.entries import message_prefix, split_messages
 from brokers.embedded.engine.core.queue.restore import RESTORED_FROM, encode_restored_from_field
+from brokers.system import clock
 from brokers.text.translatable import gettext as _
 
 DEFINITIONS_TIMEOUT_S: Final = 60.0
@@ -345,7 +345,7 @@ def _read_chunk(stream: Stream, first: int, end: int) -> Chunk:
     gaps: list[Gap] = []
     block = _BlockBuilder(first)
     next_offset, size, converted = first, 0, 0
-    deadline = time.monotonic() + MAX_CHUNK_READ_S
+    deadline = clock.monotonic() + MAX_CHUNK_READ_S
     with closing(stream.read(first, end)) as items:
         for item in items:
             if isinstance(item, Gap):
@@ -359,7 +359,7 @@ def _read_chunk(stream: Stream, first: int, end: int) -> Chunk:
                 size += block.size
                 converted += item.is_converted
             next_offset = offset_after(item)
-            if size >= MAX_CHUNK_BYTES or time.monotonic() > deadline:
+            if size >= MAX_CHUNK_BYTES or clock.monotonic() > deadline:
                 break
         else:
             next_offset = end

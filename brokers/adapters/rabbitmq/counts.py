@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, replace
@@ -16,6 +15,7 @@ from brokers.adapters.rabbitmq.management import Management, expect_rabbitmq_res
 from brokers.domain.counts import UNKNOWN, Count
 from brokers.domain.errors import ClusterError, ClusterUnavailable, NotFound
 from brokers.domain.types import Queue, QueueKey
+from brokers.system import clock
 
 logger = logging.getLogger(__name__)
 
@@ -145,7 +145,7 @@ class QueueCounts:
 
     def _declare_passively(self, key: QueueKey, queue_type: str = "quorum") -> tuple[Count, int] | None:
         """Return the numbers of ready messages and consumers, or None if AMQP cannot be used."""
-        if self._connect is None or time.monotonic() < self._reconnect_at:
+        if self._connect is None or clock.monotonic() < self._reconnect_at:
             return None
         vhost, name = key
         with self.batch() as batch:
@@ -153,12 +153,12 @@ class QueueCounts:
                 if batch.client is None or batch.client.closed or batch.vhost != vhost:
                     batch.close()
                     batch.client, batch.vhost = self._connect(vhost), vhost
-                started_at = time.monotonic()
+                started_at = clock.monotonic()
                 ready, consumers = batch.client.count(name)
                 if ready or consumers or queue_type != "quorum":
                     return Count.exact(ready), consumers
                 # RabbitMQ also reports (0, 0) after it has waited in vain for a quorum queue's leader.
-                elapsed_s = time.monotonic() - started_at
+                elapsed_s = clock.monotonic() - started_at
                 is_stalled = (
                     elapsed_s >= LEADER_TIMEOUT_S
                     and elapsed_s - batch.client.measure_round_trip() > LEADER_TIMEOUT_S / 2
@@ -169,5 +169,5 @@ class QueueCounts:
             except ClusterError as error:
                 logger.debug("counting queue %r from statistics instead of AMQP: %s", key, error)
                 if isinstance(error, ClusterUnavailable) and batch.client is None:
-                    self._reconnect_at = time.monotonic() + RECONNECT_INTERVAL_S
+                    self._reconnect_at = clock.monotonic() + RECONNECT_INTERVAL_S
                 return None

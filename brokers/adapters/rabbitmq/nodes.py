@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections import Counter
 from collections.abc import Callable
 from typing import Any, ClassVar, Final
@@ -33,6 +32,7 @@ from brokers.domain.errors import (
     TemporarilyUnavailable,
 )
 from brokers.domain.types import ClusterUpdate, Node, Queue, QueueKey
+from brokers.system import clock
 from brokers.text.naming import queue_name
 from brokers.text.translatable import gettext as _
 
@@ -79,9 +79,9 @@ class RabbitMQNodes(Nodes):
         before = _leaders(self._snapshot())
         self._management.post("rebalance", "queues", body={})
         moves: tuple[LeaderMove, ...] = ()
-        deadline = time.monotonic() + REBALANCE_TIMEOUT_S
-        while time.monotonic() < deadline:
-            time.sleep(POLL_INTERVAL_S)
+        deadline = clock.monotonic() + REBALANCE_TIMEOUT_S
+        while clock.monotonic() < deadline:
+            clock.sleep(POLL_INTERVAL_S)
             after = _leaders(self._snapshot())
             moved = tuple(
                 LeaderMove(*key, source, after[key])

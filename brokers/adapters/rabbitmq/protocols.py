@@ -7,7 +7,6 @@ the stream protocol) do not appear in any ``message_stats``.
 from __future__ import annotations
 
 import math
-import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Final
@@ -15,6 +14,7 @@ from typing import Final
 from brokers.adapters.compat.releases import NATIVE_AMQP_1_0, NATIVE_MQTT_SINCE, parse_release
 from brokers.adapters.compat.rows import Row
 from brokers.adapters.rabbitmq.management import Management, expect_rabbitmq_response
+from brokers.system import clock
 
 AMQP_1_0: Final = "AMQP 1.0"
 STREAM: Final = "Stream"
@@ -62,7 +62,7 @@ class ProtocolCache:
 
     def recent(self, list_connections: Callable[[], Sequence[Row]], release: str) -> UncountedClients:
         """Return the virtual hosts with clients that RabbitMQ's message rates omit, cached for ``MAX_AGE_S``."""
-        if time.monotonic() - self._latest_at < MAX_AGE_S:
+        if clock.monotonic() - self._latest_at < MAX_AGE_S:
             return self._latest
         return self.uncounted_clients(list_connections(), release)
 
@@ -84,5 +84,5 @@ class ProtocolCache:
             ):
                 any_queue.add(row["vhost"])
         self._latest = UncountedClients(frozenset(any_queue), frozenset(streams_only))
-        self._latest_at = time.monotonic()
+        self._latest_at = clock.monotonic()
         return self._latest

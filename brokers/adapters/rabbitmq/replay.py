@@ -6,7 +6,6 @@ therefore exact, and messages are duplicated only if the process dies.
 
 from __future__ import annotations
 
-import time
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -25,6 +24,7 @@ from brokers.embedded.engine.core.amqp.routes import split_route
 from brokers.embedded.engine.core.amqp.table import encode_field
 from brokers.embedded.engine.core.messages.dead_lettering import rewrite_header
 from brokers.embedded.engine.core.queue.deduplication import DEDUPLICATION_HEADERS
+from brokers.system import clock
 from brokers.text.translatable import gettext as _
 from brokers.text.translatable import join_texts
 
@@ -90,7 +90,7 @@ class ActiveReplay:
 
     def advance(self) -> Replay:
         """Replay messages for ``STEP_DURATION_S`` and wait for all confirms. A ``ClusterError`` ends the replay."""
-        started_at, read_count = time.monotonic(), 0
+        started_at, read_count = clock.monotonic(), 0
         rate = self._options.rate
         try:
             # Raised one call late, so that the caller has recorded the messages that were published before.
@@ -99,12 +99,12 @@ class ActiveReplay:
                 raise RequestRejected(join_texts(" ", (position, describe_stop(self._alterations))))
             self._client.send_heartbeat()
             self._stream.send_heartbeat()
-            while self._state == "running" and (elapsed := time.monotonic() - started_at) < STEP_DURATION_S:
+            while self._state == "running" and (elapsed := clock.monotonic() - started_at) < STEP_DURATION_S:
                 if rate and read_count > elapsed * rate:
-                    time.sleep(min(RETRY_INTERVAL_S, read_count / rate - elapsed))
+                    clock.sleep(min(RETRY_INTERVAL_S, read_count / rate - elapsed))
                 elif self._rejected:
                     self._rejected = self._publish(self._rejected)
-                    time.sleep(RETRY_INTERVAL_S if self._rejected else 0)
+                    clock.sleep(RETRY_INTERVAL_S if self._rejected else 0)
                 elif self._alterations:
                     break
                 else:

@@ -42,6 +42,7 @@ from brokers.domain.types import QueueKey
 from brokers.embedded.engine.control.message_codec import message_to_json, wire_headers_of
 from brokers.embedded.engine.core.amqp.routes import split_route
 from brokers.embedded.engine.core.messages.search import NO_MATCH, SearchResult
+from brokers.system import clock
 from brokers.text.translatable import gettext as _
 
 STREAM_CRITERIA: Final = CONTENT_CRITERIA | {"history", "since", "until", "first", "end", "positions"}
@@ -173,7 +174,7 @@ class RabbitMQRetained(Retained):
                     )
                     % {"count": f"{len(offsets):,}", "max": f"{MAX_COUNTED_MESSAGES:,}"}
                 )
-            total, deadline = MessageCount(), time.monotonic() + INSPECTION_TIMEOUT_S
+            total, deadline = MessageCount(), clock.monotonic() + INSPECTION_TIMEOUT_S
             with closing(stream.read(offsets.start, offsets.stop)) as items:
                 for item in items:
                     if isinstance(item, Gap):
@@ -186,7 +187,7 @@ class RabbitMQRetained(Retained):
                     elif result.gap is not None:
                         total.search_gaps[result.gap] += 1
                     # Without a filter, the offsets show how many messages remain.
-                    if is_contiguous and time.monotonic() > deadline:
+                    if is_contiguous and clock.monotonic() > deadline:
                         total.extrapolate(offsets.stop - offset_after(item))
                         break
         return replace(total, gaps=merge(total.gaps))
@@ -274,7 +275,7 @@ def _scan(
     that was not fully searched, with the reason.
     """
     items: list[StreamMessage | Gap] = []
-    matches, deadline = 0, time.monotonic() + SEARCH_TIMEOUT_S
+    matches, deadline = 0, clock.monotonic() + SEARCH_TIMEOUT_S
     with closing(stream.read(positions.start, positions.stop)) as stream_items:
         for item in stream_items:
             if isinstance(item, Gap):
@@ -288,7 +289,7 @@ def _scan(
                     matches += 1
                 elif gap is not None:
                     search_gaps[item.position] = gap
-            if matches >= count or time.monotonic() > deadline:
+            if matches >= count or clock.monotonic() > deadline:
                 return offset_after(item), items
     return positions.stop, items
 
@@ -303,9 +304,9 @@ def _search_backward(
     end = first = span.stop
     matches: list[StreamMessage] = []
     gaps: list[Gap] = []
-    deadline = time.monotonic() + SEARCH_TIMEOUT_S
+    deadline = clock.monotonic() + SEARCH_TIMEOUT_S
     while first > span.start and len(matches) < count:
-        if first < end and time.monotonic() >= deadline and not stream.is_abandoned:
+        if first < end and clock.monotonic() >= deadline and not stream.is_abandoned:
             break
         # One gap then covers the rest of the stream, so that no further request continues the search.
         start = span.start if stream.is_abandoned else max(span.start, first - chunk)

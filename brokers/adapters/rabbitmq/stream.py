@@ -26,6 +26,7 @@ from brokers.embedded.engine.core.amqp.properties import BasicProperties, decode
 from brokers.embedded.engine.core.amqp.routes import join_route
 from brokers.embedded.engine.core.amqp.table import Timestamp
 from brokers.embedded.engine.core.messages.dead_lettering import rewrite_header
+from brokers.system import clock
 from brokers.text.translatable import gettext as _
 
 logger = logging.getLogger(__name__)
@@ -327,10 +328,10 @@ class Stream:
 
         If the search times out, a time may be up to ``MAX_TIME_ERROR_S`` too early, or omitted.
         """
-        now, deadline = int(time.time()), time.monotonic() + TIME_SEARCH_TIMEOUT_S
+        now, deadline = int(time.time()), clock.monotonic() + TIME_SEARCH_TIMEOUT_S
         spans = [_TimeSpan(0, MAX_TIMESTAMP, sorted(positions))]
         cuts = [[now - ago for ago in INITIAL_PROBE_AGES_S]]
-        while any(cuts) and time.monotonic() < deadline:
+        while any(cuts) and clock.monotonic() < deadline:
             first_offsets = iter(self.offsets_at([second for span_cuts in cuts for second in span_cuts]))
             spans = [
                 part

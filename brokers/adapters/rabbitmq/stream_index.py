@@ -11,7 +11,6 @@ from __future__ import annotations
 import logging
 import socket
 import struct
-import time
 from collections.abc import Iterable, Iterator, Mapping
 from enum import IntEnum
 from typing import Any, Final, Literal, NamedTuple, NoReturn
@@ -19,6 +18,7 @@ from urllib.parse import urlsplit
 
 from brokers.domain.errors import ClusterUnavailable
 from brokers.embedded.engine.core.amqp.table import Timestamp
+from brokers.system import clock
 from brokers.system.network import safe_http
 from brokers.text.translatable import gettext as _
 
@@ -90,7 +90,7 @@ def stream_addresses(amqp_urls: Iterable[str], listeners: Iterable[Mapping[str, 
 def open_index(urls: Iterable[str], user: str, password: str, vhost: str, stream: str) -> StreamIndex | None:
     """Connect to the first of ``urls`` whose node has a replica of ``stream``. Return None if there is none."""
     for url in urls:
-        if time.monotonic() < _retry_at.get(url, 0.0):
+        if clock.monotonic() < _retry_at.get(url, 0.0):
             continue
         try:
             target = safe_http.check_url(url, schemes=safe_http.AMQP_PORTS)
@@ -98,7 +98,7 @@ def open_index(urls: Iterable[str], user: str, password: str, vhost: str, stream
         except (OSError, safe_http.AddressRefused, ClusterUnavailable) as error:
             logger.debug("cannot use the stream protocol at %s: %r", url, error)
             if isinstance(error, TimeoutError):
-                _retry_at[url] = time.monotonic() + RETRY_INTERVAL_S
+                _retry_at[url] = clock.monotonic() + RETRY_INTERVAL_S
     return None
 
 
@@ -168,7 +168,7 @@ class StreamIndex:
 
     def _call(self, command: _Command, arguments: bytes) -> list[MessageRange]:
         """Send a stream protocol request, and return the offset ranges delivered before its response."""
-        self._deadline = time.monotonic() + RESPONSE_TIMEOUT_S
+        self._deadline = clock.monotonic() + RESPONSE_TIMEOUT_S
         self._send(command, bytes(4) + arguments)  # one request at a time needs no correlation ID
         ranges: list[MessageRange] = []
         while (frame := self._receive())[0] != command | _RESPONSE:
@@ -200,7 +200,7 @@ class StreamIndex:
         data = bytearray()
         try:
             while len(data) < size:
-                if (remaining := self._deadline - time.monotonic()) <= 0:
+                if (remaining := self._deadline - clock.monotonic()) <= 0:
                     self._fail("timed out")
                 self._socket.settimeout(remaining)
                 if not (chunk := self._socket.recv(min(size - len(data), 1 << 20))):

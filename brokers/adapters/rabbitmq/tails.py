@@ -21,6 +21,7 @@ from brokers.embedded.engine.core.amqp import methods
 from brokers.embedded.engine.core.amqp.routes import join_route
 from brokers.embedded.engine.core.messages.sampling import MAX_BUFFERED_BYTES, Sampler
 from brokers.embedded.engine.core.messages.search import MessageSearch
+from brokers.system import clock
 from brokers.text.translatable import gettext as _
 
 QUEUE_PREFIX: Final = "mqconsole.tail."
@@ -76,7 +77,7 @@ class RabbitMQTail(Tail):
     def read(self) -> TailBatch:
         try:
             client = self._client or self._open()
-            if time.monotonic() >= self._sync_due_at:
+            if clock.monotonic() >= self._sync_due_at:
                 self._sync_bindings(client)
             return self._receive(client)
         except ClusterError:
@@ -122,7 +123,7 @@ class RabbitMQTail(Tail):
                     self._queue, exchange, new.routing_key, arguments=dict(new.arguments)
                 )
                 client.call(bind, methods.QueueBindOk)
-        self._sync_due_at = time.monotonic() + BINDING_SYNC_INTERVAL_S
+        self._sync_due_at = clock.monotonic() + BINDING_SYNC_INTERVAL_S
         self.warnings = []
         if len(available) > MAX_BINDINGS:
             self.warnings = [_("Only messages that match the first %s bindings are shown.") % MAX_BINDINGS]
@@ -130,9 +131,9 @@ class RabbitMQTail(Tail):
             self.warnings = [_("The exchange has no bindings, so there are no messages to show.")]
 
     def _receive(self, client: AmqpClient) -> TailBatch:
-        deadline, size = time.monotonic() + RECEIVE_TIME_S, 0
+        deadline, size = clock.monotonic() + RECEIVE_TIME_S, 0
         is_drained = False
-        while size < MAX_BUFFERED_BYTES and time.monotonic() < deadline:
+        while size < MAX_BUFFERED_BYTES and clock.monotonic() < deadline:
             delivery = client.next(IDLE_TIMEOUT_S)
             if delivery is None:
                 is_drained = True

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import logging
-import time
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import asdict, replace
 from typing import Final, Self
@@ -32,6 +31,7 @@ from brokers.backup_storage.archive.store import IDENTITY_FILE, ArchiveStore, Fe
 from brokers.backup_storage.errors import BackupError, KeyMismatch, StoreFailed
 from brokers.backup_storage.keys import Keys
 from brokers.backup_storage.parts import get_file, put_file
+from brokers.system import clock
 from brokers.text.translatable import gettext as _
 
 logger = logging.getLogger(__name__)
@@ -102,7 +102,7 @@ class ManifestWriter:
         known_round = max(last_known_round, 0 if head is None else head.round)
         if known_round > writer.head.round or (head is None and last_known_round):
             logger.error("archive %s has lost its head or the rounds after %d", name, writer.head.round)
-            gap = Gap(writer.head.moment or time.time(), None, "damage")
+            gap = Gap(writer.head.moment or clock.time(), None, "damage")
             writer.head = replace(writer.head, gaps=(*writer.head.gaps, gap))
         store.remove(name, [path for path in paths if path > segment_path(segment.number)])
         if loaded is None or writer.head != head:  # A full store must open, so that it can be pruned.

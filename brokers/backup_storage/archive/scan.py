@@ -9,7 +9,6 @@ from __future__ import annotations
 import hashlib
 import logging
 import struct
-import time
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
@@ -24,6 +23,7 @@ from brokers.backup_storage.archive.store import ArchiveStore
 from brokers.backup_storage.errors import BackupError, StoreUnavailable
 from brokers.backup_storage.keys import Keys
 from brokers.backup_storage.manifest import File
+from brokers.system import clock
 
 logger = logging.getLogger(__name__)
 
@@ -144,12 +144,12 @@ class IntegrityScan:
 
     def check(self) -> None:
         """Scan the next few files. Record any damage as a gap, and archive the affected queues from scratch."""
-        deadline = time.monotonic() + TIME_SLICE_S
-        while self._next_listing_at <= time.monotonic() < deadline:
+        deadline = clock.monotonic() + TIME_SLICE_S
+        while self._next_listing_at <= clock.monotonic() < deadline:
             next(self._listing)
-        now = time.monotonic()
+        now = clock.monotonic()
         self._next_read_at = max(self._next_read_at, now - MAX_BURST_S)
-        while self._next_read_at <= time.monotonic() < now + TIME_SLICE_S:
+        while self._next_read_at <= clock.monotonic() < now + TIME_SLICE_S:
             self._next_read_at += max(next(self._verification), MIN_READ_COST_BYTES) / VERIFIED_BYTES_PER_S
         if self._new_damage:
             self._manifest.check_head()  # all files are missing from a store that is not mounted
@@ -190,7 +190,7 @@ class IntegrityScan:
                 if number < head.segment:
                     self._sizes[number] = listed.select((segment_path(number), *sizes))
             interval_s = max(MIN_LISTING_INTERVAL_S, listed.count / LISTED_FILES_PER_S)
-            self._next_listing_at = time.monotonic() + interval_s
+            self._next_listing_at = clock.monotonic() + interval_s
             yield
 
     def _verify_checksums(self) -> Iterator[int]:

@@ -10,13 +10,13 @@ import os
 import re
 import shutil
 import stat
-import time
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import ClassVar, Final, NamedTuple
 
 from brokers.backup_storage.errors import BackupError, StoreFailed, StoreFull
 from brokers.backup_storage.store import PARTIAL_SUFFIX, Store, storage_error, sync_folder
+from brokers.system import clock
 from brokers.system.directories import create_directory
 from brokers.text.translatable import gettext as _
 
@@ -87,7 +87,7 @@ class ArchiveStore(Store):
         check_epoch(name, max(stored.epoch, head_epoch), fence.epoch)
         if stored != fence:
             self.write(name, FENCE_FILE, f"{fence.epoch} {fence.token}\n".encode())
-            time.sleep(TAKEOVER_DELAY_S)
+            clock.sleep(TAKEOVER_DELAY_S)
 
     def _read_fence(self, name: str) -> Fence:
         try:

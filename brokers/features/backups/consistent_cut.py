@@ -22,6 +22,7 @@ from brokers.domain.content import OpenedQueue, PositionRanges, SourceKey
 from brokers.domain.counts import ZERO, Count
 from brokers.domain.errors import ClusterUnavailable, NotFound, OutcomeUnknown, RequestRejected
 from brokers.domain.types import Queue, Replica
+from brokers.system import clock
 
 logger = logging.getLogger(__name__)
 
@@ -148,7 +149,7 @@ def _retry(
         pending -= results.keys()
         if not pending:
             break
-        time.sleep(RETRY_INTERVAL_S)
+        clock.sleep(RETRY_INTERVAL_S)
         source_map = refresh()
     return {key: value for key, value in results.items() if value is not None}, pending
 

@@ -49,6 +49,7 @@ from brokers.domain.types import Queue
 from brokers.features.backups import console_database
 from brokers.features.backups.consistent_cut import take_consistent_cut
 from brokers.models import Backup, BackupQueue
+from brokers.system import clock
 from brokers.text.translatable import gettext as _
 
 MAX_PENDING_PARTS: Final = 2
@@ -99,7 +100,7 @@ class BackupWriter:
         self._backup = backup
         self._keys = keys
         self._store = store
-        self._holds_renewed_at = time.monotonic()
+        self._holds_renewed_at = clock.monotonic()
 
     def steps(self, selection: Selection) -> Iterator[tuple[int, str]]:
         """Resume from the recorded progress, yielding (bytes saved, progress note) after each step."""
@@ -130,7 +131,7 @@ class BackupWriter:
         """Save the remaining queues, yielding (bytes saved, progress note). All failures share one grace period."""
         deadline: float | None = None
         while True:
-            is_last_pass = deadline is not None and time.monotonic() >= deadline
+            is_last_pass = deadline is not None and clock.monotonic() >= deadline
             errors: dict[BackupQueue, str] = {}
             for queue in self._backup.queues.filter(done=False):
                 try:
@@ -145,12 +146,12 @@ class BackupWriter:
             # This raises if the whole cluster is unreachable. The worker then waits for the cluster instead.
             self._cluster.status()
             if deadline is None:
-                deadline = time.monotonic() + READ_GRACE_S
+                deadline = clock.monotonic() + READ_GRACE_S
             elif is_last_pass:
                 self._mark_unavailable(errors)
                 return
             yield 0, _("waiting: %s") % next(iter(errors.values()))
-            time.sleep(RETRY_INTERVAL_S)
+            clock.sleep(RETRY_INTERVAL_S)
 
     @transaction.atomic
     def _mark_unavailable(self, errors: Mapping[BackupQueue, str]) -> None:
@@ -305,11 +306,11 @@ class BackupWriter:
         reader = BlockReader()
         part, size = _Part(), 0
         remaining_ranges = _unpack(row.runs)
-        last_heartbeat = time.monotonic()
+        last_heartbeat = clock.monotonic()
         for chunk in self._read_chunks(row, fetcher):
-            if time.monotonic() - last_heartbeat > HEARTBEAT_INTERVAL_S:
+            if clock.monotonic() - last_heartbeat > HEARTBEAT_INTERVAL_S:
                 yield _Part()
-                last_heartbeat = time.monotonic()
+                last_heartbeat = clock.monotonic()
             part.gone += chunk.gone
             part.gaps += chunk.gaps
             part.converted += chunk.converted
@@ -354,7 +355,7 @@ class BackupWriter:
         raise _QueueUnreadable(str(last_error)) from last_error
 
     def _renew_holds(self) -> None:
-        now = time.monotonic()
+        now = clock.monotonic()
         if now - self._holds_renewed_at < HOLD_RENEWAL_INTERVAL_S:
             return
         self._holds_renewed_at = now

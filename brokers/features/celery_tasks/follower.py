@@ -24,6 +24,7 @@ from brokers.features.celery_tasks.records import MAX_FAILURES, load_statistics
 from brokers.features.celery_tasks.statistics import GapCause
 from brokers.framework.db import leases
 from brokers.models import FailedTask, TaskSubscription
+from brokers.system import clock
 
 logger = logging.getLogger(__name__)
 
@@ -116,9 +117,9 @@ class Follower:
 
     def _read_batch(self, client: AmqpClient) -> tuple[int, int]:
         """Read events for ``SAVE_INTERVAL_S``. Return the number of messages and their size in bytes."""
-        deadline, count, size = time.monotonic() + SAVE_INTERVAL_S, 0, 0
+        deadline, count, size = clock.monotonic() + SAVE_INTERVAL_S, 0, 0
         tags: list[int] = []
-        while (remaining_s := deadline - time.monotonic()) > 0 and not self._stop.is_set():
+        while (remaining_s := deadline - clock.monotonic()) > 0 and not self._stop.is_set():
             if size >= MAX_BATCH_BYTES or len(self._receiver.runs) >= MAX_BATCH_RUNS:
                 self._stop.wait(remaining_s)
             elif message := client.next(min(1.0, remaining_s)):

@@ -23,6 +23,7 @@ from brokers.domain.errors import ClusterError, NotFound
 from brokers.domain.types import CELERY_CONSUMER_TAG, CELERY_CONTROL_SUFFIX, QueueKey
 from brokers.features.celery_tasks.events import TaskRun
 from brokers.framework.db.leases import MAX_CLOCK_SKEW
+from brokers.system import clock
 
 logger = logging.getLogger(__name__)
 
@@ -53,7 +54,7 @@ def find_message(
     # The queues take turns, so that a long history without the task cannot use up the time.
     searches = deque(_search_backward(browser, (vhost, queue), task_id, finished_at) for queue in queues)
     while searches:
-        if time.monotonic() > deadline:
+        if clock.monotonic() > deadline:
             raise TimeoutError
         try:
             if original := next(searches[0]):
@@ -104,7 +105,7 @@ class QueueFinder:
 
     def start_batch(self, runs: Sequence[TaskRun]) -> None:
         """Prepare for the assignment of ``runs``."""
-        is_outdated = time.monotonic() - self._refreshed_at > REFRESH_INTERVAL_S
+        is_outdated = clock.monotonic() - self._refreshed_at > REFRESH_INTERVAL_S
         if is_outdated or len(self._searched) > MAX_ROUTES:
             self._searched.clear()
         if len(self._routes) > MAX_ROUTES:
@@ -117,11 +118,11 @@ class QueueFinder:
                 self._refresh({run.worker for run in runs}, is_outdated)
             except ClusterError as error:
                 logger.warning("Cannot list the Celery workers of %r, will retry: %s", self._vhost, error)
-        self._deadline = time.monotonic() + SEARCH_BUDGET_S
+        self._deadline = clock.monotonic() + SEARCH_BUDGET_S
 
     @property
     def has_time(self) -> bool:
-        return time.monotonic() < self._deadline
+        return clock.monotonic() < self._deadline
 
     def _refresh(self, workers: set[str], is_outdated: bool) -> None:
         clients = self._cluster.clients()
@@ -134,7 +135,7 @@ class QueueFinder:
                 if queue.vhost == self._vhost and queue.expects_consumers and not queue.is_helper
             )
             self._queues = sorted(names, key=lambda name: (name not in likely, name != "celery", name))
-            self._consumed_queues, self._refreshed_at = likely, time.monotonic()
+            self._consumed_queues, self._refreshed_at = likely, clock.monotonic()
         by_connection, by_worker = defaultdict[str, set[str]](set), defaultdict[str, set[str]](set)
         for consumer in consumers:
             by_connection[consumer.connection].add(consumer.queue)

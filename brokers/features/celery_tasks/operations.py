@@ -51,6 +51,7 @@ from brokers.framework.operations.selection import (
     MessageParameters,
 )
 from brokers.framework.operations.transfers import MessageTransfer
+from brokers.system import clock
 from brokers.text.translatable import gettext as _
 from brokers.text.translatable import gettext_lazy, gettext_noop, join_texts
 
@@ -203,7 +204,7 @@ class RetryTasks(MessageOperation[RetryTasksParameters], MessageTransfer[RetryTa
         requested, params = params.selection, _resolve_search(row, params.replace(cluster=row.slug))
         if not (failures := list(params.select_failures())):
             raise PreconditionFailed(_("No failed tasks match. They may have been retried already."))
-        summary, skipped, deadline = MessageSummary(), Counter[str](), time.monotonic() + PLAN_TIMEOUT_S
+        summary, skipped, deadline = MessageSummary(), Counter[str](), clock.monotonic() + PLAN_TIMEOUT_S
         for failure in failures:
             original = _find_original(cluster, params.vhost, failure, deadline)
             if isinstance(original, TaskMessage):
@@ -274,7 +275,9 @@ class RetryTasks(MessageOperation[RetryTasksParameters], MessageTransfer[RetryTa
             replay = replay_cursor if replay_cursor.get("failure") == failure.pk else {}
             outcome = "missing"
             if not replay:
-                original = _find_original(cluster, params.vhost, failure, time.monotonic() + SEARCH_TIMEOUT_S)
+                original = _find_original(
+                    cluster, params.vhost, failure, clock.monotonic() + SEARCH_TIMEOUT_S
+                )
                 if isinstance(original, TaskMessage):
                     replay = {
                         "failure": failure.pk,
@@ -289,7 +292,7 @@ class RetryTasks(MessageOperation[RetryTasksParameters], MessageTransfer[RetryTa
                     monitor.poll()
                     while not monitor.is_finished:
                         yield checkpoint({**replay, **monitor.step().cursor})
-                        time.sleep(POLL_INTERVAL_S)
+                        clock.sleep(POLL_INTERVAL_S)
                         monitor.poll()
                 finally:
                     monitor.stop()

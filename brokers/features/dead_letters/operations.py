@@ -72,6 +72,7 @@ from brokers.framework.operations.selection import (
 )
 from brokers.framework.operations.transfers import MessageTransfer, dead_letter_risks
 from brokers.framework.permissions.authorization import CLUSTER, SELECTED_QUEUES, Access, Resource
+from brokers.system import clock
 from brokers.text import plurals
 from brokers.text.naming import queue_name
 from brokers.text.translatable import format_plural, gettext_lazy, join_texts, ngettext
@@ -332,7 +333,7 @@ class Redrive(MessageOperation[RedriveParameters], MessageTransfer[RedriveParame
             if counts.at is None:
                 break
             if is_ramping_up and batch.count:
-                time.sleep(POLL_INTERVAL_S)
+                clock.sleep(POLL_INTERVAL_S)
             other_queues.poll()
             returned = counts.dead_lettered_again + other_queues.count
             if limit is not None and returned > limit:
@@ -347,7 +348,7 @@ class Redrive(MessageOperation[RedriveParameters], MessageTransfer[RedriveParame
             # It is too late to stop the run, but the summary should still be accurate.
             returned = 0
             for _attempt in range(MAX_FINAL_POLLS if counts.done <= MIN_RAMP_UP_MESSAGES else 1):
-                time.sleep(POLL_INTERVAL_S)
+                clock.sleep(POLL_INTERVAL_S)
                 other_queues.poll()
                 returned = other_queues.count_returned(queue[1], counts.watched)
                 if counts.dead_lettered_again + returned + other_queues.count >= counts.done:
@@ -718,13 +719,13 @@ def _inspect(
 
 def _first_messages(browser: MessageBrowser, params: SelectionParameters) -> Iterator[Message]:
     """Yield the selected messages without their bodies, until ``INSPECTION_TIMEOUT_S`` has passed."""
-    left, deadline = params.count, time.monotonic() + INSPECTION_TIMEOUT_S
+    left, deadline = params.count, clock.monotonic() + INSPECTION_TIMEOUT_S
     for page in browser.pages(
         params.source, params.selection, count=min(left, INSPECTION_PAGE_SIZE), max_bytes=0
     ):
         yield from page.messages[:left]
         left -= len(page.messages)
-        if left <= 0 or (params.count - left >= MIN_INSPECTED_MESSAGES and time.monotonic() > deadline):
+        if left <= 0 or (params.count - left >= MIN_INSPECTED_MESSAGES and clock.monotonic() > deadline):
             return
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Generator, Iterable, Mapping
 from contextlib import closing
 from functools import partial
@@ -46,6 +45,7 @@ from brokers.framework.operations.base import (
 )
 from brokers.framework.operations.parameters import ClusterParameters
 from brokers.framework.operations.readback import METADATA_TIMEOUT_S, differences, verify_deleted
+from brokers.system import clock
 from brokers.text.formatting import duration
 from brokers.text.translatable import gettext as _
 from brokers.text.translatable import gettext_lazy, gettext_noop, join_texts
@@ -296,7 +296,7 @@ class LosePrimary(DemoOperation, BackgroundOperation[ClusterParameters]):
                     yield step(1, note=note)
                 for remaining_s in range(STANDBY_DURATION_S, 0, -1):
                     yield step(2, note=_("the standby follows, and loses its primary in %d s") % remaining_s)
-                    time.sleep(1)
+                    clock.sleep(1)
             finally:
                 self.rollback(cluster, cursor)
             recovery_point_s = site.standby().status().recovery_point_s
@@ -349,9 +349,9 @@ def wait_for_traffic(cluster: Cluster) -> None:
     """Wait until the demo's applications are consuming. Raises ``ClusterError`` if they do not."""
     if traffic.demo_vhost(cluster) is None:
         raise RequestRejected(_("The demo's virtual host was deleted. Stop the demo and start it again."))
-    deadline = time.monotonic() + TRAFFIC_TIMEOUT_S
+    deadline = clock.monotonic() + TRAFFIC_TIMEOUT_S
     while not cluster.queue(shop.VHOST, shop.PAYMENTS).consumers:
-        if time.monotonic() > deadline:
+        if clock.monotonic() > deadline:
             raise RequestRejected(
                 _(
                     "The demo's clients did not connect within %(seconds)d s. They run in the collector "
@@ -359,7 +359,7 @@ def wait_for_traffic(cluster: Cluster) -> None:
                 )
                 % {"seconds": TRAFFIC_TIMEOUT_S}
             )
-        time.sleep(POLL_INTERVAL_S)
+        clock.sleep(POLL_INTERVAL_S)
 
 
 def _demo_of(cluster_slug: str) -> models.Demo:

@@ -19,7 +19,6 @@ import math
 import operator
 import random
 import threading
-import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, field
@@ -28,6 +27,7 @@ from typing import Any, Final
 
 from brokers.adapters.amqp.client import AmqpClient, DeliveredMessage
 from brokers.domain.errors import ClusterError, TemporarilyUnavailable
+from brokers.system import clock
 
 logger = logging.getLogger(__name__)
 
@@ -110,11 +110,11 @@ class _Warehouse:
         self._rollback_at = -math.inf
 
     def deploy_bad_release(self, client: AmqpClient, message: DeliveredMessage) -> bool:
-        self._rollback_at = time.monotonic() + BAD_RELEASE_DURATION_S
+        self._rollback_at = clock.monotonic() + BAD_RELEASE_DURATION_S
         return True
 
     def ship(self, client: AmqpClient, message: DeliveredMessage) -> bool:
-        return time.monotonic() >= self._rollback_at
+        return clock.monotonic() >= self._rollback_at
 
 
 def request_bad_release(client: AmqpClient) -> None:
@@ -188,7 +188,7 @@ def _run(
 
 def _check_out(numbers: Iterator[int], stop: threading.Event, client: AmqpClient) -> None:
     while True:
-        now = time.monotonic()
+        now = clock.monotonic()
         orders_per_s = 8 + 2 * math.sin(now / 17) + math.sin(now / 4)
         if stop.wait(1 / orders_per_s):
             return

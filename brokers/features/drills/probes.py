@@ -6,7 +6,6 @@ The publisher and the consumer each have a thread and a connection to a node tha
 from __future__ import annotations
 
 import threading
-import time
 from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import closing
@@ -16,6 +15,7 @@ from typing import Final
 
 from brokers.adapters.amqp.client import AmqpClient, DeliveredMessage
 from brokers.domain.errors import ClusterError
+from brokers.system import clock
 
 PROBE_INTERVAL_S: Final = 0.005
 """Pause between a confirm and the next probe."""
@@ -84,12 +84,12 @@ class Probes:
         return len(self._confirms)
 
     def seconds_since_confirm(self) -> float:
-        return time.monotonic() - self._confirms[-1] if self._confirms else float("inf")
+        return clock.monotonic() - self._confirms[-1] if self._confirms else float("inf")
 
     def finish(self, timeout: float) -> None:
         """Stop publishing, and wait up to ``timeout`` seconds for all confirmed probes to be delivered."""
         if self._ended is None:
-            self._ended = time.monotonic()
+            self._ended = clock.monotonic()
         self._stop_publishing.set()
         self._stop_after(timeout)
 
@@ -97,9 +97,9 @@ class Probes:
         if self._threads[0].ident is None:
             return
         self._threads[0].join(timeout)
-        deadline = time.monotonic() + timeout
-        while time.monotonic() < deadline and not self._confirmed <= self._delivery_counts.keys():
-            time.sleep(PROBE_INTERVAL_S)
+        deadline = clock.monotonic() + timeout
+        while clock.monotonic() < deadline and not self._confirmed <= self._delivery_counts.keys():
+            clock.sleep(PROBE_INTERVAL_S)
         self._stop_consuming.set()
         self._threads[1].join(SHUTDOWN_TIMEOUT_S)
 
@@ -125,7 +125,7 @@ class Probes:
                         number += 1
                         if client.send(self.queue, str(number).encode(), CONFIRM_TIMEOUT_S) == "confirmed":
                             self._confirmed.add(number)
-                            self._confirms.append(time.monotonic())
+                            self._confirms.append(clock.monotonic())
             except ClusterError as error:
                 self.last_error = f"publishing: {error}"
                 self._stop_publishing.wait(0.1)
@@ -147,7 +147,7 @@ class Probes:
         number = int(delivery.body)
         if self._delivery_counts[number] and not delivery.redelivered:
             self._unflagged += 1
-        self._deliveries.append(time.monotonic())
+        self._deliveries.append(clock.monotonic())
         self._delivery_counts[number] += 1
 
 

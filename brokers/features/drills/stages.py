@@ -22,6 +22,7 @@ from brokers.framework.operations.cluster_checks import (
     queues_led_by,
     transfer_refusal,
 )
+from brokers.system import clock
 from brokers.text.naming import queue_name
 from brokers.text.translatable import format_plural, gettext_lazy
 from brokers.text.translatable import gettext as _
@@ -383,7 +384,7 @@ class _Stage:
         # Save the fault before injecting it, so that another worker can roll it back.
         self._fault = replace(self._fault, begun=True)
         yield self._progress(2, f"{FAULTS[self._fault.kind]}: {self._faulted_node.name}")
-        injected_at = time.monotonic()
+        injected_at = clock.monotonic()
         fault_ended_at = yield from self._inject()
         has_recovered = yield from self._wait_until(
             lambda: all(
@@ -453,7 +454,7 @@ class _Stage:
             self._cluster.signal(self._faulted_node, "pause")
             yield from self._wait(PAUSE_DURATION_S, 2, _("%s is paused") % self._faulted_node.name)
             self._resume()
-        return time.monotonic()
+        return clock.monotonic()
 
     def _transfer_leadership(self) -> StageSteps[None]:
         refused = []
@@ -530,7 +531,7 @@ class _Stage:
 
         note = _("waiting until all replicas have caught up")
         done = yield from self._wait_until(caught_up, CATCH_UP_TIMEOUT_S, 4, note)
-        return round(time.monotonic() - since, 2) if done else None
+        return round(clock.monotonic() - since, 2) if done else None
 
     def _in_sync_replicas(self, snapshot: ClusterUpdate) -> ReplicaSet:
         """Return the running replicas that have all or nearly all of their queue's log."""
@@ -552,26 +553,26 @@ class _Stage:
         self, condition: Callable[[], bool], timeout: float, step: int, note: str
     ) -> StageSteps[bool]:
         """Poll ``condition``, and return whether it became true within ``timeout`` seconds."""
-        deadline = time.monotonic() + timeout
+        deadline = clock.monotonic() + timeout
         last_report_at = float("-inf")
         while True:
-            polled_at = time.monotonic()
+            polled_at = clock.monotonic()
             if condition():
                 return True
-            now = time.monotonic()
+            now = clock.monotonic()
             if now > deadline:
                 return False
             if now - last_report_at >= PROGRESS_INTERVAL_S:
                 last_report_at = now
                 yield self._progress(step, note)
             # Back off, because a snapshot of thousands of queues is expensive for the node.
-            time.sleep(max(POLL_INTERVAL_S, 2 * (now - polled_at)))
+            clock.sleep(max(POLL_INTERVAL_S, 2 * (now - polled_at)))
 
     def _wait(self, seconds: float, step: int, note: str) -> StageSteps[None]:
-        deadline = time.monotonic() + seconds
-        while (remaining := deadline - time.monotonic()) > 0:
+        deadline = clock.monotonic() + seconds
+        while (remaining := deadline - clock.monotonic()) > 0:
             yield self._progress(step, note)
-            time.sleep(min(remaining, PROGRESS_INTERVAL_S))
+            clock.sleep(min(remaining, PROGRESS_INTERVAL_S))
 
 
 def leader_of(cluster: Cluster, key: QueueKey) -> str | None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 import secrets
 import threading
-import time
 from collections import Counter, deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -22,6 +21,7 @@ from brokers.adapters.interfaces.tails import LEASE_S, Tail, TailBatch, TailSour
 from brokers.domain.errors import ClusterError
 from brokers.framework.live.locale import Locale
 from brokers.framework.ui.message_display import message_details, with_previews
+from brokers.system import clock
 
 logger = logging.getLogger(__name__)
 
@@ -160,10 +160,10 @@ class TailReader:
         except ClusterError as error:
             self._fail(str(error))
             return RETRY_INTERVAL_S
-        started_at = time.monotonic()
+        started_at = clock.monotonic()
         self._append(batch)
         self._set_status(self.status.after(batch, tail.warnings))
-        return min(max(READ_INTERVAL_S, IDLE_RATIO * (time.monotonic() - started_at)), LEASE_S / 2)
+        return min(max(READ_INTERVAL_S, IDLE_RATIO * (clock.monotonic() - started_at)), LEASE_S / 2)
 
     def _append(self, batch: TailBatch) -> None:
         # Schemas are selected by queue name or content type. An exchange has only the latter.

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
@@ -57,6 +56,7 @@ from brokers.features.moves.shovels import (
     track_outage,
 )
 from brokers.framework.operations.conservation import baseline_of
+from brokers.system import clock
 from brokers.text.naming import queue_name
 from brokers.text.translatable import gettext as _
 
@@ -324,9 +324,9 @@ class VHostBridge:
             return False
         # Until the cutover, a client can still publish a message with a TTL.
         is_uninspected = phase.cutover_at and history.inspected_at < phase.cutover_at
-        if is_uninspected and old.ready and time.time() < phase.now + INSPECTION_PERIOD_S:
+        if is_uninspected and old.ready and clock.time() < phase.now + INSPECTION_PERIOD_S:
             history.is_timeless = not inspect_delays(self.clusters["old"], old)
-            history.inspected_at = history.stopped_at = time.time()  # Like a shovel, it resembles a client.
+            history.inspected_at = history.stopped_at = clock.time()  # Like a shovel, it resembles a client.
         if old.message_count.may_be_positive:
             history.release = track_release(previous, old, phase.now)
             route.status = _("no consumers") if history.is_timeless else describe_wait(old, history.release)
@@ -390,10 +390,10 @@ class VHostBridge:
         names = {self._shovel(route, side).name for route, side in wanted}
         for link in self.links.values() if started - names else ():
             link.stop_shovels(keep=names)
-        deadline, opened = time.monotonic() + START_TIMEOUT_S, set()
+        deadline, opened = clock.monotonic() + START_TIMEOUT_S, set()
         for route, side in wanted:
             # A shovel in the other direction has only just been stopped, and must settle first.
-            if route.history.shovel or time.monotonic() > deadline:
+            if route.history.shovel or clock.monotonic() > deadline:
                 continue
             if side not in opened:
                 self.links[side].open()
@@ -410,7 +410,7 @@ class VHostBridge:
                 raise
             except (NotFound, RequestRejected) as error:
                 route.status = str(error)
-                route.history.stopped_at = time.time()  # This delays the next attempt.
+                route.history.stopped_at = clock.time()  # This delays the next attempt.
                 continue
             route.history.shovel, route.status = side, _("moving")
             if side == "old" and is_drained_by_migration(source) and not route.history.was_used:

@@ -8,7 +8,6 @@ successor therefore starts first, and messages that are published during these s
 from __future__ import annotations
 
 import logging
-import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass
@@ -35,6 +34,7 @@ from brokers.features.migration.definitions import returning_items
 from brokers.framework.operations.base import PreconditionFailed
 from brokers.framework.operations.cluster_checks import format_if_any, format_names
 from brokers.framework.operations.side_effects import access_risk, federation_risks, import_risks
+from brokers.system import clock
 from brokers.text.translatable import gettext as _
 
 logger = logging.getLogger(__name__)
@@ -189,9 +189,9 @@ class _LinkTransfer:
         self._old.cluster.shovels().set_paused(self._key, True)
         yield _("stopping")
         self._new.cluster.shovels().set_paused(self._key, False)
-        deadline = time.monotonic() + START_TIMEOUT_S
+        deadline = clock.monotonic() + START_TIMEOUT_S
         yield _("starting")
-        while self._new.describe_failure(self._key) and time.monotonic() < deadline:
+        while self._new.describe_failure(self._key) and clock.monotonic() < deadline:
             yield _("starting")
 
     def _start_then_stop(self) -> Iterator[str]:
@@ -243,8 +243,8 @@ class _LinkTransfer:
         clear_since = None
         while True:
             obstacle = describe_obstacle()
-            clear_since = None if obstacle else clear_since or time.monotonic()
-            if clear_since and time.monotonic() - clear_since >= period_s:
+            clear_since = None if obstacle else clear_since or clock.monotonic()
+            if clear_since and clock.monotonic() - clear_since >= period_s:
                 return
             yield obstacle or _("finishing")
 

@@ -8,7 +8,6 @@ existing queue, so its stand-in has another name.
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
@@ -27,6 +26,7 @@ from brokers.features.migration.definitions import CONSOLE_PREFIXES
 from brokers.features.migration.direction import OPPOSITE, Side
 from brokers.features.migration.usage import is_drained_by_migration, is_private
 from brokers.features.moves.execution import START_TIMEOUT_S
+from brokers.system import clock
 
 STAND_IN_ARGUMENT: Final = "x-mqconsole-stand-in"
 """Marks a stand-in. Brokers ignore an unknown argument when a client declares the queue again."""
@@ -128,7 +128,7 @@ class Mirror:
 
     def update(self, views: Mapping[Side, VHostView], temporary: Mapping[Side, Collection[Queue]]) -> None:
         """Make the missing declarations. ``temporary`` has the queues of each side that need a stand-in."""
-        self._deadline = time.monotonic() + START_TIMEOUT_S
+        self._deadline = clock.monotonic() + START_TIMEOUT_S
         self.shared = self.shared or {digest("queue", name) for name in views["new"].queues}
         shared: set[str] = set()
         for side, source in views.items():
@@ -217,7 +217,7 @@ class Mirror:
 
     def _apply(self, name: str, change: Callable[[], object]) -> bool:
         """Make a change to the queue or exchange ``name``, if this poll has time for it. Return whether it did."""
-        if name in self.errors or time.monotonic() > self._deadline:
+        if name in self.errors or clock.monotonic() > self._deadline:
             return False
         try:
             change()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import cache, partial
@@ -40,6 +39,8 @@ from brokers.framework.operations.conservation import (
 )
 from brokers.framework.operations.risks import is_accepted, risk_refusal
 from brokers.framework.operations.side_effects import create_router
+from brokers.system import clock
+from brokers.system.polling import poll_interval
 from brokers.text import plurals
 from brokers.text.naming import queue_name
 from brokers.text.translatable import gettext as _
@@ -161,15 +162,20 @@ class MoveRun:
 
     def steps(self) -> Generator[Step, None, dict[str, Any]]:
         """Poll the shovels until the move ends, yielding a checkpoint per poll. Return the final saved state."""
+        is_resumed = "rows" in self._cursor  # Every poll saves this key.
+        first_poll_at = clock.monotonic()
         with self._link.source.batch(), self._link.target.batch():
             while not self._progress.is_finished and not (
                 self._failed and len(self._failed) == len(self._shovels)
             ):
-                started_at = time.monotonic()
+                started_at = clock.monotonic()
                 step = self._poll()
                 self._cursor = dict(step.cursor)
                 yield step
-                move_shovels.wait_for_next_poll(started_at)
+                interval_s = move_shovels.POLL_INTERVAL_S
+                if not is_resumed:
+                    interval_s = poll_interval(started_at - first_poll_at, interval_s)
+                move_shovels.wait_for_next_poll(started_at, interval_s)
         self._link.close()
         return self._cursor
 
@@ -253,7 +259,7 @@ class MoveRun:
                 if is_held and isinstance(self._params, MoveQueueParameters):  # Its target does not move.
                     self._fail(name, risk_refusal([risk], self._params))
             if is_held:
-                self._releases[name] = delays.track_release(previous.get(name, ()), queue, time.time())
+                self._releases[name] = delays.track_release(previous.get(name, ()), queue, clock.time())
                 waits[name] = delays.describe_wait(queue, self._releases[name])
         return waits
 
@@ -287,7 +293,7 @@ class MoveRun:
 
     def _check_connections(self, started: frozenset[str]) -> bool:
         """Fail the queues whose shovels cannot stay connected. Return whether all shovels are connected now."""
-        connected, now = self._link.connected(), time.time()
+        connected, now = self._link.connected(), clock.time()
         previous, self._outages = self._outages, {}
         for name, shovel in self._shovels.items():
             if name in self._failed or shovel.name not in started:
@@ -351,7 +357,7 @@ class MoveRun:
         self, sources: Sequence[Queue], transfers: Mapping[str, Transfer], started: frozenset[str]
     ) -> bool:
         """Start the missing shovels of the sources that have messages. Return whether any was started."""
-        deadline, has_started = time.monotonic() + START_TIMEOUT_S, False
+        deadline, has_started = clock.monotonic() + START_TIMEOUT_S, False
         for source in sources:
             shovel, transfer = self._shovels[source.name], transfers[source.name]
             # Publishers can fill the destination between two polls, so the shovel must stop on its own when full.
@@ -366,7 +372,7 @@ class MoveRun:
                     # The shovel's message count is out of date. The next poll starts it again if there is room.
                     shovel.close()
                 continue
-            if not source.ready or time.monotonic() > deadline:
+            if not source.ready or clock.monotonic() > deadline:
                 continue
             self._limits[source.name] = limit
             self._was_connected.discard(source.name)
@@ -382,8 +388,8 @@ class MoveRun:
         missing = [stream.name for stream in streams if self._shovels[stream.name].name not in started]
         if missing:
             self._link.open()
-        deadline = time.monotonic() + START_TIMEOUT_S
-        for name in takewhile(lambda _name: time.monotonic() < deadline, missing):
+        deadline = clock.monotonic() + START_TIMEOUT_S
+        for name in takewhile(lambda _name: clock.monotonic() < deadline, missing):
             self._try_open(name, self._shovels[name].open_stream)
         caught_up = self._link.caught_up() if streams else frozenset()
         # The shovel of a stream without a leader is idle, as if it had caught up.

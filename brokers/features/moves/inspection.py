@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import time
 from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
 from dataclasses import asdict, dataclass, field
@@ -23,6 +22,7 @@ from brokers.domain.types import Queue
 from brokers.features.moves.planning import clients_reaching
 from brokers.framework.operations.cluster_checks import format_names
 from brokers.framework.operations.parameters import Internal, Parameters
+from brokers.system import clock
 from brokers.text.naming import queue_name
 from brokers.text.translatable import gettext as _
 
@@ -102,9 +102,9 @@ def inspect_queues(cluster: Cluster, queues: Sequence[Queue]) -> dict[str, Inspe
     filled = [queue for queue in queues if queue.ready]
     if not filled:
         return contents
-    behaviors, deadline = cluster.topology().behaviors(filled), time.monotonic() + PLAN_TIMEOUT_S
+    behaviors, deadline = cluster.topology().behaviors(filled), clock.monotonic() + PLAN_TIMEOUT_S
     for queue in filled:
-        if time.monotonic() > deadline:
+        if clock.monotonic() > deadline:
             break
         entry = contents[queue.name]
         if not cluster.messages().peek_requeues:
@@ -115,7 +115,7 @@ def inspect_queues(cluster: Cluster, queues: Sequence[Queue]) -> dict[str, Inspe
             continue
         with closing(batches):
             for _batch in batches:
-                if time.monotonic() > deadline or entry.bytes > MAX_PLAN_BYTES:
+                if clock.monotonic() > deadline or entry.bytes > MAX_PLAN_BYTES:
                     break
     for queue in filled:
         entry = contents[queue.name]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -28,12 +27,13 @@ from brokers.features.moves.planning import QueueClients, move_refusal
 from brokers.framework.operations.base import RETRYABLE_ERRORS, Step
 from brokers.framework.operations.cluster_checks import unsupported_reason
 from brokers.framework.operations.parameters import Internal, Name, QueueParameters, VHostParameters
+from brokers.system import clock
 from brokers.text import plurals
 from brokers.text.translatable import gettext as _
 from brokers.text.translatable import gettext_noop, join_texts
 
 POLL_INTERVAL_S: Final = 1.0
-"""Minimum interval between progress checks."""
+"""Minimum interval between progress checks, except in the first seconds of a move."""
 POLL_BACKOFF_FACTOR: Final = 4
 """Wait at least this multiple of the last poll's duration before polling again."""
 IDLE_PERIOD_S: Final = 30.0
@@ -223,9 +223,9 @@ class ShovelBridge:
                 self.shovel_cluster.shovels().stop(self.shovel_vhost, name)
 
 
-def wait_for_next_poll(started_at: float) -> None:
-    """Sleep until the next poll. ``started_at`` is the ``time.monotonic`` start of the last one."""
-    time.sleep(max(POLL_INTERVAL_S, POLL_BACKOFF_FACTOR * (time.monotonic() - started_at)))
+def wait_for_next_poll(started_at: float, interval_s: float = POLL_INTERVAL_S) -> None:
+    """Sleep until the next poll. ``started_at`` is the ``clock.monotonic`` start of the last one."""
+    clock.sleep(max(interval_s, POLL_BACKOFF_FACTOR * (clock.monotonic() - started_at)))
 
 
 def reconnect_delay_s(delivery_limit: int) -> int:
@@ -326,7 +326,7 @@ class MoveProgress:
         ``activity`` is any number that changes when messages pass through them. ``blocked`` is the part of
         ``left`` in queues that no shovel can empty. The verification reports it.
         """
-        now = time.time()
+        now = clock.time()
         if not 0 < left == blocked or activity != self._activity:
             self._blocked = ()
         elif not self._blocked or self._blocked[0] != blocked:

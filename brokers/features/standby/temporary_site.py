@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import shutil
-import time
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, closing
 from typing import Final
@@ -16,6 +15,8 @@ from brokers.domain.errors import ClusterError, ClusterUnavailable, RequestRejec
 from brokers.domain.types import QueueKey, count_bytes, count_messages
 from brokers.framework.operations.base import PreconditionFailed, refuse_if
 from brokers.framework.operations.bulk import unknown_count_warnings
+from brokers.system import clock
+from brokers.system.polling import Poller
 from brokers.text.formatting import size
 from brokers.text.translatable import gettext as _
 
@@ -56,7 +57,8 @@ def temporary_site() -> AbstractContextManager[ScratchCluster]:
 
 def wait_until_promotable(site: Cluster) -> Iterator[str]:
     """Yield progress notes until ``site`` has a complete copy. Raises ``RequestRejected`` if the copy stalls."""
-    last_state, progress_at = None, time.monotonic()
+    last_state, progress_at = None, clock.monotonic()
+    poller = Poller(POLL_INTERVAL_S)
     while not (status := site.standby().status()).promotable:
         progress = status.progress
         state = (
@@ -64,13 +66,13 @@ def wait_until_promotable(site: Cluster) -> Iterator[str]:
             sum(queue.copied_messages for queue in progress.behind),
         )
         if state != last_state:
-            last_state, progress_at = state, time.monotonic()
-        elif time.monotonic() - progress_at > STALL_TIMEOUT_S:
+            last_state, progress_at = state, clock.monotonic()
+        elif clock.monotonic() - progress_at > STALL_TIMEOUT_S:
             raise RequestRejected(
                 _("The copy has stalled: %s") % (progress.problem or progress.promotion_blocker)
             )
         yield _("copied %(count)s of %(queues)s queues") % {"count": state[0], "queues": progress.queues}
-        time.sleep(POLL_INTERVAL_S)
+        poller.sleep()
 
 
 def promote_and_publish(scratch: ScratchCluster, queue: QueueKey | None) -> float:
@@ -79,7 +81,7 @@ def promote_and_publish(scratch: ScratchCluster, queue: QueueKey | None) -> floa
     A second message is delivered through a new queue, because ``queue`` would deliver its backlog first. Without
     ``queue``, that message is timed. Raises ``RequestRejected`` if a message is not confirmed or not delivered.
     """
-    site, started_at = scratch.cluster, time.monotonic()
+    site, started_at = scratch.cluster, clock.monotonic()
     scratch.run_command("standby", "promote", "--yes", timeout_s=PROMOTION_TIMEOUT_S)
     try:
         confirmed_at = None if queue is None else _publish(site, queue)
@@ -101,4 +103,4 @@ def _publish(site: Cluster, queue: QueueKey) -> float:
         client.enable_confirms()
         if client.send(queue[1], PROBE_BODY, PROMOTION_TIMEOUT_S) != "confirmed":
             raise RequestRejected(_("queue %s did not accept a message") % queue[1])
-        return time.monotonic()
+        return clock.monotonic()

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-import time
 from typing import Any, Final
 
 from django.db.models import QuerySet
+
+from brokers.system import clock
 
 DELETE_BATCH_SIZE: Final = 500
 BATCH_PAUSE_S: Final = 0.05
@@ -23,5 +24,5 @@ def delete_in_batches(queryset: QuerySet[Any]) -> int:
         count += queryset.filter(pk__in=pks).delete()[1].get(queryset.model._meta.label, 0)
         if len(pks) < DELETE_BATCH_SIZE:
             break
-        time.sleep(BATCH_PAUSE_S)
+        clock.sleep(BATCH_PAUSE_S)
     return count

@@ -12,7 +12,6 @@ import logging
 import os
 import secrets
 import threading
-import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from datetime import timedelta
@@ -26,6 +25,7 @@ from django.db.models import Model, Q, QuerySet
 from django.utils import timezone
 
 from brokers.framework.db.polling import prepare, recycle_connection
+from brokers.system import clock
 
 MAX_CLOCK_SKEW: Final = timedelta(minutes=1)
 """A lease that ends this much later than expected was taken before the clock was set back. It counts as expired."""
@@ -86,9 +86,9 @@ def keep_alive(queryset: QuerySet[Row], duration: timedelta, token: str) -> Iter
 def _renew_until_done(
     queryset: QuerySet[Row], duration: timedelta, token: str, done: threading.Event
 ) -> None:
-    deadline = time.monotonic() + MAX_RENEWAL_S
+    deadline = clock.monotonic() + MAX_RENEWAL_S
     try:
-        while not done.wait(duration.total_seconds() / 3) and time.monotonic() < deadline:
+        while not done.wait(duration.total_seconds() / 3) and clock.monotonic() < deadline:
             try:
                 if not renew(queryset, duration, token):
                     return

@@ -8,7 +8,6 @@ language, time zone and visible queues. Nothing else in it may depend on the use
 from __future__ import annotations
 
 import threading
-import time
 from collections import OrderedDict
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -32,6 +31,7 @@ from brokers.framework.live.query_cache import CachedResult, query_cache
 from brokers.framework.live.state import Delta, State
 from brokers.framework.live.watcher import get_state
 from brokers.framework.operations import visible_operations
+from brokers.system import clock
 
 T = TypeVar("T")
 Context = Mapping[str, Any]
@@ -344,7 +344,7 @@ class RowCache:
         else:
             html = SafeString(render_to_string(template, {**context, name: item}))
         with self._lock:
-            now = time.monotonic()
+            now = clock.monotonic()
             self._rows[cache_key] = (item, html, now)
             self._rows.move_to_end(cache_key)
             while (

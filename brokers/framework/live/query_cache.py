@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import logging
 import threading
-import time
 from collections.abc import Callable, Hashable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
@@ -17,6 +16,7 @@ from typing import Any, Final, Generic, TypeVar
 from django.db import close_old_connections
 
 from brokers.domain.errors import ClusterError
+from brokers.system import clock
 
 logger = logging.getLogger(__name__)
 
@@ -51,8 +51,7 @@ class _Entry:
 class QueryCache:
     """A thread-safe cache of the latest query results for this process's clusters."""
 
-    def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
-        self._clock = clock
+    def __init__(self) -> None:
         self._lock = threading.Lock()
         self._entries: dict[Hashable, _Entry] = {}
         self._pools: dict[Hashable, ThreadPoolExecutor] = {}
@@ -61,7 +60,7 @@ class QueryCache:
         """Return the result for ``key``, calling ``fetch`` and blocking unless the cache is fresh."""
         with self._lock:
             entry = self._entry(key)
-            if entry.result is not None and self._clock() - entry.fetched_at < MAX_AGE_S:
+            if entry.result is not None and clock.monotonic() - entry.fetched_at < MAX_AGE_S:
                 return entry.result
         return self._fetch(key, fetch)
 
@@ -72,7 +71,7 @@ class QueryCache:
         """
         with self._lock:
             entry = self._entry(key)
-            is_due = entry.result is None or self._clock() - entry.fetched_at >= max_age_s
+            is_due = entry.result is None or clock.monotonic() - entry.fetched_at >= max_age_s
             if is_due and not entry.is_in_flight:
                 entry.is_in_flight = True
                 try:
@@ -87,7 +86,7 @@ class QueryCache:
         with self._lock:
             for key, entry in self._entries.items():
                 if isinstance(key, tuple) and key[0] == cluster:
-                    entry.fetched_at, entry.invalidated_at = float("-inf"), self._clock()
+                    entry.fetched_at, entry.invalidated_at = float("-inf"), clock.monotonic()
 
     def _pool_of(self, key: Hashable) -> ThreadPoolExecutor:
         cluster = key[0] if isinstance(key, tuple) else key
@@ -99,7 +98,7 @@ class QueryCache:
         return pool
 
     def _entry(self, key: Hashable) -> _Entry:
-        now = self._clock()
+        now = clock.monotonic()
         entry = self._entries.get(key)
         if entry is None:
             unused = [
@@ -114,7 +113,7 @@ class QueryCache:
         return entry
 
     def _fetch(self, key: Hashable, fetch: Callable[[], T]) -> CachedResult[T]:
-        started_at = self._clock()
+        started_at = clock.monotonic()
         try:
             result = CachedResult(fetch())
         except ClusterError as error:

@@ -18,6 +18,7 @@ from brokers.domain.types import CONSOLE_VHOST, ClusterUpdate, Node, Queue, Queu
 from brokers.framework.live.history import RecentSamples, Sample
 from brokers.framework.live.ranking import QueueFilter, QueueIndex
 from brokers.framework.permissions.permission_scope import Scope
+from brokers.system.clock import monotonic
 from brokers.system.network.change_stream import update_records
 
 T = TypeVar("T")
@@ -150,7 +151,7 @@ class State:
     never see a partial record, but two reads may straddle a change.
     """
 
-    def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(self, clock: Callable[[], float] = monotonic) -> None:
         self.nodes: dict[str, Node] = {}
         self.queues: dict[QueueKey, Queue] = {}
         self.internal_queues: dict[QueueKey, Queue] = {}

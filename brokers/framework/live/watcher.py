@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import threading
-import time
 from collections.abc import Callable
 from typing import Final
 
@@ -14,6 +13,7 @@ from brokers.adapters.interfaces.statistics import Statistics
 from brokers.domain.types import ClusterUpdate
 from brokers.framework.live.history import SAMPLE_INTERVAL_S
 from brokers.framework.live.state import Delta, State
+from brokers.system import clock
 from brokers.system.network.change_stream import Follower
 
 logger = logging.getLogger(__name__)
@@ -43,7 +43,7 @@ class ClusterWatcher(Follower[ClusterUpdate]):
         self.state = State()
         self.connection_key = connection_key
         """Identifies the connection settings that this watcher was started with, to detect a change."""
-        self.started_at = time.monotonic()
+        self.started_at = clock.monotonic()
         self.listeners = listeners
 
     def add_listener(self, listener: Listener) -> None:
@@ -51,7 +51,7 @@ class ClusterWatcher(Follower[ClusterUpdate]):
         self.listeners += (listener,)
 
     def _is_displayed(self) -> bool:
-        return time.monotonic() < self.displayed_until
+        return clock.monotonic() < self.displayed_until
 
     def _apply(self, change: ClusterUpdate) -> None:
         self._notify(self.state.apply(change))
@@ -103,7 +103,7 @@ def get_watcher(cluster: models.Cluster) -> ClusterWatcher:
 def mark_displayed(cluster_id: int) -> None:
     """Request a cluster's changes without delay, because a live page shows it."""
     if watcher := _watchers.get(cluster_id):
-        watcher.displayed_until = time.monotonic() + DISPLAY_GRACE_S
+        watcher.displayed_until = clock.monotonic() + DISPLAY_GRACE_S
 
 
 def restart_if_reconfigured(cluster: models.Cluster) -> None:
@@ -133,6 +133,6 @@ def get_state(cluster: models.Cluster) -> State:
     watcher = get_watcher(cluster)
     # The deadline is relative to the watcher's start, so an unreachable cluster delays only the first pages.
     watcher.state.is_initialized.wait(
-        max(0.0, watcher.started_at + INITIAL_STATE_TIMEOUT_S - time.monotonic())
+        max(0.0, watcher.started_at + INITIAL_STATE_TIMEOUT_S - clock.monotonic())
     )
     return watcher.state.scoped_to(cluster.scope)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-import time
 from abc import abstractmethod
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from copy import deepcopy
@@ -31,6 +30,7 @@ from brokers.framework.operations.base import (
 from brokers.framework.operations.parameters import Internal, Parameters, QueueKeys
 from brokers.framework.operations.readback import FinalProblem
 from brokers.framework.permissions.authorization import Access
+from brokers.system import clock
 from brokers.text import plurals
 from brokers.text.naming import queue_name
 from brokers.text.translatable import gettext as _
@@ -210,8 +210,8 @@ class BackgroundBulkOperation(BackgroundOperation[Queues]):
             start, stop = position, min(len(keys), position + job.batch_size(len(keys)))
             with cluster.batch():
                 self._recheck(cluster, job.params, progress)
-                started_at = time.monotonic()
-                while position < stop and time.monotonic() - started_at < CHECKPOINT_INTERVAL_S:
+                started_at = clock.monotonic()
+                while position < stop and clock.monotonic() - started_at < CHECKPOINT_INTERVAL_S:
                     try:
                         self.inner.apply(cluster, job.params, action, keys[position], progress)
                         was_interrupted = False

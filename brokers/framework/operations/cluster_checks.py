@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-import time
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import Final
 
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.domain.errors import RequestRejected
 from brokers.domain.types import Capability, ClusterUpdate, Node, Queue, QueueKey, Replica
 from brokers.framework.operations.base import PreconditionFailed
+from brokers.system import clock
 from brokers.text.naming import queue_name, replace_unprintable
 from brokers.text.translatable import format_plural
 from brokers.text.translatable import gettext as _
@@ -180,16 +180,15 @@ def memory_warning(queues: Sequence[Queue]) -> str:
 class StallDetector:
     """Fails a wait that has stopped making progress."""
 
-    def __init__(self, description: str, clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(self, description: str) -> None:
         """``description`` names the stalled condition in the error message."""
         self._description = description
-        self._clock = clock
         self._last: object = None
-        self._since = clock()
+        self._since = clock.monotonic()
 
     def observe(self, progress: object) -> None:
         """Record ``progress``. Raises ``RequestRejected`` if it is unchanged for ``STALL_TIMEOUT_S``."""
-        now = self._clock()
+        now = clock.monotonic()
         if progress != self._last:
             self._last, self._since = progress, now
         elif now - self._since > STALL_TIMEOUT_S:

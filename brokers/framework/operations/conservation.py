@@ -18,6 +18,7 @@ from brokers.adapters.queue_behavior import Priorities, is_stricter
 from brokers.domain.counts import Count
 from brokers.domain.effects import Action, Effect, side_effect
 from brokers.domain.types import Queue, QueueKey
+from brokers.system import clock
 from brokers.text.naming import queue_name
 from brokers.text.translatable import gettext as _
 
@@ -155,13 +156,13 @@ def recount_length_limited_queues(
             and behaviors[queue.key].settings.max_bytes is not None
         )
 
-    deadline = time.monotonic() + STATISTICS_TIMEOUT_S
+    deadline = clock.monotonic() + STATISTICS_TIMEOUT_S
     with cluster.batch():
         bounded = [queue for queue in queues if behaviors[queue.key].is_bounded]
         counted = {queue.key: queue for queue in cluster.recount_all(bounded)}
         queues = [counted.get(queue.key, queue) for queue in queues]
-        while waits_for_sizes and any(map(lacks_size, queues)) and time.monotonic() < deadline:
-            time.sleep(POLL_INTERVAL_S)
+        while waits_for_sizes and any(map(lacks_size, queues)) and clock.monotonic() < deadline:
+            clock.sleep(POLL_INTERVAL_S)
             queues = [
                 cluster.recount(cluster.queue(*queue.key)) if lacks_size(queue) else queue for queue in queues
             ]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import replace
@@ -33,6 +32,7 @@ from brokers.framework.operations.conservation import (
 )
 from brokers.framework.operations.parameters import Internal, Parameters, QueueParameters
 from brokers.framework.operations.risks import allows_alteration, risk_refusal, risks_of_alterations
+from brokers.system import clock
 from brokers.text.translatable import format_plural
 from brokers.text.translatable import gettext as _
 
@@ -170,9 +170,9 @@ def _keys_by_queue(
     keys_by_queue = defaultdict(list)
     try:
         routes = topology.route_all(vhost, exchange, keys)
-        deadline = time.monotonic() + ROUTING_TIMEOUT_S
+        deadline = clock.monotonic() + ROUTING_TIMEOUT_S
         for number, (key, routed) in enumerate(zip(keys, routes, strict=True)):
-            if number and time.monotonic() > deadline:
+            if number and clock.monotonic() > deadline:
                 return None
             for reached in routed.reached:
                 keys_by_queue[reached.queue].append(key)
@@ -276,7 +276,7 @@ class Destinations:
         Raises ``PreconditionFailed`` for a risk that the user did not accept. ``count_handled`` is called after the
         destinations are read, so that no message counts both as present and as still to come.
         """
-        started = time.monotonic()
+        started = clock.monotonic()
         if started < self._next_check:
             return
         # After the first check, the run's own messages keep the statistics out of date.
@@ -291,7 +291,7 @@ class Destinations:
         risks = [risk for remainder in remainders for risk in preflight(remainder)]
         refuse_if(risk_refusal(risks, self._params))
         # A check of many destinations is slow. Check less often then, so that most time is spent on sending.
-        now = time.monotonic()
+        now = clock.monotonic()
         self._next_check = now + max(RECHECK_INTERVAL_S, RECHECK_BACKOFF_FACTOR * (now - started))
 
     def compare_counts(self, result: Mapping[str, Any], undelivered: int) -> Iterator[CountComparison]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections import Counter
 from collections.abc import Sequence
 from copy import copy
@@ -42,6 +41,7 @@ from brokers.framework.operations.parameters import (
 )
 from brokers.framework.operations.search_gaps import describe_search_gaps
 from brokers.framework.permissions.authorization import Access, Resource
+from brokers.system import clock
 from brokers.text.translatable import gettext as _
 
 PARAMETER_NAMES: Final = {name: name for name in sorted(ALL_CRITERIA)} | {
@@ -193,12 +193,12 @@ def bind_selection(
 
 def _resolve_masked_search(browser: MessageBrowser, params: Selecting, limit: int | None) -> Selecting:
     """Replace a search with the positions that match after masking, so that it cannot match hidden values."""
-    gaps, deadline = Counter[str](), time.monotonic() + MASKED_SEARCH_TIMEOUT_S
+    gaps, deadline = Counter[str](), clock.monotonic() + MASKED_SEARCH_TIMEOUT_S
     positions: list[int] = []
     for page in browser.pages(params.source, params.selection, count=COUNT_PAGE_SIZE, max_bytes=0):
         positions = [*positions, *(row["position"] for row in page.messages)][:limit]
         gaps.update(page.search_gaps)
-        if len(positions) > MAX_LIST_LENGTH or (page.resume_at is not None and time.monotonic() > deadline):
+        if len(positions) > MAX_LIST_LENGTH or (page.resume_at is not None and clock.monotonic() > deadline):
             raise PreconditionFailed(
                 _(
                     "With masking, a search can select at most %(count)s messages within %(seconds)d s. Set a max "

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Final
@@ -14,7 +13,8 @@ from brokers.framework.operations.base import RETRYABLE_ERRORS, OperationType
 from brokers.framework.operations.parameters import P
 from brokers.framework.operations.readback import FinalProblem
 from brokers.models import Operation
-from brokers.system.polling import poll_interval
+from brokers.system import clock
+from brokers.system.polling import Poller
 from brokers.text.translatable import gettext as _
 from brokers.text.translatable import join_texts
 
@@ -54,7 +54,8 @@ def verify_outcome(kind: OperationType[P], cluster: Cluster, params: P, result: 
 
 
 def _read_back(kind: OperationType[P], cluster: Cluster, params: P, result: Mapping[str, Any]) -> list[str]:
-    started = time.monotonic()
+    started = clock.monotonic()
+    poller = Poller(POLL_INTERVAL_S)
     while True:
         try:
             problems, timeout = list(kind.verify_result(cluster, params, result)), kind.verify_timeout_s
@@ -65,10 +66,10 @@ def _read_back(kind: OperationType[P], cluster: Cluster, params: P, result: Mapp
             timeout = RETRY_TIMEOUT_S if isinstance(error, RETRYABLE_ERRORS) else 0.0
         if (
             all(isinstance(problem, FinalProblem) for problem in problems)
-            or time.monotonic() - started >= timeout
+            or clock.monotonic() - started >= timeout
         ):
             return problems
-        time.sleep(poll_interval(started, POLL_INTERVAL_S))
+        poller.sleep()
 
 
 def _truncate_problems(problems: list[str]) -> list[str]:

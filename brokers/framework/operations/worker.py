@@ -8,7 +8,6 @@ token, so a process that was presumed dead cannot write.
 from __future__ import annotations
 
 import logging
-import time
 from collections.abc import Callable, Generator, Mapping
 from datetime import timedelta
 from typing import Any, Final, NoReturn
@@ -26,8 +25,8 @@ from brokers.framework.operations.base import RETRYABLE_ERRORS, BackgroundOperat
 from brokers.framework.operations.confinement import adapter_for
 from brokers.framework.operations.verification import verify_outcome
 from brokers.models import Operation
-from brokers.system import trace_context
-from brokers.system.polling import poll_interval
+from brokers.system import clock, trace_context
+from brokers.system.polling import Poller
 from brokers.text.translatable import gettext as _
 from brokers.text.translatable import join_texts
 
@@ -172,7 +171,7 @@ def run_slice(
         run = _Attempt(operation, on_step, span)
         try:
             with leases.keep_alive(Operation.objects.filter(pk=pk), LEASE_DURATION, operation.lease):
-                return run.execute(time.monotonic() + seconds)
+                return run.execute(clock.monotonic() + seconds)
         except _LeaseLost:
             logger.info("this process no longer runs operation %d", pk)
             return False
@@ -185,14 +184,14 @@ def run_to_completion(operation: Operation, on_step: Callable[[Operation], None]
 
     If a worker holds the operation's lease, wait for the worker instead, and call ``on_step`` at every poll.
     """
-    started_at = time.monotonic()
+    poller = Poller(POLL_INTERVAL_S)
     while operation.state in Operation.OPEN_STATES:
         if not run_slice(operation.pk, on_step=on_step):
             operation.refresh_from_db()
             if operation.state in Operation.OPEN_STATES:
                 if on_step is not None:
                     on_step(operation)
-                time.sleep(poll_interval(started_at, POLL_INTERVAL_S))
+                poller.sleep()
 
 
 def _request_action(queryset: Any, control_request: str) -> None:
@@ -251,7 +250,7 @@ class _Attempt:
             except RETRYABLE_ERRORS as error:
                 self._leave_if_outdated()
                 self._was_interrupted = True
-                now = time.monotonic()
+                now = clock.monotonic()
                 if stuck_since is None or operation.cursor != previous_cursor:
                     stuck_since, backoff = now, 0.0
                 if now - stuck_since > RETRY_TIMEOUT_S:
@@ -291,7 +290,7 @@ class _Attempt:
                     identity.check_database()
                     self._write()  # A restore has ended the lease.
                     identity.check_cluster(operation)
-                started_at, rate = time.monotonic(), operation.rate
+                started_at, rate = clock.monotonic(), operation.rate
                 with trace_context.span("step") as span:
                     try:
                         step = next(steps)
@@ -305,12 +304,12 @@ class _Attempt:
                 if step.is_uninterruptible:
                     continue
                 if operation.rate and not self._sleep(
-                    step.cost / operation.rate - (time.monotonic() - started_at)
+                    step.cost / operation.rate - (clock.monotonic() - started_at)
                 ):
                     return False
                 if operation.rate != rate:
                     return self._release()
-                if time.monotonic() >= deadline:
+                if clock.monotonic() >= deadline:
                     return self._release()
         finally:
             steps.close()
@@ -344,8 +343,8 @@ class _Attempt:
     def _handle_stop_request(self, is_uninterruptible: bool = False) -> bool:
         """Apply a pending pause or cancel request. Return whether it ends this attempt."""
         operation = self._operation
-        if time.monotonic() >= self._authorized_until:
-            self._authorized_until = time.monotonic() + AUTHORIZATION_INTERVAL_S
+        if clock.monotonic() >= self._authorized_until:
+            self._authorized_until = clock.monotonic() + AUTHORIZATION_INTERVAL_S
             operation.refresh_from_db(fields=["plan"])
             if not guard.is_still_authorized(operation):
                 self._write(
@@ -380,9 +379,9 @@ class _Attempt:
 
     def _sleep(self, seconds: float) -> bool:
         """Sleep while renewing the lease. Return False if the operation was paused or canceled."""
-        deadline = time.monotonic() + seconds
-        while (remaining := deadline - time.monotonic()) > 0:
-            time.sleep(min(remaining, SLEEP_INTERVAL_S))
+        deadline = clock.monotonic() + seconds
+        while (remaining := deadline - clock.monotonic()) > 0:
+            clock.sleep(min(remaining, SLEEP_INTERVAL_S))
             self._write()
             if self._handle_stop_request():
                 return False

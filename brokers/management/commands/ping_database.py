@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from argparse import ArgumentParser
 from typing import Any, Final
 
@@ -10,6 +9,7 @@ from django.core.management.base import BaseCommand
 from django.db import OperationalError, connection
 
 from brokers.embedded.supervisor.attached_console import DATABASE_READY, RETRY_INTERVAL_S
+from brokers.system import clock
 
 CONNECT_TIMEOUT_S: Final = 5
 
@@ -33,7 +33,7 @@ class Command(BaseCommand):
                 self.stdout.flush()
             if status == DATABASE_READY or not options["wait"]:
                 return
-            time.sleep(RETRY_INTERVAL_S)
+            clock.sleep(RETRY_INTERVAL_S)
 
 
 def _ping() -> str:

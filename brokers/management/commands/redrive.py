@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import time
 from argparse import ArgumentParser
 from typing import Any, Final
 
@@ -14,6 +13,7 @@ from brokers.framework.operations.base import OperationType
 from brokers.management.common import QueueCommand, add_selection_options, read_header_options, run_and_report
 from brokers.management.options import read_parameter_options
 from brokers.models import Cluster
+from brokers.system import clock
 
 POLL_INTERVAL_S: Final = 0.2
 COUNT_TIMEOUT_S: Final = 120.0
@@ -65,11 +65,11 @@ class Command(QueueCommand):
                 "--list counts all messages of the queue. To filter them, use `mqconsole messages`."
             )
         dead_letters, queue = cluster.adapter().dead_letters(), (options["vhost"], options["queue"])
-        summary, deadline = dead_letters.groups(queue), time.monotonic() + COUNT_TIMEOUT_S
+        summary, deadline = dead_letters.groups(queue), clock.monotonic() + COUNT_TIMEOUT_S
         # Do not wait for later messages, which can arrive without end.
         total = summary.messages
-        while summary.is_counting and summary.counted < total and time.monotonic() < deadline:
-            time.sleep(POLL_INTERVAL_S)
+        while summary.is_counting and summary.counted < total and clock.monotonic() < deadline:
+            clock.sleep(POLL_INTERVAL_S)
             summary = dead_letters.groups(queue)
         if summary.unreadable_reason:
             raise CommandError(summary.unreadable_reason)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import sys
-import time
 from argparse import ArgumentParser
 from pathlib import Path
 from typing import Any, Final
@@ -45,6 +44,7 @@ from brokers.management.interruption import DEFAULT_CLUSTER
 from brokers.management.options import add_parameter_options, read_parameter_options
 from brokers.management.subcommands import Subcommands
 from brokers.models import Cluster, Operation
+from brokers.system import clock
 from brokers.text.formatting import duration
 
 POLL_INTERVAL_S: Final = 0.5
@@ -140,10 +140,10 @@ class Command(BaseCommand):
     def handle_rejoin(self) -> None:
         from brokers.features.standby.operations.rejoin import Rejoin, temporary_obstacle
 
-        deadline = time.monotonic() + CONTACT_TIMEOUT_S
-        while (obstacle := temporary_obstacle(self.cluster)) and time.monotonic() < deadline:
+        deadline = clock.monotonic() + CONTACT_TIMEOUT_S
+        while (obstacle := temporary_obstacle(self.cluster)) and clock.monotonic() < deadline:
             self.show_progress(f"Waiting: {obstacle}")
-            time.sleep(POLL_INTERVAL_S)
+            clock.sleep(POLL_INTERVAL_S)
         operation = self.run_stored_operation(Rejoin(), asks=True)
         if operation is None or self.options["json"]:
             return
@@ -239,8 +239,8 @@ class Command(BaseCommand):
     def show_progress(self, note: str) -> None:
         """Write ``note`` to standard error, unless it is a repetition or follows another one too soon."""
         last_note, shown_at = self._last_progress
-        if note != last_note and time.monotonic() - shown_at >= PROGRESS_INTERVAL_S:
-            self._last_progress = (note, time.monotonic())
+        if note != last_note and clock.monotonic() - shown_at >= PROGRESS_INTERVAL_S:
+            self._last_progress = (note, clock.monotonic())
             self.stderr.write(note, str)
 
     def wait_until_promotable(self) -> None:
@@ -265,7 +265,7 @@ class Command(BaseCommand):
                     progress.problem or progress.promotion_blocker,
                 )
                 self.show_progress("; ".join(filter(None, (done, *details))))
-            time.sleep(POLL_INTERVAL_S)
+            clock.sleep(POLL_INTERVAL_S)
 
     def _audit(self, kind: OperationType[Any], state: str, **details: str) -> None:
         """Save a report, which the console imports into its audit log. A full disk must not prevent a promotion."""

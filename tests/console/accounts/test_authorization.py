@@ -69,7 +69,6 @@ def dead_letter_queue(
     settings.MQ_HOME = tmp_path
     monkeypatch.setattr(fake, "dead_letters", lambda: dead_letters, raising=False)
     monkeypatch.setattr(worker, "enqueue", lambda pk: None)
-    monkeypatch.setattr("brokers.features.dead_letters.operations.POLL_INTERVAL_S", 0)
     return dead_letters
 
 

@@ -14,7 +14,6 @@ import pytest
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.archiver.writer import Archiver, ArchiveSettings, SiteChanged
 from brokers.backup_storage.archive import manifest_writer
-from brokers.backup_storage.archive import store as archive_store
 from brokers.backup_storage.archive.manifest import create_archive, read_head
 from brokers.backup_storage.archive.manifest_writer import ManifestWriter
 from brokers.backup_storage.archive.recovery import ArchiveReader
@@ -24,6 +23,7 @@ from brokers.backup_storage.keys import Keys
 from tests.console.fakes.logs import FakeLogs, LoggedContent
 from tests.recovery import recover_contents
 from tests.timeouts import until
+from tests.virtual_clock import VirtualClock
 
 NAME = "archive-shared"
 KEYS = Keys("test", b"signing key", None)
@@ -33,8 +33,7 @@ OpenArchiver = Callable[[FakeLogs], Archiver]
 
 
 @pytest.fixture
-def open_archiver(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[OpenArchiver]:
-    monkeypatch.setattr(archive_store, "TAKEOVER_DELAY_S", 0.0)
+def open_archiver(tmp_path: Path, virtual_clock: VirtualClock) -> Iterator[OpenArchiver]:
     create_archive(ArchiveStore(str(tmp_path)), KEYS, NAME)
     with ExitStack() as stack:
 

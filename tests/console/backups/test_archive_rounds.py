@@ -32,6 +32,7 @@ from brokers.domain.entries import QueueState
 from brokers.domain.errors import ClusterUnavailable
 from brokers.embedded.engine.core.queue.deduplication import IN_QUEUE
 from brokers.embedded.engine.core.queue.entries import DeduplicationKey
+from brokers.system.clock import Clock, override
 from tests.console.fakes.cluster import FakeCluster
 from tests.console.fakes.logs import FakeLogs, LoggedContent
 from tests.recovery import Contents, recover_contents, run_generator
@@ -43,8 +44,8 @@ HOUR_S = 3600.0
 ARCHIVE_SETTINGS = ArchiveSettings(snapshot_interval_s=6 * HOUR_S, retention_s=7 * 24 * HOUR_S)
 
 
-class Clock:
-    """The archiver's wall clock, which advances ten seconds per round."""
+class RoundClock(Clock):
+    """The archiver's clock, which advances ten seconds per round. Tests can also set it back."""
 
     def __init__(self) -> None:
         self.now = 1_000_000.0
@@ -55,13 +56,15 @@ class Clock:
     def monotonic(self) -> float:
         return self.now
 
+    def sleep(self, seconds: float) -> None:
+        self.now += seconds
+
 
 @pytest.fixture
-def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
-    fake_clock = Clock()
-    for module in (writer, base_snapshots, manifest_writer, scan, retention):
-        monkeypatch.setattr(module, "time", fake_clock)
-    return fake_clock
+def clock() -> Iterator[RoundClock]:
+    round_clock = RoundClock()
+    with override(round_clock):
+        yield round_clock
 
 
 @pytest.fixture
@@ -94,7 +97,7 @@ class ArchiverHarness:
     """Runs an archiver and records the queue contents after each round."""
 
     def __init__(
-        self, cluster: FakeCluster, logs: FakeLogs, store: ArchiveStore, keys: Keys, clock: Clock
+        self, cluster: FakeCluster, logs: FakeLogs, store: ArchiveStore, keys: Keys, clock: RoundClock
     ) -> None:
         self.logs, self.store, self.keys, self.clock = logs, store, keys, clock
         self._cluster = cluster
@@ -135,7 +138,7 @@ class ArchiverHarness:
 
 @pytest.fixture
 def harness(
-    cluster: FakeCluster, logs: FakeLogs, store: ArchiveStore, keys: Keys, clock: Clock
+    cluster: FakeCluster, logs: FakeLogs, store: ArchiveStore, keys: Keys, clock: RoundClock
 ) -> Iterator[ArchiverHarness]:
     instance = ArchiverHarness(cluster, logs, store, keys, clock)
     yield instance

@@ -20,7 +20,6 @@ from django.test import Client
 from django.utils import timezone
 
 from brokers.adapters.control.logs import ArchiverReport
-from brokers.archiver import writer
 from brokers.backup_storage.archive import manifest, recovery
 from brokers.backup_storage.archive.manifest import Round, read_head, write_head
 from brokers.backup_storage.archive.queue_index import ArchivedLog, ArchivedLogs
@@ -40,6 +39,7 @@ from tests.archives import SETTINGS, open_archiver
 from tests.console.dialogs import confirm
 from tests.console.fakes.cluster import FakeCluster
 from tests.console.fakes.logs import FakeLogs, LoggedContent
+from tests.virtual_clock import VirtualClock
 
 pytestmark = pytest.mark.slow
 
@@ -284,11 +284,11 @@ def test_newer_settings_are_copied_in_either_direction(row: Cluster, logs: FakeL
 
 
 def test_status_explains_why_nothing_is_archived(
-    row: Cluster, logs: FakeLogs, viewer: Client, monkeypatch: pytest.MonkeyPatch
+    row: Cluster, logs: FakeLogs, viewer: Client, virtual_clock: VirtualClock
 ) -> None:
     create_archive(row)
     assert Archive.objects.get().problem == ""
-    monkeypatch.setattr(runner, "STALLED_AFTER_S", 0.0)
+    virtual_clock.advance(runner.STALLED_AFTER_S + 1)
     runner.refresh(row)
     assert "No archiver writes" in Archive.objects.get().problem
 
@@ -388,12 +388,11 @@ def test_time_in_an_outage_is_refused_unless_the_risk_is_accepted(
     logs: FakeLogs,
     viewer: Client,
     monkeypatch: pytest.MonkeyPatch,
+    virtual_clock: VirtualClock,
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     with monkeypatch.context() as patch:
-        patch.setattr(
-            writer, "time", SimpleNamespace(time=lambda: time.time() - 300, monotonic=time.monotonic)
-        )
+        patch.setattr(virtual_clock, "time", lambda: time.time() - 300)
         create_archive(row)
     logs.queues["orders"].publish(b"during the outage")
     name = create_archive(row).name
@@ -418,12 +417,10 @@ def test_time_in_an_outage_is_refused_unless_the_risk_is_accepted(
 
 
 def test_restoring_a_queue_that_was_deleted_in_an_outage_is_a_risk(
-    row: Cluster, logs: FakeLogs, monkeypatch: pytest.MonkeyPatch
+    row: Cluster, logs: FakeLogs, monkeypatch: pytest.MonkeyPatch, virtual_clock: VirtualClock
 ) -> None:
     with monkeypatch.context() as patch:
-        patch.setattr(
-            writer, "time", SimpleNamespace(time=lambda: time.time() - 300, monotonic=time.monotonic)
-        )
+        patch.setattr(virtual_clock, "time", lambda: time.time() - 300)
         create_archive(row)
     logs.queues["orders"].publish(b"during the outage")
     logs.delete("orders")

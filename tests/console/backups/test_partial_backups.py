@@ -16,7 +16,7 @@ from brokers.backup_storage.store import Store
 from brokers.domain.content import Chunk, PositionRanges, SourceKey
 from brokers.domain.entries import MessageBlock
 from brokers.domain.errors import ClusterUnavailable
-from brokers.features.backups import consistent_cut, deletion, schedule, writer
+from brokers.features.backups import deletion, schedule, writer
 from brokers.features.backups.discovery import import_backup
 from brokers.features.backups.operations.backup import BackUp
 from brokers.features.backups.operations.restore import Restore
@@ -35,13 +35,6 @@ pytestmark = pytest.mark.slow
 BACKUPS_URL = "/clusters/local/backups/"
 ORDERS = ("/", "orders")
 NOTICE = "Partial backup: the messages of 1 queue are missing or incomplete (orders)."
-
-
-@pytest.fixture(autouse=True)
-def _no_waiting(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(consistent_cut, "RETRY_INTERVAL_S", 0.0)
-    monkeypatch.setattr(writer, "READ_GRACE_S", 0.0)
-    monkeypatch.setattr(writer, "RETRY_INTERVAL_S", 0.0)
 
 
 @pytest.fixture

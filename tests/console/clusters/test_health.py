@@ -29,6 +29,7 @@ from monitoring.timeseries.collector.writer import SeriesWriter
 from monitoring.timeseries.subject import Subject
 from tests.console.alerts.test_evaluation import Clock
 from tests.console.fakes.cluster import FakeCluster, node, queue
+from tests.virtual_clock import VirtualClock
 
 pytestmark = pytest.mark.slow
 
@@ -96,8 +97,9 @@ def test_overview_reports_the_problem(
     assert text in viewer.get("/clusters/").content.decode()
 
 
-def test_stale_data_is_unhealthy(viewer: Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(live_state, "STALE_AFTER_S", -1.0)
+def test_stale_data_is_unhealthy(viewer: Client, virtual_clock: VirtualClock) -> None:
+    assert "Cluster is healthy" in page(viewer)
+    virtual_clock.advance(live_state.STALE_AFTER_S + 1)
     assert "Cluster is healthy" not in page(viewer)
 
 

@@ -10,6 +10,7 @@ from brokers.framework.live.query_cache import QueryCache
 from brokers.models import Operation
 from tests.console.fakes.clients import channel, connection, consumer
 from tests.console.fakes.cluster import FakeCluster
+from tests.virtual_clock import VirtualClock
 
 pytestmark = pytest.mark.slow
 
@@ -124,18 +125,20 @@ def test_close_requires_confirmation_text_reason_and_plan(
     assert clients.clients().closed == []
 
 
-def test_query_cache_expires_and_is_invalidated() -> None:
-    now, results = [0.0], iter(range(9))
-    query_cache = QueryCache(lambda: now[0])
+def test_query_cache_expires_and_is_invalidated(virtual_clock: VirtualClock) -> None:
+    virtual_clock.freeze()
+    results = iter(range(9))
+    query_cache = QueryCache()
     assert query_cache.get((1, "a"), lambda: next(results)).value == 0
     assert query_cache.get((1, "a"), lambda: next(results)).value == 0
-    now[0] = 0.1
+    virtual_clock.advance(0.1)
     query_cache.invalidate(1)
     assert query_cache.get((1, "a"), lambda: next(results)).value == 1
-    now[0] = 5.0
+    virtual_clock.advance(4.9)
     assert query_cache.get((1, "a"), lambda: next(results)).value == 2
 
 
-def test_query_cache_latest_never_blocks() -> None:
-    query_cache = QueryCache(lambda: 0.0)
+def test_query_cache_latest_never_blocks(virtual_clock: VirtualClock) -> None:
+    virtual_clock.freeze()
+    query_cache = QueryCache()
     assert query_cache.get_nowait((1, "a"), lambda: 1, 1.0) is None

@@ -41,8 +41,6 @@ def dead_letters(fake: FakeCluster, row: Cluster, monkeypatch: pytest.MonkeyPatc
     fake.put(queue("orders.dead", messages=8, ready=8, oldest_age=90.0))
     monkeypatch.setattr(fake, "dead_letters", lambda: fake_letters, raising=False)
     monkeypatch.setattr(worker, "enqueue", lambda pk: None)
-    monkeypatch.setattr(worker, "SLEEP_INTERVAL_S", 0.001)
-    monkeypatch.setattr(dead_letter_operations, "POLL_INTERVAL_S", 0.0)
     return fake_letters
 
 

@@ -18,15 +18,17 @@ from mqconsole.celery import app
 from tests.console.fakes.cluster import FakeCluster, node
 from tests.console.series_factories import ManualCollector
 from tests.console.timeseries.test_store import START
+from tests.virtual_clock import VirtualClock
 
 
 @pytest.mark.django_db(transaction=True)
-def test_one_beat_sends_until_its_lease_expires_or_sending_fails(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_one_beat_sends_until_its_lease_expires_or_sending_fails(
+    monkeypatch: pytest.MonkeyPatch, virtual_clock: VirtualClock
+) -> None:
     def fail_to_send(*args: Any) -> None:
         raise SchedulingError
 
     sending: list[beat.Scheduler] = []
-    monkeypatch.setattr(beat, "HEARTBEAT_INTERVAL_S", 0)
     monkeypatch.setattr(DatabaseScheduler, "tick", lambda self: sending.append(self))
     monkeypatch.setattr(DatabaseScheduler, "apply_async", fail_to_send)
     first, second = (beat.Scheduler(app, lazy=True) for _ in range(2))
@@ -35,6 +37,7 @@ def test_one_beat_sends_until_its_lease_expires_or_sending_fails(monkeypatch: py
         sending.clear()
         for scheduler in beats:
             scheduler._finalize.cancel()  # otherwise it would write to the database after the tests end
+            virtual_clock.advance(beat.HEARTBEAT_INTERVAL_S)
             scheduler.tick()
         return sending
 

@@ -145,8 +145,6 @@ def retained(fake: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> FakeRetained
     monkeypatch.setattr(fake, "retained", lambda: fake_retained, raising=False)
     monkeypatch.setattr(fake, "dead_letters", lambda *_: FakeDeadLetters())
     monkeypatch.setattr(worker, "enqueue", lambda pk: None)
-    monkeypatch.setattr("brokers.features.messages.operations.replay.POLL_INTERVAL_S", 0.0)
-    monkeypatch.setattr("brokers.features.messages.operations.replay.NODE_TIMEOUT_S", 0.0)
     return fake_retained
 
 
@@ -269,9 +267,7 @@ def test_a_changed_plan_is_shown_again(operator: Client, retained: FakeRetained)
     assert not Operation.objects.exists()
 
 
-def test_paused_replay_resumes_at_the_nodes_cursor(
-    operator: Client, retained: FakeRetained, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_paused_replay_resumes_at_the_nodes_cursor(operator: Client, retained: FakeRetained) -> None:
     operation = confirm_replay(operator)
     worker.run_slice(operation.pk, on_step=worker.pause)
     operation.refresh_from_db()
@@ -328,7 +324,8 @@ def test_replay_resumes_from_the_cursor_when_its_node_fails(
     def on_step(_: Operation) -> None:
         nonlocal polls
         polls += 1
-        retained.status_error = error if polls == 2 else None
+        has_restarted = len(retained.started) > 1
+        retained.status_error = error if polls >= 2 and not has_restarted else None
         retained.node = "node2"
 
     worker.run_slice(operation.pk, on_step=on_step)

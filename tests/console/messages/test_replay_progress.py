@@ -9,7 +9,6 @@ import pytest
 
 from brokers.adapters.interfaces.retained import Replay
 from brokers.domain.errors import ClusterUnavailable, NotFound, OutcomeUnknown
-from brokers.features.messages.operations import replay
 from brokers.features.messages.operations.replay import ReplayOperation
 from brokers.framework.operations.base import Job
 from tests.console.fakes.cluster import FakeCluster, node
@@ -49,7 +48,6 @@ class FakeRetained:
 def retained(fake: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> FakeRetained:
     fake_retained = FakeRetained()
     monkeypatch.setattr(fake, "retained", lambda: fake_retained, raising=False)
-    monkeypatch.setattr(replay, "POLL_INTERVAL_S", 0.0)
     for number in (1, 2, 3):
         fake.put(node(number))
     return fake_retained

@@ -53,6 +53,7 @@ from brokers.framework.operations import OPERATION_TYPES, runner, worker
 from brokers.framework.operations.base import Job, Plan
 from brokers.management.commands.adopt import BLOCKED_EXIT_STATUS, Command, NotConfirmed, format_status
 from brokers.models import Cluster, Operation
+from brokers.system import clock
 from brokers.system.secret_url import MASK
 from mqconsole.paths import SOURCE_ROOT
 from tests.bench import results
@@ -60,6 +61,7 @@ from tests.console.fakes.clients import connection, consumer
 from tests.console.fakes.cluster import FakeCluster, node, queue
 from tests.console.fakes.content import FakeContent
 from tests.console.fakes.shovels import FakeShovels
+from tests.virtual_clock import VirtualClock
 
 URL: Final = "http://admin:canary@127.0.0.1:15672"
 PERMISSION: Final = {"user": "guest", "vhost": "/", "configure": "", "write": "", "read": ".*"}
@@ -601,11 +603,11 @@ def test_the_finish_explains_blocked_messages(
 
 
 @pytest.mark.parametrize("left", [50, 51])
-def test_a_run_ends_if_only_blocked_messages_remain(monkeypatch: pytest.MonkeyPatch, left: int) -> None:
-    monkeypatch.setattr(move_shovels, "BLOCKED_TIMEOUT_S", 0)
+def test_a_run_ends_if_only_blocked_messages_remain(virtual_clock: VirtualClock, left: int) -> None:
     progress = move_shovels.MoveProgress({})
     for _ in range(3):
         progress.observe(left=left, consumers=0, activity=0, has_shovels=True, blocked=50)
+        virtual_clock.advance(move_shovels.BLOCKED_TIMEOUT_S + 1)
     assert progress.is_finished == (left == 50)
 
 
@@ -738,22 +740,25 @@ def test_a_newly_accepted_risk_replaces_the_open_migration(
     assert stuck.state == Operation.State.CANCELLED
 
 
+def cutover_cursor() -> dict[str, Any]:
+    """Return the cursor of a migration whose last client left long ago."""
+    return {"started_at": 1, "unused_since": 1, "bridges": {}}
+
+
 def test_a_link_that_is_created_during_the_migration_is_copied_at_the_cutover(
     registered: Cluster, rabbit: Side, embedded: Side, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(move_shovels, "IDLE_PERIOD_S", 0)
     monkeypatch.setattr(FakeShovels, "set_paused", Mock())
-    job = Job(1, plan_migration(registered).params, {"started_at": 1, "bridges": {}}, None, False)
+    job = Job(1, plan_migration(registered).params, cutover_cursor(), None, False)
     rabbit.define("parameters", component="shovel", name="late", value={})
     next(MigrateVHost().steps(rabbit, job))
     assert [row["name"] for row in embedded.stored.current_definitions["parameters"]] == ["late"]
 
 
 def test_a_risk_of_loss_that_arises_after_the_plan_delays_the_transfer_of_links(
-    registered: Cluster, rabbit: Side, monkeypatch: pytest.MonkeyPatch
+    registered: Cluster, rabbit: Side
 ) -> None:
-    monkeypatch.setattr(move_shovels, "IDLE_PERIOD_S", 0)
-    job = Job(1, plan_migration(registered).params, {"started_at": 1, "bridges": {}}, None, False)
+    job = Job(1, plan_migration(registered).params, cutover_cursor(), None, False)
     value = {"src-uri": "amqp://partner", "src-exchange": "news", "dest-uri": "amqp://"}
     rabbit.define("parameters", component="shovel", name="late", value=value)
     assert "cannot be counted: late" in next(MigrateVHost().steps(rabbit, job)).note
@@ -764,7 +769,7 @@ def test_shovels_run_dry_before_they_stop_unless_messages_cannot_wait(
     registered: Cluster,
     rabbit: Side,
     embedded: Side,
-    monkeypatch: pytest.MonkeyPatch,
+    virtual_clock: VirtualClock,
     arguments: dict[str, int],
 ) -> None:
     rabbit.declare("inbox", consumers=1, arguments=arguments)
@@ -775,11 +780,11 @@ def test_shovels_run_dry_before_they_stop_unless_messages_cannot_wait(
         cursor.update(next(MigrateVHost().steps(rabbit, Job(1, params, cursor))).cursor)
         return cursor["links"], bool(embedded.shovels().started("/"))
 
-    monkeypatch.setattr(direction, "SETTLE_PERIOD_S", 3600)
+    virtual_clock.freeze()
     assert poll_in_a_new_slice() == ("waiting", True)
-    monkeypatch.setattr(move_shovels, "IDLE_PERIOD_S", 0)
+    virtual_clock.advance(move_shovels.IDLE_PERIOD_S)
     assert poll_in_a_new_slice() == poll_in_a_new_slice() == ("waiting", bool(arguments))
-    cursor["drained_at"] -= 3600
+    virtual_clock.advance(direction.SETTLE_PERIOD_S + 1)
     assert poll_in_a_new_slice()[0] == "moved"
 
 
@@ -867,7 +872,6 @@ def test_access_beyond_the_virtual_host_needs_an_approval(
 def test_an_approval_covers_only_the_listed_definition(
     registered: Cluster, rabbit: Side, embedded: Side, monkeypatch: pytest.MonkeyPatch, copied_queue: str
 ) -> None:
-    monkeypatch.setattr(move_shovels, "IDLE_PERIOD_S", 0)
     monkeypatch.setattr(FakeShovels, "set_paused", set_paused := Mock())
     value = SHOVEL | {"src-uri": "amqp:///bank"}
     rabbit.define("parameters", component="shovel", name="s", value=value)
@@ -879,9 +883,7 @@ def test_an_approval_covers_only_the_listed_definition(
         "parameters", component="shovel", name="s", value=value | {"src-queue": copied_queue}, paused=True
     )
     assert not list(links.transfer_links(rabbit, embedded, ["/"], to_rabbitmq=False))
-    step = next(
-        MigrateVHost().steps(rabbit, Job(1, plan.params, {"started_at": 1, "bridges": {}}, None, False))
-    )
+    step = next(MigrateVHost().steps(rabbit, Job(1, plan.params, cutover_cursor(), None, False)))
     assert set_paused.called is (copied_queue == "a")
     assert ("--accept-risk access" in step.note) is not set_paused.called
 
@@ -950,6 +952,15 @@ def test_a_named_virtual_host_is_migrated_again(registered: Cluster) -> None:
     assert "Next step: Migrate" in adopt("--vhost=/")
 
 
+def skip_final_periods(notes: Iterable[str]) -> Iterator[str]:
+    """Yield the notes of ``transfer_links``, but sleep through the periods in which it only waits for time."""
+    for note in notes:
+        if note.endswith(": finishing"):
+            clock.sleep(links.UNKNOWN_BACKLOG_PERIOD_S)
+        else:
+            yield note
+
+
 def test_a_shovel_forwards_its_own_queue_before_it_stops(
     rabbit: Side, embedded: Side, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -958,9 +969,8 @@ def test_a_shovel_forwards_its_own_queue_before_it_stops(
         side.define("parameters", component="shovel", name="out", value=value, paused=side is embedded)
         side.health_report = Health((Link("/", "out", "dynamic", "running"),))
     monkeypatch.setattr(FakeShovels, "set_paused", set_paused := Mock())
-    monkeypatch.setattr(links, "UNKNOWN_BACKLOG_PERIOD_S", 0)
     rabbit.put(replace(queue("amq.gen-1", exclusive=True, ready=2), unacked=5, messages=7))
-    steps = links.transfer_links(rabbit, embedded, ["/"], to_rabbitmq=False)
+    steps = skip_final_periods(links.transfer_links(rabbit, embedded, ["/"], to_rabbitmq=False))
     assert list(islice(steps, 5))[-1] == "out: 7 waiting at the source"
     rabbit.put(queue("amq.gen-1", exclusive=True, ready=0))
     assert not list(steps)
@@ -981,11 +991,10 @@ def test_a_failed_count_or_a_single_zero_does_not_end_the_wait_for_an_upstream(
         side.health_report = Health(federation_links=(Link("/", key.name, "exchange", "running", "node1"),))
     rabbit.shovels().put(key, value)
     monkeypatch.setattr(FakeShovels, "set_paused", Mock())
-    monkeypatch.setattr(links, "UNKNOWN_BACKLOG_PERIOD_S", 0)
     monkeypatch.setattr(links._LinkTransfer, "_refuse_shared_queue", Mock())
     monkeypatch.setattr(links._LinkTransfer, "_count_upstream_queues", count := Mock(side_effect=counts))
     assert "partner: 9 waiting at the source" in list(
-        links.transfer_links(rabbit, embedded, ["/"], to_rabbitmq=False)
+        skip_final_periods(links.transfer_links(rabbit, embedded, ["/"], to_rabbitmq=False))
     )
     assert count.call_count == len(counts)
 
@@ -1001,9 +1010,7 @@ def test_a_rollback_waits_until_a_busy_link_has_forwarded_its_backlog(
         side.health_report = Health((link,))
     embedded.shovels().put(key, value)
     monkeypatch.setattr(FakeShovels, "set_paused", Mock())
-    monkeypatch.setattr(links, "UNKNOWN_BACKLOG_PERIOD_S", 0)
-    monkeypatch.setattr(links, "CLEANUP_PERIOD_S", 0)
-    steps = links.transfer_links(embedded, rabbit, ["/"], to_rabbitmq=True)
+    steps = skip_final_periods(links.transfer_links(embedded, rabbit, ["/"], to_rabbitmq=True))
     assert list(islice(steps, 5))[-1] == "in: 50 waiting at the source"
     embedded.health_report = Health((replace(link, forwarded=30),))
     assert next(steps) == "in: 20 waiting at the source"

@@ -342,7 +342,7 @@ def polls(
     monkeypatch: pytest.MonkeyPatch,
 ) -> Iterator[Step]:
     """Return the remaining polls of a move of ``orders``, after the first. They raise if the move is abandoned."""
-    monkeypatch.setattr(move_shovels, "wait_for_next_poll", lambda started_at: None)
+    monkeypatch.setattr(move_shovels, "wait_for_next_poll", lambda started_at, interval_s: None)
     del fake.queues["/", "hello"]
     for cluster in (fake, shop):
         cluster.put(queue("orders", messages=3, ready=3))

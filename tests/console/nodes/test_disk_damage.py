@@ -92,7 +92,6 @@ def test_salvage_waits_for_unreachable_nodes_unless_forced(row: Cluster, damaged
 def test_salvage_fails_if_the_queue_stays_fenced(
     row: Cluster, damaged: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("brokers.features.nodes.operations.disk_damage.SalvageQueue.verify_timeout_s", 0.0)
     monkeypatch.setattr(damaged, "put", lambda *rows: None)
     assert "still unavailable" in run_operation("salvage-queue", row, **ORDERS, accept_risks=["loss"]).error
 

@@ -23,16 +23,15 @@ from monitoring.timeseries.live import CLUSTER, compute_metrics
 from mqconsole.audit.models import Event
 from tests.console.fakes.cluster import FakeCluster, node, queue
 from tests.timeouts import until
+from tests.virtual_clock import VirtualClock
 
 HTMX = {"HX-Request": "true"}
 CLUSTER_URL = "/clusters/local/"
 
 
 @pytest.fixture(autouse=True)
-def _no_polling_delay(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+def _clear_local_cache() -> Iterator[None]:
     caches["local"].clear()
-    for module in ("leadership", "membership", "maintenance", "upgrade"):
-        monkeypatch.setattr(f"brokers.features.nodes.operations.{module}.POLL_INTERVAL_S", 0)
     yield
     caches["local"].clear()
 
@@ -116,13 +115,13 @@ def test_drain_fails_if_the_node_is_undrained_meanwhile(row: Cluster, fake: Fake
         next(steps)
 
 
-def test_wait_without_progress_times_out(row: Cluster) -> None:
-    now = [0.0]
-    stall_timer = cluster_checks.StallDetector("it stands", clock=lambda: now[0])
-    for progress, at in ((3, 0.0), (3, 100.0), (2, 119.0), (2, 230.0)):
-        now[0] = at
+def test_wait_without_progress_times_out(virtual_clock: VirtualClock) -> None:
+    virtual_clock.freeze()
+    stall_timer = cluster_checks.StallDetector("it stands")
+    for progress, after_s in ((3, 0.0), (3, 100.0), (2, 19.0), (2, 111.0)):
+        virtual_clock.advance(after_s)
         stall_timer.observe(progress)
-    now[0] = 240.0
+    virtual_clock.advance(10.0)
     with pytest.raises(Exception, match="it stands for 120 s"):
         stall_timer.observe(2)
 
@@ -333,7 +332,6 @@ def test_upgrade_continues_when_machines_are_replaced_or_removed(row: Cluster, f
 def test_upgrade_fails_only_after_it_has_returned_its_machine_to_service(
     row: Cluster, fake: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(worker, "RETRY_TIMEOUT_S", -1)
     fake.put(*(node(number, amqp=f"10.0.0.{number}:5672") for number in (1, 2, 3)))
     operation = runner.confirm(OPERATION_TYPES["upgrade"], row, plan("upgrade", row))
     worker.run_slice(operation.pk, 0)

@@ -11,7 +11,6 @@ from datetime import timedelta
 from importlib import import_module
 from io import StringIO
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any, ClassVar
 
 import pytest
@@ -25,13 +24,14 @@ from brokers.domain.errors import ClusterUnavailable, OutcomeUnknown, RequestRej
 from brokers.embedded.engine.cluster_format import NEWEST_FORMAT
 from brokers.embedded.engine.config import ClusterConfig
 from brokers.framework.db import leases
-from brokers.framework.operations import OPERATION_TYPES, runner, verification, worker
+from brokers.framework.operations import OPERATION_TYPES, runner, worker
 from brokers.framework.operations.base import WRITES_CLUSTER, BackgroundOperation, Job, Plan, Step
 from brokers.framework.operations.parameters import Parameters
 from brokers.management.common import run_operation
 from brokers.models import Operation
 from brokers.text.translatable import gettext
 from tests.timeouts import until
+from tests.virtual_clock import VirtualClock
 
 pytestmark = pytest.mark.slow
 
@@ -82,7 +82,6 @@ class CountingOperation(BackgroundOperation[CountingParameters]):
 def operation_type(monkeypatch: pytest.MonkeyPatch) -> CountingOperation:
     counting = CountingOperation()
     monkeypatch.setitem(OPERATION_TYPES, CountingOperation.name, counting)
-    monkeypatch.setattr(worker, "SLEEP_INTERVAL_S", 0.001)
     return counting
 
 
@@ -128,7 +127,6 @@ def test_outdated_process_leaves_its_operation_to_the_new_release(
             old_process.setattr("django.conf.settings.MQ_HOME", upgraded_home)
             raise error("unsupported format")
 
-        old_process.setattr(verification, "RETRY_TIMEOUT_S", 0)
         old_process.setattr(operation_type, phase, upgrade)
         worker.run_slice(operation.pk)
         worker.run_slice(operation.pk)
@@ -276,7 +274,6 @@ def test_command_prints_the_steps_that_another_process_runs(
     monkeypatch.setattr(
         worker, "run_slice", lambda pk, on_step: not Operation.objects.update(**next(updates))
     )
-    monkeypatch.setattr(worker, "POLL_INTERVAL_S", 0)
     monkeypatch.setattr(CountingOperation, "has_instructions", True)
     output = StringIO()
     run_operation(operation, BaseCommand(stderr=output))
@@ -332,25 +329,16 @@ def test_operation_canceled_before_start_never_runs(
 
 
 def test_rate_limit_is_enforced_and_can_be_changed(
-    operation: Operation, operation_type: CountingOperation, monkeypatch: pytest.MonkeyPatch
+    operation: Operation, operation_type: CountingOperation, virtual_clock: VirtualClock
 ) -> None:
-    slept: list[float] = []
-    clock = [0.0]
-
-    def sleep(seconds: float) -> None:
-        slept.append(seconds)
-        clock[0] += seconds
-
-    # Patch only the worker module's reference, so that other threads keep the real clock.
-    monkeypatch.setattr(worker, "time", SimpleNamespace(sleep=sleep, monotonic=lambda: clock[0]))
-    monkeypatch.setattr(worker, "SLEEP_INTERVAL_S", 0.25)
+    virtual_clock.freeze()
     worker.set_rate(operation, 2)
     operation_type.before_step = run_at_step(3, lambda: worker.set_rate(operation, None))
     while worker.run_slice(operation.pk):
         pass
     assert operation_type.jobs[0].rate == 2
     assert operation_type.jobs[0].batch_size(500) == 1
-    assert sum(slept) == pytest.approx(1.5)  # three steps at two per second, then no limit
+    assert virtual_clock.skipped_s == pytest.approx(1.5)  # three steps at two per second, then no limit
     assert refresh(operation).state == "done"
 
 
@@ -398,9 +386,8 @@ def test_pause_during_retry_remembers_the_unknown_outcome(
 
 
 def test_operation_fails_when_the_cluster_stays_unavailable(
-    operation: Operation, operation_type: CountingOperation, monkeypatch: pytest.MonkeyPatch
+    operation: Operation, operation_type: CountingOperation
 ) -> None:
-    monkeypatch.setattr(worker, "RETRY_TIMEOUT_S", 0.01)
 
     def raise_unavailable(number: int) -> None:
         if number == 2:

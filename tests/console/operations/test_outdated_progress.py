@@ -113,7 +113,6 @@ def test_a_deletion_continues_after_a_long_pause(purge: Operation) -> None:
 def test_a_deletion_does_not_reach_other_data(
     row: Cluster, purge: Operation, fake: FakeCluster, uid: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(worker, "RETRY_TIMEOUT_S", -1)
     monkeypatch.setattr(fake, "uid", lambda: "first")
     inline = confirm_purge(row)
     Operation.objects.update(cluster_uid=inline.cluster_uid)

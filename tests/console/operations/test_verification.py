@@ -12,7 +12,7 @@ from django.test import Client
 from brokers.domain.effects import Effect, side_effect
 from brokers.domain.errors import ClusterUnavailable, RequestRejected
 from brokers.features.nodes.operations.leadership import Failover
-from brokers.framework.operations import OPERATION_TYPES, runner, verification
+from brokers.framework.operations import OPERATION_TYPES, runner
 from brokers.framework.operations.transfers import MessageTransfer
 from brokers.management.common import PARTIAL_EXIT_STATUS
 from brokers.models import Cluster, Operation
@@ -28,8 +28,6 @@ Verifier = Callable[[], Iterable[str]]
 @pytest.fixture
 def verify_with(row: Cluster, monkeypatch: pytest.MonkeyPatch) -> Callable[[Verifier], None]:
     """Return a function that replaces the verification of the ``failover`` operation."""
-    monkeypatch.setattr(Failover, "verify_timeout_s", 0.0)
-    monkeypatch.setattr(verification, "POLL_INTERVAL_S", 0.0)
     return lambda verifier: monkeypatch.setattr(Failover, "verify_result", lambda *args: verifier())
 
 
@@ -68,24 +66,22 @@ def test_a_partial_operation_lists_every_problem(
 
 
 def test_a_result_that_cannot_be_read_is_not_a_success(
-    row: Cluster, verify_with: Callable[[Verifier], None], monkeypatch: pytest.MonkeyPatch
+    row: Cluster, verify_with: Callable[[Verifier], None]
 ) -> None:
     def unavailable() -> Iterable[str]:
         raise ClusterUnavailable("no node answers")
 
     verify_with(unavailable)
-    monkeypatch.setattr(verification, "RETRY_TIMEOUT_S", 0.0)
     operation = fail_over(row)
     assert operation.state == Operation.State.FAILED
     assert "could not be verified (no node answers)" in operation.error
 
 
 def test_verification_is_repeated_until_the_outcome_appears(
-    row: Cluster, verify_with: Callable[[Verifier], None], monkeypatch: pytest.MonkeyPatch
+    row: Cluster, verify_with: Callable[[Verifier], None]
 ) -> None:
     results = iter([PROBLEMS, PROBLEMS, []])
     verify_with(lambda: next(results))
-    monkeypatch.setattr(Failover, "verify_timeout_s", 3600.0)
     assert fail_over(row).state == Operation.State.DONE
 
 

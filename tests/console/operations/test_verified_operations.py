@@ -16,7 +16,6 @@ from brokers.adapters.interfaces.nodes import DrainStatus, Process
 from brokers.adapters.interfaces.topology import Binding, Exchange, PolicyRow, ResourceKind
 from brokers.domain.errors import RequestRejected
 from brokers.domain.types import DeliveryGate, LeadershipTransfer, QueueKey, Replica
-from brokers.features.nodes.operations import leadership, maintenance
 from brokers.framework.operations import OPERATION_TYPES, bulk, cluster_checks, runner, worker
 from brokers.framework.operations.base import PreconditionFailed, with_secret
 from brokers.framework.operations.parameters import parse_parameters
@@ -97,12 +96,9 @@ IGNORED_WRITES: Final[list[tuple[str, dict[str, Any], str, object]]] = [
 
 @pytest.fixture(autouse=True)
 def _broker(row: Cluster, fake: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Give every operation something to change, and no time to wait for it."""
-    for kind in OPERATION_TYPES.values():
-        monkeypatch.setattr(type(kind), "verify_timeout_s", 0.0)
-    monkeypatch.setattr(cluster_checks, "STALL_TIMEOUT_S", 0.0)
-    monkeypatch.setattr(maintenance, "RESTART_TIMEOUT_S", 0.0)
-    monkeypatch.setattr(leadership, "MAX_IDLE_ROUNDS", 1)
+    """Give every operation something to change."""
+    # Each of the worker's time slices starts a new StallDetector, so only a timeout shorter than a slice expires.
+    monkeypatch.setattr(cluster_checks, "STALL_TIMEOUT_S", worker.TIME_SLICE_S / 10)
     thin = queue("thin", replicas=(Replica("node1", "leader", 0), Replica("node2", "follower", 0)))
     fake.put(queue("hello", ready=3, messages=3), queue("orders", ready=3, messages=3), thin)
     fake.topology().declare_exchange(Exchange("/", "news", "topic"))

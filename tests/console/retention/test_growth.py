@@ -94,7 +94,6 @@ def test_tables_level_off_within_30_days(
 
 def test_expired_rows_are_deleted_in_batches(row: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(batches, "DELETE_BATCH_SIZE", 2)
-    monkeypatch.setattr(batches, "BATCH_PAUSE_S", 0.0)
     Event.objects.bulk_create(Event(cluster=row, started=timezone.now() - LONG_AGO) for _ in range(5))
     recent = Event.objects.create(cluster=row)
     with CaptureQueriesContext(connection) as queries:

@@ -13,7 +13,6 @@ from django.utils import timezone
 
 from brokers.adapters.control.standby import ROLLBACK_VHOST, LaggingQueue, SiteStatus
 from brokers.embedded.engine.control.site_rows import FIRST_SYNC, ReplicationProgress
-from brokers.features.standby.operations import promotion
 from brokers.framework.live.page import Renderer
 from brokers.framework.live.watcher import get_state
 from brokers.framework.operations import OPERATION_TYPES, runner, worker
@@ -169,18 +168,14 @@ def test_switchover_warns_about_transient_queues(row: Cluster, fake: FakeCluster
     assert "2 transient queues are not replicated" in format_plan(plan_of(row, "standby-switchover"))
 
 
-def test_canceled_switchover_fails(row: Cluster, fake: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(promotion, "STALE_ROLE_S", 0.0)
+def test_canceled_switchover_fails(row: Cluster, fake: FakeCluster) -> None:
     fake.set_site(PRIMARY)
     operation = run(row, "standby-switchover")
     assert (operation.state, "canceled the switchover" in operation.error) == ("failed", True)
     assert fake.standby().calls == [("switch_over", 1)]
 
 
-def test_forced_promotion_is_not_reported_as_a_switchover(
-    row: Cluster, fake: FakeCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(promotion.Switchover, "verify_timeout_s", 0.0)
+def test_forced_promotion_is_not_reported_as_a_switchover(row: Cluster, fake: FakeCluster) -> None:
     fake.set_site(PRIMARY)
     fake.standby().after_command = replace(FENCED, epoch=2)
     assert run(row, "standby-switchover").state == "failed"

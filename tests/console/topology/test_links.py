@@ -57,7 +57,6 @@ def test_an_edit_keeps_the_password_and_omitted_keys(row: Cluster, fake: FakeClu
 def test_an_ignored_write_fails(row: Cluster, fake: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     fake.shovels().put(KEY, STORED)
     monkeypatch.setattr(fake.shovels(), "put", lambda key, value: None)
-    monkeypatch.setattr(SetShovel, "verify_timeout_s", 0.0)
     assert save(row, dest_uri="amqp://other").state == "failed"
 
 

@@ -8,7 +8,6 @@ import time
 from collections.abc import Callable, Hashable
 from contextlib import AsyncExitStack
 from dataclasses import replace
-from types import SimpleNamespace
 from typing import Any
 from urllib.parse import quote
 
@@ -547,7 +546,6 @@ def test_the_feed_is_polled_more_often_after_an_operation_starts(
     operation = Operation.objects.create(kind="replay", cluster=row)
 
     def is_change_seen(now: float) -> bool:
-        monkeypatch.setattr("brokers.system.polling.time", SimpleNamespace(monotonic=lambda: now))
         changes.clear()
         operation.save()
         hub._poll_feed(now)

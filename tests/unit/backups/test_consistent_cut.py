@@ -96,8 +96,8 @@ def test_followers_are_read_and_leaders_report_end_position() -> None:
     assert broker.calls == [("open", "n2"), ("open", "n2"), ("end", "n1"), ("end", "n1")]
 
 
-def test_cut_retries_during_leader_election(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "RETRY_INTERVAL_S", 0.0)
+@pytest.mark.usefixtures("virtual_clock")
+def test_cut_retries_during_leader_election() -> None:
     broker = Broker()
     broker.elections = 3
     assert set(saved_positions(broker)) == {"a", "b"}
@@ -105,7 +105,8 @@ def test_cut_retries_during_leader_election(monkeypatch: pytest.MonkeyPatch) -> 
     assert [source.key[1] for source in take_cut(broker).unavailable] == ["a", "b"]
 
 
-def test_one_refused_queue_does_not_fail_its_batch(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.usefixtures("virtual_clock")
+def test_one_refused_queue_does_not_fail_its_batch() -> None:
     class LosesMajority(Broker):
         def end_positions(
             self, node: str, queues: Mapping[SourceKey, str]
@@ -114,20 +115,19 @@ def test_one_refused_queue_does_not_fail_its_batch(monkeypatch: pytest.MonkeyPat
                 raise RequestRejected("n1 does not lead queue 'a' any more")
             return super().end_positions(node, queues)
 
-    monkeypatch.setattr(module, "RETRY_INTERVAL_S", 0.0)
     result = take_cut(LosesMajority())
     assert [queue.source.key for queue in result.queues] == [("/", "b")]
     assert [source.key for source in result.unavailable] == [("/", "a")]
 
 
-def test_another_replica_is_opened_if_the_follower_is_unreachable(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.usefixtures("virtual_clock")
+def test_another_replica_is_opened_if_the_follower_is_unreachable() -> None:
     class FollowerUnreachable(Broker):
         def open(self, node: str, queues: Sequence[SourceKey]) -> list[OpenedQueue]:
             if node == "n2":
                 raise ClusterUnavailable("n2 does not answer")
             return super().open(node, queues)
 
-    monkeypatch.setattr(module, "RETRY_INTERVAL_S", 0.0)
     assert [queue.nodes[0] for queue in take_cut(FollowerUnreachable()).queues] == ["n1", "n1"]
 
 

@@ -25,6 +25,7 @@ from brokers.embedded.engine.core.stomp.headers import to_content_header
 from brokers.text.bodies.masking import MASK, Mask
 from brokers.text.bodies.message_body import Body, DecodedBody, decode_bodies
 from tests.unit.bodies.test_masking import CARD, RULES
+from tests.virtual_clock import VirtualClock
 
 QUEUE = "/", "q"
 
@@ -64,8 +65,10 @@ def test_a_cause_reveals_no_shortened_or_normalized_value() -> None:
     assert (group.exception, group.shape) == (f"Declined {MASK}==", f"JSON {{{MASK}, order}}")
 
 
-def test_the_rest_of_a_slow_page_is_masked_entirely(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(masked, "monotonic", itertools.count(step=0.1).__next__)
+def test_the_rest_of_a_slow_page_is_masked_entirely(
+    monkeypatch: pytest.MonkeyPatch, virtual_clock: VirtualClock
+) -> None:
+    monkeypatch.setattr(virtual_clock, "monotonic", itertools.count(step=0.1).__next__)
     rows = MASKER.mask_messages(QUEUE, [message(str(number)) for number in range(100)])
     assert (rows[30]["payload"], rows[99]["payload"]) == ("30", MASK)
     assert CARD not in str(rows)

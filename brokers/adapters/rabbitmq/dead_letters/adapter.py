@@ -10,7 +10,6 @@ both queues, and the next attempt marks its messages as possible duplicates.
 
 from __future__ import annotations
 
-import time
 import weakref
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -48,6 +47,7 @@ from brokers.adapters.rabbitmq.management import Management, expect_rabbitmq_res
 from brokers.adapters.republishing import ClientPublisher, describe_stop
 from brokers.domain.errors import ClusterError, RequestRejected, TemporarilyUnavailable
 from brokers.domain.types import QueueKey
+from brokers.system import clock
 
 BATCH_BYTES: Final = 4 << 20
 """The approximate total body size of one batch."""
@@ -120,7 +120,7 @@ class RabbitMQDeadLetters(DeadLetters):
         stats = as_table(row.get("message_stats"))
         counters = row.get("messages"), stats.get("publish"), stats.get("ack")
         cached = self._summaries.entries.get(queue)
-        started_at = time.monotonic()
+        started_at = clock.monotonic()
         if cached is not None and (
             cached.counters == counters or started_at - cached.created_at < 5 * cached.duration_s
         ):
@@ -133,7 +133,7 @@ class RabbitMQDeadLetters(DeadLetters):
             raise
         except BrowseRefused as error:
             return DeadLetterSummary((), 0, 0, row.get("messages") or 0, 0, (), str(error), error.remedy)
-        started_at = time.monotonic()
+        started_at = clock.monotonic()
         try:
             groups = summarize_dead_letters(reader)
         except UnconvertibleMessage as error:
@@ -141,7 +141,7 @@ class RabbitMQDeadLetters(DeadLetters):
             groups = DeadLetterSummary((), 0, 0, reader.ready, 0, (), str(error))
         finally:
             reader.close()
-        now = time.monotonic()
+        now = clock.monotonic()
         self._summaries.add(queue, CachedSummary(groups, counters, now, now - started_at))
         return groups
 
@@ -221,7 +221,7 @@ class RabbitMQDeadLetters(DeadLetters):
         edit: Mapping[str, Any] | None = None,
     ) -> BatchResult:
         with self._batch(queue, run, selection, first) as scan:
-            has_restarted, deadline = scan.next_position is None, time.monotonic() + MAX_SKIP_TIME_S
+            has_restarted, deadline = scan.next_position is None, clock.monotonic() + MAX_SKIP_TIME_S
             options, skipped = SendOptions(queue[1], run, target, is_possible_duplicate, edit), Counter[str]()
             originals: list[Message] = []
             reachable: set[str] = set()
@@ -229,7 +229,7 @@ class RabbitMQDeadLetters(DeadLetters):
             # Every attempt encounters the unsendable messages again, and must get past all of them.
             while (
                 not settled
-                and time.monotonic() < deadline
+                and clock.monotonic() < deadline
                 and (messages := scan.take_batch(count, BATCH_BYTES))
             ):
                 messages = self._truncate_before_altered_message(queue, scan, messages, options)

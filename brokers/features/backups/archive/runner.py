@@ -10,7 +10,6 @@ import logging
 import math
 import secrets
 import threading
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import asdict, replace
@@ -32,6 +31,7 @@ from brokers.domain.errors import ClusterError
 from brokers.features.readiness.locations import store_warning
 from brokers.framework.db.polling import prepare
 from brokers.models import Archive, Cluster, DeletedQueue
+from brokers.system import clock
 from brokers.system.secret_url import SecretUrl
 from brokers.text.translatable import deserialize, join_texts
 from brokers.text.translatable import gettext as _
@@ -62,8 +62,8 @@ def _refresh_periodically(stop: threading.Event) -> None:
     find_enabled = prepare(Archive.objects.filter(enabled=True).values("pk"))
     while not stop.wait(POLL_INTERVAL_S):
         try:
-            if time.monotonic() >= due_at or find_enabled():
-                due_at = time.monotonic() + IDLE_POLL_INTERVAL_S
+            if clock.monotonic() >= due_at or find_enabled():
+                due_at = clock.monotonic() + IDLE_POLL_INTERVAL_S
                 for cluster in Cluster.objects.filter(kind=EMBEDDED):
                     refresh(cluster)
         except DatabaseError as error:
@@ -173,7 +173,7 @@ def _find_problem(row: Archive, state: ArchiveState, last_round_at: float) -> st
     reports = [item for item in state.archivers if item.token == state.writer] or state.archivers
     if reports and all(item.problem for item in reports):
         return join_texts("; ", (f"{item.host}: " + deserialize(item.problem) for item in reports))
-    if time.time() - max(last_round_at, row.since.timestamp()) > STALLED_AFTER_S:
+    if clock.time() - max(last_round_at, row.since.timestamp()) > STALLED_AFTER_S:
         return _("No archiver writes to the console's copy of the store. Check archiver.log on each machine.")
     return ""
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import secrets
-import time
 from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Any, ClassVar, Final
@@ -54,6 +53,7 @@ from brokers.framework.operations.cluster_checks import format_names, format_que
 from brokers.framework.operations.conservation import conversion_notice
 from brokers.framework.operations.parameters import ClusterParameters, Internal, Names, Parameters, QueueKeys
 from brokers.framework.permissions.authorization import ALL_CLUSTERS, CLUSTER, Access, Resource
+from brokers.system import clock
 from brokers.text import plurals
 from brokers.text.formatting import duration, format_utc, size
 from brokers.text.naming import queue_name
@@ -533,8 +533,8 @@ class Recovery(BackgroundOperation[RecoveryParameters]):
             last_report_at = 0.0
             for at in extract(archived, point, archived_logs, backup, keys):
                 # A queue's state is computed in memory, so another worker cannot resume partway through it.
-                if not at.is_mid_queue or time.monotonic() - last_report_at >= PROGRESS_INTERVAL_S:
-                    last_report_at = time.monotonic()
+                if not at.is_mid_queue or clock.monotonic() - last_report_at >= PROGRESS_INTERVAL_S:
+                    last_report_at = clock.monotonic()
                     yield Step(
                         {"backup": backup.pk},
                         at.queues,

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import secrets
-import time
 from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import chain, groupby
@@ -70,6 +69,7 @@ from brokers.framework.operations.risks import (
 from brokers.framework.operations.side_effects import import_risks
 from brokers.framework.operations.transfers import MessageTransfer, dead_letter_risks
 from brokers.framework.permissions.authorization import CLUSTER, Access
+from brokers.system import clock
 from brokers.text import plurals
 from brokers.text.formatting import number, size
 from brokers.text.translatable import format_plural, gettext, gettext_lazy, ngettext
@@ -316,7 +316,7 @@ class Restore(MessageTransfer[RestoreParameters]):
                 if (record := records[transfer.destination.key])["baseline"]:
                     refuse_remaining_risks(transfer, record["written"], record["baseline"], job)
         cost = unsaved_bytes = 0
-        last_checkpoint_at = time.monotonic()
+        last_checkpoint_at = clock.monotonic()
         start = RestoreCursor(*cursor["at"])
         batches: Iterator[BatchResult]
         if scope.is_repeatable:
@@ -352,13 +352,13 @@ class Restore(MessageTransfer[RestoreParameters]):
             if (
                 job.rate
                 or unsaved_bytes >= CHECKPOINT_INTERVAL_BYTES
-                or time.monotonic() - last_checkpoint_at >= CHECKPOINT_INTERVAL_S
+                or clock.monotonic() - last_checkpoint_at >= CHECKPOINT_INTERVAL_S
             ):
                 note = gettext("restoring %(queue)s") % {"queue": batch.target.key[1]}
                 handled = cursor["written"] + cursor["refused"]
                 yield Step({**cursor, "counts": list(counts)}, handled, total, cost, note)
                 cost = unsaved_bytes = 0
-                last_checkpoint_at = time.monotonic()
+                last_checkpoint_at = clock.monotonic()
         return {**self.partial_result(cursor), "counts": counts, **partial_backup_fields(scope.unavailable())}
 
     def partial_result(self, cursor: Mapping[str, Any]) -> dict[str, Any]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections import Counter
 from collections.abc import Sequence
 
@@ -12,6 +11,7 @@ from brokers.backup_storage.parts import clip_blocks
 from brokers.backup_storage.reader import BackupReader
 from brokers.domain.entries import iter_content_headers
 from brokers.features.backups.message_loader import RestoreTarget
+from brokers.system import clock
 
 
 def alterations_in_part(
@@ -36,10 +36,10 @@ def inspect_backup(
     The inspection stops after ``INSPECTION_TIMEOUT_S``.
     """
     counts: Counter[Alteration] = Counter()
-    deadline = time.monotonic() + INSPECTION_TIMEOUT_S
+    deadline = clock.monotonic() + INSPECTION_TIMEOUT_S
     for target in targets:
         for part in target.saved.parts:
-            if time.monotonic() > deadline:
+            if clock.monotonic() > deadline:
                 return counts, False
             counts += alterations_in_part(publisher, archive, target, part)
     return counts, True

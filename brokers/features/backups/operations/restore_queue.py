@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, ClassVar, Final, TypeVar
@@ -44,6 +43,7 @@ from brokers.framework.operations.conservation import (
 from brokers.framework.operations.parameters import Internal, QueueParameters
 from brokers.framework.operations.side_effects import import_risks
 from brokers.framework.operations.transfers import MessageTransfer
+from brokers.system import clock
 from brokers.text import plurals
 from brokers.text.formatting import format_utc, size
 from brokers.text.naming import queue_name
@@ -260,7 +260,7 @@ class _ArchivedQueue:
 
     def replay(self) -> RecoveredQueue | None:
         """Return the state of the queue, or None if computing it takes longer than ``COUNT_TIMEOUT_S``."""
-        deadline = time.monotonic() + COUNT_TIMEOUT_S
+        deadline = clock.monotonic() + COUNT_TIMEOUT_S
         frames = _run_with_deadline(self.archive.locate_frames(self.point, [self.archived_log]), deadline)
         if frames is None:
             return None
@@ -271,7 +271,7 @@ class _ArchivedQueue:
 
 def _run_with_deadline(work: Generator[int, None, T], deadline: float) -> T | None:
     """Return the result of ``work``, or None if it has not finished by the monotonic time ``deadline``."""
-    while time.monotonic() < deadline:
+    while clock.monotonic() < deadline:
         try:
             next(work)
         except StopIteration as stop:

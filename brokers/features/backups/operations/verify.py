@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import secrets
-import time
 from collections.abc import Generator, Iterable, Iterator, Mapping
 from contextlib import closing
 from itertools import accumulate
@@ -46,6 +45,7 @@ from brokers.framework.operations.base import (
 )
 from brokers.framework.operations.parameters import Name, Parameters
 from brokers.framework.permissions.authorization import Access
+from brokers.system import clock
 from brokers.text import plurals
 from brokers.text.formatting import size
 from brokers.text.translatable import gettext, gettext_lazy
@@ -57,11 +57,11 @@ T = TypeVar("T")
 
 def throttle(seconds: float, items: Iterable[T]) -> Iterator[T]:
     """Consume all ``items``, yielding at most one every ``seconds``."""
-    last = time.monotonic()
+    last = clock.monotonic()
     for item in items:
-        if time.monotonic() - last >= seconds:
+        if clock.monotonic() - last >= seconds:
             yield item
-            last = time.monotonic()
+            last = clock.monotonic()
 
 
 class VerifyParameters(Parameters):

@@ -8,7 +8,6 @@ import json
 import math
 import os
 import shutil
-import time
 from collections.abc import Generator, Iterable, Iterator, Mapping
 from contextlib import suppress
 from datetime import datetime
@@ -53,6 +52,7 @@ from brokers.framework.operations.selection import (
 from brokers.framework.permissions.authorization import SELECTED_QUEUES, Access
 from brokers.models import Operation
 from brokers.signals import action_performed
+from brokers.system import clock
 from brokers.text import plurals
 from brokers.text.bodies.masking import Mask
 from brokers.text.formatting import duration, size
@@ -148,7 +148,7 @@ class Export(MessageOperation[ExportParameters], BackgroundOperation[ExportParam
             position: int | None = cursor.get("at", 0)
             done = done_at_checkpoint = cursor.get("done", 0)
             body_bytes = cursor.get("bodies", 0)
-            last_checkpoint_at = time.monotonic()
+            last_checkpoint_at = clock.monotonic()
             max_messages = params.oldest or params.count
             while position is not None and done < max_messages:
                 if not available_bytes():
@@ -171,14 +171,14 @@ class Export(MessageOperation[ExportParameters], BackgroundOperation[ExportParam
                     position is None
                     or done >= max_messages
                     or job.rate
-                    or time.monotonic() - last_checkpoint_at >= CHECKPOINT_INTERVAL_S
+                    or clock.monotonic() - last_checkpoint_at >= CHECKPOINT_INTERVAL_S
                 ):
                     file.sync()
                     cursor = {"at": position, "size": file.size, "done": done, "bodies": body_bytes}
                     yield Step(
                         cursor, done, params.count, done - done_at_checkpoint, _("%s written") % f"{done:,}"
                     )
-                    done_at_checkpoint, last_checkpoint_at = done, time.monotonic()
+                    done_at_checkpoint, last_checkpoint_at = done, clock.monotonic()
         return {
             **self.partial_result(cursor),
             "left": max(0, params.count - done),

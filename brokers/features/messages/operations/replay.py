@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import secrets
-import time
 from collections.abc import Generator, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
@@ -73,7 +72,8 @@ from brokers.framework.operations.selection import (
 )
 from brokers.framework.operations.transfers import MessageTransfer
 from brokers.framework.permissions.authorization import CLUSTER, SELECTED_QUEUES, Access, Resource
-from brokers.system.polling import poll_interval
+from brokers.system import clock
+from brokers.system.polling import Poller
 from brokers.text import plurals
 from brokers.text.formatting import duration, size
 from brokers.text.translatable import gettext as _
@@ -385,7 +385,7 @@ class ReplayOperation(MessageOperation[ReplayParameters], MessageTransfer[Replay
     def steps(self, cluster: Cluster, job: Job[ReplayParameters]) -> Generator[Step, None, dict[str, Any]]:
         monitor, destinations = ReplayMonitor(cluster, job), _destinations(cluster, job.params)
         destinations.start(job)
-        started_at = time.monotonic()
+        poller = Poller(POLL_INTERVAL_S)
         try:
             while True:
                 destinations.recheck(monitor.count_handled)
@@ -394,7 +394,7 @@ class ReplayOperation(MessageOperation[ReplayParameters], MessageTransfer[Replay
                 yield replace(step, cursor={**step.cursor, **destinations.as_json()})
                 if monitor.is_finished:
                     return {**monitor.result(), **destinations.as_json()}
-                time.sleep(poll_interval(started_at, POLL_INTERVAL_S))
+                poller.sleep()
         finally:
             monitor.stop()
 
@@ -486,8 +486,8 @@ class ReplayMonitor:
             self._restart()
             return
         except ClusterUnavailable:
-            self._unreachable_since = self._unreachable_since or time.monotonic()
-            if time.monotonic() - self._unreachable_since < NODE_TIMEOUT_S:
+            self._unreachable_since = self._unreachable_since or clock.monotonic()
+            if clock.monotonic() - self._unreachable_since < NODE_TIMEOUT_S:
                 return
             self._restart()
             return

@@ -10,7 +10,6 @@ from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from functools import cached_property
-from time import monotonic
 from typing import Any, ClassVar, Final, NamedTuple
 from urllib.parse import urlencode
 
@@ -40,6 +39,7 @@ from brokers.framework.ui.message_display import (
     with_previews,
 )
 from brokers.framework.ui.selection_query import selection_from_query, selection_to_query
+from brokers.system import clock
 
 SEARCH_TIME_BUDGET_S: Final = 0.25
 """The time after which a request starts no further scan."""
@@ -234,7 +234,7 @@ class MessageBrowserView(QueueView):
     def find_rows(self, selection: MessageSelection, progress: Progress) -> list[Row]:
         """Return the next rows, and update ``progress``."""
         deadline, count = (
-            monotonic() + SEARCH_TIME_BUDGET_S,
+            clock.monotonic() + SEARCH_TIME_BUDGET_S,
             MESSAGES_PER_PAGE - progress.listed % MESSAGES_PER_PAGE,
         )
         messages: list[Message] = []
@@ -250,7 +250,7 @@ class MessageBrowserView(QueueView):
             messages += page.messages
             progress.add(page, self.key[1])
             progress.resume_at, progress.is_page_full = page.resume_at, len(messages) >= count
-            if page.resume_at is None or progress.is_page_full or monotonic() >= deadline:
+            if page.resume_at is None or progress.is_page_full or clock.monotonic() >= deadline:
                 break
         progress.listed += len(messages)
         progress.percent = 100 * progress.searched // max(1, progress.searched + page.remaining)

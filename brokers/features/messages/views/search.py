@@ -6,7 +6,6 @@ from bisect import bisect_left
 from collections.abc import Collection
 from dataclasses import replace
 from hashlib import blake2b
-from time import monotonic
 from typing import Any, Final, NamedTuple
 from urllib.parse import urlencode
 
@@ -28,6 +27,7 @@ from brokers.features.messages.views.browser import (
 from brokers.framework.live.watcher import get_state
 from brokers.framework.ui.message_display import MESSAGES_PER_PAGE
 from brokers.framework.ui.selection_query import queues_from_query, selection_from_query, selection_to_query
+from brokers.system import clock
 from brokers.text.naming import queue_name
 
 PROBE_SIZE: Final = 8
@@ -137,12 +137,12 @@ class MessageSearchView(MessageBrowserView):
         queues, merge = self._list_queues(progress), msgspec.convert(progress.resume_at or {}, Merge)
         earlier = set(merge.hits[:MESSAGES_PER_PAGE])
         messages: dict[Hit, Message] = {}
-        index, deadline = bisect_left(queues, merge.queue), monotonic() + SEARCH_TIME_BUDGET_S
+        index, deadline = bisect_left(queues, merge.queue), clock.monotonic() + SEARCH_TIME_BUDGET_S
         while index < len(queues):
             messages |= self._scan_queue(queues[index], selection, merge, progress)
             messages = {hit: messages[hit] for hit in merge.hits if hit in messages}
             index += merge.resume_at is None
-            if monotonic() >= deadline:
+            if clock.monotonic() >= deadline:
                 break
         hits = merge.hits[:MESSAGES_PER_PAGE]
         progress.listed += len(hits) - len(earlier)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Generator, Iterator, Mapping
 from typing import Any
 
@@ -26,6 +25,7 @@ from brokers.framework.operations.base import Job, Plan, Step, refuse_if
 from brokers.framework.operations.cluster_checks import format_if_any, format_names
 from brokers.framework.operations.parameters import Internal, Parameters
 from brokers.framework.operations.risks import risk_refusal
+from brokers.system import clock
 from brokers.text import plurals
 from brokers.text.naming import queue_name
 from brokers.text.translatable import gettext as _
@@ -114,7 +114,7 @@ class FinishMigration(MigrationOperation[FinishParameters]):
 
     def steps(self, cluster: Cluster, job: Job[FinishParameters]) -> Generator[Step, None, dict[str, Any]]:
         yield Step({}, note=_("Comparing the clusters"))
-        time.sleep(cluster.totals_delay_s)  # A client may have left just before the plan.
+        clock.sleep(cluster.totals_delay_s)  # A client may have left just before the plan.
         comparison = Comparison(cluster, embedded_row().adapter())
         leftovers = (
             *comparison.describe_leftovers(),

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
@@ -81,6 +80,7 @@ from brokers.framework.operations.parameters import Internal, Name, Parameters
 from brokers.framework.operations.risks import is_accepted, risk_refusal
 from brokers.framework.operations.side_effects import can_dead_letter_unconsumed, policy_risks
 from brokers.framework.operations.transfers import MessageTransfer, dead_letter_risks
+from brokers.system import clock
 from brokers.text import plurals
 from brokers.text.naming import queue_name
 from brokers.text.translatable import gettext as _
@@ -289,7 +289,7 @@ class Migration(MigrationOperation[AnyMigration], MessageTransfer[AnyMigration])
                 for vhost, survey in survey_and_renew(old_row, params.vhosts).items()
             }
             self._copy_definitions(old, new, params.vhosts)
-            cursor = {"started_at": time.time(), "bridges": surveys}
+            cursor = {"started_at": clock.time(), "bridges": surveys}
             yield Step(cursor, note=_("imported the definitions"))
         bridges = [VHostBridge(old_row, new_row, name, cursor["bridges"].get(name)) for name in params.vhosts]
         progress, links, links_until = MoveProgress(cursor), None, 0.0
@@ -297,7 +297,7 @@ class Migration(MigrationOperation[AnyMigration], MessageTransfer[AnyMigration])
             for side in (side for bridge in bridges for side in bridge.clusters.values()):
                 connections.enter_context(side.batch())
             while not progress.is_finished:
-                started_at, now = time.monotonic(), time.time()
+                started_at, now = clock.monotonic(), clock.time()
                 clients = list_clients(old, params.vhosts)
                 unused_since = None if clients else cursor.get("unused_since") or now
                 # A single application that restarts must not start the cutover.
@@ -342,7 +342,7 @@ class Migration(MigrationOperation[AnyMigration], MessageTransfer[AnyMigration])
                 )
                 # The backoff after a slow poll could outlast the x-expires that only the next poll renews.
                 is_urgent = any(bridge.has_expiring_queues for bridge in bridges)
-                move_shovels.wait_for_next_poll(time.monotonic() if is_urgent else started_at)
+                move_shovels.wait_for_next_poll(clock.monotonic() if is_urgent else started_at)
         for bridge in bridges:
             bridge.close()
         return self._build_result(params, bridges)
@@ -373,7 +373,7 @@ class Migration(MigrationOperation[AnyMigration], MessageTransfer[AnyMigration])
                 worker.cancel(operation)
                 worker.run_slice(operation.pk)  # Its process may have died, and a command has no worker.
                 yield Step({}, note=_("waiting for operation %s to stop") % operation.pk)
-                move_shovels.wait_for_next_poll(time.monotonic())
+                move_shovels.wait_for_next_poll(clock.monotonic())
                 operation.refresh_from_db()
 
     def _absent_items(self, old: Cluster, new: Cluster, vhosts: Sequence[str]) -> list[Item]:

@@ -10,7 +10,6 @@ the console transfers them over AMQP 0-9-1.
 from __future__ import annotations
 
 import re
-import time
 from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import asdict, replace
@@ -78,6 +77,7 @@ from brokers.framework.operations.risks import risk_refusal
 from brokers.framework.operations.side_effects import disconnection_effects
 from brokers.framework.operations.transfers import MessageTransfer
 from brokers.framework.permissions.authorization import CLUSTER, SELECTED_QUEUES, Access
+from brokers.system import clock
 from brokers.text import plurals
 from brokers.text.formatting import duration
 from brokers.text.naming import queue_name
@@ -302,14 +302,14 @@ class ConvertToQuorum(MessageTransfer[ConvertToQuorumParameters]):
                 dict(cursor), done, len(keys), note=_("disconnecting clients"), is_uninterruptible=True
             )
             cluster.administration().set_limits(vhost, {CONNECTION_LIMIT_KEY: 0})
-            started_at = time.monotonic()
+            started_at = clock.monotonic()
             for note in _convert(cluster, client, inspector, job.params, conversions, cursor):
-                if time.monotonic() - started_at > timeout and cursor["done"] < len(keys):
+                if clock.monotonic() - started_at > timeout and cursor["done"] < len(keys):
                     text = _("The conversion was stopped, because clients had been locked out for %s")
                     raise RequestRejected(text % duration(timeout))
                 yield Step(dict(cursor), cursor["done"], len(keys), note=note, is_uninterruptible=True)
         _unlock_clients(cluster, cursor)
-        seconds = round(time.monotonic() - started_at, 1)
+        seconds = round(clock.monotonic() - started_at, 1)
         return {"queues": len(keys), "seconds": seconds, "counts": cursor["counts"], "limit": cursor["limit"]}
 
     def compare_counts(
@@ -451,7 +451,7 @@ class QueueConversion:
         # RabbitMQ's if-empty ignores unacked messages, which another operation of the console can hold.
         [queue] = self._cluster.confirm_totals([Queue(self._vhost, self.name, "classic")])
         if queue.message_count.may_be_positive:
-            time.sleep(IDLE_INTERVAL_S)
+            clock.sleep(IDLE_INTERVAL_S)
             return False
         for binding in self._bindings(self.name):
             self._topology.bind(replace(binding, destination=self.temporary_name))
@@ -474,22 +474,22 @@ class QueueConversion:
             self.temporary_name,
             ShovelRoute(source, self.temporary_name, max_messages=ready, is_local=True),
         )
-        progressed = time.monotonic()
+        progressed = clock.monotonic()
         while True:
             is_running = self.temporary_name in shovels.started(self._vhost)
             left, consumers = client.count(source)
             if left < ready:
-                progressed = time.monotonic()
+                progressed = clock.monotonic()
             yield max(0, ready - left)
             ready = left
             if not is_running and not consumers:
                 return
-            if time.monotonic() - progressed > STALL_TIMEOUT_S:
+            if clock.monotonic() - progressed > STALL_TIMEOUT_S:
                 break
-            time.sleep(POLL_INTERVAL_S)
+            clock.sleep(POLL_INTERVAL_S)
         # The shovel never reaches its count if messages expire, or if it restarts.
         self.stop_shovel()
-        time.sleep(IDLE_INTERVAL_S)  # RabbitMQ requeues the shovel's unacknowledged messages asynchronously.
+        clock.sleep(IDLE_INTERVAL_S)  # RabbitMQ requeues the shovel's unacknowledged messages asynchronously.
         if ready:
             raise RequestRejected(
                 _("The shovel for %s made no progress. Check RabbitMQ's log and alarms") % self.name
@@ -497,9 +497,9 @@ class QueueConversion:
 
     def stop_shovel(self, grace_s: float = 0.0) -> None:
         """Delete the shovel unless it finishes within ``grace_s``. Interrupting it can duplicate messages."""
-        shovels, deadline = self._cluster.shovels(), time.monotonic() + grace_s
-        while self.temporary_name in shovels.started(self._vhost) and time.monotonic() < deadline:
-            time.sleep(POLL_INTERVAL_S)
+        shovels, deadline = self._cluster.shovels(), clock.monotonic() + grace_s
+        while self.temporary_name in shovels.started(self._vhost) and clock.monotonic() < deadline:
+            clock.sleep(POLL_INTERVAL_S)
         with suppress(NotFound):
             shovels.stop(self._vhost, self.temporary_name)
 
@@ -734,11 +734,11 @@ def _convert(
 
 def _wait_until_idle(client: AmqpClient, queues: Sequence[Queue]) -> Iterator[None]:
     """Wait until ``queues`` have no consumers and have stopped growing, whichever protocol or feature uses them."""
-    deadline = time.monotonic() + DISCONNECT_TIMEOUT_S
+    deadline = clock.monotonic() + DISCONNECT_TIMEOUT_S
     counts = {queue.name: client.count(queue.name) for queue in queues}
     while True:
         yield
-        time.sleep(IDLE_INTERVAL_S)
+        clock.sleep(IDLE_INTERVAL_S)
         previous, counts = counts, {name: client.count(name) for name in counts}
         busy = [
             name
@@ -747,7 +747,7 @@ def _wait_until_idle(client: AmqpClient, queues: Sequence[Queue]) -> Iterator[No
         ]
         if not busy:
             return
-        if time.monotonic() > deadline:
+        if clock.monotonic() > deadline:
             text = _(
                 "Nothing was converted, because these queues are still in use although clients are locked out: %s. "
                 "Check for dead-lettering, delayed messages and other operations"
@@ -800,10 +800,10 @@ def _connection_limit(cluster: Cluster, vhost: str) -> int | None:
 
 def _with_keepalive(client: AmqpClient, polls: Iterable[None]) -> Iterator[None]:
     """Iterate ``polls`` while checking the console's connection, with a timeout to bound the lockout."""
-    started_at = time.monotonic()
+    started_at = clock.monotonic()
     for _poll in polls:
         client.enable_confirms()  # a round trip, which fails if the node is down
-        if time.monotonic() - started_at > DISCONNECT_TIMEOUT_S:
+        if clock.monotonic() - started_at > DISCONNECT_TIMEOUT_S:
             raise RequestRejected(
                 _("RabbitMQ did not close all connections within %s") % duration(DISCONNECT_TIMEOUT_S)
             )
@@ -812,12 +812,12 @@ def _with_keepalive(client: AmqpClient, polls: Iterable[None]) -> Iterator[None]
 
 def _wait_until_listed(cluster: Cluster, vhost: str) -> Iterator[None]:
     """Wait until every existing connection appears in the statistics. New ones are already refused."""
-    clients, vhost_query, started_at = cluster.clients(), replace(ALL, vhost=vhost), time.monotonic()
-    while time.monotonic() - started_at < CONNECTION_LISTING_DELAY_S or all(
+    clients, vhost_query, started_at = cluster.clients(), replace(ALL, vhost=vhost), clock.monotonic()
+    while clock.monotonic() - started_at < CONNECTION_LISTING_DELAY_S or all(
         item.product != CONSOLE_PRODUCT for item in clients.connections(vhost_query).rows
     ):
         yield
-        time.sleep(POLL_INTERVAL_S)
+        clock.sleep(POLL_INTERVAL_S)
 
 
 def _disconnect_clients(cluster: Cluster, vhost: str) -> Iterator[None]:
@@ -840,7 +840,7 @@ def _disconnect_clients(cluster: Cluster, vhost: str) -> Iterator[None]:
         idle_polls = 0 if busy else idle_polls + 1
         closed |= others
         yield
-        time.sleep(POLL_INTERVAL_S)
+        clock.sleep(POLL_INTERVAL_S)
 
 
 def _conversion_refusal(

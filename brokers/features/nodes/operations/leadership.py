@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections import Counter
 from collections.abc import Generator, Iterable, Mapping, Sequence
 from statistics import median
@@ -38,6 +37,7 @@ from brokers.framework.operations.cluster_checks import (
 )
 from brokers.framework.operations.parameters import Name, Parameters, QueueParameters
 from brokers.framework.operations.readback import METADATA_TIMEOUT_S, differences
+from brokers.system import clock
 from brokers.text.formatting import millis
 from brokers.text.naming import queue_name
 from brokers.text.translatable import format_plural, gettext_lazy
@@ -249,7 +249,7 @@ class Rebalance(BackgroundOperation[Parameters]):
             }
             yield Step({"moved": moved}, moved, moved + max(0, remaining - transferred), transferred, note)
             # Other nodes learn of a new leader from its next heartbeat.
-            time.sleep(POLL_INTERVAL_S)
+            clock.sleep(POLL_INTERVAL_S)
 
     def partial_result(self, cursor: Mapping[str, Any]) -> dict[str, Any]:
         return {"moved": cursor.get("moved", 0), "left": None}

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Generator, Iterable, Iterator, Mapping
 from dataclasses import replace
 from typing import Any, ClassVar, Final
@@ -44,6 +43,8 @@ from brokers.framework.operations.cluster_checks import (
 )
 from brokers.framework.operations.parameters import Internal, NodeParameters
 from brokers.framework.operations.side_effects import disconnection_effects, node_loss_effects
+from brokers.system import clock
+from brokers.system.polling import Poller
 from brokers.text.formatting import duration
 from brokers.text.naming import queue_name
 from brokers.text.translatable import format_plural, gettext_lazy, gettext_noop
@@ -106,6 +107,7 @@ class DrainNode(BackgroundOperation[DrainNodeParameters]):
             start = {"led": before.leaders, "connections": before.connections}
             yield _drain_step(nodes.drain(name, close_clients=clients), start)
         stall_detector = StallDetector(_("%s is draining but has transferred no leadership") % name)
+        poller = Poller(POLL_INTERVAL_S)
         while True:
             status = nodes.drain_status(name)
             if not status.draining:
@@ -116,7 +118,7 @@ class DrainNode(BackgroundOperation[DrainNodeParameters]):
                 return _drain_result(status, start)
             stall_detector.observe((status.leaders, status.connections))
             yield _drain_step(status, start)
-            time.sleep(POLL_INTERVAL_S)
+            poller.sleep()
 
     def verify_result(
         self, cluster: Cluster, params: DrainNodeParameters, result: Mapping[str, Any]
@@ -355,6 +357,7 @@ class RestartNode(BackgroundOperation[NodeProcessParameters]):
             cluster.node_control().restart(name)
         yield Step({"asked": True}, 1, 3, 0, _("%s is transferring leadership and stopping") % name)
         stall_detector = StallDetector(_("%s has not restarted") % name)
+        poller = Poller(POLL_INTERVAL_S)
         while True:
             node = find_node(cluster.status(), name)
             if node is not None and node.running and node.pid != old_pid:
@@ -367,7 +370,7 @@ class RestartNode(BackgroundOperation[NodeProcessParameters]):
                 else _("%s is transferring leadership and stopping") % name
             )
             yield Step({"asked": True}, 2 if has_exited else 1, 3, 0, note)
-            time.sleep(POLL_INTERVAL_S)
+            poller.sleep()
 
     def verify_result(
         self, cluster: Cluster, params: NodeProcessParameters, result: Mapping[str, Any]
@@ -450,12 +453,13 @@ class KillNode(OperationType[NodeProcessParameters]):
             raise RequestRejected(_("%s is responding again and was not killed") % name)
         nodes.kill(process)
         report(50, _("%s is starting") % name)
-        deadline = time.monotonic() + RESTART_TIMEOUT_S
-        while time.monotonic() < deadline:
+        deadline = clock.monotonic() + RESTART_TIMEOUT_S
+        poller = Poller(POLL_INTERVAL_S)
+        while clock.monotonic() < deadline:
             node = find_node(_snapshot_or_empty(cluster), name)
             if node is not None and node.running and node.pid != old_pid:
                 return {"node": name, "pid": node.pid}
-            time.sleep(POLL_INTERVAL_S)
+            poller.sleep()
         return {"node": name, "pid": None}
 
     def verify_result(

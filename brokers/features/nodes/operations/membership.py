@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections import Counter
 from collections.abc import Collection, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
@@ -58,6 +57,7 @@ from brokers.framework.operations.parameters import (
     QueueParameters,
 )
 from brokers.framework.operations.side_effects import node_loss_effects
+from brokers.system.polling import Poller
 from brokers.text.formatting import size
 from brokers.text.naming import queue_name
 from brokers.text.translatable import format_plural, gettext_lazy, gettext_noop, ngettext
@@ -108,21 +108,23 @@ class ChangeReplicas(QueueOperation[ChangeReplicasParameters], BackgroundOperati
             replica_manager.add(key, add)
             replica_manager.refresh()
             stall_detector = StallDetector(_("the replica on %s has made no progress") % add)
+            poller = Poller(POLL_INTERVAL_S)
             while not replica_manager.is_voter(key, add):
                 lag = replica_manager.lag(key, add)
                 stall_detector.observe(lag)
                 yield Step({}, 0, 2, 0, catch_up_note(add, lag))
-                time.sleep(POLL_INTERVAL_S)
+                poller.sleep()
                 replica_manager.refresh()
             yield Step({"added": True}, 1, 2, 0, _("%s has caught up and is a voter") % add)
         if remove:
             replica_manager.remove(key, remove)
             stall_detector = StallDetector(_("%s has not removed its replica") % remove)
             replica_manager.refresh()
+            poller = Poller(POLL_INTERVAL_S)
             while (replica := replica_manager.replica(key, remove)) is not None:
                 stall_detector.observe(replica.role)
                 yield Step({"added": True}, 1, 2, 0, _("removing the replica on %s") % remove)
-                time.sleep(POLL_INTERVAL_S)
+                poller.sleep()
                 replica_manager.refresh()
         return {"add": add, "remove": remove, "replicas": [r.node for r in cluster.queue(*key).replicas]}
 
@@ -316,13 +318,14 @@ class AddNode(BackgroundOperation[MembershipParameters]):
             added = new_nodes[0] if new_nodes else cluster.node_control().add_node()
             yield Step({"added": added}, 1, 3, 0, _("created %s, which is starting") % added)
         stall_detector = StallDetector(_("%s has not started") % added)
+        poller = Poller(POLL_INTERVAL_S)
         while True:
             node = find_node(cluster.status(), added)
             if node is not None and node.running:
                 return {"node": added, "amqp": node.amqp}
             stall_detector.observe(node.state if node else "")
             yield Step({"added": added}, 1 if node is None else 2, 3, 0, _("%s is starting") % added)
-            time.sleep(POLL_INTERVAL_S)
+            poller.sleep()
 
     def verify_result(
         self, cluster: Cluster, params: MembershipParameters, result: Mapping[str, Any]
@@ -406,12 +409,13 @@ class RemoveNode(BackgroundOperation[NodeParameters]):
             if not job.was_interrupted:
                 raise
         stall_detector = StallDetector(_("%s is still a member") % name)
+        poller = Poller(POLL_INTERVAL_S)
         while find_node(cluster.status(), name) is not None:
             stall_detector.observe("")
             yield Step(
                 {"moved": moved, "shrunk": shrunk}, moved, moved + 1, 0, _("%s is leaving the cluster") % name
             )
-            time.sleep(POLL_INTERVAL_S)
+            poller.sleep()
         return {"node": name, "moved": moved, "shrunk": shrunk}
 
     def verify_result(
@@ -423,13 +427,14 @@ class RemoveNode(BackgroundOperation[NodeParameters]):
         self, cluster: Cluster, job: Job[NodeParameters], name: str
     ) -> Generator[Step, None, None]:
         stall_detector = StallDetector(_("%s has transferred no leadership") % name)
+        poller = Poller(POLL_INTERVAL_S)
         while not (status := cluster.node_control().drain_status(name)).done:
             stall_detector.observe(status.leaders)
             note = format_plural(
                 "%(count)s leader to transfer", "%(count)s leaders to transfer", status.leaders
             )
             yield Step(dict(job.cursor), job.cursor.get("moved", 0), None, 0, note)
-            time.sleep(POLL_INTERVAL_S)
+            poller.sleep()
 
     def partial_result(self, cursor: Mapping[str, Any]) -> dict[str, Any]:
         return {"moved": cursor.get("moved", 0), "shrunk": cursor.get("shrunk", 0)}
@@ -491,6 +496,7 @@ def _move_replicas(cluster: Cluster, moves: Collection[ReplicaMove], step: Step)
     for key, node in waiting.items():
         replica_manager.add(key, node)
     stall_detector = StallDetector(_("the new replicas have made no progress"))
+    poller = Poller(POLL_INTERVAL_S)
     while waiting := {key: node for key, node in waiting.items() if not replica_manager.is_voter(key, node)}:
         stall_detector.observe([(key, replica_manager.lag(key, node)) for key, node in waiting.items()])
         yield replace(
@@ -500,7 +506,7 @@ def _move_replicas(cluster: Cluster, moves: Collection[ReplicaMove], step: Step)
             )
             % {"count": len(waiting)},
         )
-        time.sleep(POLL_INTERVAL_S)
+        poller.sleep()
         replica_manager.refresh()
     leaving = {(move.vhost, move.name): move.source for move in moves if move.source}
     for key, node in leaving.items():
@@ -508,6 +514,7 @@ def _move_replicas(cluster: Cluster, moves: Collection[ReplicaMove], step: Step)
     nodes = format_names(sorted(set(leaving.values())))
     stall_detector = StallDetector(_("%s has not removed its replicas") % nodes)
     replica_manager.refresh()
+    poller = Poller(POLL_INTERVAL_S)
     while remaining := [key for key, node in leaving.items() if replica_manager.replica(key, node)]:
         stall_detector.observe(remaining)
         yield replace(
@@ -519,7 +526,7 @@ def _move_replicas(cluster: Cluster, moves: Collection[ReplicaMove], step: Step)
             )
             % {"node": nodes, "count": len(remaining)},
         )
-        time.sleep(POLL_INTERVAL_S)
+        poller.sleep()
         replica_manager.refresh()
 
 

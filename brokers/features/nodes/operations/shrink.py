@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Collection, Sequence
 
 from brokers.adapters.interfaces.cluster import Cluster
@@ -17,6 +16,7 @@ from brokers.framework.operations.cluster_checks import (
     queues_on_node,
 )
 from brokers.framework.operations.parameters import NodeParameters
+from brokers.system import clock
 
 
 def select_nodes_to_remove(snapshot: ClusterUpdate, keep: Collection[str], own_machine: str) -> list[Node]:
@@ -100,4 +100,4 @@ def _remove(cluster: Cluster, name: str) -> str:
             return operation.summary(end.value)
         except RETRYABLE_ERRORS:
             stall_detector.observe(job.cursor)
-            time.sleep(POLL_INTERVAL_S)
+            clock.sleep(POLL_INTERVAL_S)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Collection, Generator, Iterable, Iterator, Mapping
 from typing import Any, ClassVar, Final
 
@@ -26,6 +25,7 @@ from brokers.framework.operations.cluster_checks import (
 )
 from brokers.framework.operations.parameters import Internal, Name, Parameters
 from brokers.framework.operations.readback import differences
+from brokers.system.polling import Poller
 from brokers.text.installation import format_upgrade_command, is_container
 from brokers.text.translatable import gettext as _
 from brokers.text.translatable import gettext_lazy, gettext_noop
@@ -96,6 +96,7 @@ class Upgrade(BackgroundOperation[UpgradeParameters]):
     def steps(self, cluster: Cluster, job: Job[UpgradeParameters]) -> Generator[Step, None, dict[str, Any]]:
         machines: list[Machine] = job.params.machines
         done, version = job.cursor.get("done", 0), job.cursor.get("version", job.params.version)
+        poller = Poller(POLL_INTERVAL_S, is_resumed=bool(job.cursor))
         while done < len(machines):
             snapshot = cluster.status()
             machine = _with_current_nodes(machines[done], snapshot)
@@ -116,7 +117,7 @@ class Upgrade(BackgroundOperation[UpgradeParameters]):
                 done, version = done + 1, running_version
                 note = _("%(machine)s runs %(version)s") % {"machine": machine["address"], "version": version}
             yield Step({"done": done, "version": version}, done, len(machines), 0, note)
-            time.sleep(POLL_INTERVAL_S)
+            poller.sleep()
         return {"done": done, "version": version}
 
     def verify_result(

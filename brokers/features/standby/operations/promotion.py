@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Generator, Iterator, Mapping
 from typing import Any, ClassVar, Final, TypeVar
 
@@ -30,6 +29,7 @@ from brokers.framework.operations.base import (
     refuse_if,
 )
 from brokers.framework.operations.parameters import Internal, Parameters
+from brokers.system import clock
 from brokers.text.formatting import duration
 from brokers.text.translatable import format_plural, gettext_lazy, gettext_noop, join_texts
 from brokers.text.translatable import gettext as _
@@ -140,10 +140,10 @@ class Switchover(RoleChange[EpochParameters]):
         standby, started_at = cluster.standby(), job.cursor.get("started_at")
         if started_at is None:
             standby.switch_over(job.params.epoch)
-            started_at = time.time()
+            started_at = clock.time()
         while True:
             yield Step({"started_at": started_at}, note=_("Waiting for the standby to take over"))
-            status, elapsed_s = standby.status(), time.time() - started_at
+            status, elapsed_s = standby.status(), clock.time() - started_at
             other = require_other_site(status)
             if status.epoch > job.params.epoch:
                 return {"role": status.role, "epoch": status.epoch}
@@ -159,7 +159,7 @@ class Switchover(RoleChange[EpochParameters]):
                         "the switchover has not finished; the sites finish or cancel it once they are in contact"
                     )
                 )
-            time.sleep(POLL_INTERVAL_S)
+            clock.sleep(POLL_INTERVAL_S)
 
     def verify_result(
         self, cluster: Cluster, params: EpochParameters, result: Mapping[str, Any]
@@ -248,7 +248,7 @@ class Promote(RoleChange[PromoteParameters]):
         while (status := standby.status()).role == "promoting":
             wait = duration(round(status.promotion_wait_s or 0))
             yield Step({}, note=_("Waiting for the lag limit to stop the primary: %s") % wait)
-            time.sleep(POLL_INTERVAL_S)
+            clock.sleep(POLL_INTERVAL_S)
         return {"epoch": status.epoch}
 
     def verify_result(

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Generator, Iterable, Iterator, Mapping
 from typing import Any, ClassVar, Final
 
@@ -40,6 +39,7 @@ from brokers.framework.operations.base import (
 )
 from brokers.framework.operations.cluster_checks import format_names
 from brokers.framework.operations.parameters import Parameters
+from brokers.system import clock
 from brokers.text import plurals
 from brokers.text.formatting import duration, size
 from brokers.text.naming import queue_name
@@ -93,11 +93,11 @@ class Rehearse(BackgroundOperation[Parameters]):
                 yield step(0, _("starting a temporary cluster"))
             status = _promotable_status(cluster)
             definitions_before, before = (_replicated_definitions(cluster), _list_unsettled(cluster))
-            started_at = time.monotonic()
+            started_at = clock.monotonic()
             copy.standby().follow(cluster.standby().invite(rehearsal=True)["invitation"])
             for note in wait_until_promotable(copy):
                 yield step(1, note)
-            copy_s = time.monotonic() - started_at
+            copy_s = clock.monotonic() - started_at
             # The copy is compared before its promotion, which starts the TTLs, limits and delays.
             copied = _list_unsettled(copy)
             problems = [

@@ -11,7 +11,7 @@ import pytest
 from brokers.adapters.amqp.client import AmqpClient, DeliveredMessage
 from brokers.adapters.interfaces.browser import MessageSelection
 from brokers.adapters.interfaces.dead_letters import END_POSITION
-from brokers.adapters.rabbitmq.consume import QueueReader, ReadConstraints, read_constraints
+from brokers.adapters.rabbitmq.consume import MAX_HOLD_S, QueueReader, ReadConstraints, read_constraints
 from brokers.adapters.rabbitmq.dead_letters.identity import MessageIdentifier
 from brokers.adapters.rabbitmq.dead_letters.scan import MessageScan
 from brokers.adapters.rabbitmq.dead_letters.summary import summarize_dead_letters
@@ -19,6 +19,7 @@ from brokers.domain.errors import RequestRejected, TemporarilyUnavailable
 from brokers.embedded.engine.control.republishing import REDRIVE_ID_HEADER
 from brokers.embedded.engine.core.amqp.properties import BasicProperties, encode_header
 from brokers.embedded.engine.core.amqp.table import Timestamp
+from tests.virtual_clock import VirtualClock
 
 KEY = ("/", "dead")
 DEATH_TIME = 1_700_000_000
@@ -201,8 +202,8 @@ def test_discarding_only_some_identical_messages_is_refused() -> None:
         assert len(list(selected_messages(scan))) == len(positions)
 
 
-def test_queue_with_other_consumers_is_not_read(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("brokers.adapters.rabbitmq.consume.EXCLUSIVE_ACCESS_TIMEOUT_S", 0.0)
+@pytest.mark.usefixtures("virtual_clock")
+def test_queue_with_other_consumers_is_not_read() -> None:
     with pytest.raises(TemporarilyUnavailable, match="has consumers"):
         make_consumption(make_dead_letter(1), consumers=1)
 
@@ -231,12 +232,10 @@ def test_single_active_consumer_queue_is_read_with_one_consumer() -> None:
     assert client.prefetched == [5000]
 
 
-def test_slow_delivery_times_out(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_slow_delivery_times_out(virtual_clock: VirtualClock) -> None:
     consumption = make_consumption(make_dead_letter(1), make_dead_letter(2))
     assert consumption.next()
-    monkeypatch.setattr("brokers.adapters.rabbitmq.consume.MAX_HOLD_S", 0.0)
+    virtual_clock.advance(MAX_HOLD_S + 1)
     assert not consumption.is_valid
     with pytest.raises(TemporarilyUnavailable, match="to deliver the queue's messages"):
         consumption.next()

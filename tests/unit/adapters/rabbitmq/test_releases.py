@@ -18,6 +18,7 @@ from tests.unit.adapters.rabbitmq.test_membership import KEY, STATUS, connect, m
 
 @pytest.mark.parametrize("output", ["{migrated,b}", "{ok,b}", "{error,ra_members_timeout}"])
 @pytest.mark.parametrize("leader", "ab")
+@pytest.mark.usefixtures("virtual_clock")
 def test_a_transfer_is_judged_by_the_leader(
     monkeypatch: pytest.MonkeyPatch, output: str, leader: str
 ) -> None:
@@ -33,7 +34,6 @@ def test_a_transfer_is_judged_by_the_leader(
     cluster, api = connect(status("a"), "4.3.5")
     cluster = RabbitMQCluster(replace(cluster._settings, commands=Commands("local")), api.management)
     monkeypatch.setattr(Commands, "_run", run)
-    monkeypatch.setattr("brokers.adapters.rabbitmq.cluster.LEADER_CHANGE_TIMEOUT_S", 0)
     if leader == "b":
         assert cluster.transfer_leadership(*KEY, "b").target == "b"
     else:
