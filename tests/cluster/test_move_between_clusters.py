@@ -23,7 +23,6 @@ def test_a_queue_moves_there_and_back(
     db: None, tmp_path: Path, settings: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(worker, "enqueue", lambda pk: None)
-    monkeypatch.setattr(shovels, "POLL_INTERVAL_S", 0.1)
     monkeypatch.setattr(shovels, "IDLE_PERIOD_S", 1.0)
     with (
         Cluster(tmp_path / "east", 1) as east,

@@ -16,7 +16,6 @@ import pytest
 from brokers.embedded.engine import __version__
 from brokers.embedded.engine.cluster_format import NEWEST_FORMAT
 from brokers.embedded.supervisor.child import PROJECT_ROOT
-from brokers.features.nodes.operations import upgrade
 from tests.cluster.machines import Machine, Machines, require_namespaces
 from tests.cluster.upgrade_clients import Clients, assert_received
 from tests.cluster.upgrade_sites import Sites, SitesWithConsole
@@ -37,7 +36,6 @@ def release(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def sites(
     release: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
 ) -> Iterator[Sites]:
-    monkeypatch.setattr(upgrade, "POLL_INTERVAL_S", 0.1)
     monkeypatch.setenv("MQ_BACKUP_KEY", ENVIRONMENT["MQ_BACKUP_KEY"])
     with Machines(tmp_path, 4) as machines:
         sites = getattr(request, "param", Sites)(machines.all, release, tmp_path / "backups")

@@ -84,7 +84,6 @@ def next_release(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def test_upgrade_loses_nothing_and_can_be_rolled_back(
     tmp_path: Path, next_release: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(upgrade, "POLL_INTERVAL_S", 0.1)
     with MixedVersionCluster(tmp_path / "home") as cluster:
         cluster.start()
         ports = [cluster.node(name).amqp for name in cluster.names]

@@ -25,7 +25,6 @@ from brokers.adapters.interfaces.browser import MessageSelection
 from brokers.adapters.interfaces.histories import HistoryLimits
 from brokers.adapters.interfaces.topology import PolicyRow
 from brokers.features.dead_letters import operations as dead_letter_operations
-from brokers.features.messages.operations import replay
 from brokers.features.messages.operations.export import export_path
 from brokers.features.messages.uploads import store_upload
 from brokers.features.moves import shovels
@@ -188,8 +187,7 @@ def ports(
     """The AMQP port of each cluster, by slug."""
     settings.MQ_HOME, settings.MQ_BACKUPS = Path(nodes.config.home), str(tmp_path)
     monkeypatch.setattr(worker, "enqueue", lambda pk: None)
-    for module in (shovels, dead_letter_operations, replay):
-        monkeypatch.setattr(module, "POLL_INTERVAL_S", 0.05)
+    monkeypatch.setattr(dead_letter_operations, "POLL_INTERVAL_S", 0.05)
     monkeypatch.setattr(shovels, "IDLE_PERIOD_S", 0.5)
     monkeypatch.setattr(to_quorum, "CONNECTION_LISTING_DELAY_S", 0.0)
     Cluster.objects.create(slug="rabbit", name="Rabbit", kind=Cluster.Kind.RABBITMQ, settings=options)

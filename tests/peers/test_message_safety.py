@@ -23,7 +23,7 @@ from brokers.adapters.interfaces.topology import PolicyRow
 from brokers.adapters.rabbitmq.histories import RabbitMQHistories
 from brokers.domain.errors import ClusterUnavailable
 from brokers.features.dead_letters import operations as dead_letter_operations
-from brokers.features.messages.operations import export, replay
+from brokers.features.messages.operations import export
 from brokers.framework.operations import OPERATION_TYPES, destinations, runner, worker
 from brokers.framework.operations.base import BackgroundOperation, Plan
 from brokers.models import Operation
@@ -99,7 +99,6 @@ def broker(
 ) -> Iterator[Broker]:
     monkeypatch.setattr(worker, "enqueue", lambda pk: None)
     monkeypatch.setattr(dead_letter_operations, "POLL_INTERVAL_S", 0.0)
-    monkeypatch.setattr(replay, "POLL_INTERVAL_S", 0.0)
     row = models.Cluster.objects.create(slug="rabbit", name="Rabbit", kind="rabbitmq", settings=options)
     vhost, management = f"safety-{uuid4().hex[:8]}", cluster._management  # type: ignore[attr-defined]
     management.put("vhosts", vhost, body={})

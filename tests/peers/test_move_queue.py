@@ -91,7 +91,6 @@ def endpoints(
     """The embedded cluster with a bound queue, and RabbitMQ without that queue."""
     settings.MQ_HOME = Path(nodes.config.home)
     monkeypatch.setattr(worker, "enqueue", lambda pk: None)
-    monkeypatch.setattr(move_shovels, "POLL_INTERVAL_S", 0.1)
     monkeypatch.setattr(move_shovels, "IDLE_PERIOD_S", 2.0)
     shop = Cluster.objects.create(slug="shop", name="Shop", kind=Cluster.Kind.RABBITMQ, settings=options)
     pair = (

@@ -111,7 +111,6 @@ def shop(
     if release is not REFERENCE:
         pytest.skip("These tests cover behavior of RabbitMQ 4.2.")
     monkeypatch.setattr(worker, "enqueue", lambda pk: None)
-    monkeypatch.setattr(shovels, "POLL_INTERVAL_S", 0.1)
     monkeypatch.setattr(shovels, "IDLE_PERIOD_S", 2.0)
     monkeypatch.setattr(to_quorum, "CONNECTION_LISTING_DELAY_S", 0.0)
     row = Cluster.objects.create(slug="shop", name="Shop", kind=Cluster.Kind.RABBITMQ, settings=options)

@@ -115,7 +115,6 @@ def target_cluster(
         override_settings(**overrides, MQ_BACKUPS=str(home / "backups")),
     ):
         patched.setenv("PATH", f"{rabbit.commands(home / 'bin')}:{os.environ['PATH']}")
-        patched.setattr(shovels, "POLL_INTERVAL_S", 0.1)
         patched.setattr(shovels, "IDLE_PERIOD_S", 1.0)
         patched.setattr(dead_letter_operations, "POLL_INTERVAL_S", 0.0)
         kind = adapters.EMBEDDED if name == "embedded" else adapters.RABBITMQ

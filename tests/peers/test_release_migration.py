@@ -85,7 +85,6 @@ def test_mirrored_queues_become_quorum_queues_of_the_new_release(
 ) -> None:
     settings.MQ_OUTGOING_ALLOWED = ["127.0.0.0/8"]
     monkeypatch.setattr(worker, "enqueue", lambda pk: None)
-    monkeypatch.setattr(shovels, "POLL_INTERVAL_S", 0.1)
     monkeypatch.setattr(shovels, "IDLE_PERIOD_S", 2.0)
     before, after = rabbits(OLDEST), rabbits(REFERENCE)
     old, new = create_cluster_row("old", before), create_cluster_row("new", after)

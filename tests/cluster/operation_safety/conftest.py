@@ -22,7 +22,6 @@ from tests.cluster.operation_safety import stale_node
 from tests.cluster.operation_safety.site import Site
 
 SHORTER_DELAYS_S: Final = {
-    "moves.shovels.POLL_INTERVAL_S": 0.2,
     "moves.shovels.IDLE_PERIOD_S": 1.0,
     "drills.stages.BASELINE_DURATION_S": 0.2,
     "drills.stages.COOLDOWN_DURATION_S": 0.2,
