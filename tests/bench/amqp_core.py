@@ -16,7 +16,7 @@ from brokers.embedded.engine.core.amqp.consumer import Consumer
 from brokers.embedded.engine.core.amqp.frames import method_frame
 from brokers.embedded.engine.core.amqp.properties import BasicProperties, encode_header
 from brokers.embedded.engine.core.client import ClientChannel, ClientConsumer, Delivery, Outcome
-from tests.unit.engine.amqp.recording import Client, open_client, publish, route
+from tests.unit.engine.amqp.recording import AmqpDriver, open_client, publish, route
 
 ROUNDS = 7
 READ_SIZE_BYTES = 65536
@@ -46,7 +46,7 @@ def best_us_per_message(run: Callable[[], float], messages: int) -> float:
     return min(run() for _ in range(ROUNDS)) / messages * 1e6
 
 
-def time_receive(client: Client, stream: bytes, chunk: int) -> float:
+def time_receive(client: AmqpDriver, stream: bytes, chunk: int) -> float:
     chunks = [stream[offset : offset + chunk] for offset in range(0, len(stream), chunk)]
     receive, take = client.connection.receive, client.connection.take_output
     started = perf_counter()
@@ -64,7 +64,7 @@ def bench_publish(size: int, properties: BasicProperties, messages: int = 10_000
     return best_us_per_message(lambda: time_receive(client, stream, READ_SIZE_BYTES), messages)
 
 
-def create_consumer(client: Client) -> Consumer:
+def create_consumer(client: AmqpDriver) -> Consumer:
     client.exchange(m.BasicConsume("q", "ctag1.0123456789abcdef"))
     consumer = client.broker.consumers[0]
     consumer.queue = Sink()

@@ -19,7 +19,7 @@ from brokers.features.backups.consistent_cut import ConsistentCut, take_consiste
 REPLICAS = (Replica("n1", "leader", 0), Replica("n2", "follower", 0), Replica("n3", "down"))
 
 
-class Broker:
+class TwoQueueBroker:
     """A fake broker with queues a and b.
 
     Before every call, a client moves one message from b to a. The cut opens queue a first.
@@ -67,18 +67,18 @@ class Broker:
         return end_positions
 
 
-def take_cut(broker: Broker) -> ConsistentCut:
+def take_cut(broker: TwoQueueBroker) -> ConsistentCut:
     scope = BackupScope([["/", "a"], ["/", "b"], ["/", "later", DELAYED]])
     return take_consistent_cut(cast(Cluster, broker), broker.snapshot().queues, cast(Content, broker), scope)
 
 
-def saved_positions(broker: Broker) -> dict[str, set[int]]:
+def saved_positions(broker: TwoQueueBroker) -> dict[str, set[int]]:
     queues = take_cut(broker).queues
     return {item.source.key[1]: {p for first, end in item.runs for p in range(first, end)} for item in queues}
 
 
 def test_message_in_transit_is_saved_at_least_once() -> None:
-    broker = Broker()
+    broker = TwoQueueBroker()
     saved = saved_positions(broker)
     # Messages that left b before it was opened are in a: the n-th message of a is the n-th of b.
     assert saved["a"] | saved["b"] == set(range(20))
@@ -87,18 +87,18 @@ def test_message_in_transit_is_saved_at_least_once() -> None:
 
 def test_a_lagging_follower_is_not_read(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(globals(), "REPLICAS", (REPLICAS[0], Replica("n2", "follower", 900, lag_seconds=30)))
-    assert [item.nodes[0] for item in take_cut(Broker()).queues] == ["n1", "n1"]
+    assert [item.nodes[0] for item in take_cut(TwoQueueBroker()).queues] == ["n1", "n1"]
 
 
 def test_followers_are_read_and_leaders_report_end_position() -> None:
-    broker = Broker()
+    broker = TwoQueueBroker()
     saved_positions(broker)
     assert broker.calls == [("open", "n2"), ("open", "n2"), ("end", "n1"), ("end", "n1")]
 
 
 def test_cut_retries_during_leader_election(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "RETRY_INTERVAL_S", 0.0)
-    broker = Broker()
+    broker = TwoQueueBroker()
     broker.elections = 3
     assert set(saved_positions(broker)) == {"a", "b"}
     broker.elections = 1000
@@ -106,7 +106,7 @@ def test_cut_retries_during_leader_election(monkeypatch: pytest.MonkeyPatch) -> 
 
 
 def test_one_refused_queue_does_not_fail_its_batch(monkeypatch: pytest.MonkeyPatch) -> None:
-    class LosesMajority(Broker):
+    class LosesMajority(TwoQueueBroker):
         def end_positions(
             self, node: str, queues: Mapping[SourceKey, str]
         ) -> dict[SourceKey, tuple[str, int]]:
@@ -121,7 +121,7 @@ def test_one_refused_queue_does_not_fail_its_batch(monkeypatch: pytest.MonkeyPat
 
 
 def test_another_replica_is_opened_if_the_follower_is_unreachable(monkeypatch: pytest.MonkeyPatch) -> None:
-    class FollowerUnreachable(Broker):
+    class FollowerUnreachable(TwoQueueBroker):
         def open(self, node: str, queues: Sequence[SourceKey]) -> list[OpenedQueue]:
             if node == "n2":
                 raise ClusterUnavailable("n2 does not answer")
@@ -132,7 +132,7 @@ def test_another_replica_is_opened_if_the_follower_is_unreachable(monkeypatch: p
 
 
 def test_delayed_messages_are_included_in_cut() -> None:
-    broker = Broker()
+    broker = TwoQueueBroker()
     broker.exchanges = [DelayedExchange("/", name, 9, "n1", ["n1", "n3"]) for name in ("later", "other")]
     broker.unsettled["later"], broker.next["later"] = {3, 4}, 5
     assert saved_positions(broker)["later"] == {3, 4}

@@ -312,7 +312,7 @@ def handshake(
     return PROTOCOL_HEADER + b"".join(method_frame(0, method) for method in (start_ok, tune_ok, vhost))
 
 
-class Client:
+class AmqpDriver:
     """A connection backed by a recording broker, with a clock that the test controls."""
 
     def __init__(self, broker: RecordingBroker | None = None, **settings: Any) -> None:
@@ -360,9 +360,9 @@ class Client:
         self.connection.tick(self.now)
 
 
-def open_client(*channels: int, tune_ok: m.ConnectionTuneOk = TUNE_OK, **settings: Any) -> Client:
+def open_client(*channels: int, tune_ok: m.ConnectionTuneOk = TUNE_OK, **settings: Any) -> AmqpDriver:
     """Return a client with an open connection and open channels."""
-    client = Client(**settings)
+    client = AmqpDriver(**settings)
     client.receive(handshake(tune_ok=tune_ok))
     for number in channels or (1,):
         client.receive(method_frame(number, m.ChannelOpen()))

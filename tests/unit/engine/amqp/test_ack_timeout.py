@@ -3,10 +3,10 @@
 from brokers.embedded.engine.core.amqp import methods as m
 from brokers.embedded.engine.core.amqp.channel import Channel
 from brokers.embedded.engine.core.amqp.errors import AmqpError
-from tests.unit.engine.amqp.recording import Client, delivery, open_client
+from tests.unit.engine.amqp.recording import AmqpDriver, delivery, open_client
 
 
-def client_with_unacked(count: int) -> tuple[Client, Channel]:
+def client_with_unacked(count: int) -> tuple[AmqpDriver, Channel]:
     client = open_client()
     client.exchange(m.BasicConsume("q", "t"))
     (consumer,) = client.broker.consumers

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from brokers.embedded.engine.core.amqp import methods as m
 from brokers.embedded.engine.core.amqp.frames import HEARTBEAT, frame, method_frame
 from brokers.embedded.engine.core.amqp.properties import BasicProperties, encode_header
-from tests.unit.engine.amqp.recording import Client, delivery, handshake, outstanding, publish
+from tests.unit.engine.amqp.recording import AmqpDriver, delivery, handshake, outstanding, publish
 from tests.unit.engine.amqp.strategies import methods
 
 pytestmark = pytest.mark.slow
@@ -63,7 +63,7 @@ _ENDINGS = [
 
 def outcome(chunks: Iterable[bytes]) -> tuple[Any, ...]:
     """Return every observable effect of a stream: calls, settlements, output and state."""
-    client = Client()
+    client = AmqpDriver()
     output = b""
     for chunk in chunks:
         client.receive(chunk)

@@ -3,10 +3,10 @@ import pytest
 from brokers.embedded.engine.core.amqp import methods as m
 from brokers.embedded.engine.core.amqp.connection import ConnectionState
 from brokers.embedded.engine.core.amqp.frames import HEARTBEAT, frame, method_frame
-from tests.unit.engine.amqp.recording import START_OK, Client, open_client, publish
+from tests.unit.engine.amqp.recording import START_OK, AmqpDriver, open_client, publish
 
 
-def assert_closes_with(client: Client, code: int, text: str) -> None:
+def assert_closes_with(client: AmqpDriver, code: int, text: str) -> None:
     """Assert that the only output is a connection.close with this code and text prefix."""
     ((number, method),) = client.methods()
     assert number == 0
@@ -58,7 +58,7 @@ def test_simultaneous_connection_close_is_handled() -> None:
 
 
 def test_close_before_protocol_header_sends_nothing() -> None:
-    client = Client()
+    client = AmqpDriver()
     client.connection.close("x")
     assert client.output() == b""
     assert client.connection.is_closed

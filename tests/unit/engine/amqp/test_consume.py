@@ -14,7 +14,7 @@ from brokers.embedded.engine.core.amqp.frames import method_frame
 from brokers.embedded.engine.core.amqp.properties import BasicProperties, encode_header
 from brokers.embedded.engine.core.client import Outcome
 from tests.unit.engine.amqp.recording import (
-    Client,
+    AmqpDriver,
     delivery,
     handshake,
     open_client,
@@ -26,14 +26,14 @@ from tests.unit.engine.amqp.recording import (
 ACK, REQUEUE, REJECT, UNSENT, NACK = Outcome
 
 
-def client_with_consumers(*tags: str, no_ack: bool = False) -> tuple[Client, list[Consumer]]:
+def client_with_consumers(*tags: str, no_ack: bool = False) -> tuple[AmqpDriver, list[Consumer]]:
     client = open_client()
     for tag in tags or ("t",):
         assert client.exchange(m.BasicConsume("q", tag, no_ack=no_ack)) == [m.BasicConsumeOk(tag)]
     return client, client.broker.consumers
 
 
-def delivered(client: Client) -> list[tuple[str, int]]:
+def delivered(client: AmqpDriver) -> list[tuple[str, int]]:
     return [
         (method.consumer_tag, method.delivery_tag)
         for _, method in client.methods()
@@ -349,7 +349,7 @@ def test_broker_cancel_notifies_the_client_once() -> None:
 
 
 def test_broker_cancel_is_not_sent_without_consumer_cancel_notify() -> None:
-    client = Client()
+    client = AmqpDriver()
     client.receive(handshake(m.ConnectionStartOk({}, "PLAIN", b"\0guest\0guest", "en_US")))
     client.receive(method_frame(1, m.ChannelOpen()) + method_frame(1, m.BasicConsume("q", "t")))
     client.output()

@@ -6,14 +6,14 @@ import pytest
 
 from brokers.embedded.engine.core.amqp import methods as m
 from brokers.embedded.engine.core.amqp.frames import HEARTBEAT, method_frame
-from tests.unit.engine.amqp.recording import Client, delivery, handshake, open_client, publish
+from tests.unit.engine.amqp.recording import AmqpDriver, delivery, handshake, open_client, publish
 
 ALARM = "low on memory"
 BLOCKED = (0, m.ConnectionBlocked(ALARM))
 UNBLOCKED = (0, m.ConnectionUnblocked())
 
 
-def published(client: Client) -> list[bytes]:
+def published(client: AmqpDriver) -> list[bytes]:
     return [call[5] for call in client.broker.calls_of("publish")]
 
 
@@ -135,7 +135,7 @@ def test_throttling_sends_connection_blocked_only_during_an_alarm() -> None:
 
 
 def test_client_without_blocked_capability_is_blocked_silently() -> None:
-    client = Client()
+    client = AmqpDriver()
     client.receive(handshake(m.ConnectionStartOk({}, "PLAIN", b"\0guest\0guest", "en_US")))
     client.receive(method_frame(1, m.ChannelOpen()))
     client.output()

@@ -14,7 +14,7 @@ from brokers.embedded.engine.core.amqp import methods as m
 from brokers.embedded.engine.core.amqp.constants import PROTOCOL_HEADER
 from brokers.embedded.engine.core.amqp.frames import frame, method_frame
 from brokers.embedded.engine.core.amqp.properties import encode_header
-from tests.unit.engine.amqp.recording import Client, delivery, open_client, publish, split_frames
+from tests.unit.engine.amqp.recording import AmqpDriver, delivery, open_client, publish, split_frames
 from tests.unit.engine.amqp.strategies import methods, properties
 
 pytestmark = pytest.mark.slow
@@ -37,7 +37,7 @@ headers = st.builds(lambda given_properties: frame(2, 1, encode_header(given_pro
 pieces = st.one_of(frames, method_frames, publishes, acks, headers, st.binary(max_size=30))
 
 
-def feed_and_check(client: Client, stream: list[bytes]) -> None:
+def feed_and_check(client: AmqpDriver, stream: list[bytes]) -> None:
     """Feed client bytes to the connection, advance time, and check the invariants."""
     output = b""
     for data in stream:
@@ -62,13 +62,13 @@ def feed_and_check(client: Client, stream: list[bytes]) -> None:
 @settings(deadline=None)
 @given(st.lists(st.binary(max_size=100), max_size=10))
 def test_random_bytes_before_the_protocol_header(stream: list[bytes]) -> None:
-    feed_and_check(Client(), stream)
+    feed_and_check(AmqpDriver(), stream)
 
 
 @settings(deadline=None)
 @given(st.lists(st.binary(max_size=100) | method_frames, max_size=10))
 def test_random_bytes_after_the_protocol_header(stream: list[bytes]) -> None:
-    feed_and_check(Client(), [PROTOCOL_HEADER, *stream])
+    feed_and_check(AmqpDriver(), [PROTOCOL_HEADER, *stream])
 
 
 @settings(deadline=None, max_examples=150)

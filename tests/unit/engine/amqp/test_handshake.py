@@ -7,11 +7,19 @@ from brokers.embedded.engine.core.amqp.connection import ConnectionState
 from brokers.embedded.engine.core.amqp.constants import PROTOCOL_HEADER
 from brokers.embedded.engine.core.amqp.frames import HEARTBEAT, frame, method_frame
 from brokers.embedded.engine.core.amqp.table import encode_table
-from tests.unit.engine.amqp.recording import OPEN, START_OK, TUNE_OK, Client, handshake, open_client, publish
+from tests.unit.engine.amqp.recording import (
+    OPEN,
+    START_OK,
+    TUNE_OK,
+    AmqpDriver,
+    handshake,
+    open_client,
+    publish,
+)
 
 
 def test_handshake_opens_the_connection_step_by_step() -> None:
-    client = Client()
+    client = AmqpDriver()
     (start,) = client.exchange(PROTOCOL_HEADER, channel=0)
     assert isinstance(start, m.ConnectionStart)
     assert (start.version_major, start.version_minor) == (0, 9)
@@ -32,7 +40,7 @@ def test_handshake_opens_the_connection_step_by_step() -> None:
 
 
 def test_amqplain_accepts_a_table_without_length_prefix() -> None:
-    client = Client()
+    client = AmqpDriver()
     response = encode_table({"LOGIN": "guest", "PASSWORD": "guest"})[4:]
     client.receive(handshake(replace(START_OK, mechanism="AMQPLAIN", response=response)))
     assert client.methods()[-1] == (0, m.ConnectionOpenOk())
@@ -42,7 +50,7 @@ def test_amqplain_accepts_a_table_without_length_prefix() -> None:
     "garbage", [b"GET / HTTP/1.1\r\n\r\n", b"AMQP\x01\x01\x00\x0a", b"\x16\x03\x01", b"AMQQ"]
 )
 def test_invalid_protocol_header_is_answered_with_the_supported_header(garbage: bytes) -> None:
-    client = Client()
+    client = AmqpDriver()
     client.receive(garbage)
     assert client.output() == PROTOCOL_HEADER
     assert client.connection.is_closed
@@ -53,14 +61,14 @@ def test_invalid_protocol_header_is_answered_with_the_supported_header(garbage: 
 @pytest.mark.parametrize("protocol_id", [0, 2, 3], ids=["plain", "tls", "sasl"])
 @pytest.mark.parametrize("first_read", range(1, 9))
 def test_an_amqp_1_0_client_is_refused_with_the_remedy(protocol_id: int, first_read: int) -> None:
-    client, header = Client(), b"AMQP%c\x01\x00\x00" % protocol_id
+    client, header = AmqpDriver(), b"AMQP%c\x01\x00\x00" % protocol_id
     client.receive(header[:first_read])
     client.receive(header[first_read:])
     assert client.output() == PROTOCOL_HEADER
     assert client.connection.reason.startswith("AMQP 1.0 is not supported; use an AMQP 0-9-1 client")
 
 
-def assert_closes_with(client: Client, code: int, text: str) -> m.ConnectionClose:
+def assert_closes_with(client: AmqpDriver, code: int, text: str) -> m.ConnectionClose:
     """Assert that the last method is a connection.close with this code and text prefix. Return it."""
     number, method = client.methods()[-1]
     assert number == 0
@@ -71,7 +79,7 @@ def assert_closes_with(client: Client, code: int, text: str) -> m.ConnectionClos
 
 
 def test_wrong_password_is_reported_with_authentication_failure_close() -> None:
-    client = Client()
+    client = AmqpDriver()
     client.receive(handshake(replace(START_OK, response=b"\0guest\0wrong")))
     assert_closes_with(
         client,
@@ -86,7 +94,7 @@ def test_wrong_password_is_reported_with_authentication_failure_close() -> None:
 
 
 def test_wrong_password_closes_socket_after_a_delay_without_the_capability() -> None:
-    client = Client()
+    client = AmqpDriver()
     client.receive(handshake(replace(START_OK, client_properties={}, response=b"\0guest\0wrong")))
     assert [type(method) for _, method in client.methods()] == [m.ConnectionStart]
     client.advance_time(client.connection.settings.silent_close_delay - 0.1)
@@ -119,7 +127,7 @@ def test_wrong_password_closes_socket_after_a_delay_without_the_capability() -> 
 def test_malformed_login_error_does_not_leak_the_password(
     mechanism: str, response: bytes, code: int, text: str
 ) -> None:
-    client = Client()
+    client = AmqpDriver()
     client.receive(handshake(replace(START_OK, mechanism=mechanism, response=response)))
     assert "secret" not in assert_closes_with(client, code, text).reply_text
     assert client.broker.calls_of("authenticate") == []
@@ -151,20 +159,20 @@ def test_malformed_login_error_does_not_leak_the_password(
     ],
 )
 def test_out_of_range_tune_ok_is_rejected(tune_ok: m.ConnectionTuneOk, text: str) -> None:
-    client = Client()
+    client = AmqpDriver()
     client.receive(handshake(tune_ok=tune_ok))
     assert_closes_with(client, 530, f"NOT_ALLOWED - {text}")
 
 
 def test_server_without_limits_accepts_any_tune_ok() -> None:
-    client = Client(frame_max=0, channel_max=0, heartbeat=0)
+    client = AmqpDriver(frame_max=0, channel_max=0, heartbeat=0)
     client.receive(handshake(tune_ok=m.ConnectionTuneOk(0, 0, 0)))
     assert client.methods()[-1] == (0, m.ConnectionOpenOk())
     assert client.connection.frame_max == 0
 
 
 def test_a_missing_vhost_is_not_allowed() -> None:
-    client = Client()
+    client = AmqpDriver()
     client.receive(handshake(vhost=m.ConnectionOpen("nowhere")))
     close = assert_closes_with(client, 530, "NOT_ALLOWED - vhost nowhere not found")
     assert (close.failing_class_id, close.failing_method_id) == (10, 40)
@@ -185,32 +193,32 @@ def test_a_missing_vhost_is_not_allowed() -> None:
     ],
 )
 def test_methods_out_of_order_are_channel_errors(sent: list[m.Method], state: str) -> None:
-    client = Client()
+    client = AmqpDriver()
     client.receive(PROTOCOL_HEADER + b"".join(method_frame(0, method) for method in sent))
     close = assert_closes_with(client, 504, f"CHANNEL_ERROR - unexpected method in connection state {state}")
     assert (close.failing_class_id, close.failing_method_id) == (sent[-1].class_id, sent[-1].method_id)
 
 
 def test_frame_size_is_limited_before_tuning() -> None:
-    client = Client()
+    client = AmqpDriver()
     client.receive(PROTOCOL_HEADER + frame(1, 0, bytes(8193)))
     assert_closes_with(client, 501, "FRAME_ERROR - type 1, all octets = <<>>: {frame_too_large,8193,8184}")
 
 
 def test_oversized_frame_is_rejected_from_its_header() -> None:
-    client = Client()
+    client = AmqpDriver()
     client.receive(PROTOCOL_HEADER + b"\x01\x00\x00\xff\xff\xff\xff")
     assert_closes_with(client, 501, "FRAME_ERROR - type 1, all octets = <<>>: {frame_too_large,4294967295,")
 
 
 def test_channel_open_before_handshake_is_rejected() -> None:
-    client = Client()
+    client = AmqpDriver()
     client.receive(PROTOCOL_HEADER + method_frame(1, m.ChannelOpen()))
     assert_closes_with(client, 505, "UNEXPECTED_FRAME - type 1, all octets = <<0,20,0,10,0>>")
 
 
 def test_handshake_times_out_after_ten_seconds() -> None:
-    client = Client()
+    client = AmqpDriver()
     client.receive(PROTOCOL_HEADER)
     client.advance_time(9.9)
     client.receive(method_frame(0, START_OK))
@@ -221,7 +229,7 @@ def test_handshake_times_out_after_ten_seconds() -> None:
 
 
 def test_input_is_paused_during_authentication() -> None:
-    client = Client()
+    client = AmqpDriver()
     client.broker.hold = True
     client.receive(handshake() + method_frame(1, m.ChannelOpen()))
     assert [type(method) for _, method in client.methods()] == [m.ConnectionStart]
@@ -238,13 +246,13 @@ def test_input_is_paused_during_authentication() -> None:
 
 
 def test_negotiated_limits_apply_from_the_next_frame() -> None:
-    client = Client()
+    client = AmqpDriver()
     client.receive(handshake() + method_frame(1, m.ChannelOpen()) + publish(1, bytes(5000)) + publish(1))
     assert [len(call[5]) for call in client.broker.calls_of("publish")] == [5000, 5]
 
 
 def test_broker_reply_after_connection_loss_is_ignored() -> None:
-    client = Client()
+    client = AmqpDriver()
     client.broker.hold = True
     client.receive(handshake())
     client.connection.on_socket_closed()
@@ -256,7 +264,7 @@ def test_broker_reply_after_connection_loss_is_ignored() -> None:
 
 
 def test_shutdown_during_authentication_sends_connection_close() -> None:
-    client = Client()
+    client = AmqpDriver()
     client.broker.hold = True
     client.receive(handshake())
     client.connection.close("broker shutdown")

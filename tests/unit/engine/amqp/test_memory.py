@@ -10,12 +10,12 @@ from brokers.embedded.engine.core.accounting import RESERVATION_TTL_CHECKS, Reso
 from brokers.embedded.engine.core.amqp import methods as m
 from brokers.embedded.engine.core.amqp.frames import frame, method_frame
 from brokers.embedded.engine.core.amqp.limits import READ_GRACE_S
-from tests.unit.engine.amqp.recording import Client, open_client, publish
+from tests.unit.engine.amqp.recording import AmqpDriver, open_client, publish
 
 MIB = 1 << 20
 
 
-def clients_sharing_memory(count: int, capacity: int) -> list[Client]:
+def clients_sharing_memory(count: int, capacity: int) -> list[AmqpDriver]:
     memory = ResourceAccount(capacity)
     clients = [open_client(1, 2) for _ in range(count)]
     for client in clients:
@@ -24,14 +24,14 @@ def clients_sharing_memory(count: int, capacity: int) -> list[Client]:
     return clients
 
 
-def start_message(client: Client, size: int) -> bytes:
+def start_message(client: AmqpDriver, size: int) -> bytes:
     """Send the first frames of a message, and return the rest."""
     data = publish(1, bytes(size), frame_max=4096)
     client.receive(data[:10_000])
     return data[10_000:]
 
 
-def was_closed(client: Client) -> bool:
+def was_closed(client: AmqpDriver) -> bool:
     return any(
         isinstance(method, m.ConnectionClose) and method.reply_code == 506 for _, method in client.methods()
     )
@@ -75,26 +75,26 @@ def test_a_connection_whose_only_charge_is_a_reservation_can_be_evicted() -> Non
     assert was_closed(client)
 
 
-def hold_transaction(client: Client, number: int) -> None:
+def hold_transaction(client: AmqpDriver, number: int) -> None:
     client.receive(method_frame(1, m.TxSelect()) + publish(1, b""))
 
 
-def hold_frames(client: Client, number: int) -> None:
+def hold_frames(client: AmqpDriver, number: int) -> None:
     client.broker.hold = True
     client.receive(frame(3, 1, b"") if number else method_frame(1, m.QueueDeclare("q")))
 
 
-def open_channel(client: Client, number: int) -> None:
+def open_channel(client: AmqpDriver, number: int) -> None:
     client.receive(method_frame(3 + number, m.ChannelOpen()))
 
 
-def add_consumer(client: Client, number: int) -> None:
+def add_consumer(client: AmqpDriver, number: int) -> None:
     client.receive(method_frame(1, m.BasicConsume("q", f"c{number}")))
 
 
 @pytest.mark.parametrize("grow", [hold_transaction, hold_frames, open_channel, add_consumer])
 def test_a_growing_connection_is_closed_before_it_uses_all_memory(
-    grow: Callable[[Client, int], None],
+    grow: Callable[[AmqpDriver, int], None],
 ) -> None:
     hoarder, honest = clients_sharing_memory(2, 100_000)
     honest.exchange(m.TxSelect(), publish(1, b"x"))

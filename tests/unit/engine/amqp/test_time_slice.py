@@ -12,33 +12,33 @@ from brokers.embedded.engine.core.amqp.connection import MAX_SEARCHED_BYTES, Rea
 from brokers.embedded.engine.core.amqp.errors import WorkLimitExceeded
 from brokers.embedded.engine.core.amqp.frames import method_frame
 from brokers.embedded.engine.core.pacing import MAX_CONNECTIONS_PER_SLICE, OVERRUN_S, TIME_SLICE_S, TimeSlice
-from tests.unit.engine.amqp.recording import Client, RecordingBroker, open_client, publish
+from tests.unit.engine.amqp.recording import AmqpDriver, RecordingBroker, open_client, publish
 
 BODIES = [b"1", b"2", b"3"]
 
 
-def published(client: Client) -> list[bytes]:
+def published(client: AmqpDriver) -> list[bytes]:
     return [call[5] for call in client.broker.calls_of("publish")]
 
 
-def publish_directly(client: Client) -> None:
+def publish_directly(client: AmqpDriver) -> None:
     client.receive(b"".join(publish(1, body) for body in BODIES))
 
 
-def publish_behind_pending_method(client: Client) -> None:
+def publish_behind_pending_method(client: AmqpDriver) -> None:
     client.broker.hold = True
     client.exchange(m.QueuePurge("q"), *(publish(1, body) for body in BODIES))
     client.broker.hold = False
     client.broker.release_reply()
 
 
-def publish_in_transaction(client: Client) -> None:
+def publish_in_transaction(client: AmqpDriver) -> None:
     client.exchange(m.TxSelect(), *(publish(1, body) for body in BODIES))
     client.receive(method_frame(1, m.TxCommit()))
 
 
 @pytest.mark.parametrize("ask", [publish_directly, publish_behind_pending_method, publish_in_transaction])
-def test_publishes_that_each_use_a_full_slice_run_one_per_turn(ask: Callable[[Client], None]) -> None:
+def test_publishes_that_each_use_a_full_slice_run_one_per_turn(ask: Callable[[AmqpDriver], None]) -> None:
     client = open_client()
     client.broker.cost = TIME_SLICE_S
     ask(client)

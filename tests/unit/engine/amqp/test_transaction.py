@@ -10,16 +10,16 @@ import pytest
 from brokers.embedded.engine.core.amqp import methods as m
 from brokers.embedded.engine.core.amqp.frames import method_frame
 from brokers.embedded.engine.core.client import Outcome
-from tests.unit.engine.amqp.recording import Client, RecordingQueue, delivery, open_client, publish
+from tests.unit.engine.amqp.recording import AmqpDriver, RecordingQueue, delivery, open_client, publish
 
 
-def transactional_client() -> Client:
+def transactional_client() -> AmqpDriver:
     client = open_client()
     assert client.exchange(m.TxSelect()) == [m.TxSelectOk()]
     return client
 
 
-def consume_and_deliver(client: Client, messages: int) -> None:
+def consume_and_deliver(client: AmqpDriver, messages: int) -> None:
     client.exchange(m.BasicConsume("q", "c"))
     client.broker.consumers[0].deliver([delivery(position) for position in range(messages)])
     client.output()

@@ -25,7 +25,7 @@ from brokers.embedded.engine.core.metadata.topology import Exchange, QueueInfo
 from brokers.embedded.engine.core.metadata.vhost import VHost
 from brokers.embedded.engine.core.routing.router import route
 from brokers.embedded.engine.links.federation import find_federation_links
-from tests.unit.engine.metadata.support import Cluster
+from tests.unit.engine.metadata.support import MetadataReplica
 
 HOP = ExchangeHop("amqp://up", Location("up", "/", "x"), Location("down", "/", "x"), 2, {"down"})
 
@@ -34,7 +34,7 @@ def entry(name: str, vhost: str = "/", **fields: object) -> dict[str, object]:
     return {"cluster-name": name, "vhost": vhost, **fields}
 
 
-def connect(cluster: Cluster, *keys: str, max_calls: int = 100, has_plugin: bool = True) -> None:
+def connect(cluster: MetadataReplica, *keys: str, max_calls: int = 100, has_plugin: bool = True) -> None:
     """Propagate bindings over a connection that fails after ``max_calls`` methods."""
     calls = iter(range(max_calls))
 
@@ -52,14 +52,14 @@ def connect(cluster: Cluster, *keys: str, max_calls: int = 100, has_plugin: bool
         asyncio.run(upstream.rebuild({(key, ""): {} for key in keys}))
 
 
-def is_routed(cluster: Cluster, key: str, headers: dict[str, object] | None = None) -> bool:
+def is_routed(cluster: MetadataReplica, key: str, headers: dict[str, object] | None = None) -> bool:
     return bool(route(cluster.metadata.state.vhosts["/"], "x", key, lambda: headers or {}))
 
 
 @pytest.mark.parametrize("has_plugin", [True, False])
 @pytest.mark.parametrize("max_calls", range(4, 17))
 def test_interrupted_rebuilds_leave_no_gap_and_no_stale_binding(max_calls: int, has_plugin: bool) -> None:
-    cluster = Cluster()
+    cluster = MetadataReplica()
     connect(cluster, "kept", has_plugin=has_plugin)
     for number, limit in enumerate((max_calls, 8, max_calls, 8, 100)):
         connect(cluster, str(number), "kept", max_calls=limit, has_plugin=has_plugin)
@@ -79,7 +79,7 @@ def test_interrupted_rebuilds_leave_no_gap_and_no_stale_binding(max_calls: int, 
     ],
 )
 def test_both_ends_stop_loops_and_limit_hops(path: object, is_forwarded: bool) -> None:
-    cluster, headers = Cluster(), {"x-received-from": path}
+    cluster, headers = MetadataReplica(), {"x-received-from": path}
     connect(cluster, "key")
     assert is_routed(cluster, "key", headers) == is_forwarded
     assert bool(HOP.forward_header(encode_header(BasicProperties(headers=headers), 0), False)) == is_forwarded

@@ -32,7 +32,7 @@ def encode(proposal: commands.Proposal) -> bytes:
     return commands.encode_proposal(proposal, NEWEST_FORMAT)
 
 
-class Cluster:
+class MetadataReplica:
     """One replica of the metadata, bootstrapped with three nodes and the ``guest`` user."""
 
     def __init__(self) -> None:
@@ -53,8 +53,8 @@ class Cluster:
         self.events += result.events
         return result
 
-    def client(self, connection: str = "connection-1", user: str = "guest", node: int = 1) -> Client:
-        return Client(self, connection, user, node)
+    def client(self, connection: str = "connection-1", user: str = "guest", node: int = 1) -> TopologyClient:
+        return TopologyClient(self, connection, user, node)
 
     def queue(self, name: str, vhost: str = "/") -> QueueInfo | None:
         return self.metadata.state.vhosts[vhost].queues.get(name)
@@ -68,13 +68,13 @@ class Cluster:
         return set(names)
 
 
-class Client:
+class TopologyClient:
     """One channel of a connection.
 
     ``counts`` is the (messages, consumers) pair returned when a handler queries a queue.
     """
 
-    def __init__(self, cluster: Cluster, connection: str, user: str, node: int) -> None:
+    def __init__(self, cluster: MetadataReplica, connection: str, user: str, node: int) -> None:
         self.cluster = cluster
         self.counts = (0, 0)
         self.queue_requests: list[QueueRequest] = []
@@ -85,7 +85,7 @@ class Client:
         self.cluster.name_counter += 1
         return f"{prefix}-{self.cluster.name_counter}"
 
-    def last_queue(self, name: str) -> Client:
+    def last_queue(self, name: str) -> TopologyClient:
         self.context = replace(self.context, last_queue=name)
         return self
 

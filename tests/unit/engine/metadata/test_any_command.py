@@ -24,7 +24,7 @@ from brokers.embedded.engine.core.metadata.topology import (
     ResourceKind,
     TopicPermission,
 )
-from tests.unit.engine.metadata.support import HASH, Cluster
+from tests.unit.engine.metadata.support import HASH, MetadataReplica
 
 pytestmark = pytest.mark.slow
 
@@ -125,7 +125,7 @@ FIELD_NAMES = sorted(
 
 @given(st.dictionaries(st.sampled_from(FIELD_NAMES), any_value, max_size=3))
 def test_any_value_in_any_field(overrides: dict[str, Any]) -> None:
-    cluster = Cluster()
+    cluster = MetadataReplica()
     for command in VALID_COMMANDS:
         with suppress(AmqpError):  # The proposer has refused it.
             cluster.commit(override(command, overrides))

@@ -9,7 +9,7 @@ from brokers.embedded.engine.core.amqp.errors import AmqpError
 from brokers.embedded.engine.core.metadata import commands
 from brokers.embedded.engine.core.metadata.handlers.names import authorize_publish, get_readable_queue
 from brokers.embedded.engine.core.metadata.topology import Permission
-from tests.unit.engine.metadata.support import HASH, Cluster
+from tests.unit.engine.metadata.support import HASH, MetadataReplica
 
 DLX: dict[str, object] = {"x-dead-letter-exchange": "dlx"}
 ALTERNATE: dict[str, object] = {"alternate-exchange": "spare"}
@@ -34,8 +34,8 @@ REQUIRED_PERMISSIONS = [
 
 
 @pytest.fixture
-def cluster() -> Cluster:
-    cluster = Cluster()
+def cluster() -> MetadataReplica:
+    cluster = MetadataReplica()
     admin = cluster.client()
     admin.ok(m.QueueDeclare(queue="q", durable=True))
     admin.ok(m.ExchangeDeclare(exchange="x"))
@@ -44,14 +44,14 @@ def cluster() -> Cluster:
     return cluster
 
 
-def grant(cluster: Cluster, **patterns: str) -> None:
+def grant(cluster: MetadataReplica, **patterns: str) -> None:
     result = cluster.commit(commands.SetPermissions("ann", "/", Permission(**patterns)))
     assert result.error is None
 
 
 @pytest.mark.parametrize(("method", "needed"), REQUIRED_PERMISSIONS)
 def test_required_permissions_are_necessary_and_sufficient(
-    cluster: Cluster, method: m.Method, needed: dict[str, str]
+    cluster: MetadataReplica, method: m.Method, needed: dict[str, str]
 ) -> None:
     exact = {right: f"^{name}$" for right, name in needed.items()}
     for missing in needed:
@@ -68,7 +68,7 @@ def test_required_permissions_are_necessary_and_sufficient(
 
 
 @pytest.mark.parametrize("right", ["configure", "write", "read"])
-def test_any_permission_allows_passive_declare(cluster: Cluster, right: str) -> None:
+def test_any_permission_allows_passive_declare(cluster: MetadataReplica, right: str) -> None:
     client = cluster.client(user="ann")
     for method in (m.QueueDeclare(queue="q", passive=True), m.ExchangeDeclare(exchange="x", passive=True)):
         grant(cluster)
@@ -77,7 +77,7 @@ def test_any_permission_allows_passive_declare(cluster: Cluster, right: str) -> 
         client.ok(method)
 
 
-def test_without_any_permission(cluster: Cluster) -> None:
+def test_without_any_permission(cluster: MetadataReplica) -> None:
     assert cluster.client(user="ann").refused(m.QueueDeclare(queue="new")) == (
         "403 ACCESS_REFUSED - access to queue 'new' in vhost '/' refused for user 'ann'"
     )
@@ -91,7 +91,7 @@ def test_without_any_permission(cluster: Cluster) -> None:
     assert str(error.value) == "530 NOT_ALLOWED - vhost /none not found"
 
 
-def test_publishing_and_reading(cluster: Cluster) -> None:
+def test_publishing_and_reading(cluster: MetadataReplica) -> None:
     ann = cluster.client(user="ann").context
     grant(cluster, write="^x$")
     authorize_publish(cluster.metadata, "/", "ann", "x")
@@ -106,7 +106,7 @@ def test_publishing_and_reading(cluster: Cluster) -> None:
     assert get_readable_queue(cluster.metadata, ann, "q").name == "q"
 
 
-def test_patterns_are_unanchored_and_empty_pattern_matches_nothing(cluster: Cluster) -> None:
+def test_patterns_are_unanchored_and_empty_pattern_matches_nothing(cluster: MetadataReplica) -> None:
     grant(cluster, configure="bc")
     cluster.client(user="ann").ok(m.QueueDeclare(queue="abcd"))
     grant(cluster, configure="")
@@ -118,13 +118,13 @@ def test_invalid_pattern_is_rejected() -> None:
         commands.SetPermissions("ann", "/", Permission("(", "", "")).validate()
 
 
-def test_pattern_unsupported_by_this_version_matches_nothing(cluster: Cluster) -> None:
+def test_pattern_unsupported_by_this_version_matches_nothing(cluster: MetadataReplica) -> None:
     command = commands.SetPermissions("ann", "/", Permission("(", "", ""))
     assert cluster.commit(command).error is None
     assert cluster.client(user="ann").refused(m.QueueDeclare(queue="(")).startswith("403")
 
 
-def test_permissions_are_removed_when_cleared_or_user_or_vhost_is_deleted(cluster: Cluster) -> None:
+def test_permissions_are_removed_when_cleared_or_user_or_vhost_is_deleted(cluster: MetadataReplica) -> None:
     state = cluster.metadata.state
     cluster.commit(commands.SetVhost("other"))
     for command in (

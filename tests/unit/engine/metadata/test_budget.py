@@ -17,7 +17,7 @@ from brokers.embedded.engine.core.metadata.state_machine import Metadata, Result
 from brokers.embedded.engine.core.metadata.topology import QueueInfo
 from brokers.embedded.engine.core.mqtt.topics import get_transient_queue
 from brokers.embedded.engine.node.cluster.metadata_service import MAX_IN_FLIGHT, MetadataService
-from tests.unit.engine.metadata.support import Cluster
+from tests.unit.engine.metadata.support import MetadataReplica
 
 SESSION_QUEUE = get_transient_queue("node1")
 
@@ -27,7 +27,7 @@ def small_budget(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(budget, "MAX_REMOVED_BYTES", 1000)
 
 
-def commit(cluster: Cluster, command: Command) -> Result:
+def commit(cluster: MetadataReplica, command: Command) -> Result:
     """Apply a command with a budget, and check that a replica that starts from a snapshot agrees."""
     restored = Metadata()
     restored.restore(cluster.metadata.snapshot())
@@ -42,12 +42,12 @@ def commit(cluster: Cluster, command: Command) -> Result:
     return result
 
 
-def change(cluster: Cluster, item: changes.SessionChange, now_ms: int = 5000) -> list[int]:
+def change(cluster: MetadataReplica, item: changes.SessionChange, now_ms: int = 5000) -> list[int]:
     failures: Any = commit(cluster, commands.ChangeMqttSessions([item], now_ms)).value
     return [code for _, code, _ in failures]
 
 
-def subscribe(cluster: Cluster, client_id: str, count: int) -> None:
+def subscribe(cluster: MetadataReplica, client_id: str, count: int) -> None:
     cluster.commit(commands.DeclareQueue(QueueInfo("/", SESSION_QUEUE, False, False, None, {}, 0, home=1)))
     will = Will("old", "", "amq.topic", b"will", b"", 0, False, b"", 60)
     session = Session(f"{client_id}#12345678", "old", expiry_s=60, will=will)
@@ -68,7 +68,7 @@ def subscribe(cluster: Cluster, client_id: str, count: int) -> None:
     ids=lambda command: command.op,
 )
 def test_the_parts_add_up_to_the_whole_removal(command: Command) -> None:
-    whole, divided = Cluster(), Cluster()
+    whole, divided = MetadataReplica(), MetadataReplica()
     for cluster in (whole, divided):
         client = cluster.client()
         client.ok(m.ExchangeDeclare("x", "direct", auto_delete=True))
@@ -90,7 +90,7 @@ def test_the_parts_add_up_to_the_whole_removal(command: Command) -> None:
     )
 
 
-def test_a_session_is_never_resumed_with_a_part_of_its_subscriptions(cluster: Cluster) -> None:
+def test_a_session_is_never_resumed_with_a_part_of_its_subscriptions(cluster: MetadataReplica) -> None:
     subscribe(cluster, "c", 20)
     mqtt = cluster.metadata.state.vhosts["/"].mqtt
     assert not change(cluster, changes.Delete("/", "c", "old"))
@@ -105,7 +105,7 @@ def test_a_session_is_never_resumed_with_a_part_of_its_subscriptions(cluster: Cl
     assert len(mqtt.due_wills["c"]) == 1
 
 
-def test_an_abandoned_removal_of_a_lost_node_leaves_nothing_incomplete(cluster: Cluster) -> None:
+def test_an_abandoned_removal_of_a_lost_node_leaves_nothing_incomplete(cluster: MetadataReplica) -> None:
     subscribe(cluster, "first", 20)
     subscribe(cluster, "second", 2)
     mqtt = cluster.metadata.state.vhosts["/"].mqtt
@@ -116,7 +116,7 @@ def test_an_abandoned_removal_of_a_lost_node_leaves_nothing_incomplete(cluster: 
     assert {name: len(items) for name, items in mqtt.subscriptions.items()} == {"second": 2}
 
 
-def test_the_backlog_of_a_vhost_does_not_enter_the_log_ahead_of_others(cluster: Cluster) -> None:
+def test_the_backlog_of_a_vhost_does_not_enter_the_log_ahead_of_others(cluster: MetadataReplica) -> None:
     log: list[bytes] = []
     results: list[Result] = []
 

@@ -22,12 +22,12 @@ from brokers.embedded.engine.core.routing.consistent_hash import MessageHeaders
 from brokers.embedded.engine.core.routing.router import route, sender_routes
 from brokers.embedded.engine.core.routing.tracing import trace
 from tests.unit.engine import value_strategies
-from tests.unit.engine.metadata.support import Client, Cluster
+from tests.unit.engine.metadata.support import MetadataReplica, TopologyClient
 
 pytestmark = pytest.mark.slow
 
 
-def assert_snapshot_round_trip(cluster: Cluster) -> None:
+def assert_snapshot_round_trip(cluster: MetadataReplica) -> None:
     replica = Metadata()
     replica.restore(cluster.metadata.snapshot())
     assert replica.digest() == cluster.metadata.digest()
@@ -35,7 +35,7 @@ def assert_snapshot_round_trip(cluster: Cluster) -> None:
 
 @given(value_strategies.queue_arguments)
 def test_queue_arguments_are_rejected_or_usable(fields: value_strategies.Fields) -> None:
-    cluster = Cluster()
+    cluster = MetadataReplica()
     if isinstance(
         cluster.client().call(m.QueueDeclare("q", durable=True, arguments=value_strategies.read(fields))),
         AmqpError,
@@ -61,7 +61,9 @@ def test_queue_arguments_are_rejected_or_usable(fields: value_strategies.Fields)
         ({"x-delivery-limit": float("inf")}, '"expected integer, got double"'),
     ],
 )
-def test_error_names_the_invalid_argument(client: Client, arguments: dict[str, Any], text: str) -> None:
+def test_error_names_the_invalid_argument(
+    client: TopologyClient, arguments: dict[str, Any], text: str
+) -> None:
     error = client.refused(m.QueueDeclare("q", durable=True, arguments=arguments))
     name = list(arguments)[-1]
     assert error.startswith(f"406 PRECONDITION_FAILED - invalid arg '{name}' for queue 'q' in vhost '/': ")
@@ -86,7 +88,7 @@ def test_exchange_arguments_are_rejected_or_routable(
     header: bytes,
     key: str,
 ) -> None:
-    cluster = Cluster()
+    cluster = MetadataReplica()
     client = cluster.client()
     exchange = m.ExchangeDeclare("e", type_, durable=True, arguments=value_strategies.read(fields))
     client.ok(m.QueueDeclare("q", durable=True))
@@ -113,7 +115,7 @@ def test_exchange_arguments_are_rejected_or_routable(
 
 @given(value_strategies.queue_arguments, st.booleans())
 def test_policy_is_rejected_or_applied(fields: value_strategies.Fields, operator: bool) -> None:
-    cluster = Cluster()
+    cluster = MetadataReplica()
     cluster.client().ok(m.QueueDeclare("q", durable=True))
     definition = {name.removeprefix("x-"): value for name, value in value_strategies.read(fields).items()}
     try:

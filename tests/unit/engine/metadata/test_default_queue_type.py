@@ -9,7 +9,7 @@ import pytest
 from brokers.embedded.engine.core.amqp import methods as m
 from brokers.embedded.engine.core.metadata import commands
 from brokers.embedded.engine.core.metadata.state_machine import Metadata
-from tests.unit.engine.metadata.support import Client, Cluster
+from tests.unit.engine.metadata.support import MetadataReplica, TopologyClient
 
 
 @pytest.mark.parametrize(
@@ -30,8 +30,8 @@ from tests.unit.engine.metadata.support import Client, Cluster
     ],
 )
 def test_type_is_resolved_before_the_declaration_enters_the_log(
-    cluster: Cluster,
-    client: Client,
+    cluster: MetadataReplica,
+    client: TopologyClient,
     vhost_default: str,
     node_default: str,
     method: m.QueueDeclare,
@@ -44,14 +44,16 @@ def test_type_is_resolved_before_the_declaration_enters_the_log(
     assert [c.queue.type for c in client.committed if isinstance(c, commands.DeclareQueue)] == [type_]
 
 
-def test_existing_queue_can_be_redeclared_after_the_default_changes(cluster: Cluster, client: Client) -> None:
+def test_existing_queue_can_be_redeclared_after_the_default_changes(
+    cluster: MetadataReplica, client: TopologyClient
+) -> None:
     client.ok(m.QueueDeclare(queue="q", durable=True))
     cluster.commit(commands.SetVhost("/", default_queue_type="stream"))
     client.ok(m.QueueDeclare(queue="q", durable=True))
     assert len(client.committed) == 1
 
 
-def test_snapshot_has_the_default_type(cluster: Cluster) -> None:
+def test_snapshot_has_the_default_type(cluster: MetadataReplica) -> None:
     cluster.commit(commands.SetVhost("/", default_queue_type="quorum"))
     replica = Metadata()
     replica.restore(cluster.metadata.snapshot())
@@ -59,7 +61,7 @@ def test_snapshot_has_the_default_type(cluster: Cluster) -> None:
 
 
 def test_delayed_retry_arguments_are_compared_when_the_command_is_applied(
-    cluster: Cluster, client: Client
+    cluster: MetadataReplica, client: TopologyClient
 ) -> None:
     client.ok(m.QueueDeclare(queue="q", durable=True, arguments={"x-delayed-retry-min": 1}))
     concurrent = commands.DeclareQueue(replace(cluster.metadata.state.queue("/", "q"), arguments={}))

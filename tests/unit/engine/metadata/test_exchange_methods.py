@@ -10,14 +10,14 @@ from brokers.embedded.engine.core.metadata import commands
 from brokers.embedded.engine.core.metadata.handlers.names import authorize_publish
 from brokers.embedded.engine.core.metadata.state_machine import Metadata
 from brokers.embedded.engine.core.metadata.topology import Exchange
-from tests.unit.engine.metadata.support import Client, Cluster
+from tests.unit.engine.metadata.support import MetadataReplica, TopologyClient
 
 
-def exchanges(cluster: Cluster) -> set[str]:
+def exchanges(cluster: MetadataReplica) -> set[str]:
     return {name for name in cluster.metadata.state.vhosts["/"].exchanges if not name.startswith("amq.")}
 
 
-def test_predeclared(client: Client) -> None:
+def test_predeclared(client: TopologyClient) -> None:
     for name, type_ in (
         ("amq.direct", "direct"),
         ("amq.fanout", "fanout"),
@@ -30,7 +30,7 @@ def test_predeclared(client: Client) -> None:
     assert client.committed == []
 
 
-def test_unknown_type(client: Client) -> None:
+def test_unknown_type(client: TopologyClient) -> None:
     error = client.call(m.ExchangeDeclare(exchange="x", type="magic"))
     assert isinstance(error, AmqpError)
     assert (str(error), error.scope) == ("406 PRECONDITION_FAILED - unknown exchange type 'magic'", "channel")
@@ -57,7 +57,7 @@ def test_unknown_type(client: Client) -> None:
         ),
     ],
 )
-def test_inequivalent(client: Client, again: m.ExchangeDeclare, text: str) -> None:
+def test_inequivalent(client: TopologyClient, again: m.ExchangeDeclare, text: str) -> None:
     client.ok(m.ExchangeDeclare(exchange="x", type="topic", durable=True))
     argument, received, current = text.split("|")
     assert client.refused(again) == (
@@ -66,19 +66,19 @@ def test_inequivalent(client: Client, again: m.ExchangeDeclare, text: str) -> No
     )
 
 
-def test_unknown_arguments_are_not_compared(client: Client) -> None:
+def test_unknown_arguments_are_not_compared(client: TopologyClient) -> None:
     client.ok(m.ExchangeDeclare(exchange="x", arguments={"mine": 1}))
     client.ok(m.ExchangeDeclare(exchange="x", arguments={"mine": 2}))
 
 
-def test_alternate_exchange_must_be_a_name(client: Client) -> None:
+def test_alternate_exchange_must_be_a_name(client: TopologyClient) -> None:
     assert client.refused(m.ExchangeDeclare(exchange="x", arguments={"alternate-exchange": False})) == (
         "406 PRECONDITION_FAILED - invalid type 'bool' for arg 'alternate-exchange' in exchange 'x' "
         "in vhost '/'"
     )
 
 
-def test_reserved_exchange_names_are_refused(client: Client) -> None:
+def test_reserved_exchange_names_are_refused(client: TopologyClient) -> None:
     assert client.refused(m.ExchangeDeclare(exchange="amq.mine")) == (
         "403 ACCESS_REFUSED - exchange name 'amq.mine' contains reserved prefix 'amq.*'"
     )
@@ -98,7 +98,7 @@ def test_reserved_exchange_names_are_refused(client: Client) -> None:
         assert client.refused(method) == expected_error
 
 
-def test_delete(cluster: Cluster, client: Client) -> None:
+def test_delete(cluster: MetadataReplica, client: TopologyClient) -> None:
     client.ok(m.ExchangeDeclare(exchange="x"))
     client.ok(m.QueueDeclare(queue="q"))
     client.ok(m.QueueBind(queue="q", exchange="x"))
@@ -110,7 +110,7 @@ def test_delete(cluster: Cluster, client: Client) -> None:
     assert exchanges(cluster) == set()
 
 
-def test_nowait_has_no_reply(client: Client) -> None:
+def test_nowait_has_no_reply(client: TopologyClient) -> None:
     for method in (
         m.ExchangeDeclare(exchange="x", nowait=True),
         m.ExchangeDeclare(exchange="x", passive=True, nowait=True),
@@ -121,7 +121,7 @@ def test_nowait_has_no_reply(client: Client) -> None:
         assert client.ok(method) is None
 
 
-def test_binding_requires_source_and_destination(client: Client) -> None:
+def test_binding_requires_source_and_destination(client: TopologyClient) -> None:
     client.ok(m.QueueDeclare(queue="q"))
     for method, missing in (
         (m.QueueBind(queue="q", exchange="x"), "exchange 'x'"),
@@ -132,7 +132,7 @@ def test_binding_requires_source_and_destination(client: Client) -> None:
         assert client.refused(method) == f"404 NOT_FOUND - no {missing} in vhost '/'"
 
 
-def test_bind_and_unbind_are_idempotent(cluster: Cluster, client: Client) -> None:
+def test_bind_and_unbind_are_idempotent(cluster: MetadataReplica, client: TopologyClient) -> None:
     client.ok(m.QueueDeclare(queue="q"))
     bind = m.QueueBind(queue="q", exchange="amq.direct", routing_key="k", arguments={"a": 1, "b": b"\xff"})
     assert client.ok(bind) == m.QueueBindOk()
@@ -158,14 +158,16 @@ def test_bind_and_unbind_are_idempotent(cluster: Cluster, client: Client) -> Non
         (1, "Invalid x-match field type signedint (value 1); expected longstr"),
     ],
 )
-def test_x_match_is_checked_for_headers_exchanges(client: Client, mode: object, text: str) -> None:
+def test_x_match_is_checked_for_headers_exchanges(client: TopologyClient, mode: object, text: str) -> None:
     client.ok(m.QueueDeclare(queue="q"))
     bind = m.QueueBind(queue="q", exchange="amq.headers", arguments={"x-match": mode})
     assert client.refused(bind) == f"406 PRECONDITION_FAILED - {text}"
     client.ok(m.QueueBind(queue="q", exchange="amq.topic", arguments={"x-match": mode}))
 
 
-def test_auto_delete_exchange_is_deleted_with_its_last_binding(cluster: Cluster, client: Client) -> None:
+def test_auto_delete_exchange_is_deleted_with_its_last_binding(
+    cluster: MetadataReplica, client: TopologyClient
+) -> None:
     client.ok(m.ExchangeDeclare(exchange="x", auto_delete=True))
     client.ok(m.QueueDeclare(queue="q"))
     client.ok(m.QueueBind(queue="q", exchange="x", routing_key="a"))
@@ -176,7 +178,7 @@ def test_auto_delete_exchange_is_deleted_with_its_last_binding(cluster: Cluster,
     assert exchanges(cluster) == set()
 
 
-def test_auto_delete_cascades(cluster: Cluster, client: Client) -> None:
+def test_auto_delete_cascades(cluster: MetadataReplica, client: TopologyClient) -> None:
     for name in ("a", "b", "c"):
         client.ok(m.ExchangeDeclare(exchange=name, auto_delete=True))
     client.ok(m.ExchangeDeclare(exchange="kept"))
@@ -190,14 +192,14 @@ def test_auto_delete_cascades(cluster: Cluster, client: Client) -> None:
     assert not cluster.metadata.state.vhosts["/"].bindings
 
 
-def test_exchange_bound_to_itself_can_be_deleted(cluster: Cluster, client: Client) -> None:
+def test_exchange_bound_to_itself_can_be_deleted(cluster: MetadataReplica, client: TopologyClient) -> None:
     client.ok(m.ExchangeDeclare(exchange="x", auto_delete=True))
     client.ok(m.ExchangeBind(destination="x", source="x"))
     client.ok(m.ExchangeDelete(exchange="x"))
     assert exchanges(cluster) == set()
 
 
-def test_publishable(cluster: Cluster, client: Client) -> None:
+def test_publishable(cluster: MetadataReplica, client: TopologyClient) -> None:
     client.ok(m.ExchangeDeclare(exchange="inner", internal=True))
     for exchange in ("", "amq.topic"):
         assert authorize_publish(cluster.metadata, "/", "guest", exchange).name == "/"
@@ -211,7 +213,7 @@ def test_publishable(cluster: Cluster, client: Client) -> None:
 
 
 def test_exchange_type_from_newer_version_is_stored_and_routes_nowhere(
-    cluster: Cluster, client: Client
+    cluster: MetadataReplica, client: TopologyClient
 ) -> None:
     """Every node stores the exchange, so snapshots are identical on all nodes."""
     assert cluster.commit(commands.DeclareExchange(Exchange("/", "x", "x-future"))).error is None
@@ -225,11 +227,13 @@ def test_exchange_type_from_newer_version_is_stored_and_routes_nowhere(
     client.ok(m.ExchangeDelete(exchange="x"))
 
 
-def test_other_methods_are_not_handled_here(client: Client) -> None:
+def test_other_methods_are_not_handled_here(client: TopologyClient) -> None:
     assert client.refused(m.BasicQos()).startswith("540 NOT_IMPLEMENTED")
 
 
-def test_exchange_limit_per_vhost(cluster: Cluster, client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_exchange_limit_per_vhost(
+    cluster: MetadataReplica, client: TopologyClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
     count = len(cluster.metadata.state.vhosts["/"].exchanges) + 1
     monkeypatch.setattr("brokers.embedded.engine.core.metadata.handlers.topology.MAX_EXCHANGES", count)
     client.ok(m.ExchangeDeclare(exchange="one", type="direct"))
@@ -240,7 +244,7 @@ def test_exchange_limit_per_vhost(cluster: Cluster, client: Client, monkeypatch:
     client.ok(m.ExchangeDeclare(exchange="one", type="direct"))
 
 
-def test_binding_limit_per_vhost(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_binding_limit_per_vhost(client: TopologyClient, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("brokers.embedded.engine.core.metadata.handlers.topology.MAX_BINDINGS", 1)
     client.ok(m.QueueDeclare(queue="q", durable=True))
     client.ok(m.QueueBind(queue="q", exchange="amq.direct", routing_key="one"))

@@ -34,7 +34,7 @@ from brokers.embedded.engine.core.metadata.topology import (
     QueueInfo,
     ResourceKind,
 )
-from tests.unit.engine.metadata.support import HASH, NODES, Cluster, bootstrap
+from tests.unit.engine.metadata.support import HASH, NODES, MetadataReplica, bootstrap
 
 names = st.sampled_from(["a", "b", "c"])
 vhosts = st.sampled_from(["/", "/", "/", "other"])
@@ -145,7 +145,7 @@ def check_consistent(metadata: Metadata) -> None:
 @given(st.lists(any_command, max_size=40), st.data())
 def test_replicas_converge_for_any_commands(command_list: list[Command], data: st.DataObject) -> None:
     """The second replica is restored from a snapshot midway and receives every command twice."""
-    primary = Cluster()
+    primary = MetadataReplica()
     for command in command_list:
         primary.commit(command)
     check_consistent(primary.metadata)
@@ -173,7 +173,7 @@ def test_replicas_converge_for_any_commands(command_list: list[Command], data: s
 @settings(max_examples=60, deadline=None)
 @given(st.lists(any_command, max_size=30))
 def test_rejected_command_changes_nothing(command_list: list[Command]) -> None:
-    metadata = Cluster().metadata
+    metadata = MetadataReplica().metadata
     for command in command_list:
         before, generation = metadata.snapshot(), metadata.generation
         result = metadata.apply(command)
@@ -189,7 +189,7 @@ def test_rejected_command_changes_nothing(command_list: list[Command]) -> None:
 @given(st.lists(any_command, max_size=30), st.lists(any_command, max_size=30))
 def test_restore_emits_queue_events(before: list[Command], after: list[Command]) -> None:
     """Replaying the events of a restore turns the old set of queues into the snapshot's set."""
-    cluster = Cluster()
+    cluster = MetadataReplica()
     for command in before:
         cluster.commit(command)
     lagging = Metadata()
@@ -211,7 +211,7 @@ def test_restore_emits_queue_events(before: list[Command], after: list[Command])
 
 
 def test_restore_emits_vhost_user_and_node_events() -> None:
-    cluster = Cluster()
+    cluster = MetadataReplica()
     empty = Metadata()
     events = empty.restore(cluster.metadata.snapshot())
     assert VHostCreated("/") in events
@@ -239,7 +239,7 @@ def test_restore_emits_vhost_user_and_node_events() -> None:
     ],
 )
 def test_unreadable_snapshot_is_rejected_and_changes_nothing(data: bytes, text: str) -> None:
-    metadata = Cluster().metadata
+    metadata = MetadataReplica().metadata
     before = metadata.snapshot()
     with pytest.raises(ValueError, match=text):
         metadata.restore(data)
@@ -252,7 +252,7 @@ def test_decoding_invalid_payload_fails(payload: bytes) -> None:
         commands.decode_proposal(payload)
 
 
-def test_generation_increments_on_changes_that_affect_routing(cluster: Cluster) -> None:
+def test_generation_increments_on_changes_that_affect_routing(cluster: MetadataReplica) -> None:
     def increments_generation(command: Command) -> bool:
         before = cluster.metadata.generation
         assert cluster.commit(command).error is None
@@ -267,7 +267,7 @@ def test_generation_increments_on_changes_that_affect_routing(cluster: Cluster) 
     assert not increments_generation(commands.AddNode("node4", {}))
 
 
-def test_bootstrap_happens_once(cluster: Cluster) -> None:
+def test_bootstrap_happens_once(cluster: MetadataReplica) -> None:
     before = cluster.metadata.state.users
     assert cluster.commit(bootstrap("test", "root", HASH, NODES)).value == {"created": False}
     refused = cluster.commit(bootstrap("another", "root", HASH, NODES))
@@ -275,7 +275,7 @@ def test_bootstrap_happens_once(cluster: Cluster) -> None:
     assert cluster.metadata.state.users == before
 
 
-def test_add_and_remove_nodes(cluster: Cluster) -> None:
+def test_add_and_remove_nodes(cluster: MetadataReplica) -> None:
     assert cluster.commit(commands.AddNode("node4", {})).value == 4
     assert cluster.commit(commands.AddNode("node4", {"amqp": "here"}, 4)).value == 4
     assert "name 'node4' is taken by node 4" in str(cluster.commit(commands.AddNode("node4", {})).error)
@@ -285,7 +285,7 @@ def test_add_and_remove_nodes(cluster: Cluster) -> None:
     assert str(cluster.commit(commands.RemoveNode(9)).error) == "404 NOT_FOUND - no node 9 in the cluster"
 
 
-def test_a_node_with_replicas_cannot_be_removed(cluster: Cluster) -> None:
+def test_a_node_with_replicas_cannot_be_removed(cluster: MetadataReplica) -> None:
     queue = QueueInfo("/", "q", True, False, None, {}, 0, replicas=(1, 2))
     cluster.commit(commands.DeclareQueue(queue))
     refused = cluster.commit(commands.RemoveNode(2))
@@ -305,14 +305,14 @@ def test_a_node_with_replicas_cannot_be_removed(cluster: Cluster) -> None:
     ],
 )
 def test_invalid_replica_sets_are_rejected(
-    cluster: Cluster, group: int, replicas: list[int], text: str
+    cluster: MetadataReplica, group: int, replicas: list[int], text: str
 ) -> None:
     queue = QueueInfo("/", "q", True, False, None, {}, 0, replicas=(1, 2))
     cluster.commit(commands.DeclareQueue(queue))
     assert text in str(cluster.commit(commands.SetReplicas("/", "q", group, replicas)).error)
 
 
-def test_node_restart_drops_transient_queues_and_stale_commands(cluster: Cluster) -> None:
+def test_node_restart_drops_transient_queues_and_stale_commands(cluster: MetadataReplica) -> None:
     state = cluster.metadata.state
     cluster.commit(commands.NodeStarted(2, 20))
     for name, home in (("here", 2), ("there", 3)):
@@ -333,7 +333,7 @@ def test_node_restart_drops_transient_queues_and_stale_commands(cluster: Cluster
     assert cluster.commit(commands.NodeGone(2, 21)).error is None
 
 
-def test_vhosts(cluster: Cluster) -> None:
+def test_vhosts(cluster: MetadataReplica) -> None:
     assert cluster.commit(commands.SetVhost("v", "first")).value == {"created": True}
     assert cluster.commit(commands.SetVhost("v", "second")).value == {"created": False}
     assert cluster.metadata.state.vhosts["v"].description == "second"
@@ -348,7 +348,7 @@ def test_vhosts(cluster: Cluster) -> None:
         assert cluster.commit(commands.SetVhost(name)).error is not None
 
 
-def test_set_user_preserves_omitted_fields(cluster: Cluster) -> None:
+def test_set_user_preserves_omitted_fields(cluster: MetadataReplica) -> None:
     users = cluster.metadata.state.users
     cluster.commit(commands.SetUser("ann", HASH, ["operator"]))
     cluster.commit(commands.SetUser("ann", tags=["monitoring"]))
@@ -360,14 +360,14 @@ def test_set_user_preserves_omitted_fields(cluster: Cluster) -> None:
     assert str(cluster.commit(commands.DeleteUser("bob")).error) == "404 NOT_FOUND - no user 'bob'"
 
 
-def test_replicated_queue_requires_a_live_node(cluster: Cluster) -> None:
+def test_replicated_queue_requires_a_live_node(cluster: MetadataReplica) -> None:
     queue = QueueInfo("/", "q", True, False, None, {}, 0)
     refused = cluster.commit(commands.DeclareQueue(queue, commands.Placement(3, (7,), 1)))
     assert "no node in the cluster is available to host a replica of the queue" in str(refused.error)
 
 
 def test_snapshots_are_compact_json() -> None:
-    value = json.loads(Cluster().metadata.snapshot())
+    value = json.loads(MetadataReplica().metadata.snapshot())
     assert value["format"] == NEWEST_FORMAT
 
 

@@ -15,7 +15,7 @@ from brokers.embedded.engine.core.metadata.handlers.names import authorize_publi
 from brokers.embedded.engine.core.metadata.oauth_scopes import Token
 from brokers.embedded.engine.core.metadata.topology import Permission, TopicPermission
 from brokers.embedded.engine.core.routing.budget import WorkBudget
-from tests.unit.engine.metadata.support import HASH, Cluster
+from tests.unit.engine.metadata.support import HASH, MetadataReplica
 
 
 def token(*scopes: str, user: str = "app", **claims: object) -> Token:
@@ -52,7 +52,7 @@ def test_scope_matching(scope: str, vhost: str, name: str, is_allowed: bool) -> 
 
 
 def test_a_topic_exchange_needs_a_routing_key_pattern() -> None:
-    metadata = Cluster().metadata
+    metadata = MetadataReplica().metadata
     authorize_publish(metadata, "/", token("write:*/*"), "amq.direct", ("a.b",))
     authorize_publish(metadata, "/", token("write:*/*/a.*"), "amq.topic", ("a.b",))
     for scope, keys in (("write:*/*", ("a.b",)), ("write:*/*/a.*", ("a.b", "c"))):
@@ -63,12 +63,12 @@ def test_a_topic_exchange_needs_a_routing_key_pattern() -> None:
 def test_matching_many_scopes_against_many_keys_is_bounded() -> None:
     many = token(*(f"write:*/*/*{number}*" for number in range(500)), "write:*/*/*")
     with pytest.raises(WorkLimitExceeded):
-        authorize_publish(Cluster().metadata, "/", many, "amq.topic", ["key"] * 1000, WorkBudget())
+        authorize_publish(MetadataReplica().metadata, "/", many, "amq.topic", ["key"] * 1000, WorkBudget())
 
 
 @pytest.mark.parametrize("user", ["guest", CONSOLE_USER])
 def test_a_token_inherits_nothing_from_an_internal_user(user: str) -> None:
-    metadata = Cluster().metadata
+    metadata = MetadataReplica().metadata
     with pytest.raises(AmqpError, match="access to vhost"):
         metadata.check_open(token(user=user), "/")
     with pytest.raises(AmqpError, match="ACCESS_REFUSED"):
@@ -78,7 +78,7 @@ def test_a_token_inherits_nothing_from_an_internal_user(user: str) -> None:
 @pytest.mark.parametrize("vhost", [CONSOLE_USER, f"{CONSOLE_USER}.tasks"])
 @pytest.mark.parametrize("scope", ["read:*/*", f"read:{CONSOLE_USER}*/*"])
 def test_no_scope_opens_a_virtual_host_of_the_console(vhost: str, scope: str) -> None:
-    cluster = Cluster()
+    cluster = MetadataReplica()
     cluster.commit(commands.SetVhost(vhost))
     with pytest.raises(AmqpError, match="access to vhost"):
         cluster.metadata.check_open(token(scope), vhost)
@@ -108,7 +108,7 @@ DEAD_LETTERS = {"x-dead-letter-exchange": "events"}
 def test_topic_permissions_cannot_be_bypassed(
     type_: str, user: Principal, method: m.Method, is_allowed: bool
 ) -> None:
-    cluster = Cluster()
+    cluster = MetadataReplica()
     admin = cluster.client()
     admin.ok(m.QueueDeclare("q", durable=True))
     admin.ok(m.ExchangeDeclare("events", type_, arguments={"x-delayed-type": "topic"}))
@@ -125,7 +125,7 @@ def test_topic_permissions_cannot_be_bypassed(
 
 @pytest.mark.parametrize(("name", "is_allowed"), [("#", False), ("*", False), ("a.#", False), ("a#1", True)])
 def test_a_substituted_value_is_not_a_topic_wildcard(name: str, is_allowed: bool) -> None:
-    cluster = Cluster()
+    cluster = MetadataReplica()
     admin = cluster.client()
     admin.ok(m.QueueDeclare("q", durable=True))
     cluster.commit(commands.SetUser(name, HASH))
@@ -147,7 +147,7 @@ def test_a_substituted_value_is_not_a_topic_wildcard(name: str, is_allowed: bool
     ],
 )
 def test_a_topic_permission_applies_to_an_exchange_that_does_not_exist_yet(method: m.Method) -> None:
-    cluster = Cluster()
+    cluster = MetadataReplica()
     cluster.commit(commands.SetUser("ann", HASH))
     cluster.commit(commands.SetPermissions("ann", "/", Permission(".*", ".*", ".*")))
     ann = cluster.client("connection-2", "ann")

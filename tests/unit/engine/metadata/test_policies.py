@@ -11,26 +11,30 @@ from brokers.embedded.engine.core.metadata.events import PoliciesChanged
 from brokers.embedded.engine.core.metadata.handlers.names import authorize_publish
 from brokers.embedded.engine.core.metadata.policies import Policy, merge_policies, policy_definition
 from brokers.embedded.engine.core.metadata.topology import Permission, QueueInfo, TopicPermission
-from tests.unit.engine.metadata.support import HASH, Client, Cluster
+from tests.unit.engine.metadata.support import HASH, MetadataReplica, TopologyClient
 
 
-def declare_queue(cluster: Cluster, client: Client, name: str, **arguments: object) -> QueueInfo:
+def declare_queue(
+    cluster: MetadataReplica, client: TopologyClient, name: str, **arguments: object
+) -> QueueInfo:
     client.ok(m.QueueDeclare(queue=name, durable=True, arguments=arguments))
     queue = cluster.queue(name)
     assert queue is not None
     return queue
 
 
-def definition(cluster: Cluster, queue: QueueInfo) -> dict[str, object]:
+def definition(cluster: MetadataReplica, queue: QueueInfo) -> dict[str, object]:
     return policy_definition(cluster.metadata.state.vhosts["/"], queue)
 
 
-def set_policy(cluster: Cluster, name: str, pattern: str, operator: bool = False, **options: object) -> None:
+def set_policy(
+    cluster: MetadataReplica, name: str, pattern: str, operator: bool = False, **options: object
+) -> None:
     policy = Policy(name, pattern, **options)  # type: ignore[arg-type]
     assert cluster.commit(commands.SetPolicy("/", policy, operator)).error is None
 
 
-def test_highest_priority_matching_policy_applies(cluster: Cluster, client: Client) -> None:
+def test_highest_priority_matching_policy_applies(cluster: MetadataReplica, client: TopologyClient) -> None:
     queue = declare_queue(cluster, client, "orders.eu")
     set_policy(cluster, "low", "^orders", priority=1, definition={"max-length": 1})
     set_policy(cluster, "high", "eu$", priority=5, definition={"max-length": 5})
@@ -40,7 +44,7 @@ def test_highest_priority_matching_policy_applies(cluster: Cluster, client: Clie
     assert definition(cluster, queue) == {"max-length": 1}
 
 
-def test_apply_to(cluster: Cluster, client: Client) -> None:
+def test_apply_to(cluster: MetadataReplica, client: TopologyClient) -> None:
     classic = declare_queue(cluster, client, "a")
     quorum = declare_queue(cluster, client, "b", **{"x-queue-type": "quorum"})
     set_policy(
@@ -52,7 +56,7 @@ def test_apply_to(cluster: Cluster, client: Client) -> None:
     assert definition(cluster, quorum) == {"max-length": 2}
 
 
-def test_operator_policy_caps_user_policy(cluster: Cluster, client: Client) -> None:
+def test_operator_policy_caps_user_policy(cluster: MetadataReplica, client: TopologyClient) -> None:
     queue = declare_queue(cluster, client, "q")
     set_policy(
         cluster, "p", ".*", definition={"max-length": 100, "message-ttl": 5, "dead-letter-exchange": "d"}
@@ -66,7 +70,7 @@ def test_operator_policy_caps_user_policy(cluster: Cluster, client: Client) -> N
     }
 
 
-def test_only_actual_changes_emit_events(cluster: Cluster) -> None:
+def test_only_actual_changes_emit_events(cluster: MetadataReplica) -> None:
     set_policy(cluster, "p", ".*", definition={"max-length": 1})
     before = len(cluster.events)
     set_policy(cluster, "p", ".*", definition={"max-length": 1})
@@ -98,7 +102,7 @@ def test_invalid_policy_is_rejected(policy: Policy, operator: bool) -> None:
     assert error.value.code == 406
 
 
-def test_policy_sets_alternate_exchange(cluster: Cluster, client: Client) -> None:
+def test_policy_sets_alternate_exchange(cluster: MetadataReplica, client: TopologyClient) -> None:
     declare_queue(cluster, client, "unrouted")
     client.ok(m.QueueBind(queue="unrouted", exchange="amq.fanout"))
     assert cluster.routed("amq.direct", "none") == set()
@@ -106,7 +110,7 @@ def test_policy_sets_alternate_exchange(cluster: Cluster, client: Client) -> Non
     assert cluster.routed("amq.direct", "none") == {"unrouted"}
 
 
-def test_policies_and_limits_survive_snapshot(cluster: Cluster, client: Client) -> None:
+def test_policies_and_limits_survive_snapshot(cluster: MetadataReplica, client: TopologyClient) -> None:
     queue = declare_queue(cluster, client, "q")
     set_policy(cluster, "p", ".*", definition={"max-length": 7})
     set_policy(cluster, "o", ".*", True, definition={"max-length": 3})
@@ -116,12 +120,12 @@ def test_policies_and_limits_survive_snapshot(cluster: Cluster, client: Client) 
     cluster.metadata.restore(cluster.metadata.snapshot())
     assert cluster.metadata.digest() == digest
     assert definition(cluster, queue) == {"max-length": 3}
-    fresh = Cluster()
+    fresh = MetadataReplica()
     events = fresh.metadata.restore(cluster.metadata.snapshot())
     assert PoliciesChanged("/") in events
 
 
-def test_vhost_max_queues_limit(cluster: Cluster, client: Client) -> None:
+def test_vhost_max_queues_limit(cluster: MetadataReplica, client: TopologyClient) -> None:
     declare_queue(cluster, client, "one")
     cluster.commit(commands.SetVhostLimits("/", {"max-queues": 1}))
     assert client.refused(m.QueueDeclare(queue="two", durable=True)) == (
@@ -138,7 +142,7 @@ def test_unknown_limits_are_rejected(limits: dict[str, int]) -> None:
         commands.SetVhostLimits("/", limits).validate()
 
 
-def test_topic_permissions(cluster: Cluster, client: Client) -> None:
+def test_topic_permissions(cluster: MetadataReplica, client: TopologyClient) -> None:
     cluster.commit(commands.SetUser("anna", HASH))
     cluster.commit(commands.SetPermissions("anna", "/", Permission(".*", ".*", ".*")))
     cluster.commit(
@@ -163,7 +167,7 @@ def test_topic_permissions(cluster: Cluster, client: Client) -> None:
     anna.ok(m.QueueBind(queue="q", exchange="amq.topic", routing_key="#"))
 
 
-def test_topic_permissions_are_deleted_with_user_or_vhost(cluster: Cluster) -> None:
+def test_topic_permissions_are_deleted_with_user_or_vhost(cluster: MetadataReplica) -> None:
     cluster.commit(commands.SetVhost("v"))
     cluster.commit(commands.SetUser("anna", HASH))
     for vhost in ("/", "v"):

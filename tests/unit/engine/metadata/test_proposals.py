@@ -23,7 +23,7 @@ from brokers.embedded.engine.core.metadata.state_machine import Result
 from brokers.embedded.engine.core.metadata.topology import Binding, NodeInfo, ResourceKind, User
 from brokers.embedded.engine.node.cluster.metadata_service import MetadataService
 from brokers.embedded.engine.node.cluster.provisioning import DefaultAccess
-from tests.unit.engine.metadata.support import Cluster, encode
+from tests.unit.engine.metadata.support import MetadataReplica, encode
 
 NEXT_FORMAT = NEWEST_FORMAT + 1
 
@@ -50,7 +50,7 @@ def test_defaults_are_omitted() -> None:
     )
 
 
-def test_table_values_survive_a_command_and_a_snapshot(cluster: Cluster) -> None:
+def test_table_values_survive_a_command_and_a_snapshot(cluster: MetadataReplica) -> None:
     nested: object = 1
     for _ in range(MAX_DEPTH - 1):
         nested = {"$table": nested}
@@ -88,7 +88,7 @@ def test_a_command_that_replicas_cannot_decode_is_not_proposed(value: Any) -> No
 
 @pytest.mark.parametrize("command", [NewCommand(), NewRemoveNode(3, is_forced=True)])
 def test_a_newer_command_or_field_is_refused_during_an_upgrade(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, command: Command
+    cluster: MetadataReplica, monkeypatch: pytest.MonkeyPatch, command: Command
 ) -> None:
     monkeypatch.setattr(formats, "NEWEST_FORMAT", NEXT_FORMAT)
     log: list[bytes] = []
@@ -129,7 +129,7 @@ class NewUser(User):
 
 
 def test_snapshot_with_a_newer_field_is_refused_during_an_upgrade(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+    cluster: MetadataReplica, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(formats, "NEWEST_FORMAT", NEXT_FORMAT)
     state = cluster.metadata.state

@@ -12,7 +12,7 @@ from brokers.embedded.engine.core.metadata.events import QueueCreated, QueueDele
 from brokers.embedded.engine.core.metadata.handlers import decide
 from brokers.embedded.engine.core.metadata.handlers.decision import Commit
 from brokers.embedded.engine.core.metadata.placement import MAX_LEADER_SURPLUS
-from tests.unit.engine.metadata.support import Client, Cluster
+from tests.unit.engine.metadata.support import MetadataReplica, TopologyClient
 
 LOCKED = (
     "405 RESOURCE_LOCKED - cannot obtain exclusive access to locked queue 'q' in vhost '/'. It could be "
@@ -21,7 +21,7 @@ LOCKED = (
 )
 
 
-def test_a_durable_queue_is_replicated(cluster: Cluster, client: Client) -> None:
+def test_a_durable_queue_is_replicated(cluster: MetadataReplica, client: TopologyClient) -> None:
     assert client.ok(m.QueueDeclare(queue="q", durable=True)) == m.QueueDeclareOk(queue="q")
     queue = cluster.queue("q")
     assert queue is not None
@@ -38,7 +38,7 @@ def test_a_durable_queue_is_replicated(cluster: Cluster, client: Client) -> None
     ],
 )
 def test_transient_queues_are_placed_on_the_client_node(
-    cluster: Cluster, declaration: m.QueueDeclare
+    cluster: MetadataReplica, declaration: m.QueueDeclare
 ) -> None:
     cluster.client(node=2).ok(declaration)
     queue = cluster.queue("q")
@@ -47,7 +47,7 @@ def test_transient_queues_are_placed_on_the_client_node(
     assert queue.exclusive == ("connection-1" if declaration.exclusive else None)
 
 
-def test_initial_group_size_is_capped_by_node_count(cluster: Cluster, client: Client) -> None:
+def test_initial_group_size_is_capped_by_node_count(cluster: MetadataReplica, client: TopologyClient) -> None:
     for name, size, expected in (("one", 1, 1), ("two", 2, 2), ("seven", 7, 3)):
         arguments: dict[str, object] = {"x-quorum-initial-group-size": size}
         client.ok(m.QueueDeclare(queue=name, durable=True, arguments=arguments))
@@ -56,7 +56,7 @@ def test_initial_group_size_is_capped_by_node_count(cluster: Cluster, client: Cl
         assert len(queue.replicas) == expected
 
 
-def test_down_node_gets_replicas_but_no_leaders(cluster: Cluster, client: Client) -> None:
+def test_down_node_gets_replicas_but_no_leaders(cluster: MetadataReplica, client: TopologyClient) -> None:
     """Otherwise the queue would stay under-replicated and lose quorum at the next node failure."""
     cluster.live = (1, 3)
     for number in range(9):
@@ -68,14 +68,14 @@ def test_down_node_gets_replicas_but_no_leaders(cluster: Cluster, client: Client
     assert cluster.metadata.state.leader_counts == {1: 9, 3: 9}
 
 
-def test_leaders_are_spread(cluster: Cluster, client: Client) -> None:
+def test_leaders_are_spread(cluster: MetadataReplica, client: TopologyClient) -> None:
     for number in range(30):
         client.ok(m.QueueDeclare(queue=f"q{number}", durable=True))
     assert cluster.metadata.state.leader_counts == {1: 10, 2: 10, 3: 10}
     assert cluster.metadata.state.replica_counts == {1: 30, 2: 30, 3: 30}
 
 
-def declare_concurrently(cluster: Cluster, nodes: list[int]) -> list[int]:
+def declare_concurrently(cluster: MetadataReplica, nodes: list[int]) -> list[int]:
     """Declare a queue through each of ``nodes`` before any command is applied, and return the leaders."""
     decisions = [
         decide(
@@ -91,17 +91,17 @@ def declare_concurrently(cluster: Cluster, nodes: list[int]) -> list[int]:
     return [queue.replicas[0] for queue in cluster.metadata.state.queues()]
 
 
-def test_concurrent_declarations_keep_leaders_with_their_clients(cluster: Cluster) -> None:
+def test_concurrent_declarations_keep_leaders_with_their_clients(cluster: MetadataReplica) -> None:
     nodes = [2] * 4 + [1] * 4 + [3] * 4
     assert declare_concurrently(cluster, nodes) == nodes
 
 
-def test_concurrent_declarations_on_one_node_are_spread(cluster: Cluster) -> None:
+def test_concurrent_declarations_on_one_node_are_spread(cluster: MetadataReplica) -> None:
     leaders = declare_concurrently(cluster, [1] * 90)
     assert leaders.count(1) <= min(leaders.count(2), leaders.count(3)) + MAX_LEADER_SURPLUS
 
 
-def test_server_named(cluster: Cluster, client: Client) -> None:
+def test_server_named(cluster: MetadataReplica, client: TopologyClient) -> None:
     assert client.ok(m.QueueDeclare(exclusive=True)) == m.QueueDeclareOk(queue="amq.gen-1")
     named = client.ok(m.QueueDeclare(arguments={"x-name-prefix": "mine"}))
     assert named == m.QueueDeclareOk(queue="mine-2")
@@ -110,7 +110,7 @@ def test_server_named(cluster: Cluster, client: Client) -> None:
     )
 
 
-def test_redeclare_returns_counts(client: Client) -> None:
+def test_redeclare_returns_counts(client: TopologyClient) -> None:
     client.ok(m.QueueDeclare(queue="q", durable=True))
     client.counts = (7, 2)
     for declaration in (m.QueueDeclare(queue="q", durable=True), m.QueueDeclare(queue="q", passive=True)):
@@ -118,18 +118,18 @@ def test_redeclare_returns_counts(client: Client) -> None:
     assert len(client.committed) == 1
 
 
-def test_newlines_are_stripped_from_names(cluster: Cluster, client: Client) -> None:
+def test_newlines_are_stripped_from_names(cluster: MetadataReplica, client: TopologyClient) -> None:
     client.ok(m.QueueDeclare(queue="q\r\n\n1"))
     assert cluster.queue("q1") is not None
 
 
-def test_passive_declare_of_missing_queue_fails(client: Client) -> None:
+def test_passive_declare_of_missing_queue_fails(client: TopologyClient) -> None:
     assert (
         client.refused(m.QueueDeclare(queue="q", passive=True)) == "404 NOT_FOUND - no queue 'q' in vhost '/'"
     )
 
 
-def test_reserved_names(client: Client) -> None:
+def test_reserved_names(client: TopologyClient) -> None:
     assert client.refused(m.QueueDeclare(queue="amq.mine")) == (
         "403 ACCESS_REFUSED - queue name 'amq.mine' contains reserved prefix 'amq.*'"
     )
@@ -171,12 +171,12 @@ def test_reserved_names(client: Client) -> None:
         ),
     ],
 )
-def test_inequivalent(client: Client, again: m.QueueDeclare, text: str) -> None:
+def test_inequivalent(client: TopologyClient, again: m.QueueDeclare, text: str) -> None:
     client.ok(m.QueueDeclare(queue="q", durable=True, arguments={"x-message-ttl": 1000}))
     assert client.refused(again) == f"406 PRECONDITION_FAILED - inequivalent {text}"
 
 
-def test_equivalent_redeclare_is_accepted(client: Client) -> None:
+def test_equivalent_redeclare_is_accepted(client: TopologyClient) -> None:
     client.ok(m.QueueDeclare(queue="q", durable=True, arguments={"x-message-ttl": 1000, "x-mine": 1}))
     client.ok(
         m.QueueDeclare(
@@ -187,7 +187,9 @@ def test_equivalent_redeclare_is_accepted(client: Client) -> None:
     )
 
 
-def test_exclusive_queue_is_locked_to_its_connection(cluster: Cluster, client: Client) -> None:
+def test_exclusive_queue_is_locked_to_its_connection(
+    cluster: MetadataReplica, client: TopologyClient
+) -> None:
     client.ok(m.QueueDeclare(queue="q", exclusive=True))
     client.ok(m.QueueDeclare(queue="q", durable=True, exclusive=True))
     assert client.refused(m.QueueDeclare(queue="q")) == LOCKED
@@ -232,7 +234,7 @@ def test_exclusive_queue_is_locked_to_its_connection(cluster: Cluster, client: C
     ],
 )
 def test_invalid_arguments(
-    cluster: Cluster, client: Client, arguments: dict[str, object], key: str, wrong: str
+    cluster: MetadataReplica, client: TopologyClient, arguments: dict[str, object], key: str, wrong: str
 ) -> None:
     assert client.refused(m.QueueDeclare(queue="q", durable=True, arguments=arguments)) == (
         f"406 PRECONDITION_FAILED - invalid arg '{key}' for queue 'q' in vhost '/': {wrong}"
@@ -240,7 +242,7 @@ def test_invalid_arguments(
     assert cluster.queue("q") is None
 
 
-def test_valid_arguments(client: Client) -> None:
+def test_valid_arguments(client: TopologyClient) -> None:
     client.ok(
         m.QueueDeclare(
             queue="q",
@@ -267,7 +269,7 @@ def test_valid_arguments(client: Client) -> None:
     )
 
 
-def test_dead_letter_exchange_must_be_a_name(client: Client) -> None:
+def test_dead_letter_exchange_must_be_a_name(client: TopologyClient) -> None:
     declaration = m.QueueDeclare(queue="q", durable=True, arguments={"x-dead-letter-exchange": 5})
     assert client.refused(declaration) == (
         "406 PRECONDITION_FAILED - invalid type 'signedint' for arg 'x-dead-letter-exchange' in queue 'q' in "
@@ -283,14 +285,16 @@ def test_dead_letter_exchange_must_be_a_name(client: Client) -> None:
         ({"durable": True, "exclusive": True}, "exclusive-owner"),
     ],
 )
-def test_a_quorum_queue_cannot_be_transient(client: Client, properties: dict[str, bool], named: str) -> None:
+def test_a_quorum_queue_cannot_be_transient(
+    client: TopologyClient, properties: dict[str, bool], named: str
+) -> None:
     declaration = m.QueueDeclare(queue="q", arguments={"x-queue-type": "quorum"}, **properties)
     assert client.refused(declaration) == (
         f"406 PRECONDITION_FAILED - invalid property '{named}' for queue 'q' in vhost '/'"
     )
 
 
-def test_delete_returns_message_count(cluster: Cluster, client: Client) -> None:
+def test_delete_returns_message_count(cluster: MetadataReplica, client: TopologyClient) -> None:
     client.ok(m.QueueDeclare(queue="q", durable=True))
     queue = cluster.queue("q")
     assert queue is not None
@@ -301,7 +305,7 @@ def test_delete_returns_message_count(cluster: Cluster, client: Client) -> None:
     assert client.ok(m.QueueDelete(queue="q")) == m.QueueDeleteOk(message_count=0)
 
 
-def test_delete_if_unused_and_if_empty(cluster: Cluster, client: Client) -> None:
+def test_delete_if_unused_and_if_empty(cluster: MetadataReplica, client: TopologyClient) -> None:
     client.ok(m.QueueDeclare(queue="q", durable=True))
     client.counts = (0, 1)
     assert client.refused(m.QueueDelete(queue="q", if_unused=True)) == (
@@ -318,7 +322,9 @@ def test_delete_if_unused_and_if_empty(cluster: Cluster, client: Client) -> None
     assert cluster.queue("q") is None
 
 
-def test_stale_delete_does_not_remove_recreated_queue(cluster: Cluster, client: Client) -> None:
+def test_stale_delete_does_not_remove_recreated_queue(
+    cluster: MetadataReplica, client: TopologyClient
+) -> None:
     client.ok(m.QueueDeclare(queue="q"))
     first = cluster.queue("q")
     assert first is not None
@@ -328,7 +334,7 @@ def test_stale_delete_does_not_remove_recreated_queue(cluster: Cluster, client: 
     assert cluster.queue("q") is not None
 
 
-def test_purge(client: Client) -> None:
+def test_purge(client: TopologyClient) -> None:
     client.ok(m.QueueDeclare(queue="q"))
     client.counts = (4, 0)
     assert client.ok(m.QueuePurge(queue="q")) == m.QueuePurgeOk(message_count=4)
@@ -336,7 +342,7 @@ def test_purge(client: Client) -> None:
     assert client.refused(m.QueuePurge(queue="p")) == "404 NOT_FOUND - no queue 'p' in vhost '/'"
 
 
-def test_empty_name_refers_to_last_declared_queue(cluster: Cluster, client: Client) -> None:
+def test_empty_name_refers_to_last_declared_queue(cluster: MetadataReplica, client: TopologyClient) -> None:
     client.ok(m.QueueDeclare(queue="q"))
     for method in (m.QueueDelete(), m.QueuePurge(), m.QueueBind(exchange="amq.direct")):
         assert client.refused(method) == "404 NOT_FOUND - no previously declared queue"
@@ -347,7 +353,7 @@ def test_empty_name_refers_to_last_declared_queue(cluster: Cluster, client: Clie
     assert cluster.queue("q") is None
 
 
-def test_nowait_has_no_reply(client: Client) -> None:
+def test_nowait_has_no_reply(client: TopologyClient) -> None:
     for method in (
         m.QueueDeclare(queue="q", nowait=True),
         m.QueueDeclare(queue="q", nowait=True),
@@ -359,7 +365,7 @@ def test_nowait_has_no_reply(client: Client) -> None:
         assert client.ok(method) is None
 
 
-def test_concurrent_declarations_are_resolved_in_log_order(cluster: Cluster) -> None:
+def test_concurrent_declarations_are_resolved_in_log_order(cluster: MetadataReplica) -> None:
     """All handlers see the queue as new, and the log order decides which declaration creates it."""
     from brokers.embedded.engine.core.metadata.handlers import decide
     from brokers.embedded.engine.core.metadata.handlers.decision import Commit, QueueRequest
@@ -379,7 +385,9 @@ def test_concurrent_declarations_are_resolved_in_log_order(cluster: Cluster) -> 
     assert "inequivalent arg 'durable'" in str(replies[2])
 
 
-def test_closing_connection_deletes_its_exclusive_queues(cluster: Cluster, client: Client) -> None:
+def test_closing_connection_deletes_its_exclusive_queues(
+    cluster: MetadataReplica, client: TopologyClient
+) -> None:
     client.ok(m.QueueDeclare(queue="mine", exclusive=True))
     client.ok(m.QueueDeclare(queue="kept", durable=True))
     cluster.client("connection-2").ok(m.QueueDeclare(queue="theirs", exclusive=True))
@@ -393,7 +401,7 @@ def test_closing_connection_deletes_its_exclusive_queues(cluster: Cluster, clien
     assert cluster.queue("late") is None
 
 
-def test_queue_limit_per_cluster(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_queue_limit_per_cluster(client: TopologyClient, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("brokers.embedded.engine.core.metadata.handlers.topology.MAX_QUEUES", 1)
     client.ok(m.QueueDeclare(queue="one", durable=True))
     assert client.refused(m.QueueDeclare(queue="two", durable=True)) == (
@@ -414,7 +422,7 @@ def test_queue_limit_per_cluster(client: Client, monkeypatch: pytest.MonkeyPatch
     ],
 )
 def test_consumer_arguments_are_validated(
-    cluster: Cluster, client: Client, arguments: dict[str, object], wrong: str
+    cluster: MetadataReplica, client: TopologyClient, arguments: dict[str, object], wrong: str
 ) -> None:
     client.ok(m.QueueDeclare(queue="q", durable=True))
     queue = cluster.queue("q")
@@ -428,7 +436,7 @@ def test_consumer_arguments_are_validated(
 
 
 def test_exclusive_consumer_is_refused_on_single_active_consumer_queue(
-    cluster: Cluster, client: Client
+    cluster: MetadataReplica, client: TopologyClient
 ) -> None:
     client.ok(m.QueueDeclare(queue="q", durable=True, arguments={"x-single-active-consumer": True}))
     queue = cluster.queue("q")

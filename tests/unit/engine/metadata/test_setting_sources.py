@@ -11,22 +11,22 @@ from brokers.embedded.engine.core.metadata.setting_sources import (
     matching_policies,
     setting_origins,
 )
-from tests.unit.engine.metadata.support import Client, Cluster
+from tests.unit.engine.metadata.support import MetadataReplica, TopologyClient
 
 
 def set_policy(
-    cluster: Cluster, name: str, priority: int = 0, operator: bool = False, **definition: object
+    cluster: MetadataReplica, name: str, priority: int = 0, operator: bool = False, **definition: object
 ) -> None:
     policy_keys = {key.replace("_", "-"): value for key, value in definition.items()}
     cluster.commit(commands.SetPolicy("/", Policy(name, "^q", "queues", priority, policy_keys), operator))
 
 
-def settings_by_name(cluster: Cluster, name: str = "q") -> dict[str, Setting]:
+def settings_by_name(cluster: MetadataReplica, name: str = "q") -> dict[str, Setting]:
     vhost = cluster.metadata.state.vhosts["/"]
     return {setting.name: setting for setting in setting_origins(vhost, vhost.queues[name])}
 
 
-def test_candidate_policies_are_ranked_with_reasons(cluster: Cluster, client: Client) -> None:
+def test_candidate_policies_are_ranked_with_reasons(cluster: MetadataReplica, client: TopologyClient) -> None:
     client.ok(m.QueueDeclare(queue="q", durable=True))
     vhost = cluster.metadata.state.vhosts["/"]
 
@@ -47,7 +47,7 @@ def test_candidate_policies_are_ranked_with_reasons(cluster: Cluster, client: Cl
     ]
 
 
-def test_lowest_limit_wins_and_reports_its_origin(cluster: Cluster, client: Client) -> None:
+def test_lowest_limit_wins_and_reports_its_origin(cluster: MetadataReplica, client: TopologyClient) -> None:
     client.ok(m.QueueDeclare(queue="q", durable=True, arguments={"x-max-length": 50}))
     set_policy(cluster, "p", max_length=20, message_ttl=1000)
     set_policy(cluster, "o", operator=True, max_length=30, message_ttl=500)
@@ -61,7 +61,9 @@ def test_lowest_limit_wins_and_reports_its_origin(cluster: Cluster, client: Clie
     assert (settings["message-ttl"].value, settings["message-ttl"].origin) == (500, Origin.OPERATOR)
 
 
-def test_argument_overrides_policy_and_defaults_are_reported(cluster: Cluster, client: Client) -> None:
+def test_argument_overrides_policy_and_defaults_are_reported(
+    cluster: MetadataReplica, client: TopologyClient
+) -> None:
     client.ok(
         m.QueueDeclare(
             queue="q", durable=True, arguments={"x-dead-letter-exchange": "mine", "x-queue-type": "quorum"}

@@ -20,7 +20,7 @@ from brokers.embedded.engine.core.metadata.topology import (
     ResourceKind,
 )
 from brokers.embedded.engine.core.metadata.topology_size import MAX_CLUSTER_BYTES, MAX_VHOST_BYTES
-from tests.unit.engine.metadata.support import Client, Cluster
+from tests.unit.engine.metadata.support import MetadataReplica, TopologyClient
 
 LARGE = {"text": "x" * 8000}
 LIMIT_BYTES = 1 << 20
@@ -47,7 +47,7 @@ def policy(vhost: str, name: str) -> Command:
     return commands.SetPolicy(vhost, Policy(name, "", definition={"ha-mode": "x" * 4000}))
 
 
-def fill(cluster: Cluster, vhost: str, declare: Declaration) -> str:
+def fill(cluster: MetadataReplica, vhost: str, declare: Declaration) -> str:
     """Declare resources until one is rejected, and return the error."""
     cluster.commit(commands.SetVhost(vhost))
     for number in range(LIMIT_BYTES // 1500):
@@ -63,14 +63,14 @@ def _small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("declare", [queue, exchange, binding, binding_with_long_key, policy])
-def test_a_full_vhost_does_not_affect_others(cluster: Cluster, declare: Declaration) -> None:
+def test_a_full_vhost_does_not_affect_others(cluster: MetadataReplica, declare: Declaration) -> None:
     assert "topology of vhost 'tenant' would exceed its size limit" in fill(cluster, "tenant", declare)
     assert len(cluster.metadata.snapshot()) < LIMIT_BYTES
     assert cluster.metadata.apply(declare("tenant", "0")).error is None, "a redeclaration adds nothing"
     assert cluster.metadata.apply(declare("/", "0")).error is None
 
 
-def test_a_full_cluster_still_serves_the_console(cluster: Cluster) -> None:
+def test_a_full_cluster_still_serves_the_console(cluster: MetadataReplica) -> None:
     fill(cluster, "first", exchange)
     fill(cluster, "second", exchange)
     assert "topology of the cluster" in fill(cluster, "third", exchange)
@@ -81,7 +81,9 @@ def test_a_full_cluster_still_serves_the_console(cluster: Cluster) -> None:
     assert cluster.metadata.apply(queue("third", "q")).error is None
 
 
-def test_a_small_vhost_grows_in_a_full_cluster(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_small_vhost_grows_in_a_full_cluster(
+    cluster: MetadataReplica, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(topology_size, "MAX_CLUSTER_BYTES", LIMIT_BYTES)
     monkeypatch.setattr(topology_size, "RESERVED_VHOST_BYTES", LIMIT_BYTES // 16)
     fill(cluster, "first", exchange)
@@ -90,7 +92,7 @@ def test_a_small_vhost_grows_in_a_full_cluster(cluster: Cluster, monkeypatch: py
     assert cluster.metadata.state.vhosts["third"].size > LIMIT_BYTES // 20
 
 
-def test_a_policy_counts_for_every_queue_whichever_is_first(cluster: Cluster) -> None:
+def test_a_policy_counts_for_every_queue_whichever_is_first(cluster: MetadataReplica) -> None:
     cluster.commit(policy("/", "p"))
     fill(cluster, "/", lambda vhost, name: queue(vhost, name, {}))
     assert len(cluster.metadata.state.vhosts["/"].queues) < LIMIT_BYTES / 8000
@@ -99,7 +101,9 @@ def test_a_policy_counts_for_every_queue_whichever_is_first(cluster: Cluster) ->
     assert "size limit" in str(cluster.metadata.apply(policy("/", "p")).error)
 
 
-def test_the_size_survives_a_snapshot_and_is_released_by_deletions(cluster: Cluster, client: Client) -> None:
+def test_the_size_survives_a_snapshot_and_is_released_by_deletions(
+    cluster: MetadataReplica, client: TopologyClient
+) -> None:
     vhost = cluster.metadata.state.vhosts["/"]
     initial = vhost.size
     client.ok(m.QueueDeclare("q", durable=True, arguments={**LARGE}))
@@ -117,7 +121,7 @@ def test_the_size_survives_a_snapshot_and_is_released_by_deletions(cluster: Clus
     assert vhost.size == initial
 
 
-def test_a_large_deployment_fits(cluster: Cluster) -> None:
+def test_a_large_deployment_fits(cluster: MetadataReplica) -> None:
     vhost = cluster.metadata.state.vhosts["/"]
     name = "billing.invoices.eu-central.customer-12345"
     arguments = {"x-dead-letter-exchange": "dlx", "x-dead-letter-routing-key": name, "x-message-ttl": 60_000}

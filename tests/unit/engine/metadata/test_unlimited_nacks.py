@@ -5,10 +5,10 @@ from brokers.embedded.engine.core.metadata.changes.access import set_vhost
 from brokers.embedded.engine.core.metadata.changes.cluster import raise_format
 from brokers.embedded.engine.core.metadata.events import PoliciesChanged
 from brokers.embedded.engine.core.metadata.topology import UNLIMITED_NACKS_FORMAT, UNLIMITED_NACKS_TAG
-from tests.unit.engine.metadata.support import Cluster
+from tests.unit.engine.metadata.support import MetadataReplica
 
 
-def test_queues_are_reconfigured_when_the_format_or_the_tag_changes(cluster: Cluster) -> None:
+def test_queues_are_reconfigured_when_the_format_or_the_tag_changes(cluster: MetadataReplica) -> None:
     state, changed = cluster.metadata.state, PoliciesChanged("/")
     state.format = UNLIMITED_NACKS_FORMAT - 1
     set_vhost(state, commands.SetVhost("/", "", (UNLIMITED_NACKS_TAG,)))

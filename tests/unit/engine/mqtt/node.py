@@ -20,12 +20,12 @@ from brokers.embedded.engine.core.mqtt.pending import PendingSubscribe
 from brokers.embedded.engine.core.mqtt.port import MqttSettings
 from brokers.embedded.engine.core.routing.topic import TopicTrie
 from tests.unit.engine.amqp.recording import RecordingBroker, route
-from tests.unit.engine.metadata.support import Cluster
+from tests.unit.engine.metadata.support import MetadataReplica
 
 QUEUE = topics.REPLICATED_QUEUES[0]
 
 
-class Broker(RecordingBroker):
+class AnyUserBroker(RecordingBroker):
     def authenticate(
         self, connection: Connection, user: str, password: str, done: CompletionCallback
     ) -> None:
@@ -36,11 +36,11 @@ class Broker(RecordingBroker):
         return self
 
 
-class Node:
+class FakeSessionService:
     """A ``SessionService`` on real metadata. Its replies wait in ``broker.waiting``."""
 
     def __init__(self) -> None:
-        self.cluster, self.broker = Cluster(), Broker()
+        self.cluster, self.broker = MetadataReplica(), AnyUserBroker()
         self.metadata, self.broker.hold = self.cluster.metadata, True
         self.settings = MqttSettings("amq.topic", "/", False, ("guest", "guest"), False, 8, 100, 2)
         self.broker.exchanges.add("amq.topic")

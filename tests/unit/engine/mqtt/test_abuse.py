@@ -25,18 +25,18 @@ from brokers.embedded.engine.core.routing import router
 from brokers.embedded.engine.node.mqtt.sessions import MAX_COMMAND_WEIGHT, weigh
 from tests.sim.system.mqtt.codec import Codec, Packet, Type
 from tests.unit.engine.amqp.recording import route
-from tests.unit.engine.mqtt.node import QUEUE, Node
+from tests.unit.engine.mqtt.node import QUEUE, FakeSessionService
 
 CODEC = Codec(is_v5=True)
 
 
-def send(node: Node, connection: TranslatedConnection, *data: bytes) -> list[Packet]:
+def send(node: FakeSessionService, connection: TranslatedConnection, *data: bytes) -> list[Packet]:
     connection.receive(b"".join(data), 0.0)
     node.run_until_idle()
     return CODEC.split(b"".join(connection.take_output()))[0]
 
 
-def connect(node: Node, *topic_filters: str, receive_maximum: int = 10) -> TranslatedConnection:
+def connect(node: FakeSessionService, *topic_filters: str, receive_maximum: int = 10) -> TranslatedConnection:
     node.broker.exchanges.add("amq.topic")
     send(node, connection := node.connect(), CODEC.connect("c", False, 60, receive_maximum, None))
     if topic_filters:
@@ -46,7 +46,7 @@ def connect(node: Node, *topic_filters: str, receive_maximum: int = 10) -> Trans
 
 @pytest.mark.parametrize(("pattern", "reason"), [("^mqtt-subscription-d", 0x87), ("^mqtt-subscription-c", 0)])
 def test_ending_an_adopted_session_of_an_unknown_user_needs_permission(pattern: str, reason: int) -> None:
-    node, subscription = Node(), Subscription("c#12345678", "a", 1, 0, "amq.topic", QUEUE)
+    node, subscription = FakeSessionService(), Subscription("c#12345678", "a", 1, 0, "amq.topic", QUEUE)
     amqp, arguments = node.cluster.client(), dict(subscription.to_binding("/").arguments)
     amqp.ok(m.QueueDeclare(QUEUE, durable=True))
     amqp.ok(m.QueueBind(QUEUE, "amq.topic", "a", arguments=arguments))
@@ -56,7 +56,7 @@ def test_ending_an_adopted_session_of_an_unknown_user_needs_permission(pattern: 
 
 
 def test_the_default_exchange_cannot_bypass_topic_permissions() -> None:
-    cluster, names = Node().cluster, (QUEUE, topics.RETAINED_QUEUE, "mqtt-other")
+    cluster, names = FakeSessionService().cluster, (QUEUE, topics.RETAINED_QUEUE, "mqtt-other")
     for name in names:
         cluster.client().ok(m.QueueDeclare(name, durable=True))
     cluster.client().ok(m.ExchangeDeclare("own", "fanout", arguments={"alternate-exchange": ""}))
@@ -68,7 +68,7 @@ def test_the_default_exchange_cannot_bypass_topic_permissions() -> None:
 @pytest.mark.parametrize("value", [True, Timestamp(1), -1, 1 << 28])
 @pytest.mark.parametrize("name", ["x-mqtt-options", "x-mqtt-id"])
 def test_a_forged_subscription_does_not_corrupt_the_metadata(name: str, value: int) -> None:
-    node = Node()
+    node = FakeSessionService()
     amqp, binding = node.cluster.client(), Subscription("c#12345678", "a", 1, 1, "", "").to_binding("/")
     amqp.ok(m.QueueDeclare(QUEUE, durable=True))
     for arguments in (binding.arguments, {**binding.arguments, name: value}):
@@ -79,7 +79,7 @@ def test_a_forged_subscription_does_not_corrupt_the_metadata(name: str, value: i
 
 
 def test_unreleased_messages_count_toward_the_size_of_the_topology(monkeypatch: pytest.MonkeyPatch) -> None:
-    node = Node()
+    node = FakeSessionService()
     connection = connect(node)
     monkeypatch.setattr(topology_size, "MAX_VHOST_BYTES", node.metadata.state.vhosts["/"].size)
 
@@ -108,7 +108,7 @@ def test_large_changes_fill_a_metadata_command() -> None:
 )
 def test_input_waits_while_too_many_replies_do(packet: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(client, "MAX_PENDING_REPLIES", 4, raising=False)
-    node = Node()
+    node = FakeSessionService()
     connection = connect(node)
     connection.receive(packet * 10, 0.0)
     assert connection.is_paused
@@ -121,7 +121,7 @@ def test_input_waits_while_too_many_replies_do(packet: bytes, monkeypatch: pytes
 
 
 def test_deliveries_above_the_receive_maximum_congest_their_consumer() -> None:
-    node = Node()
+    node = FakeSessionService()
     connection, consumer = connect(node, "a", receive_maximum=1), node.broker.consumers.pop()
     header = messages.to_header(1, {}, {}, 1, 0)
     consumer.deliver([(position, False, route("", "a"), header, b"x") for position in range(2)])
@@ -131,7 +131,7 @@ def test_deliveries_above_the_receive_maximum_congest_their_consumer() -> None:
 
 
 def test_the_subscriptions_of_a_session_are_checked_in_several_turns() -> None:
-    node = Node()
+    node = FakeSessionService()
     connect(node, *map(str, range(40))).on_socket_closed()
     clock, deferrals = count(), Mock(wraps=node.broker.slice.defer)
     node.broker.slice.clock, node.broker.slice.defer = lambda: next(clock) / 100, deferrals  # type: ignore[method-assign]
@@ -141,7 +141,7 @@ def test_the_subscriptions_of_a_session_are_checked_in_several_turns() -> None:
 
 
 def test_only_new_shared_subscriptions_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
-    node, names = Node(), [f"$share/{number}/a" for number in range(6)]
+    node, names = FakeSessionService(), [f"$share/{number}/a" for number in range(6)]
     connect(node, *names[:4])
     monkeypatch.setattr(client, "MAX_SHARED_SUBSCRIPTIONS", 3)
     connection = connect(node)
@@ -163,7 +163,11 @@ def test_a_large_fan_out_continues_only_after_commits(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(copies, "MAX_UNCOMMITTED_BYTES", 2500)
-    node, load, sink = Node(), PublishBacklog().get_vhost(ResourceAccount().get_usage("/")), Mock()
+    node, load, sink = (
+        FakeSessionService(),
+        PublishBacklog().get_vhost(ResourceAccount().get_usage("/")),
+        Mock(),
+    )
     connect(node, *(f"$share/{number}/a" for number in range(80)))
     proxy = QueueProxy(1, QUEUE, 1, load, send=Mock(), mark=Mock(), congested=Mock())
     proxy.publishes.copier = copies.Copier(proxy, Mock(vhost="/", home=1), node.metadata)
@@ -198,7 +202,7 @@ def test_a_slowly_sent_packet_is_not_copied_again_and_again() -> None:
 def test_the_recipients_of_a_broadcast_are_found_once(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(copies, "MAX_CACHED_RECIPIENTS", 1)
     monkeypatch.setattr(copies, "_group_by_recipient", group := Mock(return_value=[]))
-    node, proxy = Node(), Mock()
+    node, proxy = FakeSessionService(), Mock()
     connect(node, "#")
     (proxy.name,) = node.metadata.state.vhosts["/"].mqtt.tries
     copier = copies.Copier(proxy, Mock(vhost="/"), node.metadata)
@@ -211,7 +215,7 @@ def test_the_recipients_of_a_broadcast_are_found_once(monkeypatch: pytest.Monkey
 def test_a_subscribe_in_parts_reports_the_filters_that_were_stored(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(client, "MAX_FILTERS_PER_CHANGE", 2)
     monkeypatch.setattr("brokers.embedded.engine.core.metadata.changes.mqtt.MAX_SUBSCRIPTIONS", 3)
-    node = Node()
+    node = FakeSessionService()
     connection = connect(node)
     connection.receive(CODEC.subscribe(1, ["a", "#/invalid", "b", "c", "d"], 1), 0.0)
     node.run_until_idle()

@@ -8,7 +8,7 @@ from brokers.embedded.engine.core.amqp.translation import TranslatedConnection
 from brokers.embedded.engine.core.mqtt import messages
 from tests.sim.system.mqtt.codec import Type
 from tests.unit.engine.amqp.recording import route
-from tests.unit.engine.mqtt.node import Node
+from tests.unit.engine.mqtt.node import FakeSessionService
 from tests.unit.engine.mqtt.test_abuse import CODEC, connect, send
 
 PINGREQ, DISCONNECT = b"\xc0\x00", b"\xe0\x00"
@@ -18,11 +18,13 @@ def publish(body: bytes) -> bytes:
     return CODEC.publish("a", body, 0, 0, False, False)
 
 
-def get_published(node: Node) -> list[bytes]:
+def get_published(node: FakeSessionService) -> list[bytes]:
     return [call[5] for call in node.broker.calls_of("publish")]
 
 
-def set_blocked(node: Node, connection: TranslatedConnection, cause: str, is_blocked: bool) -> None:
+def set_blocked(
+    node: FakeSessionService, connection: TranslatedConnection, cause: str, is_blocked: bool
+) -> None:
     if cause == "queue":
         connection.restrict(is_throttled=is_blocked, reason="the queue is full" * is_blocked)
     elif is_blocked:
@@ -33,7 +35,7 @@ def set_blocked(node: Node, connection: TranslatedConnection, cause: str, is_blo
 
 @pytest.mark.parametrize("cause", ["alarm", "queue"])
 def test_acknowledgements_and_pings_overtake_blocked_publishes(cause: str) -> None:
-    node = Node()
+    node = FakeSessionService()
     connection, consumer = connect(node, "a"), node.broker.consumers.pop()
     consumer.deliver([(0, False, route("", "a"), messages.to_header(1, {}, {}, 1, 0), b"x")])
     send(node, connection)
@@ -49,7 +51,7 @@ def test_acknowledgements_and_pings_overtake_blocked_publishes(cause: str) -> No
 
 
 def test_brief_flow_control_stalls_the_input_until_the_next_tick() -> None:
-    node = Node()
+    node = FakeSessionService()
     connection = connect(node)
     node.broker.flow.hold("")
     assert send(node, connection, publish(b"1"), PINGREQ) == []
@@ -58,7 +60,7 @@ def test_brief_flow_control_stalls_the_input_until_the_next_tick() -> None:
 
 
 def test_brief_flow_control_causes_no_pingresp_after_an_idle_period() -> None:
-    node = Node()
+    node = FakeSessionService()
     connection = connect(node)
     connection.heartbeat, connection.clock = 20, lambda: 15.0
     node.broker.flow.hold("")
@@ -69,7 +71,7 @@ def test_brief_flow_control_causes_no_pingresp_after_an_idle_period() -> None:
 
 
 def test_disconnect_waits_behind_blocked_publishes() -> None:
-    node = Node()
+    node = FakeSessionService()
     connection = connect(node)
     node.broker.flow.hold("alarm")
     send(node, connection, publish(b"1"), DISCONNECT)
@@ -79,7 +81,7 @@ def test_disconnect_waits_behind_blocked_publishes() -> None:
 
 
 def test_a_client_that_is_no_longer_read_is_kept_alive() -> None:
-    node = Node()
+    node = FakeSessionService()
     connection = connect(node)
     node.broker.flow.hold("alarm")
     bodies = [bytes([number]) * (connection.settings.max_backlog_bytes // 2) for number in range(3)]
@@ -94,7 +96,7 @@ def test_a_client_that_is_no_longer_read_is_kept_alive() -> None:
 
 
 def test_the_end_of_an_alarm_does_not_interrupt_a_subscribe() -> None:
-    node = Node()
+    node = FakeSessionService()
     connection = connect(node)
     node.broker.flow.hold("alarm")
     connection.receive(publish(b"1") + CODEC.subscribe(1, ["b"], 1) + PINGREQ, 0.0)

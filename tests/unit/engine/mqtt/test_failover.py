@@ -14,7 +14,7 @@ from brokers.embedded.engine.core.queue_protocol import messages as m
 from brokers.embedded.engine.core.queue_protocol.settlements import ACK
 from tests.sim.system.mqtt.codec import Codec, Type
 from tests.unit.engine.amqp.recording import route
-from tests.unit.engine.mqtt.node import Node
+from tests.unit.engine.mqtt.node import FakeSessionService
 from tests.unit.engine.queue_protocol.test_expiry_and_limits import NODE, Queue
 
 CODEC = Codec(is_v5=True)
@@ -23,7 +23,7 @@ CODEC = Codec(is_v5=True)
 class Subscriber:
     """A new connection of a persistent session."""
 
-    def __init__(self, node: Node) -> None:
+    def __init__(self, node: FakeSessionService) -> None:
         self._node, self.connection = node, node.connect()
         self.send(CODEC.connect("c", False, 60, 10, None) + CODEC.subscribe(1, ["a"], 2))
         self._consumer = node.broker.consumers.pop()
@@ -46,7 +46,7 @@ class Subscriber:
 
 
 def test_a_lost_ack_does_not_repeat_the_released_message_with_the_same_packet_identifier() -> None:
-    node = Node()
+    node = FakeSessionService()
     first = Subscriber(node)
     assert first.deliver(0, qos=1) == [(Type.PUBLISH, 1)]
     first.send(CODEC.acknowledge(Type.PUBACK, 1))
@@ -61,7 +61,7 @@ def test_a_lost_ack_does_not_repeat_the_released_message_with_the_same_packet_id
 
 
 def test_a_message_that_is_delivered_twice_to_one_connection_is_sent_once() -> None:
-    subscriber = Subscriber(Node())
+    subscriber = Subscriber(FakeSessionService())
     assert subscriber.deliver(0, qos=2) == [(Type.PUBLISH, 1)]
     received = subscriber.deliver(0, qos=2, is_redelivered=True)
     for type_ in (Type.PUBREC, Type.PUBCOMP):
@@ -70,7 +70,7 @@ def test_a_message_that_is_delivered_twice_to_one_connection_is_sent_once() -> N
 
 
 def test_a_resent_pubrel_does_not_change_the_keys_of_the_messages_that_are_resent_after_it() -> None:
-    node = Node()
+    node = FakeSessionService()
     Subscriber(node)
     lost = Subscriber(node)
     released = lost.publish(1)
@@ -85,7 +85,7 @@ def test_a_resent_pubrel_does_not_change_the_keys_of_the_messages_that_are_resen
 
 @pytest.mark.parametrize("is_recorded", [False, True])
 def test_a_reused_identifier_keeps_a_key_whether_or_not_the_record_has_dropped_it(is_recorded: bool) -> None:
-    node = Node()
+    node = FakeSessionService()
     Subscriber(node)
     first = Subscriber(node)
     released = first.publish(1)
@@ -105,7 +105,7 @@ def test_a_reused_identifier_keeps_a_key_whether_or_not_the_record_has_dropped_i
 
 
 def test_a_qos_0_message_is_sent_at_most_once() -> None:
-    assert Subscriber(Node()).deliver(0, qos=0, is_redelivered=True) == []
+    assert Subscriber(FakeSessionService()).deliver(0, qos=0, is_redelivered=True) == []
 
 
 def create_queue(name: str) -> Queue:

@@ -29,7 +29,7 @@ from tests.sim.system.mqtt.codec import Codec
 from tests.unit.engine import value_strategies
 from tests.unit.engine.amqp import strategies as amqp
 from tests.unit.engine.amqp.recording import protocol_error
-from tests.unit.engine.mqtt.node import QUEUE, Node
+from tests.unit.engine.mqtt.node import QUEUE, FakeSessionService
 
 pytestmark = pytest.mark.slow
 
@@ -119,7 +119,7 @@ headers = value_strategies.content_headers | st.builds(
 @settings(max_examples=80)
 @given(st.booleans(), st.booleans(), st.data())
 def test_valid_packets_in_any_order(is_v5: bool, is_acked: bool, data: st.DataObject) -> None:
-    node = Node()
+    node = FakeSessionService()
     for stream in data.draw(st.lists(CONVERSATIONS[is_v5], min_size=1, max_size=2)):
         output = node.serve(stream, HEADER, is_acked)
         assert Codec(is_v5).split(output)[1] == b""
@@ -142,7 +142,7 @@ def test_mutated_and_split_input(
         offset %= len(data) + 1
         data[offset : offset + 1] = replacement
     bounds = sorted({0, len(data), *(offset % (len(data) + 1) for offset in cuts)})
-    whole, split = Node(), Node()
+    whole, split = FakeSessionService(), FakeSessionService()
     whole.serve([bytes(data)], HEADER, True)
     split.serve([bytes(data[start:end]) for start, end in pairwise(bounds)], HEADER, True)
     assert (
@@ -170,7 +170,7 @@ def test_any_amqp_header_is_copied_and_delivered(header: bytes) -> None:
     codec = Codec(is_v5=True)
     stream = [codec.connect("c", True, 0, 10, None), codec.subscribe(1, ["#"], 2)]
     for stored in (copy, header):  # A restore or a definitions file can put any message into a session queue.
-        received, rest = codec.split(Node().serve(stream, stored, True))
+        received, rest = codec.split(FakeSessionService().serve(stream, stored, True))
         assert not rest
         assert all(item.qos < 3 and item.payload in (b"", b"x") for item in received)
 
@@ -189,7 +189,7 @@ _bindings = st.fixed_dictionaries(
 @settings(max_examples=60)
 @given(st.lists(_bindings, min_size=1, max_size=3), st.booleans())
 def test_any_binding_arguments(bindings: list[dict[str, object]], is_clean: bool) -> None:
-    node, codec = Node(), Codec(is_v5=True)
+    node, codec = FakeSessionService(), Codec(is_v5=True)
     client = node.cluster.client()
     client.ok(m.QueueDeclare(QUEUE, durable=True))
     for arguments in bindings:

@@ -21,7 +21,7 @@ from brokers.embedded.engine.core.mqtt.versions import Version
 from brokers.embedded.engine.core.queue_protocol import messages as m
 from brokers.embedded.engine.core.queue_protocol.settlements import ACK
 from tests.unit.engine.amqp.recording import route
-from tests.unit.engine.mqtt.node import QUEUE, Node
+from tests.unit.engine.mqtt.node import QUEUE, FakeSessionService
 from tests.unit.engine.mqtt.test_abuse import connect, send
 from tests.unit.engine.queue_protocol.test_expiry_and_limits import NODE, Queue
 
@@ -268,24 +268,24 @@ def test_a_queue_over_its_share_ends_the_session_with_the_oldest_message(transie
 
 
 def test_the_client_of_an_ended_session_gets_quota_exceeded() -> None:
-    node = Node()
+    node = FakeSessionService()
     connection = connect(node, "a")
     node.broker.consumers.pop().on_revoked()
     assert [packet.reason for packet in send(node, connection)] == [Reason.QUOTA_EXCEEDED]
 
 
-def apply(node: Node, change: changes.SessionChange) -> bool:
+def apply(node: FakeSessionService, change: changes.SessionChange) -> bool:
     return not node.cluster.commit(commands.ChangeMqttSessions([change], 1000)).value
 
 
-def log_in(node: Node, user: str, client_id: str, will_bytes: int = 0) -> bool:
+def log_in(node: FakeSessionService, user: str, client_id: str, will_bytes: int = 0) -> bool:
     will = Will("1", "", "", b"a", bytes(will_bytes), 0, False, b"", 0, user) if will_bytes else None
     latest = "1" if client_id in node.metadata.state.vhosts["/"].mqtt.sessions else ""
     session = Session(f"{client_id}#12345678", "1", user=user, expiry_s=60, will=will)
     return apply(node, changes.Connect("/", client_id, latest, session, False))
 
 
-def subscribe(node: Node, client_id: str, topic_filter: str) -> bool:
+def subscribe(node: FakeSessionService, client_id: str, topic_filter: str) -> bool:
     subscription = Subscription(f"{client_id}#12345678", topic_filter, 1, 0, "amq.topic", QUEUE)
     return apply(node, changes.Subscribe("/", client_id, "1", [subscription]))
 
@@ -294,7 +294,7 @@ def subscribe(node: Node, client_id: str, topic_filter: str) -> bool:
 def test_one_user_cannot_fill_the_topology(resource: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(topology_size, "MAX_VHOST_BYTES", 100_000)
     monkeypatch.setattr(topology_size, "RESERVED_VHOST_BYTES", 5000)
-    node, exchanges = Node(), Exchanges(tuple((number, True, (1,)) for number in range(20)))
+    node, exchanges = FakeSessionService(), Exchanges(tuple((number, True, (1,)) for number in range(20)))
     node.cluster.client().ok(methods.QueueDeclare(QUEUE, durable=True))
     for name in map(str, range(400)):
         client_id = "0" if resource in ("subscriptions", "due wills") else name
@@ -312,7 +312,7 @@ def test_one_user_cannot_fill_the_topology(resource: str, monkeypatch: pytest.Mo
 
 
 def test_a_shared_subscription_is_charged_to_its_oldest_member() -> None:
-    node = Node()
+    node = FakeSessionService()
     node.cluster.client().ok(methods.QueueDeclare(QUEUE, durable=True))
     state = node.metadata.state.vhosts["/"].mqtt
     for user in ("first", "second"):

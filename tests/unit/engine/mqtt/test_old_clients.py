@@ -6,7 +6,7 @@ import pytest
 
 from brokers.embedded.engine.core.mqtt.packets import CONNECT, encode_binary, encode_packet
 from tests.sim.system.mqtt.codec import Codec, Type
-from tests.unit.engine.mqtt.node import Node
+from tests.unit.engine.mqtt.node import FakeSessionService
 
 CLEAN_SESSION, WILL_QOS_1 = 0x02, 0x08
 RESENT_PACKETS = b"\x8a\x06\0\1\0\1a\0" + b"\xaa\x05\0\2\0\1a" + b"\x6a\x02\0\3"
@@ -23,7 +23,7 @@ RESENT_PACKETS = b"\x8a\x06\0\1\0\1a\0" + b"\xaa\x05\0\2\0\1a" + b"\x6a\x02\0\3"
 def test_only_mqtt_3_1_accepts_dup_and_unused_will_flags(
     name: str, level: int, flags: int, replies: list[Type]
 ) -> None:
-    node = Node()
+    node = FakeSessionService()
     connection = node.connect()
     connect = encode_packet(CONNECT, encode_binary(name) + bytes((level, flags, 0, 0)) + encode_binary("c"))
     connection.receive(connect + RESENT_PACKETS, 0.0)

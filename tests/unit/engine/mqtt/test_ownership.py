@@ -19,11 +19,13 @@ from brokers.embedded.engine.core.mqtt import messages, topics
 from brokers.embedded.engine.core.mqtt.packets import Reason
 from tests.sim.system.mqtt.codec import Type, Will
 from tests.unit.engine.amqp.recording import route
-from tests.unit.engine.mqtt.node import Node
+from tests.unit.engine.mqtt.node import FakeSessionService
 from tests.unit.engine.mqtt.test_abuse import CODEC, connect, send
 
 
-def log_in(node: Node, user: str, *, is_clean: bool = False) -> tuple[TranslatedConnection, bool]:
+def log_in(
+    node: FakeSessionService, user: str, *, is_clean: bool = False
+) -> tuple[TranslatedConnection, bool]:
     """Connect as "c" with a will, and subscribe. Return the connection, and whether it has resumed a session."""
     node.cluster.commit(commands.SetUser(user, ""))
     node.cluster.commit(commands.SetPermissions(user, "/", Permission(".*", ".*", ".*")))
@@ -37,7 +39,7 @@ def log_in(node: Node, user: str, *, is_clean: bool = False) -> tuple[Translated
 @pytest.mark.parametrize("is_intruder_first", [False, True])
 @pytest.mark.parametrize("is_clean", [False, True])
 def test_another_user_gets_its_own_session(is_intruder_first: bool, is_clean: bool) -> None:
-    node = Node()
+    node = FakeSessionService()
     state = node.metadata.state.vhosts["/"].mqtt
     if is_intruder_first:
         log_in(node, "evil")
@@ -57,7 +59,7 @@ def test_another_user_gets_its_own_session(is_intruder_first: bool, is_clean: bo
 
 
 def test_an_adopted_session_keeps_its_user() -> None:
-    node = Node()
+    node = FakeSessionService()
     log_in(node, "good")
     node.metadata.state.vhosts["/"].mqtt.forget_sessions()
     assert [log_in(node, user)[1] for user in ("evil", "good")] == [False, True]
@@ -65,7 +67,7 @@ def test_an_adopted_session_keeps_its_user() -> None:
 
 @pytest.mark.parametrize("user", ["good", "evil"])
 def test_a_delayed_connect_cannot_take_or_duplicate_a_session(user: str) -> None:
-    node = Node()
+    node = FakeSessionService()
     log_in(node, "good")
     latest = node.metadata.state.vhosts["/"].mqtt.sessions["c"].connection
     client_id = topics.qualify_client_id(user, "c") if user == "good" else "c"
@@ -74,13 +76,16 @@ def test_a_delayed_connect_cannot_take_or_duplicate_a_session(user: str) -> None
 
 
 def test_a_client_cannot_name_another_users_session() -> None:
-    node, packet = Node(), CODEC.connect(topics.qualify_client_id("good", "c"), True, 0, 10, None)
+    node, packet = (
+        FakeSessionService(),
+        CODEC.connect(topics.qualify_client_id("good", "c"), True, 0, 10, None),
+    )
     assert send(node, node.connect(), packet)[0].reason == Reason.CLIENT_IDENTIFIER_NOT_VALID
 
 
 @pytest.mark.parametrize("has_unsubscribed", [False, True])
 def test_queued_messages_need_the_current_permissions(has_unsubscribed: bool) -> None:
-    node = Node()
+    node = FakeSessionService()
     connection = connect(node, "secret/#", "open/+", "former")
     send(
         node, connection, CODEC.unsubscribe(2, "former"), CODEC.unsubscribe(3, "secret/#") * has_unsubscribed
@@ -100,7 +105,7 @@ def test_queued_messages_need_the_current_permissions(has_unsubscribed: bool) ->
 class Backend:
     """A ``RemotePermissions`` that allows everything, but needs a request for each topic."""
 
-    def __init__(self, node: Node, failing_key: str | None) -> None:
+    def __init__(self, node: FakeSessionService, failing_key: str | None) -> None:
         self.has_failed, self._node, self._failing_key = False, node, failing_key
         self._asked: set[Check] = set()
 
@@ -120,7 +125,7 @@ class Backend:
 
 @pytest.mark.parametrize("failing_key", [None, "current", "former"])
 def test_a_slow_or_failed_http_backend_deletes_nothing(failing_key: str | None) -> None:
-    node = Node()
+    node = FakeSessionService()
     connect(node, "current")
     node.broker.consumers.clear()
     connection = node.connect()

@@ -35,7 +35,7 @@ from tests.unit.engine.node.test_queue_rows import declare, node_with_queues
 Scenario = Callable[[Node, QueueProxy], Awaitable[None]]
 
 
-class Client:
+class MqttClient:
     def __init__(
         self, node: Node, name: str = "c", will: Will | None = None, *, is_persistent: bool = True
     ) -> None:
@@ -122,7 +122,7 @@ def test_a_new_subscription_gets_a_retained_message_that_was_still_in_transit(
     async def scenario(node: Node, proxy: QueueProxy) -> None:
         leader, proxy.leader = proxy.leader, None  # The proxy then holds its batches back.
         retain(proxy, "a")
-        await (client := Client(node)).subscribe("a")
+        await (client := MqttClient(node)).subscribe("a")
         proxy.leader = leader
         proxy.publishes.send_pending_batches()
         node.scheduler.wake()
@@ -134,7 +134,7 @@ def test_a_new_subscription_gets_a_retained_message_that_was_still_in_transit(
 def test_each_filter_gets_all_pages_once(run: Callable[[Scenario], None]) -> None:
     async def scenario(node: Node, proxy: QueueProxy) -> None:
         retain(proxy, "abcde")
-        await (client := Client(node)).subscribe("+/none", "#", "c")
+        await (client := MqttClient(node)).subscribe("+/none", "#", "c")
         assert b"".join(await client.receive(6)) == b"abcdec"
 
     run(scenario)
@@ -150,7 +150,7 @@ def test_a_client_that_receives_nothing_has_one_page_stored(run: Callable[[Scena
         assert leader is not None
         leader.dispatcher.consumers.can_send_to = lambda node: False
         for _ in range(3):
-            client = Client(node)
+            client = MqttClient(node)
             for _ in range(3):
                 await client.subscribe("#", "+")
         assert leader.state.messages == 1
@@ -166,10 +166,10 @@ def test_pages_wait_during_a_disk_alarm_even_if_the_client_reconnects(
         await until(lambda: proxy.publishes.committed_batches)
         raise_disk_alarm(node, True)
         assert node.broker.flow.is_blocking
-        await (client := Client(node, is_persistent=False)).subscribe("#")
+        await (client := MqttClient(node, is_persistent=False)).subscribe("#")
         assert await client.receive(2) == [b"a", b"b"]
-        await Client(node).subscribe("#")
-        client = Client(node)
+        await MqttClient(node).subscribe("#")
+        client = MqttClient(node)
         await until(lambda: client.get(Type.CONNACK))
         assert node.queues.publish_backlog.size == 0
         raise_disk_alarm(node, False)
@@ -183,10 +183,10 @@ def test_a_resumed_session_continues_after_its_last_page(run: Callable[[Scenario
     async def scenario(node: Node, proxy: QueueProxy) -> None:
         retain(proxy, "abcde")
         node.mqtt.settings = replace(node.mqtt.settings, prefetch=1)
-        await Client(node).subscribe("#")
+        await MqttClient(node).subscribe("#")
         await until(lambda: get_state(node).sessions["c"].retained_after == b"b".hex())
         node.mqtt.settings = replace(node.mqtt.settings, prefetch=100)
-        assert b"".join(await Client(node).receive(5)) == b"abcde"
+        assert b"".join(await MqttClient(node).receive(5)) == b"abcde"
 
     run(scenario)
 
@@ -199,7 +199,7 @@ def test_unavailable_retained_messages_do_not_look_empty(
 
     async def scenario(node: Node, proxy: QueueProxy) -> None:
         node.queues.leaders.fence(proxy.group, ValueError("damaged"))
-        (client := Client(node)).send(CODEC.subscribe(1, ["#"], 1))
+        (client := MqttClient(node)).send(CODEC.subscribe(1, ["#"], 1))
         await until(lambda: client.get(Type.DISCONNECT))
         assert not client.get(Type.SUBACK)
         assert get_state(node).sessions["c"].retained_filters
@@ -209,11 +209,11 @@ def test_unavailable_retained_messages_do_not_look_empty(
 
 def test_an_unavailable_session_queue_does_not_look_absent(run: Callable[[Scenario], None]) -> None:
     async def scenario(node: Node, proxy: QueueProxy) -> None:
-        await Client(node).subscribe("#")
+        await MqttClient(node).subscribe("#")
         info = node.service.metadata.state.queue("/", topics.get_replicated_queue("c"))
         node.queues.leaders.fence(info.group, ValueError("damaged"))
         await until(lambda: node.queues.proxy(info).crashed)
-        for client in (Client(node) for _ in range(2)):
+        for client in (MqttClient(node) for _ in range(2)):
             await until(partial(client.get, Type.DISCONNECT))
             assert client.get(Type.CONNACK)[0].flags
 
@@ -236,9 +236,9 @@ def test_a_subscriber_gets_a_value_that_was_routed_before_its_subscription_but_s
     run: Callable[[Scenario], None],
 ) -> None:
     async def scenario(node: Node, proxy: QueueProxy) -> None:
-        await (known := Client(node, "known")).subscribe("a")
+        await (known := MqttClient(node, "known")).subscribe("a")
         subscribed_at = get_state(node).subscribed_at
-        await (client := Client(node)).subscribe("+")
+        await (client := MqttClient(node)).subscribe("+")
         publish_late(node, topics.RETAINED_QUEUE, subscribed_at)
         assert await client.receive(1) == [b"late"]
         await client.retain("a", b"end")
@@ -252,7 +252,7 @@ def test_a_late_message_is_followed_by_the_current_value(
     run: Callable[[Scenario], None], value: bytes
 ) -> None:
     async def scenario(node: Node, proxy: QueueProxy) -> None:
-        await (client := Client(node)).subscribe("a")
+        await (client := MqttClient(node)).subscribe("a")
         await client.retain("a", value)
         for queue in (topics.RETAINED_QUEUE, topics.get_replicated_queue("c")):
             publish_late(node, queue, get_state(node).subscribed_at)
@@ -268,13 +268,13 @@ def test_a_delayed_will_does_not_replace_a_newer_value(
     run: Callable[[Scenario], None], value: bytes | None, expected: list[bytes]
 ) -> None:
     async def scenario(node: Node, proxy: QueueProxy) -> None:
-        await (watcher := Client(node, "watcher")).subscribe("a")
-        await (device := Client(node, will=Will("a", b"offline", 1, 60, True))).retain("a", b"first")
+        await (watcher := MqttClient(node, "watcher")).subscribe("a")
+        await (device := MqttClient(node, will=Will("a", b"offline", 1, 60, True))).retain("a", b"first")
         device.connection.on_socket_closed()
         await until(lambda: not get_state(node).sessions["c"].is_connected)
         if value is not None:
             await watcher.retain("a", value)
-        await Client(node, is_persistent=False).retain("b", b"The clean start has released the will.")
+        await MqttClient(node, is_persistent=False).retain("b", b"The clean start has released the will.")
         await until(lambda: not get_state(node).due_wills)
         await watcher.retain("a", b"end")
         assert await watcher.receive(3) == [b"first", *expected, b"end"]
@@ -297,7 +297,7 @@ def test_a_correction_repeats_no_more_than_it_may(
     run: Callable[[Scenario], None], options: int, correction_age_ms: int, is_live: bool, count: int
 ) -> None:
     async def scenario(node: Node, proxy: QueueProxy) -> None:
-        client = Client(node)
+        client = MqttClient(node)
         client.send(CODEC.subscribe(1, ["a"], options) + CODEC.publish("a", b"own", 2, 1, True, False))
         await until(lambda: client.get(Type.PUBREC))
         correction = Correction(Version(1, "other-1"), node.clock.now() - correction_age_ms, is_live)
@@ -306,7 +306,7 @@ def test_a_correction_repeats_no_more_than_it_may(
             vhost="/", name=topics.RETAINED_QUEUE, key=b"a".hex(), doubt=correction, sessions=[session_id]
         )
         assert not await node.calls.call_node(node.local.me.id, command)
-        await Client(node, "other").retain("a", b"end")
+        await MqttClient(node, "other").retain("a", b"end")
         assert await client.receive(count + 1) == [*[b"own"] * count, b"end"]
 
     run(scenario)
@@ -314,8 +314,8 @@ def test_a_correction_repeats_no_more_than_it_may(
 
 def test_every_will_on_a_shared_topic_is_published(run: Callable[[Scenario], None]) -> None:
     async def scenario(node: Node, proxy: QueueProxy) -> None:
-        await (watcher := Client(node, "watcher")).subscribe("a")
-        await (silent := Client(node, will=Will("a", b"offline", 1, 0, True))).retain("b", b"connected")
+        await (watcher := MqttClient(node, "watcher")).subscribe("a")
+        await (silent := MqttClient(node, will=Will("a", b"offline", 1, 0, True))).retain("b", b"connected")
         await watcher.retain("a", b"another device is online")
         silent.connection.front_end.check_heartbeat(60.0)
         assert (await watcher.receive(2))[1] == b"offline"
@@ -325,7 +325,7 @@ def test_every_will_on_a_shared_topic_is_published(run: Callable[[Scenario], Non
 
 def test_waiting_wills_need_no_tasks(run: Callable[[Scenario], None]) -> None:
     async def scenario(node: Node, proxy: QueueProxy) -> None:
-        devices = [Client(node, name, Will(name, b"offline", 1, 0, True)) for name in "abcdefgh"]
+        devices = [MqttClient(node, name, Will(name, b"offline", 1, 0, True)) for name in "abcdefgh"]
         await until(lambda: all(device.get(Type.CONNACK) for device in devices))
         raise_disk_alarm(node, True)
         task_count = len(asyncio.all_tasks())
@@ -342,11 +342,11 @@ def test_wills_that_an_alarm_has_held_back_precede_the_next_status(
     run: Callable[[Scenario], None], monkeypatch: pytest.MonkeyPatch, is_retained: bool
 ) -> None:
     async def scenario(node: Node, proxy: QueueProxy) -> None:
-        await (watcher := Client(node, "watcher")).subscribe("a")
+        await (watcher := MqttClient(node, "watcher")).subscribe("a")
         raise_disk_alarm(node, True)
         monkeypatch.setattr(sessions, "WILL_WAIT_S", 0)
         for _ in range(3):
-            device = Client(node, will=Will("a", b"offline", 1, 0, is_retained))
+            device = MqttClient(node, will=Will("a", b"offline", 1, 0, is_retained))
             await until(partial(device.get, Type.CONNACK))
         monkeypatch.setattr(sessions, "WILL_WAIT_S", WAIT_TIMEOUT_S)
         device.send(CODEC.publish("a", b"online", 1, 1, is_retained, False))
@@ -384,7 +384,7 @@ def test_a_will_is_retried_only_for_the_queue_that_has_rejected_it(
         else:
             node.queues.leaders.fence(blocked.group, ValueError("damaged"))
         for _ in range(3):
-            await until(partial(Client(node, will=Will("a", b"offline", 1, 0)).get, Type.CONNACK))
+            await until(partial(MqttClient(node, will=Will("a", b"offline", 1, 0)).get, Type.CONNACK))
         await until(
             lambda: (
                 node.queues.proxies.get(blocked.group) and caplog.text.count("waits for queue 'blocked'") == 2

@@ -7,7 +7,7 @@ import pytest
 from brokers.embedded.engine.core.mqtt import messages
 from brokers.embedded.engine.core.mqtt.versions import WILL_SEQUENCE, RetainedOrder, Version
 from tests.sim.system.mqtt.codec import Will
-from tests.unit.engine.mqtt.node import Node
+from tests.unit.engine.mqtt.node import FakeSessionService
 from tests.unit.engine.mqtt.test_abuse import CODEC, send
 
 NOW = 100_000
@@ -62,7 +62,7 @@ def test_only_recent_topics_and_deletions_are_remembered() -> None:
 
 
 def test_the_will_of_a_silent_client_counts_from_its_last_packet(monkeypatch: pytest.MonkeyPatch) -> None:
-    node = Node()
+    node = FakeSessionService()
     send(node, connection := node.connect(), CODEC.connect("c", True, 0, 10, Will("a", b"", 1, 0)))
     monkeypatch.setattr(node, "now", lambda: NOW)
     connection.front_end.check_heartbeat(95.0)

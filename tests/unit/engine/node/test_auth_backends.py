@@ -21,7 +21,7 @@ from mqconsole.paths import SOURCE_ROOT
 from tests.auth_service import PASSWORD, PATHS, AuthService, auth_service
 from tests.cluster.test_tls import Authority
 from tests.unit.engine.amqp.recording import publish
-from tests.unit.engine.node.test_bounded_work import Broker, Client, Run, run, until
+from tests.unit.engine.node.test_bounded_work import AmqpClient, Broker, Run, run, until
 from tests.unit.engine.node.test_token_logins import Issuer, close_code, issuer, log_in, start_login
 from tests.unit.engine.test_rabbitmq_conf import load, values
 
@@ -359,7 +359,7 @@ def test_output_drains_while_a_consumer_waits_for_its_permission(
 ) -> None:
     monkeypatch.setattr(amqp, "WRITE_HIGH_WATER_BYTES", 8)
     # The test client decodes only whole frames.
-    monkeypatch.setattr(Client, "write", lambda self, data: None)
+    monkeypatch.setattr(AmqpClient, "write", lambda self, data: None)
 
     async def scenario(broker: Broker) -> None:
         client = start_login(broker, PASSWORD, "ada")

@@ -52,7 +52,7 @@ async def until(condition: Callable[[], object]) -> None:
             await asyncio.sleep(0.005)
 
 
-class Client(asyncio.Transport):
+class AmqpClient(asyncio.Transport):
     """An AMQP client with channel 1 open, attached to a node without a socket."""
 
     def __init__(self, node: Node, host: str = "127.0.0.1") -> None:
@@ -99,8 +99,8 @@ class Broker:
         self.node = node
         self.api = node.api
 
-    async def connect(self) -> Client:
-        client = Client(self.node)
+    async def connect(self) -> AmqpClient:
+        client = AmqpClient(self.node)
         client.send(handshake(), m.ChannelOpen())
         await client.expect(m.ChannelOpenOk)
         return client
@@ -166,7 +166,7 @@ def test_idle_connections_add_nothing_to_a_topology_change_or_a_limit_check(run:
 def test_the_connection_limit_counts_only_open_connections(run: Run) -> None:
     async def scenario(broker: Broker) -> None:
         await broker.call("set_vhost_limits", limits={"max-connections": 1})
-        first, second = await broker.connect(), Client(broker.node)
+        first, second = await broker.connect(), AmqpClient(broker.node)
         second.send(handshake())
         assert (await second.expect(m.ConnectionClose)).reply_code == 530
         first.socket.connection_lost(None)
@@ -822,7 +822,10 @@ def test_handshakes_from_one_address_do_not_delay_another_address(
     run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def scenario(broker: Broker) -> None:
-        clients = [*(Client(broker.node, "10.0.0.1") for _ in range(10)), Client(broker.node, "10.0.0.2")]
+        clients = [
+            *(AmqpClient(broker.node, "10.0.0.1") for _ in range(10)),
+            AmqpClient(broker.node, "10.0.0.2"),
+        ]
         with monkeypatch.context() as patch:
             overrun(patch)
             for client in clients:

@@ -20,14 +20,14 @@ from brokers.embedded.engine.core.pacing import TimeSlice
 from brokers.embedded.engine.core.queue_protocol.proxy import QueueProxy
 from brokers.embedded.engine.node.listeners import event_exchange
 from brokers.embedded.engine.node.listeners.event_exchange import EventExchange
-from tests.unit.engine.metadata.support import Cluster
+from tests.unit.engine.metadata.support import MetadataReplica
 
 
-class Node:
+class BusyEventExchange:
     """An event exchange whose time slice is over almost immediately."""
 
     def __init__(self, *, is_bound: bool = True) -> None:
-        self.cluster = Cluster()
+        self.cluster = MetadataReplica()
         self.cluster.commit(commands.DeclareExchange(event_exchange.event_exchange("/")))
         if is_bound:
             self.cluster.client().ok(m.QueueDeclare("events"))
@@ -61,14 +61,14 @@ class Node:
 
 
 def test_no_work_is_scheduled_without_bindings() -> None:
-    node = Node(is_bound=False)
+    node = BusyEventExchange(is_bound=False)
     node.commit(commands.SetVhost("v", "", ()))
     node.events.report_alarms(frozenset({"disk"}))
     assert not node.wakes
 
 
 def test_events_of_one_command_are_spread_over_event_loop_iterations() -> None:
-    node = Node()
+    node = BusyEventExchange()
     node.commit(commands.SetVhost("v", "", ()))
     assert node.slice.run_deferred()
     assert len(node.keys) <= 2
@@ -76,7 +76,7 @@ def test_events_of_one_command_are_spread_over_event_loop_iterations() -> None:
 
 
 def test_alarms_are_reported_when_they_change() -> None:
-    node = Node()
+    node = BusyEventExchange()
     for active in ({"disk"}, {"disk"}, set()):
         node.events.report_alarms(frozenset(active))
     assert node.drain() == ["alarm.set", "alarm.cleared"]
@@ -84,7 +84,7 @@ def test_alarms_are_reported_when_they_change() -> None:
 
 def test_the_backlog_is_bounded(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
     monkeypatch.setattr(event_exchange, "MAX_PENDING", 2)
-    node = Node()
+    node = BusyEventExchange()
     for name in "abcd":
         node.commit(commands.SetUser(name, "", None))
     assert node.drain() == ["user.created"] * 2
@@ -92,7 +92,7 @@ def test_the_backlog_is_bounded(monkeypatch: pytest.MonkeyPatch, caplog: pytest.
 
 
 def test_the_consoles_virtual_host_is_not_reported() -> None:
-    node = Node()
+    node = BusyEventExchange()
     node.commit(commands.SetVhost(CONSOLE_VHOST, "", ()))
     node.commit(commands.DeclareQueue(QueueInfo(CONSOLE_VHOST, "q", False, False, "owner", {}, 0, home=1)))
     node.commit(commands.DeleteQueuesOfConnection("owner"))
@@ -113,7 +113,7 @@ def test_the_consoles_virtual_host_is_not_reported() -> None:
 def test_binding_needs_a_monitoring_tag_unless_enabled(
     tag: str, is_enabled: bool, is_allowed: bool, has_token: bool
 ) -> None:
-    cluster = Node(is_bound=False).cluster
+    cluster = BusyEventExchange(is_bound=False).cluster
     cluster.commit(commands.SetUser("guest", tags=[tag]))
     token = Token("app", ["configure:*/*", "write:*/*", "read:*/*/*", f"tag:{tag}"], 0, {})
     client = cluster.client()
@@ -133,7 +133,7 @@ def test_binding_needs_a_monitoring_tag_unless_enabled(
 
 @pytest.mark.parametrize("peer", ["127.0.0.1:5", "", "::1:5 -> ::1:5672"])
 def test_any_connection_is_reported(peer: str) -> None:
-    node = Node()
+    node = BusyEventExchange()
     connection = Mock(Connection, peer=peer, user="u", mechanism="", tls=False, is_direct=True)
     connection.configure_mock(channel_max=1, frame_max=0, heartbeat=0, protocol="AMQP 0-9-1")
     connection.client_properties = {str(number): "😀" * 1000 for number in range(32)}
@@ -144,7 +144,7 @@ def test_any_connection_is_reported(peer: str) -> None:
 def test_a_failure_affects_neither_the_action_nor_other_events(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    node = Node()
+    node = BusyEventExchange()
     for _ in range(7):
         node.events.connection_closed(cast(Connection, None))
     assert caplog.text.count("connection_closed failed") == 3

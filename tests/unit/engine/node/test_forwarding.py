@@ -25,7 +25,7 @@ from brokers.embedded.engine.core.standby.replication import can_replicate
 from brokers.embedded.engine.node.queues import dead_letters, forwarder
 from brokers.embedded.engine.node.queues.replicas import QueueReplica
 from tests.unit.engine.amqp.recording import publish
-from tests.unit.engine.node.test_bounded_work import Broker, Client, Run, run, until
+from tests.unit.engine.node.test_bounded_work import AmqpClient, Broker, Run, run, until
 
 __all__ = ["run"]
 
@@ -68,7 +68,7 @@ async def limit(broker: Broker, **definition: object) -> None:
     await broker.call("set_policy", name="limit", pattern="^full$", definition=definition)
 
 
-async def declare(broker: Broker, source: str) -> Client:
+async def declare(broker: Broker, source: str) -> AmqpClient:
     """Declare ``source``, which forwards to the queues ``healthy`` and ``full``."""
     client = await broker.connect()
     if source == "delayed messages":
@@ -91,7 +91,7 @@ async def declare(broker: Broker, source: str) -> Client:
     return client
 
 
-def send(client: Client, source: str, bodies: list[bytes]) -> None:
+def send(client: AmqpClient, source: str, bodies: list[bytes]) -> None:
     exchange, properties = (
         source if source == "delayed messages" else "",
         BasicProperties(headers={"x-delay": 1}),

@@ -17,7 +17,7 @@ from brokers.embedded.engine.management import cluster_view, peer_reports, queue
 from brokers.embedded.engine.node.listeners import stomp
 from brokers.embedded.engine.node.scheduler import Sweep
 from tests.unit.engine.amqp.recording import publish
-from tests.unit.engine.node.test_bounded_work import Broker, Client, Run, run, until
+from tests.unit.engine.node.test_bounded_work import AmqpClient, Broker, Run, run, until
 from tests.unit.engine.node.test_queue_rows import declare
 from tests.unit.engine.step_counter import count_instructions
 
@@ -27,7 +27,7 @@ STEP_S = 0.5
 PROTOCOLS = ("amqp", "mqtt", "stomp")
 
 
-class TimedClient(Client):
+class TimedClient(AmqpClient):
     """A client of any protocol that records its input."""
 
     def __init__(

@@ -5,12 +5,12 @@ from __future__ import annotations
 from brokers.embedded.engine.core.amqp import methods as m
 from brokers.embedded.engine.core.metadata import commands
 from brokers.embedded.engine.node.cluster.lost_nodes import depends_on_nodes
-from tests.unit.engine.metadata.support import Client, Cluster
+from tests.unit.engine.metadata.support import MetadataReplica, TopologyClient
 
 EXITED_NODES = (2,)
 
 
-def declare(client: Client) -> None:
+def declare(client: TopologyClient) -> None:
     """Declare a chain of auto-delete exchanges bound to an exclusive queue on the client's node."""
     for name in ("first", "second"):
         client.ok(m.ExchangeDeclare(exchange=name, type="fanout", auto_delete=True))
@@ -22,7 +22,7 @@ def declare(client: Client) -> None:
 
 
 def test_declarations_wait_for_resources_of_an_absent_node_until_it_is_lost() -> None:
-    cluster = Cluster()
+    cluster = MetadataReplica()
     declare(cluster.client("before", node=2))
     state = cluster.metadata.state
     node_lost = commands.NodeLost(2, 0)
@@ -38,7 +38,7 @@ def test_declarations_wait_for_resources_of_an_absent_node_until_it_is_lost() ->
 
 
 def test_exchanges_bound_to_a_surviving_queue_do_not_depend_on_the_absent_node() -> None:
-    cluster = Cluster()
+    cluster = MetadataReplica()
     client = cluster.client(node=2)
     declare(client)
     client.ok(m.QueueDeclare(queue="durable", durable=True))

@@ -11,7 +11,7 @@ from brokers.embedded.engine.core.metadata.topology import Binding, Exchange, Qu
 from brokers.embedded.engine.core.raft.records import METADATA_GROUP
 from brokers.embedded.engine.node.cluster import metadata_forwarder
 from brokers.embedded.engine.node.cluster.replication import Replication
-from tests.unit.engine.node.test_bounded_work import Broker, Client, Run, run, until
+from tests.unit.engine.node.test_bounded_work import AmqpClient, Broker, Run, run, until
 
 __all__ = ["run"]
 
@@ -29,7 +29,7 @@ AUTO_DELETE_EXCHANGE = Exchange("/", "x", "topic", True, True, False, {})
 BINDING = Binding("/", "x", ResourceKind.QUEUE, "q", "1.#")
 
 
-async def declare_topology(broker: Broker) -> Client:
+async def declare_topology(broker: Broker) -> AmqpClient:
     await (await broker.connect()).call(*TOPOLOGY)
     return await broker.connect()
 

@@ -25,7 +25,7 @@ from brokers.embedded.engine.node.listeners import logins
 from brokers.embedded.engine.node.listeners.revocation import Revocation
 from tests.timeouts import WAIT_TIMEOUT_S
 from tests.unit.engine.amqp.recording import handshake, publish
-from tests.unit.engine.node.test_bounded_work import Broker, Client, Run, run, until
+from tests.unit.engine.node.test_bounded_work import AmqpClient, Broker, Run, run, until
 
 __all__ = ["run"]
 
@@ -34,7 +34,7 @@ async def permit(broker: Broker, *, write: str = ".*", read: str = ".*") -> None
     await broker.call("set_permissions", user="guest", configure=".*", write=write, read=read)
 
 
-async def with_message(broker: Broker, **arguments: object) -> Client:
+async def with_message(broker: Broker, **arguments: object) -> AmqpClient:
     client = await broker.connect()
     await client.call(m.QueueDeclare("q", durable=True, arguments=arguments))
     client.send(publish(1))
@@ -97,7 +97,7 @@ def test_a_reply_consumer_ends_only_with_access_to_the_virtual_host(run: Run) ->
 
 def test_a_reply_address_is_unreachable_from_another_virtual_host(run: Run) -> None:
     async def scenario(broker: Broker) -> None:
-        client, outsider = await broker.connect(), Client(broker.node)
+        client, outsider = await broker.connect(), AmqpClient(broker.node)
         await client.call(m.BasicConsume(DIRECT_REPLY_TO, "tag", no_ack=True))
         address = broker.node.clients.replies.address(client.socket.connection.channels[1])
         await broker.call("set_vhost", name="v")
@@ -222,7 +222,7 @@ def test_a_password_that_changes_while_it_is_checked_is_refused(
 
     async def scenario(broker: Broker) -> None:
         monkeypatch.setattr(logins, "verify_password", verify_slowly)
-        client = Client(broker.node)
+        client = AmqpClient(broker.node)
         client.send(handshake())
         await until(started.is_set)
         await broker.call("set_user", name="guest", password="another")
@@ -236,7 +236,7 @@ def test_user_limits_count_open_connections_and_channels(run: Run) -> None:
     async def scenario(broker: Broker) -> None:
         await broker.call("set_user_limits", user="guest", limits={"max-connections": 2})
         await broker.call("set_user_limits", user="guest", limits={"max-channels": 2})
-        _first, second, third = await broker.connect(), await broker.connect(), Client(broker.node)
+        _first, second, third = await broker.connect(), await broker.connect(), AmqpClient(broker.node)
         third.send(handshake())
         assert (await third.expect(m.ConnectionClose)).reply_text == (
             "NOT_ALLOWED - connection refused for user 'guest': user connection limit (2) is reached"
@@ -358,10 +358,10 @@ def test_a_bind_of_an_exclusive_queue_that_is_not_committed_yet_is_revoked(
 @pytest.mark.parametrize("state", ["never opens", "refused", "closed by the server"])
 def test_connections_outside_the_user_limit_can_be_displaced(run: Run, state: str) -> None:
     async def scenario(broker: Broker) -> None:
-        limiter, displaced = broker.node.listener.limiter, list[Client]()
+        limiter, displaced = broker.node.listener.limiter, list[AmqpClient]()
         limiter._max_open = 3
         for _ in range(3):
-            client = Client(broker.node)
+            client = AmqpClient(broker.node)
             client.socket._admission.abort = partial(displaced.append, client)
             if state == "never opens":
                 client.send(handshake().removesuffix(method_frame(0, m.ConnectionOpen("/"))))

@@ -24,7 +24,7 @@ from brokers.embedded.engine.node.listeners import backpressure
 from brokers.embedded.engine.node.listeners.amqp import AmqpSocket
 from brokers.embedded.engine.node.listeners.revocation import Revocation
 from tests.unit.engine.amqp.recording import handshake, publish
-from tests.unit.engine.node.test_bounded_work import Broker, Client, Run, run, until
+from tests.unit.engine.node.test_bounded_work import AmqpClient, Broker, Run, run, until
 
 __all__ = ["run"]
 
@@ -42,11 +42,11 @@ def small_node(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(AmqpSocket, "_has_peer_closed", lambda self: False)
 
 
-async def connect(broker: Broker, vhost: str = "/") -> Client:
+async def connect(broker: Broker, vhost: str = "/") -> AmqpClient:
     if vhost not in broker.node.metadata.state.vhosts:
         await broker.call("set_vhost", name=vhost)
         await broker.call("set_permissions", user="guest", vhost=vhost, configure=".*", write=".*", read=".*")
-    client = Client(broker.node)
+    client = AmqpClient(broker.node)
     client.send(handshake(vhost=m.ConnectionOpen(vhost)), m.ChannelOpen())
     await client.expect(m.ChannelOpenOk)
     client.socket.connection.client_properties["capabilities"] = {"connection.blocked": True}
@@ -55,7 +55,7 @@ async def connect(broker: Broker, vhost: str = "/") -> Client:
     return client
 
 
-async def publish_until_blocked(client: Client, message: bytes) -> tuple[int, str]:
+async def publish_until_blocked(client: AmqpClient, message: bytes) -> tuple[int, str]:
     """Return the number of confirmed messages, and the reason in ``connection.blocked``."""
     for count in range(1000):
         client.received.clear()
@@ -66,7 +66,7 @@ async def publish_until_blocked(client: Client, message: bytes) -> tuple[int, st
     raise AssertionError("the publisher was not blocked")
 
 
-async def check_confirmed(client: Client, queue: str, *, is_durable: bool) -> None:
+async def check_confirmed(client: AmqpClient, queue: str, *, is_durable: bool) -> None:
     await client.call(m.QueueDeclare(queue, durable=is_durable))
     client.send(publish(1, routing_key=queue))
     await client.expect(m.BasicAck)
@@ -529,7 +529,7 @@ def test_one_virtual_host_cannot_take_all_connections(run: Run, monkeypatch: pyt
         await connect(broker, "other")
         for _ in range(18):
             await connect(broker)
-        refused = Client(broker.node)
+        refused = AmqpClient(broker.node)
         refused.send(handshake())
         assert "share of this node's connection limit" in (await refused.expect(m.ConnectionClose)).reply_text
         refused.socket.connection_lost(None)

@@ -12,7 +12,7 @@ from brokers.embedded.engine.core.queue import deduplication
 from brokers.embedded.engine.core.queue_protocol import expiry_and_limits
 from brokers.embedded.engine.core.queue_protocol import leader as leader_module
 from tests.unit.engine.amqp.recording import publish
-from tests.unit.engine.node.test_bounded_work import Broker, Client, Run, run, until
+from tests.unit.engine.node.test_bounded_work import AmqpClient, Broker, Run, run, until
 from tests.unit.engine.node.test_forwarding import (
     BODIES,
     COUNT,
@@ -30,7 +30,7 @@ WINDOW = IN_QUEUE | {"x-cache-size": 100}
 RULES = {"queue": (IN_QUEUE, {}), "window": (WINDOW, {}), "exchange": ({}, WINDOW)}
 
 
-async def declare_work(broker: Broker, rule: str) -> Client:
+async def declare_work(broker: Broker, rule: str) -> AmqpClient:
     """Declare the queue ``work``, which dead-letters to itself through the delayed exchange ``in``."""
     client, (of_queue, of_exchange) = await broker.connect(), RULES[rule]
     await client.call(
@@ -48,7 +48,7 @@ def job(delay: int = 0, *, queue: str = "", expiration: str | None = None, **hea
     return publish(1, b"job", exchange="" if queue else "in", routing_key=queue, properties=properties)
 
 
-async def send(broker: Broker, client: Client, frames: bytes) -> int:
+async def send(broker: Broker, client: AmqpClient, frames: bytes) -> int:
     """Publish a message, and return the length of ``work`` after any delay."""
     client.send(frames)
     await client.expect(m.BasicAck)
@@ -138,7 +138,7 @@ def list_deleted(broker: Broker) -> list[str]:
     return [info.name for info in broker.node.metadata.state.queues() if info.name.startswith("amq.deleted.")]
 
 
-async def declare_source(broker: Broker, route: str = "") -> Client:
+async def declare_source(broker: Broker, route: str = "") -> AmqpClient:
     """Declare ``source``, which a policy makes dead-letter to the full queue ``full``."""
     client = await broker.connect()
     definition = {

@@ -34,7 +34,7 @@ from brokers.embedded.engine.node.listeners.oauth_settings import (
 )
 from tests.cluster.test_tls import Authority
 from tests.unit.engine.amqp.recording import CLIENT_PROPERTIES, handshake, publish
-from tests.unit.engine.node.test_bounded_work import Broker, Client, Run, run, until
+from tests.unit.engine.node.test_bounded_work import AmqpClient, Broker, Run, run, until
 
 __all__ = ["run"]
 
@@ -88,24 +88,24 @@ def issuer(monkeypatch: pytest.MonkeyPatch) -> Iterator[Issuer]:
         server.shutdown()
 
 
-def start_login(broker: Broker, token: str, user: str = "") -> Client:
-    client = Client(broker.node)
+def start_login(broker: Broker, token: str, user: str = "") -> AmqpClient:
+    client = AmqpClient(broker.node)
     start = m.ConnectionStartOk(CLIENT_PROPERTIES, "PLAIN", f"\0{user}\0{token}".encode(), "en_US")
     client.send(handshake(start), m.ChannelOpen())
     return client
 
 
-async def log_in(broker: Broker, token: str, user: str = "") -> Client:
+async def log_in(broker: Broker, token: str, user: str = "") -> AmqpClient:
     client = start_login(broker, token, user)
     await client.expect(m.ChannelOpenOk)
     return client
 
 
-async def close_code(client: Client) -> int:
+async def close_code(client: AmqpClient) -> int:
     return int((await client.expect(m.ConnectionClose)).reply_code)
 
 
-def update(client: Client, token: str) -> None:
+def update(client: AmqpClient, token: str) -> None:
     client.send(method_frame(0, m.ConnectionUpdateSecret(token.encode(), "refresh")))
 
 

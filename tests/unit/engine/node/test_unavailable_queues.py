@@ -15,7 +15,7 @@ from brokers.embedded.engine.core.amqp import methods as m
 from brokers.embedded.engine.core.amqp.properties import BasicProperties
 from brokers.embedded.engine.node.listeners import requests, topology_requests
 from tests.unit.engine.amqp.recording import publish
-from tests.unit.engine.node.test_bounded_work import Broker, Client, Run, run, until
+from tests.unit.engine.node.test_bounded_work import AmqpClient, Broker, Run, run, until
 from tests.unit.engine.node.test_forwarding import get_replica
 
 __all__ = ["run"]
@@ -23,7 +23,7 @@ __all__ = ["run"]
 DECLARE = m.QueueDeclare("q", durable=True)
 
 
-async def fill(broker: Broker) -> Client:
+async def fill(broker: Broker) -> AmqpClient:
     client = await broker.connect()
     await client.call(DECLARE, m.QueueBind("q", "amq.fanout"))
     client.send(publish(1) * 3)

@@ -48,7 +48,7 @@ class Echo:
     def on_released(self) -> None: ...
 
 
-class Client(asyncio.Transport):
+class WebSocketClient(asyncio.Transport):
     """A WebSocket client that is attached to a node without a socket."""
 
     def __init__(self, node: Node, protocol: str = "web_stomp") -> None:
@@ -115,7 +115,7 @@ def run(tmp_path: Path) -> Run:
 
 def test_framing(run: Run) -> None:
     async def scenario(node: Node) -> None:
-        stomp = Client(node)
+        stomp = WebSocketClient(node)
         assert (await stomp.upgrade("/ws?a=1", "", "v10.stomp", "v12.stomp")).subprotocol == "v12.stomp"
         stomp.send(events.TextMessage("é\nb", message_finished=False), events.Ping(b"p"))
         assert [await stomp.next(), await stomp.next()] == [events.Pong(b"p"), events.TextMessage("é")]
@@ -127,14 +127,14 @@ def test_framing(run: Run) -> None:
         stomp.connection.close("maintenance")
         assert [(await stomp.next()).data, (await stomp.next()).code] == ["error", 1000]
 
-        mqtt = Client(node, "web_mqtt")
+        mqtt = WebSocketClient(node, "web_mqtt")
         assert (await mqtt.upgrade("/ws", "", "mqtt")).subprotocol == "mqtt"
         mqtt.send(events.BytesMessage(b"a\n"))
         assert await mqtt.next() == events.BytesMessage(b"a")
         mqtt.send(events.TextMessage("a\n"))
         assert (await mqtt.next()).code == 1003
 
-        unmasked = Client(node)
+        unmasked = WebSocketClient(node)
         await unmasked.upgrade()
         unmasked.socket.data_received(b"\x82\x01a")
         assert (await unmasked.next()).code == 1002
@@ -146,7 +146,7 @@ def test_web_pages_do_not_inherit_the_identity_of_the_browser(
     run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def identity(node: Node, origin: str) -> tuple[bool, str]:
-        client = Client(node)
+        client = WebSocketClient(node)
         client.connection.certificate_user = "anna"
         await client.upgrade(origin=origin)
         return client.connection.loopback, client.connection.certificate_user
@@ -159,8 +159,8 @@ def test_web_pages_do_not_inherit_the_identity_of_the_browser(
             assert await identity(node, origin) == (False, "")
         monkeypatch.setenv("MQ_WEB_STOMP_ORIGINS", "https://shop.example")
         assert await identity(node, "https://shop.example") == (True, "anna")
-        assert (await Client(node).upgrade(origin="http://localhost")).status_code == 403
-        assert (await Client(node).upgrade("/other")).status_code == 404
+        assert (await WebSocketClient(node).upgrade(origin="http://localhost")).status_code == 403
+        assert (await WebSocketClient(node).upgrade("/other")).status_code == 404
 
     run(scenario)
 
@@ -174,19 +174,19 @@ def test_input_before_the_login_is_bounded(run: Run) -> None:
             (b"Host: a" + (b"\r\n .xn--" + b"a" * 200) * 9 + b"\r\n\r\n", 431),
             (b"Host: \xff\r\n\r\n", 400),
         ):
-            client = Client(node)
+            client = WebSocketClient(node)
             client.peer.send(events.Request("a", "/ws"))
             client.socket.data_received(b"GET /ws HTTP/1.1\r\n" + headers[:5])
             client.socket.data_received(headers[5:])
             assert (await client.next()).status_code == status
             assert "upgrade refused" in client.connection.reason
 
-        pinger = Client(node)
+        pinger = WebSocketClient(node)
         await pinger.upgrade()
         pinger.send(*[events.Ping(bytes(100))] * 700)
         await until(lambda: "bytes before authentication" in pinger.connection.reason)
 
-        silent = Client(node)
+        silent = WebSocketClient(node)
         silent.connection.tick(silent.connection.now + silent.connection.settings.handshake_timeout)
         assert silent.connection.is_closed
 
@@ -195,7 +195,7 @@ def test_input_before_the_login_is_bounded(run: Run) -> None:
 
 def test_input_behind_the_login_is_processed_before_the_close(run: Run) -> None:
     async def scenario(node: Node) -> None:
-        client, body = Client(node), bytes(2 * amqp.MAX_UNAUTHENTICATED_BYTES)
+        client, body = WebSocketClient(node), bytes(2 * amqp.MAX_UNAUTHENTICATED_BYTES)
         await client.upgrade()
         client.send(events.BytesMessage(b"login\n" + body + b"\n"), events.CloseConnection(1001))
         assert await client.next() == events.CloseConnection(1001, "")
@@ -206,7 +206,7 @@ def test_input_behind_the_login_is_processed_before_the_close(run: Run) -> None:
 
 def test_many_frames_wait_for_time_slices_and_survive_the_end_of_the_socket(run: Run) -> None:
     async def scenario(node: Node) -> None:
-        client, count = Client(node), 3 * websocket.MAX_FRAMES_PER_BATCH
+        client, count = WebSocketClient(node), 3 * websocket.MAX_FRAMES_PER_BATCH
         await client.upgrade()
         client.send(events.TextMessage("login\n"))
         assert (await client.next()).data == "welcome"
@@ -225,7 +225,7 @@ def test_many_frames_wait_for_time_slices_and_survive_the_end_of_the_socket(run:
 @pytest.mark.parametrize("is_tls", [False, True])
 def test_output_for_a_closed_client_does_not_discard_its_last_input(run: Run, is_tls: bool) -> None:
     async def scenario(node: Node) -> None:
-        client = Client(node, "mqtt")
+        client = WebSocketClient(node, "mqtt")
         client.connection.tls = is_tls
         ours, theirs = socket.socketpair()
         transport, _ = await asyncio.get_running_loop().create_connection(asyncio.Protocol, sock=ours)
@@ -244,7 +244,7 @@ def test_output_for_a_closed_client_does_not_discard_its_last_input(run: Run, is
 @pytest.mark.parametrize("is_tls", [False, True])
 def test_a_closed_client_whose_input_waits_gets_no_more_deliveries(run: Run, is_tls: bool) -> None:
     async def scenario(node: Node) -> None:
-        client = Client(node, "mqtt")
+        client = WebSocketClient(node, "mqtt")
         client.connection.tls = is_tls
         ours, theirs = socket.socketpair()
         transport, _ = await asyncio.get_running_loop().create_connection(asyncio.Protocol, sock=ours)
@@ -270,7 +270,7 @@ def test_frame_headers_equal_those_of_wsproto(opcode: Opcode, length: int) -> No
 
 def test_a_client_that_has_closed_first_causes_no_internal_error(run: Run) -> None:
     async def scenario(node: Node) -> None:
-        client = Client(node)
+        client = WebSocketClient(node)
         transport = Mock(asyncio.Transport, is_closing=lambda: False)
         transport.write_eof.side_effect = OSError(errno.ENOTCONN, "Transport endpoint is not connected")
         client.socket._half_close(transport)

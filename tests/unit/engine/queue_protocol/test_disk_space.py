@@ -11,7 +11,7 @@ from tests.unit.engine.queue_protocol.test_leader_and_proxy import Confirms, Fak
 HEADER = b"\0<\0\0" + bytes(10)
 
 
-class Node:
+class RemotePublisher:
     """A node with clients, proxied to a queue that has one message and a leader on another node."""
 
     def __init__(self) -> None:
@@ -35,7 +35,7 @@ class Node:
 
 
 def test_other_requests_are_served_while_publishes_wait_for_space() -> None:
-    node = Node()
+    node = RemotePublisher()
     node.proxy.publishes._node_backlog.allow(0, 0)
     node.publish(3)
     consumer = FakeConsumer()
@@ -50,7 +50,7 @@ def test_other_requests_are_served_while_publishes_wait_for_space() -> None:
 
 
 def test_delayed_publishes_keep_their_order() -> None:
-    node = Node()
+    node = RemotePublisher()
     node.proxy.publishes._node_backlog.allow(0, 0)
     node.publish(3)
     node.world.settle()
@@ -71,7 +71,7 @@ def test_delayed_publishes_keep_their_order() -> None:
 
 
 def test_message_larger_than_the_free_space_waits_indefinitely() -> None:
-    node = Node()
+    node = RemotePublisher()
     for _ in range(10):
         node.proxy.publishes._node_backlog.allow(1000, 5000)
         node.publish(1, 6000)
@@ -83,7 +83,7 @@ def test_message_larger_than_the_free_space_waits_indefinitely() -> None:
 
 
 def test_messages_moved_from_another_queue_pass_while_publishers_are_blocked() -> None:
-    node = Node()
+    node = RemotePublisher()
     node.proxy.publishes._node_backlog.blocked = True
     node.publish(1)
     node.world.settle()

@@ -19,7 +19,7 @@ from tests.unit.engine.amqp.recording import RecordingBroker, open_client, route
 from tests.unit.engine.queue_protocol.test_leader_and_proxy import Confirms, World
 
 
-class Node(RecordingBroker):
+class ProxyingBroker(RecordingBroker):
     """A worker's node. Its consumers attach to real queues."""
 
     def __init__(self, number: int, queues: dict[str, World]) -> None:
@@ -44,8 +44,8 @@ class Node(RecordingBroker):
 class Worker:
     """A client that consumes from several queues on one channel."""
 
-    def __init__(self, cluster: Cluster, node: int, limit: int, *queues: str, no_ack: str = "") -> None:
-        self.client = open_client(broker=Node(node, cluster.queues))
+    def __init__(self, cluster: QueueSet, node: int, limit: int, *queues: str, no_ack: str = "") -> None:
+        self.client = open_client(broker=ProxyingBroker(node, cluster.queues))
         self.held: dict[int, tuple[str, int]] = {}
         self.received: list[tuple[str, int, bool]] = []
         """(queue, message number, redelivered) for each delivery."""
@@ -81,7 +81,7 @@ class Worker:
         return [number for name, number, _ in self.received if name == queue]
 
 
-class Cluster:
+class QueueSet:
     """A set of queues, each with its leader on a different node."""
 
     def __init__(self, *names: str) -> None:
@@ -121,7 +121,7 @@ class Cluster:
 
 
 def test_messages_over_a_busy_channels_limit_go_to_other_consumers() -> None:
-    cluster = Cluster("long", "short")
+    cluster = QueueSet("long", "short")
     busy = Worker(cluster, 1, 1, "long", "short")
     cluster.publish("long")
     cluster.settle()
@@ -135,7 +135,7 @@ def test_messages_over_a_busy_channels_limit_go_to_other_consumers() -> None:
 
 
 def test_returned_messages_arrive_in_order_when_capacity_frees_up() -> None:
-    cluster = Cluster("a", "b")
+    cluster = QueueSet("a", "b")
     worker = Worker(cluster, 3, 4, "a", "b")
     for _ in range(10):
         cluster.publish("a", 9)
@@ -155,7 +155,7 @@ def test_returned_messages_arrive_in_order_when_capacity_frees_up() -> None:
 
 @pytest.mark.parametrize("limit", [1, 3, 20])
 def test_queue_with_a_slow_leader_gets_a_fair_share(limit: int) -> None:
-    cluster = Cluster("near", "far")
+    cluster = QueueSet("near", "far")
     worker = Worker(cluster, 1, limit, "near", "far")
     cluster.publish("near", 300)
     cluster.publish("far", 300)
@@ -172,7 +172,7 @@ def test_queue_with_a_slow_leader_gets_a_fair_share(limit: int) -> None:
 
 @pytest.mark.parametrize("other_queue", ["a", "b"])
 def test_consumers_take_turns_when_the_client_acks_slowly(other_queue: str) -> None:
-    cluster = Cluster("a", "b")
+    cluster = QueueSet("a", "b")
     worker = Worker(cluster, 1, 1, "a")
     worker.send(m.BasicConsume(other_queue, "other"))
     cluster.settle()
@@ -187,7 +187,7 @@ def test_consumers_take_turns_when_the_client_acks_slowly(other_queue: str) -> N
 
 
 def test_consumer_returns_to_its_prefetch_limit_when_the_other_queue_is_empty() -> None:
-    cluster = Cluster("a", "b")
+    cluster = QueueSet("a", "b")
     worker = Worker(cluster, 1, 1, "a", "b")
     cluster.publish("a")
     cluster.settle()
@@ -201,7 +201,7 @@ def test_consumer_returns_to_its_prefetch_limit_when_the_other_queue_is_empty() 
 
 
 def test_queue_without_a_leader_does_not_block_other_queues() -> None:
-    cluster = Cluster("lost", "led")
+    cluster = QueueSet("lost", "led")
     worker = Worker(cluster, 3, 2, "lost", "led")
     cluster.publish("lost", 5)
     cluster.publish("led", 5)
@@ -224,7 +224,7 @@ def test_queue_without_a_leader_does_not_block_other_queues() -> None:
 
 
 def test_no_ack_consumer_resumes_when_the_channel_is_below_its_limit() -> None:
-    cluster = Cluster("a", "b")
+    cluster = QueueSet("a", "b")
     worker = Worker(cluster, 1, 1, "a", "b", no_ack="b")
     cluster.publish("a")
     cluster.settle()
@@ -237,7 +237,7 @@ def test_no_ack_consumer_resumes_when_the_channel_is_below_its_limit() -> None:
 
 
 def test_no_ack_consumer_is_not_starved_by_a_consumer_with_a_backlog() -> None:
-    cluster = Cluster("a", "b")
+    cluster = QueueSet("a", "b")
     worker = Worker(cluster, 1, 1, "a", "b", no_ack="b")
     cluster.publish("a", 10)
     cluster.settle()
@@ -254,7 +254,7 @@ def test_no_ack_consumer_is_not_starved_by_a_consumer_with_a_backlog() -> None:
 def test_random_workload_delivers_every_message_within_prefetch_limits(seed: int) -> None:
     random = Random(seed)
     names = "abc"[: random.randint(1, 3)]
-    cluster = Cluster(*names)
+    cluster = QueueSet(*names)
     limits = [random.randint(1, 6) for _ in range(random.randint(1, 4))]
     for limit in limits:
         Worker(cluster, random.randint(1, 3), limit, *random.sample(names, random.randint(1, len(names))))

@@ -55,7 +55,7 @@ class Member:
         return payloads
 
 
-class Cluster:
+class RaftCluster:
     """Nodes 1..n, all voters in each of ``groups``."""
 
     def __init__(self, nodes: int = 3, groups: tuple[int, ...] = (1,), settings: Settings | None = None):

@@ -8,18 +8,18 @@ import pytest
 
 from brokers.embedded.engine.core.raft.multi import empty_image
 from brokers.embedded.engine.core.raft.types import Membership
-from tests.unit.engine.raft.cluster import Cluster, Member
+from tests.unit.engine.raft.cluster import Member, RaftCluster
 
 
-def start_cluster(nodes: int) -> Cluster:
-    cluster = Cluster(nodes)
+def start_cluster(nodes: int) -> RaftCluster:
+    cluster = RaftCluster(nodes)
     cluster.elect(1)
     cluster[1].multi.propose(1, b"confirmed")
     cluster.run(1)
     return cluster
 
 
-def restart_damaged(cluster: Cluster, node: int, is_empty: bool = False) -> None:
+def restart_damaged(cluster: RaftCluster, node: int, is_empty: bool = False) -> None:
     if is_empty:
         cluster.members[node] = Member(node, boot=cluster[node].boot + 1000)
         cluster[node].multi.add_group(empty_image(1), Membership(tuple(cluster.members)))
@@ -29,7 +29,7 @@ def restart_damaged(cluster: Cluster, node: int, is_empty: bool = False) -> None
     cluster[1].multi.connection_up(node, cluster[node].boot, cluster.now)
 
 
-def assert_recovers(cluster: Cluster) -> None:
+def assert_recovers(cluster: RaftCluster) -> None:
     cluster.run(5)
     for member in cluster.members.values():
         assert not member.multi.status(1).damaged

@@ -18,11 +18,11 @@ from brokers.embedded.engine.core.raft.multi import empty_image
 from brokers.embedded.engine.core.raft.peers import hash_claim
 from brokers.embedded.engine.core.raft.records import KIND_CONFIG, Entry, HardState
 from brokers.embedded.engine.core.raft.types import Membership, Role
-from tests.unit.engine.raft.cluster import Cluster, Member
+from tests.unit.engine.raft.cluster import Member, RaftCluster
 
 
 def test_all_nodes_agree_on_one_leader() -> None:
-    cluster = Cluster()
+    cluster = RaftCluster()
     cluster.run(2.0)
     leaders = {member.multi.leader_of(1) for member in cluster.members.values()}
     assert len(leaders) == 1
@@ -30,7 +30,7 @@ def test_all_nodes_agree_on_one_leader() -> None:
 
 
 def test_vote_is_granted_only_after_it_is_durable() -> None:
-    cluster = Cluster()
+    cluster = RaftCluster()
     voter = cluster[2]
     voter.hold_disk = True
     voter.multi.receive(1, RequestVote(1, 1, 0, 0, False), 0.0)
@@ -43,7 +43,7 @@ def test_vote_is_granted_only_after_it_is_durable() -> None:
 
 
 def test_vote_is_remembered_across_a_restart() -> None:
-    cluster = Cluster()
+    cluster = RaftCluster()
     cluster[2].multi.receive(1, RequestVote(1, 1, 0, 0, False), 0.0)
     cluster[2].turn(0.0)
     voter = cluster.restart(2)
@@ -53,7 +53,7 @@ def test_vote_is_remembered_across_a_restart() -> None:
 
 
 def test_candidate_requests_votes_only_after_its_own_vote_is_durable() -> None:
-    cluster = Cluster()
+    cluster = RaftCluster()
     cluster[1].hold_disk = True
     cluster[1].multi.tick(0.0)
     cluster[1].multi.campaign(1, 0.0)
@@ -67,7 +67,7 @@ def test_candidate_requests_votes_only_after_its_own_vote_is_durable() -> None:
 
 
 def test_pre_vote_is_denied_to_a_candidate_with_a_shorter_log() -> None:
-    cluster = Cluster()
+    cluster = RaftCluster()
     cluster.elect(1)
     cluster.isolate(3)
     cluster[1].multi.propose(1, b"x")
@@ -79,7 +79,7 @@ def test_pre_vote_is_denied_to_a_candidate_with_a_shorter_log() -> None:
 
 
 def test_partitioned_follower_does_not_disrupt_a_live_leader() -> None:
-    cluster = Cluster()
+    cluster = RaftCluster()
     cluster.elect(1)
     cluster.blocked_links = {(1, 3)}
     cluster.run(5.0)
@@ -92,7 +92,7 @@ def test_partitioned_follower_does_not_disrupt_a_live_leader() -> None:
 
 
 def test_leader_without_a_majority_steps_down() -> None:
-    cluster = Cluster()
+    cluster = RaftCluster()
     cluster.elect(1)
     cluster.run(0.3)
     cluster.isolate(1)
@@ -102,7 +102,7 @@ def test_leader_without_a_majority_steps_down() -> None:
 
 
 def test_link_down_triggers_an_early_election() -> None:
-    cluster = Cluster()
+    cluster = RaftCluster()
     cluster.elect(1)
     cluster.run(0.2)
     cluster.isolate(1)
@@ -113,7 +113,7 @@ def test_link_down_triggers_an_early_election() -> None:
 
 
 def test_silent_leader_is_replaced_after_the_failure_timeout() -> None:
-    cluster = Cluster()
+    cluster = RaftCluster()
     cluster.elect(1)
     cluster.run(0.2)
     cluster.isolate(1)
@@ -124,7 +124,7 @@ def test_silent_leader_is_replaced_after_the_failure_timeout() -> None:
 
 
 def test_one_late_tick_extends_the_failure_timeout() -> None:
-    cluster = Cluster()
+    cluster = RaftCluster()
     cluster.elect(1)
     cluster.run(0.2)
     cluster.now += 0.5
@@ -135,7 +135,7 @@ def test_one_late_tick_extends_the_failure_timeout() -> None:
 
 
 def test_an_older_release_cannot_shorten_the_failure_timeout() -> None:
-    cluster = Cluster()
+    cluster = RaftCluster()
     cluster.elect(1)
     cluster.run(0.2)
     cluster.isolate(1)
@@ -147,7 +147,7 @@ def test_an_older_release_cannot_shorten_the_failure_timeout() -> None:
 
 @pytest.mark.parametrize("has_older_peers", [False, True])
 def test_heartbeats_and_leases_match_the_timeout_of_older_peers(has_older_peers: bool) -> None:
-    cluster = Cluster()
+    cluster = RaftCluster()
     cluster.elect(1)
     cluster.run(0.2)
     leader, tick_count, end = cluster[1].multi, 0, cluster.now + 2
@@ -162,7 +162,7 @@ def test_heartbeats_and_leases_match_the_timeout_of_older_peers(has_older_peers:
 
 
 def test_new_boot_id_of_leader_clears_the_known_leader() -> None:
-    cluster = Cluster()
+    cluster = RaftCluster()
     cluster.elect(1)
     cluster.run(0.2)
     cluster.restart(1)
@@ -171,7 +171,7 @@ def test_new_boot_id_of_leader_clears_the_known_leader() -> None:
 
 
 def test_leader_with_stalled_disk_keeps_leading_while_followers_write() -> None:
-    cluster = Cluster()
+    cluster = RaftCluster()
     cluster.elect(1)
     cluster.run(0.2)
     cluster[1].hold_disk = True
@@ -182,7 +182,7 @@ def test_leader_with_stalled_disk_keeps_leading_while_followers_write() -> None:
 
 
 def test_election_takes_one_term_despite_slow_disks() -> None:
-    cluster = Cluster()
+    cluster = RaftCluster()
     for member in cluster.members.values():
         member.multi.tick(cluster.now)
         member.hold_disk = True
@@ -197,7 +197,7 @@ def test_election_takes_one_term_despite_slow_disks() -> None:
 
 
 def test_heartbeat_digest_mismatch_clears_a_stale_leader() -> None:
-    cluster = Cluster()
+    cluster = RaftCluster()
     cluster.elect(1)
     cluster.run(0.2)
     follower = cluster[3]
@@ -210,7 +210,7 @@ def test_heartbeat_digest_mismatch_clears_a_stale_leader() -> None:
 
 
 def test_claims_identify_a_leader_whose_messages_were_lost() -> None:
-    cluster = Cluster()
+    cluster = RaftCluster()
     cluster.elect(1)
     cluster.run(0.2)
     member = cluster.restart(3)
@@ -233,7 +233,7 @@ def test_single_voter_becomes_leader_immediately() -> None:
 
 
 def test_learner_never_campaigns() -> None:
-    cluster = Cluster(nodes=1)
+    cluster = RaftCluster(nodes=1)
     member = cluster.members[2] = Member(2)
     member.multi.add_group(empty_image(1), Membership((), (2,)))
     cluster.isolate(1)
@@ -244,7 +244,7 @@ def test_learner_never_campaigns() -> None:
 
 def test_idle_groups_send_only_heartbeats() -> None:
     groups = tuple(range(1, 301))
-    cluster = Cluster(groups=groups)
+    cluster = RaftCluster(groups=groups)
     for group in groups:
         cluster.elect(1 + group % 3, group)
     cluster.run(0.5)
@@ -261,7 +261,7 @@ def test_idle_groups_send_only_heartbeats() -> None:
 
 @pytest.mark.parametrize("filled", [0, 1], ids=["empty", "half filled"])
 def test_rejoining_replica_forms_no_majority_with_a_removed_member(filled: int) -> None:
-    cluster = Cluster()
+    cluster = RaftCluster()
     cluster.elect(3)
     cluster.isolate(1)
     for voters in ((2, 3), (3,)):
@@ -283,7 +283,7 @@ def test_rejoining_replica_forms_no_majority_with_a_removed_member(filled: int) 
 
 def test_split_vote_is_resolved_when_elections_are_slow() -> None:
     """Both candidates measure the same election duration, which must not give them the same timeout."""
-    cluster = Cluster()
+    cluster = RaftCluster()
     cluster.isolate(3)
     candidates = [cluster[1].multi, cluster[2].multi]
     for multi in candidates:

@@ -6,7 +6,7 @@ from collections import Counter
 
 from brokers.embedded.engine.core.raft.messages import AppendEntries, SnapshotChunk
 from brokers.embedded.engine.core.raft.types import Settings
-from tests.unit.engine.raft.cluster import Cluster, Member
+from tests.unit.engine.raft.cluster import Member, RaftCluster
 from tests.unit.engine.raft.test_snapshots import compact
 
 LARGE_PAYLOAD = b"x" * 10_000
@@ -28,7 +28,7 @@ def send_counts(member: Member, node: int) -> Counter[tuple[int, int]]:
 
 
 def test_in_flight_entries_are_not_resent_to_a_slow_follower() -> None:
-    cluster = Cluster()
+    cluster = RaftCluster()
     cluster.elect(1)
     cluster[3].hold_disk = True
     for _ in range(5):
@@ -44,7 +44,7 @@ def test_in_flight_entries_are_not_resent_to_a_slow_follower() -> None:
 
 
 def test_a_slow_follower_gets_a_snapshot_once() -> None:
-    cluster = Cluster(settings=SMALL_LIMITS)
+    cluster = RaftCluster(settings=SMALL_LIMITS)
     cluster.elect(1)
     cluster.run(0.2)
     cluster.isolate(3)
@@ -68,7 +68,7 @@ def test_a_slow_follower_gets_a_snapshot_once() -> None:
 
 
 def test_in_flight_entries_are_resent_after_a_link_failure() -> None:
-    cluster = Cluster()
+    cluster = RaftCluster()
     cluster.elect(1)
     cluster.blocked_links = {(1, 3)}
     cluster[1].multi.propose(1, LARGE_PAYLOAD)
@@ -85,7 +85,7 @@ def test_in_flight_entries_are_resent_after_a_link_failure() -> None:
 
 def test_in_flight_limit_spans_all_groups_but_exempts_small_entries() -> None:
     groups = tuple(range(1, 41))
-    cluster = Cluster(groups=groups, settings=SMALL_LIMITS)
+    cluster = RaftCluster(groups=groups, settings=SMALL_LIMITS)
     for group in groups:
         cluster.elect(1, group)
     cluster.run(0.2)
@@ -113,7 +113,7 @@ def test_in_flight_limit_spans_all_groups_but_exempts_small_entries() -> None:
 
 def test_returning_follower_catches_up_in_bounded_batches() -> None:
     groups = tuple(range(1, 11))
-    cluster = Cluster(groups=groups, settings=SMALL_LIMITS)
+    cluster = RaftCluster(groups=groups, settings=SMALL_LIMITS)
     for group in groups:
         cluster.elect(1, group)
     cluster.run(0.2)

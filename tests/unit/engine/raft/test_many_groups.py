@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from brokers.embedded.engine.core.raft.messages import Heartbeat, HeartbeatResponse, PreVote
 from brokers.embedded.engine.core.raft.types import Role, Settings
-from tests.unit.engine.raft.cluster import Cluster, Member
+from tests.unit.engine.raft.cluster import Member, RaftCluster
 
 GROUPS = tuple(range(1, 101))
 TICK_S = 0.02
@@ -19,7 +19,7 @@ def take_campaigning_groups(member: Member) -> set[int]:
 
 def isolated_member(settings: Settings) -> Member:
     """Return node 1 of a cluster in which no group has a leader and no peer responds."""
-    member = Cluster(groups=GROUPS, settings=settings)[1]
+    member = RaftCluster(groups=GROUPS, settings=settings)[1]
     member.multi.tick(0.0)
     return member
 
@@ -70,7 +70,7 @@ def test_groups_in_use_are_elected_first() -> None:
 
 
 def test_all_groups_elect_a_leader() -> None:
-    cluster = Cluster(groups=GROUPS, settings=Settings(max_concurrent_elections=20))
+    cluster = RaftCluster(groups=GROUPS, settings=Settings(max_concurrent_elections=20))
     cluster.run(8.0)
     for group in GROUPS:
         leaders = {member.multi.leader_of(group) for member in cluster.members.values()}
@@ -79,7 +79,7 @@ def test_all_groups_elect_a_leader() -> None:
 
 
 def test_queued_group_does_not_campaign_after_granting_a_vote() -> None:
-    cluster = Cluster(groups=(1, 2), settings=Settings(max_concurrent_elections=1))
+    cluster = RaftCluster(groups=(1, 2), settings=Settings(max_concurrent_elections=1))
     first = cluster[1]
     for member in cluster.members.values():
         member.multi.tick(0.0)
@@ -96,7 +96,7 @@ def test_queued_group_does_not_campaign_after_granting_a_vote() -> None:
 
 
 def test_idle_groups_send_only_heartbeats_and_write_nothing() -> None:
-    cluster = Cluster(groups=GROUPS)
+    cluster = RaftCluster(groups=GROUPS)
     cluster.run(5.0)
     for member in cluster.members.values():
         member.ready.clear()
@@ -109,7 +109,7 @@ def test_idle_groups_send_only_heartbeats_and_write_nothing() -> None:
 
 
 def test_peer_timeout_grows_while_local_ticks_are_late() -> None:
-    cluster = Cluster(groups=(1,))
+    cluster = RaftCluster(groups=(1,))
     cluster.run(3.0)
     leader = next(m for m in cluster.members.values() if m.multi.is_leader(1))
     follower = next(m for m in cluster.members.values() if m is not leader)

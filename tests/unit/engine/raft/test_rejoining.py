@@ -11,19 +11,19 @@ from brokers.embedded.engine.core.raft.messages import AppendEntries
 from brokers.embedded.engine.core.raft.multi import empty_image
 from brokers.embedded.engine.core.raft.records import KIND_NOOP, HardState
 from brokers.embedded.engine.core.raft.types import Membership, Settings
-from tests.unit.engine.raft.cluster import Cluster
+from tests.unit.engine.raft.cluster import RaftCluster
 
 ONE_ENTRY_PER_MESSAGE = Settings(max_append_bytes=1, max_inflight_messages=1, small_append_bytes=0)
 
 
-def change(cluster: Cluster, membership: Membership) -> None:
+def change(cluster: RaftCluster, membership: Membership) -> None:
     cluster[3].multi.change_membership(1, membership)
     cluster.settle()
 
 
-def remove_both_followers() -> Cluster:
+def remove_both_followers() -> RaftCluster:
     """Remove node 1 while it is isolated, then node 2. Only node 3 has the entry ``confirmed``."""
-    cluster = Cluster(settings=ONE_ENTRY_PER_MESSAGE)
+    cluster = RaftCluster(settings=ONE_ENTRY_PER_MESSAGE)
     cluster.elect(3)
     change(cluster, Membership((1, 2, 3), (4,)))
     change(cluster, Membership((1, 2, 3)))  # puts a membership in which 1 and 2 vote into the log, at index 3
@@ -37,7 +37,7 @@ def remove_both_followers() -> Cluster:
     return cluster
 
 
-def fill_node_2(cluster: Cluster, entries: int) -> None:
+def fill_node_2(cluster: RaftCluster, entries: int) -> None:
     """Add node 2 as a learner, and isolate the leader as soon as node 2 has stored ``entries`` entries."""
     cluster[3].multi.change_membership(1, Membership((3,), (2,)))
     while cluster[2].multi.status(1).last < entries:
@@ -108,7 +108,7 @@ def test_forced_recovery_does_not_wait_for_lost_entries() -> None:
 
 
 def test_follower_that_keeps_up_writes_no_additional_hard_state() -> None:
-    cluster = Cluster()
+    cluster = RaftCluster()
     cluster.elect(1)
     cluster[2].ready.clear()
     for _ in range(10):
@@ -118,7 +118,7 @@ def test_follower_that_keeps_up_writes_no_additional_hard_state() -> None:
 
 
 def test_follower_of_an_idle_leader_is_repaired_after_late_distrust() -> None:
-    cluster = Cluster()
+    cluster = RaftCluster()
     cluster.elect(1)
     cluster.run(1)
     cluster[2].multi.mark_damaged()
@@ -128,7 +128,7 @@ def test_follower_of_an_idle_leader_is_repaired_after_late_distrust() -> None:
 
 def test_deposed_leader_does_not_commit_with_a_replica_that_rejoined_empty() -> None:
     """Node 1 is suspended while it leads. It resumes before the current leader has contacted the new replica."""
-    cluster = Cluster()
+    cluster = RaftCluster()
     cluster.elect(1)
     cluster.run(1)
     suspended = cluster.members.pop(1)
@@ -153,7 +153,7 @@ def test_deposed_leader_does_not_commit_with_a_replica_that_rejoined_empty() -> 
 @pytest.mark.parametrize("is_idle", [False, True])
 def test_deposed_leader_neither_repairs_nor_commits_with_a_restored_disk(is_idle: bool) -> None:
     """Node 2 forgets the term in which it has committed an entry with node 3."""
-    cluster = Cluster()
+    cluster = RaftCluster()
     cluster.elect(1)
     cluster.run(1)
     old_disk, suspended = deepcopy(cluster[2].disk), cluster.members.pop(1)
@@ -179,7 +179,7 @@ def test_deposed_leader_neither_repairs_nor_commits_with_a_restored_disk(is_idle
 
 @pytest.mark.parametrize("voters", [(2, 3), (1, 2, 3)])
 def test_leader_with_the_only_intact_log_repairs_its_followers(voters: tuple[int, ...]) -> None:
-    cluster = Cluster()
+    cluster = RaftCluster()
     cluster.elect(3)
     if 1 not in voters:
         change(cluster, Membership(voters))
@@ -191,7 +191,7 @@ def test_leader_with_the_only_intact_log_repairs_its_followers(voters: tuple[int
 
 
 def test_founder_without_entries_replaces_a_failed_follower() -> None:
-    cluster = Cluster()
+    cluster = RaftCluster()
     cluster.isolate(2)
     cluster.elect(1)
     cluster[1].multi.propose(1, b"first")
@@ -204,7 +204,7 @@ def test_founder_without_entries_replaces_a_failed_follower() -> None:
 
 
 def test_empty_voter_is_filled_without_a_new_term() -> None:
-    cluster = Cluster()
+    cluster = RaftCluster()
     cluster.elect(1)
     cluster[1].multi.propose(1, b"first")
     cluster.run(1)
@@ -218,7 +218,7 @@ def test_empty_voter_is_filled_without_a_new_term() -> None:
 
 
 def test_old_replicas_elect_no_leader_once_they_know_of_a_rebuilt_log() -> None:
-    cluster = Cluster()
+    cluster = RaftCluster()
     cluster.elect(1)
     cluster.isolate(1)
     for node in (2, 3):

@@ -7,11 +7,11 @@ from brokers.embedded.engine.core.raft.messages import AppendEntries, AppendEntr
 from brokers.embedded.engine.core.raft.multi import empty_image
 from brokers.embedded.engine.core.raft.records import KIND_DATA, KIND_NOOP, Entry
 from brokers.embedded.engine.core.raft.types import ChangeRefused, Membership, Role, Settings
-from tests.unit.engine.raft.cluster import Cluster, Member
+from tests.unit.engine.raft.cluster import Member, RaftCluster
 
 
 def test_proposals_are_applied_in_order_on_all_nodes() -> None:
-    cluster = Cluster()
+    cluster = RaftCluster()
     cluster.elect(1)
     for number in range(50):
         assert cluster[1].multi.propose(1, b"%d" % number) == (number + 2, 1)
@@ -24,14 +24,14 @@ def test_proposals_are_applied_in_order_on_all_nodes() -> None:
 
 
 def test_only_the_leader_accepts_proposals() -> None:
-    cluster = Cluster()
+    cluster = RaftCluster()
     cluster.elect(1)
     assert cluster[2].multi.propose(1, b"x") is None
     assert cluster[1].multi.propose(2, b"x") is None
 
 
 def test_leader_replicates_before_its_fsync_but_counts_only_durable_entries() -> None:
-    cluster = Cluster()
+    cluster = RaftCluster()
     cluster.elect(1)
     cluster[1].hold_disk = True
     cluster.isolate(3)
@@ -44,7 +44,7 @@ def test_leader_replicates_before_its_fsync_but_counts_only_durable_entries() ->
 
 
 def test_followers_can_form_the_majority_without_the_leader() -> None:
-    cluster = Cluster()
+    cluster = RaftCluster()
     cluster.elect(1)
     cluster[1].hold_disk = True
     cluster[1].multi.propose(1, b"x")
@@ -53,7 +53,7 @@ def test_followers_can_form_the_majority_without_the_leader() -> None:
 
 
 def test_follower_sends_one_append_response_per_batch_after_fsync() -> None:
-    cluster = Cluster()
+    cluster = RaftCluster()
     cluster.elect(1)
     follower = cluster[2]
     follower.hold_disk = True
@@ -68,7 +68,7 @@ def test_follower_sends_one_append_response_per_batch_after_fsync() -> None:
 
 
 def test_stale_or_empty_append_does_not_truncate_the_log() -> None:
-    cluster = Cluster()
+    cluster = RaftCluster()
     cluster.elect(1)
     for number in range(5):
         cluster[1].multi.propose(1, b"%d" % number)
@@ -80,7 +80,7 @@ def test_stale_or_empty_append_does_not_truncate_the_log() -> None:
 
 
 def test_conflicting_tail_is_replaced() -> None:
-    cluster = Cluster()
+    cluster = RaftCluster()
     cluster.elect(1)
     cluster.run(0.2)
     cluster.isolate(1)
@@ -96,7 +96,7 @@ def test_conflicting_tail_is_replaced() -> None:
 
 def test_entry_from_earlier_term_commits_only_with_a_current_term_entry() -> None:
     """Raft paper, Figure 8: a majority storing an entry from term 1 does not commit it in term 2."""
-    cluster = Cluster()
+    cluster = RaftCluster()
     cluster.elect(1)
     cluster.isolate(1)
     cluster[1].multi.propose(1, b"old")
@@ -120,14 +120,14 @@ def test_entry_from_earlier_term_commits_only_with_a_current_term_entry() -> Non
 
 
 def test_noop_is_reported_as_committed() -> None:
-    cluster = Cluster()
+    cluster = RaftCluster()
     cluster.elect(1)
     low = cluster[1].committed[0].low
     assert cluster[1].disk.read(1, low, low, 1)[0].kind == KIND_NOOP
 
 
 def test_commit_reaches_idle_followers_with_a_heartbeat() -> None:
-    cluster = Cluster()
+    cluster = RaftCluster()
     cluster.elect(1)
     cluster[1].multi.propose(1, b"x")
     cluster.settle()
@@ -136,7 +136,7 @@ def test_commit_reaches_idle_followers_with_a_heartbeat() -> None:
 
 
 def test_lost_append_is_sent_again() -> None:
-    cluster = Cluster()
+    cluster = RaftCluster()
     cluster.elect(1)
     cluster.run(0.2)
     cluster.blocked_links = {(1, 2), (1, 3)}
@@ -149,7 +149,7 @@ def test_lost_append_is_sent_again() -> None:
 
 def test_in_flight_bytes_are_bounded() -> None:
     settings = Settings(max_append_bytes=100, max_inflight_bytes=1000, small_append_bytes=0)
-    cluster = Cluster(settings=settings)
+    cluster = RaftCluster(settings=settings)
     cluster.elect(1)
     cluster.blocked_links = {(2, 1), (3, 1)}
     cluster[1].ready.clear()
@@ -166,7 +166,7 @@ def test_in_flight_bytes_are_bounded() -> None:
 
 
 def test_transfer_brings_the_target_up_to_date_first() -> None:
-    cluster = Cluster()
+    cluster = RaftCluster()
     cluster.elect(1)
     cluster.run(0.1)
     cluster.blocked_links = {(2, 1)}
@@ -184,7 +184,7 @@ def test_transfer_brings_the_target_up_to_date_first() -> None:
 
 
 def test_transfer_to_an_up_to_date_follower_is_immediate() -> None:
-    cluster = Cluster()
+    cluster = RaftCluster()
     cluster.elect(1)
     cluster.run(0.1)
     cluster[1].multi.transfer(1, 3)
@@ -194,7 +194,7 @@ def test_transfer_to_an_up_to_date_follower_is_immediate() -> None:
 
 
 def test_transfer_to_a_dead_node_is_aborted() -> None:
-    cluster = Cluster()
+    cluster = RaftCluster()
     cluster.elect(1)
     cluster.run(0.1)
     cluster.isolate(2)
@@ -205,7 +205,7 @@ def test_transfer_to_a_dead_node_is_aborted() -> None:
 
 
 def test_invalid_transfer_is_rejected_with_a_reason() -> None:
-    cluster = Cluster()
+    cluster = RaftCluster()
     cluster.elect(1)
     with pytest.raises(ChangeRefused, match="not a voter"):
         cluster[1].multi.transfer(1, 9)
@@ -214,7 +214,7 @@ def test_invalid_transfer_is_rejected_with_a_reason() -> None:
 
 
 def test_membership_changes_one_voter_at_a_time() -> None:
-    cluster = Cluster(nodes=3)
+    cluster = RaftCluster(nodes=3)
     cluster.elect(1)
     with pytest.raises(ChangeRefused, match="one voter at a time"):
         cluster[1].multi.change_membership(1, Membership((1,)))
@@ -225,7 +225,7 @@ def test_membership_changes_one_voter_at_a_time() -> None:
 
 
 def test_membership_does_not_change_before_the_leader_has_committed() -> None:
-    cluster = Cluster()
+    cluster = RaftCluster()
     cluster[1].hold_disk = False
     cluster.blocked_links = set()
     member = cluster[1]
@@ -239,7 +239,7 @@ def test_membership_does_not_change_before_the_leader_has_committed() -> None:
 
 
 def test_learner_joins_catches_up_and_is_promoted() -> None:
-    cluster = Cluster()
+    cluster = RaftCluster()
     cluster.elect(1)
     cluster[1].multi.propose(1, b"x")
     cluster.settle()
@@ -255,7 +255,7 @@ def test_learner_joins_catches_up_and_is_promoted() -> None:
 
 
 def test_leader_that_removes_itself_transfers_leadership() -> None:
-    cluster = Cluster()
+    cluster = RaftCluster()
     cluster.elect(1)
     cluster.run(0.1)
     cluster[1].multi.change_membership(1, Membership((2, 3)))
@@ -265,7 +265,7 @@ def test_leader_that_removes_itself_transfers_leadership() -> None:
 
 
 def test_commit_of_an_eager_group_is_announced_at_once_and_needs_no_response() -> None:
-    cluster = Cluster(settings=Settings(low_latency_groups=frozenset({1})))
+    cluster = RaftCluster(settings=Settings(low_latency_groups=frozenset({1})))
     cluster.elect(1)
     cluster[2].ready.clear()
     cluster[1].multi.propose(1, b"x")

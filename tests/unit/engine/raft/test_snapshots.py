@@ -7,7 +7,7 @@ from brokers.embedded.engine.core.raft.messages import AppendEntriesResponse, Me
 from brokers.embedded.engine.core.raft.multi import empty_image
 from brokers.embedded.engine.core.raft.records import Entry, GroupImage, HardState, Snapshot
 from brokers.embedded.engine.core.raft.types import Membership, Settings
-from tests.unit.engine.raft.cluster import Cluster, Member
+from tests.unit.engine.raft.cluster import Member, RaftCluster
 
 
 def compact(member: Member, index: int, keep_from: int, state: bytes = b"state") -> Snapshot:
@@ -19,7 +19,7 @@ def compact(member: Member, index: int, keep_from: int, state: bytes = b"state")
 
 
 def test_lagging_follower_gets_the_snapshot_in_chunks() -> None:
-    cluster = Cluster(settings=Settings(chunk_bytes=100, chunk_window=2))
+    cluster = RaftCluster(settings=Settings(chunk_bytes=100, chunk_window=2))
     cluster.elect(1)
     cluster.run(0.2)
     cluster.isolate(3)
@@ -46,7 +46,7 @@ def test_lagging_follower_gets_the_snapshot_in_chunks() -> None:
 @pytest.mark.parametrize("lost", ["its process ends", "it takes nothing"])
 def test_follower_lost_during_snapshot_transfer_does_not_pin_the_log(lost: str) -> None:
     settings = Settings(chunk_bytes=100, chunk_window=2)
-    cluster = Cluster(settings=settings)
+    cluster = RaftCluster(settings=settings)
     cluster.elect(1)
     cluster.run(0.2)
     cluster.isolate(3)
@@ -79,7 +79,7 @@ def test_follower_lost_during_snapshot_transfer_does_not_pin_the_log(lost: str) 
 
 
 def test_no_local_snapshot_is_created_while_one_is_being_installed() -> None:
-    cluster = Cluster()
+    cluster = RaftCluster()
     cluster.elect(1)
     cluster.run(0.2)
     cluster.isolate(3)
@@ -100,7 +100,7 @@ def test_no_local_snapshot_is_created_while_one_is_being_installed() -> None:
 
 
 def test_follower_within_the_retained_log_needs_no_snapshot() -> None:
-    cluster = Cluster()
+    cluster = RaftCluster()
     cluster.elect(1)
     for number in range(20):
         cluster[1].multi.propose(1, b"%d" % number)
@@ -119,7 +119,7 @@ def test_follower_within_the_retained_log_needs_no_snapshot() -> None:
 
 
 def test_snapshot_requires_an_applied_index() -> None:
-    cluster = Cluster()
+    cluster = RaftCluster()
     cluster.elect(1)
     with pytest.raises(ValueError, match="beyond"):
         cluster[1].multi.create_snapshot(1, 5, b"", 1)
@@ -130,7 +130,7 @@ def test_snapshot_requires_an_applied_index() -> None:
 
 
 def test_restart_resumes_from_the_snapshot() -> None:
-    cluster = Cluster()
+    cluster = RaftCluster()
     cluster.elect(1)
     for number in range(9):
         cluster[1].multi.propose(1, b"%d" % number)
@@ -154,7 +154,7 @@ def test_log_is_truncated_at_the_conflict_end_marker() -> None:
 
 
 def test_damaged_member_abstains_until_it_is_repaired() -> None:
-    cluster = Cluster()
+    cluster = RaftCluster()
     cluster.elect(1)
     for number in range(9):
         cluster[1].multi.propose(1, b"%d" % number)
@@ -177,7 +177,7 @@ def test_damaged_member_abstains_until_it_is_repaired() -> None:
 
 def test_member_that_lost_its_initial_snapshot_gets_it_from_the_leader() -> None:
     """All entries are intact, but replaying them without the initial state gives a different result."""
-    cluster = Cluster()
+    cluster = RaftCluster()
     for member in cluster.members.values():
         compact(member, 0, 1, b"founded")
     cluster.elect(1)
@@ -196,7 +196,7 @@ def test_member_that_lost_its_initial_snapshot_gets_it_from_the_leader() -> None
 
 
 def test_member_with_outdated_log_abstains_until_it_is_repaired() -> None:
-    cluster = Cluster()
+    cluster = RaftCluster()
     cluster.elect(1)
     cluster[1].multi.propose(1, b"x")
     cluster.settle()
@@ -212,7 +212,7 @@ def test_member_with_outdated_log_abstains_until_it_is_repaired() -> None:
 
 
 def test_wiped_idle_member_is_repaired_despite_a_duplicate_snapshot_ack() -> None:
-    cluster = Cluster()
+    cluster = RaftCluster()
     cluster.elect(1)
     cluster[1].multi.propose(1, b"x")
     cluster.settle()

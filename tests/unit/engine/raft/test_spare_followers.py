@@ -9,31 +9,31 @@ import pytest
 from brokers.embedded.engine.core.raft.group import MAX_DEFERRED_ENTRY_BYTES
 from brokers.embedded.engine.core.raft.messages import InstallSnapshot
 from brokers.embedded.engine.core.raft.types import Membership, Role, Settings
-from tests.unit.engine.raft.cluster import Cluster
+from tests.unit.engine.raft.cluster import RaftCluster
 
 
-def propose(cluster: Cluster, count: int = 1, payload: bytes = b"x") -> None:
+def propose(cluster: RaftCluster, count: int = 1, payload: bytes = b"x") -> None:
     for _ in range(count):
         cluster[1].multi.propose(1, payload)
         cluster.settle()
 
 
-def tick(cluster: Cluster) -> None:
+def tick(cluster: RaftCluster) -> None:
     cluster.run(0.001)
 
 
-def lags(cluster: Cluster) -> dict[int, int]:
+def lags(cluster: RaftCluster) -> dict[int, int]:
     return {follower.node: follower.lag for follower in cluster[1].multi.status(1).followers}
 
 
-def uncommitted_count(cluster: Cluster) -> int:
+def uncommitted_count(cluster: RaftCluster) -> int:
     status = cluster[1].multi.status(1)
     return status.last - status.commit
 
 
-def busy_cluster(nodes: int = 3, settings: Settings | None = None) -> Cluster:
+def busy_cluster(nodes: int = 3, settings: Settings | None = None) -> RaftCluster:
     """Return a cluster whose leader, node 1, has sent every follower an entry since the last tick."""
-    cluster = Cluster(nodes, settings=settings)
+    cluster = RaftCluster(nodes, settings=settings)
     cluster.elect(1)
     tick(cluster)
     propose(cluster)
@@ -113,7 +113,7 @@ def test_campaign_of_the_spare_follower_makes_the_other_one_campaign() -> None:
 
 def test_campaigns_after_rejected_pre_votes_respect_the_election_limit() -> None:
     groups, limit = tuple(range(1, 41)), 4
-    cluster = Cluster(groups=groups, settings=Settings(max_concurrent_elections=limit))
+    cluster = RaftCluster(groups=groups, settings=Settings(max_concurrent_elections=limit))
     for group in groups:
         cluster.elect(1, group)
     tick(cluster)

@@ -3,18 +3,18 @@
 from __future__ import annotations
 
 from brokers.embedded.engine.core.raft.messages import CommitNotice
-from tests.unit.engine.raft.cluster import Cluster
+from tests.unit.engine.raft.cluster import RaftCluster
 
 
-def cluster_with_stable_leader() -> Cluster:
+def cluster_with_stable_leader() -> RaftCluster:
     """Return a cluster in which node 1 has been the leader for two seconds."""
-    cluster = Cluster()
+    cluster = RaftCluster()
     cluster.elect(1)
     cluster.run(2)
     return cluster
 
 
-def doubt_count(cluster: Cluster) -> int:
+def doubt_count(cluster: RaftCluster) -> int:
     """Return how often node 1 has had reason to doubt its leadership."""
     return cluster[1].multi.suspicion_count(cluster.now)
 

@@ -2,14 +2,14 @@ from __future__ import annotations
 
 import pytest
 
-from tests.unit.engine.metadata.support import Client, Cluster
+from tests.unit.engine.metadata.support import MetadataReplica, TopologyClient
 
 
 @pytest.fixture
-def cluster() -> Cluster:
-    return Cluster()
+def cluster() -> MetadataReplica:
+    return MetadataReplica()
 
 
 @pytest.fixture
-def client(cluster: Cluster) -> Client:
+def client(cluster: MetadataReplica) -> TopologyClient:
     return cluster.client()

@@ -11,26 +11,26 @@ from brokers.embedded.engine.core.amqp import methods as m
 from brokers.embedded.engine.core.amqp.properties import BasicProperties
 from brokers.embedded.engine.core.routing.consistent_hash import MessageHeaders
 from brokers.embedded.engine.core.routing.router import route, static_route
-from tests.unit.engine.metadata.support import Client, Cluster
+from tests.unit.engine.metadata.support import MetadataReplica, TopologyClient
 
 KEYS = [f"key-{i}" for i in range(3000)]
 
 
-def declare(client: Client, weights: dict[str, str], **arguments: object) -> None:
+def declare(client: TopologyClient, weights: dict[str, str], **arguments: object) -> None:
     client.ok(m.ExchangeDeclare(exchange="h", type="x-consistent-hash", arguments=arguments))
     for queue, weight in weights.items():
         client.ok(m.QueueDeclare(queue=queue, durable=True))
         client.ok(m.QueueBind(queue=queue, exchange="h", routing_key=weight))
 
 
-def queue_by_key(cluster: Cluster) -> dict[str, str]:
+def queue_by_key(cluster: MetadataReplica) -> dict[str, str]:
     chosen = {}
     for key in KEYS:
         (chosen[key],) = cluster.routed("h", key)
     return chosen
 
 
-def test_shares_follow_the_weights(cluster: Cluster, client: Client) -> None:
+def test_shares_follow_the_weights(cluster: MetadataReplica, client: TopologyClient) -> None:
     declare(client, {"a": "1", "b": "1", "c": "2"})
     counts = Counter(queue_by_key(cluster).values())
     assert counts["a"] == pytest.approx(750, rel=0.15)
@@ -38,7 +38,7 @@ def test_shares_follow_the_weights(cluster: Cluster, client: Client) -> None:
     assert counts["c"] == pytest.approx(1500, rel=0.15)
 
 
-def test_unbinding_remaps_only_keys_of_that_binding(cluster: Cluster, client: Client) -> None:
+def test_unbinding_remaps_only_keys_of_that_binding(cluster: MetadataReplica, client: TopologyClient) -> None:
     declare(client, {"a": "1", "b": "1", "c": "1"})
     before = queue_by_key(cluster)
     client.ok(m.QueueUnbind(queue="c", exchange="h", routing_key="1"))
@@ -48,19 +48,21 @@ def test_unbinding_remaps_only_keys_of_that_binding(cluster: Cluster, client: Cl
     assert queue_by_key(cluster) == before
 
 
-def test_routing_is_identical_after_snapshot_restore(cluster: Cluster, client: Client) -> None:
+def test_routing_is_identical_after_snapshot_restore(
+    cluster: MetadataReplica, client: TopologyClient
+) -> None:
     declare(client, {"a": "1", "b": "3"})
     before = queue_by_key(cluster)
     cluster.metadata.restore(cluster.metadata.snapshot())
     assert queue_by_key(cluster) == before
 
 
-def test_message_is_unroutable_without_bindings(cluster: Cluster, client: Client) -> None:
+def test_message_is_unroutable_without_bindings(cluster: MetadataReplica, client: TopologyClient) -> None:
     declare(client, {})
     assert cluster.routed("h", "k") == set()
 
 
-def test_hash_header(cluster: Cluster, client: Client) -> None:
+def test_hash_header(cluster: MetadataReplica, client: TopologyClient) -> None:
     declare(client, {"a": "1", "b": "1"}, **{"hash-header": "id"})
     assert static_route(cluster.metadata.state.vhosts["/"], "h", "any") is None
     chosen = {value: cluster.routed("h", "any", {"id": value}) for value in range(50)}
@@ -69,7 +71,7 @@ def test_hash_header(cluster: Cluster, client: Client) -> None:
     assert cluster.routed("h", "x") == cluster.routed("h", "y")
 
 
-def test_hash_property(cluster: Cluster, client: Client) -> None:
+def test_hash_property(cluster: MetadataReplica, client: TopologyClient) -> None:
     declare(client, {"a": "1", "b": "1"}, **{"hash-property": "correlation_id"})
     vhost = cluster.metadata.state.vhosts["/"]
     chosen = set()
@@ -90,7 +92,9 @@ def test_hash_property(cluster: Cluster, client: Client) -> None:
         ("", 'The binding key must be an integer: <<"">>'),
     ],
 )
-def test_weights_are_checked(cluster: Cluster, client: Client, weight: str, text: str) -> None:
+def test_weights_are_checked(
+    cluster: MetadataReplica, client: TopologyClient, weight: str, text: str
+) -> None:
     declare(client, {"a": "1"})
     error = client.refused(m.ExchangeBind(destination="amq.fanout", source="h", routing_key=weight))
     assert error == f"406 PRECONDITION_FAILED - {text}"
@@ -106,6 +110,6 @@ def test_weights_are_checked(cluster: Cluster, client: Client, weight: str, text
         ),
     ],
 )
-def test_arguments_are_checked(client: Client, arguments: dict[str, object], text: str) -> None:
+def test_arguments_are_checked(client: TopologyClient, arguments: dict[str, object], text: str) -> None:
     error = client.refused(m.ExchangeDeclare(exchange="h", type="x-consistent-hash", arguments=arguments))
     assert error == f"406 PRECONDITION_FAILED - {text}"

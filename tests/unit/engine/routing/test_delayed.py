@@ -9,25 +9,29 @@ from brokers.embedded.engine.core.metadata import commands
 from brokers.embedded.engine.core.metadata.topology import DELAY_QUEUE
 from brokers.embedded.engine.core.routing.delayed import MAX_DELAY_MS, get_delay_ms
 from brokers.embedded.engine.core.routing.router import route
-from tests.unit.engine.metadata.support import Client, Cluster
+from tests.unit.engine.metadata.support import MetadataReplica, TopologyClient
 
 
-def declare(client: Client, name: str = "later", type_: str = "direct", **properties: bool) -> None:
+def declare(client: TopologyClient, name: str = "later", type_: str = "direct", **properties: bool) -> None:
     arguments: dict[str, object] = {"x-delayed-type": type_}
     client.ok(m.ExchangeDeclare(exchange=name, type="x-delayed-message", arguments=arguments, **properties))
 
 
-def bind(client: Client, queue: str, key: str = "k", exchange: str = "later") -> None:
+def bind(client: TopologyClient, queue: str, key: str = "k", exchange: str = "later") -> None:
     client.ok(m.QueueDeclare(queue=queue, durable=True))
     client.ok(m.QueueBind(queue=queue, exchange=exchange, routing_key=key))
 
 
-def route_with_headers(cluster: Cluster, exchange: str, headers: dict[str, object]) -> list[tuple[str, str]]:
+def route_with_headers(
+    cluster: MetadataReplica, exchange: str, headers: dict[str, object]
+) -> list[tuple[str, str]]:
     queues = route(cluster.metadata.state.vhosts["/"], exchange, "k", lambda: headers)
     return [(queue.type, queue.name) for queue in queues]
 
 
-def test_only_messages_with_positive_delay_are_delayed(cluster: Cluster, client: Client) -> None:
+def test_only_messages_with_positive_delay_are_delayed(
+    cluster: MetadataReplica, client: TopologyClient
+) -> None:
     declare(client)
     bind(client, "q")
     assert route_with_headers(cluster, "later", {"x-delay": 5}) == [(DELAY_QUEUE, "later")]
@@ -36,14 +40,16 @@ def test_only_messages_with_positive_delay_are_delayed(cluster: Cluster, client:
         assert route_with_headers(cluster, "later", {"x-delay": value}) == [("classic", "q")]
 
 
-def test_delayed_type_determines_routing(cluster: Cluster, client: Client) -> None:
+def test_delayed_type_determines_routing(cluster: MetadataReplica, client: TopologyClient) -> None:
     declare(client, type_="topic")
     bind(client, "q", "a.#")
     assert cluster.routed("later", "a.b") == {"q"}
     assert cluster.routed("later", "b") == set()
 
 
-def test_delay_applies_through_exchange_to_exchange_binding(cluster: Cluster, client: Client) -> None:
+def test_delay_applies_through_exchange_to_exchange_binding(
+    cluster: MetadataReplica, client: TopologyClient
+) -> None:
     declare(client)
     bind(client, "q")
     bind(client, "now", "", "amq.fanout")
@@ -67,7 +73,7 @@ def test_delays(value: object, milliseconds: int) -> None:
     assert get_delay_ms({"x-delay": value}) == milliseconds
 
 
-def test_delay_queue_is_hidden_from_clients(cluster: Cluster, client: Client) -> None:
+def test_delay_queue_is_hidden_from_clients(cluster: MetadataReplica, client: TopologyClient) -> None:
     declare(client)
     assert cluster.queue("later") is None
     assert client.refused(m.QueuePurge(queue="later")).startswith("404")
@@ -77,7 +83,7 @@ def test_delay_queue_is_hidden_from_clients(cluster: Cluster, client: Client) ->
     assert delay_queue.replicas == (1, 2, 3)
 
 
-def test_delay_queue_replicas_can_be_moved(cluster: Cluster, client: Client) -> None:
+def test_delay_queue_replicas_can_be_moved(cluster: MetadataReplica, client: TopologyClient) -> None:
     declare(client)
     (delay_queue,) = cluster.metadata.state.queues()
     assert cluster.commit(commands.SetReplicas("/", "later", delay_queue.group, [2, 3])).error is None
@@ -85,7 +91,9 @@ def test_delay_queue_replicas_can_be_moved(cluster: Cluster, client: Client) -> 
 
 
 @pytest.mark.parametrize("end", ["delete", "auto-delete", "vhost"])
-def test_delay_queue_is_deleted_with_its_exchange(cluster: Cluster, client: Client, end: str) -> None:
+def test_delay_queue_is_deleted_with_its_exchange(
+    cluster: MetadataReplica, client: TopologyClient, end: str
+) -> None:
     declare(client, auto_delete=end == "auto-delete")
     bind(client, "q")
     if end == "delete":
@@ -97,7 +105,7 @@ def test_delay_queue_is_deleted_with_its_exchange(cluster: Cluster, client: Clie
     assert [queue.name for queue in cluster.metadata.state.queues() if queue.type == DELAY_QUEUE] == []
 
 
-def test_snapshot_preserves_delay_queue(cluster: Cluster, client: Client) -> None:
+def test_snapshot_preserves_delay_queue(cluster: MetadataReplica, client: TopologyClient) -> None:
     declare(client)
     bind(client, "q")
     digest = cluster.metadata.digest()
@@ -121,12 +129,12 @@ def test_snapshot_preserves_delay_queue(cluster: Cluster, client: Client) -> Non
         ({"x-delayed-type": "odd"}, "406 PRECONDITION_FAILED - unknown exchange type 'odd'"),
     ],
 )
-def test_arguments_are_checked(client: Client, arguments: dict[str, object], refusal: str) -> None:
+def test_arguments_are_checked(client: TopologyClient, arguments: dict[str, object], refusal: str) -> None:
     declaration = m.ExchangeDeclare(exchange="later", type="x-delayed-message", arguments=arguments)
     assert client.refused(declaration) == refusal
 
 
-def test_redeclare_with_different_delayed_type_is_inequivalent(client: Client) -> None:
+def test_redeclare_with_different_delayed_type_is_inequivalent(client: TopologyClient) -> None:
     declare(client)
     declaration = m.ExchangeDeclare(
         exchange="later", type="x-delayed-message", arguments={"x-delayed-type": "topic"}
@@ -136,7 +144,9 @@ def test_redeclare_with_different_delayed_type_is_inequivalent(client: Client) -
     )
 
 
-def test_deleting_vhost_removes_auto_delete_delayed_exchange(cluster: Cluster, client: Client) -> None:
+def test_deleting_vhost_removes_auto_delete_delayed_exchange(
+    cluster: MetadataReplica, client: TopologyClient
+) -> None:
     declare(client, auto_delete=True)
     bind(client, "q")
     assert cluster.commit(commands.DeleteVhost("/")).error is None

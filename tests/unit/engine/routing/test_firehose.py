@@ -29,17 +29,19 @@ from brokers.embedded.engine.node.listeners.firehose import (
     trace_exchange,
 )
 from brokers.embedded.engine.node.listeners.system_publisher import MAX_HEADER_BYTES
-from tests.unit.engine.metadata.support import Client, Cluster
+from tests.unit.engine.metadata.support import MetadataReplica, TopologyClient
 
 
-def test_tracing_is_enabled_per_vhost(cluster: Cluster) -> None:
+def test_tracing_is_enabled_per_vhost(cluster: MetadataReplica) -> None:
     assert not cluster.metadata.state.vhosts["/"].tracing
     assert cluster.commit(commands.SetTracing("/", True)).error is None
     assert snapshot.load(cluster.metadata.snapshot()).vhosts["/"].tracing
     assert cluster.commit(commands.SetTracing("nowhere", True)).error is not None
 
 
-def test_trace_exchange_can_be_bound_but_not_deleted(cluster: Cluster, client: Client) -> None:
+def test_trace_exchange_can_be_bound_but_not_deleted(
+    cluster: MetadataReplica, client: TopologyClient
+) -> None:
     cluster.commit(commands.DeclareExchange(trace_exchange("/")))
     client.ok(m.QueueDeclare(queue="q"))
     client.ok(m.QueueBind(queue="q", exchange=TRACE_EXCHANGE, routing_key="publish.#"))
@@ -74,7 +76,7 @@ def test_message_with_max_header_depth_can_be_traced() -> None:
     assert len(routing_key("deliver", "ü" * 127).encode()) <= 255
 
 
-def test_trace_messages_are_not_traced(cluster: Cluster, client: Client) -> None:
+def test_trace_messages_are_not_traced(cluster: MetadataReplica, client: TopologyClient) -> None:
     cluster.commit(commands.DeclareExchange(trace_exchange("/")))
     client.ok(m.QueueDeclare(queue="copies"))
     client.ok(m.QueueBind(queue="copies", exchange=TRACE_EXCHANGE, routing_key="#"))
@@ -120,7 +122,7 @@ def test_trace_message_fits_into_a_frame() -> None:
     )
 
 
-def test_failed_trace_does_not_fail_the_publish(cluster: Cluster) -> None:
+def test_failed_trace_does_not_fail_the_publish(cluster: MetadataReplica) -> None:
     target = Mock()
     traced = Firehose("node1", cluster.metadata, Mock()).target(target, ())
     traced.publish(cast(Channel, None), 0, join_route("", "q"), b"", b"", False)

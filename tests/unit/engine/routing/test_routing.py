@@ -6,33 +6,33 @@ import pytest
 
 from brokers.embedded.engine.core.amqp import methods as m
 from brokers.embedded.engine.core.routing.router import route, static_route
-from tests.unit.engine.metadata.support import Client, Cluster
+from tests.unit.engine.metadata.support import MetadataReplica, TopologyClient
 
 
-def declare(client: Client, *queues: str) -> None:
+def declare(client: TopologyClient, *queues: str) -> None:
     for queue in queues:
         client.ok(m.QueueDeclare(queue=queue, durable=True))
 
 
-def declare_exchange(client: Client, name: str, type_: str = "fanout", **arguments: object) -> None:
+def declare_exchange(client: TopologyClient, name: str, type_: str = "fanout", **arguments: object) -> None:
     client.ok(m.ExchangeDeclare(exchange=name, type=type_, arguments=arguments))
 
 
-def bind(client: Client, source: str, queue: str, key: str = "", **arguments: object) -> None:
+def bind(client: TopologyClient, source: str, queue: str, key: str = "", **arguments: object) -> None:
     client.ok(m.QueueBind(queue=queue, exchange=source, routing_key=key, arguments=arguments))
 
 
-def bind_exchange(client: Client, source: str, destination: str, key: str = "") -> None:
+def bind_exchange(client: TopologyClient, source: str, destination: str, key: str = "") -> None:
     client.ok(m.ExchangeBind(destination=destination, source=source, routing_key=key))
 
 
-def test_default_exchange_routes_by_queue_name(cluster: Cluster, client: Client) -> None:
+def test_default_exchange_routes_by_queue_name(cluster: MetadataReplica, client: TopologyClient) -> None:
     declare(client, "q")
     assert cluster.routed("", "q") == {"q"}
     assert cluster.routed("", "other") == set()
 
 
-def test_direct(cluster: Cluster, client: Client) -> None:
+def test_direct(cluster: MetadataReplica, client: TopologyClient) -> None:
     declare(client, "q1", "q2")
     bind(client, "amq.direct", "q1", "k")
     bind(client, "amq.direct", "q2", "k")
@@ -42,7 +42,7 @@ def test_direct(cluster: Cluster, client: Client) -> None:
     assert cluster.routed("amq.direct", "none") == set()
 
 
-def test_fanout_routes_to_each_queue_once(cluster: Cluster, client: Client) -> None:
+def test_fanout_routes_to_each_queue_once(cluster: MetadataReplica, client: TopologyClient) -> None:
     declare(client, "q1", "q2")
     for key in ("a", "b"):
         bind(client, "amq.fanout", "q1", key)
@@ -54,7 +54,9 @@ def test_fanout_routes_to_each_queue_once(cluster: Cluster, client: Client) -> N
     assert cluster.routed("amq.fanout") == {"q2"}
 
 
-def test_bindings_with_different_arguments_are_distinct(cluster: Cluster, client: Client) -> None:
+def test_bindings_with_different_arguments_are_distinct(
+    cluster: MetadataReplica, client: TopologyClient
+) -> None:
     declare(client, "q")
     bind(client, "amq.topic", "q", "a.*", one=1)
     bind(client, "amq.topic", "q", "a.*", one=2)
@@ -88,7 +90,11 @@ def test_bindings_with_different_arguments_are_distinct(cluster: Cluster, client
     ],
 )
 def test_headers(
-    cluster: Cluster, client: Client, arguments: dict[str, object], headers: dict[str, object], expected: bool
+    cluster: MetadataReplica,
+    client: TopologyClient,
+    arguments: dict[str, object],
+    headers: dict[str, object],
+    expected: bool,
 ) -> None:
     declare(client, "q")
     bind(client, "amq.headers", "q", "", **arguments)
@@ -97,7 +103,9 @@ def test_headers(
     assert cluster.routed("amq.headers", "ignored", headers) == set()
 
 
-def test_headers_are_parsed_once_and_only_when_needed(cluster: Cluster, client: Client) -> None:
+def test_headers_are_parsed_once_and_only_when_needed(
+    cluster: MetadataReplica, client: TopologyClient
+) -> None:
     declare(client, "q")
     vhost = cluster.metadata.state.vhosts["/"]
     calls = []
@@ -117,7 +125,7 @@ def test_headers_are_parsed_once_and_only_when_needed(cluster: Cluster, client: 
     assert calls == [1]
 
 
-def test_exchange_to_exchange_and_cycles(cluster: Cluster, client: Client) -> None:
+def test_exchange_to_exchange_and_cycles(cluster: MetadataReplica, client: TopologyClient) -> None:
     declare(client, "q1", "q2")
     for name in ("a", "b", "c"):
         declare_exchange(client, name)
@@ -132,7 +140,9 @@ def test_exchange_to_exchange_and_cycles(cluster: Cluster, client: Client) -> No
         assert cluster.routed(name) == {"q1", "q2"}
 
 
-def test_alternate_exchange_receives_unroutable_messages(cluster: Cluster, client: Client) -> None:
+def test_alternate_exchange_receives_unroutable_messages(
+    cluster: MetadataReplica, client: TopologyClient
+) -> None:
     declare(client, "q", "lost")
     declare_exchange(client, "main", "direct", **{"alternate-exchange": "spare"})
     bind(client, "main", "q", "k")
@@ -143,13 +153,15 @@ def test_alternate_exchange_receives_unroutable_messages(cluster: Cluster, clien
     assert cluster.routed("main", "k") == {"q"}
 
 
-def test_alternate_exchanges_may_form_a_cycle(cluster: Cluster, client: Client) -> None:
+def test_alternate_exchanges_may_form_a_cycle(cluster: MetadataReplica, client: TopologyClient) -> None:
     declare_exchange(client, "a", "direct", **{"alternate-exchange": "b"})
     declare_exchange(client, "b", "direct", **{"alternate-exchange": "a"})
     assert cluster.routed("a", "k") == set()
 
 
-def test_a_route_is_static_unless_an_exchange_on_it_reads_headers(cluster: Cluster, client: Client) -> None:
+def test_a_route_is_static_unless_an_exchange_on_it_reads_headers(
+    cluster: MetadataReplica, client: TopologyClient
+) -> None:
     vhost = cluster.metadata.state.vhosts["/"]
     declare_exchange(client, "a")
     declare_exchange(client, "b")
@@ -165,12 +177,14 @@ def test_a_route_is_static_unless_an_exchange_on_it_reads_headers(cluster: Clust
     assert static_route(vhost, "a", "") == ()
 
 
-def test_a_missing_exchange_is_an_error(cluster: Cluster) -> None:
+def test_a_missing_exchange_is_an_error(cluster: MetadataReplica) -> None:
     with pytest.raises(KeyError):
         cluster.routed("missing")
 
 
-def test_deleted_queues_and_exchanges_are_removed_from_routes(cluster: Cluster, client: Client) -> None:
+def test_deleted_queues_and_exchanges_are_removed_from_routes(
+    cluster: MetadataReplica, client: TopologyClient
+) -> None:
     declare(client, "q1", "q2")
     declare_exchange(client, "a")
     declare_exchange(client, "b")

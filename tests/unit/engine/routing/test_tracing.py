@@ -14,17 +14,17 @@ from brokers.embedded.engine.core.metadata.policies import Policy
 from brokers.embedded.engine.core.metadata.topology import ResourceKind
 from brokers.embedded.engine.core.queue.settings import QueueSettings
 from brokers.embedded.engine.core.routing.tracing import Trace, Via, trace, trace_dead_letter
-from tests.unit.engine.metadata.support import Client, Cluster
+from tests.unit.engine.metadata.support import MetadataReplica, TopologyClient
 from tests.unit.engine.routing.test_routing import bind, bind_exchange, declare, declare_exchange
 
 
 def trace_route(
-    cluster: Cluster, name: str, key: str = "", headers: Mapping[str, object] | None = None
+    cluster: MetadataReplica, name: str, key: str = "", headers: Mapping[str, object] | None = None
 ) -> Trace:
     return trace(cluster.metadata.state.vhosts["/"], name, key, lambda: headers or {})
 
 
-def test_default_exchange_routes_by_queue_name(cluster: Cluster, client: Client) -> None:
+def test_default_exchange_routes_by_queue_name(cluster: MetadataReplica, client: TopologyClient) -> None:
     declare(client, "q")
     result = trace_route(cluster, "", "q")
     (step,) = result.reached["q"]
@@ -32,7 +32,9 @@ def test_default_exchange_routes_by_queue_name(cluster: Cluster, client: Client)
     assert trace_route(cluster, "", "nobody").dead_ends == ("",)
 
 
-def test_path_through_exchanges_reports_binding_of_each_step(cluster: Cluster, client: Client) -> None:
+def test_path_through_exchanges_reports_binding_of_each_step(
+    cluster: MetadataReplica, client: TopologyClient
+) -> None:
     declare(client, "q", "other")
     declare_exchange(client, "in", "topic")
     declare_exchange(client, "out", "direct")
@@ -48,7 +50,7 @@ def test_path_through_exchanges_reports_binding_of_each_step(cluster: Cluster, c
     assert result.dead_ends == ()
 
 
-def test_trace_reports_the_matching_binding(cluster: Cluster, client: Client) -> None:
+def test_trace_reports_the_matching_binding(cluster: MetadataReplica, client: TopologyClient) -> None:
     declare(client, "q")
     bind(client, "amq.headers", "q", "a", kind="invoice")
     bind(client, "amq.headers", "q", "b", kind="order")
@@ -56,7 +58,7 @@ def test_trace_reports_the_matching_binding(cluster: Cluster, client: Client) ->
     assert (step.routing_key, step.arguments) == ("b", {"kind": "order"})
 
 
-def test_unroutable_message_uses_alternate_exchange(cluster: Cluster, client: Client) -> None:
+def test_unroutable_message_uses_alternate_exchange(cluster: MetadataReplica, client: TopologyClient) -> None:
     declare(client, "lost")
     declare_exchange(client, "e", "direct", **{"alternate-exchange": "amq.fanout"})
     bind(client, "amq.fanout", "lost")
@@ -69,7 +71,7 @@ def test_unroutable_message_uses_alternate_exchange(cluster: Cluster, client: Cl
     assert (unroutable.reached, unroutable.dead_ends) == ({}, ("gone",))
 
 
-def test_delayed_message_is_traced_past_the_delay(cluster: Cluster, client: Client) -> None:
+def test_delayed_message_is_traced_past_the_delay(cluster: MetadataReplica, client: TopologyClient) -> None:
     declare(client, "q")
     declare_exchange(client, "later", "x-delayed-message", **{"x-delayed-type": "direct"})
     bind(client, "later", "q", "k")
@@ -80,7 +82,7 @@ def test_delayed_message_is_traced_past_the_delay(cluster: Cluster, client: Clie
     assert [step.via for step in trace_route(cluster, "later", "k").reached["q"]] == [Via.BINDING]
 
 
-def test_dead_letters(cluster: Cluster, client: Client) -> None:
+def test_dead_letters(cluster: MetadataReplica, client: TopologyClient) -> None:
     declare(client, "q", "dead")
     vhost = cluster.metadata.state.vhosts["/"]
 
@@ -118,7 +120,7 @@ def test_trace_reaches_same_queues_as_routing(
     key: str,
     headers: dict[str, object],
 ) -> None:
-    cluster = Cluster()
+    cluster = MetadataReplica()
     client = cluster.client()
     declare(client, "q1", "q2")
     for name, type_ in zip("abc", types, strict=True):

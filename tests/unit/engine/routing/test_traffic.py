@@ -15,7 +15,7 @@ from brokers.embedded.engine.core.routing import traffic as limits
 from brokers.embedded.engine.core.routing.traffic import ClosedConnections, PublishFlow, PublishTraffic
 
 
-class Client:
+class StubPublisher:
     """The attributes of a connection that identify a publisher."""
 
     def __init__(self, port: int) -> None:
@@ -23,7 +23,7 @@ class Client:
         self.routes = {b"cached": None}
 
 
-class Node:
+class SampledTraffic:
     def __init__(self) -> None:
         self.state, self.traffic = MetadataState(), PublishTraffic()
         self.vhost = self.state.vhosts["/"] = VHost("/")
@@ -41,11 +41,11 @@ class Node:
 
 
 def connect(port: int = 1) -> Connection:
-    return cast("Connection", Client(port))
+    return cast("Connection", StubPublisher(port))
 
 
 def test_rates_cover_the_last_interval() -> None:
-    node = Node()
+    node = SampledTraffic()
     flow = node.drop(connect(), count=10)
     node.sample()
     assert (flow.rate, flow.exchange.rates) == (2.0, (2.0, 0.0, 2.0, 0.0))
@@ -78,7 +78,7 @@ def test_expected_unroutable_messages(
 
 
 def test_idle_flow_expires_with_its_cached_route() -> None:
-    node, connection = Node(), connect()
+    node, connection = SampledTraffic(), connect()
     flow = node.drop(connection)
     node.sample()
     assert connection.routes
@@ -88,7 +88,7 @@ def test_idle_flow_expires_with_its_cached_route() -> None:
 
 
 def test_closed_connections_share_one_flow() -> None:
-    node = Node()
+    node = SampledTraffic()
     for port in range(5000):
         node.drop(connection := connect(port))
         node.traffic.on_connection_closed(connection)
@@ -98,7 +98,7 @@ def test_closed_connections_share_one_flow() -> None:
 
 
 def test_redeclared_exchange_starts_from_zero() -> None:
-    node, connection = Node(), connect()
+    node, connection = SampledTraffic(), connect()
     node.drop(connection, count=7)
     node.vhost.remove_exchange("shop")
     node.vhost.add_exchange(Exchange("/", "shop", "direct"))
@@ -112,7 +112,7 @@ def test_flows_are_bounded_and_deleted_exchanges_leave_nothing(
     connections: int, expected_flows: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "MAX_NODE_WEIGHT", 2000 * limits.FLOW_WEIGHT)
-    node, clients = Node(), [connect(port) for port in range(connections)]
+    node, clients = SampledTraffic(), [connect(port) for port in range(connections)]
     names = [f"e{number}" for number in range(10_000)]
     for number, name in enumerate(names):
         node.vhost.add_exchange(Exchange("/", name, "fanout"))
@@ -132,7 +132,7 @@ def test_flows_are_bounded_and_deleted_exchanges_leave_nothing(
 
 def test_an_untracked_publisher_resolves_its_routes_again(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "MAX_NODE_WEIGHT", limits.FLOW_WEIGHT)
-    node, first, second = Node(), connect(1), connect(2)
+    node, first, second = SampledTraffic(), connect(1), connect(2)
     node.drop(first)
     node.drop(second)
     node.sample()

@@ -26,7 +26,7 @@ from brokers.embedded.engine.core.routing.patterns import matches
 from brokers.embedded.engine.core.routing.router import MAX_SENDER_ROUTES, dead_letter_targets, route
 from brokers.embedded.engine.core.routing.tracing import trace
 from brokers.text.patterns.regex import compile_stored
-from tests.unit.engine.metadata.support import Client, Cluster
+from tests.unit.engine.metadata.support import MetadataReplica, TopologyClient
 from tests.unit.engine.step_counter import count_instructions
 
 SMALL_BUDGET = 5_000
@@ -192,7 +192,7 @@ def test_dead_letter_targets_fall_back_to_all_candidates() -> None:
 
 
 @pytest.mark.parametrize("type_", ["topic", "x-delayed-message"])
-def test_a_topic_binding_key_has_at_most_two_hash_wildcards(client: Client, type_: str) -> None:
+def test_a_topic_binding_key_has_at_most_two_hash_wildcards(client: TopologyClient, type_: str) -> None:
     client.ok(m.ExchangeDeclare(exchange="x", type=type_, arguments={"x-delayed-type": "topic"}))
     client.ok(m.QueueDeclare(queue="q"))
     client.ok(m.QueueBind(queue="q", exchange="x", routing_key="#.a#.##.*.#"))
@@ -207,7 +207,9 @@ def test_a_topic_binding_key_has_at_most_two_hash_wildcards(client: Client, type
     )
 
 
-def test_a_stored_binding_with_more_hash_wildcards_still_works(cluster: Cluster, client: Client) -> None:
+def test_a_stored_binding_with_more_hash_wildcards_still_works(
+    cluster: MetadataReplica, client: TopologyClient
+) -> None:
     key = ".".join([*"#*" * 5, *"#" * 100, "z"])
     client.ok(m.QueueDeclare(queue="q"))
     binding = Binding("/", "amq.topic", ResourceKind.QUEUE, "q", key)

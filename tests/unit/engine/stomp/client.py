@@ -33,7 +33,7 @@ def parse(*chunks: bytes, max_body_bytes: int = 1 << 30) -> list[Frame]:
     return frames
 
 
-class Client:
+class StompDriver:
     def __init__(self, **settings: Any) -> None:
         self.broker = RecordingBroker()
         self.broker.exchanges.add("amq.topic")
@@ -70,7 +70,7 @@ class Client:
         return [call[2] for call in self.broker.calls if call[0] in ("call", "consume")]
 
 
-def connected(**settings: Any) -> Client:
-    client = Client(**settings)
+def connected(**settings: Any) -> StompDriver:
+    client = StompDriver(**settings)
     assert client.replies(frame("CONNECT", accept_version="1.2")) == ["CONNECTED"]
     return client

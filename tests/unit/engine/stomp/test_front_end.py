@@ -15,13 +15,13 @@ from brokers.embedded.engine.core.client import Outcome
 from brokers.embedded.engine.core.pacing import TIME_SLICE_S
 from brokers.embedded.engine.core.stomp import front_end
 from tests.unit.engine.amqp.recording import RecordingBroker, delivery
-from tests.unit.engine.stomp.client import Client, connected, frame
+from tests.unit.engine.stomp.client import StompDriver, connected, frame
 
 send = partial(frame, "SEND", destination="/amq/queue/q")
 BEGIN, COMMIT = frame("BEGIN", transaction="t"), frame("COMMIT", transaction="t", receipt="commit")
 
 
-def subscribe(client: Client, name: str, ack: str, *positions: int) -> list[str]:
+def subscribe(client: StompDriver, name: str, ack: str, *positions: int) -> list[str]:
     """Subscribe, deliver the messages at ``positions``, and return their IDs."""
     client.exchange(frame("SUBSCRIBE", destination="/amq/queue/q", id=name, ack=ack))
     client.broker.consumers[-1].deliver([delivery(position) for position in positions])
@@ -29,14 +29,14 @@ def subscribe(client: Client, name: str, ack: str, *positions: int) -> list[str]
 
 
 def test_negotiation() -> None:
-    client = Client(hides_server_info=True)
+    client = StompDriver(hides_server_info=True)
     (reply,) = client.exchange(frame("STOMP", accept_version="1.0,1.1,2.0", heart_beat="10,4000"))
     assert reply.headers == {"version": "1.1", "session": "session-token1", "heart-beat": "4000,1000"}
     assert client.connection.protocol == "STOMP 1.1"
 
 
 def test_server_header_names_the_real_product() -> None:
-    (reply,) = Client().exchange(frame("STOMP", accept_version="1.2"))
+    (reply,) = StompDriver().exchange(frame("STOMP", accept_version="1.2"))
     assert reply.headers["server"] == f"mqconsole/{__version__} (compatible with RabbitMQ)"
 
 
@@ -52,20 +52,20 @@ def test_server_header_names_the_real_product() -> None:
     ],
 )
 def test_refused_login(data: bytes, detail: str) -> None:
-    client = Client()
+    client = StompDriver()
     (reply,) = client.exchange(data, send())
     assert detail in reply.body.decode()
     assert (client.connection.is_closed, client.published(), client.broker.memory.used) == (True, [], 0)
 
 
 def test_implicit_connect() -> None:
-    client = Client(has_implicit_connect=True)
+    client = StompDriver(has_implicit_connect=True)
     assert client.replies(frame("BEGIN", transaction="t", receipt="1")) == ["RECEIPT 1"]
 
 
 @pytest.mark.parametrize(("is_enabled", "user"), [(True, "CN=a"), (False, "guest")])
 def test_certificate_login(is_enabled: bool, user: str) -> None:
-    client = Client(has_certificate_login=is_enabled)
+    client = StompDriver(has_certificate_login=is_enabled)
     client.connection.certificate_user = "CN=a"
     client.exchange(frame("CONNECT"))
     assert client.broker.calls[0] == ("authenticate", user)
@@ -73,7 +73,7 @@ def test_certificate_login(is_enabled: bool, user: str) -> None:
 
 
 def test_heartbeats() -> None:
-    client = Client()
+    client = StompDriver()
     client.exchange(frame("CONNECT", accept_version="1.2", heart_beat="3000,2000"))
     client.connection.tick(1.0)
     assert client.connection.take_output() == [b"\n"]
@@ -293,7 +293,7 @@ def test_transactions_are_limited_by_the_share_of_the_connection() -> None:
 
 
 def test_an_http_request_of_a_web_page_does_not_log_in_implicitly() -> None:
-    client = Client(has_implicit_connect=True)
+    client = StompDriver(has_implicit_connect=True)
     request = b"POST / HTTP/1.1\r\nHost: localhost:61613\r\n\r\n\0"
     assert client.replies(request, frame("SEND", destination="/topic/a")) == ["ERROR Illegal command"]
     assert client.published() == []

@@ -13,7 +13,7 @@ from brokers.embedded.engine.core.amqp.properties import BasicProperties, encode
 from brokers.embedded.engine.core.stomp.frames import encode_frame
 from tests.unit.engine.amqp.recording import route
 from tests.unit.engine.amqp.strategies import properties
-from tests.unit.engine.stomp.client import Client, frame, parse
+from tests.unit.engine.stomp.client import StompDriver, frame, parse
 
 pytestmark = pytest.mark.slow
 
@@ -91,7 +91,7 @@ def test_front_end(
     stream: list[bytes], tail: bytes, offsets: list[int], delivered: BasicProperties, is_acked: bool
 ) -> None:
     def outcome(chunks: list[bytes]) -> object:
-        client = Client()
+        client = StompDriver()
         broker, connection = client.broker, client.connection
         output = client.exchange(
             frame("CONNECT", accept_version="1.2"),
