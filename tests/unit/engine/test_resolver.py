@@ -13,6 +13,7 @@ import pytest
 from brokers.embedded.engine import resolver
 from brokers.embedded.engine.core import recent
 from tests.timeouts import WAIT_TIMEOUT_S, until
+from tests.unit import virtual_time
 
 
 class Dns:
@@ -78,8 +79,7 @@ def test_limited_lookups_wait_for_a_thread_and_do_not_delay_peers(dns: Dns) -> N
     until(lambda: all(lookup.addresses for lookup in lookups), "all names are resolved")
 
 
-def test_an_address_that_hangs_or_refuses_does_not_hide_the_next(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(resolver, "NEXT_ADDRESS_DELAY_S", 0.001)
+def test_an_address_that_hangs_or_refuses_does_not_hide_the_next() -> None:
     discarded: list[str] = []
 
     async def connect(address: str) -> str:
@@ -89,9 +89,11 @@ def test_an_address_that_hangs_or_refuses_does_not_hide_the_next(monkeypatch: py
             raise ConnectionRefusedError(address)
         return address
 
-    assert asyncio.run(resolver.connect_first(["hangs", "refuses", "a"], connect, discarded.append)) == "a"
+    assert (
+        virtual_time.run(resolver.connect_first(["hangs", "refuses", "a"], connect, discarded.append)) == "a"
+    )
     with pytest.raises(ConnectionRefusedError, match="refuses first"):
-        asyncio.run(resolver.connect_first(["refuses first", "refuses too"], connect, discarded.append))
+        virtual_time.run(resolver.connect_first(["refuses first", "refuses too"], connect, discarded.append))
     assert not discarded
 
 

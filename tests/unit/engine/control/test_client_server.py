@@ -18,6 +18,7 @@ from brokers.embedded.engine.control.api import is_retryable
 from brokers.embedded.engine.control.client import ControlClient, Endpoint, watch
 from brokers.embedded.engine.control.protocol import ControlError, LineStream
 from tests.timeouts import WAIT_TIMEOUT_S
+from tests.unit import virtual_time
 from tests.unit.engine.control.stub_server import SECRET, RunningServer
 
 
@@ -26,7 +27,7 @@ def run(scenario: Coroutine[Any, Any, None]) -> None:
         async with asyncio.timeout(WAIT_TIMEOUT_S):
             await scenario
 
-    asyncio.run(bounded())
+    virtual_time.run(bounded())
 
 
 class ThreadedClient(ControlClient):
@@ -275,33 +276,30 @@ def test_watch_reconnects_when_a_node_restarts() -> None:
     run(scenario())
 
 
-def test_watch_times_out_on_a_silent_node_but_not_on_an_idle_one(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(client, "WATCH_TIMEOUT_S", 0.3)
-
+def test_watch_times_out_on_a_silent_node_but_not_on_an_idle_one() -> None:
     async def scenario() -> None:
         async with (
-            RunningServer("idle", keepalive=0.05) as node1,
+            RunningServer("idle", keepalive=1) as node1,
             RunningServer("paused", keepalive=60) as node2,
         ):
             async with aclosing(watch([node1.endpoint], SECRET)) as changes:
                 await anext(changes)
                 waiting = asyncio.ensure_future(anext(changes))
-                assert not (await asyncio.wait([waiting], timeout=0.9))[0]
+                assert not (await asyncio.wait([waiting], timeout=3 * client.WATCH_TIMEOUT_S))[0]
                 node1.api.changes.put_nowait({"nodes": []})
                 assert await waiting == {"nodes": []}
             async with aclosing(watch([node2.endpoint], SECRET)) as changes:
                 await anext(changes)
-                assert "sent no update for 0.3 s" in (await anext(changes))["disconnected"]
+                assert (
+                    f"sent no update for {client.WATCH_TIMEOUT_S:g} s"
+                    in (await anext(changes))["disconnected"]
+                )
 
     run(scenario())
 
 
 @pytest.mark.slow
-def test_server_closes_even_when_a_watcher_never_reads(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(server, "_CLOSE_TIMEOUT_S", 0.05)
-
+def test_server_closes_even_when_a_watcher_never_reads() -> None:
     async def scenario() -> None:
         async with RunningServer("node1") as node1, raw_session(node1.endpoint) as stream:
             await stream.write({"v": 1, "id": 1, "method": "watch", "params": {}})
@@ -466,4 +464,4 @@ def test_a_watch_needs_an_endpoint() -> None:
         with pytest.raises(ValueError, match="at least one endpoint"):
             await anext(watch([], SECRET))
 
-    asyncio.run(scenario())
+    virtual_time.run(scenario())

@@ -10,7 +10,7 @@ import pytest
 
 from brokers.embedded.engine.control import connection_limiter
 from brokers.embedded.engine.control.connection_limiter import Admission, ConnectionLimiter
-from tests.timeouts import WAIT_TIMEOUT_S
+from tests.unit import virtual_time
 
 
 def connect(limiter: ConnectionLimiter, closed: list[str], host: str, label: str = "") -> Admission | None:
@@ -52,7 +52,6 @@ def test_authenticated_connections_are_never_displaced_and_count_toward_the_tota
 
 def test_an_unfinished_tls_handshake_is_closed_when_too_many_follow(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connection_limiter, "MIN_TLS_HANDSHAKES", 2)
-    monkeypatch.setattr(connection_limiter, "TLS_HANDSHAKE_TIMEOUT_S", 2 * WAIT_TIMEOUT_S)
 
     async def scenario() -> None:
         limiter, context = ConnectionLimiter("test", 10, 10), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -60,9 +59,10 @@ def test_an_unfinished_tls_handshake_is_closed_when_too_many_follow(monkeypatch:
             lambda _: asyncio.Protocol(), "127.0.0.1", 0, lambda: context
         ) as server:
             clients = [await asyncio.open_connection(*server.sockets[0].getsockname()) for _ in range(3)]
-            assert await asyncio.wait_for(clients[0][0].read(), WAIT_TIMEOUT_S) == b""
+            before_timeout_s = connection_limiter.TLS_HANDSHAKE_TIMEOUT_S / 2
+            assert await asyncio.wait_for(clients[0][0].read(), before_timeout_s) == b""
             assert not clients[1][0].at_eof()
             for _, writer in clients:
                 writer.close()
 
-    asyncio.run(scenario())
+    virtual_time.run(scenario())

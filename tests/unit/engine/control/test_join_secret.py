@@ -150,8 +150,6 @@ def create_keys(
 def test_attachment_key_ends_with_its_connections(
     change: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(attachment_keys, "RELOAD_INTERVAL_S", 0.01)
-    monkeypatch.setattr(attachment_keys, "ATTACH_INTERVAL_S", 0)
 
     async def scenario() -> None:
         keys, source = create_keys(EXPIRING_KEYS_FORMAT - (change == "upgraded"))

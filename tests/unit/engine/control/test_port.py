@@ -12,6 +12,7 @@ from brokers.embedded.engine.control.client import ControlClient
 from brokers.embedded.engine.control.connection_limiter import Admission
 from brokers.embedded.engine.control.protocol import ControlError
 from tests.timeouts import WAIT_TIMEOUT_S
+from tests.unit import virtual_time
 from tests.unit.engine.control.stub_server import SECRET, RunningServer
 
 
@@ -47,7 +48,7 @@ def exchange(data: bytes) -> list[bytes]:
             writer.close()
             return lines
 
-    return asyncio.run(scenario())
+    return virtual_time.run(scenario())
 
 
 def test_client_is_passed_to_the_protocol_of_its_role() -> None:
@@ -69,8 +70,7 @@ def test_invalid_first_line_is_rejected(data: bytes, reason: bytes) -> None:
     assert reason in exchange(data)[1]
 
 
-def test_silent_client_is_disconnected(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(auth, "HANDSHAKE_TIMEOUT_S", 0.05)
+def test_silent_client_is_disconnected() -> None:
     assert len(exchange(b"")) == 1
 
 
@@ -81,4 +81,4 @@ def test_control_client_needs_the_secret_on_the_shared_port() -> None:
             with pytest.raises(ControlError, match="does not know this cluster's secret"):
                 await asyncio.to_thread(ControlClient([server.endpoint], bytes(32)).call, "ping")
 
-    asyncio.run(scenario())
+    virtual_time.run(scenario())

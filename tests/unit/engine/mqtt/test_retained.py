@@ -23,14 +23,12 @@ from brokers.embedded.engine.core.mqtt.versions import Correction, Version
 from brokers.embedded.engine.core.queue_protocol.proxy import QueueProxy
 from brokers.embedded.engine.management import mqtt
 from brokers.embedded.engine.node.cluster.rpc import Committer
-from brokers.embedded.engine.node.mqtt import corrections, retained, sessions, wills
 from brokers.embedded.engine.node_process import Node
 from tests.sim.system.mqtt.codec import Packet, Type, Will
-from tests.timeouts import WAIT_TIMEOUT_S
 from tests.unit.engine.amqp.recording import route
 from tests.unit.engine.mqtt.test_abuse import CODEC
-from tests.unit.engine.node.test_bounded_work import until
-from tests.unit.engine.node.test_queue_rows import declare, node_with_queues
+from tests.unit.engine.node.harness import Broker, declare, run_scenario
+from tests.unit.virtual_time import until
 
 Scenario = Callable[[Node, QueueProxy], Awaitable[None]]
 
@@ -92,33 +90,22 @@ def raise_disk_alarm(node: Node, is_active: bool) -> None:
 @pytest.fixture
 def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[Scenario], None]:
     """Run a scenario with one message per page."""
-    monkeypatch.setattr(mqtt, "AWAIT_RETAINED_TIMEOUT_S", WAIT_TIMEOUT_S)
     monkeypatch.setattr(mqtt, "MAX_COPIED_BYTES", 1)
     monkeypatch.setattr(mqtt, "MAX_SCANNED_TOPICS", 2)
-    monkeypatch.setattr(retained, "MAX_PAUSE_S", 0.02)
-    monkeypatch.setattr(corrections, "CORRECTION_DELAY_MS", 0)
-    monkeypatch.setattr(corrections, "MIN_PAUSE_S", 0.02)
-    monkeypatch.setattr(wills, "MIN_PAUSE_S", 0.02)
-    monkeypatch.setattr(wills, "MAX_PAUSE_S", 0.04)
 
-    async def main(scenario: Scenario) -> None:
-        node = await node_with_queues(tmp_path, 0)
-        try:
-            await declare(node, topics.RETAINED_QUEUE)
-            proxy = node.queues.proxy(node.service.metadata.state.queue("/", topics.RETAINED_QUEUE))
-            await until(lambda: proxy.leader is not None)
-            await scenario(node, proxy)
-        finally:
-            await node.stop()
+    async def with_retained_queue(scenario: Scenario, broker: Broker) -> None:
+        node = broker.node
+        await declare(node, topics.RETAINED_QUEUE)
+        proxy = node.queues.proxy(node.service.metadata.state.queue("/", topics.RETAINED_QUEUE))
+        await until(lambda: proxy.leader is not None)
+        await scenario(node, proxy)
 
-    return lambda scenario: asyncio.run(main(scenario))
+    return lambda scenario: run_scenario(tmp_path, partial(with_retained_queue, scenario))
 
 
 def test_a_new_subscription_gets_a_retained_message_that_was_still_in_transit(
-    run: Callable[[Scenario], None], monkeypatch: pytest.MonkeyPatch
+    run: Callable[[Scenario], None],
 ) -> None:
-    monkeypatch.setattr(retained, "SUBACK_TIMEOUT_S", 0.05)
-
     async def scenario(node: Node, proxy: QueueProxy) -> None:
         leader, proxy.leader = proxy.leader, None  # The proxy then holds its batches back.
         retain(proxy, "a")
@@ -191,12 +178,7 @@ def test_a_resumed_session_continues_after_its_last_page(run: Callable[[Scenario
     run(scenario)
 
 
-def test_unavailable_retained_messages_do_not_look_empty(
-    run: Callable[[Scenario], None], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(retained, "SUBACK_TIMEOUT_S", 0.02)
-    monkeypatch.setattr(retained, "UNAVAILABLE_TIMEOUT_S", 0.05)
-
+def test_unavailable_retained_messages_do_not_look_empty(run: Callable[[Scenario], None]) -> None:
     async def scenario(node: Node, proxy: QueueProxy) -> None:
         node.queues.leaders.fence(proxy.group, ValueError("damaged"))
         (client := MqttClient(node)).send(CODEC.subscribe(1, ["#"], 1))
@@ -339,16 +321,14 @@ def test_waiting_wills_need_no_tasks(run: Callable[[Scenario], None]) -> None:
 
 @pytest.mark.parametrize("is_retained", [False, True])
 def test_wills_that_an_alarm_has_held_back_precede_the_next_status(
-    run: Callable[[Scenario], None], monkeypatch: pytest.MonkeyPatch, is_retained: bool
+    run: Callable[[Scenario], None], is_retained: bool
 ) -> None:
     async def scenario(node: Node, proxy: QueueProxy) -> None:
         await (watcher := MqttClient(node, "watcher")).subscribe("a")
         raise_disk_alarm(node, True)
-        monkeypatch.setattr(sessions, "WILL_WAIT_S", 0)
         for _ in range(3):
             device = MqttClient(node, will=Will("a", b"offline", 1, 0, is_retained))
             await until(partial(device.get, Type.CONNACK))
-        monkeypatch.setattr(sessions, "WILL_WAIT_S", WAIT_TIMEOUT_S)
         device.send(CODEC.publish("a", b"online", 1, 1, is_retained, False))
         raise_disk_alarm(node, False)
         assert await watcher.receive(3) == [b"offline", b"offline", b"online"]
@@ -358,13 +338,8 @@ def test_wills_that_an_alarm_has_held_back_precede_the_next_status(
 
 @pytest.mark.parametrize("cause", ["full", "fenced"])
 def test_a_will_is_retried_only_for_the_queue_that_has_rejected_it(
-    run: Callable[[Scenario], None],
-    monkeypatch: pytest.MonkeyPatch,
-    caplog: pytest.LogCaptureFixture,
-    cause: str,
+    run: Callable[[Scenario], None], caplog: pytest.LogCaptureFixture, cause: str
 ) -> None:
-    monkeypatch.setattr(sessions, "WILL_WAIT_S", 0)
-
     async def limit(node: Node, length: int) -> None:
         policy = Policy("p", "^blocked$", "queues", 0, {"max-length": length, "overflow": "reject-publish"})
         await Committer(node.scheduler, node.broker.topology).commit(commands.SetPolicy("/", policy))

@@ -7,7 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.unit.engine.node.test_queue_rows import node_with_queues
+from tests.unit import virtual_time
+from tests.unit.engine.node.harness import node_with_queues
 
 
 def test_failing_periodic_check_is_logged_and_restarted(
@@ -32,5 +33,5 @@ def test_failing_periodic_check_is_logged_and_restarted(
         running.cancel()
         await node.stop()
 
-    asyncio.run(run())
+    virtual_time.run(run())
     assert "scrub failed and will be retried" in caplog.text

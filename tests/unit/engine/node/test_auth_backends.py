@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import ssl
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -21,11 +22,12 @@ from mqconsole.paths import SOURCE_ROOT
 from tests.auth_service import PASSWORD, PATHS, AuthService, auth_service
 from tests.cluster.test_tls import Authority
 from tests.unit.engine.amqp.recording import publish
-from tests.unit.engine.node.test_bounded_work import AmqpClient, Broker, Run, run, until
+from tests.unit.engine.node.harness import AmqpClient, Broker, Run, Scenario
 from tests.unit.engine.node.test_token_logins import Issuer, close_code, issuer, log_in, start_login
 from tests.unit.engine.test_rabbitmq_conf import load, values
+from tests.unit.virtual_time import get_loop, until
 
-__all__ = ["issuer", "run"]
+__all__ = ["issuer"]
 
 OK = b"HTTP/1.1 200 OK\r\n"
 
@@ -37,6 +39,17 @@ def service(monkeypatch: pytest.MonkeyPatch) -> Iterator[AuthService]:
         for path in PATHS:
             monkeypatch.setenv(f"MQ_AUTH_HTTP_{path.upper()}_PATH", f"{server.url}/{path}")
         yield server
+
+
+@pytest.fixture
+def run(run: Run) -> Run:
+    """Run the scenario in real time, because the service answers from threads that the loop cannot see."""
+
+    async def in_real_time(scenario: Scenario, broker: Broker) -> None:
+        with get_loop().real_time():
+            await scenario(broker)
+
+    return lambda scenario: run(partial(in_real_time, scenario))
 
 
 def ask(backend: HttpBackend, password: str = PASSWORD) -> Verdict | None:

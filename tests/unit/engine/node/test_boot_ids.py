@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
@@ -10,8 +9,9 @@ from types import SimpleNamespace
 from brokers.embedded.engine.control.api import CloseConnection
 from brokers.embedded.engine.core.metadata.events import NodeChanged
 from brokers.embedded.engine.management.clients import ClientsApi
+from tests.unit import virtual_time
+from tests.unit.engine.node.harness import node_with_queues
 from tests.unit.engine.node.support import assemble
-from tests.unit.engine.node.test_queue_rows import node_with_queues
 
 
 def test_node_fails_when_another_process_starts_with_its_id(tmp_path: Path) -> None:
@@ -24,7 +24,7 @@ def test_node_fails_when_another_process_starts_with_its_id(tmp_path: Path) -> N
         assert node.scheduler.failed.done()
         await node.stop()
 
-    asyncio.run(run())
+    virtual_time.run(run())
 
 
 def test_close_connection_is_forwarded_to_the_node_that_owns_the_connection() -> None:
@@ -41,5 +41,5 @@ def test_close_connection_is_forwarded_to_the_node_that_owns_the_connection() ->
         peers=SimpleNamespace(connections={2: None}),
         calls=SimpleNamespace(call_node=ask),
     )
-    asyncio.run(api.do_close_connection(CloseConnection(f"{2:016x}-7")))
+    virtual_time.run(api.do_close_connection(CloseConnection(f"{2:016x}-7")))
     assert asked == [2]

@@ -5,10 +5,9 @@ from __future__ import annotations
 import asyncio
 import itertools
 import sys
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from functools import partial
 from itertools import pairwise, product
-from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
@@ -32,112 +31,29 @@ from brokers.embedded.engine.node import pacing
 from brokers.embedded.engine.node.cluster import snapshots
 from brokers.embedded.engine.node.cluster.replication import Replication
 from brokers.embedded.engine.node.listeners import amqp
-from brokers.embedded.engine.node.queues import dead_letters, delays, leadership_checks, manager
+from brokers.embedded.engine.node.queues import leadership_checks, manager
 from brokers.embedded.engine.node.scheduler import TICK_S, Phase
-from brokers.embedded.engine.node_process import Node
 from brokers.text.patterns.regex import Regex
 from tests.timeouts import WAIT_TIMEOUT_S
-from tests.unit.engine.amqp.recording import handshake, publish, split_frames
-from tests.unit.engine.node.test_queue_rows import node_with_queues
+from tests.unit import virtual_time
+from tests.unit.engine.amqp.recording import handshake, publish
+from tests.unit.engine.node.harness import AmqpClient, Broker, Run
 from tests.unit.engine.step_counter import count_instructions
+from tests.unit.virtual_time import until
 
 LONG_KEY = ".".join("a" * 120)
 EXPENSIVE_KEYS = [".".join(["#", *words, "z"]) for words in product("a*", repeat=11)]
 """Binding keys that together exceed the work budget for ``LONG_KEY``."""
 
 
-async def until(condition: Callable[[], object]) -> None:
-    async with asyncio.timeout(WAIT_TIMEOUT_S):
-        while not condition():
-            await asyncio.sleep(0.005)
-
-
-class AmqpClient(asyncio.Transport):
-    """An AMQP client with channel 1 open, attached to a node without a socket."""
-
-    def __init__(self, node: Node, host: str = "127.0.0.1") -> None:
-        super().__init__({"peername": (host, 5)})
-        self.received: list[m.Method] = []
-        admission = node.listener.limiter.admit(host, self.abort)
-        assert admission is not None
-        self.socket = node.listener.accept(admission)
-        self.socket.connection_made(self)
-
-    def write(self, data: bytes | bytearray | memoryview) -> None:
-        self.received += [
-            m.decode_method(payload) for kind, _, payload in split_frames(bytes(data)) if kind == 1
-        ]
-
-    def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None: ...
-
-    def get_write_buffer_size(self) -> int:
-        return 0
-
-    def is_closing(self) -> bool:
-        return True  # the node then leaves reading and closing to the test
-
-    def send(self, *items: m.Method | bytes) -> None:
-        frames = (item if isinstance(item, bytes) else method_frame(1, item) for item in items)
-        self.socket.data_received(b"".join(frames))
-
-    async def expect(self, kind: type[m.Method]) -> Any:
-        await until(lambda: any(isinstance(method, kind) for method in self.received))
-        method = next(method for method in self.received if isinstance(method, kind))
-        self.received.remove(method)
-        return method
-
-    async def call(self, *methods: m.Method) -> None:
-        for method in methods:
-            self.send(method)
-            await self.expect(getattr(m, f"{type(method).__name__}Ok"))
-
-
-class Broker:
-    """A single node with its control API."""
-
-    def __init__(self, node: Node) -> None:
-        self.node = node
-        self.api = node.api
-
-    async def connect(self) -> AmqpClient:
-        client = AmqpClient(self.node)
-        client.send(handshake(), m.ChannelOpen())
-        await client.expect(m.ChannelOpenOk)
-        return client
-
-    async def call(self, method: str, **params: object) -> Any:
-        return await self.api.call(method, {"vhost": "/", **params})
-
-    async def set_expensive_bindings(self, exchange: str, queue: str, *, bound: bool = True) -> None:
-        results: list[object] = []
-        for key in EXPENSIVE_KEYS:
-            binding = Binding("/", exchange, ResourceKind.QUEUE, queue, key)
-            self.node.broker.topology.submit(
-                (commands.Bind if bound else commands.Unbind)(binding, ""), results.append
-            )
-        await until(lambda: len(results) == len(EXPENSIVE_KEYS))
-
-    def messages(self, queue: str) -> int:
-        vhost = self.node.service.metadata.state.vhosts["/"]
-        info = vhost.queues.get(queue) or vhost.delay_queues[queue]
-        return self.node.queues.replicas[info.group].state.messages
-
-
-Scenario = Callable[[Broker], Awaitable[None]]
-Run = Callable[[Scenario], None]
-
-
-@pytest.fixture
-def run(tmp_path: Path) -> Run:
-    async def with_broker(scenario: Scenario) -> None:
-        node = await node_with_queues(tmp_path, 0)
-        try:
-            await scenario(Broker(node))
-            assert not node.scheduler.failed.done()
-        finally:
-            await node.stop()
-
-    return lambda scenario: asyncio.run(with_broker(scenario))
+async def set_expensive_bindings(broker: Broker, exchange: str, queue: str, *, bound: bool = True) -> None:
+    results: list[object] = []
+    for key in EXPENSIVE_KEYS:
+        binding = Binding("/", exchange, ResourceKind.QUEUE, queue, key)
+        broker.node.broker.topology.submit(
+            (commands.Bind if bound else commands.Unbind)(binding, ""), results.append
+        )
+    await until(lambda: len(results) == len(EXPENSIVE_KEYS))
 
 
 def overrun(patch: pytest.MonkeyPatch) -> None:
@@ -597,7 +513,6 @@ def test_the_arguments_of_a_declaration_have_a_limit_of_values(run: Run) -> None
     run(scenario)
 
 
-@pytest.mark.slow
 def test_a_metadata_snapshot_is_written_in_slices_and_ignores_later_changes(
     run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -703,7 +618,7 @@ def test_a_publish_over_the_budget_closes_only_its_channel(
         }[route]
         if in_transaction:
             await client.call(m.TxSelect())
-        await broker.set_expensive_bindings("amq.topic", "q")
+        await set_expensive_bindings(broker, "amq.topic", "q")
         client.send(message)
         if in_transaction:
             client.send(m.TxCommit())
@@ -730,7 +645,7 @@ def test_the_control_api_enforces_the_limits(run: Run) -> None:
         )
         assert "at most 2 are allowed" in imported["conflicts"][0]
 
-        await broker.set_expensive_bindings("amq.topic", "q")
+        await set_expensive_bindings(broker, "amq.topic", "q")
         cc = {"CC": [f"{LONG_KEY}.z"]}
         for method in ("publish", "trace"):
             with pytest.raises(ControlError, match="work limit"):
@@ -755,12 +670,8 @@ def test_the_control_api_enforces_the_limits(run: Run) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("holder", ["source", "delayed"])
 def test_a_stored_message_over_the_budget_is_kept_until_it_can_be_routed(
-    run: Run, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, holder: str
+    run: Run, caplog: pytest.LogCaptureFixture, holder: str
 ) -> None:
-    monkeypatch.setattr(pacing, "OVER_BUDGET_PAUSE_MS", 200)
-    for module in (dead_letters, delays):
-        monkeypatch.setattr(module, "OVER_BUDGET_RETRY_MS", 200)
-
     async def scenario(broker: Broker) -> None:
         client = await broker.connect()
         expiring = {"x-message-ttl": 0, "x-dead-letter-exchange": "amq.topic"}
@@ -772,13 +683,13 @@ def test_a_stored_message_over_the_budget_is_kept_until_it_can_be_routed(
             m.QueueBind("target", "amq.topic", "#"),
             m.ExchangeBind(destination="amq.topic", source="delayed"),
         )
-        await broker.set_expensive_bindings("amq.topic", "target")
+        await set_expensive_bindings(broker, "amq.topic", "target")
         exchange = "amq.fanout" if holder == "source" else "delayed"
         delayed = BasicProperties(headers={"x-delay": 1})
         for key in (LONG_KEY, "cheap"):
             client.send(publish(1, exchange=exchange, routing_key=key, properties=delayed))
         await until(lambda: (broker.messages(holder), broker.messages("target")) == (1, 1))
-        await broker.set_expensive_bindings("amq.topic", "target", bound=False)
+        await set_expensive_bindings(broker, "amq.topic", "target", bound=False)
         await until(lambda: (broker.messages(holder), broker.messages("target")) == (0, 2))
 
     run(scenario)
@@ -805,7 +716,7 @@ def test_a_firehose_copy_over_the_budget_does_not_fail_the_publisher(
             m.QueueBind("copies", "amq.rabbitmq.trace", "deliver.#"),
             m.ConfirmSelect(),
         )
-        await broker.set_expensive_bindings("amq.rabbitmq.trace", "copies")
+        await set_expensive_bindings(broker, "amq.rabbitmq.trace", "copies")
         broker.node.broker.topology.submit(commands.SetTracing("/", True), lambda result: None)
         await until(lambda: client.socket.connection.on_sent)
         for _ in range(2):
@@ -900,7 +811,7 @@ def test_long_listings_are_encoded_in_slices(result: object) -> None:
         assert await encode_cooperatively({}, "result", result) == encode({"result": result})
         assert turns
 
-    asyncio.run(encode_result())
+    virtual_time.run(encode_result())
 
 
 def test_a_filtered_request_starts_measuring_the_other_connections(

@@ -21,8 +21,9 @@ from brokers.embedded.engine.management import base
 from brokers.embedded.engine.management.history import HistoryApi
 from brokers.embedded.engine.management.redrive import RedriveApi
 from brokers.embedded.engine.node.cluster import rpc
+from tests.unit import virtual_time
+from tests.unit.engine.node.harness import node_with_queues
 from tests.unit.engine.node.support import assemble
-from tests.unit.engine.node.test_queue_rows import node_with_queues
 
 
 def test_call_fails_immediately_when_the_peer_is_down(
@@ -40,7 +41,7 @@ def test_call_fails_immediately_when_the_peer_is_down(
             await pending_call
         await node.stop()
 
-    asyncio.run(run())
+    virtual_time.run(run())
 
 
 def test_a_call_whose_send_loses_the_peer_logs_nothing(caplog: pytest.LogCaptureFixture) -> None:
@@ -51,7 +52,7 @@ def test_a_call_whose_send_loses_the_peer_logs_nothing(caplog: pytest.LogCapture
         with pytest.raises(ControlError, match="unreachable"):
             await calls.call_node(2, api.Ping())
 
-    asyncio.run(run())
+    virtual_time.run(run())
     gc.collect()
     assert "never retrieved" not in caplog.text
 
@@ -85,7 +86,7 @@ def test_reply_to_a_call_from_before_a_restart_is_ignored() -> None:
             node_calls.receive(2, {"reply": call["call"], "result": call["params"]["group"]})
         assert await pending_call == 2
 
-    asyncio.run(run())
+    virtual_time.run(run())
 
 
 def test_a_call_that_was_delayed_in_transit_is_rejected_without_effect() -> None:
@@ -102,11 +103,10 @@ def test_a_call_that_was_delayed_in_transit_is_rejected_without_effect() -> None
             await asyncio.sleep(0)
         assert sent[0]["error"]["code"] == "timeout"
 
-    asyncio.run(run())
+    virtual_time.run(run())
 
 
-@pytest.mark.slow
-def test_ask_all_reports_the_nodes_that_timed_out(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ask_all_reports_the_nodes_that_timed_out() -> None:
     async def run() -> None:
         node_calls, pong = make_calls(1, []), {"node": "node1", "version": "1", "build": "compiled"}
 
@@ -116,8 +116,7 @@ def test_ask_all_reports_the_nodes_that_timed_out(monkeypatch: pytest.MonkeyPatc
         node_calls.methods["ping"] = ping
         assert await node_calls.call_all(api.Ping()) == ({1: pong}, ["node2"])
 
-    monkeypatch.setattr(rpc, "BROADCAST_TIMEOUT_S", 0.01)
-    asyncio.run(run())
+    virtual_time.run(run())
 
 
 @pytest.mark.parametrize(("method", "is_retried"), [("body", True), ("redrive", False)])
@@ -156,7 +155,7 @@ def test_only_read_only_calls_are_retried_on_the_next_leader(
                 await pending_call
 
     monkeypatch.setattr(base, "queue_of", lambda state, params: SimpleNamespace(group=7, name="orders"))
-    asyncio.run(run())
+    virtual_time.run(run())
 
 
 class NewerPing(api.Ping):
@@ -168,9 +167,9 @@ def test_call_from_a_newer_release_is_refused_only_if_it_uses_something_new() ->
     with pytest.raises(
         ControlError, match=f"'ping' needs cluster format {NEWEST_FORMAT + 1}.*Upgrade all nodes"
     ):
-        asyncio.run(make_calls(1, []).call("ping", NewerPing(is_deep=True).to_params()))
+        virtual_time.run(make_calls(1, []).call("ping", NewerPing(is_deep=True).to_params()))
     with pytest.raises(ControlError, match="unknown method 'newer'"):
-        asyncio.run(make_calls(1, []).call("newer", {}))
+        virtual_time.run(make_calls(1, []).call("newer", {}))
 
 
 @pytest.mark.parametrize(
@@ -184,4 +183,4 @@ def test_standby_refuses_a_change_even_if_it_would_have_no_effect(method: str) -
     calls.methods[method] = succeed
     calls._metadata.state.site = Site(role="standby")
     with pytest.raises(ControlError, match="this site is a standby"):
-        asyncio.run(calls.call(method, {"vhost": "/"}))
+        virtual_time.run(calls.call(method, {"vhost": "/"}))

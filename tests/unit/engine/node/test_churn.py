@@ -10,10 +10,9 @@ from brokers.embedded.engine.core import recent
 from brokers.embedded.engine.core.amqp import methods as m
 from brokers.embedded.engine.node.queues.dead_letters import DeadLettering
 from tests.unit.engine.amqp.recording import publish
-from tests.unit.engine.node.test_bounded_work import Broker, Run, run, until
+from tests.unit.engine.node.harness import Broker, Run
 from tests.unit.engine.node.test_shares import check_confirmed, connect
-
-__all__ = ["run"]
+from tests.unit.virtual_time import until
 
 
 def test_the_stored_bytes_of_a_deleted_vhost_are_forgotten(run: Run) -> None:

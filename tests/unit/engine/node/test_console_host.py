@@ -15,9 +15,8 @@ from brokers.embedded.engine.control.protocol import CONSOLE_REPLACED, OUTCOME_U
 from brokers.embedded.engine.core.amqp import methods as m
 from brokers.embedded.engine.core.metadata.topology import CONSOLE_VHOST
 from brokers.embedded.supervisor import console_host
-from tests.unit.engine.node.test_bounded_work import Broker, Run, run, until
-
-__all__ = ["run"]
+from tests.unit.engine.node.harness import Broker, Run
+from tests.unit.virtual_time import until
 
 
 def test_a_consumer_in_the_default_virtual_host_does_not_block_a_takeover(

@@ -9,10 +9,8 @@ import pytest
 from brokers.embedded.engine.control.protocol import ControlError
 from brokers.embedded.engine.core.raft.records import UnreadableRecord
 from brokers.embedded.engine.management.reading.scanner import Scanner
-from tests.unit.engine.node.test_bounded_work import Broker, Run, run
+from tests.unit.engine.node.harness import Broker, Run
 from tests.unit.engine.node.test_shares import check_confirmed, connect
-
-__all__ = ["run"]
 
 
 def test_a_batch_is_tried_again_after_a_repair(run: Run) -> None:

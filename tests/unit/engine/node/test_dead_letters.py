@@ -5,9 +5,8 @@ from __future__ import annotations
 from brokers.embedded.engine.core.amqp import methods as m
 from brokers.embedded.engine.core.amqp.properties import BasicProperties
 from tests.unit.engine.amqp.recording import publish
-from tests.unit.engine.node.test_bounded_work import Broker, Run, run, until
-
-__all__ = ["run"]
+from tests.unit.engine.node.harness import Broker, Run
+from tests.unit.virtual_time import until
 
 
 def test_delayed_exchange_named_like_the_queue_is_not_a_cycle(run: Run) -> None:

@@ -12,9 +12,7 @@ from brokers.embedded.engine.config import ConfigError
 from brokers.embedded.engine.control.rabbitmq_sessions import convert_sessions
 from brokers.embedded.engine.core.metadata.mqtt import Session
 from brokers.embedded.engine.management.dry_run import check_definitions
-from tests.unit.engine.node.test_bounded_work import Broker, Run, run
-
-__all__ = ["run"]
+from tests.unit.engine.node.harness import Broker, Run
 
 SHOP: dict[str, Any] = {
     "vhosts": [{"name": "shop", "default_queue_type": "quorum"}],

@@ -11,9 +11,7 @@ from brokers.embedded.engine.node.listeners.direct_reply_to import (
     MAX_HELD_BYTES,
     DirectReplies,
 )
-from tests.unit.engine.node.test_bounded_work import Broker, Run, run
-
-__all__ = ["run"]
+from tests.unit.engine.node.harness import Broker, Run
 
 
 def test_replies_for_a_silent_node_are_held_in_order_and_up_to_a_limit() -> None:

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 from brokers.embedded.engine.management.definitions import export
-from tests.unit.engine.node.test_bounded_work import Broker, Run, run
-
-__all__ = ["run"]
+from tests.unit.engine.node.harness import Broker, Run
 
 
 def test_empty_patterns_keep_their_meaning_through_an_export(run: Run) -> None:

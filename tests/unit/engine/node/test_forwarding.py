@@ -14,7 +14,7 @@ from brokers.embedded.engine.core.metadata import commands
 from brokers.embedded.engine.core.metadata import mqtt_changes as changes
 from brokers.embedded.engine.core.metadata.mqtt import Session, Subscription
 from brokers.embedded.engine.core.mqtt.topics import REPLICATED_QUEUES
-from brokers.embedded.engine.core.queue import entries, forwarding
+from brokers.embedded.engine.core.queue import entries
 from brokers.embedded.engine.core.queue.forwarding import BlockedTarget
 from brokers.embedded.engine.core.queue.state import QueueState
 from brokers.embedded.engine.core.queue_protocol import expiry_and_limits
@@ -22,23 +22,14 @@ from brokers.embedded.engine.core.queue_protocol import leader as leader_module
 from brokers.embedded.engine.core.raft.records import KIND_DATA, Entry
 from brokers.embedded.engine.core.routing import router
 from brokers.embedded.engine.core.standby.replication import can_replicate
-from brokers.embedded.engine.node.queues import dead_letters, forwarder
+from brokers.embedded.engine.node.queues import dead_letters
 from brokers.embedded.engine.node.queues.replicas import QueueReplica
 from tests.unit.engine.amqp.recording import publish
-from tests.unit.engine.node.test_bounded_work import AmqpClient, Broker, Run, run, until
-
-__all__ = ["run"]
+from tests.unit.engine.node.harness import AmqpClient, Broker, Run
+from tests.unit.virtual_time import until
 
 COUNT = 20
 SOURCES = ["dead letters", "delayed messages"]
-
-
-@pytest.fixture(autouse=True)
-def short_delays(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(forwarding, "MIN_RETRY_DELAY_MS", 5)
-    monkeypatch.setattr(forwarding, "MAX_RETRY_DELAY_MS", 20)
-    for module in (forwarding, forwarder):
-        monkeypatch.setattr(module, "REPORT_DELAY_MS", 20)
 
 
 def get_replica(broker: Broker, name: str) -> QueueReplica:
@@ -252,8 +243,6 @@ def test_a_session_queue_with_room_for_few_copies_stores_one_for_each_recipient(
 def test_an_unroutable_dead_letter_is_routed_again_only_after_a_topology_change(
     run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for module in (dead_letters, expiry_and_limits):
-        monkeypatch.setattr(module, "MAX_UNROUTABLE_DELAY_MS", 1)
     monkeypatch.setattr(dead_letters, "route", route := Mock(wraps=router.route))
 
     async def scenario(broker: Broker) -> None:
@@ -367,7 +356,7 @@ def test_a_blocked_target_gets_one_message_after_each_growing_delay() -> None:
         assert (target.credit, target.find_next(now)) == (1, 0)
         delays.append(target.retry_at - now)
         now = target.retry_at
-    assert delays == [5, 10, 20]
+    assert delays == [100, 200, 400]
 
 
 @pytest.mark.parametrize("payload", [entries.encode_copies(7, [(0, 1)]), entries.encode_expire_keys(1, 1)])

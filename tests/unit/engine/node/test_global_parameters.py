@@ -10,9 +10,7 @@ from brokers.embedded.engine.control.protocol import ControlError
 from brokers.embedded.engine.core.metadata import commands
 from brokers.embedded.engine.core.metadata.state_machine import Metadata
 from brokers.embedded.engine.management.definitions import export
-from tests.unit.engine.node.test_bounded_work import Broker, Run, run
-
-__all__ = ["run"]
+from tests.unit.engine.node.harness import Broker, Run
 
 
 def test_parameters_and_protection_survive_snapshots_and_backups(run: Run) -> None:

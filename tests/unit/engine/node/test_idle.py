@@ -17,31 +17,29 @@ from brokers.embedded.engine.management import cluster_view, peer_reports, queue
 from brokers.embedded.engine.node.listeners import stomp
 from brokers.embedded.engine.node.scheduler import Sweep
 from tests.unit.engine.amqp.recording import publish
-from tests.unit.engine.node.test_bounded_work import AmqpClient, Broker, Run, run, until
-from tests.unit.engine.node.test_queue_rows import declare
+from tests.unit.engine.node.harness import AttachedTransport, Broker, Run, declare
 from tests.unit.engine.step_counter import count_instructions
-
-__all__ = ["run"]
+from tests.unit.virtual_time import until
 
 STEP_S = 0.5
 PROTOCOLS = ("amqp", "mqtt", "stomp")
 
 
-class TimedClient(AmqpClient):
+class TimedClient(AttachedTransport):
     """A client of any protocol that records its input."""
 
     def __init__(
         self, broker: Broker, front_end: Callable[[TranslatedConnection], FrontEnd] | None = None
     ) -> None:
-        asyncio.Transport.__init__(self, {"peername": ("127.0.0.1", 5)})
         self.data = b""
-        admission = broker.node.listener.limiter.admit("127.0.0.1", self.abort)
-        assert admission is not None
-        self.socket = broker.node.listener.accept(admission, create_front_end=front_end)
-        self.socket.connection_made(self)
+        accept = partial(broker.node.listener.accept, create_front_end=front_end)
+        super().__init__(broker.node, accept)
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
         self.data += data
+
+    def send(self, *chunks: bytes) -> None:
+        self.socket.data_received(b"".join(chunks))
 
 
 async def subscribe(broker: Broker, protocol: str, heartbeat_s: int, number: int = 0) -> TimedClient:
@@ -54,7 +52,7 @@ async def subscribe(broker: Broker, protocol: str, heartbeat_s: int, number: int
             m.ConnectionOpen("/"),
         )
         client.send(b"AMQP\0\0\x09\x01", *(method_frame(0, method) for method in methods))
-        client.send(m.ChannelOpen(), m.BasicConsume("q", "ctag"))
+        client.send(method_frame(1, m.ChannelOpen()), method_frame(1, m.BasicConsume("q", "ctag")))
     elif protocol == "mqtt":
         client, reply = TimedClient(broker, broker.node.mqtt.create_front_end), b"\x90\x03"
         client.send(b"\x10\x10\0\4MQTT\4\2%b\0\4%04d" % (heartbeat_s.to_bytes(2), number))

@@ -9,7 +9,8 @@ from typing import Any, cast
 
 import pytest
 
-from tests.unit.engine.node.test_queue_rows import node_with_queues
+from tests.unit import virtual_time
+from tests.unit.engine.node.harness import node_with_queues
 
 
 @pytest.mark.parametrize("blocked", [False, True])
@@ -33,4 +34,4 @@ def test_tick_handles_a_client_whose_socket_has_just_closed(tmp_path: Path, bloc
         writer.close()
         await node.stop()
 
-    asyncio.run(run())
+    virtual_time.run(run())

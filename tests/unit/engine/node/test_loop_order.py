@@ -17,7 +17,8 @@ from brokers.embedded.engine.core.metadata.events import Reason
 from brokers.embedded.engine.core.queue.entries import SETTLE
 from brokers.embedded.engine.core.queue_protocol import messages as m
 from brokers.embedded.engine.node.listeners.amqp import WRITE_HIGH_WATER_BYTES
-from tests.unit.engine.node.test_queue_rows import node_with_queues
+from tests.unit import virtual_time
+from tests.unit.engine.node.harness import node_with_queues
 from tests.unit.engine.queue_protocol.test_leader_and_proxy import FakeConsumer
 
 
@@ -58,7 +59,7 @@ def test_delivery_is_flushed_before_its_settlement_is_proposed(
         await settled.wait()
         await node.stop()
 
-    asyncio.run(run())
+    virtual_time.run(run())
     assert events[events.index("got") :][:2] == ["got", "answered"]
 
 
@@ -82,7 +83,7 @@ def test_output_beyond_one_write_does_not_wait_for_a_tick(
         await node.stop()
         assert unsent_bytes == 0
 
-    asyncio.run(run())
+    virtual_time.run(run())
 
 
 def test_input_deferred_during_an_iteration_does_not_wait_for_a_tick(
@@ -101,7 +102,7 @@ def test_input_deferred_during_an_iteration_does_not_wait_for_a_tick(
         await node.stop()
         assert call_count == 1
 
-    asyncio.run(run())
+    virtual_time.run(run())
 
 
 def test_fault_while_sending_confirms_restarts_only_the_queue(
@@ -128,7 +129,7 @@ def test_fault_while_sending_confirms_restarts_only_the_queue(
         assert not has_failed
         assert replica.state.messages == 2
 
-    asyncio.run(run())
+    virtual_time.run(run())
 
 
 def test_deleted_queue_leaves_no_reference_cycles(tmp_path: Path) -> None:
@@ -152,4 +153,4 @@ def test_deleted_queue_leaves_no_reference_cycles(tmp_path: Path) -> None:
             gc.enable()
         await node.stop()
 
-    asyncio.run(run())
+    virtual_time.run(run())

@@ -24,6 +24,7 @@ from brokers.embedded.engine.core.metadata.topology import QueueInfo
 from brokers.embedded.engine.core.raft.types import Membership
 from brokers.embedded.engine.node.cluster.machines import INVITATION_TTL_S, Machines
 from tests.timeouts import WAIT_TIMEOUT_S
+from tests.unit import virtual_time
 from tests.unit.engine.node.support import assemble
 
 
@@ -62,16 +63,13 @@ def test_concurrently_joining_machines_get_distinct_nodes_and_replicas() -> None
     async def scenario() -> tuple[NodeConfig, ...]:
         return await asyncio.gather(join("10.0.0.2"), join("10.0.0.3"))
 
-    for newcomer in asyncio.run(scenario()):
+    for newcomer in virtual_time.run(scenario()):
         assert metadata.state.nodes[newcomer.id].addresses == newcomer.addresses
     assert [sorted(queue.replicas) for queue in metadata.state.queues()] == [[1, 2, 3]]
 
 
 @pytest.mark.parametrize("timeouts", [0, 1])
-def test_placement_retries_and_restores_a_replica_that_a_concurrent_join_overwrote(
-    monkeypatch: pytest.MonkeyPatch, timeouts: int
-) -> None:
-    monkeypatch.setattr("brokers.embedded.engine.node.cluster.machines.RETRY_DELAY_S", 0)
+def test_placement_retries_and_restores_a_replica_that_a_concurrent_join_overwrote(timeouts: int) -> None:
     metadata = Metadata()
     metadata.apply(commands.SetVhost("/"))
     for number in (1, 2, 3):
@@ -90,7 +88,7 @@ def test_placement_retries_and_restores_a_replica_that_a_concurrent_join_overwro
         await machines_with(commit, metadata=metadata).place_replicas(3, set())
         await asyncio.gather(*asyncio.all_tasks() - {asyncio.current_task()})
 
-    asyncio.run(scenario())
+    virtual_time.run(scenario())
     assert [sorted(queue.replicas) for queue in metadata.state.queues()] == [[1, 2, 3]]
 
 
@@ -120,7 +118,7 @@ def test_replacement_resumes_when_the_node_that_started_it_is_lost() -> None:
         while 2 in metadata.state.nodes:
             await asyncio.sleep(0)
 
-    asyncio.run(asyncio.wait_for(scenario(), WAIT_TIMEOUT_S))
+    virtual_time.run(asyncio.wait_for(scenario(), WAIT_TIMEOUT_S))
     assert [sorted(queue.replicas) for queue in metadata.state.queues()] == [[1, 3]]
 
 
@@ -144,7 +142,7 @@ def test_two_nodes_can_complete_the_same_replacement(caplog: pytest.LogCaptureFi
         for item in settling:
             item.cancel()
 
-    asyncio.run(scenario())
+    virtual_time.run(scenario())
     assert list(metadata.state.nodes) == [1]
     assert not caplog.records
 
@@ -179,7 +177,7 @@ def test_join_with_an_invitation_cannot_displace_existing_nodes(tmp_path: Path) 
         metadata=Metadata(),
     )
     vars(machines)["_check_port"] = reach
-    asyncio.run(machines.do_invite(Invite()))
+    virtual_time.run(machines.do_invite(Invite()))
     [name] = machines._invitations
     newcomer = asdict(replace(lost, certificate=machine_keys.certificate(tmp_path)))
 
@@ -192,7 +190,7 @@ def test_join_with_an_invitation_cannot_displace_existing_nodes(tmp_path: Path) 
             **overrides,
         }
         with pytest.raises(ControlError) as caught:
-            asyncio.run(machines.do_join(Join.from_params(params)))
+            virtual_time.run(machines.do_join(Join.from_params(params)))
         return caught.value.text
 
     assert join_error() == "nothing was against it"
@@ -239,7 +237,7 @@ def test_node_is_not_removed_while_a_queue_needs_its_vote(
 
     machines = machines_with(metadata=metadata, calls=SimpleNamespace(call_all=call_all))
     with pytest.raises(ControlError, match="need for a quorum: orders") if needed else nullcontext():
-        asyncio.run(machines.check_queue_quorums("node1", {1}))
+        virtual_time.run(machines.check_queue_quorums("node1", {1}))
 
 
 def test_returning_node_learns_of_new_nodes_but_not_of_removed_ones(tmp_path: Path) -> None:
@@ -281,7 +279,7 @@ def test_new_node_ignores_addresses_recorded_before_it_joined(tmp_path: Path) ->
             await asyncio.gather(*asyncio.all_tasks() - {asyncio.current_task()})
             assert ClusterConfig.load(tmp_path).nodes == (other, me)
 
-    asyncio.run(learn())
+    virtual_time.run(learn())
 
 
 def test_removed_node_stays_connected_while_it_votes_and_is_notified_before_disconnecting(
@@ -333,5 +331,5 @@ def test_removed_node_stays_connected_while_it_votes_and_is_notified_before_disc
         machines.resume_pending()
         await asyncio.gather(*asyncio.all_tasks() - {asyncio.current_task()})
 
-    asyncio.run(follow())
+    virtual_time.run(follow())
     assert events == [(other.id, [b'{"is_removed":true}']), "flushed", []]

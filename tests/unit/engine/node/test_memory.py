@@ -23,10 +23,9 @@ from brokers.embedded.engine.node.cluster.replication import Replication
 from brokers.embedded.engine.node.queues.manager import Queues
 from brokers.embedded.engine.node.queues.replicas import TransientLog
 from brokers.embedded.engine.storage.catalog import Catalog, LogSettings
-from tests.unit.engine.node.test_bounded_work import Broker, Run, run, until
+from tests.unit.engine.node.harness import Broker, Run
 from tests.unit.engine.node.test_snapshots import FakeReplication, host_replica
-
-__all__ = ["run"]
+from tests.unit.virtual_time import until
 
 
 def test_caches_shrink_while_memory_is_low_and_grow_again() -> None:

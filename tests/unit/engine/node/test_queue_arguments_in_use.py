@@ -22,10 +22,9 @@ from brokers.embedded.engine.core.queue.arguments import (
 )
 from brokers.embedded.engine.core.queue.state import QueueState
 from tests.unit.engine.amqp.recording import publish
-from tests.unit.engine.node.test_bounded_work import Broker, Run, run, until
+from tests.unit.engine.node.harness import Broker, Run
 from tests.unit.engine.node.test_forwarding import get_replica
-
-__all__ = ["run"]
+from tests.unit.virtual_time import until
 
 pytestmark = pytest.mark.slow
 

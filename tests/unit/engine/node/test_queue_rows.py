@@ -8,41 +8,18 @@ from pathlib import Path
 
 import pytest
 
-from brokers.embedded.engine.config import ClusterConfig
 from brokers.embedded.engine.control.waits import REPORT_WAIT_AFTER_S
-from brokers.embedded.engine.core.amqp.methods import QueueDeclare
 from brokers.embedded.engine.core.metadata.events import Reason
 from brokers.embedded.engine.management import cluster_view, queue_stats
 from brokers.embedded.engine.management.queue_stats import QueueRows
 from brokers.embedded.engine.node import site_guard
 from brokers.embedded.engine.node.queues.replicas import QueueReplica
-from brokers.embedded.engine.node_process import Node
-from tests.cluster.harness import free_base_port
 from tests.timeouts import WAIT_TIMEOUT_S
+from tests.unit import virtual_time
+from tests.unit.engine.node.harness import declare, node_with_queues
 
 POLL_COUNT = 7200
 """One hour of polls at half-second intervals."""
-
-
-async def declare(node: Node, queue: str) -> None:
-    """Declare a durable queue."""
-    declared = asyncio.Event()
-    node.broker.topology.administer("/", QueueDeclare(queue, durable=True), lambda answer: declared.set())
-    await declared.wait()
-
-
-async def node_with_queues(folder: Path, count: int) -> Node:
-    """Start a single node with ``count`` queues that hold one message each."""
-    config = ClusterConfig.ensure(folder, 1, free_base_port(1))
-    node = Node(config, config.nodes[0], asyncio.get_running_loop())
-    await node.start()
-    for number in range(count):
-        await declare(node, f"q{number}")
-    for info in list(node.service.metadata.state.queues()):
-        node.queues.proxy(info).publishes.add(None, 0, b"\0\1q", b"\0<\0\0" + bytes(10), b"body")
-    while any(not replica.state.messages for replica in node.queues.replicas.values()):
-        await asyncio.sleep(0)
-    return node
 
 
 def test_rows_are_rebuilt_only_on_change_and_in_round_robin_order(
@@ -82,7 +59,7 @@ def test_rows_are_rebuilt_only_on_change_and_in_round_robin_order(
             )
         await node.stop()
 
-    asyncio.run(run())
+    virtual_time.run(run())
 
 
 def test_deleted_queues_are_released_before_new_queues_get_rows(
@@ -103,7 +80,7 @@ def test_deleted_queues_are_released_before_new_queues_get_rows(
         await node.stop()
         assert gone == [deleted.group]
 
-    asyncio.run(run())
+    virtual_time.run(run())
 
 
 def test_leader_of_a_new_queue_is_known_before_the_next_poll(
@@ -124,7 +101,7 @@ def test_leader_of_a_new_queue_is_known_before_the_next_poll(
         poll_task.cancel()
         await node.stop()
 
-    asyncio.run(run())
+    virtual_time.run(run())
 
 
 @pytest.mark.parametrize(("state", "seconds"), [("running", 1.0), ("down", cluster_view.JOIN_TIMEOUT_S)])
@@ -152,7 +129,7 @@ def test_new_node_is_joining_until_it_runs_or_times_out(
             assert joining(seconds) == []
         await node.stop()
 
-    asyncio.run(run())
+    virtual_time.run(run())
 
 
 @pytest.mark.parametrize(
@@ -197,4 +174,4 @@ def test_only_a_lasting_wait_is_reported(
         assert report(REPORT_WAIT_AFTER_S) == ("running", None)
         await node.stop()
 
-    asyncio.run(run())
+    virtual_time.run(run())

@@ -11,9 +11,8 @@ from brokers.embedded.engine.core.metadata.topology import Binding, Exchange, Qu
 from brokers.embedded.engine.core.raft.records import METADATA_GROUP
 from brokers.embedded.engine.node.cluster import metadata_forwarder
 from brokers.embedded.engine.node.cluster.replication import Replication
-from tests.unit.engine.node.test_bounded_work import AmqpClient, Broker, Run, run, until
-
-__all__ = ["run"]
+from tests.unit.engine.node.harness import AmqpClient, Broker, Run
+from tests.unit.virtual_time import until
 
 DECLARE_EXCHANGE = m.ExchangeDeclare("x", "topic", durable=True)
 DECLARE_QUEUE = m.QueueDeclare("q", durable=True, arguments={"x-queue-type": "quorum"})

@@ -25,9 +25,8 @@ from brokers.embedded.engine.node.listeners import logins
 from brokers.embedded.engine.node.listeners.revocation import Revocation
 from tests.timeouts import WAIT_TIMEOUT_S
 from tests.unit.engine.amqp.recording import handshake, publish
-from tests.unit.engine.node.test_bounded_work import AmqpClient, Broker, Run, run, until
-
-__all__ = ["run"]
+from tests.unit.engine.node.harness import AmqpClient, Broker, Run
+from tests.unit.virtual_time import until
 
 
 async def permit(broker: Broker, *, write: str = ".*", read: str = ".*") -> None:

@@ -16,9 +16,7 @@ from brokers.embedded.engine.core.amqp import methods as m
 from brokers.embedded.engine.node.listeners import amqp, consumer_timeouts
 from brokers.embedded.engine.node.scheduler import TICK_S, Phase, RecurringCheck, Scheduler
 from tests.unit.engine.amqp.recording import publish
-from tests.unit.engine.node.test_bounded_work import Broker, Run, run
-
-__all__ = ["run"]
+from tests.unit.engine.node.harness import Broker, Run
 
 
 class VirtualScheduler(Scheduler):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
@@ -12,8 +11,9 @@ import pytest
 from brokers.embedded.engine.core.raft.types import Membership
 from brokers.embedded.engine.node.queues.replicas import DurableReplica
 from brokers.embedded.engine.node.queues.scrub import Scrub
+from tests.unit import virtual_time
+from tests.unit.engine.node.harness import node_with_queues
 from tests.unit.engine.node.support import assemble
-from tests.unit.engine.node.test_queue_rows import node_with_queues
 
 
 @pytest.mark.parametrize(
@@ -56,7 +56,7 @@ def test_replica_is_replaced_when_the_majority_has_a_different_state(
         async def _rebuild_follower(self, info: Any, node: int) -> None:
             replaced_nodes.append(node)
 
-    asyncio.run(assemble(ScriptedScrub, **collaborators).compare(cast(DurableReplica, replica)))
+    virtual_time.run(assemble(ScriptedScrub, **collaborators).compare(cast(DurableReplica, replica)))
     assert (replaced_nodes, bool(fences)) == (replaced, fenced)
 
 
@@ -78,4 +78,4 @@ def test_a_queue_may_be_deleted_while_its_replicas_are_compared(tmp_path: Path) 
         ).compare(replica)
         await node.stop()
 
-    asyncio.run(run())
+    virtual_time.run(run())

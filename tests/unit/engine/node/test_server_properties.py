@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import asyncio
 from pathlib import Path
 
 from brokers.embedded.engine import RABBITMQ_VERSION, __version__
-from tests.unit.engine.node.test_queue_rows import node_with_queues
+from tests.unit import virtual_time
+from tests.unit.engine.node.harness import node_with_queues
 
 
 def test_both_products_are_announced(tmp_path: Path) -> None:
@@ -17,6 +17,6 @@ def test_both_products_are_announced(tmp_path: Path) -> None:
         finally:
             await node.stop()
 
-    properties = asyncio.run(read_properties())
+    properties = virtual_time.run(read_properties())
     assert (properties["product"], properties["version"]) == ("RabbitMQ", RABBITMQ_VERSION)
     assert (properties["product_name"], properties["product_version"]) == ("mqconsole", __version__)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from math import inf
 from typing import Any
 from unittest.mock import Mock
@@ -24,9 +25,8 @@ from brokers.embedded.engine.node.listeners import backpressure
 from brokers.embedded.engine.node.listeners.amqp import AmqpSocket
 from brokers.embedded.engine.node.listeners.revocation import Revocation
 from tests.unit.engine.amqp.recording import handshake, publish
-from tests.unit.engine.node.test_bounded_work import AmqpClient, Broker, Run, run, until
-
-__all__ = ["run"]
+from tests.unit.engine.node.harness import AmqpClient, Broker, Run
+from tests.unit.virtual_time import until
 
 MIB = 1 << 20
 BODY = bytes(100_000)
@@ -37,7 +37,6 @@ def small_node(monkeypatch: pytest.MonkeyPatch) -> None:
     """Give the owners the minimum capacity of 8 MiB."""
     monkeypatch.setenv("MQ_MEMORY_LIMIT", str(32 * MIB))
     monkeypatch.setattr(alarms, "resident_bytes", lambda: 24 * MIB)
-    monkeypatch.setattr(backpressure, "RESTRICTED_NOTIFY_AFTER_S", 0)
     # A blocked client without a socket would count as disconnected.
     monkeypatch.setattr(AmqpSocket, "_has_peer_closed", lambda self: False)
 
@@ -114,7 +113,6 @@ def test_max_bytes_blocks_one_virtual_host_until_messages_are_removed(run: Run, 
     run(scenario)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_durable", [True, False])
 def test_dead_letters_at_max_bytes_are_copied_only_as_fast_as_they_are_consumed(
     run: Run, is_durable: bool
@@ -154,7 +152,6 @@ def test_an_old_unacked_message_does_not_keep_a_drained_queue_restricted(run: Ru
     run(scenario)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("has_ttl", [True, False])
 def test_deduplication_keys_of_a_restricted_queue_expire_or_are_purged(
     run: Run, monkeypatch: pytest.MonkeyPatch, has_ttl: bool
@@ -360,10 +357,7 @@ def test_a_lost_socket_frees_its_unsent_output_at_once(run: Run) -> None:
     run(scenario)
 
 
-def test_a_low_disk_releases_the_history_of_an_idle_queue(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(snapshots, "SNAPSHOT_DELAY_S", 0)
-    monkeypatch.setattr(snapshots, "LOW_DISK_SNAPSHOT_DELAY_S", 0)
-
+def test_a_low_disk_releases_the_history_of_an_idle_queue(run: Run) -> None:
     async def scenario(broker: Broker) -> None:
         node, client = broker.node, await connect(broker)
         await client.call(m.QueueDeclare("q", durable=True))
@@ -373,7 +367,9 @@ def test_a_low_disk_releases_the_history_of_an_idle_queue(run: Run, monkeypatch:
         state = node.queues.replicas[node.metadata.state.queue("/", "q").group].state
         await until(lambda: not (state.messages or node.queues.unsnapshotted))
         assert state.kept == 0
-        node.maintenance.snapshots.check(node.scheduler.now(), is_disk_low=True)
+        now = node.scheduler.now()
+        node.maintenance.snapshots.check(now, is_disk_low=True)
+        node.maintenance.snapshots.check(now + 2 * snapshots.LOW_DISK_SNAPSHOT_DELAY_S, is_disk_low=True)
         assert state.kept == 1
 
     run(scenario)
@@ -393,7 +389,7 @@ def test_many_publishers_of_a_full_queue_wait_until_it_is_abandoned(
         assert all(client.socket.connection.is_running for client in publishers)
         await until(lambda: broker.node.alarms.congested_vhosts)
 
-        monkeypatch.setattr(backpressure, "RESTRICTED_STALLED_AFTER_S", 0)
+        await asyncio.sleep(backpressure.RESTRICTED_STALLED_AFTER_S)
         client = await connect(broker)
         await check_confirmed(client, "other", is_durable=True)
         client.send(publish(1, BODY))

@@ -10,9 +10,8 @@ from brokers.embedded.engine.core.amqp import methods as m
 from brokers.embedded.engine.core.amqp.properties import BasicProperties, decode_properties
 from brokers.embedded.engine.core.queue import deduplication
 from brokers.embedded.engine.core.queue_protocol import expiry_and_limits
-from brokers.embedded.engine.core.queue_protocol import leader as leader_module
 from tests.unit.engine.amqp.recording import publish
-from tests.unit.engine.node.test_bounded_work import AmqpClient, Broker, Run, run, until
+from tests.unit.engine.node.harness import AmqpClient, Broker, Run
 from tests.unit.engine.node.test_forwarding import (
     BODIES,
     COUNT,
@@ -20,10 +19,8 @@ from tests.unit.engine.node.test_forwarding import (
     get_replica,
     limit,
     read_bodies,
-    short_delays,
 )
-
-__all__ = ["run", "short_delays"]
+from tests.unit.virtual_time import until
 
 IN_QUEUE: dict[str, Any] = {"x-message-deduplication": True}
 WINDOW = IN_QUEUE | {"x-cache-size": 100}
@@ -160,10 +157,8 @@ async def declare_source(broker: Broker, route: str = "") -> AmqpClient:
 @pytest.mark.parametrize("route", ["client", "operator", "auto-delete", "exclusive"])
 @pytest.mark.parametrize("changes_leader", [False, True])
 def test_a_deleted_queue_releases_its_name_and_forwards_its_dead_letters(
-    run: Run, route: str, changes_leader: bool, monkeypatch: pytest.MonkeyPatch
+    run: Run, route: str, changes_leader: bool
 ) -> None:
-    monkeypatch.setattr(leader_module, "CLOSE_GRACE_MS", 20)
-
     async def scenario(broker: Broker) -> None:
         client = await declare_source(broker, route)
         await client.call(m.BasicQos(prefetch_count=100), m.BasicConsume("source", "consumer"))
@@ -200,7 +195,6 @@ def test_a_deleted_queue_releases_its_name_and_forwards_its_dead_letters(
 def test_expired_messages_are_owed_before_they_are_marked(
     run: Run, ending: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(leader_module, "CLOSE_GRACE_MS", 20)
     monkeypatch.setattr(expiry_and_limits, "MAX_PENDING_DEAD_LETTERS", 1)
 
     async def scenario(broker: Broker) -> None:
@@ -230,11 +224,7 @@ def test_a_delayed_exchange_counts_its_duplicates(run: Run) -> None:
     run(scenario)
 
 
-def test_a_nowait_declaration_recreates_a_queue_that_is_deleting_itself(
-    run: Run, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(leader_module, "CLOSE_GRACE_MS", 300)
-
+def test_a_nowait_declaration_recreates_a_queue_that_is_deleting_itself(run: Run) -> None:
     async def scenario(broker: Broker) -> None:
         client = await declare_source(broker, "auto-delete")
         declare = m.QueueDeclare("source", durable=True, auto_delete=True, nowait=True)

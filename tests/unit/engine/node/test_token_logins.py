@@ -34,9 +34,8 @@ from brokers.embedded.engine.node.listeners.oauth_settings import (
 )
 from tests.cluster.test_tls import Authority
 from tests.unit.engine.amqp.recording import CLIENT_PROPERTIES, handshake, publish
-from tests.unit.engine.node.test_bounded_work import AmqpClient, Broker, Run, run, until
-
-__all__ = ["run"]
+from tests.unit.engine.node.harness import AmqpClient, Broker, Run
+from tests.unit.virtual_time import until
 
 KEYS = {name: rsa.generate_private_key(65537, 2048) for name in ("old", "new")}
 ALL_SCOPES = "mq.configure:*/* mq.read:*/* mq.write:*/*"
@@ -82,7 +81,6 @@ def issuer(monkeypatch: pytest.MonkeyPatch) -> Iterator[Issuer]:
     with Issuer() as server:
         monkeypatch.setenv("MQ_OAUTH_ISSUER", server.url)
         monkeypatch.setenv("MQ_OAUTH_RESOURCE_SERVER_ID", "mq")
-        monkeypatch.setattr(signing_keys, "MIN_REFRESH_INTERVAL_S", 0.01)
         threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
         yield server
         server.shutdown()
@@ -220,7 +218,6 @@ def test_connection_is_closed_when_its_latest_token_expires(
 
     clock = Clock()
     monkeypatch.setattr(token_logins, "time", clock)
-    monkeypatch.setattr(token_logins, "EXPIRY_CHECK_INTERVAL_S", 0.01)
 
     async def scenario(broker: Broker) -> None:
         renewed, expiring = await log_in(broker, issuer.token()), await log_in(broker, issuer.token())
@@ -249,11 +246,7 @@ def test_keys_rotate_and_survive_an_outage(run: Run, issuer: Issuer) -> None:
     run(scenario)
 
 
-def test_unknown_key_ids_cannot_flood_the_provider(
-    run: Run, issuer: Issuer, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(signing_keys, "MIN_REFRESH_INTERVAL_S", 3600)
-
+def test_unknown_key_ids_cannot_flood_the_provider(run: Run, issuer: Issuer) -> None:
     async def scenario(broker: Broker) -> None:
         await log_in(broker, issuer.token())
         for number in range(20):
@@ -267,7 +260,7 @@ def test_unknown_key_ids_cannot_flood_the_provider(
 def test_a_withdrawn_key_is_dropped_without_a_login(
     run: Run, issuer: Issuer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(signing_keys, "REFRESH_INTERVAL_S", 0.01)
+    monkeypatch.setattr(signing_keys, "REFRESH_INTERVAL_S", 10)
 
     async def scenario(broker: Broker) -> None:
         await log_in(broker, issuer.token())

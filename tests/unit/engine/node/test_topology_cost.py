@@ -10,7 +10,8 @@ import pytest
 from brokers.embedded.engine.core.amqp import methods as m
 from brokers.embedded.engine.core.raft.records import METADATA_GROUP
 from brokers.embedded.engine.node.cluster import snapshots
-from tests.unit.engine.node.test_queue_rows import declare, node_with_queues
+from tests.unit import virtual_time
+from tests.unit.engine.node.harness import declare, node_with_queues
 
 pytestmark = pytest.mark.slow
 
@@ -25,7 +26,7 @@ def test_deleting_a_queue_appends_one_metadata_entry(tmp_path: Path) -> None:
         assert node.replication.multi.status(METADATA_GROUP).last == before + 1
         await node.stop()
 
-    asyncio.run(run())
+    virtual_time.run(run())
 
 
 def test_metadata_snapshots_become_rarer_as_queues_are_added(
@@ -43,4 +44,4 @@ def test_metadata_snapshots_become_rarer_as_queues_are_added(
         assert 3 <= len(first_indexes) <= 8  # A fixed interval would give 20.
         await node.stop()
 
-    asyncio.run(run())
+    virtual_time.run(run())

@@ -7,9 +7,8 @@ import pytest
 from brokers.embedded.engine.control.protocol import ControlError
 from brokers.embedded.engine.core.amqp import methods as m
 from brokers.embedded.engine.core.amqp.table import Table
-from tests.unit.engine.node.test_bounded_work import Broker, Run, run, until
-
-__all__ = ["run"]
+from tests.unit.engine.node.harness import Broker, Run
+from tests.unit.virtual_time import until
 
 
 @pytest.mark.parametrize(

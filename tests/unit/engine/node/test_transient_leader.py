@@ -9,10 +9,9 @@ from brokers.embedded.engine.core.queue_protocol import messages
 from brokers.embedded.engine.node.queues.leaders import Leaders
 from brokers.embedded.engine.node.queues.manager import Queues
 from brokers.embedded.engine.node.queues.replicas import TRANSIENT_TERM
-from tests.unit.engine.node.test_bounded_work import Broker, Run, run, until
+from tests.unit.engine.node.harness import Broker, Run
 from tests.unit.engine.node.test_shares import connect
-
-__all__ = ["run"]
+from tests.unit.virtual_time import until
 
 
 def test_leader_that_waited_for_its_settings_announces_the_same_term(

@@ -13,12 +13,10 @@ from brokers.domain.errors import TemporarilyUnavailable
 from brokers.embedded.engine.control.protocol import CONFLICT, NO_QUORUM, ControlError
 from brokers.embedded.engine.core.amqp import methods as m
 from brokers.embedded.engine.core.amqp.properties import BasicProperties
-from brokers.embedded.engine.node.listeners import requests, topology_requests
 from tests.unit.engine.amqp.recording import publish
-from tests.unit.engine.node.test_bounded_work import AmqpClient, Broker, Run, run, until
+from tests.unit.engine.node.harness import AmqpClient, Broker, Run
 from tests.unit.engine.node.test_forwarding import get_replica
-
-__all__ = ["run"]
+from tests.unit.virtual_time import until
 
 DECLARE = m.QueueDeclare("q", durable=True)
 
@@ -42,10 +40,8 @@ def lose_leader(broker: Broker) -> None:
 
 @pytest.mark.parametrize("make_unavailable", [fence, lose_leader])
 def test_declarations_and_bindings_are_answered_from_the_metadata(
-    run: Run, make_unavailable: Callable[[Broker], None], monkeypatch: pytest.MonkeyPatch
+    run: Run, make_unavailable: Callable[[Broker], None]
 ) -> None:
-    monkeypatch.setattr(topology_requests, "COUNT_TIMEOUT_S", 0)
-
     async def scenario(broker: Broker) -> None:
         client = await fill(broker)
         make_unavailable(broker)
@@ -77,7 +73,6 @@ def test_requests_that_need_the_leader_fail_without_a_404(
         client = await fill(broker)
         make_unavailable(broker)
         if make_unavailable is lose_leader:
-            monkeypatch.setattr(requests, "NO_LEADER_TIMEOUT_S", 0)
             monkeypatch.setattr(broker.node.broker.requests, "_grace_s", 0)
         client.send(method)
         if make_unavailable is fence and isinstance(method, m.QueueDelete):
@@ -93,7 +88,6 @@ def test_only_status_reads_work_without_a_majority(run: Run, monkeypatch: pytest
     async def scenario(broker: Broker) -> None:
         await fill(broker)
         with monkeypatch.context() as patch:
-            patch.setattr("brokers.embedded.engine.control.api.Command.MAJORITY_TIMEOUT_S", 0)
             patch.setattr("brokers.embedded.engine.core.lease.TopologyLease.is_current", lambda lease: False)
             for method in ("list_users", "list_bindings", "queue_at_leader", "queue", "transfer_leadership"):
                 with pytest.raises(ControlError, match="cannot reach a majority") as raised:

@@ -5,8 +5,6 @@ from __future__ import annotations
 import asyncio
 import errno
 import socket
-from collections.abc import Awaitable, Callable
-from pathlib import Path
 from typing import Any, cast
 from unittest.mock import Mock
 
@@ -20,8 +18,8 @@ from brokers.embedded.engine.core.pacing import TimeSlice
 from brokers.embedded.engine.node.listeners import amqp, websocket
 from brokers.embedded.engine.node.listeners.protocol_ports import LISTENER_TYPES, ProtocolPort
 from brokers.embedded.engine.node_process import Node
-from tests.unit.engine.node.test_bounded_work import until
-from tests.unit.engine.node.test_queue_rows import node_with_queues
+from tests.unit.engine.node.harness import AttachedTransport, Broker, Run
+from tests.unit.virtual_time import until
 
 
 class Echo:
@@ -48,31 +46,23 @@ class Echo:
     def on_released(self) -> None: ...
 
 
-class WebSocketClient(asyncio.Transport):
+class WebSocketClient(AttachedTransport):
     """A WebSocket client that is attached to a node without a socket."""
 
     def __init__(self, node: Node, protocol: str = "web_stomp") -> None:
-        super().__init__({"peername": ("127.0.0.1", 5)})
         self.peer = wsproto.WSConnection(wsproto.ConnectionType.CLIENT)
         self.events: list[Any] = []
         self.is_paused = False
         kind = next(kind for kind in LISTENER_TYPES if kind.protocol == protocol)
         node.listener.front_ends[kind.front_end] = cast(Any, Echo)
-        admission = node.listener.limiter.admit("127.0.0.1", self.abort)
-        assert admission is not None
-        self.socket = cast(amqp.AmqpSocket, node.listener._factory(ProtocolPort("", kind, (), 0))(admission))
-        self.socket.connection_made(self)
+        create_socket = node.listener._factory(ProtocolPort("", kind, (), 0))
+        super().__init__(node, lambda admission: cast(amqp.AmqpSocket, create_socket(admission)))
         self.connection = cast(TranslatedConnection, self.socket.connection)
         self.lines = cast(Echo, self.connection.front_end).lines
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
         self.peer.receive_data(bytes(data))
         self.events += self.peer.events()
-
-    def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None: ...
-
-    def get_write_buffer_size(self) -> int:
-        return 0
 
     def is_closing(self) -> bool:
         return self.connection.is_closed
@@ -96,25 +86,9 @@ class WebSocketClient(asyncio.Transport):
         return await self.next()
 
 
-Scenario = Callable[[Node], Awaitable[None]]
-Run = Callable[[Scenario], None]
-
-
-@pytest.fixture
-def run(tmp_path: Path) -> Run:
-    async def with_node(scenario: Scenario) -> None:
-        node = await node_with_queues(tmp_path, 0)
-        try:
-            await scenario(node)
-            assert not node.scheduler.failed.done()
-        finally:
-            await node.stop()
-
-    return lambda scenario: asyncio.run(with_node(scenario))
-
-
 def test_framing(run: Run) -> None:
-    async def scenario(node: Node) -> None:
+    async def scenario(broker: Broker) -> None:
+        node = broker.node
         stomp = WebSocketClient(node)
         assert (await stomp.upgrade("/ws?a=1", "", "v10.stomp", "v12.stomp")).subprotocol == "v12.stomp"
         stomp.send(events.TextMessage("é\nb", message_finished=False), events.Ping(b"p"))
@@ -151,7 +125,8 @@ def test_web_pages_do_not_inherit_the_identity_of_the_browser(
         await client.upgrade(origin=origin)
         return client.connection.loopback, client.connection.certificate_user
 
-    async def scenario(node: Node) -> None:
+    async def scenario(broker: Broker) -> None:
+        node = broker.node
         assert await identity(node, "") == (True, "anna")
         assert await identity(node, "http://localhost:3000") == (True, "")
         assert await identity(node, "https://mq.example") == (False, "anna")
@@ -166,7 +141,8 @@ def test_web_pages_do_not_inherit_the_identity_of_the_browser(
 
 
 def test_input_before_the_login_is_bounded(run: Run) -> None:
-    async def scenario(node: Node) -> None:
+    async def scenario(broker: Broker) -> None:
+        node = broker.node
         for headers, status in (
             (b"X: " + b"a" * 20_000, 431),
             (b"a:b\r\n" * 200, 431),
@@ -194,7 +170,8 @@ def test_input_before_the_login_is_bounded(run: Run) -> None:
 
 
 def test_input_behind_the_login_is_processed_before_the_close(run: Run) -> None:
-    async def scenario(node: Node) -> None:
+    async def scenario(broker: Broker) -> None:
+        node = broker.node
         client, body = WebSocketClient(node), bytes(2 * amqp.MAX_UNAUTHENTICATED_BYTES)
         await client.upgrade()
         client.send(events.BytesMessage(b"login\n" + body + b"\n"), events.CloseConnection(1001))
@@ -205,7 +182,8 @@ def test_input_behind_the_login_is_processed_before_the_close(run: Run) -> None:
 
 
 def test_many_frames_wait_for_time_slices_and_survive_the_end_of_the_socket(run: Run) -> None:
-    async def scenario(node: Node) -> None:
+    async def scenario(broker: Broker) -> None:
+        node = broker.node
         client, count = WebSocketClient(node), 3 * websocket.MAX_FRAMES_PER_BATCH
         await client.upgrade()
         client.send(events.TextMessage("login\n"))
@@ -224,7 +202,8 @@ def test_many_frames_wait_for_time_slices_and_survive_the_end_of_the_socket(run:
 
 @pytest.mark.parametrize("is_tls", [False, True])
 def test_output_for_a_closed_client_does_not_discard_its_last_input(run: Run, is_tls: bool) -> None:
-    async def scenario(node: Node) -> None:
+    async def scenario(broker: Broker) -> None:
+        node = broker.node
         client = WebSocketClient(node, "mqtt")
         client.connection.tls = is_tls
         ours, theirs = socket.socketpair()
@@ -243,7 +222,8 @@ def test_output_for_a_closed_client_does_not_discard_its_last_input(run: Run, is
 
 @pytest.mark.parametrize("is_tls", [False, True])
 def test_a_closed_client_whose_input_waits_gets_no_more_deliveries(run: Run, is_tls: bool) -> None:
-    async def scenario(node: Node) -> None:
+    async def scenario(broker: Broker) -> None:
+        node = broker.node
         client = WebSocketClient(node, "mqtt")
         client.connection.tls = is_tls
         ours, theirs = socket.socketpair()
@@ -269,7 +249,8 @@ def test_frame_headers_equal_those_of_wsproto(opcode: Opcode, length: int) -> No
 
 
 def test_a_client_that_has_closed_first_causes_no_internal_error(run: Run) -> None:
-    async def scenario(node: Node) -> None:
+    async def scenario(broker: Broker) -> None:
+        node = broker.node
         client = WebSocketClient(node)
         transport = Mock(asyncio.Transport, is_closing=lambda: False)
         transport.write_eof.side_effect = OSError(errno.ENOTCONN, "Transport endpoint is not connected")
