@@ -16,13 +16,13 @@ from typing import Final
 
 import pytest
 from django.conf import settings as console
-from hypothesis import HealthCheck, settings
 from pika.connection import Parameters
 from xdist.remote import Producer
 from xdist.scheduler import LoadFileScheduling
 
 from brokers.embedded.supervisor.child import PROJECT_ROOT
 from brokers.framework.operations import identity
+from tests import hypothesis_profiles
 from tests.cluster.harness import failures
 from tests.prerequisites import require_program
 from tests.timeouts import WAIT_TIMEOUT_S
@@ -32,10 +32,6 @@ console.WHITENOISE_AUTOREFRESH = True
 
 # pika's default timeouts are too short for a machine that stalls while a test is connecting.
 Parameters.DEFAULT_SOCKET_TIMEOUT = Parameters.DEFAULT_STACK_TIMEOUT = WAIT_TIMEOUT_S
-
-# The duration of an example depends more on the load of the machine than on the code under test.
-settings.register_profile("shared machine", deadline=None, suppress_health_check=[HealthCheck.too_slow])
-settings.load_profile("shared machine")
 
 SINGLE_WORKER_FOLDERS: Final = (
     "tests/peers/",
@@ -60,9 +56,9 @@ def pytest_xdist_make_scheduler(config: pytest.Config, log: Producer) -> Schedul
     return Scheduling(config, log) if config.getvalue("dist") == "loadfile" else None
 
 
-def pytest_collection() -> None:
-    """Suspend garbage collection: nearly everything that the imports create stays alive."""
-    gc.disable()
+def pytest_collection(session: pytest.Session) -> None:
+    hypothesis_profiles.ignore_module_literals(session.config)
+    gc.disable()  # Nearly everything that the imports create stays alive.
 
 
 def pytest_collection_finish() -> None:

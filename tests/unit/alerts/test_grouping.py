@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 
 from monitoring.alerts.rules.defaults import BUILTIN_RULES
 from monitoring.alerts.rules.grouping import CAUSE_GRACE_S, GroupMember, find_causes
+from tests.hypothesis_profiles import scale_examples
 
 NOW = 1000.0
 KEYS = iter(range(1, 10_000))
@@ -175,7 +176,7 @@ MEMBERS = st.builds(
 )
 
 
-@settings(max_examples=30)
+@settings(max_examples=scale_examples(30))
 @given(st.lists(MEMBERS, min_size=10, max_size=30))
 def test_only_a_present_root_cause_suppresses_and_never_a_loss(members: list[GroupMember]) -> None:
     by_key = {item.key: item for item in members}

@@ -7,7 +7,7 @@ from itertools import pairwise
 from random import Random
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from monitoring.models import Notification, Route
@@ -57,7 +57,6 @@ def test_retry_delay_grows_to_15_minutes() -> None:
     assert rate_limits.retry_delay_s(1, rng, is_permanent=True) > 700
 
 
-@settings(deadline=None)
 @given(st.integers(1, 10**9), st.integers(), st.floats(0, 1e12), st.booleans())
 def test_retry_delay_is_bounded(n: int, seed: int, retry_after: float, lasting: bool) -> None:
     assert (
@@ -88,7 +87,6 @@ def test_existing_batch_is_retried_together() -> None:
     )
 
 
-@settings(deadline=None)
 @given(
     st.lists(st.sampled_from([None, *(uuid.UUID(int=n) for n in range(3))])),
     st.integers(1, 9), st.integers(0, 20), st.integers(0, 2),

@@ -7,7 +7,7 @@ from itertools import pairwise
 from typing import Any
 
 import pytest
-from hypothesis import example, given, settings
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from brokers.embedded.engine.core.amqp import methods as m
@@ -93,7 +93,6 @@ _PREFIX = handshake() + b"".join(_SESSION[:3])
 """Input that must precede the deliveries that the session acks, so it is always read separately."""
 
 
-@settings(deadline=None)
 @given(
     st.sampled_from(range(len(_ENDINGS))),
     st.lists(st.integers(0, 2000), max_size=4),
@@ -116,7 +115,6 @@ def test_outcome_is_unchanged_when_each_ending_is_read_byte_by_byte() -> None:
         assert outcome([_PREFIX, *split_stream(stream, range(len(stream)))]) == outcome([_PREFIX, stream])
 
 
-@settings(deadline=None)
 @given(st.lists(methods, max_size=8), st.data())
 def test_outcome_of_random_methods_is_independent_of_read_sizes(
     sent: list[m.Method], data: st.DataObject

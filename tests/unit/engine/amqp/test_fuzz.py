@@ -14,6 +14,7 @@ from brokers.embedded.engine.core.amqp import methods as m
 from brokers.embedded.engine.core.amqp.constants import PROTOCOL_HEADER
 from brokers.embedded.engine.core.amqp.frames import frame, method_frame
 from brokers.embedded.engine.core.amqp.properties import encode_header
+from tests.hypothesis_profiles import scale_examples
 from tests.unit.engine.amqp.recording import AmqpDriver, delivery, open_client, publish, split_frames
 from tests.unit.engine.amqp.strategies import methods, properties
 
@@ -59,25 +60,22 @@ def feed_and_check(client: AmqpDriver, stream: list[bytes]) -> None:
         assert connection.reason
 
 
-@settings(deadline=None)
 @given(st.lists(st.binary(max_size=100), max_size=10))
 def test_random_bytes_before_the_protocol_header(stream: list[bytes]) -> None:
     feed_and_check(AmqpDriver(), stream)
 
 
-@settings(deadline=None)
 @given(st.lists(st.binary(max_size=100) | method_frames, max_size=10))
 def test_random_bytes_after_the_protocol_header(stream: list[bytes]) -> None:
     feed_and_check(AmqpDriver(), [PROTOCOL_HEADER, *stream])
 
 
-@settings(deadline=None, max_examples=150)
+@settings(max_examples=scale_examples(150))
 @given(st.lists(pieces, max_size=12))
 def test_random_bytes_on_open_channels(stream: list[bytes]) -> None:
     feed_and_check(open_client(1, 2), stream)
 
 
-@settings(deadline=None, max_examples=100)
 @given(st.lists(pieces, max_size=12), st.lists(st.integers(0, 11), max_size=12))
 def test_broker_replies_may_arrive_at_any_time(stream: list[bytes], reply_points: list[int]) -> None:
     client = open_client(1, 2)
@@ -94,7 +92,6 @@ def test_broker_replies_may_arrive_at_any_time(stream: list[bytes], reply_points
     assert len(client.broker.calls_of("closed")) == 1
 
 
-@settings(deadline=None)
 @given(st.data())
 def test_corrupted_bytes_in_a_valid_stream(data: st.DataObject) -> None:
     stream = bytearray(

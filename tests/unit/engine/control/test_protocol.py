@@ -13,6 +13,7 @@ from brokers.embedded.engine.control.protocol import (
     encode,
     pop_data_length,
 )
+from tests.hypothesis_profiles import scale_examples
 
 json_values = st.recursive(
     st.none() | st.booleans() | st.integers() | st.floats(allow_nan=False, allow_infinity=False) | st.text(),
@@ -22,7 +23,7 @@ json_values = st.recursive(
 
 
 @pytest.mark.slow
-@settings(max_examples=50)
+@settings(max_examples=scale_examples(50))
 @given(st.lists(st.dictionaries(st.text(), json_values), max_size=5), st.integers(1, 50))
 def test_messages_round_trip_with_any_chunk_size(messages: list[dict[str, object]], size: int) -> None:
     data = b"".join(map(encode, messages))

@@ -6,7 +6,7 @@ import json
 from decimal import Decimal
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from brokers.embedded.engine.core.amqp.table import Timestamp
@@ -51,7 +51,6 @@ def with_types(value: object) -> object:
 
 
 @pytest.mark.slow
-@settings(deadline=None)
 @given(tables)
 def test_json_round_trip_is_lossless(table: dict[str, object]) -> None:
     text = json.dumps(arguments_to_json(table))
@@ -59,7 +58,6 @@ def test_json_round_trip_is_lossless(table: dict[str, object]) -> None:
 
 
 @pytest.mark.slow
-@settings(deadline=None)
 @given(tables)
 def test_canonical_form_ignores_only_key_order(table: dict[str, object]) -> None:
     assert canonical_json(table) == canonical_json(dict(reversed(table.items())))

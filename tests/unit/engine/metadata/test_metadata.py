@@ -34,6 +34,7 @@ from brokers.embedded.engine.core.metadata.topology import (
     QueueInfo,
     ResourceKind,
 )
+from tests.hypothesis_profiles import scale_examples
 from tests.unit.engine.metadata.support import HASH, NODES, MetadataReplica, bootstrap
 
 names = st.sampled_from(["a", "b", "c"])
@@ -141,7 +142,7 @@ def check_consistent(metadata: Metadata) -> None:
 
 
 @pytest.mark.slow
-@settings(max_examples=120, deadline=None)
+@settings(max_examples=scale_examples(120))
 @given(st.lists(any_command, max_size=40), st.data())
 def test_replicas_converge_for_any_commands(command_list: list[Command], data: st.DataObject) -> None:
     """The second replica is restored from a snapshot midway and receives every command twice."""
@@ -170,7 +171,7 @@ def test_replicas_converge_for_any_commands(command_list: list[Command], data: s
 
 
 @pytest.mark.slow
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=scale_examples(60))
 @given(st.lists(any_command, max_size=30))
 def test_rejected_command_changes_nothing(command_list: list[Command]) -> None:
     metadata = MetadataReplica().metadata
@@ -185,7 +186,7 @@ def test_rejected_command_changes_nothing(command_list: list[Command]) -> None:
 
 
 @pytest.mark.slow
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=scale_examples(60))
 @given(st.lists(any_command, max_size=30), st.lists(any_command, max_size=30))
 def test_restore_emits_queue_events(before: list[Command], after: list[Command]) -> None:
     """Replaying the events of a restore turns the old set of queues into the snapshot's set."""

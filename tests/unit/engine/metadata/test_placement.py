@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from brokers.embedded.engine.core.metadata.placement import (
@@ -25,7 +25,6 @@ def test_group_size(wanted: object, nodes: int, size: int) -> None:
     assert group_size(wanted, nodes) == size
 
 
-@settings(deadline=None)
 @given(st.integers(1, 7), st.integers(1, 5), st.integers(1, 60))
 def test_replicas_and_leaders_are_spread_evenly(nodes: int, size: int, queues: int) -> None:
     replicas: Counter[int] = Counter()

@@ -25,6 +25,7 @@ from brokers.embedded.engine.core.mqtt.packets import Property, encode_binary, e
 from brokers.embedded.engine.core.mqtt.recipients import read_recipient
 from brokers.embedded.engine.core.routing.budget import WorkBudget
 from brokers.embedded.engine.core.routing.topic import TopicTrie
+from tests.hypothesis_profiles import scale_examples
 from tests.sim.system.mqtt.codec import Codec
 from tests.unit.engine import value_strategies
 from tests.unit.engine.amqp import strategies as amqp
@@ -116,7 +117,7 @@ headers = value_strategies.content_headers | st.builds(
 )
 
 
-@settings(max_examples=80)
+@settings(max_examples=scale_examples(80))
 @given(st.booleans(), st.booleans(), st.data())
 def test_valid_packets_in_any_order(is_v5: bool, is_acked: bool, data: st.DataObject) -> None:
     node = FakeSessionService()
@@ -126,7 +127,7 @@ def test_valid_packets_in_any_order(is_v5: bool, is_acked: bool, data: st.DataOb
         node.check_snapshot()
 
 
-@settings(max_examples=80)
+@settings(max_examples=scale_examples(80))
 @given(
     st.one_of(*CONVERSATIONS.values(), st.lists(st.binary(max_size=20))),
     st.lists(st.tuples(st.integers(0, 200), st.binary(max_size=2)), max_size=2),
@@ -151,7 +152,7 @@ def test_mutated_and_split_input(
     )
 
 
-@settings(max_examples=80)
+@settings(max_examples=scale_examples(80))
 @given(headers)
 def test_any_amqp_header_is_copied_and_delivered(header: bytes) -> None:
     if protocol_error(check_header, header):
@@ -186,7 +187,7 @@ _bindings = st.fixed_dictionaries(
 )
 
 
-@settings(max_examples=60)
+@settings(max_examples=scale_examples(60))
 @given(st.lists(_bindings, min_size=1, max_size=3), st.booleans())
 def test_any_binding_arguments(bindings: list[dict[str, object]], is_clean: bool) -> None:
     node, codec = FakeSessionService(), Codec(is_v5=True)
@@ -211,7 +212,6 @@ def test_any_binding_arguments(bindings: list[dict[str, object]], is_clean: bool
 _LEVELS = ["a", "b", "", "*", ".", "a.b", "$s"]
 
 
-@settings(max_examples=100)
 @given(
     st.lists(
         st.tuples(st.sampled_from(_LEVELS), st.sampled_from(["same", "same", "+", "#", "b"])),

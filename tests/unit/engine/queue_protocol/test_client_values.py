@@ -22,6 +22,7 @@ from brokers.embedded.engine.core.queue.state import QueueState
 from brokers.embedded.engine.core.queue_protocol.codec import decode, encode
 from brokers.embedded.engine.core.queue_protocol.settlements import ACK, REJECT, REQUEUE
 from brokers.embedded.engine.core.queue_protocol.stream import parse_offset
+from tests.hypothesis_profiles import scale_examples
 from tests.unit.engine import value_strategies
 from tests.unit.engine.queue_protocol.test_expiry_and_limits import Queue
 from tests.unit.engine.queue_protocol.test_leader_and_proxy import FakeConsumer, World
@@ -69,7 +70,7 @@ class UnvalidatedQueue(Queue):
         self.confirm_dead_letters(letters)
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=scale_examples(60))
 @given(
     value_strategies.queue_arguments,
     value_strategies.queue_arguments,

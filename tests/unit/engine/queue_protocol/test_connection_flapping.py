@@ -14,6 +14,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 from brokers.embedded.engine.core.amqp.consumer import Consumer
 from brokers.embedded.engine.core.client import Outcome
 from brokers.embedded.engine.core.queue_protocol.leader import QueueLeader
+from tests.hypothesis_profiles import scale_examples
 from tests.unit.engine.queue_protocol.test_leader_and_proxy import GROUP, Confirms, FakeConsumer, World
 
 pytestmark = pytest.mark.slow
@@ -155,4 +156,4 @@ class FlappingLinksMachine(RuleBasedStateMachine):
 
 
 TestFlaps = FlappingLinksMachine.TestCase
-TestFlaps.settings = settings(max_examples=300, stateful_step_count=40, deadline=None)
+TestFlaps.settings = settings(max_examples=scale_examples(300), stateful_step_count=40)

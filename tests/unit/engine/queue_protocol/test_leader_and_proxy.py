@@ -26,6 +26,7 @@ from brokers.embedded.engine.core.queue_protocol.expiry_and_limits import NEVER
 from brokers.embedded.engine.core.queue_protocol.leader import QueueLeader
 from brokers.embedded.engine.core.queue_protocol.proxy import QueueProxy
 from brokers.embedded.engine.core.queue_protocol.proxy_publishes import PublishBacklog
+from tests.hypothesis_profiles import scale_examples
 
 GROUP = 7
 
@@ -263,7 +264,7 @@ class SessionMachine(RuleBasedStateMachine):
 
 
 TestSessions = pytest.mark.slow(SessionMachine.TestCase)
-TestSessions.settings = settings(max_examples=150, stateful_step_count=30, deadline=None)
+TestSessions.settings = settings(max_examples=scale_examples(150), stateful_step_count=30)
 
 
 def test_settlements_are_resent_after_a_leader_change() -> None:

@@ -394,7 +394,7 @@ class GroupsModel(RuleBasedStateMachine):
 
 
 TestGroupsModel = pytest.mark.slow(GroupsModel.TestCase)
-TestGroupsModel.settings = settings(stateful_step_count=40, deadline=None)
+TestGroupsModel.settings = settings(stateful_step_count=40)
 
 
 @pytest.mark.parametrize("overflow", ["drop-head", "reject-publish", "reject-publish-dlx"])

@@ -6,7 +6,7 @@ from functools import lru_cache
 from typing import TypeVar
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from brokers.embedded.engine.core.routing.budget import WorkBudget
@@ -40,7 +40,6 @@ def matches(pattern: str, key: str) -> bool:
 
 
 @pytest.mark.slow
-@settings(deadline=None)
 @given(st.lists(patterns, max_size=20, unique=True), keys)
 def test_matches_as_the_naive_matcher_does(bound: list[str], key: str) -> None:
     trie: TopicTrie[str] = TopicTrie()
@@ -50,7 +49,6 @@ def test_matches_as_the_naive_matcher_does(bound: list[str], key: str) -> None:
 
 
 @pytest.mark.slow
-@settings(deadline=None)
 @given(st.lists(st.tuples(patterns, st.integers(0, 2)), max_size=20), st.data(), keys)
 def test_remove_preserves_other_bindings_and_prunes_nodes(
     bound: list[tuple[str, int]], data: st.DataObject, key: str

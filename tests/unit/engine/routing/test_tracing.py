@@ -14,6 +14,7 @@ from brokers.embedded.engine.core.metadata.policies import Policy
 from brokers.embedded.engine.core.metadata.topology import ResourceKind
 from brokers.embedded.engine.core.queue.settings import QueueSettings
 from brokers.embedded.engine.core.routing.tracing import Trace, Via, trace, trace_dead_letter
+from tests.hypothesis_profiles import scale_examples
 from tests.unit.engine.metadata.support import MetadataReplica, TopologyClient
 from tests.unit.engine.routing.test_routing import bind, bind_exchange, declare, declare_exchange
 
@@ -103,7 +104,7 @@ _keys = st.sampled_from(["k", "k.l", "*.l", "#", ""])
 
 
 @pytest.mark.slow
-@settings(deadline=None, max_examples=60)
+@settings(max_examples=scale_examples(60))
 @given(
     types=st.lists(st.sampled_from(["direct", "fanout", "topic", "headers"]), min_size=3, max_size=3),
     alternates=st.dictionaries(_names, _names, max_size=2),

@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 from brokers.embedded.engine.core.amqp.errors import AmqpError
 from brokers.embedded.engine.core.amqp.properties import BasicProperties, encode_header
 from brokers.embedded.engine.core.stomp.frames import encode_frame
+from tests.hypothesis_profiles import scale_examples
 from tests.unit.engine.amqp.recording import route
 from tests.unit.engine.amqp.strategies import properties
 from tests.unit.engine.stomp.client import StompDriver, frame, parse
@@ -73,7 +74,7 @@ def split(data: bytes, offsets: list[int]) -> list[bytes]:
     return [data[start:end] for start, end in pairwise(bounds)]
 
 
-@settings(max_examples=300)
+@settings(max_examples=scale_examples(300))
 @given(noise)
 def test_parser(data: bytes) -> None:
     def outcome(chunks: list[bytes]) -> object:
@@ -85,7 +86,7 @@ def test_parser(data: bytes) -> None:
     assert outcome([data]) == outcome(split(data, list(range(len(data)))))
 
 
-@settings(max_examples=200)
+@settings(max_examples=scale_examples(200))
 @given(st.lists(frames, max_size=10), noise, cuts, properties, st.booleans())
 def test_front_end(
     stream: list[bytes], tail: bytes, offsets: list[int], delivered: BasicProperties, is_acked: bool
