@@ -34,6 +34,8 @@ def enqueue(changes: Sequence[AlertChange]) -> int:
     notified of the firing. If the firing notification is still waiting, one notification reports both,
     unless the channel receives no resolutions.
     """
+    if not changes:
+        return 0
     routes = enabled_routes()
     notifications: list[Notification] = []
     processed: list[AlertChange] = []
@@ -72,13 +74,15 @@ def enqueue_missed() -> int:
         alert__silenced=False,
         alert__cause__isnull=True,
     ).select_related("alert__rule", "alert__cluster")
-    effects = _sample_effects(Alert.objects.filter(state=Alert.State.FIRING, cause__isnull=False))
+    effects: list[Alert] | None = None
     count = 0
     for channel_id in dict.fromkeys(route.channel_id for route in routes):
         channel_routes = [route for route in routes if route.channel_id == channel_id]
         received = Notification.objects.filter(alert=OuterRef("alert"), channel_id=channel_id)
         missed = firing.filter(~Exists(received.exclude(state=State.DROPPED))).order_by("pk")
         for change in {change.alert_id: change for change in missed}.values():
+            if effects is None:  # Most evaluations have missed nothing, and need no query.
+                effects = _sample_effects(Alert.objects.filter(state=Alert.State.FIRING, cause__isnull=False))
             if any(
                 routing.immediate_routes(channel_routes, alert.severity, payload.labels_of(alert))
                 for alert in (

@@ -15,8 +15,10 @@ DAMAGE_REPORT_S: Final = 86_400
 def backup_metrics(cluster: Cluster, now: float) -> dict[str, float]:
     """Return the known backup metrics (in seconds, except for the counts of damage and failures)."""
     metrics = {}
-    completed = cluster.complete_backups()
-    if (newest := completed.order_by("-completed").first()) is not None and newest.completed is not None:
+    has_backups = cluster.backups.exists()
+    completed = cluster.complete_backups() if has_backups else cluster.backups.none()
+    newest = completed.order_by("-completed").first()
+    if newest is not None and newest.completed is not None:
         metrics["backup_age"] = now - newest.completed.timestamp()
         last_verified = completed.filter(verified__isnull=False).order_by("-verified").first()
         first = completed.order_by("completed").first()
@@ -42,7 +44,7 @@ def backup_metrics(cluster: Cluster, now: float) -> dict[str, float]:
     if archive is not None:
         # The archiver runs on another machine. If its clock is ahead, a negative lag would hide a stall.
         metrics["archive_lag"] = abs(now - max(archive.complete or archive.since, archive.since).timestamp())
-    if archive is not None or cluster.backups.exists():
+    if archive is not None or has_backups:
         ends = [gap["end"] or now for gap in (archive.gaps if archive else ()) if gap["reason"] == "damage"]
         is_archive_damaged = any(end > now - DAMAGE_REPORT_S for end in ends)
         metrics["backups_damaged"] = (
@@ -55,11 +57,14 @@ def backup_metrics(cluster: Cluster, now: float) -> dict[str, float]:
 def _count_failures(cluster: Cluster) -> int:
     """Count the backups and verifications that have failed since the last success of their kind."""
     state = Operation.State
+    unsuccessful = (state.FAILED, state.PARTIAL)
+    if not cluster.operations.filter(kind__in=("backup", "verify"), state__in=unsuccessful).exists():
+        return 0
     backups, verifications = (cluster.operations.filter(kind=kind) for kind in ("backup", "verify"))
     count = 0
     for failures, replacements in (
         # A backup of some queues, or of the definitions, does not make up for a failed one.
-        (backups.filter(state__in=(state.FAILED, state.PARTIAL)), backups.filter(params__queues=None)),
+        (backups.filter(state__in=unsuccessful), backups.filter(params__queues=None)),
         (verifications.filter(state=state.FAILED), verifications),
     ):
         since = replacements.filter(state=state.DONE).values_list("created", flat=True).first()
