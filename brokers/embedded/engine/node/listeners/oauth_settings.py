@@ -49,6 +49,8 @@ def from_environment(environment: Mapping[str, str] = os.environ) -> OAuthSettin
         ("scope", *env.MQ_OAUTH_ADDITIONAL_SCOPES_KEY),
         (*env.MQ_OAUTH_PREFERRED_USERNAME_CLAIMS, "sub", "client_id"),
     )
+    if settings.ca_file is None:
+        return settings  # Loading the system's CAs is slow, and reveals no invalid setting.
     try:
         settings.tls_context()
     except OSError as error:
