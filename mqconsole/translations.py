@@ -6,6 +6,7 @@
 
 from __future__ import annotations
 
+import re
 import sys
 from collections.abc import Iterator
 from io import BytesIO
@@ -52,7 +53,10 @@ def read_catalog(language: str) -> Catalog:
 def extract_messages() -> Catalog:
     """Return a catalog of all strings marked for translation in code and templates."""
     template = Catalog(project="mqconsole", charset="utf-8", fuzzy=False)
+    keyword_call = re.compile(rf"\b(?:{'|'.join(KEYWORDS)})\s*\(")
     for path, text in _source_texts():
+        if not keyword_call.search(text):  # This is much faster than tokenizing the file.
+            continue
         for line, message, _comments, context in extract("python", BytesIO(text.encode()), KEYWORDS):
             template.add(message, None, [(path, line)], context=context)
     return template
