@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import fcntl
 import gc
+import logging
 import os
 import shutil
 import sqlite3
@@ -54,6 +55,16 @@ class Scheduling(LoadFileScheduling):
 
 def pytest_xdist_make_scheduler(config: pytest.Config, log: Producer) -> Scheduling | None:
     return Scheduling(config, log) if config.getvalue("dist") == "loadfile" else None
+
+
+def pytest_sessionstart(session: pytest.Session) -> None:
+    """Capture only warnings and errors.
+
+    The option ``log_level`` does the same, but clears the caches of all loggers twelve times for each test.
+    """
+    if plugin := session.config.pluginmanager.get_plugin("logging-plugin"):
+        plugin.caplog_handler.setLevel(logging.WARNING)
+        plugin.report_handler.setLevel(logging.WARNING)
 
 
 def pytest_collection(session: pytest.Session) -> None:
@@ -149,6 +160,18 @@ def migrated(tmp_path_factory: pytest.TempPathFactory) -> Path:
                 database.execute("UPDATE brokers_cluster SET settings = '{}'")
             (home / "console.sqlite3").rename(path)
     return path
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _migrate_early(request: pytest.FixtureRequest) -> None:
+    """Let one worker start with the migration. Otherwise the others reach their first database test and wait."""
+    is_first_worker = os.environ.get("PYTEST_XDIST_WORKER") == "gw0"
+    if (
+        SQLITE
+        and is_first_worker
+        and any("db" in getattr(item, "fixturenames", ()) for item in request.session.items)
+    ):
+        request.getfixturevalue("migrated")
 
 
 @pytest.fixture(scope="session")

@@ -160,7 +160,6 @@ def apply_random_change(logs: FakeLogs, rng: random.Random) -> None:
             queue.settle(*positions)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("seed", "keys"), [(1, False), (2, False), (3, True)], indirect=["keys"])
 def test_every_point_in_time_is_recoverable(
     harness: ArchiverHarness, seed: int, monkeypatch: pytest.MonkeyPatch
@@ -506,7 +505,6 @@ def test_base_snapshot_is_not_taken_from_a_lagging_replica(
     harness.check()
 
 
-@pytest.mark.slow
 def test_retention_prunes_old_rounds_and_keeps_the_last_base(
     harness: ArchiverHarness, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

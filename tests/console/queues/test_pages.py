@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from copy import deepcopy
 from dataclasses import replace
 from statistics import median
 
@@ -112,10 +113,11 @@ def test_ten_thousand_queues_render_quickly(
     query = "?sort=-ready&q=service&policy=ha&no_consumers=1"
     get_html(viewer, "queues", query=query)
     state = QueuesPage(Cluster.objects.get(slug="local"), "/clusters/local/queues/", {}, QueryDict()).state
-    for key, item in state.queues.items():
-        history = state.histories[key] = RecentSamples()
-        for step in range(100):
-            history.add(Sample((step - 100) * 2.0, (item.ready or 0) + step, 0, 1.0, 1.0))
+    history = RecentSamples()
+    for step in range(100):
+        history.add(Sample((step - 100) * 2.0, step, 0, 1.0, 1.0))
+    for key in state.queues:
+        state.histories[key] = deepcopy(history)
     state.sparklines = {}
     durations = []
     for _ in range(7):
