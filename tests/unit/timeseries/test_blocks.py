@@ -51,7 +51,6 @@ def test_tier_steps_and_lengths_divide_evenly() -> None:
     ]
 
 
-@pytest.mark.slow
 @given(values)
 def test_counts_round_trip_exactly(column: list[float]) -> None:
     grid = Grid(0, 1, len(column), {"ready": array("f", column)})

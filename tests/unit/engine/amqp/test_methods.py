@@ -9,7 +9,6 @@ from tests.unit.engine.amqp.recording import protocol_error
 from tests.unit.engine.amqp.strategies import methods
 
 
-@pytest.mark.slow
 @given(methods)
 def test_method_round_trip(method: m.Method) -> None:
     assert m.decode_method(m.encode(method)) == method
