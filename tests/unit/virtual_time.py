@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import selectors
+import threading
 import time
 from collections.abc import Callable, Coroutine, Iterator
 from concurrent.futures import Executor
@@ -36,12 +37,25 @@ class _VirtualTimeSelector(selectors.DefaultSelector):
 
     def __init__(self) -> None:
         super().__init__()
-        self.now = monotonic()
+        self._now = monotonic()
+        self._real_time_read_at: float | None = None
+        """While the loop waits in real time, the real time that ``_now`` corresponds to."""
+        self._lock = threading.RLock()
         self.real_time_users = 0
         self.pause_conditions: list[Callable[[], bool]] = []
 
+    def advance(self, seconds: float) -> float:
+        """Add ``seconds`` to the clock and return its time. Other threads call this while the loop waits."""
+        with self._lock:
+            if self._real_time_read_at is not None:
+                real_time = monotonic()
+                seconds += real_time - self._real_time_read_at
+                self._real_time_read_at = real_time
+            self._now += seconds
+            return self._now
+
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
-        self.now += ITERATION_COST_S
+        self.advance(ITERATION_COST_S)
         if timeout == 0:
             return super().select(0)
         if timeout is None or self.real_time_users:
@@ -54,15 +68,17 @@ class _VirtualTimeSelector(selectors.DefaultSelector):
                 return events
         events = super().select(0)
         if not events:
-            self.now += timeout
+            self.advance(timeout)
         return events
 
     def _select_in_real_time(self, timeout: float | None) -> list[tuple[selectors.SelectorKey, int]]:
-        started_at = monotonic()
-        events = super().select(timeout)
-        waited_s = monotonic() - started_at
-        self.now += waited_s if timeout is None else min(waited_s, timeout)
-        return events
+        self._real_time_read_at = monotonic()
+        try:
+            return super().select(timeout)
+        finally:
+            with self._lock:
+                self.advance(0)
+                self._real_time_read_at = None
 
 
 class VirtualTimeLoop(asyncio.SelectorEventLoop):
@@ -76,8 +92,7 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
         super().__init__(self._clock)
 
     def time(self) -> float:
-        self._clock.now += CLOCK_READ_COST_S
-        return self._clock.now
+        return self._clock.advance(CLOCK_READ_COST_S)
 
     def pause_clock_while(self, is_busy: Callable[[], bool]) -> None:
         """Let a thread's work take no virtual time. The thread must not wait for a timer of the loop."""
