@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import fcntl
 import gc
+import logging
 import os
 import shutil
 import sqlite3
@@ -16,7 +17,6 @@ from typing import Final
 
 import pytest
 from django.conf import settings as console
-from hypothesis import HealthCheck, settings
 from pika.connection import Parameters
 from xdist.remote import Producer
 from xdist.scheduler import LoadFileScheduling
@@ -24,6 +24,7 @@ from xdist.scheduler import LoadFileScheduling
 from brokers.embedded.supervisor.child import PROJECT_ROOT
 from brokers.framework.operations import identity
 from brokers.system import clock
+from tests import hypothesis_profiles
 from tests.cluster.fork_server import ForkServers
 from tests.cluster.harness import Cluster, failures
 from tests.prerequisites import require_program
@@ -35,10 +36,6 @@ console.WHITENOISE_AUTOREFRESH = True
 
 # pika's default timeouts are too short for a machine that stalls while a test is connecting.
 Parameters.DEFAULT_SOCKET_TIMEOUT = Parameters.DEFAULT_STACK_TIMEOUT = WAIT_TIMEOUT_S
-
-# The duration of an example depends more on the load of the machine than on the code under test.
-settings.register_profile("shared machine", deadline=None, suppress_health_check=[HealthCheck.too_slow])
-settings.load_profile("shared machine")
 
 SINGLE_WORKER_FOLDERS: Final = (
     "tests/peers/",
@@ -63,9 +60,19 @@ def pytest_xdist_make_scheduler(config: pytest.Config, log: Producer) -> Schedul
     return Scheduling(config, log) if config.getvalue("dist") == "loadfile" else None
 
 
-def pytest_collection() -> None:
-    """Suspend garbage collection: nearly everything that the imports create stays alive."""
-    gc.disable()
+def pytest_sessionstart(session: pytest.Session) -> None:
+    """Capture only warnings and errors.
+
+    The option ``log_level`` does the same, but clears the caches of all loggers twelve times for each test.
+    """
+    if plugin := session.config.pluginmanager.get_plugin("logging-plugin"):
+        plugin.caplog_handler.setLevel(logging.WARNING)
+        plugin.report_handler.setLevel(logging.WARNING)
+
+
+def pytest_collection(session: pytest.Session) -> None:
+    hypothesis_profiles.ignore_module_literals(session.config)
+    gc.disable()  # Nearly everything that the imports create stays alive.
 
 
 def pytest_collection_finish() -> None:
@@ -171,6 +178,18 @@ def migrated(tmp_path_factory: pytest.TempPathFactory) -> Path:
                 database.execute("UPDATE brokers_cluster SET settings = '{}'")
             (home / "console.sqlite3").rename(path)
     return path
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _migrate_early(request: pytest.FixtureRequest) -> None:
+    """Let one worker start with the migration. Otherwise the others reach their first database test and wait."""
+    is_first_worker = os.environ.get("PYTEST_XDIST_WORKER") == "gw0"
+    if (
+        SQLITE
+        and is_first_worker
+        and any("db" in getattr(item, "fixturenames", ()) for item in request.session.items)
+    ):
+        request.getfixturevalue("migrated")
 
 
 @pytest.fixture(scope="session")

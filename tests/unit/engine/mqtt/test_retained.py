@@ -23,19 +23,17 @@ from brokers.embedded.engine.core.mqtt.versions import Correction, Version
 from brokers.embedded.engine.core.queue_protocol.proxy import QueueProxy
 from brokers.embedded.engine.management import mqtt
 from brokers.embedded.engine.node.cluster.rpc import Committer
-from brokers.embedded.engine.node.mqtt import corrections, retained, sessions, wills
 from brokers.embedded.engine.node_process import Node
 from tests.sim.system.mqtt.codec import Packet, Type, Will
-from tests.timeouts import WAIT_TIMEOUT_S
 from tests.unit.engine.amqp.recording import route
 from tests.unit.engine.mqtt.test_abuse import CODEC
-from tests.unit.engine.node.test_bounded_work import until
-from tests.unit.engine.node.test_queue_rows import declare, node_with_queues
+from tests.unit.engine.node.harness import Broker, declare, run_scenario
+from tests.unit.virtual_time import until
 
 Scenario = Callable[[Node, QueueProxy], Awaitable[None]]
 
 
-class Client:
+class MqttClient:
     def __init__(
         self, node: Node, name: str = "c", will: Will | None = None, *, is_persistent: bool = True
     ) -> None:
@@ -92,37 +90,26 @@ def raise_disk_alarm(node: Node, is_active: bool) -> None:
 @pytest.fixture
 def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[Scenario], None]:
     """Run a scenario with one message per page."""
-    monkeypatch.setattr(mqtt, "AWAIT_RETAINED_TIMEOUT_S", WAIT_TIMEOUT_S)
     monkeypatch.setattr(mqtt, "MAX_COPIED_BYTES", 1)
     monkeypatch.setattr(mqtt, "MAX_SCANNED_TOPICS", 2)
-    monkeypatch.setattr(retained, "MAX_PAUSE_S", 0.02)
-    monkeypatch.setattr(corrections, "CORRECTION_DELAY_MS", 0)
-    monkeypatch.setattr(corrections, "MIN_PAUSE_S", 0.02)
-    monkeypatch.setattr(wills, "MIN_PAUSE_S", 0.02)
-    monkeypatch.setattr(wills, "MAX_PAUSE_S", 0.04)
 
-    async def main(scenario: Scenario) -> None:
-        node = await node_with_queues(tmp_path, 0)
-        try:
-            await declare(node, topics.RETAINED_QUEUE)
-            proxy = node.queues.proxy(node.service.metadata.state.queue("/", topics.RETAINED_QUEUE))
-            await until(lambda: proxy.leader is not None)
-            await scenario(node, proxy)
-        finally:
-            await node.stop()
+    async def with_retained_queue(scenario: Scenario, broker: Broker) -> None:
+        node = broker.node
+        await declare(node, topics.RETAINED_QUEUE)
+        proxy = node.queues.proxy(node.service.metadata.state.queue("/", topics.RETAINED_QUEUE))
+        await until(lambda: proxy.leader is not None)
+        await scenario(node, proxy)
 
-    return lambda scenario: asyncio.run(main(scenario))
+    return lambda scenario: run_scenario(tmp_path, partial(with_retained_queue, scenario))
 
 
 def test_a_new_subscription_gets_a_retained_message_that_was_still_in_transit(
-    run: Callable[[Scenario], None], monkeypatch: pytest.MonkeyPatch
+    run: Callable[[Scenario], None],
 ) -> None:
-    monkeypatch.setattr(retained, "SUBACK_TIMEOUT_S", 0.05)
-
     async def scenario(node: Node, proxy: QueueProxy) -> None:
         leader, proxy.leader = proxy.leader, None  # The proxy then holds its batches back.
         retain(proxy, "a")
-        await (client := Client(node)).subscribe("a")
+        await (client := MqttClient(node)).subscribe("a")
         proxy.leader = leader
         proxy.publishes.send_pending_batches()
         node.scheduler.wake()
@@ -134,7 +121,7 @@ def test_a_new_subscription_gets_a_retained_message_that_was_still_in_transit(
 def test_each_filter_gets_all_pages_once(run: Callable[[Scenario], None]) -> None:
     async def scenario(node: Node, proxy: QueueProxy) -> None:
         retain(proxy, "abcde")
-        await (client := Client(node)).subscribe("+/none", "#", "c")
+        await (client := MqttClient(node)).subscribe("+/none", "#", "c")
         assert b"".join(await client.receive(6)) == b"abcdec"
 
     run(scenario)
@@ -150,7 +137,7 @@ def test_a_client_that_receives_nothing_has_one_page_stored(run: Callable[[Scena
         assert leader is not None
         leader.dispatcher.consumers.can_send_to = lambda node: False
         for _ in range(3):
-            client = Client(node)
+            client = MqttClient(node)
             for _ in range(3):
                 await client.subscribe("#", "+")
         assert leader.state.messages == 1
@@ -166,10 +153,10 @@ def test_pages_wait_during_a_disk_alarm_even_if_the_client_reconnects(
         await until(lambda: proxy.publishes.committed_batches)
         raise_disk_alarm(node, True)
         assert node.broker.flow.is_blocking
-        await (client := Client(node, is_persistent=False)).subscribe("#")
+        await (client := MqttClient(node, is_persistent=False)).subscribe("#")
         assert await client.receive(2) == [b"a", b"b"]
-        await Client(node).subscribe("#")
-        client = Client(node)
+        await MqttClient(node).subscribe("#")
+        client = MqttClient(node)
         await until(lambda: client.get(Type.CONNACK))
         assert node.queues.publish_backlog.size == 0
         raise_disk_alarm(node, False)
@@ -183,23 +170,18 @@ def test_a_resumed_session_continues_after_its_last_page(run: Callable[[Scenario
     async def scenario(node: Node, proxy: QueueProxy) -> None:
         retain(proxy, "abcde")
         node.mqtt.settings = replace(node.mqtt.settings, prefetch=1)
-        await Client(node).subscribe("#")
+        await MqttClient(node).subscribe("#")
         await until(lambda: get_state(node).sessions["c"].retained_after == b"b".hex())
         node.mqtt.settings = replace(node.mqtt.settings, prefetch=100)
-        assert b"".join(await Client(node).receive(5)) == b"abcde"
+        assert b"".join(await MqttClient(node).receive(5)) == b"abcde"
 
     run(scenario)
 
 
-def test_unavailable_retained_messages_do_not_look_empty(
-    run: Callable[[Scenario], None], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(retained, "SUBACK_TIMEOUT_S", 0.02)
-    monkeypatch.setattr(retained, "UNAVAILABLE_TIMEOUT_S", 0.05)
-
+def test_unavailable_retained_messages_do_not_look_empty(run: Callable[[Scenario], None]) -> None:
     async def scenario(node: Node, proxy: QueueProxy) -> None:
         node.queues.leaders.fence(proxy.group, ValueError("damaged"))
-        (client := Client(node)).send(CODEC.subscribe(1, ["#"], 1))
+        (client := MqttClient(node)).send(CODEC.subscribe(1, ["#"], 1))
         await until(lambda: client.get(Type.DISCONNECT))
         assert not client.get(Type.SUBACK)
         assert get_state(node).sessions["c"].retained_filters
@@ -209,11 +191,11 @@ def test_unavailable_retained_messages_do_not_look_empty(
 
 def test_an_unavailable_session_queue_does_not_look_absent(run: Callable[[Scenario], None]) -> None:
     async def scenario(node: Node, proxy: QueueProxy) -> None:
-        await Client(node).subscribe("#")
+        await MqttClient(node).subscribe("#")
         info = node.service.metadata.state.queue("/", topics.get_replicated_queue("c"))
         node.queues.leaders.fence(info.group, ValueError("damaged"))
         await until(lambda: node.queues.proxy(info).crashed)
-        for client in (Client(node) for _ in range(2)):
+        for client in (MqttClient(node) for _ in range(2)):
             await until(partial(client.get, Type.DISCONNECT))
             assert client.get(Type.CONNACK)[0].flags
 
@@ -236,9 +218,9 @@ def test_a_subscriber_gets_a_value_that_was_routed_before_its_subscription_but_s
     run: Callable[[Scenario], None],
 ) -> None:
     async def scenario(node: Node, proxy: QueueProxy) -> None:
-        await (known := Client(node, "known")).subscribe("a")
+        await (known := MqttClient(node, "known")).subscribe("a")
         subscribed_at = get_state(node).subscribed_at
-        await (client := Client(node)).subscribe("+")
+        await (client := MqttClient(node)).subscribe("+")
         publish_late(node, topics.RETAINED_QUEUE, subscribed_at)
         assert await client.receive(1) == [b"late"]
         await client.retain("a", b"end")
@@ -252,7 +234,7 @@ def test_a_late_message_is_followed_by_the_current_value(
     run: Callable[[Scenario], None], value: bytes
 ) -> None:
     async def scenario(node: Node, proxy: QueueProxy) -> None:
-        await (client := Client(node)).subscribe("a")
+        await (client := MqttClient(node)).subscribe("a")
         await client.retain("a", value)
         for queue in (topics.RETAINED_QUEUE, topics.get_replicated_queue("c")):
             publish_late(node, queue, get_state(node).subscribed_at)
@@ -268,13 +250,13 @@ def test_a_delayed_will_does_not_replace_a_newer_value(
     run: Callable[[Scenario], None], value: bytes | None, expected: list[bytes]
 ) -> None:
     async def scenario(node: Node, proxy: QueueProxy) -> None:
-        await (watcher := Client(node, "watcher")).subscribe("a")
-        await (device := Client(node, will=Will("a", b"offline", 1, 60, True))).retain("a", b"first")
+        await (watcher := MqttClient(node, "watcher")).subscribe("a")
+        await (device := MqttClient(node, will=Will("a", b"offline", 1, 60, True))).retain("a", b"first")
         device.connection.on_socket_closed()
         await until(lambda: not get_state(node).sessions["c"].is_connected)
         if value is not None:
             await watcher.retain("a", value)
-        await Client(node, is_persistent=False).retain("b", b"The clean start has released the will.")
+        await MqttClient(node, is_persistent=False).retain("b", b"The clean start has released the will.")
         await until(lambda: not get_state(node).due_wills)
         await watcher.retain("a", b"end")
         assert await watcher.receive(3) == [b"first", *expected, b"end"]
@@ -297,7 +279,7 @@ def test_a_correction_repeats_no_more_than_it_may(
     run: Callable[[Scenario], None], options: int, correction_age_ms: int, is_live: bool, count: int
 ) -> None:
     async def scenario(node: Node, proxy: QueueProxy) -> None:
-        client = Client(node)
+        client = MqttClient(node)
         client.send(CODEC.subscribe(1, ["a"], options) + CODEC.publish("a", b"own", 2, 1, True, False))
         await until(lambda: client.get(Type.PUBREC))
         correction = Correction(Version(1, "other-1"), node.clock.now() - correction_age_ms, is_live)
@@ -306,7 +288,7 @@ def test_a_correction_repeats_no_more_than_it_may(
             vhost="/", name=topics.RETAINED_QUEUE, key=b"a".hex(), doubt=correction, sessions=[session_id]
         )
         assert not await node.calls.call_node(node.local.me.id, command)
-        await Client(node, "other").retain("a", b"end")
+        await MqttClient(node, "other").retain("a", b"end")
         assert await client.receive(count + 1) == [*[b"own"] * count, b"end"]
 
     run(scenario)
@@ -314,8 +296,8 @@ def test_a_correction_repeats_no_more_than_it_may(
 
 def test_every_will_on_a_shared_topic_is_published(run: Callable[[Scenario], None]) -> None:
     async def scenario(node: Node, proxy: QueueProxy) -> None:
-        await (watcher := Client(node, "watcher")).subscribe("a")
-        await (silent := Client(node, will=Will("a", b"offline", 1, 0, True))).retain("b", b"connected")
+        await (watcher := MqttClient(node, "watcher")).subscribe("a")
+        await (silent := MqttClient(node, will=Will("a", b"offline", 1, 0, True))).retain("b", b"connected")
         await watcher.retain("a", b"another device is online")
         silent.connection.front_end.check_heartbeat(60.0)
         assert (await watcher.receive(2))[1] == b"offline"
@@ -325,7 +307,7 @@ def test_every_will_on_a_shared_topic_is_published(run: Callable[[Scenario], Non
 
 def test_waiting_wills_need_no_tasks(run: Callable[[Scenario], None]) -> None:
     async def scenario(node: Node, proxy: QueueProxy) -> None:
-        devices = [Client(node, name, Will(name, b"offline", 1, 0, True)) for name in "abcdefgh"]
+        devices = [MqttClient(node, name, Will(name, b"offline", 1, 0, True)) for name in "abcdefgh"]
         await until(lambda: all(device.get(Type.CONNACK) for device in devices))
         raise_disk_alarm(node, True)
         task_count = len(asyncio.all_tasks())
@@ -339,16 +321,14 @@ def test_waiting_wills_need_no_tasks(run: Callable[[Scenario], None]) -> None:
 
 @pytest.mark.parametrize("is_retained", [False, True])
 def test_wills_that_an_alarm_has_held_back_precede_the_next_status(
-    run: Callable[[Scenario], None], monkeypatch: pytest.MonkeyPatch, is_retained: bool
+    run: Callable[[Scenario], None], is_retained: bool
 ) -> None:
     async def scenario(node: Node, proxy: QueueProxy) -> None:
-        await (watcher := Client(node, "watcher")).subscribe("a")
+        await (watcher := MqttClient(node, "watcher")).subscribe("a")
         raise_disk_alarm(node, True)
-        monkeypatch.setattr(sessions, "WILL_WAIT_S", 0)
         for _ in range(3):
-            device = Client(node, will=Will("a", b"offline", 1, 0, is_retained))
+            device = MqttClient(node, will=Will("a", b"offline", 1, 0, is_retained))
             await until(partial(device.get, Type.CONNACK))
-        monkeypatch.setattr(sessions, "WILL_WAIT_S", WAIT_TIMEOUT_S)
         device.send(CODEC.publish("a", b"online", 1, 1, is_retained, False))
         raise_disk_alarm(node, False)
         assert await watcher.receive(3) == [b"offline", b"offline", b"online"]
@@ -358,13 +338,8 @@ def test_wills_that_an_alarm_has_held_back_precede_the_next_status(
 
 @pytest.mark.parametrize("cause", ["full", "fenced"])
 def test_a_will_is_retried_only_for_the_queue_that_has_rejected_it(
-    run: Callable[[Scenario], None],
-    monkeypatch: pytest.MonkeyPatch,
-    caplog: pytest.LogCaptureFixture,
-    cause: str,
+    run: Callable[[Scenario], None], caplog: pytest.LogCaptureFixture, cause: str
 ) -> None:
-    monkeypatch.setattr(sessions, "WILL_WAIT_S", 0)
-
     async def limit(node: Node, length: int) -> None:
         policy = Policy("p", "^blocked$", "queues", 0, {"max-length": length, "overflow": "reject-publish"})
         await Committer(node.scheduler, node.broker.topology).commit(commands.SetPolicy("/", policy))
@@ -384,7 +359,7 @@ def test_a_will_is_retried_only_for_the_queue_that_has_rejected_it(
         else:
             node.queues.leaders.fence(blocked.group, ValueError("damaged"))
         for _ in range(3):
-            await until(partial(Client(node, will=Will("a", b"offline", 1, 0)).get, Type.CONNACK))
+            await until(partial(MqttClient(node, will=Will("a", b"offline", 1, 0)).get, Type.CONNACK))
         await until(
             lambda: (
                 node.queues.proxies.get(blocked.group) and caplog.text.count("waits for queue 'blocked'") == 2
