@@ -1,7 +1,7 @@
 """The two Hypothesis profiles.
 
-The default profile tries the same examples in every run. ``--hypothesis-profile fuzz --hypothesis-seed N`` tries
-twice as many, and different ones for each seed. Add an example that it finds to the test with ``@example``.
+The default profile tries the same examples in every run. ``--seed N`` tries twice as many, and different ones for
+each seed. Add an example that it finds to the test with ``@example``.
 """
 
 from __future__ import annotations

@@ -7,14 +7,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Final
 
 import pytest
 
 from tests.fuzz.seeds import load_regression_seeds
-
-HYPOTHESIS_PROFILE: Final = "fuzz"
-"""The profile that draws new examples. ``tests/conftest.py`` defines it."""
+from tests.hypothesis_profiles import FUZZ
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -25,7 +22,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 @pytest.hookimpl(tryfirst=True)
 def pytest_configure(config: pytest.Config) -> None:
     if config.getoption("seed") is not None:
-        config.option.hypothesis_profile = HYPOTHESIS_PROFILE
+        config.option.hypothesis_profile = FUZZ
         config.option.hypothesis_seed = config.getoption("seed")
 
 
