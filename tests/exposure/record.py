@@ -5,16 +5,35 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
 import os
 import subprocess
 import sys
 import tempfile
+from collections.abc import Mapping
 from pathlib import Path
+from typing import Final
 
 from tests.bench.rabbitmq import ONE_SCHEDULER, REFERENCE, STARTUP_MESSAGE
 from tests.cluster.test_tls import Authority
 from tests.exposure.configurations import DEPLOYMENTS, RECORDING, Deployment
+
+DIGESTS: Final = RECORDING.with_suffix(".digests.json")
+"""The result of ``compute_digest`` for each deployment, at the time of its recording."""
+
+
+def compute_digest(deployment: Deployment, results: Mapping[str, str]) -> str:
+    """Hash the results with their inputs, so that a test finds an outdated recording without starting RabbitMQ."""
+    inputs = [
+        deployment.settings,
+        deployment.plugins,
+        deployment.mount,
+        deployment.files,
+        deployment.variables,
+    ]
+    document = json.dumps([REFERENCE.exact_version(), inputs, results], sort_keys=True)
+    return hashlib.sha256(document.encode()).hexdigest()[:16]
 
 
 def observe(broker: str, deployment: Deployment, folder: Path) -> dict[str, str]:
@@ -64,10 +83,13 @@ def observe(broker: str, deployment: Deployment, folder: Path) -> dict[str, str]
 def main(names: list[str]) -> None:
     for name in names or DEPLOYMENTS:
         with tempfile.TemporaryDirectory() as folder:
-            results = {name: observe("rabbitmq", DEPLOYMENTS[name], Path(folder))}
-        RECORDING.write_text(
-            json.dumps(json.loads(RECORDING.read_text()) | results, indent=2, sort_keys=True) + "\n"
-        )
+            results = observe("rabbitmq", DEPLOYMENTS[name], Path(folder))
+        _store(RECORDING, name, results)
+        _store(DIGESTS, name, compute_digest(DEPLOYMENTS[name], results))
+
+
+def _store(path: Path, name: str, value: object) -> None:
+    path.write_text(json.dumps(json.loads(path.read_text()) | {name: value}, indent=2, sort_keys=True) + "\n")
 
 
 if __name__ == "__main__":
