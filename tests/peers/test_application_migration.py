@@ -74,3 +74,21 @@ def test_no_job_is_lost_in_either_direction(site: Site, tmp_path: Path, first: s
     assert void_reasons(outcome) == []
     assert [job for tally in outcome.tallies.values() for job in tally.lost] == []
     assert fleet.records("parked", "unconfirmed") == []
+
+
+@pytest.mark.parametrize("broker", ["rabbit", "nodes"])
+def test_a_rascal_worker_that_stops_during_a_retry_parks_no_job(
+    broker: str, request: pytest.FixtureRequest, tmp_path: Path
+) -> None:
+    """A migration stops the workers, but only sometimes in the second for which Rascal defers a retry."""
+    if reason := unavailable_reason(["rascal"]):
+        skip_loudly(reason)
+    cluster = request.getfixturevalue(broker)
+    port = cluster.ports[0] if broker == "rabbit" else cluster.config.nodes[0].amqp
+    with Fleet(list_urls(port), tmp_path, ["rascal"]) as fleet, fleet.traffic():
+        fleet.submit("rascal", "retried")
+        fleet.require(lambda: [] if fleet.records("failed") else ["rascal"], "the job did not fail")
+        fleet.move_workers(list_urls(port))
+        outcome = fleet.finish()
+    assert fleet.records("parked") == []
+    assert not outcome.tallies["rascal"].lost
