@@ -186,7 +186,7 @@ def on_loopback(
             plugins += ("management",)
             # By default, the node that imports the definitions would lead every queue.
             settings += ("queue_leader_locator = balanced",)
-        with RabbitCluster(home, nodes, plugins=plugins, settings=settings) as rabbit:
+        with RabbitCluster(home, nodes, plugins=plugins, settings=settings, is_benchmark=True) as rabbit:
 
             def list_pids(at: int) -> list[int]:
                 return process_tree(rabbit.pid(at))

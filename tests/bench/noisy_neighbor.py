@@ -49,7 +49,7 @@ def with_memory_limit(broker: str) -> Iterator[Deployment]:
                 yield deployment
         else:
             limit = f"vm_memory_high_watermark.absolute = {MEMORY_LIMIT_BYTES}"
-            with RabbitCluster(home, 1, settings=(limit,)) as rabbit:
+            with RabbitCluster(home, 1, settings=(limit,), is_benchmark=True) as rabbit:
                 rabbit.control(0, "add_vhost", VHOST)
                 rabbit.control(0, "set_permissions", "-p", VHOST, "guest", ".*", ".*", ".*")
                 yield Deployment([Node(rabbit.ports[0], partial(process_tree, rabbit.pid(0)))], rabbit=rabbit)

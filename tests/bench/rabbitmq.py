@@ -8,11 +8,15 @@ import shutil
 import signal
 import subprocess
 import sys
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from types import TracebackType
 from typing import Final, Self
+from urllib.parse import quote
+
+import httpx
 
 from brokers.embedded.supervisor.child import terminate_with_parent
 from tests.cluster.harness import free_base_port, free_port
@@ -66,7 +70,7 @@ REFERENCE: Final = Release(
 )
 """The release that the integration tier and the benchmarks use."""
 OLDEST: Final = Release("3.10", Path("/usr/lib/rabbitmq"), "apt-get install rabbitmq-server on Debian 12")
-"""The oldest supported release, which the extended tier uses."""
+"""The oldest release from which users can migrate. Only tests/peers/test_oldest_release.py starts it."""
 
 
 class RabbitCluster:
@@ -74,7 +78,7 @@ class RabbitCluster:
 
     Node i accepts clients on ``ports[i]``; with ``management`` its HTTP API is at ``urls[i]``, and it listens on
     ``mqtt_ports[i]`` and ``stream_ports[i]``. The cluster runs its own epmd (Erlang's port mapper), because one
-    that a node starts would outlive the node.
+    that a node starts would outlive the node. Only with ``is_benchmark`` does a node use all cores.
     """
 
     def __init__(
@@ -86,7 +90,11 @@ class RabbitCluster:
         release: Release = REFERENCE,
         plugins: tuple[str, ...] = (),
         settings: tuple[str, ...] = (),
+        is_benchmark: bool = False,
     ) -> None:
+        self._erlang_flags = [] if is_benchmark else [ONE_SCHEDULER]
+        if management:
+            self._erlang_flags.append(FAST_TICKS)
         self._settings = settings
         self.home = home
         self.release = release
@@ -106,6 +114,19 @@ class RabbitCluster:
         """The URLs of the nodes' management API."""
         return [f"http://127.0.0.1:{port + 10_000}" for port in self.ports if "management" in self._plugins]
 
+    @property
+    def options(self) -> dict[str, object]:
+        """The settings with which the console connects to this cluster."""
+        return {
+            "urls": self.urls,
+            "user": "guest",
+            "password": "guest",
+            "amqp": [f"amqp://127.0.0.1:{port}" for port in self.ports],
+        }
+
+    def _distribution_port(self, number: int) -> int:
+        return self.ports[number] + 20_000
+
     def _environment(self, number: int) -> dict[str, str]:
         folder = self.home / f"rabbit{number}"
         port = self.ports[number]
@@ -116,7 +137,7 @@ class RabbitCluster:
             "RABBITMQ_NODENAME": self.node(number),
             "RABBITMQ_NODE_IP_ADDRESS": "127.0.0.1",
             "RABBITMQ_NODE_PORT": str(port),
-            "RABBITMQ_DIST_PORT": str(port + 20_000),
+            "RABBITMQ_DIST_PORT": str(self._distribution_port(number)),
             "RABBITMQ_MNESIA_BASE": str(folder),
             "RABBITMQ_LOG_BASE": str(folder),
             "RABBITMQ_ENABLED_PLUGINS_FILE": str(folder / "plugins"),
@@ -125,9 +146,7 @@ class RabbitCluster:
             "ERL_EPMD_ADDRESS": "127.0.0.1",
             "ERL_CRASH_DUMP": str(folder / "erl_crash.dump"),
             "ERL_EPMD_PORT": str(self._epmd_port),
-            "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS": f"{ONE_SCHEDULER} {FAST_TICKS}"
-            if self._management
-            else "",
+            "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS": " ".join(self._erlang_flags),
             "RABBITMQ_CTL_ERL_ARGS": ONE_SCHEDULER,
         }
 
@@ -147,7 +166,8 @@ class RabbitCluster:
                 [epmd, "-port", str(self._epmd_port), "-address", "127.0.0.1"], dict(os.environ), "epmd"
             )
             for number in range(len(self.ports)):
-                self._start_node(number)
+                self._configure(number)
+                self.restart_node(number)
         except BaseException:
             self._kill_all()
             raise
@@ -157,15 +177,6 @@ class RabbitCluster:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self._kill_all()
-
-    def add_node(self) -> None:
-        """Start another node and join it to the cluster."""
-        self.ports.append(free_base_port(1))
-        self._start_node(len(self.ports) - 1)
-
-    def _start_node(self, number: int) -> None:
-        self._configure(number)
-        self.restart_node(number)
 
     def restart_node(self, number: int) -> None:
         """Start a configured node and wait until it is ready."""
@@ -180,6 +191,32 @@ class RabbitCluster:
         process = self._nodes[number]
         os.killpg(process.pid, signal_number)
         process.wait(WAIT_TIMEOUT_S)
+
+    @contextmanager
+    def stopped_application(self, number: int) -> Iterator[None]:
+        """Stop RabbitMQ on a node as ``rabbitmqctl stop_app`` does. Starting it again needs no new Erlang VM."""
+        self.evaluate("ok = rabbit:stop().", number)
+        try:
+            yield
+        finally:
+            self.evaluate("ok = rabbit:start().", number)
+
+    def reset(self) -> None:
+        """Delete all virtual hosts and all users except ``guest``, and create an empty virtual host ``/``."""
+        with self.open_api() as api:
+            for section in ("vhosts", "users"):
+                for row in api.get(section, params={"columns": "name"}).raise_for_status().json():
+                    if (section, row["name"]) != ("users", "guest"):
+                        api.delete(f"{section}/{quote(row['name'], safe='')}").raise_for_status()
+            api.put("vhosts/%2F", json={"description": "Default virtual host"}).raise_for_status()
+            full_access = dict.fromkeys(("configure", "write", "read"), ".*")
+            api.put("permissions/%2F/guest", json=full_access).raise_for_status()
+
+    def open_api(self) -> httpx.Client:
+        """Return a client for the first node's management API, as the user ``guest``."""
+        return httpx.Client(
+            base_url=f"{self.urls[0]}/api/", auth=("guest", "guest"), timeout=WAIT_TIMEOUT_S, trust_env=False
+        )
 
     def _configure(self, number: int) -> None:
         folder = self.home / f"rabbit{number}"
@@ -259,6 +296,20 @@ class RabbitCluster:
         )
         assert not result.returncode, (command, result.stdout[-1000:], result.stderr[-1000:])
         return result.stdout
+
+    def evaluate(self, expressions: str, number: int = 0) -> None:
+        """Evaluate Erlang expressions on a node. Unlike ``rabbitmqctl eval``, this starts no Erlang VM."""
+        address = f"127.0.0.1:{self._distribution_port(number)}"
+        result = subprocess.run(
+            ["erl_call", "-address", address, "-e"],
+            env=self._environment(number),
+            input=expressions + "\n",
+            capture_output=True,
+            check=False,
+            text=True,
+            timeout=WAIT_TIMEOUT_S,
+        )
+        assert result.stdout.startswith("{ok,"), (expressions, result.stdout[-1000:], result.stderr[-1000:])
 
     def _kill_all(self) -> None:
         """Kill all processes, epmd last. The data is temporary, so a graceful shutdown is not needed."""

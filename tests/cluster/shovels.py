@@ -251,7 +251,7 @@ class CommonScenarios:
         shovel.destination.take_all_of(100, PREFETCH)
 
 
-class Scenarios(CommonScenarios):
+class BasicScenarios(CommonScenarios):
     """Adds the guarantees that only this broker's shovel gives."""
 
     def test_full_destination_keeps_the_order_and_the_delivery_limit(self, shovel: Shovel) -> None:
@@ -283,6 +283,10 @@ class Scenarios(CommonScenarios):
         shovel.source.publish([30])
         shovel.pause(False)
         assert shovel.destination.take(1) == [30]
+
+
+class ResumptionScenarios:
+    """Further guarantees of this broker's shovel after a pause or a lost connection."""
 
     @pytest.mark.parametrize("length", [1, 9])
     def test_recreated_stream_is_read_from_the_start(self, shovel: Shovel, length: int) -> None:
@@ -356,3 +360,7 @@ class Scenarios(CommonScenarios):
         until(lambda: not shovel.exists(), "the shovel has deleted itself")
         shovel.source.wait_for(10)
         assert sorted([*set(shovel.destination.take()), *shovel.source.take()]) == list(range(100))
+
+
+class Scenarios(BasicScenarios, ResumptionScenarios):
+    """All scenarios of this broker's shovel."""

@@ -1,7 +1,7 @@
 """Run operations on RabbitMQ while its nodes are killed or stopped, and restarted.
 
 Each operation must either succeed with all its guarantees, or fail with an error that explains the remaining
-steps. Runs are seeded; ``make release-check`` runs fresh seeds.
+steps. Runs are seeded; ``CHAOS=first:count`` selects other seeds, as ``make fuzz`` does.
 """
 
 from __future__ import annotations

@@ -6,14 +6,11 @@ import json
 from itertools import count
 
 import pika
-import pytest
 
-from tests.bench.rabbitmq import REFERENCE, Release
+from tests.bench.rabbitmq import Release
 from tests.prerequisites import skip_loudly
 from tests.timeouts import until
 
-ONE_RELEASE = pytest.mark.parametrize("release", [REFERENCE], indirect=True, ids=[REFERENCE.series])
-"""Marks a test of the console itself, whose result does not depend on the RabbitMQ release."""
 DEAD_LETTER_COUNT = 40
 QUEUE_SERIALS = count()
 """Makes queue names unique, because RabbitMQ keeps a deleted queue's statistics for a few seconds."""

@@ -2,24 +2,33 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack
-from functools import cache
+from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
+from uuid import uuid4
 
 import pytest
 
-from brokers import adapters
-from brokers.adapters.embedded.cluster import EmbeddedCluster
+from brokers import adapters, models
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.topology import PolicyRow
-from brokers.embedded.engine.config import ClusterConfig
-from brokers.embedded.supervisor.background import start_in_background, stop_in_background
-from tests.bench.rabbitmq import OLDEST, REFERENCE, RabbitCluster, Release
+from brokers.framework.operations import worker
+from tests.bench.rabbitmq import REFERENCE, RabbitCluster
 from tests.cluster.harness import Cluster as EmbeddedNodes
-from tests.cluster.harness import free_base_port, remove_home
 from tests.peers.clients import FailingClients, require_rabbitmq
+from tests.peers.harness import Broker, create_vhost
 from tests.timeouts import WAIT_TIMEOUT_S
+
+
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Run the tests of ``three_node_rabbit`` last in this folder, because idle nodes use CPU time too."""
+    indexes = [index for index, item in enumerate(items) if Path(__file__).parent in item.path.parents]
+    ordered = sorted(
+        (items[index] for index in indexes),
+        key=lambda item: "three_node_rabbit" in getattr(item, "fixturenames", ()),
+    )
+    for index, item in zip(indexes, ordered, strict=True):
+        items[index] = item
 
 
 @pytest.fixture(scope="package", autouse=True)
@@ -37,55 +46,27 @@ def _extend_timeouts() -> Iterator[None]:
             "adapters.rabbitmq.retained.INSPECTION_TIMEOUT_S",
             "features.backups.operations.restore_alterations.INSPECTION_TIMEOUT_S",
             "features.dead_letters.operations.INSPECTION_TIMEOUT_S",
+            # A search that runs out of time returns a partial page.
+            "adapters.rabbitmq.retained.SEARCH_TIMEOUT_S",
         ):
             patched.setattr(f"brokers.{limit}", WAIT_TIMEOUT_S)
         yield
 
 
-@pytest.fixture(
-    scope="package",
-    params=[REFERENCE, pytest.param(OLDEST, marks=pytest.mark.slow)],
-    ids=lambda release: release.series,
-)
-def release(request: pytest.FixtureRequest) -> Release:
-    """The RabbitMQ release under test. The oldest release belongs to the extended tier."""
-    selected: Release = request.param
-    return selected
+@pytest.fixture(scope="package")
+def rabbit(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RabbitCluster]:
+    """A single node with the management API. All tests share it, so use ``shop`` or unique names."""
+    require_rabbitmq(REFERENCE)
+    with RabbitCluster(tmp_path_factory.mktemp("rabbit"), management=True) as cluster:
+        yield cluster
 
 
 @pytest.fixture(scope="package")
-def rabbits(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callable[[Release], RabbitCluster]]:
-    """A function that returns the cluster of a release. Each cluster is started once for all tests."""
-    with ExitStack() as started:
-
-        @cache
-        def cluster_of(release: Release) -> RabbitCluster:
-            require_rabbitmq(release)
-            home = tmp_path_factory.mktemp("rabbit")
-            return started.enter_context(RabbitCluster(home, management=True, release=release))
-
-        yield cluster_of
-
-
-@pytest.fixture(scope="package")
-def rabbit(rabbits: Callable[[Release], RabbitCluster], release: Release) -> RabbitCluster:
-    """A cluster with the management API. All tests share it, so use unique names for queues and exchanges."""
-    return rabbits(release)
-
-
-@pytest.fixture(scope="package")
-def supervised(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterConfig]:
-    """A supervised three-node embedded cluster that restarts failed nodes. All tests share it."""
-    home = tmp_path_factory.mktemp("embedded")
-    config = start_in_background(home, 3, free_base_port(4))
-    try:
-        EmbeddedCluster(home).node_control().set_automatic_balance(
-            False
-        )  # keep leaders where the tests put them
-        yield config
-    finally:
-        assert stop_in_background(home)
-        remove_home(home)
+def three_node_rabbit(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RabbitCluster]:
+    """A shared cluster in which a quorum queue survives the loss of a node. Tests leave all nodes running."""
+    require_rabbitmq(REFERENCE)
+    with RabbitCluster(tmp_path_factory.mktemp("rabbits"), 3, management=True) as cluster:
+        yield cluster
 
 
 @pytest.fixture(scope="package")
@@ -96,24 +77,18 @@ def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EmbeddedNodes]:
 
 
 @pytest.fixture
-def two_node_rabbit(rabbit: RabbitCluster) -> RabbitCluster:
-    """The ``rabbit`` cluster, permanently extended to two nodes."""
-    if len(rabbit.ports) < 2:
-        rabbit.add_node()
-    return rabbit
+def empty_rabbit(rabbit: RabbitCluster) -> Iterator[RabbitCluster]:
+    """``rabbit`` without the virtual hosts of other tests, because a migration covers all of them."""
+    rabbit.reset()
+    yield rabbit
+    rabbit.reset()
 
 
 @pytest.fixture
 def options(rabbit: RabbitCluster, settings: Any) -> dict[str, Any]:
     """Connection settings for ``rabbit``. Also allows outgoing connections to it."""
     settings.MQ_OUTGOING_ALLOWED = ["127.0.0.0/8"]
-    return {
-        "urls": rabbit.urls,
-        "user": "guest",
-        "password": "guest",
-        "amqp": [f"amqp://127.0.0.1:{port}" for port in rabbit.ports],
-        "pause_secret": "secret",
-    }
+    return {**rabbit.options, "pause_secret": "secret"}
 
 
 @pytest.fixture
@@ -122,17 +97,42 @@ def cluster(options: dict[str, Any]) -> Cluster:
     return adapters.connect(adapters.RABBITMQ, options)
 
 
+@pytest.fixture
+def shop(
+    db: None,
+    rabbit: RabbitCluster,
+    options: dict[str, Any],
+    settings: Any,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+) -> Iterator[Broker]:
+    """A new virtual host on ``rabbit``. Operations run only when the test runs them."""
+    monkeypatch.setattr(worker, "enqueue", lambda pk: None)
+    settings.MQ_BACKUPS = str(tmp_path / "backups")
+    row = models.Cluster.objects.create(slug="shop", name="Shop", kind=adapters.RABBITMQ, settings=options)
+    with create_vhost(row, rabbit.ports[0], f"test-{uuid4().hex[:8]}") as broker:
+        yield broker
+
+
+@pytest.fixture
+def embedded(shop: Broker, nodes: EmbeddedNodes, settings: Any) -> Iterator[Broker]:
+    """A virtual host on ``nodes``, with the same name as that of ``shop``."""
+    settings.MQ_HOME = Path(nodes.config.home)
+    row = models.Cluster.objects.get(slug="local")
+    with create_vhost(row, nodes.config.nodes[0].amqp, shop.vhost) as broker:
+        yield broker
+
+
 @pytest.fixture(params=["classic", "quorum"])
 def programs(
-    rabbit: RabbitCluster, release: Release, cluster: Cluster, request: pytest.FixtureRequest
+    rabbit: RabbitCluster, cluster: Cluster, request: pytest.FixtureRequest
 ) -> Iterator[FailingClients]:
     """Clients with empty queues of each queue type."""
-    if release is not OLDEST:
-        # Since 4.0, quorum queues have a default delivery limit, and the console refuses to peek into those.
-        high_delivery_limit = PolicyRow(
-            "looks", "^letters-", "queues", -1, {"delivery-limit": 1_000_000}, vhost="/"
-        )
-        cluster.administration().set_policy(high_delivery_limit)
+    # Quorum queues have a default delivery limit, and the console refuses to peek into those.
+    high_delivery_limit = PolicyRow(
+        "looks", "^letters-", "queues", -1, {"delivery-limit": 1_000_000}, vhost="/"
+    )
+    cluster.administration().set_policy(high_delivery_limit)
     clients = FailingClients(rabbit.ports[0], request.param)
     yield clients
     for queue in (clients.orders, clients.mail, clients.dead):

@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from functools import partial
 
 import pytest
 
-from tests.bench.rabbitmq import REFERENCE, RabbitCluster, Release
+from tests.bench.rabbitmq import REFERENCE, RabbitCluster
 from tests.cluster.harness import free_port
 from tests.cluster.test_tls import Authority
 from tests.peers.boundaries.clients import Ports
-from tests.peers.boundaries.probes import CONSUMER_TIMEOUT_MS, RETURNED_REPLIES, find_returned_replies
+from tests.peers.boundaries.probes import CONSUMER_TIMEOUT_MS
 from tests.peers.boundaries.table import LIMITS, TIMEOUTS, Limit, Timeout, find_mismatches
 from tests.peers.clients import require_rabbitmq
 
@@ -43,11 +43,3 @@ def ports(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Ports]:
 def test_rabbitmq_matches_the_table(ports: Ports, rows: tuple[Timeout | Limit, ...]) -> None:
     mismatches = find_mismatches({row.name: partial(row.check_rabbitmq, ports) for row in rows})
     assert not mismatches, "\n".join(mismatches)
-
-
-def test_only_a_reply_to_an_invalid_address_is_returned(rabbits: Callable[[Release], RabbitCluster]) -> None:
-    rabbit = rabbits(REFERENCE)
-    if len(rabbit.ports) < 2:
-        rabbit.add_node()
-    for server_port in rabbit.ports[:2]:
-        assert find_returned_replies(rabbit.ports[0], server_port) == RETURNED_REPLIES

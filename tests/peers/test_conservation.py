@@ -7,8 +7,8 @@ runs n new random examples of each operation instead of the fixed few.
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from collections.abc import Mapping, Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass, field
 from itertools import islice
 from pathlib import Path
@@ -20,7 +20,6 @@ import pytest
 from hypothesis import HealthCheck, Phase, event, example, given, settings
 from hypothesis import strategies as st
 
-from brokers.adapters.interfaces.administration import PermissionRow
 from brokers.adapters.interfaces.browser import MessageSelection
 from brokers.adapters.interfaces.histories import HistoryLimits
 from brokers.adapters.interfaces.topology import PolicyRow
@@ -36,7 +35,8 @@ from tests.archives import archive_and_delete
 from tests.bench.rabbitmq import RabbitCluster
 from tests.cluster.harness import Cluster as EmbeddedNodes
 from tests.operations import run_to_success, run_until_finished
-from tests.peers.clients import ONE_RELEASE
+from tests.peers import harness
+from tests.peers.harness import Broker, create_vhost
 from tests.timeouts import until
 
 pytestmark = pytest.mark.slow
@@ -114,64 +114,40 @@ PLAIN: Final = Scenario([(b"order", {HEADER: number}) for number in range(5)])
 OLDER_MESSAGE: Final[Message] = (b"older", {"message_id": "older"})
 
 
-@dataclass(frozen=True)
-class VirtualHost:
-    row: Cluster
-    name: str
-    port: int
-
-    @contextmanager
-    def channel(self) -> Iterator[Any]:
-        """Open a short-lived connection, because a conversion to quorum closes all connections."""
-        with pika.BlockingConnection(
-            pika.ConnectionParameters("127.0.0.1", self.port, self.name)
-        ) as connection:
-            yield connection.channel()
-
-    def declare(self, queue: str, type_: str) -> None:
-        """Declare a queue with a binding, so that RabbitMQ can keep its history."""
-        arguments = {"x-queue-type": type_} if self.row.slug == "rabbit" else None
-        with self.channel() as channel:
-            channel.queue_declare(queue, durable=True, arguments=arguments)
-            channel.queue_bind(queue, "amq.direct", queue)
-
-    def publish(self, queue: str, messages: Sequence[Message]) -> None:
-        with self.channel() as channel:
-            channel.confirm_delivery()
-            for body, values in messages:
-                properties = pika.BasicProperties(**{name: values.get(name) for name in COMPARED_PROPERTIES})
-                properties.headers = {HEADER: values[HEADER]} if HEADER in values else None
-                channel.basic_publish("amq.direct", queue, body, properties)
-
-    def queues(self) -> dict[str, str]:
-        """Return the type of each queue by name."""
-        queues = self.row.adapter().snapshot().queues
-        return {queue.name: queue.type for queue in queues if queue.vhost == self.name}
-
-    def take(self, queue: str) -> list[Message]:
-        """Remove and return all messages of ``queue``, which does not need to exist."""
-        if queue not in self.queues():
-            return []
-        messages: list[Message] = []
-        with self.channel() as channel:
-            count = channel.queue_declare(queue, passive=True).method.message_count
-            for _delivery, properties, body in islice(channel.consume(queue, auto_ack=True), count):
-                values = {name: getattr(properties, name) for name in COMPARED_PROPERTIES}
-                values[HEADER] = (properties.headers or {}).get(HEADER)
-                messages.append((body, {name: value for name, value in values.items() if value is not None}))
-        return messages
+def declare(broker: Broker, queue: str, type_: str) -> None:
+    """Declare a queue with a binding, so that RabbitMQ can keep its history."""
+    broker.declare(queue, {"x-queue-type": type_} if broker.row.slug == "rabbit" else None)
+    broker.bind(queue, "amq.direct", queue)
 
 
-@contextmanager
-def virtual_host(slug: str, port: int, name: str) -> Iterator[VirtualHost]:
-    row = Cluster.objects.get(slug=slug)
-    administration = row.adapter().administration()
-    administration.set_vhost(name)
-    administration.set_permission(PermissionRow(".*", ".*", ".*", user="guest", vhost=name))
-    try:
-        yield VirtualHost(row, name, port)
-    finally:
-        administration.delete_vhost(name)
+def publish(broker: Broker, queue: str, messages: Sequence[Message]) -> None:
+    def encode(body: bytes, values: Mapping[str, Any]) -> harness.Message:
+        properties = pika.BasicProperties(**{name: values.get(name) for name in COMPARED_PROPERTIES})
+        properties.headers = {HEADER: values[HEADER]} if HEADER in values else None
+        return harness.Message(queue, body, properties)
+
+    broker.send((encode(*message) for message in messages), "amq.direct")
+
+
+def list_queues(broker: Broker) -> dict[str, str]:
+    """Return the type of each queue by name."""
+    return {
+        queue.name: queue.type for queue in broker.adapter.snapshot().queues if queue.vhost == broker.vhost
+    }
+
+
+def take(broker: Broker, queue: str) -> list[Message]:
+    """Remove and return all messages of ``queue``, which does not need to exist."""
+    if queue not in list_queues(broker):
+        return []
+    messages: list[Message] = []
+    count = broker.count(queue)
+    with broker.channel() as channel:
+        for _delivery, properties, body in islice(channel.consume(queue, auto_ack=True), count):
+            values = {name: getattr(properties, name) for name in COMPARED_PROPERTIES}
+            values[HEADER] = (properties.headers or {}).get(HEADER)
+            messages.append((body, {name: value for name, value in values.items() if value is not None}))
+    return messages
 
 
 @pytest.fixture
@@ -194,13 +170,13 @@ def ports(
     return {"local": nodes.config.nodes[0].amqp, "rabbit": rabbit.ports[0]}
 
 
-def fill_source(kind: str, source: VirtualHost, messages: Sequence[Message]) -> None:
-    adapter, key = source.row.adapter(), (source.name, SOURCE)
-    source.declare(SOURCE, "classic")
+def fill_source(kind: str, source: Broker, messages: Sequence[Message]) -> None:
+    adapter, key = source.adapter, (source.vhost, SOURCE)
+    declare(source, SOURCE, "classic")
     histories = adapter.histories() if kind in ("replay", "restore") else None
     if histories is not None:
         histories.enable(key, HistoryLimits(100 << 20, 3600))
-    source.publish(SOURCE, messages)
+    publish(source, SOURCE, messages)
     until(lambda: adapter.queue(*key).ready == len(messages), "the statistics count the messages")
     if histories is not None:
         browser = adapter.browser()
@@ -210,25 +186,25 @@ def fill_source(kind: str, source: VirtualHost, messages: Sequence[Message]) -> 
         )
 
 
-def params_of(kind: str, source: VirtualHost, destination: VirtualHost, type_: str) -> dict[str, Any]:
-    queue, keys = {"vhost": source.name, "name": SOURCE}, [[source.name, SOURCE]]
+def params_of(kind: str, source: Broker, destination: Broker, type_: str) -> dict[str, Any]:
+    queue, keys = {"vhost": source.vhost, "name": SOURCE}, [[source.vhost, SOURCE]]
     if kind == "restore":
         backup = run_to_success(
             runner.plan_and_confirm(OPERATION_TYPES["backup"], source.row, {"queues": keys})
         )
         return {"backup": backup.result["name"], "queues": keys, "prefix": "restored.", "definitions": False}
     if kind == "restore-queue":
-        archive_and_delete(source.row, (source.name, SOURCE))
+        archive_and_delete(source.row, (source.vhost, SOURCE))
         return queue
     if kind == "import-messages":
         export = run_to_success(runner.plan_and_confirm(OPERATION_TYPES["export"], source.row, queue))
         with export_path(export.pk).open("rb") as file:
-            upload = store_upload(source.row, (source.name, DESTINATIONS[kind]), file)
-        return {"vhost": source.name, "name": DESTINATIONS[kind], "upload": upload.name}
+            upload = store_upload(source.row, (source.vhost, DESTINATIONS[kind]), file)
+        return {"vhost": source.vhost, "name": DESTINATIONS[kind], "upload": upload.name}
     move = {"to_cluster": destination.row.slug, "type": type_ if destination.row.slug == "rabbit" else ""}
     params: dict[str, dict[str, Any]] = {
         "move-queue": {**queue, **move},
-        "move-vhost": {"vhost": source.name, **move},
+        "move-vhost": {"vhost": source.vhost, **move},
         "convert-to-quorum": {"queues": keys},
         "redrive": {**queue, "queue": DESTINATIONS["redrive"], "stop_after": None},
         "replay": {**queue, "to_queue": DESTINATIONS["replay"]},
@@ -236,15 +212,15 @@ def params_of(kind: str, source: VirtualHost, destination: VirtualHost, type_: s
     return params[kind]
 
 
-def set_policy(kind: str, destination: VirtualHost, queue: str, scenario: Scenario) -> None:
+def set_policy(kind: str, destination: Broker, queue: str, scenario: Scenario) -> None:
     if not scenario.policy:
         return
     apply_to = "quorum_queues" if kind == "convert-to-quorum" else "queues"
     is_operator = scenario.is_operator_policy and "overflow" not in scenario.policy
     policy = PolicyRow(
-        "limits", f"^{queue}$", apply_to, 0, scenario.policy, vhost=destination.name, operator=is_operator
+        "limits", f"^{queue}$", apply_to, 0, scenario.policy, vhost=destination.vhost, operator=is_operator
     )
-    destination.row.adapter().administration().set_policy(policy)
+    destination.adapter.administration().set_policy(policy)
 
 
 def test_every_message_transfer_operation_is_covered() -> None:
@@ -258,7 +234,6 @@ def test_every_message_transfer_operation_is_covered() -> None:
     assert transfers - migrations == {kind for kind, _slug in CASES}
 
 
-@ONE_RELEASE
 @pytest.mark.parametrize(("kind", "slug"), CASES)
 @settings(
     max_examples=RANDOM_EXAMPLES or 4,
@@ -278,10 +253,14 @@ def test_messages_are_conserved_or_the_operation_is_refused(
         (body, {**values, "message_id": str(n)}) for n, (body, values) in enumerate(scenario.messages)
     ]
     with ExitStack() as stack:
-        source = destination = stack.enter_context(virtual_host(slug, ports[slug], name))
+        source = destination = stack.enter_context(
+            create_vhost(Cluster.objects.get(slug=slug), ports[slug], name)
+        )
         if kind.startswith("move-"):
             other = "rabbit" if slug == "local" else "local"
-            destination = stack.enter_context(virtual_host(other, ports[other], name))
+            destination = stack.enter_context(
+                create_vhost(Cluster.objects.get(slug=other), ports[other], name)
+            )
         fill_source(kind, source, messages)
         if kind != "restore-queue":  # Its destination is the source, which a policy would change beforehand.
             set_policy(kind, destination, queue, scenario)
@@ -289,29 +268,29 @@ def test_messages_are_conserved_or_the_operation_is_refused(
         if kind in ("redrive", "replay", "import-messages") or (
             kind == "move-queue" and scenario.has_older_message
         ):
-            destination.declare(queue, scenario.destination_type)
+            declare(destination, queue, scenario.destination_type)
             if (
                 scenario.has_older_message
                 and not {"message-ttl", "max-length-bytes"} & scenario.policy.keys()
             ):
                 older = [OLDER_MESSAGE]
-                destination.publish(queue, older)
+                publish(destination, queue, older)
         params = params_of(kind, source, destination, scenario.destination_type)
-        queues_before = source.queues(), destination.queues()
+        queues_before = list_queues(source), list_queues(destination)
 
-        plan = OPERATION_TYPES[kind].plan(source.row, source.row.adapter(), params)
+        plan = OPERATION_TYPES[kind].plan(source.row, source.adapter, params)
         if plan.refusal:
             event("refused")
             assert scenario != PLAIN, plan.refusal
-            assert (source.queues(), destination.queues()) == queues_before
-            assert source.take(SOURCE) == messages
-            assert destination.take(queue) == older
+            assert (list_queues(source), list_queues(destination)) == queues_before
+            assert take(source, SOURCE) == messages
+            assert take(destination, queue) == older
             return
 
         operation = run_until_finished(runner.confirm(OPERATION_TYPES[kind], source.row, plan))
         event(operation.state)
-        arrived = destination.take(queue)
-        remaining = source.take(SOURCE)
+        arrived = take(destination, queue)
+        remaining = take(source, SOURCE)
         if operation.state == Operation.State.DONE:
             assert arrived == older + messages
             assert remaining == (messages if kind in ("replay", "restore", "import-messages") else [])

@@ -12,14 +12,12 @@ from tests.bench.rabbitmq import RabbitCluster
 from tests.browser.conftest import ARGUMENTS, CHROMIUM, TIMEOUT_MS, Console, require_chromium, sign_in
 from tests.browser.traffic import declare
 from tests.cluster.harness import Cluster
-from tests.peers.clients import ONE_RELEASE
 
 pytestmark = pytest.mark.slow
 
 QUEUE = "console.orders"
 
 
-@ONE_RELEASE
 def test_cluster_can_be_added_monitored_and_operated(
     rabbit: RabbitCluster, tmp_path: Path, migrated: Path
 ) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import pika
 import pytest
 
 from brokers.adapters.interfaces.topology import Overflow, PolicyRow
@@ -14,14 +15,12 @@ from brokers.features.moves.planning import planned_queue
 from brokers.framework.operations import OPERATION_TYPES, conservation, runner, worker
 from brokers.framework.operations.risks import types_of
 from tests.operations import run_to_success, run_until_finished
-from tests.peers import test_move_safety
 from tests.peers.amqp10 import amqp10_connection
-from tests.peers.test_move_safety import QUEUE, Broker
+from tests.peers.harness import QUEUE, Broker, Message
+from tests.peers.test_move_safety import api, shorten_waits
 from tests.timeouts import WAIT_TIMEOUT_S, until
 
-pytestmark = pytest.mark.slow
-
-api, embedded, shop = test_move_safety.api, test_move_safety.embedded, test_move_safety.shop
+__all__ = ["api", "shorten_waits"]
 
 DAY_MS = 86_400_000
 LIMIT = {"max-length": 10}
@@ -40,43 +39,34 @@ TYPE_SPECIFIC_KEYS = {
 PCRE_PATTERNS = [r"^p0[[:punct:]]", r"^\Qp1.\E", "^(?<n>p2)", r"^p3\.\w+\z", "^(?i)P4", r"^p5\.\p{L}"]
 
 
-def set_policy(
-    broker: Broker, name: str, pattern: str, definition: dict[str, Any], priority: int = 0
-) -> None:
-    policy = PolicyRow(name, pattern, "queues", priority, definition, vhost=broker.vhost)
-    broker.row.adapter().administration().set_policy(policy)
-
-
 def publish(broker: Broker, queue: str, bodies: list[bytes], **arguments: object) -> None:
-    with broker.channel() as channel:
-        channel.queue_declare(queue, durable=True, arguments=arguments)
-        channel.confirm_delivery()
-        for body in bodies:
-            channel.basic_publish("", queue, body)
+    broker.declare(queue, arguments)
+    broker.send(Message(queue, body, pika.BasicProperties()) for body in bodies)
 
 
 def redrive_params(broker: Broker, bodies: list[bytes]) -> dict[str, Any]:
     publish(broker, "dead", bodies)
-    until(lambda: broker.row.adapter().queue(broker.vhost, "dead").ready == len(bodies), "statistics exist")
+    until(lambda: broker.adapter.queue(broker.vhost, "dead").ready == len(bodies), "statistics exist")
     return {"vhost": broker.vhost, "name": "dead", "queue": QUEUE, "stop_after": None}
 
 
+@pytest.mark.slow
 def test_policies_resolve_as_in_rabbitmq(shop: Broker, api: Management) -> None:
     for key, value in TYPE_SPECIFIC_KEYS.items():
-        set_policy(shop, f"{key}-high", rf"^{key}\.", {key: value, "max-length": 99}, 5)
-        set_policy(shop, f"{key}-low", rf"^{key}\.", LIMIT)
+        shop.set_policy(f"{key}-high", rf"^{key}\.", {key: value, "max-length": 99}, 5)
+        shop.set_policy(f"{key}-low", rf"^{key}\.", LIMIT)
     for name, limits in (("tie1", (10, 99)), ("tie2", (99, 10))):
         for number, limit in enumerate(limits):
-            set_policy(shop, f"{name}-{number}", f"^{name}", {"max-length": limit})
+            shop.set_policy(f"{name}-{number}", f"^{name}", {"max-length": limit})
     for number, pattern in enumerate(PCRE_PATTERNS):
-        set_policy(shop, f"p{number}", pattern, {"max-length": 5}, -1)
+        shop.set_policy(f"p{number}", pattern, {"max-length": 5}, -1)
     uncertain = ["tie1", "tie2", "unmatched", *(f"p{number}" for number in range(len(PCRE_PATTERNS)))]
     queues = [
         planned_queue(shop.vhost, f"{prefix}.{queue_type}", {"x-queue-type": queue_type})
         for prefix in (*TYPE_SPECIFIC_KEYS, *uncertain)
         for queue_type in ("classic", "quorum")
     ]
-    topology = shop.row.adapter().topology()
+    topology = shop.adapter.topology()
     predicted = topology.behaviors(queues)
     for queue in queues:
         topology.declare_queue(*queue.key, arguments=queue.arguments)
@@ -97,12 +87,13 @@ def test_policies_resolve_as_in_rabbitmq(shop: Broker, api: Management) -> None:
             assert prediction == actual, queue.name
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("queue_type", ["classic", "quorum"])
 @pytest.mark.parametrize("overflows", [("reject-publish", "drop-head"), ("drop-head", "reject-publish")])
 def test_overflow_precedence_is_as_in_rabbitmq(
     shop: Broker, queue_type: str, overflows: tuple[str, str]
 ) -> None:
-    set_policy(shop, "overflow", ".*", {"overflow": overflows[1]})
+    shop.set_policy("overflow", ".*", {"overflow": overflows[1]})
     arguments = {"x-queue-type": queue_type, "x-max-length": 2, "x-overflow": overflows[0]}
     with shop.channel() as channel:
         channel.queue_declare(QUEUE, durable=True, arguments=arguments)
@@ -111,18 +102,20 @@ def test_overflow_precedence_is_as_in_rabbitmq(
         channel.queue_declare(QUEUE, passive=True)
         _method, _properties, head = next(channel.consume(QUEUE))
     queue = planned_queue(shop.vhost, QUEUE, arguments)
-    overflow = shop.row.adapter().topology().behaviors([queue])[queue.key].settings.overflow
+    overflow = shop.adapter.topology().behaviors([queue])[queue.key].settings.overflow
     assert (overflow is Overflow.DROP_HEAD) == (head != b"0")
 
 
+@pytest.mark.slow
 def test_the_peek_guard_follows_pcre_patterns(shop: Broker) -> None:
-    set_policy(shop, "all", ".*", {"delivery-limit": 10**9})
-    set_policy(shop, "low", rf"^{QUEUE}\z", {"delivery-limit": 1}, 1)
+    shop.set_policy("all", ".*", {"delivery-limit": 10**9})
+    shop.set_policy("low", rf"^{QUEUE}\z", {"delivery-limit": 1}, 1)
     shop.fill([None], **{"x-queue-type": "quorum"})
     with pytest.raises(RequestRejected, match="more than 1 times"):
-        shop.row.adapter().messages().peek((shop.vhost, QUEUE))
+        shop.adapter.messages().peek((shop.vhost, QUEUE))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["redrive", "move-queue", "convert-to-quorum"])
 def test_a_loss_that_the_preflight_misses_is_reported(
     shop: Broker, embedded: Broker, kind: str, monkeypatch: pytest.MonkeyPatch
@@ -130,7 +123,7 @@ def test_a_loss_that_the_preflight_misses_is_reported(
     monkeypatch.setattr(conservation, "_length_risk", lambda transfer: "")
     monkeypatch.setattr("brokers.features.moves.execution.free_capacity", lambda transfer: None)
     policy = PolicyRow("cap", rf"^{QUEUE}\z", "quorum_queues", 0, LIMIT, vhost=shop.vhost)
-    shop.row.adapter().administration().set_policy(policy)
+    shop.adapter.administration().set_policy(policy)
     if kind == "redrive":
         shop.fill([], **{"x-queue-type": "quorum"})
         operation = runner.plan_and_confirm(
@@ -139,15 +132,16 @@ def test_a_loss_that_the_preflight_misses_is_reported(
     else:
         source = shop if kind == "convert-to-quorum" else embedded
         source.fill([None] * 100, **{"x-message-ttl": DAY_MS})
-        operation = source.order(kind)
+        operation = source.confirm(kind)
     operation = run_until_finished(operation)
     assert operation.state == "partial"
     assert "90 of 100 messages are missing" in operation.result["problems"][0]
 
 
+@pytest.mark.slow
 def test_an_amqp10_consumer_that_has_left_is_not_a_loss(shop: Broker, embedded: Broker) -> None:
     embedded.fill([None] * 100)
-    operation = embedded.order("move-queue")
+    operation = embedded.confirm("move-queue")
     worker.run_slice(operation.pk, 0)
     until(lambda: shop.count() == 100, "the messages are moved")
     with amqp10_connection(shop.port, shop.vhost) as connection:
@@ -155,23 +149,24 @@ def test_an_amqp10_consumer_that_has_left_is_not_a_loss(shop: Broker, embedded: 
         for _message in range(50):
             receiver.receive()
             receiver.accept()
-    until(lambda: shop.row.adapter().queue(shop.vhost, QUEUE).consumers == 0, "the consumer has left")
+    until(lambda: shop.adapter.queue(shop.vhost, QUEUE).consumers == 0, "the consumer has left")
     run_to_success(operation)
 
 
 def test_a_move_into_a_byte_limit_is_a_risk_unless_it_rejects(shop: Broker, embedded: Broker) -> None:
     embedded.fill([None] * 10)
-    shop.limit(max_length_bytes=100_000)
+    shop.set_policy("cap", ".*", {"max-length-bytes": 100_000}, operator=True)
     for kind in ("move-queue", "move-vhost"):
         assert types_of(embedded.plan(kind).risks) == ["loss"]
-    set_policy(shop, "reject", ".*", {"overflow": "reject-publish"})
-    run_to_success(embedded.order("move-queue"))
-    assert shop.bodies() == list(range(10))
+    shop.set_policy("reject", ".*", {"overflow": "reject-publish"})
+    run_to_success(embedded.confirm("move-queue"))
+    assert shop.peek_numbers() == list(range(10))
 
 
+@pytest.mark.slow
 def test_a_redrive_does_not_trust_a_stale_size(shop: Broker, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(conservation, "STATISTICS_TIMEOUT_S", WAIT_TIMEOUT_S)
-    adapter, limit = shop.row.adapter(), {"x-max-length-bytes": 100_000}
+    adapter, limit = shop.adapter, {"x-max-length-bytes": 100_000}
     shop.fill([None], **limit)
     large, small = redrive_params(shop, [b"x" * 1000] * 50), {"oldest": 1}
     until(lambda: adapter.queue(shop.vhost, QUEUE).messages == 1, "the statistics count the small message")
@@ -187,6 +182,7 @@ def test_a_redrive_does_not_trust_a_stale_size(shop: Broker, monkeypatch: pytest
         assert types_of(OPERATION_TYPES["redrive"].plan(shop.row, adapter, params).risks) == risks
 
 
+@pytest.mark.slow
 def test_a_queue_without_statistics_can_be_planned(
     shop: Broker, embedded: Broker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -202,7 +198,7 @@ def test_a_queue_without_statistics_can_be_planned(
         return response
 
     monkeypatch.setattr(Management, "get", without_counts)
-    assert shop.row.adapter().queue(shop.vhost, QUEUE).messages is None
+    assert shop.adapter.queue(shop.vhost, QUEUE).messages is None
     plans = {kind: shop.plan(kind) for kind in ("move-queue", "move-vhost", "convert-to-quorum")}
     assert [plan.refusal for plan in plans.values()] == ["", "", ""]
     assert plans["move-vhost"].params.names == [QUEUE]

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import signal
 from collections.abc import Iterator
 from contextlib import contextmanager
-from pathlib import Path
 from typing import Any
 from uuid import uuid4
 
@@ -19,10 +17,10 @@ from brokers.adapters.interfaces.cluster import Adapter
 from brokers.adapters.interfaces.histories import HistoryLimits
 from brokers.adapters.interfaces.shovels import Component, LinkKey
 from brokers.adapters.interfaces.topology import Exchange, PolicyRow, ResourceKind
+from brokers.adapters.rabbitmq.management import Management
 from brokers.adapters.rabbitmq.topology import RabbitMQTopology
 from brokers.domain.counts import UNKNOWN, Count
 from brokers.domain.definition_items import Item
-from brokers.domain.errors import TemporarilyUnavailable
 from brokers.features.backups import schedule
 from brokers.framework.operations import OPERATION_TYPES, runner, worker
 from brokers.framework.operations.base import PreconditionFailed
@@ -30,10 +28,9 @@ from brokers.framework.operations.parameters import parse_parameters
 from brokers.framework.operations.side_effects import import_risks
 from brokers.management.common import run_operation
 from brokers.models import Cluster, Operation
-from tests.bench.rabbitmq import REFERENCE, RabbitCluster, Release
+from tests.bench.rabbitmq import RabbitCluster
+from tests.peers.harness import QUEUE, Broker
 from tests.timeouts import until
-
-pytestmark = pytest.mark.slow
 
 
 @pytest.fixture
@@ -154,42 +151,62 @@ def test_changing_the_policy_of_a_federated_exchange_is_a_risk_of_loss(row: Clus
     cluster.administration().delete_vhost(vhost)
 
 
+def stop_node_as_in_3_10(broker: Broker, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make the API respond as RabbitMQ 3.10.8 was recorded to while the node of the classic ``QUEUE`` was down.
+
+    With Mnesia, only the queue listings and the definitions differ from the responses for a deleted queue.
+    """
+    broker.adapter.topology().delete_queue((broker.vhost, QUEUE))
+    definition = {
+        "name": QUEUE,
+        "vhost": broker.vhost,
+        "durable": True,
+        "auto_delete": False,
+        "arguments": {},
+    }
+    queue = definition | {"exclusive": False, "node": "rabbit1@localhost", "state": "down", "type": "classic"}
+    node = {"name": "rabbit1@localhost", "type": "disc", "running": False, "cluster_links": []}
+    call = Management.call
+
+    def call_as_in_3_10(self: Management, method: str, *path: str, **options: Any) -> Any:
+        response = call(self, method, *path, **options)
+        if path in (("queues",), ("queues", broker.vhost)) and isinstance(response, list):
+            return [*response, queue]
+        if path == ("definitions",):
+            return response | {"queues": [*response["queues"], definition]}
+        if path == ("nodes",):
+            return [*response, node]
+        if path == ("feature-flags",):
+            return [flag for flag in response if flag["name"] != "khepri_db"]
+        return response
+
+    monkeypatch.setattr(Management, "call", call_as_in_3_10)
+
+
 def test_a_classic_queue_whose_node_is_down_is_not_taken_as_deleted(
-    row: Cluster, release: Release, settings: Any, tmp_path: Path
+    shop: Broker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    settings.MQ_BACKUPS = str(tmp_path / "backups")
-    with RabbitCluster(tmp_path / "rabbit", 3, management=True, release=release) as rabbit:
-        row.settings |= {"urls": rabbit.urls[:1], "amqp": [f"amqp://127.0.0.1:{rabbit.ports[0]}"]}
-        row.save()
-        cluster = row.adapter()
-        histories = cluster.histories()
-        assert histories is not None
-        with open_channel(rabbit.ports[2]) as channel:
-            channel.queue_declare("orders", durable=True)
-            channel.queue_bind("orders", "amq.direct", "orders")
-            histories.enable(("/", "orders"), HistoryLimits(10**8, 3600))
-            for _ in range(20):
-                channel.basic_publish("amq.direct", "orders", b"order")
-        rabbit.stop_node(2, signal.SIGTERM)
-        until(lambda: not cluster.queue("/", "orders").led, "the queue is down")
+    cluster, key, stream = shop.adapter, (shop.vhost, QUEUE), f"mqconsole-history-{QUEUE}"
+    histories = cluster.histories()
+    assert histories is not None
+    shop.declare(QUEUE)
+    shop.bind(QUEUE, "amq.direct", QUEUE)
+    histories.enable(key, HistoryLimits(10**8, 3600))
+    shop.publish(QUEUE, 20, "amq.direct")
+    shop.wait_until_listed(stream)
+    stop_node_as_in_3_10(shop, monkeypatch)
 
-        operation = schedule.start(row, dispatch=False, scheduled=True)
-        run_operation(operation)
-        backup = row.backups.get()
-        assert (backup.messages, backup.partial) == (20, True)
-        histories.sync_bindings()
-        stream = (ResourceKind.QUEUE, "mqconsole-history-orders")
-        assert cluster.topology().bindings("/", destination=stream).rows
-
-        assert cluster.has_queue(("/", "orders"))
-        assert cluster.recount(cluster.queue("/", "orders")).message_count == UNKNOWN
-        rabbit.stop_node(1)
-        until(lambda: sum(node.running for node in cluster.status().nodes) == 1, "the majority is lost")
-        if release is REFERENCE:
-            with pytest.raises(TemporarilyUnavailable):
-                cluster.snapshot()
+    run_operation(schedule.start(shop.row, [list(key)], dispatch=False))
+    backup = shop.row.backups.get()
+    assert (backup.messages, backup.partial) == (20, True)
+    histories.sync_bindings()
+    assert cluster.topology().bindings(shop.vhost, destination=(ResourceKind.QUEUE, stream)).rows
+    assert cluster.has_queue(key)
+    assert not cluster.queue(*key).led
+    assert cluster.recount(cluster.queue(*key)).message_count == UNKNOWN
 
 
+@pytest.mark.slow
 def test_a_stalled_quorum_queue_is_not_counted_as_empty(cluster: Adapter, rabbit: RabbitCluster) -> None:
     name = uuid4().hex
     with open_channel(rabbit.ports[0]) as channel:
@@ -197,14 +214,15 @@ def test_a_stalled_quorum_queue_is_not_counted_as_empty(cluster: Adapter, rabbit
         channel.basic_publish("", name, b"order")
         queue = cluster.queue("/", name)
         assert cluster.recount(queue).ready_count == Count.exact(1)
-        rabbit.control(0, "eval", f"sys:suspend('%2F_{name}').")
+        rabbit.evaluate(f"sys:suspend('%2F_{name}').")
         try:
             assert channel.queue_declare(name, passive=True).method.message_count == 0
             assert cluster.recount(queue).message_count == cluster.count_ready(queue.key) == UNKNOWN
         finally:
-            rabbit.control(0, "eval", f"sys:resume('%2F_{name}').")
+            rabbit.evaluate(f"sys:resume('%2F_{name}').")
 
 
+@pytest.mark.slow
 def test_dead_letters_that_wait_for_their_target_are_counted(cluster: Adapter, rabbit: RabbitCluster) -> None:
     name = uuid4().hex
     arguments = {
@@ -222,6 +240,7 @@ def test_dead_letters_that_wait_for_their_target_are_counted(cluster: Adapter, r
         channel.queue_delete(name)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("tag", ["administrator", "policymaker"])
 def test_federation_in_an_inaccessible_vhost_is_a_risk_of_loss(options: dict[str, Any], tag: str) -> None:
     cluster, name = adapters.connect(adapters.RABBITMQ, options), uuid4().hex

@@ -1,22 +1,20 @@
 """Random AMQP programs have the same results on this broker and on RabbitMQ 4.2.
 
-``DIFFERENTIAL=first:count`` selects the seeds. ``make release-check`` sets it to fresh ones.
+``DIFFERENTIAL=first:count`` selects the seeds. ``make fuzz`` sets it to fresh ones.
 """
 
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 
-import httpx
 import pytest
 
-from tests.bench.rabbitmq import REFERENCE, RabbitCluster, Release
+from tests.bench.rabbitmq import RabbitCluster
 from tests.cluster.harness import Cluster
 from tests.peers.differential.differences import DIFFERENCES, Difference, explain
 from tests.peers.differential.programs import Generator
 from tests.peers.differential.runner import CAREFUL_PAUSE_S, Runner
-from tests.timeouts import WAIT_TIMEOUT_S
 
 VHOST = "differential"
 FIRST_SEED, SEED_COUNT = map(int, os.environ.get("DIFFERENTIAL", "0:5").split(":"))
@@ -40,13 +38,12 @@ REGRESSION_SEEDS = (
 
 
 @pytest.fixture(scope="module")
-def runner(nodes: Cluster, rabbits: Callable[[Release], RabbitCluster]) -> Iterator[Runner]:
-    rabbit = rabbits(REFERENCE)
+def runner(nodes: Cluster, rabbit: RabbitCluster) -> Iterator[Runner]:
     nodes.control.call("set_vhost", {"name": VHOST})
     full_access = dict.fromkeys(("configure", "write", "read"), ".*")
     nodes.control.call("set_permissions", {"user": "guest", "vhost": VHOST, **full_access})
-    url = f"{rabbit.urls[0]}/api/vhosts/{VHOST}"
-    with httpx.Client(auth=("guest", "guest"), timeout=WAIT_TIMEOUT_S, trust_env=False) as api:
+    url = f"vhosts/{VHOST}"
+    with rabbit.open_api() as api:
         api.put(url, json={}).raise_for_status()  # This also grants permissions to its creator.
         yield Runner(nodes.config.nodes[0].amqp, rabbit.ports[0], VHOST)
         api.delete(url).raise_for_status()

@@ -26,7 +26,6 @@ from brokers.framework.db import leases
 from brokers.framework.operations import worker
 from brokers.models import Cluster, FailedTask, TaskSubscription
 from mqconsole.paths import SOURCE_ROOT
-from tests.peers.conftest import REFERENCE
 from tests.peers.failing_celery_app import create_app
 from tests.peers.operation_runner import Trial
 from tests.timeouts import until
@@ -48,14 +47,9 @@ def trial(
         config = request.getfixturevalue("nodes").config
         settings.MQ_HOME, port, options = config.home, config.nodes[0].amqp, {}
     else:
-        rabbit = request.getfixturevalue("rabbits")(REFERENCE)
+        rabbit = request.getfixturevalue("rabbit")
         settings.MQ_OUTGOING_ALLOWED, port = ["127.0.0.0/8"], rabbit.ports[0]
-        options = {
-            "urls": rabbit.urls,
-            "user": "guest",
-            "password": "guest",
-            "amqp": [f"amqp://127.0.0.1:{port}"],
-        }
+        options = rabbit.options
     row = Cluster.objects.create(slug="c", name="C", kind=request.param, settings=options)
     administration = row.adapter().administration()
     administration.set_vhost(VHOST, "", [])
@@ -116,7 +110,7 @@ def count(state: str) -> int:
     return FailedTask.objects.filter(state=state).count()
 
 
-@pytest.mark.parametrize("queue_type", ["classic", pytest.param("quorum", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("queue_type", ["classic", "quorum"])
 def test_each_failed_task_is_retried_once(
     trial: Trial, follow_until: Follow, queue_type: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -177,7 +171,6 @@ def test_a_flood_is_dropped_and_shown_as_a_gap(
     assert {gap.cause for gap in TaskRecords.load(trial.row, VHOST).statistics.gaps} == {"overflow"}
 
 
-@pytest.mark.slow
 def test_guide(trial: Trial, follow_until: Follow, tmp_path: Path) -> None:
     def run(command: str) -> None:
         path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"

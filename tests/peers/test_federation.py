@@ -7,11 +7,9 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
 from urllib.parse import quote
 
-import httpx
 import pytest
 
 from brokers.embedded.engine.control.api import ListLinks
-from tests.bench.rabbitmq import REFERENCE
 from tests.cluster.chaos_links import Network
 from tests.cluster.clients import count, get
 from tests.cluster.federation import Site
@@ -38,12 +36,8 @@ def make_site(request: pytest.FixtureRequest) -> Iterator[MakeSite]:
                 cluster = request.getfixturevalue("nodes")
                 api, port = stack.enter_context(management_api(cluster)), cluster.node("node1").amqp
             else:
-                rabbit = request.getfixturevalue("rabbits")(REFERENCE)
-                url, port = f"{rabbit.urls[0]}/api/", rabbit.ports[0]
-                api = httpx.Client(
-                    base_url=url, auth=("guest", "guest"), timeout=WAIT_TIMEOUT_S, trust_env=False
-                )
-                stack.enter_context(api)
+                rabbit = request.getfixturevalue("rabbit")
+                api, port = stack.enter_context(rabbit.open_api()), rabbit.ports[0]
             site = Site(api, port, uuid.uuid4().hex).create()
             stack.callback(api.delete, f"users/{site.vhost}")
             stack.callback(api.delete, f"vhosts/{site.vhost}")

@@ -19,7 +19,6 @@ from brokers.framework.operations import runner, worker
 from brokers.models import Cluster, Operation
 from tests.bench.rabbitmq import RabbitCluster
 from tests.operations import run_to_success
-from tests.peers.clients import ONE_RELEASE
 from tests.timeouts import until
 
 pytestmark = pytest.mark.slow
@@ -134,7 +133,6 @@ def test_a_history_follows_the_bindings_of_its_queue(shop: Cluster, channel: Blo
     assert [message["exchange"] for message in page.messages] == ["amq.direct"]
 
 
-@ONE_RELEASE
 def test_replay_resumes_on_another_worker(
     shop: Cluster, channel: BlockingChannel, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -34,8 +34,8 @@ STATISTICS_TIMEOUT_S: Final = 120.0
 """Time for which the reads are repeated while RabbitMQ may still be collecting statistics."""
 
 
-class Broker:
-    """Sends steps to the API of one broker."""
+class ScenarioClient:
+    """Sends the scenario's steps to the API of one broker."""
 
     def __init__(self, client: httpx.Client, amqp_port: int, node: str) -> None:
         self.amqp_port = amqp_port
@@ -66,7 +66,7 @@ class Broker:
 
 
 @pytest.fixture
-def brokers(tmp_path: Path) -> Iterator[tuple[Broker, Broker]]:
+def brokers(tmp_path: Path) -> Iterator[tuple[ScenarioClient, ScenarioClient]]:
     """This broker and RabbitMQ, with one node each. They are not shared, because the scenario lists everything."""
     require_rabbitmq(REFERENCE)
     with (
@@ -75,8 +75,8 @@ def brokers(tmp_path: Path) -> Iterator[tuple[Broker, Broker]]:
         RabbitCluster(tmp_path / "rabbit", management=True) as rabbit,
     ):
         yield (
-            Broker(client, cluster.node("node1").amqp, FIRST_NODE),
-            Broker(client, rabbit.ports[0], rabbit.node(0)),
+            ScenarioClient(client, cluster.node("node1").amqp, FIRST_NODE),
+            ScenarioClient(client, rabbit.ports[0], rabbit.node(0)),
         )
 
 
@@ -89,7 +89,7 @@ def endpoint_of(step: Step) -> str:
     return endpoint_name(route)
 
 
-def run(steps: Iterable[Step], ours: Broker, theirs: Broker) -> dict[Difference, Step]:
+def run(steps: Iterable[Step], ours: ScenarioClient, theirs: ScenarioClient) -> dict[Difference, Step]:
     """Send each step to both brokers. Return the differences, each with a step that shows it."""
     return {
         Difference(kind, endpoint_of(step), subject): step
@@ -114,7 +114,9 @@ def problems(differences: dict[Difference, Step], entries: list[Entry]) -> list[
     return sorted(unlisted + stale)
 
 
-def test_every_endpoint_matches_rabbitmq_or_is_documented(brokers: tuple[Broker, Broker]) -> None:
+def test_every_endpoint_matches_rabbitmq_or_is_documented(
+    brokers: tuple[ScenarioClient, ScenarioClient],
+) -> None:
     shared = set(map(endpoint_name, ROUTES)) - {
         "GET health/checks/active-site"
     }  # RabbitMQ has no such check.

@@ -22,7 +22,6 @@ from brokers.features.dead_letters import operations as dead_letter_operations
 from brokers.framework.operations import OPERATION_TYPES, worker
 from brokers.models import Cluster
 from mqconsole.accounts.models import User
-from tests.bench.rabbitmq import REFERENCE
 from tests.peers.operation_runner import Trial
 from tests.peers.test_rabbitmq_dead_letter_pages import submit_operation, wait_for_text
 from tests.timeouts import until
@@ -51,18 +50,13 @@ def trial(
     monkeypatch.setattr(worker, "enqueue", lambda pk: None)
     monkeypatch.setattr(dead_letter_operations, "POLL_INTERVAL_S", 0.0)
     if request.param == "embedded":
-        config = request.getfixturevalue("supervised")
+        config = request.getfixturevalue("nodes").config
         settings.MQ_HOME, port = config.home, config.nodes[0].amqp
         row = Cluster.objects.create(slug="c", name="C", kind=Cluster.Kind.EMBEDDED)
     else:
-        rabbit = request.getfixturevalue("rabbits")(REFERENCE)
+        rabbit = request.getfixturevalue("rabbit")
         settings.MQ_OUTGOING_ALLOWED, port = ["127.0.0.0/8"], rabbit.ports[0]
-        options = {
-            "urls": rabbit.urls,
-            "user": "guest",
-            "password": "guest",
-            "amqp": [f"amqp://127.0.0.1:{port}"],
-        }
+        options = rabbit.options
         row = Cluster.objects.create(slug="c", name="C", kind=Cluster.Kind.RABBITMQ, settings=options)
     trial = Trial("content", row, row, port, vhost="/")
     with trial.channel() as channel:

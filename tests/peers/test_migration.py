@@ -12,7 +12,8 @@ import sys
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -20,6 +21,7 @@ import celery.exceptions
 import pika
 import pytest
 from celery import Celery
+from django.core.management import CommandError, call_command
 from pika.adapters.blocking_connection import BlockingChannel
 
 from brokers import adapters
@@ -29,12 +31,9 @@ from brokers.adapters.interfaces.shovels import MOVE_PREFIX, PREFETCH, LinkKey
 from brokers.embedded.supervisor.child import terminate_with_parent
 from brokers.features.migration.mirror import STAND_IN_ARGUMENT
 from mqconsole.paths import SOURCE_ROOT
-from tests.bench.rabbitmq import RabbitCluster, Release
+from tests.bench.rabbitmq import RabbitCluster
 from tests.cluster.harness import Cluster as EmbeddedNodes
-from tests.peers.clients import require_rabbitmq
 from tests.timeouts import until
-
-pytestmark = pytest.mark.slow
 
 BACKLOG: Final = 1200
 CONSOLE: Final = """
@@ -222,7 +221,8 @@ class Site:
     def find_missing(self, expected: set[bytes]) -> list[bytes]:
         return sorted(expected.difference(list(self.received), self._ledger.read_bytes().split()))[:10]
 
-    def take(self, port: int, queue: str, **arguments: Any) -> list[tuple[str, bytes]]:
+    @staticmethod
+    def take(port: int, queue: str, **arguments: Any) -> list[tuple[str, bytes]]:
         """Return the exchange and the body of each message in ``queue``, and leave them there."""
         with connect(port) as connection:
             channel = connection.channel()
@@ -249,12 +249,12 @@ def kill(process: subprocess.Popen[bytes]) -> None:
     process.wait()
 
 
-@pytest.fixture
-def site(release: Release, tmp_path: Path, migrated: Path, settings: Any) -> Iterator[Site]:
-    require_rabbitmq(release)
-    settings.MQ_OUTGOING_ALLOWED = ["127.0.0.0/8"]
+@contextmanager
+def open_site(rabbit: RabbitCluster, tmp_path: Path, migrated: Path) -> Iterator[Site]:
+    """Start an embedded cluster, and replace all of ``rabbit``'s content, because a migration covers all of it."""
     with ExitStack() as stack:
-        rabbit = stack.enter_context(RabbitCluster(tmp_path / "rabbit", management=True, release=release))
+        rabbit.reset()
+        stack.callback(rabbit.reset)
         nodes = stack.enter_context(EmbeddedNodes(tmp_path / "home", 1)).start()
         shutil.copy(migrated, Path(nodes.config.home) / "console.sqlite3")
         site = Site(rabbit, nodes, tmp_path, stack)
@@ -285,6 +285,13 @@ def site(release: Release, tmp_path: Path, migrated: Path, settings: Any) -> Ite
         yield site
 
 
+@pytest.fixture
+def site(rabbit: RabbitCluster, tmp_path: Path, migrated: Path, settings: Any) -> Iterator[Site]:
+    settings.MQ_OUTGOING_ALLOWED = ["127.0.0.0/8"]
+    with open_site(rabbit, tmp_path, migrated) as site:
+        yield site
+
+
 def switch(port: int, *applications: Application) -> None:
     for application in applications:
         application.port = port
@@ -302,6 +309,21 @@ def assert_conserved(site: Site, port: int, kills: int) -> None:
     assert site.list_leftovers() == []
 
 
+def test_a_backlog_and_live_clients_are_migrated(site: Site) -> None:
+    publisher, consumer = site.publisher("order", "shop", "order.new"), site.consumer("orders")
+    command = site.adopt(until_output="still connected")
+    assert site.confirmed
+    switch(site.new_port, publisher, consumer)
+    until(lambda: command.poll() is not None, "the migration ends")
+    assert command.returncode == 0
+    count = len(site.confirmed)
+    until(lambda: len(site.confirmed) > count, "the embedded cluster confirms messages")
+    publisher.stop()
+    assert_conserved(site, site.new_port, kills=0)
+    assert len(site.take(site.new_port, "audit", **{"x-stream-offset": "first"})) == BACKLOG
+
+
+@pytest.mark.slow
 def test_publishers_switch_first(site: Site) -> None:
     old, new = site.old_port, site.new_port
 
@@ -354,21 +376,39 @@ def test_publishers_switch_first(site: Site) -> None:
     site.adopt("--finish", "--accept-risk=loss")  # The stream could have compressed batches.
 
 
-def test_the_finish_notices_a_late_message_in_a_stream(site: Site) -> None:
-    site.adopt()
-    for port, body in ((site.old_port, b"late"), (site.new_port, b"new")):  # The counts stay equal.
+def test_the_finish_notices_a_late_message_in_a_stream(
+    db: None, empty_rabbit: RabbitCluster, settings: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Nothing is killed here, so the command runs in this process, which is much cheaper."""
+    monkeypatch.setattr("brokers.framework.operations.worker.enqueue", lambda pk: None)
+    monkeypatch.setattr("brokers.features.moves.shovels.IDLE_PERIOD_S", 1.0)
+    settings.MQ_OUTGOING_ALLOWED, settings.MQ_HOME = ["127.0.0.0/8"], tmp_path / "home"
+    adopt = partial(call_command, "adopt", empty_rabbit.urls[0].replace("//", "//guest:guest@"), "--yes")
+
+    def append(port: int, body: bytes) -> None:
         with connect(port) as connection:
             channel = connection.channel()
             channel.confirm_delivery()
+            channel.queue_declare("audit", durable=True, arguments={"x-queue-type": "stream"})
             channel.basic_publish("", "audit", body)
-    assert site.adopt("--finish", until_output="stream audit may have messages", may_fail=True).wait()
-    site.adopt("--vhost=/")
-    assert site.adopt("--finish", until_output="CommandError: Compressed batches", may_fail=True).wait()
-    site.adopt("--finish", "--accept-risk=loss")
-    bodies = [body for _exchange, body in site.take(site.new_port, "audit", **{"x-stream-offset": "first"})]
-    assert bodies[BACKLOG:] == [b"new", b"late"]
+
+    with EmbeddedNodes(settings.MQ_HOME, 1) as nodes:
+        old_port, new_port = empty_rabbit.ports[0], nodes.start().config.nodes[0].amqp
+        append(old_port, b"early")
+        adopt()
+        append(old_port, b"late")
+        append(new_port, b"new")  # The counts stay equal.
+        with pytest.raises(CommandError, match="stream audit may have messages"):
+            adopt("--finish")
+        adopt("--vhost=/")
+        with pytest.raises(CommandError, match=r"^Compressed batches"):
+            adopt("--finish")
+        adopt("--finish", "--accept-risk=loss")
+        messages = Site.take(new_port, "audit", **{"x-stream-offset": "first"})
+    assert [body for _exchange, body in messages] == [b"early", b"new", b"late"]
 
 
+@pytest.mark.slow
 def test_consumers_switch_first_and_a_rollback_takes_over(site: Site) -> None:
     old, new = site.old_port, site.new_port
     publishers, consumers = start_publishers(site), [site.consumer("orders"), site.subscriber()]
@@ -388,6 +428,7 @@ def test_consumers_switch_first_and_a_rollback_takes_over(site: Site) -> None:
     assert_conserved(site, old, kills=0)
 
 
+@pytest.mark.slow
 def test_a_completed_migration_is_rolled_back(site: Site) -> None:
     old, new = site.old_port, site.new_port
     publishers, consumers = start_publishers(site), [site.consumer("orders"), site.poller("polled")]

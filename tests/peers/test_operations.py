@@ -1,4 +1,4 @@
-"""Run every operation type against the embedded cluster, RabbitMQ 3.10 and RabbitMQ 4.2.
+"""Run every operation type against the embedded cluster and RabbitMQ.
 
 Each example starts the operation as an API client does and then checks the cluster's state. Unsupported
 operations are skipped with the console's reason, which pytest prints in its summary.
@@ -25,6 +25,7 @@ from pika.exceptions import (
 )
 
 from brokers import adapters
+from brokers.adapters.embedded.cluster import EmbeddedCluster
 from brokers.adapters.interfaces.administration import PermissionRow, TopicPermissionRow
 from brokers.adapters.interfaces.browser import MessageSelection
 from brokers.adapters.interfaces.histories import HistoryLimits
@@ -32,6 +33,7 @@ from brokers.adapters.interfaces.topology import ExchangeRow, PolicyRow
 from brokers.domain.errors import NotFound, RequestRejected
 from brokers.domain.types import Queue
 from brokers.embedded.engine.config import ClusterConfig
+from brokers.embedded.supervisor.background import start_in_background, stop_in_background
 from brokers.features.access.operations import find_vhost
 from brokers.features.backups.archive.runner import enable
 from brokers.features.backups.operations.scheduling import current_schedule
@@ -46,7 +48,8 @@ from brokers.framework.operations import OPERATION_TYPES
 from brokers.models import Backup, Cluster, Operation
 from tests.archives import SETTINGS as ARCHIVE_SETTINGS
 from tests.archives import archive_and_delete, open_archiver
-from tests.bench.rabbitmq import OLDEST, REFERENCE, RabbitCluster, Release
+from tests.bench.rabbitmq import RabbitCluster
+from tests.cluster.harness import free_base_port, remove_home
 from tests.peers.operation_runner import COUNT, VHOST, Trial
 from tests.timeouts import until
 
@@ -70,12 +73,9 @@ UNSUPPORTED: Final = {
     # Two apply only to RabbitMQ; the others need several machines (see the machine and upgrade tests in
     # tests/cluster), or a damaged disk (tests/cluster/test_salvage_command.py).
     "embedded": {"salvage-queue", "keep-history", "consolidate-nodes", "convert-to-quorum", "upgrade"},
-    "3.10": {*UNSUPPORTED_BY_RABBITMQ, "change-replicas", "spread-replicas"},
-    "4.2": UNSUPPORTED_BY_RABBITMQ,
+    "rabbitmq": UNSUPPORTED_BY_RABBITMQ,
 }
 """The operations that each cluster does not support. All others must succeed."""
-NODES: Final = {"embedded": 1, "3.10": 2, "4.2": 3}
-"""RabbitMQ node counts. A quorum queue needs three replicas to survive the loss of one."""
 
 Example = Callable[[Trial], object]
 EXAMPLES: Final[dict[tuple[str, ...], Example]] = {}
@@ -92,23 +92,32 @@ def example(*kinds: str) -> Callable[[Example], Example]:
     return register
 
 
-@pytest.fixture(scope="module", params=["embedded", "4.2", "3.10"])
+@pytest.fixture(scope="module")
+def supervised(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterConfig]:
+    """A supervised three-node embedded cluster that restarts failed nodes."""
+    home = tmp_path_factory.mktemp("embedded")
+    config = start_in_background(home, 3, free_base_port(4))
+    try:
+        # Leaders must stay where the tests put them.
+        EmbeddedCluster(home).node_control().set_automatic_balance(False)
+        yield config
+    finally:
+        assert stop_in_background(home)
+        remove_home(home)
+
+
+@pytest.fixture(scope="module", params=["embedded", "rabbitmq"])
 def target_cluster(
     request: pytest.FixtureRequest,
     supervised: ClusterConfig,
-    rabbits: Callable[[Release], RabbitCluster],
+    three_node_rabbit: RabbitCluster,
     tmp_path_factory: pytest.TempPathFactory,
 ) -> Iterator[tuple[str, dict[str, Any], int]]:
     """Yield the name of the cluster under test, the RabbitMQ connection settings, and an AMQP port."""
     name: str = request.param
-    rabbit = rabbits(OLDEST if name == OLDEST.series else REFERENCE)
-    while len(rabbit.ports) < NODES[name]:
-        rabbit.add_node()
+    rabbit = three_node_rabbit
     home = tmp_path_factory.mktemp("operations")
-    options = {
-        **{"urls": rabbit.urls[:1], "user": "guest", "password": "guest", "commands": {"by": "local"}},
-        "amqp": [f"amqp://127.0.0.1:{port}" for port in rabbit.ports],
-    }
+    options = {**rabbit.options, "urls": rabbit.urls[:1], "commands": {"by": "local"}}
     overrides = {"MQ_OUTGOING_ALLOWED": ["127.0.0.0/8"], "MQ_HOME": supervised.home}
     with (
         pytest.MonkeyPatch.context() as patched,
@@ -276,9 +285,7 @@ def _(trial: Trial) -> None:
 @example("move-queue")
 def _(trial: Trial) -> None:
     trial.fill()
-    # The quorum queues of RabbitMQ 3.10 have no priorities, and their messages cannot be inspected.
-    version = until(lambda: trial.adapter.snapshot().nodes[0].version, "the node reports its version")
-    risks = ["alteration", "reordering"] if version.startswith(OLDEST.series) else ["alteration"]
+    risks = ["alteration"]  # The messages of a quorum queue cannot be inspected.
     trial.run(vhost=VHOST, name=trial.kind, to_cluster=trial.other.slug, to_vhost="/", accept_risks=risks)
     there = trial.other.adapter()
     until(lambda: there.queue("/", trial.kind).ready == COUNT, "the messages have moved")
@@ -607,7 +614,7 @@ def _last_running_node(trial: Trial) -> str:
 @example("drain", "undrain")
 def _(trial: Trial) -> None:
     nodes, node = trial.adapter.node_control(), _last_running_node(trial)
-    if trial.row.kind == adapters.RABBITMQ:  # with two replicas, the remaining one cannot lead alone
+    if trial.row.kind == adapters.RABBITMQ:  # The queues of earlier examples would slow the drain down.
         for queue in trial.adapter.snapshot().queues:
             trial.adapter.topology().delete_queue(queue.key)
     trial.run(node=node)
@@ -821,11 +828,8 @@ def test_kill_leader_drill_does_not_restart_nodes(
 ) -> None:
     trial = _create_trial("drill", *target_cluster)
     before, drill = _fill_and_get_leader(trial), {"fault": "kill-leader", "vhost": VHOST, "name": trial.kind}
-    if target_cluster[0] != "4.2":  # 3.10 has two nodes here
-        with pytest.raises(
-            RequestRejected,
-            match="not separate processes" if target_cluster[0] == "embedded" else "no majority",
-        ):
+    if target_cluster[0] == "embedded":
+        with pytest.raises(RequestRejected, match="not separate processes"):
             trial.run(**drill)
         return
     pids = {node.name: node.pid for node in trial.adapter.snapshot().nodes}
@@ -844,10 +848,6 @@ def test_a_stream_fails_over(db: None, target_cluster: tuple[str, dict[str, Any]
     trial.declare("stream", queue_type="stream")
     trial.publish(key="stream")
     before = until(lambda: _if_has_leader(trial.adapter.queue(VHOST, "stream")), "the stream has a leader")
-    if target_cluster[0] == "3.10":
-        pytest.skip(
-            f"failover of a stream: {trial.adapter.unsupported_capabilities_for(before)['transfer_leadership']}"
-        )
     assert trial.run(vhost=VHOST, name="stream")["from"] == before.leader
     until(
         lambda: trial.adapter.queue(VHOST, "stream").leader not in (None, before.leader),

@@ -14,9 +14,9 @@ from pika.exceptions import ConnectionClosedByBroker
 from brokers import adapters
 from brokers.adapters.interfaces.clients import Connection
 from brokers.adapters.interfaces.cluster import Cluster
-from brokers.domain.errors import NotFound, RequestRejected, TemporarilyUnavailable
+from brokers.domain.errors import NotFound, RequestRejected
 from brokers.domain.types import ClusterUpdate, Queue
-from tests.bench.rabbitmq import OLDEST, RabbitCluster
+from tests.bench.rabbitmq import RabbitCluster
 from tests.timeouts import until
 
 pytestmark = pytest.mark.slow
@@ -70,10 +70,7 @@ def test_queues_are_reported(
     reported = until(queue_if_filled, f"the {kind} queue has three messages")
     assert (reported.type, reported.replicated, reported.state) == (kind, kind != "classic", "running")
     assert (reported.leader, reported.max_bytes) == (rabbit.node(0), 10_000)
-    expected_nodes = map(rabbit.node, range(len(rabbit.ports) if reported.replicated else 1))
-    assert {replica.node: replica.role == "leader" for replica in reported.replicas} == {
-        node: node == reported.leader for node in expected_nodes
-    }
+    assert [(replica.node, replica.role) for replica in reported.replicas] == [(rabbit.node(0), "leader")]
     assert name in [queue.name for queue in cluster.snapshot().queues]
     channel.queue_delete(name)
     with pytest.raises(NotFound):
@@ -128,29 +125,6 @@ def test_client_connection_is_reported_and_can_be_closed(cluster: Cluster, chann
     clients.close(connection.id, "très long")
     with pytest.raises(ConnectionClosedByBroker, match="320.*très long"):
         until(lambda: channel.connection.process_data_events(1), "the connection is closed")
-
-
-def test_message_count_is_unknown_when_the_node_is_down(
-    two_node_rabbit: RabbitCluster, cluster: Cluster
-) -> None:
-    with pika.BlockingConnection(
-        pika.ConnectionParameters("127.0.0.1", two_node_rabbit.ports[1])
-    ) as connection:
-        channel = connection.channel()
-        channel.queue_declare("kept", durable=True, arguments={"x-queue-type": "classic"})
-        channel.basic_publish("", "kept", b"", pika.BasicProperties(delivery_mode=2))
-    until(lambda: cluster.queue("/", "kept").ready, "the queue has statistics")
-    two_node_rabbit.control(1, "stop_app")
-    try:
-        if two_node_rabbit.release is OLDEST or len(two_node_rabbit.ports) > 2:
-            assert cluster.queue("/", "kept").messages is None
-        else:  # Without a majority, Khepri's metadata can be outdated too.
-            with pytest.raises(TemporarilyUnavailable, match="No majority"):
-                cluster.queue("/", "kept")
-    finally:
-        two_node_rabbit.control(1, "start_app")
-    until(lambda: cluster.queue("/", "kept").ready == 1, "the queue has statistics again")
-    cluster.topology().delete_queue(("/", "kept"))
 
 
 def test_connection_test_detects_cli_commands_for_another_cluster(

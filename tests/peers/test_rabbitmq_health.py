@@ -27,12 +27,12 @@ from brokers.domain.health import Partition
 from brokers.framework.live import watcher
 from brokers.models import Cluster
 from mqconsole.accounts.models import User
-from tests.bench.rabbitmq import RabbitCluster, Release
+from tests.bench.rabbitmq import REFERENCE, RabbitCluster
 from tests.peers.amqp10 import amqp10_connection, require_proton
-from tests.peers.clients import ONE_RELEASE, require_rabbitmq
+from tests.peers.clients import require_rabbitmq
 from tests.timeouts import until
 
-pytestmark = [pytest.mark.slow, ONE_RELEASE]
+pytestmark = pytest.mark.slow
 
 VHOST = "health"
 UNREACHABLE = "amqp://ann:s3cret@127.0.0.1:1"
@@ -168,7 +168,7 @@ def test_disabled_statistics(
     switch = (
         "rpc:multicall(application, set_env, [rabbitmq_management_agent, disable_metrics_collector, %s])."
     )
-    rabbit.control(0, "eval", switch % "true")
+    rabbit.evaluate(switch % "true")
     try:
         html = wait_for_page(viewer, ("overview",), "Statistics could not be checked")
         assert "Cluster is healthy" not in html
@@ -190,14 +190,12 @@ def test_disabled_statistics(
             assert cluster.clients().client(row.id).connection == row
         assert (row.consumers, row.received_bytes, row.publish_rate) == (None, None, None)
     finally:
-        rabbit.control(0, "eval", switch % "false")
+        rabbit.evaluate(switch % "false")
 
 
-def test_a_partition_is_distinguished_from_a_node_that_is_down(
-    tmp_path: Path, settings: Any, release: Release
-) -> None:
+def test_a_partition_is_distinguished_from_a_node_that_is_down(tmp_path: Path, settings: Any) -> None:
     settings.MQ_OUTGOING_ALLOWED = ["127.0.0.0/8"]
-    require_rabbitmq(release)
+    require_rabbitmq(REFERENCE)
     with RabbitCluster(tmp_path, 2, management=True) as pair:
         first, second = pair.node(0), pair.node(1)
         adapter = adapters.connect(
@@ -211,7 +209,7 @@ def test_a_partition_is_distinguished_from_a_node_that_is_down(
             )
 
         # Nodes with different cookies cannot reconnect.
-        pair.control(0, "eval", f"erlang:set_cookie('{second}', wrong), erlang:disconnect_node('{second}').")
+        pair.evaluate(f"erlang:set_cookie('{second}', wrong), erlang:disconnect_node('{second}').")
         until(
             lambda: has_partitions(Partition(first, (second,)), Partition(second, (first,))),
             "the partition is detected",

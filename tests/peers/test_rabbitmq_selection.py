@@ -23,12 +23,7 @@ def test_an_action_affects_the_listed_messages(
     rabbit: RabbitCluster, settings: Any, tmp_path: Path, action: str, history: bool, seed: int
 ) -> None:
     settings.MQ_OUTGOING_ALLOWED, settings.MQ_HOME, port = ["127.0.0.0/8"], tmp_path, rabbit.ports[0]
-    options = {
-        "urls": rabbit.urls,
-        "user": "guest",
-        "password": "guest",
-        "amqp": [f"amqp://127.0.0.1:{port}"],
-    }
+    options = rabbit.options
     row = Cluster.objects.create(slug="c", name="C", kind=Cluster.Kind.RABBITMQ, settings=options)
     trial = Trial(f"selection-{action}-{history}-{seed}", row, row, port, vhost="/")
     # A stream's times are whole seconds, and the end of a queue is not a position.

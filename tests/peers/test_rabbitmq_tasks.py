@@ -7,10 +7,8 @@ from brokers.adapters.interfaces.cluster import Cluster
 from brokers.embedded.engine.control.celery_tasks import parse_task
 from tests.bench.rabbitmq import RabbitCluster
 from tests.celery_client import dead_letter_tasks
-from tests.peers.clients import ONE_RELEASE
 
 
-@ONE_RELEASE
 def test_tasks_are_grouped_and_found(rabbit: RabbitCluster, cluster: Cluster) -> None:
     dead_letter_tasks(rabbit.ports[0], "celery-tasks", "celery-tasks.dead")
     key, dead_letters = ("/", "celery-tasks.dead"), cluster.dead_letters()

@@ -9,7 +9,7 @@ from pathlib import Path
 import pika
 import pytest
 
-from tests.bench.rabbitmq import REFERENCE, RabbitCluster, Release
+from tests.bench.rabbitmq import RabbitCluster
 from tests.cluster.ctl.runner import FIRST_NODE, Ctl, Result
 from tests.cluster.harness import Cluster
 from tests.timeouts import WAIT_TIMEOUT_S
@@ -79,9 +79,5 @@ def compare(tools: Path, rabbit_node: str, rabbit_port: int, nodes: Cluster) -> 
         check(line)
 
 
-def test_output_matches_rabbitmq(
-    rabbit: RabbitCluster, release: Release, nodes: Cluster, tmp_path: Path
-) -> None:
-    if release is not REFERENCE:
-        pytest.skip("the tools match the release that the broker announces")
+def test_output_matches_rabbitmq(rabbit: RabbitCluster, nodes: Cluster, tmp_path: Path) -> None:
     compare(rabbit.commands(tmp_path / "bin"), rabbit.node(0), rabbit.ports[0], nodes)

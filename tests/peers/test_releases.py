@@ -115,6 +115,7 @@ def test_the_export_of_later_releases_is_completed(
     cluster: RabbitMQCluster,
     api: Management,
     channel: BlockingChannel,
+    tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """From 4.2.9 and 4.3.3, the API exports with the functions that the CLI of this release already uses."""
@@ -124,8 +125,11 @@ def test_the_export_of_later_releases_is_completed(
     channel.queue_bind("private", "inner")
     api.delete("permissions", VHOST, "guest")
     uid, expected = cluster.content().definitions()
-    expression = 'io:format("~ts~n", [rabbit_json:encode(rabbit_definitions:all_definitions())]).'
-    export = json.loads(rabbit.control(0, "eval", expression).splitlines()[0])
+    path = tmp_path / "export.json"
+    rabbit.evaluate(
+        f'ok = file:write_file("{path}", rabbit_json:encode(rabbit_definitions:all_definitions())).'
+    )
+    export = json.loads(path.read_text())
     assert "inner" not in [row["name"] for row in export["exchanges"]]
     call = api.call
     monkeypatch.setattr(
@@ -175,25 +179,3 @@ def test_a_migration_from_4_3_selects_unlimited_nacks(
     assert not embedded.has_unlimited_nacks("/")
     assert "tags" not in "".join(warn_of_conflicts(row.adapter(), embedded, [VHOST]))
     embedded.administration().delete_vhost(VHOST)
-
-
-@pytest.mark.slow
-def test_the_new_leader_is_read_back(
-    two_node_rabbit: RabbitCluster,
-    options: dict[str, Any],
-    api: Management,
-    tmp_path: Path,
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setenv("PATH", str(two_node_rabbit.commands(tmp_path / "bin")), prepend=":")
-    cluster = adapters.connect(adapters.RABBITMQ, {**options, "commands": {"by": "local"}})
-
-    def fail_over(name: str) -> None:
-        cluster.topology().declare_queue(VHOST, name, arguments={"x-queue-type": name})
-        until(lambda: cluster.queue(VHOST, name).online_replica_count >= 2, "the replicas are online")
-        transfer = cluster.transfer_leadership(VHOST, name, None)
-        assert transfer.source != transfer.target == cluster.queue(VHOST, name).leader
-
-    fail_over("quorum")
-    if has(api, releases.STREAM_RESTART_SINCE):
-        fail_over("stream")

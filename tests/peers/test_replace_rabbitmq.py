@@ -8,7 +8,6 @@ import re
 import subprocess
 import sys
 import textwrap
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final
 
@@ -19,9 +18,8 @@ from pika.adapters.blocking_connection import BlockingChannel
 from brokers import adapters
 from brokers.adapters.interfaces.administration import PermissionRow
 from mqconsole.paths import SOURCE_ROOT
-from tests.bench.rabbitmq import RabbitCluster, Release
+from tests.bench.rabbitmq import RabbitCluster
 from tests.cluster.harness import free_base_port
-from tests.peers.clients import require_rabbitmq
 from tests.timeouts import WAIT_TIMEOUT_S
 
 pytestmark = pytest.mark.slow
@@ -90,24 +88,18 @@ class Guide:
         return output
 
 
-@pytest.fixture
-def own_rabbit(tmp_path_factory: pytest.TempPathFactory, release: Release) -> Iterator[RabbitCluster]:
-    """A cluster without the virtual hosts of other tests, because the guide migrates all of them."""
-    require_rabbitmq(release)
-    with RabbitCluster(tmp_path_factory.mktemp("rabbit"), management=True, release=release) as rabbit:
-        yield rabbit
-
-
 def open_channel(port: int) -> BlockingChannel:
     credentials = pika.PlainCredentials("shop", "change-me")
     parameters = pika.ConnectionParameters("127.0.0.1", port, "shop", credentials, heartbeat=0)
     return pika.BlockingConnection(parameters).channel()
 
 
-def test_the_guide_migrates_a_live_rabbitmq(tmp_path: Path, own_rabbit: RabbitCluster, settings: Any) -> None:
+def test_the_guide_migrates_a_live_rabbitmq(
+    tmp_path: Path, empty_rabbit: RabbitCluster, settings: Any
+) -> None:
     settings.MQ_OUTGOING_ALLOWED = ["127.0.0.0/8"]
     source = adapters.connect(
-        adapters.RABBITMQ, {"urls": own_rabbit.urls, "user": "guest", "password": "guest"}
+        adapters.RABBITMQ, {"urls": empty_rabbit.urls, "user": "guest", "password": "guest"}
     )
     source.content().import_definitions(
         {
@@ -118,13 +110,13 @@ def test_the_guide_migrates_a_live_rabbitmq(tmp_path: Path, own_rabbit: RabbitCl
     for user in ("shop", "guest"):
         source.administration().set_permission(PermissionRow(".*", ".*", ".*", user=user, vhost="shop"))
     source.administration().delete_vhost("/")  # Each virtual host takes an idle period.
-    publisher = open_channel(own_rabbit.ports[0])
+    publisher = open_channel(empty_rabbit.ports[0])
     publisher.confirm_delivery()
     publisher.queue_declare("orders", durable=True)
     publisher.queue_bind("orders", "amq.topic", "order.*")
     for body in BODIES:
         publisher.basic_publish("amq.topic", "order.new", body)
-    guide = Guide(tmp_path, own_rabbit)
+    guide = Guide(tmp_path, empty_rabbit)
     migrate = guide.find(r"adopt \S+$")
 
     assert "Blocks the migration: nothing" in guide.run(guide.find("--check"))

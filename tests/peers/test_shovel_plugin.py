@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from itertools import islice
 
-import httpx
 import pika
 import pytest
 
@@ -34,12 +33,7 @@ def test_shovel_moves_every_message(rabbit: RabbitCluster, nodes: Cluster, role:
     )
     definition = {"src-uri": source_uri, "dest-uri": target_uri, "dest-queue": name, **OPTIONS[case]}
     with (
-        httpx.Client(
-            base_url=f"{rabbit.urls[0]}/api/",
-            auth=("guest", "guest"),
-            timeout=WAIT_TIMEOUT_S,
-            trust_env=False,
-        ) as api,
+        rabbit.open_api() as api,
         pika.BlockingConnection(pika.URLParameters(source_uri)) as source,
         pika.BlockingConnection(pika.URLParameters(target_uri)) as target,
     ):

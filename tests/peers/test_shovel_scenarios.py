@@ -13,11 +13,16 @@ import pytest
 from brokers.embedded.engine.control import api
 from tests.bench.rabbitmq import REFERENCE, RabbitCluster
 from tests.cluster.harness import Cluster
-from tests.cluster.shovels import PREFETCH, CommonScenarios, Queue, Scenarios, Shovel
+from tests.cluster.shovels import (
+    PREFETCH,
+    BasicScenarios,
+    CommonScenarios,
+    Queue,
+    ResumptionScenarios,
+    Shovel,
+)
 from tests.peers.clients import require_rabbitmq
 from tests.timeouts import WAIT_TIMEOUT_S, until
-
-pytestmark = pytest.mark.slow
 
 
 class RabbitShovel(Shovel):
@@ -45,13 +50,22 @@ def ends(rabbit: RabbitCluster, nodes: Cluster, request: pytest.FixtureRequest) 
     return queues if request.param == "from-rabbitmq" else queues[::-1]
 
 
-class TestOwnShovel(Scenarios):
-    @pytest.fixture
-    def shovel(self, nodes: Cluster, ends: list[Queue]) -> Iterator[Shovel]:
-        with closing(Shovel(nodes, *ends)) as shovel:
-            yield shovel
+@pytest.fixture
+def shovel(nodes: Cluster, ends: list[Queue]) -> Iterator[Shovel]:
+    with closing(Shovel(nodes, *ends)) as shovel:
+        yield shovel
 
 
+class TestOwnShovel(BasicScenarios):
+    pass
+
+
+@pytest.mark.slow
+class TestOwnShovelResumption(ResumptionScenarios):
+    pass
+
+
+@pytest.mark.slow
 class TestRabbitShovel(CommonScenarios):
     @pytest.fixture
     def shovel(self, rabbit: RabbitCluster, nodes: Cluster, ends: list[Queue]) -> Iterator[Shovel]:
@@ -60,6 +74,7 @@ class TestRabbitShovel(CommonScenarios):
             yield shovel
 
 
+@pytest.mark.slow
 def test_imported_shovel_waits_for_a_restart_if_its_source_is_in_use(
     rabbit: RabbitCluster, nodes: Cluster
 ) -> None:
@@ -74,6 +89,7 @@ def test_imported_shovel_waits_for_a_restart_if_its_source_is_in_use(
         shovel.wait_for("running")
 
 
+@pytest.mark.slow
 def test_a_message_that_breaks_each_connection_outlasts_a_low_delivery_limit(
     rabbit: RabbitCluster, nodes: Cluster
 ) -> None:
@@ -89,6 +105,7 @@ def test_a_message_that_breaks_each_connection_outlasts_a_low_delivery_limit(
         assert shovel.destination.take(1) == [0]
 
 
+@pytest.mark.slow
 def test_killed_rabbitmq_loses_nothing_at_either_end(nodes: Cluster, tmp_path: Path) -> None:
     require_rabbitmq(REFERENCE)
     with RabbitCluster(tmp_path) as rabbit, ExitStack() as stack:
@@ -100,7 +117,7 @@ def test_killed_rabbitmq_loses_nothing_at_either_end(nodes: Cluster, tmp_path: P
                 queue.declare({"x-queue-type": "quorum"})
         # RabbitMQ saves a new quorum queue's name to names.dets only 500 ms later. If it is killed before that,
         # it recreates the queue without the messages that it has confirmed.
-        rabbit.control(0, "eval", "[ok = dets:sync(Table) || Table <- dets:all()].")
+        rabbit.evaluate("[ok = dets:sync(Table) || Table <- dets:all()].")
         for shovel, end in zip(shovels, (shovels[0].source, shovels[1].destination), strict=True):
             shovel.source.publish(range(100), size=1000)
             proxy = shovel.throttle(end)
@@ -114,6 +131,7 @@ def test_killed_rabbitmq_loses_nothing_at_either_end(nodes: Cluster, tmp_path: P
             shovel.destination.take_all_of(100, PREFETCH)
 
 
+@pytest.mark.slow
 def test_a_stream_that_is_recreated_with_the_same_bodies_is_read_again(
     rabbit: RabbitCluster, nodes: Cluster
 ) -> None:

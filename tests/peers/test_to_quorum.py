@@ -16,6 +16,7 @@ from django.utils import timezone
 from brokers.adapters.interfaces.administration import PermissionRow
 from brokers.adapters.interfaces.topology import PolicyRow
 from brokers.domain.errors import RequestRejected, TemporarilyUnavailable
+from brokers.features.moves.operations import to_quorum
 from brokers.features.moves.operations.to_quorum import ConvertToQuorum, QueueConversion, temporary_queue_name
 from brokers.framework.operations import runner, worker
 from brokers.framework.operations.base import Job
@@ -23,8 +24,6 @@ from brokers.models import Cluster, Operation
 from tests.bench.rabbitmq import RabbitCluster
 from tests.operations import run_to_success, run_until_finished
 from tests.timeouts import until
-
-pytestmark = pytest.mark.slow
 
 VHOST: Final = "mirrored"
 """A dedicated virtual host, because a conversion disconnects all of its clients."""
@@ -110,6 +109,7 @@ def drain(rabbit: RabbitCluster) -> list[tuple[str, int]]:
         return messages
 
 
+@pytest.mark.slow
 def test_classic_queue_is_converted_while_clients_publish(shop: Cluster, rabbit: RabbitCluster) -> None:
     publishers = {
         "amq.topic": Publisher(rabbit.ports[0], "amq.topic", "order.new"),
@@ -147,6 +147,7 @@ def test_classic_queue_is_converted_while_clients_publish(shop: Cluster, rabbit:
     assert exchange not in [row.name for row in adapter.topology().exchanges().rows]
 
 
+@pytest.mark.slow
 def test_conversion_interrupted_by_a_crash_is_reported_and_can_be_resumed(
     shop: Cluster, rabbit: RabbitCluster
 ) -> None:
@@ -179,6 +180,7 @@ def _try_publish(channel: Any) -> bool:
 def test_temporary_queue_is_kept_while_its_leader_stalls(
     shop: Cluster, rabbit: RabbitCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(to_quorum, "CONNECTION_LISTING_DELAY_S", 0.0)  # No client is connected.
     restore_routing = QueueConversion.restore_routing
 
     def restore_then_stall(conversion: QueueConversion) -> None:
@@ -186,9 +188,7 @@ def test_temporary_queue_is_kept_while_its_leader_stalls(
         restore_routing(conversion)
         monkeypatch.setattr(QueueConversion, "restore_routing", restore_routing)
         resource = f'rabbit_misc:r(<<"{VHOST}">>, queue, <<"{conversion.temporary_name}">>)'
-        rabbit.control(
-            0,
-            "eval",
+        rabbit.evaluate(
             f"{{ok, Q}} = rabbit_amqqueue:lookup({resource}), {{Name, _}} = amqqueue:get_pid(Q), "
             "P = whereis(Name), "
             "spawn(fun() -> erlang:suspend_process(P), timer:sleep(5000), erlang:resume_process(P) end), ok.",
@@ -199,6 +199,7 @@ def test_temporary_queue_is_kept_while_its_leader_stalls(
     assert sorted(drain(rabbit)) == [("old", number) for number in range(BACKLOG)]
 
 
+@pytest.mark.slow
 def test_second_conversion_waits_while_the_vhost_is_locked(shop: Cluster, rabbit: RabbitCluster) -> None:
     with closing(connect(rabbit)) as connection:
         channel = connection.channel()
@@ -217,6 +218,7 @@ def test_second_conversion_waits_while_the_vhost_is_locked(shop: Cluster, rabbit
         next(kind.steps(adapter, Job(second.pk, kind.load(second.params))))
 
 
+@pytest.mark.slow
 def test_queue_over_its_length_limit_is_not_converted(shop: Cluster, rabbit: RabbitCluster) -> None:
     full = {"max-length": BACKLOG, "overflow": "reject-publish"}
     shop.adapter().administration().set_policy(PolicyRow("full", "^orders$", "queues", 9, full, vhost=VHOST))

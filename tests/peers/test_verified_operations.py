@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import base64
 import hashlib
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Any, Final
 
 import pytest
@@ -13,9 +13,9 @@ from pika.exceptions import ConnectionClosedByBroker
 from brokers import adapters
 from brokers.adapters.rabbitmq.management import Management
 from brokers.domain.errors import RequestRejected
-from brokers.embedded.engine.config import ClusterConfig
 from brokers.models import Cluster
-from tests.bench.rabbitmq import REFERENCE, RabbitCluster, Release
+from tests.bench.rabbitmq import RabbitCluster
+from tests.cluster.harness import Cluster as EmbeddedNodes
 from tests.peers.operation_runner import COUNT, Trial
 from tests.timeouts import until
 
@@ -26,12 +26,8 @@ FULL_PERMISSIONS: Final = {"configure": ".*", "write": ".*", "read": ".*"}
 
 
 @pytest.fixture
-def rabbit(rabbits: Callable[[Release], RabbitCluster]) -> RabbitCluster:
-    """Three nodes of the reference release. RabbitMQ 3.10 has no replica API and no deletion protection."""
-    cluster = rabbits(REFERENCE)
-    while len(cluster.ports) < 3:
-        cluster.add_node()
-    return cluster
+def rabbit(three_node_rabbit: RabbitCluster) -> RabbitCluster:
+    return three_node_rabbit
 
 
 @pytest.fixture
@@ -121,12 +117,10 @@ def test_vhost_update_preserves_other_fields(trial: Trial, api: Management, chan
         trial.run("delete-vhost", vhost=VHOST)
 
 
-def test_embedded_vhost_update_preserves_other_fields(
-    db: None, supervised: ClusterConfig, settings: Any
-) -> None:
-    settings.MQ_HOME = supervised.home
+def test_embedded_vhost_update_preserves_other_fields(db: None, nodes: EmbeddedNodes, settings: Any) -> None:
+    settings.MQ_HOME = nodes.config.home
     row = Cluster.objects.get(slug="local")
-    trial = Trial("set-vhost", row, row, supervised.nodes[0].amqp)
+    trial = Trial("set-vhost", row, row, nodes.config.nodes[0].amqp)
     trial.run(vhost=VHOST, description="d", tags=["a"], tracing=True)
     trial.run(vhost=VHOST, limits={"max-queues": 5})
     trial.run(vhost=VHOST, tags=["b"])

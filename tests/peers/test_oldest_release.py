@@ -1,10 +1,11 @@
-"""A virtual host in use moves from a RabbitMQ with mirrored classic queues to a release without them."""
+"""RabbitMQ 3.10 is out of support, so only the migrations away from it and one smoke test run on it."""
 
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable
+from collections.abc import Iterator
 from contextlib import closing
+from pathlib import Path
 from typing import Any, Final
 
 import pika
@@ -12,13 +13,18 @@ import pytest
 
 from brokers.adapters.interfaces.administration import PermissionRow
 from brokers.adapters.interfaces.topology import PolicyRow
+from brokers.features.backups import schedule
 from brokers.features.moves import shovels
+from brokers.features.moves.operations import to_quorum
 from brokers.features.moves.operations.move import MoveVHost
 from brokers.features.moves.planning import move_refusal
 from brokers.framework.operations import runner, worker
-from brokers.models import Cluster
-from tests.bench.rabbitmq import OLDEST, REFERENCE, RabbitCluster, Release
+from brokers.models import Cluster, Operation
+from tests.bench.rabbitmq import OLDEST, RabbitCluster
 from tests.operations import run_to_success
+from tests.peers import test_migration
+from tests.peers.clients import require_rabbitmq
+from tests.peers.harness import QUEUE, create_vhost
 from tests.timeouts import until
 
 pytestmark = pytest.mark.slow
@@ -74,19 +80,63 @@ class Application:
                 thread.join()
 
 
+@pytest.fixture(scope="module")
+def oldest(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RabbitCluster]:
+    require_rabbitmq(OLDEST)
+    with RabbitCluster(tmp_path_factory.mktemp("oldest"), management=True, release=OLDEST) as cluster:
+        yield cluster
+
+
+@pytest.fixture(autouse=True)
+def _allow_loopback(settings: Any) -> None:
+    settings.MQ_OUTGOING_ALLOWED = ["127.0.0.0/8"]
+
+
 def create_cluster_row(slug: str, cluster: RabbitCluster) -> Cluster:
-    amqp = [f"amqp://127.0.0.1:{port}" for port in cluster.ports]
-    options = {"urls": cluster.urls, "user": "guest", "password": "guest", "amqp": amqp}
-    return Cluster.objects.create(slug=slug, name=slug, kind=Cluster.Kind.RABBITMQ, settings=options)
+    return Cluster.objects.create(slug=slug, name=slug, kind=Cluster.Kind.RABBITMQ, settings=cluster.options)
+
+
+def test_a_queue_is_shown_backed_up_restored_and_converted(
+    db: None, oldest: RabbitCluster, settings: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    settings.MQ_BACKUPS = str(tmp_path)
+    monkeypatch.setattr(worker, "enqueue", lambda pk: None)
+    monkeypatch.setattr(to_quorum, "CONNECTION_LISTING_DELAY_S", 0.0)
+    with create_vhost(create_cluster_row("old", oldest), oldest.ports[0], "smoke") as broker:
+        adapter, key = broker.adapter, (broker.vhost, QUEUE)
+        broker.declare(QUEUE)
+        broker.bind(QUEUE, "amq.direct", QUEUE)
+        assert broker.run("keep-history").state == Operation.State.DONE
+        broker.publish(QUEUE, 3, "amq.direct")
+        bodies = [f"{QUEUE} {number}" for number in range(3)]
+        until(lambda: adapter.queue(*key).ready == 3, "the statistics count the messages")
+        assert adapter.snapshot().nodes[0].version.startswith(OLDEST.series)
+        assert [message["payload"] for message in adapter.messages().peek(key).messages] == bodies
+
+        broker.wait_until_listed(f"mqconsole-history-{QUEUE}")
+        backup = run_to_success(schedule.start(broker.row, [list(key)], dispatch=False)).backup
+        adapter.topology().delete_queue(key)
+        run_to_success(broker.confirm("restore", backup=backup.name, definitions=True, queues=[list(key)]))
+        until(lambda: adapter.queue(*key).ready == 3, "the statistics count the restored messages")
+
+        run_to_success(broker.confirm("convert-to-quorum"))
+        assert adapter.queue(*key).type == "quorum"
+        assert [message.body.decode() for message in broker.peek()] == bodies
+
+
+def test_a_migration_and_its_rollback_lose_nothing(
+    oldest: RabbitCluster, tmp_path: Path, migrated: Path
+) -> None:
+    with test_migration.open_site(oldest, tmp_path, migrated) as site:
+        test_migration.test_a_completed_migration_is_rolled_back(site)
 
 
 def test_mirrored_queues_become_quorum_queues_of_the_new_release(
-    db: None, rabbits: Callable[[Release], RabbitCluster], settings: Any, monkeypatch: pytest.MonkeyPatch
+    db: None, oldest: RabbitCluster, rabbit: RabbitCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    settings.MQ_OUTGOING_ALLOWED = ["127.0.0.0/8"]
     monkeypatch.setattr(worker, "enqueue", lambda pk: None)
     monkeypatch.setattr(shovels, "IDLE_PERIOD_S", 2.0)
-    before, after = rabbits(OLDEST), rabbits(REFERENCE)
+    before, after = oldest, rabbit
     old, new = create_cluster_row("old", before), create_cluster_row("new", after)
     administration, topology = old.adapter().administration(), old.adapter().topology()
     administration.set_vhost(VHOST)
