@@ -111,7 +111,8 @@ scenarios = st.builds(
     st.booleans(),
 )
 PLAIN: Final = Scenario([(b"order", {HEADER: number}) for number in range(5)])
-OLDER_MESSAGE: Final[Message] = (b"older", {"message_id": "older"})
+OLDER_MESSAGE: Final[Message] = (b"older", {"message_id": "older", "priority": 9})
+"""It has the highest priority, so that no transferred message may overtake it in a quorum queue."""
 
 
 def declare(broker: Broker, queue: str, type_: str) -> None:
