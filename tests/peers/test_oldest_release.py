@@ -110,7 +110,8 @@ def test_a_queue_is_shown_backed_up_restored_and_converted(
         broker.publish(QUEUE, 3, "amq.direct")
         bodies = [f"{QUEUE} {number}" for number in range(3)]
         until(lambda: adapter.queue(*key).ready == 3, "the statistics count the messages")
-        assert adapter.snapshot().nodes[0].version.startswith(OLDEST.series)
+        version = until(lambda: adapter.snapshot().nodes[0].version, "the node reports its version")
+        assert version.startswith(OLDEST.series)
         assert [message["payload"] for message in adapter.messages().peek(key).messages] == bodies
 
         broker.wait_until_listed(f"mqconsole-history-{QUEUE}")
