@@ -34,7 +34,7 @@ from brokers.models import Cluster, Operation
 from tests.archives import archive_and_delete
 from tests.bench.rabbitmq import RabbitCluster
 from tests.cluster.harness import Cluster as EmbeddedNodes
-from tests.operations import run_to_success, run_until_finished
+from tests.operations import run_to_success
 from tests.peers import harness
 from tests.peers.harness import Broker, create_vhost
 from tests.timeouts import until
@@ -222,6 +222,19 @@ def set_policy(kind: str, destination: Broker, queue: str, scenario: Scenario) -
         "limits", f"^{queue}$", apply_to, 0, scenario.policy, vhost=destination.vhost, operator=is_operator
     )
     destination.adapter.administration().set_policy(policy)
+
+
+def run_until_finished(operation: Operation) -> Operation:
+    """Run the operation. Cancel a replay on RabbitMQ that waits for room, because it has no timeout."""
+
+    def cancel_if_waiting(current: Operation) -> None:
+        if "a full queue is rejecting messages" in current.step:
+            worker.cancel(operation)
+
+    while worker.run_slice(operation.pk, on_step=cancel_if_waiting):
+        pass
+    operation.refresh_from_db()
+    return operation
 
 
 def test_every_message_transfer_operation_is_covered() -> None:
