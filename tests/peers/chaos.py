@@ -1,7 +1,7 @@
 """Run operations on RabbitMQ while its nodes are killed or stopped, and restarted.
 
 Each operation must either succeed with all its guarantees, or fail with an error that explains the remaining
-steps. Runs are seeded; ``CHAOS=first:count`` selects other seeds, as ``make fuzz`` does.
+steps. Runs are seeded; ``--seed`` and ``--seeds`` replace the regression seeds.
 """
 
 from __future__ import annotations
@@ -37,10 +37,6 @@ from tests.timeouts import WAIT_TIMEOUT_S, until
 
 pytestmark = pytest.mark.slow
 
-REGRESSION_SEEDS: Final = (61439551,)
-"""Every seed that has failed. Never remove one."""
-FIRST_SEED, SEED_COUNT = map(int, os.environ.get("CHAOS", "0:0").split(":"))
-SEEDS: Final = range(FIRST_SEED, FIRST_SEED + SEED_COUNT) or REGRESSION_SEEDS
 NODES: Final = 3
 MESSAGES: Final = 2000
 OTHER_VHOST: Final = "away"
@@ -276,7 +272,6 @@ SCENARIOS: Final[tuple[Scenario, ...]] = (
 )
 
 
-@pytest.mark.parametrize("seed", SEEDS)
 def test_operations_finish_during_node_failures(
     db: None,
     thread: Executor,
@@ -284,7 +279,7 @@ def test_operations_finish_during_node_failures(
     settings: Any,
     monkeypatch: pytest.MonkeyPatch,
     tmp_path: Path,
-    seed: int,
+    fuzz_seed: int,
 ) -> None:
     settings.MQ_OUTGOING_ALLOWED = ["127.0.0.0/8"]
     monkeypatch.setattr(shovels, "IDLE_PERIOD_S", 1.0)
@@ -299,7 +294,7 @@ def test_operations_finish_during_node_failures(
     for vhost in (VHOST, OTHER_VHOST):
         administration.set_vhost(vhost)
         administration.set_permission(PermissionRow(".*", ".*", ".*", user="guest", vhost=vhost))
-    rng = random.Random(seed)
+    rng = random.Random(fuzz_seed)
     scenarios = [scenario(chaos) for scenario in rng.sample(SCENARIOS, len(SCENARIOS))]
     for scenario in scenarios:
         next(scenario)

@@ -1,12 +1,11 @@
 """Every operation that transfers messages conserves them, or is rejected with nothing changed.
 
-Each example has its own virtual host on the embedded cluster and on RabbitMQ. ``CONSERVATION_EXAMPLES=n``
-runs n new random examples of each operation instead of the fixed few.
+Each example has its own virtual host on the embedded cluster and on RabbitMQ. ``--seed N`` draws other
+examples.
 """
 
 from __future__ import annotations
 
-import os
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field
@@ -41,7 +40,6 @@ from tests.timeouts import until
 
 pytestmark = pytest.mark.slow
 
-RANDOM_EXAMPLES: Final = int(os.environ.get("CONSERVATION_EXAMPLES", "0"))
 SOURCE: Final = "orders"
 CASES: Final = [
     *(
@@ -250,8 +248,7 @@ def test_every_message_transfer_operation_is_covered() -> None:
 
 @pytest.mark.parametrize(("kind", "slug"), CASES)
 @settings(
-    max_examples=RANDOM_EXAMPLES or 4,
-    derandomize=not RANDOM_EXAMPLES,
+    max_examples=4,
     phases=[Phase.explicit, Phase.generate],  # An example takes seconds, which is too slow for shrinking.
     suppress_health_check=list(HealthCheck),
 )
