@@ -10,7 +10,7 @@ import time
 from collections import Counter, defaultdict
 from collections.abc import Generator
 from contextlib import suppress
-from pathlib import Path
+from io import FileIO
 from typing import Final
 
 import pytest
@@ -25,27 +25,25 @@ _PHASE_START_CPU_S: Final = pytest.StashKey[float]()
 def read_cpu_s() -> float:
     """Return the CPU time of this process and of its running and exited descendants, except detached daemons."""
     times = os.times()
-    return time.process_time() + times.children_user + times.children_system + _read_descendants_cpu_s()
+    running_s = _count_descendant_ticks(os.getpid()) / os.sysconf("SC_CLK_TCK")
+    return time.process_time() + times.children_user + times.children_system + running_s
 
 
-def _read_descendants_cpu_s() -> float:
-    try:
-        os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
-    except ChildProcessError:  # Most tests have no child, and then need no scan of /proc.
-        return 0.0
-    children: dict[int, list[int]] = defaultdict(list)
-    ticks: dict[int, int] = {}
-    for pid in map(int, filter(str.isdigit, os.listdir("/proc"))):
-        with suppress(FileNotFoundError, ProcessLookupError):  # The process has exited.
-            # See proc_pid_stat(5): ppid, and utime, stime, cutime and cstime.
-            fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
-            children[int(fields[1])].append(pid)
-            ticks[pid] = sum(map(int, fields[11:15]))
+def _count_descendant_ticks(parent: int) -> int:
+    ticks = 0
+    with suppress(FileNotFoundError, ProcessLookupError):  # The process or one of its threads has exited.
+        for thread in os.listdir(f"/proc/{parent}/task"):
+            for child in map(int, _read_proc(f"{parent}/task/{thread}/children").split()):
+                # See proc_pid_stat(5): utime, stime, cutime and cstime.
+                fields = _read_proc(f"{child}/stat").rpartition(b")")[2].split()
+                ticks += sum(map(int, fields[11:15])) + _count_descendant_ticks(child)
+    return ticks
 
-    def sum_ticks(parent: int) -> int:
-        return sum(ticks[child] + sum_ticks(child) for child in children[parent])
 
-    return sum_ticks(os.getpid()) / os.sysconf("SC_CLK_TCK")
+def _read_proc(path: str) -> bytes:
+    # Tests inject faults into ``open`` and ``pathlib``, and their patches outlast the call phase.
+    with FileIO(f"/proc/{path}") as file:
+        return file.readall()
 
 
 def measure_slowdown() -> float:
