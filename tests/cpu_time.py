@@ -19,7 +19,7 @@ REFERENCE_CALIBRATION_S: Final = 0.05
 """The CPU time of the calibration workload on the reference machine."""
 SLOWEST_TEST_COUNT: Final = 15
 
-_PHASE_START_CPU_S: Final = pytest.StashKey[float]()
+_START_CPU_S: Final = pytest.StashKey[float]()
 
 
 def read_cpu_s() -> float:
@@ -54,18 +54,18 @@ def measure_slowdown() -> float:
 
 
 @pytest.hookimpl(tryfirst=True)
-def pytest_runtest_setup(item: pytest.Item) -> None:
-    item.stash[_PHASE_START_CPU_S] = read_cpu_s()
+def pytest_runtest_protocol(item: pytest.Item) -> None:
+    item.stash[_START_CPU_S] = read_cpu_s()
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
-    """Record the CPU time of the phase that has just ended."""
-    now_s = read_cpu_s()
-    # The time of a running child disappears when it is detached from this process.
-    cpu_s = max(0.0, now_s - item.stash.get(_PHASE_START_CPU_S, now_s))
-    item.stash[_PHASE_START_CPU_S] = now_s
+    """Record the CPU time of a test and its fixtures in the report of its teardown."""
     report = yield
+    cpu_s = 0.0
+    if report.when == "teardown":
+        # The time of a running child disappears when it is detached from this process.
+        cpu_s = max(0.0, read_cpu_s() - item.stash[_START_CPU_S])
     report.__dict__["cpu_s"] = cpu_s  # pytest-xdist sends all attributes to the controller.
     return report
 
