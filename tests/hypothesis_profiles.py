@@ -39,12 +39,11 @@ def scale_examples(fuzz_count: int) -> int:
 
 
 def ignore_module_literals(config: pytest.Config) -> None:
-    """Make the examples independent of the selection of tests, except when fuzzing.
+    """Make the examples independent of the selection of tests.
 
     Hypothesis also draws the literals of all imported modules, and has no setting against that. A failure in a
     whole run would then disappear when its file runs alone, or after a change to an unrelated module.
     """
-    if settings().derandomize:
-        patch = pytest.MonkeyPatch()
-        patch.setattr(providers, "_get_local_constants", Constants)
-        config.add_cleanup(patch.undo)
+    patch = pytest.MonkeyPatch()
+    patch.setattr(providers, "_get_local_constants", Constants)
+    config.add_cleanup(patch.undo)

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable
+from functools import cache
 from pathlib import Path
 from typing import Final
 
 import pytest
 
 from tests.applications.__main__ import main
-from tests.applications.events import EVENTS, SHORT_KILL
+from tests.applications.events import EVENTS, MACHINE_EVENTS, SHORT_KILL
 from tests.applications.fleet import Fleet
 from tests.applications.judge import violations
 from tests.applications.runner import Outcomes, run_brokers
@@ -17,33 +18,36 @@ from tests.cluster.harness import Cluster
 from tests.cluster.machines import require_namespaces
 
 SHORT_EVENTS: Final = ("tasks-20s", "failing-dependency", "pause-4s", SHORT_KILL)
-LONG_EVENTS: Final = tuple(event for event in EVENTS if event not in SHORT_EVENTS)
+LONG_EVENTS: Final = tuple(event for event in EVENTS if event not in (*SHORT_EVENTS, *MACHINE_EVENTS))
+SERIES: Final = (SHORT_EVENTS, LONG_EVENTS, tuple(MACHINE_EVENTS))
+"""The events of a series share a cluster and its applications."""
+
+RunSeries = Callable[[tuple[str, ...]], Outcomes]
 
 
-def run_cluster(events: Sequence[str], folder: Path) -> Outcomes:
+@pytest.fixture(scope="module")
+def run_series(tmp_path_factory: pytest.TempPathFactory) -> RunSeries:
     require_namespaces()
-    return run_brokers(["mqconsole"], events, folder)["mqconsole"]
+
+    @cache
+    def run(events: tuple[str, ...]) -> Outcomes:
+        return run_brokers(["mqconsole"], events, tmp_path_factory.mktemp("applications"))["mqconsole"]
+
+    return run
 
 
-@pytest.fixture(scope="module")
-def short_outcomes(tmp_path_factory: pytest.TempPathFactory) -> Outcomes:
-    return run_cluster(SHORT_EVENTS, tmp_path_factory.mktemp("applications"))
-
-
-@pytest.fixture(scope="module")
-def long_outcomes(tmp_path_factory: pytest.TempPathFactory) -> Outcomes:
-    return run_cluster(LONG_EVENTS, tmp_path_factory.mktemp("applications"))
-
-
-@pytest.mark.parametrize("event", SHORT_EVENTS)
-def test_short_event_costs_the_applications_nothing(short_outcomes: Outcomes, event: str) -> None:
-    assert violations(short_outcomes[event]) == []
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("event", LONG_EVENTS)
-def test_long_event_costs_the_applications_nothing(long_outcomes: Outcomes, event: str) -> None:
-    assert violations(long_outcomes[event]) == []
+@pytest.mark.parametrize(
+    ("series", "event"),
+    [
+        pytest.param(series, event, id=event, marks=() if series is SHORT_EVENTS else pytest.mark.slow)
+        for series in SERIES
+        for event in series
+    ],
+)
+def test_event_costs_the_applications_nothing(
+    run_series: RunSeries, series: tuple[str, ...], event: str
+) -> None:
+    assert violations(run_series(series)[event]) == []
 
 
 def list_urls(cluster: Cluster) -> list[str]:

@@ -130,11 +130,18 @@ def serve() -> None:
             case ["wait", pid]:
                 print(os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]))
             case ["fork", command, environment, log]:
-                # The child sends its own PID, so that it has its command line when the harness continues.
-                if os.fork() == 0:
+                # The pipe ends when the child has its command line, or has failed.
+                ready_reader, ready_writer = os.pipe()
+                if (pid := os.fork()) == 0:
                     tie_to_server()
                     _become_node(command, environment, log)
+                    os.close(ready_reader)
+                    os.close(ready_writer)
                     sys.exit(node_main.main())
+                os.close(ready_writer)
+                os.read(ready_reader, 1)
+                os.close(ready_reader)
+                print(pid)
 
 
 def _become_node(command: list[str], environment: dict[str, str], log: str) -> None:
@@ -144,7 +151,6 @@ def _become_node(command: list[str], environment: dict[str, str], log: str) -> N
     sys.argv = command[2:]
     _set_command_line(command)
     with open(os.devnull) as empty, open(log, "ab") as output:
-        print(os.getpid())
         os.dup2(empty.fileno(), 0)
         os.dup2(output.fileno(), 1)
         os.dup2(output.fileno(), 2)

@@ -80,6 +80,9 @@ class ComposeSites(PairedSites[NodeContainer]):
         site.env["MQ_IMAGE"] = version.image
         site.up("--no-deps", service)
         assert container.exec("mqconsole", "--version").stdout.split()[1] == version.number
+        # Until the next release, both images have the same version number.
+        image_id = site.podman.output("image", "inspect", "--format={{.Id}}", version.image)
+        assert container.inspect()["Image"] == image_id.strip()
 
     def list_logged_faults(self) -> list[str]:
         logs = [*self._removed_logs, *(site.run("logs").stdout for site in (self.east, self.west))]

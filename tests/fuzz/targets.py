@@ -53,7 +53,8 @@ TARGETS: Final = (
     Target("properties", "pytest -m hypothesis tests/unit tests/console", 1),
     Target("processes", "tests.cluster.chaos", 1),
     Target("machines", "tests.cluster.chaos_machines", 1, machines.unavailable_reason),
-    Target("http", "pytest tests/cluster/fuzz/test_apis.py", 1),
+    # The second seed's round shows whether the processes grow.
+    Target("http", "pytest tests/cluster/fuzz/test_apis.py", 2),
     Target(
         "differential",
         "pytest tests/peers/test_differential.py::test_both_brokers_agree",

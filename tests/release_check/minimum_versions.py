@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from mqconsole.paths import SOURCE_ROOT
+from tests.release_check.audit import read_python_lock
 
 UV: Final = (sys.executable, "-m", "uv", "--quiet")
 
@@ -31,13 +32,20 @@ def list_minimum_pins() -> list[str]:
     return pins
 
 
+def list_test_tool_pins() -> list[str]:
+    """Pin the test tools as in the lock file. A new release of Hypothesis would try other examples."""
+    names = tomllib.loads((SOURCE_ROOT / "pyproject.toml").read_text("utf-8"))["dependency-groups"]["test"]
+    locked = read_python_lock(SOURCE_ROOT / "requirements" / "test.lock")
+    return sorted(f"{package.name}=={package.version}" for package in locked if package.name in names)
+
+
 def install(venv: Path) -> Path:
     """Create a virtual environment with the minimums and the test tools, and return its interpreter."""
     python, pins = venv / "bin" / "python", list_minimum_pins()
     print("Installing", *pins, flush=True)
     subprocess.check_call([*UV, "venv", "--seed", "--python", sys.executable, str(venv)])
     subprocess.check_call(
-        [*UV, "pip", "install", f"--python={python}", "--group=test", *pins], cwd=SOURCE_ROOT
+        [*UV, "pip", "install", f"--python={python}", *list_test_tool_pins(), *pins], cwd=SOURCE_ROOT
     )
     subprocess.check_call(["sh", "requirements/launcher.sh", str(venv)], cwd=SOURCE_ROOT)
     return python

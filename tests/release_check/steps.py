@@ -15,16 +15,18 @@ PYTHON_VERSIONS: Final[list[str]] = re.findall(
 """The supported versions, oldest first."""
 
 NO_HANG_TIMEOUT: Final = "--override-ini=faulthandler_timeout=0"
-"""For a single test that takes many minutes of CPU time at a low priority. The step still has its time limit."""
-IMAGE_PATH: Final = "tests/containers/test_image_build.py"
-REAL_TIME_PATHS: Final = (
-    "tests/applications",
+"""For the background, where a build can take long without hanging. The step still has its time limit."""
+
+WAITING_PATHS: Final = ("tests/applications",)
+"""Tests that wait most of the time, but miss their heartbeats if other tests delay their many processes."""
+WHOLE_MACHINE_PATHS: Final = (
     "tests/isolation",
     "tests/cluster/standby/test_deployed.py",
     "tests/containers/test_compose_upgrade.py",
     "tests/containers/test_kubernetes.py",
 )
-"""Tests whose many processes miss heartbeats and probes, or send too little, without a whole machine."""
+"""Tests that use all cores. With fewer, they miss their probes, or an attack sends too little to find a fault."""
+IMAGE_PATHS: Final = ("tests/containers/test_image_build.py",)
 CPU_BOUND_PATHS: Final = (
     "tests/packaging/test_compiled_build.py",
     "tests/sim",
@@ -70,43 +72,32 @@ def _check_python(version: str) -> Step:
 
 def list_stages(cores: int) -> list[Stage]:
     """Return the stages in their order. Together, they run every test of every tier once."""
-    return [
-        Stage(
-            foreground=(
-                Step("real-time", _run_tests(*REAL_TIME_PATHS), "The tests that need the whole machine"),
-            ),
-            background=(
-                Step(
-                    "image",
-                    _run_tests(NO_HANG_TIMEOUT, IMAGE_PATH),
-                    "The container image, which later tests use",
-                ),
-                Step(
-                    "lint", "make --keep-going lint", "Code style, types, the direction of imports, templates"
-                ),
-                Step(
-                    "cpu-bound",
-                    _run_tests(*CPU_BOUND_PATHS, workers=cores),
-                    "Unit and console tests, simulations, and the compiled build",
-                ),
-                Step(
-                    "minimum-versions",
-                    f"python -m tests.release_check.minimum_versions --tier fast -n {cores}",
-                    "The fast tier with the lowest declared version of every direct dependency",
-                ),
-                *map(_check_python, PYTHON_VERSIONS),
-            ),
+    applications = Step("applications", _run_tests(*WAITING_PATHS), "Real applications, in real time")
+    background = (
+        Step(
+            "image", _run_tests(NO_HANG_TIMEOUT, *IMAGE_PATHS), "The container image, which later tests use"
         ),
-        Stage(
-            foreground=(
-                # These tests often wait for elections and timers.
-                Step(
-                    "processes",
-                    _run_tests(
-                        "tests", ignored=(IMAGE_PATH, *REAL_TIME_PATHS, *CPU_BOUND_PATHS), workers=2 * cores
-                    ),
-                    "All other tests: real nodes, RabbitMQ, Chromium, packages and containers",
-                ),
-            )
+        Step("lint", "make --keep-going lint", "Code style, types, the direction of imports, and templates"),
+        Step(
+            "cpu-bound",
+            _run_tests(NO_HANG_TIMEOUT, *CPU_BOUND_PATHS, workers=cores),
+            "Unit and console tests, simulations, and the compiled build",
         ),
-    ]
+        Step(
+            "minimum-versions",
+            f"python -m tests.release_check.minimum_versions --tier fast -n {cores}",
+            "The fast tier with the lowest declared version of every direct dependency",
+        ),
+        *map(_check_python, PYTHON_VERSIONS),
+    )
+    other_steps_paths = (*WAITING_PATHS, *WHOLE_MACHINE_PATHS, *IMAGE_PATHS, *CPU_BOUND_PATHS)
+    processes = Step(
+        "processes",
+        # These tests often wait for elections and timers, so they use more workers than cores.
+        _run_tests("tests", ignored=other_steps_paths, workers=cores * 3 // 2),
+        "All other tests: real nodes, RabbitMQ, Chromium, packages and containers",
+    )
+    whole_machine = Step(
+        "whole-machine", _run_tests(*WHOLE_MACHINE_PATHS), "Hostile clients, two sites, and Kubernetes"
+    )
+    return [Stage((applications,), background), Stage((processes, whole_machine))]

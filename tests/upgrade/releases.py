@@ -128,15 +128,16 @@ def list_final_releases() -> list[Release]:
 
 
 def find_previous_release() -> Release:
-    """Return the release from which this code upgrades: the newest patch of the previous feature release.
+    """Return the newest final release that is older than this code. Users upgrade from it.
 
     ``RELEASE`` changes only when a release is made. Until then, the changelog shows that this code is newer.
     """
     changelog = (PROJECT_ROOT / "CHANGELOG.md").read_text(encoding="utf-8")
     releases = list_final_releases()
     if not re.search(r"^## \[Unreleased\]\s+### ", changelog, re.MULTILINE):
-        series = parse_version(RELEASE).release[:2]
-        releases = [release for release in releases if parse_version(release.version).release[:2] < series]
+        releases = [
+            release for release in releases if parse_version(release.version) < parse_version(RELEASE)
+        ]
     return releases[-1]
 
 

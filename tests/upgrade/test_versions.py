@@ -31,11 +31,11 @@ def test_pre_releases_precede_their_release(releases_dir: Path) -> None:
     [
         ("1.1.0", "### Fixed", "1.1.0"),
         ("1.1.0", "", "1.0.1"),
-        ("1.1.1", "", "1.0.1"),
+        ("1.1.1", "", "1.1.0"),
         ("1.2.0rc1", "", "1.1.0"),
     ],
 )
-def test_upgrades_start_from_the_previous_feature_release(
+def test_upgrades_start_from_the_previous_release(
     releases_dir: Path,
     tmp_path_factory: pytest.TempPathFactory,
     monkeypatch: pytest.MonkeyPatch,

@@ -107,7 +107,7 @@ class DrainNode(BackgroundOperation[DrainNodeParameters]):
             start = {"led": before.leaders, "connections": before.connections}
             yield _drain_step(nodes.drain(name, close_clients=clients), start)
         stall_detector = StallDetector(_("%s is draining but has transferred no leadership") % name)
-        poller = Poller(POLL_INTERVAL_S)
+        poller = Poller(POLL_INTERVAL_S, is_resumed=bool(job.cursor))
         while True:
             status = nodes.drain_status(name)
             if not status.draining:
@@ -357,7 +357,7 @@ class RestartNode(BackgroundOperation[NodeProcessParameters]):
             cluster.node_control().restart(name)
         yield Step({"asked": True}, 1, 3, 0, _("%s is transferring leadership and stopping") % name)
         stall_detector = StallDetector(_("%s has not restarted") % name)
-        poller = Poller(POLL_INTERVAL_S)
+        poller = Poller(POLL_INTERVAL_S, is_resumed=bool(job.cursor))
         while True:
             node = find_node(cluster.status(), name)
             if node is not None and node.running and node.pid != old_pid:

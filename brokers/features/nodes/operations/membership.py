@@ -318,7 +318,7 @@ class AddNode(BackgroundOperation[MembershipParameters]):
             added = new_nodes[0] if new_nodes else cluster.node_control().add_node()
             yield Step({"added": added}, 1, 3, 0, _("created %s, which is starting") % added)
         stall_detector = StallDetector(_("%s has not started") % added)
-        poller = Poller(POLL_INTERVAL_S)
+        poller = Poller(POLL_INTERVAL_S, is_resumed=bool(job.cursor))
         while True:
             node = find_node(cluster.status(), added)
             if node is not None and node.running:

@@ -2,97 +2,22 @@
 
 from __future__ import annotations
 
-import re
-from typing import Final
-
 import pytest
-from django.conf import settings
 
 from brokers.models import Cluster
-from monitoring.timeseries.subject import queue_of_subject
-from tests.applications.incidents import is_about
-from tests.console.alerts.catalog import load_entries
-from tests.console.alerts.catalog.entry import Broker, Entry, Expected
-from tests.console.alerts.catalog.prometheus import MAX_DELAY_S, Prometheus
-from tests.console.alerts.catalog.runner import Received, run
+from tests.console.alerts.catalog.checks import ENTRIES, check_entry, list_cases
+from tests.console.alerts.catalog.entry import Broker, Entry
 from tests.console.fakes.cluster import FakeCluster
 
 pytestmark = pytest.mark.slow
-
-ENTRIES: Final = load_entries()
-_shared_runs: dict[str, list[Received]] = {}
-
-
-def create_case(entry: Entry, broker: Broker) -> object:
-    """Return the test parameters. Each variant takes over a minute of CPU time, so CI runs only one."""
-    marks = [] if broker == "embedded" else [pytest.mark.slow]
-    if broker in entry.gaps:
-        marks.append(pytest.mark.xfail(reason=entry.gaps[broker], raises=AssertionError, strict=True))
-    return pytest.param(entry, broker, id=f"{broker}-{entry.id}", marks=marks)
-
-
-def run_shared(request: pytest.FixtureRequest, entry: Entry, broker: Broker) -> list[Received]:
-    """Run all selected entries that have no script together, and return the notifications of ``entry``."""
-    row, fake = request.getfixturevalue("row"), request.getfixturevalue("fake")
-    if entry.recording:
-        if entry.recording not in _shared_runs:
-            _shared_runs[entry.recording] = run([entry], row, fake, broker)
-        others = [other.id for other in ENTRIES if other.recording == entry.recording and other is not entry]
-        return [
-            item
-            for item in _shared_runs[entry.recording]
-            if not any(is_about(vhost, item.payload) for vhost in others)
-        ]
-    if broker not in _shared_runs:
-        selected = {item.name for item in request.session.items}
-        simulated = (e for e in ENTRIES if e.script is None and not e.recording)
-        entries = [e for e in simulated if f"test_entry[{broker}-{e.id}]" in selected]
-        _shared_runs[broker] = run(entries, row, fake, broker)
-    return [
-        item
-        for item in _shared_runs[broker]
-        if (subject := item.payload["alert"]["subject"])["kind"] != "queue"
-        or queue_of_subject(subject["name"])[0] == entry.id
-    ]
-
-
-def check(expected: Expected, received: Received) -> None:
-    diagnosis = received.payload["alert"]["diagnosis"] or {}
-    text = f"{received.payload['text']} {diagnosis.get('summary', '')} {diagnosis.get('advice', '')}"
-    runbook = (settings.BASE_DIR / "docs" / "runbooks" / f"{expected.rule}.md").read_text()
-    assert 0 <= received.at_s - expected.at_s <= expected.within_s, text
-    assert re.search(expected.cause, text)
-    assert re.search(expected.action, f"{text} {runbook}"), text
-
-
-def check_prometheus(row: Cluster, fake: FakeCluster, entry: Entry) -> None:
-    """Allow further alerts during an incident, because Alertmanager does the grouping."""
-    prometheus = Prometheus()
-    run([entry], row, fake, "prometheus", prometheus)
-    firings = prometheus.evaluate(entry.start_s)
-    assert entry.expected or not firings, firings
-    for expected in entry.expected:
-        deadline_s = expected.at_s + expected.within_s + MAX_DELAY_S
-        assert any(item.rule == expected.rule and item.at_s <= deadline_s for item in firings), firings
 
 
 def test_ids_are_unique() -> None:
     assert len({entry.id for entry in ENTRIES}) == len(ENTRIES)
 
 
-@pytest.mark.parametrize(
-    ("entry", "broker"), [create_case(entry, broker) for entry in ENTRIES for broker in entry.brokers]
-)
+@pytest.mark.parametrize(("entry", "broker"), list_cases("embedded"))
 def test_entry(
     request: pytest.FixtureRequest, row: Cluster, fake: FakeCluster, entry: Entry, broker: Broker
 ) -> None:
-    if broker == "prometheus":
-        check_prometheus(row, fake, entry)
-        return
-    received = run([entry], row, fake, broker) if entry.script else run_shared(request, entry, broker)
-    firing = [item for item in received if item.payload["event"] == "firing"]
-    rules = [item.payload["alert"]["rule"]["slug"] for item in firing]
-    log = [(item.at_s, item.payload["text"]) for item in received]
-    assert rules == [expected.rule for expected in entry.expected], log
-    for expected, item in zip(entry.expected, firing, strict=True):
-        check(expected, item)
+    check_entry(request, row, fake, entry, broker)

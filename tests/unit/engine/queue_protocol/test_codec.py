@@ -57,12 +57,10 @@ def instances(cls: type[m.Message]) -> st.SearchStrategy[m.Message]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("cls", m.Message.__args__, ids=lambda cls: cls.__name__)
-def test_round_trip(cls: type) -> None:
-    @given(instances(cls))
-    def check(message: m.Message) -> None:
-        assert decode(b"".join(frame_parts(encode(message)))) == [message]
-
-    check()
+@given(data=st.data())
+def test_round_trip(cls: type, data: st.DataObject) -> None:
+    message = data.draw(instances(cls))
+    assert decode(b"".join(frame_parts(encode(message)))) == [message]
 
 
 @given(st.binary(max_size=80))

@@ -1,0 +1,1 @@
+"""Long simulations of the console with a fake cluster."""
