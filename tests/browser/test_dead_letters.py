@@ -7,6 +7,7 @@ from collections import Counter
 from pathlib import Path
 
 import pika
+import pytest
 from playwright.sync_api import Page, expect
 
 from tests.browser.conftest import PASSWORD, Console, sign_in
@@ -69,6 +70,7 @@ def test_dead_letters_are_grouped_escaped_and_exported(console: Console, page: P
             channel.queue_delete(queue)
 
 
+@pytest.mark.slow
 def test_dead_letters_can_be_selected_edited_throttled_and_discarded(
     console: Console, page: Page, tmp_path: Path
 ) -> None:

@@ -133,9 +133,7 @@ def test_each_failed_task_is_retried_once(
         assert (first.queue, first.retries, first.exception_type) == ("payments", 2, "FileNotFoundError")
 
         with monkeypatch.context() as patch, pytest.raises(RequestRejected, match="have expired.*: 3"):  # noqa: PT012
-            patch.setattr(
-                operations, "time", SimpleNamespace(time=lambda: time.time() + 7200, monotonic=time.monotonic)
-            )
+            patch.setattr(operations, "time", SimpleNamespace(time=lambda: time.time() + 7200))
             trial.run(**queue)
         assert trial.run(**queue, failure=first.pk)["published"] == 1
         assert count("retried") == 1

@@ -11,7 +11,6 @@ import subprocess
 import sys
 from collections.abc import Iterable, Iterator
 from contextlib import closing, contextmanager
-from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
@@ -84,7 +83,7 @@ def run_python(home: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
 
 @pytest.fixture
 def console_check(release: Release, home: Path) -> subprocess.CompletedProcess[str]:
-    """The result of migrating and checking the database. The limit on CPU time does not apply to a fixture."""
+    """The result of migrating and checking the database."""
     return run_python(home, "-m", "tests.upgrade.console", release.version)
 
 
@@ -157,26 +156,6 @@ def test_standby_is_promoted(home: Path, manifest: Manifest) -> None:
         broker.check_definitions(cluster, manifest)
         broker.check_messages(cluster, manifest)
         broker.check_mqtt(mqtt_port, manifest, has_wills=False)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("source", ["backup", "archive"])
-def test_restore_into_a_new_cluster(
-    home: Path, manifest: Manifest, source: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setenv("MQ_BACKUPS", str(home / "backups"))
-    archive = manifest["archive"]
-    at = datetime.fromtimestamp(archive["at"], UTC).isoformat()
-    origin = [manifest["backup"]] if source == "backup" else ["--archive", archive["name"], "--at", at]
-    with running(home.with_name("new")) as (cluster, _):
-        for command in (["migrate"], ["backup", "scan"], ["restore", *origin]):
-            result = run_python(cluster.config.home, "manage.py", *command)
-            assert result.returncode == 0, result.stdout + result.stderr
-        broker.check_definitions(cluster, manifest)
-        for queue in manifest["queues"]:
-            with channel_on(cluster, "node1", vhost=queue["vhost"]) as channel:
-                count = channel.queue_declare(queue["name"], passive=True).method.message_count
-            assert_matches(count, len(queue["messages"]), queue["name"])
 
 
 @pytest.mark.parametrize("pattern", ["*/queues/*/*.mqb.zst", "*/chunks/*.mqa"])

@@ -62,7 +62,7 @@ class Run:
         patch_attributes(
             coverage, {"MAX_OPEN_GAPS": rng.choice([1, 50]), "MAX_CLOSED_GAPS": rng.choice([3, 200])}
         )
-        patch_attributes(archive_store, {"time": threads})
+        patch_attributes(archive_store, {"clock": threads})
         patch_attributes(scan, {"MIN_READ_COST_BYTES": 1})
         thresholds: dict[str, float] = {
             "MAX_POLL_BYTES": rng.choice([400, 1 << 20]),
