@@ -51,6 +51,7 @@ TARGETS: Final = (
     Target("disk-damage", "tests.sim.system --workload swarm --with disk-damage", 8),
     Target("archive", "tests.sim.archive", 1),
     Target("properties", "pytest -m hypothesis tests/unit tests/console", 1),
+    Target("patterns", "pytest tests/unit/test_patterns.py::test_random_expressions_match_as_in_python", 30),
     Target("processes", "tests.cluster.chaos", 1),
     Target("machines", "tests.cluster.chaos_machines", 1, machines.unavailable_reason),
     # The second seed's round shows whether the processes grow.

@@ -18,6 +18,8 @@ from brokers.text.patterns import wildcards
 from brokers.text.patterns.regex import MAX_PATTERN_BYTES, PatternError, Regex, compile_stored
 from tests.unit.engine.step_counter import count_instructions
 
+FIXED_SEEDS = range(1000, 1010)
+EXPRESSIONS_PER_SEED = 1000
 MAX_INSTRUCTIONS_PER_STEP = 60
 REFERENCE_TIMEOUT_S = 0.1
 ATOMS = (
@@ -84,17 +86,16 @@ def test_backtracking_of_the_reference_is_interrupted() -> None:
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("cpu_timer")
-@pytest.mark.parametrize("count", [1000, pytest.param(200_000, marks=pytest.mark.slow)])
-def test_random_expressions_match_as_in_python(count: int) -> None:
-    random, compared = Random(count), 0
-    for _ in range(count):
+def test_random_expressions_match_as_in_python(fuzz_seed: int) -> None:
+    random, compared = Random(fuzz_seed), 0
+    for _ in range(EXPRESSIONS_PER_SEED):
         pattern = random.choice(["%s", "^%s$"]) % random_pattern(random)
         with suppress(PatternError, TimeoutError):
             regex = Regex(pattern)
             for name in [random_name(random) for _ in range(10)]:
                 assert regex.search(name) is search_in_python(pattern, name), (pattern, name)
             compared += 1
-    assert compared > 0.95 * count
+    assert compared > 0.95 * EXPRESSIONS_PER_SEED
 
 
 def test_malformed_expressions_raise_only_pattern_errors() -> None:
