@@ -16,6 +16,7 @@ from tests.fuzz.plugin import select_seeds
 from tests.fuzz.seeds import (
     REGRESSION_SEEDS_FILE,
     UNKNOWN_FAULT,
+    KnownViolation,
     RegressionSeed,
     load_regression_seeds,
     replay,
@@ -64,10 +65,17 @@ def test_target_without_time_has_not_passed(fuzz: Callable[..., Fuzzer]) -> None
     assert "not run" in format_summary(fuzz(Target("late", "program", 1), duration_s=0).progress)
 
 
-def test_regression_seed_fails_while_its_fault_remains() -> None:
-    command = "tests.sim.system --workload history --scenario mixed --nodes 3 --seed 0 --bug unknown"
-    with pytest.raises(AssertionError):
-        replay(RegressionSeed(command, UNKNOWN_FAULT))
+@pytest.mark.parametrize(
+    ("violation", "error"),
+    [("VIOLATED one-active-site", KnownViolation), ("VIOLATED status", AssertionError)],
+)
+def test_regression_seed_excuses_only_the_violation_of_its_issue(
+    violation: str, error: type[Exception]
+) -> None:
+    command = "tests.sim.system --workload sites --scenario lag-limit --nodes 1 --seed 1"
+    seed = RegressionSeed(f"{command} --bug promotion_does_not_wait_for_the_lag_limit", "", 57, violation)
+    with pytest.raises(error, match="one-active-site"):
+        replay(seed)
 
 
 @pytest.mark.parametrize("target", TARGETS, ids=lambda target: target.name)
