@@ -1,4 +1,4 @@
-"""Search for faults with fresh seeds, and add each seed that fails to tests/fuzz/regression_seeds.toml."""
+"""Search for faults with fresh seeds, and add a failed one to tests/fuzz/regression_seeds.toml."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import threading
 import time
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
@@ -21,8 +21,8 @@ from tests.fuzz.seeds import REGRESSION_SEEDS_FILE, add_regression_seed
 from tests.fuzz.targets import TARGETS, Target
 
 BATCH_TIMEOUT_S: Final = 30 * 60
-FAILED_SEEDS: Final = re.compile(r"failed: \[([\d, ]+)\]")
-"""The summary of a target that has run several seeds."""
+FAILED_SEED: Final = re.compile(r"failed: \[(\d+)")
+"""The first seed in the summary of a target that has run several seeds."""
 
 
 @dataclass
@@ -34,7 +34,7 @@ class Progress:
     seed_count: int = 0
     duration_s: float = 0.0
     is_running: bool = False
-    failed_commands: list[str] = field(default_factory=list)
+    has_failed: bool = False
 
 
 class Fuzzer:
@@ -65,7 +65,7 @@ class Fuzzer:
     def _run_batches(self, deadline: float) -> None:
         while time.monotonic() < deadline and not self._runner.stopping.is_set():
             with self._lock:
-                candidates = [progress for progress in self.progress if not progress.failed_commands]
+                candidates = [progress for progress in self.progress if not progress.has_failed]
                 if not candidates:
                     return
                 progress = min(candidates, key=lambda item: (item.is_running, item.duration_s))
@@ -87,24 +87,28 @@ class Fuzzer:
             if outcome in (Outcome.PASSED, Outcome.INTERRUPTED):
                 log_path.unlink(missing_ok=True)
                 return
-            for failed_seeds in _find_failed_seeds(log_path.read_text(errors="replace"), seeds):
-                command = target.format_command(failed_seeds)
-                add_regression_seed(command, self._seeds_file)
-                progress.failed_commands.append(command)
-                print(f"{outcome.upper()}: python -m {command}\n    The log is {log_path}", flush=True)
+            command = target.format_command(_find_failed_seeds(log_path.read_text(errors="replace"), seeds))
+            add_regression_seed(command, self._seeds_file)
+            progress.has_failed = True
+            print(f"{outcome.upper()}: python -m {command}\n    The log is {log_path}", flush=True)
 
 
-def _find_failed_seeds(output: str, batch: range) -> list[range]:
-    """Return each seed that ``output`` names as failed, or the whole batch if it names none."""
-    numbers = map(int, re.findall(r"\d+", " ".join(FAILED_SEEDS.findall(output))))
-    return [range(seed, seed + 1) for seed in numbers if seed in batch] or [batch]
+def _find_failed_seeds(output: str, batch: range) -> range:
+    """Return the first seed that ``output`` names as failed, or the whole batch if it names none.
+
+    Further seeds probably have the same fault, and each one would stay a test permanently.
+    """
+    for seed in map(int, FAILED_SEED.findall(output)):
+        if seed in batch:
+            return range(seed, seed + 1)
+    return batch
 
 
 def format_summary(progress: Sequence[Progress]) -> str:
     lines = [f"{'Target':16} {'Seeds':>6} {'Minutes':>8}  Result"]
     for item in progress:
         result = "passed" if item.seed_count else "not run: no time was left"
-        if item.failed_commands:
+        if item.has_failed:
             result = "FAILED"
         lines.append(f"{item.target.name:16} {item.seed_count:6} {item.duration_s / 60:8.1f}  {result}")
     return "\n".join(lines)
@@ -145,7 +149,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     fuzzer = Fuzzer(runner, targets, first_seed, SOURCE_ROOT / "reports" / "fuzz", REGRESSION_SEEDS_FILE)
     fuzzer.run(options.minutes * 60, options.jobs)
     print(format_summary(fuzzer.progress))
-    if any(progress.failed_commands for progress in fuzzer.progress):
+    if any(progress.has_failed for progress in fuzzer.progress):
         print(
             f"The failed seeds are now in {REGRESSION_SEEDS_FILE}. Fix their faults, and describe them there."
         )

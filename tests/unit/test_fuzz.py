@@ -31,7 +31,7 @@ PROGRAM = """
 import sys
 first, count = int(sys.argv[-3]), int(sys.argv[-1])
 if first <= 17 < first + count:
-    sys.exit("failed: [17]" if "--names-seeds" in sys.argv else "Segmentation fault")
+    sys.exit("failed: [17, 18]" if "--names-seeds" in sys.argv else "Segmentation fault")
 """
 
 
