@@ -9,14 +9,13 @@ import pytest
 from tests.applications.__main__ import main
 from tests.bench.rabbitmq import REFERENCE
 from tests.cluster.machines import require_namespaces
-from tests.prerequisites import skip_loudly
+from tests.peers.clients import require_rabbitmq
 
 pytestmark = pytest.mark.slow
 
 
 def test_command_compares_both_brokers(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     require_namespaces()
-    if not REFERENCE.is_installed:
-        skip_loudly(f"RabbitMQ is not installed: {REFERENCE.install_hint}")
+    require_rabbitmq(REFERENCE)
     assert main(["--out", str(tmp_path), "--events", "pause-1s", "--applications", "pika"]) == 0
     assert "| RabbitMQ |" in capsys.readouterr().out
