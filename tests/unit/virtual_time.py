@@ -115,6 +115,11 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
         future.add_done_callback(self._on_job_done)
         return future
 
+    async def shutdown_default_executor(self, *timeout: float | None) -> None:
+        # Since Python 3.12, this has a timeout, which the clock would skip to while a thread joins the workers.
+        with self.real_time():
+            await super().shutdown_default_executor(*timeout)
+
     def _on_job_done(self, future: object) -> None:
         self._clock.real_time_users -= 1
 
