@@ -81,6 +81,8 @@ class History:
     usual_processing_s: float = 0.0
     max_processing_s: float = 0.0
     had_consumers: bool = False
+    has_new_consumers: bool = False
+    """True if the queue had no consumers for a part of the last ``RECENT_S``."""
     is_polled: bool = False
     """True if clients take messages without staying subscribed."""
     is_batch: bool = False
@@ -269,7 +271,9 @@ def _find_blocking_cause(
                 return "rate_limit"
             if queue.group_header:
                 return "blocked_group"
-        if queue.consumers and queue.unacked == 0 and queue.deliver_rate == 0:
+        is_idle = queue.consumers and queue.unacked == 0 and queue.deliver_rate == 0
+        # The statistics can count a consumer before its first delivery.
+        if is_idle and not history.has_new_consumers:
             return "idle_consumers"
     if has_stuck:
         return "stuck_consumer"

@@ -39,6 +39,7 @@ def summarize(
         usual_processing_s=median_low(processing_times_s or _list_ack_gaps_s(hour) or [0.0]),
         max_processing_s=max(processing_times_s, default=0.0),
         had_consumers=any(sample["consumers"] for sample in hours),
+        has_new_consumers=not all(sample["consumers"] for sample in recent),
         # The delivery rate is still above zero in the interval after the last consumer has left.
         is_polled=any(b["deliver_rate"] and not a["consumers"] + b["consumers"] for a, b in pairwise(recent)),
         is_batch=is_new_batch or _is_drained_periodically(hours),

@@ -55,6 +55,15 @@ ENTRIES: Final = (
         work(Load(), (0, Load(consumers=0)), (260, Load(task_s=0.01)), (440, Load(consumers=0))), end_s=740,
     ),
     Entry(
+        "consumers-gone-and-resubscribing", "A worker of two queues returns, and starts on one of them later.",
+        "The Dramatiq application of the real-time test", [GONE],
+        [
+            QueueSpec("jobs", phases(Load(), (0, Load(consumers=0)), (270, Load(task_s=0.05)))),
+            QueueSpec("mail", phases(Load(), (0, Load(consumers=0)), (270, Load(standby=4)), (290, Load()))),
+        ],
+        end_s=360,
+    ),
+    Entry(
         "consumers-gone-behind-delay", "The consumers of a delay queue's target disconnect.", "celery/celery#3201",
         [GONE],
         [
