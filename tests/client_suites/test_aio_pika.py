@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
@@ -22,6 +21,12 @@ class DockerClient:
 """
 """Appended to the suite's Docker client, so that it returns the cluster's address and starts no container."""
 
+MEMORY_TRACER_STUB: Final = """
+@pytest.fixture(autouse=True)
+def memory_tracer(): pass
+"""
+"""Appended to the suite's fixtures. The original checks only the client's own memory, and uses most of the time."""
+
 DESELECTED_TESTS: Final = (
     # These tests restart the broker through the Docker API.
     "test_robust_recovery.py::test_restore_topology_and_consumers[stop_app]",
@@ -36,24 +41,18 @@ DESELECTED_TESTS: Final = (
     # client reconnects, and the test opens channels on the connection that it has just closed.
     "test_reconnect_channel_snapshot.py::test_create_channels_during_reconnect",
 )
-ROBUST_TESTS: Final = ("tests/test_amqp_robust.py", "tests/test_amqp_robust_proxy.py")
-"""These run in a part of their own, because the whole suite takes up to 15 minutes."""
 
 
 def test_aio_pika_suite_passes(tmp_path: Path, record_property: runner.RecordProperty) -> None:
-    run_suite(tmp_path, ["tests", *(f"--ignore={file}" for file in ROBUST_TESTS)], 660, record_property)
-
-
-def run_suite(
-    tmp_path: Path, selection: Sequence[str], min_passed: int, record: runner.RecordProperty
-) -> None:
     require_program("openssl", "openssl")
     python, source = runner.install_python_suite("aio-pika", tmp_path)
     with (source / "tests" / "docker_client.py").open("a") as docker_client:
         docker_client.write(DOCKER_STUB)
+    with (source / "tests" / "conftest.py").open("a") as fixtures:
+        fixtures.write(MEMORY_TRACER_STUB)
     cert, key = Authority(tmp_path / "ca").issue("/CN=node")
     report = tmp_path / "junit.xml"
     options = [f"--deselect=tests/{name}" for name in DESELECTED_TESTS]
     with runner.isolated_cluster(tmp_path, {"MQ_TLS_CERT": str(cert), "MQ_TLS_KEY": str(key)}):
-        status = runner.run([python, "-m", "pytest", f"--junitxml={report}", *options, *selection], source)
-    runner.check_result(status, runner.count_outcomes(report), min_passed, record)
+        status = runner.run([python, "-m", "pytest", f"--junitxml={report}", *options, "tests"], source)
+    runner.check_result(status, runner.count_outcomes(report), 1057, record_property)

@@ -24,21 +24,25 @@ EXCLUDED_CLASSES: Final = (
     "ConnectionRecovery",  # Restarts a node with the Makefile of RabbitMQ's source tree.
     "Metrics",  # Tests the client's own metrics, and needs three more libraries.
 )
-IGNORED_TESTS: Final = {
+IGNORED_TESTS: Final = (
     # These tests also restart a node with that Makefile.
-    "DurableOnTransient": "semiDurableBindingRemoval",
-    "PerMessageTTL": "restartingExpiry",
+    "DurableOnTransient.semiDurableBindingRemoval",
+    "PerMessageTTL.restartingExpiry",
     # These tests expect tx.commit to succeed after the message's queue was deleted
     # (see docs/reference/compatibility.md).
-    "Routing": "basicReturnTransactional",
-    "Transactions": "commitWithDeletedQueue",
+    "Routing.basicReturnTransactional",
+    "Transactions.commitWithDeletedQueue",
     # This test cancels a consumer right after publishing, and expects that consumer to get the messages (see
     # docs/reference/compatibility.md). Later releases wait for the deliveries before they cancel.
-    "ConsumerPriorities": "consumerPriorities",
+    "ConsumerPriorities.consumerPriorities",
     # This test needs the queue name "foo" to be free. Routing.basicReturn abandons a connection that the broker
     # closed, and the client's automatic recovery declares "foo" again 5 seconds later.
-    "DeadLetterExchange": "declareQueueWithInvalidDeadLetterRoutingKeyArg",
-}
+    "DeadLetterExchange.declareQueueWithInvalidDeadLetterRoutingKeyArg",
+    # This test allows 100 ms of real time. tests/unit/engine/node/test_dead_letters.py has it on virtual time.
+    "DeadLetterExchange.deadLetterQueueTTLPromptExpiry",
+)
+LOGIN_FRAME_BYTES: Final = 8192
+"""The limit of this broker and of RabbitMQ 4.2 (docs/reference/boundaries.md). The suite expects 4 KiB."""
 
 
 def download_sources(folder: Path) -> Path:
@@ -65,6 +69,12 @@ def download_sources(folder: Path) -> Path:
     return folder / f"rabbitmq-java-client-{VERSION}" / "src" / "test" / "java"
 
 
+def replace_text(path: Path, old: str, new: str) -> None:
+    text = path.read_text()
+    assert old in text, f"{path.name} does not contain {old!r}: adapt this test to the suite's release"
+    path.write_text(text.replace(old, new))
+
+
 def test_java_client_suite_passes(tmp_path: Path, record_property: runner.RecordProperty) -> None:
     require_java()
     require_program("apt-get", "apt")
@@ -73,10 +83,11 @@ def test_java_client_suite_passes(tmp_path: Path, record_property: runner.Record
     functional = sources.joinpath(*PACKAGE.split("."))
     suite = functional / "FunctionalTests.java"
     suite.write_text(re.sub(rf"\b({'|'.join(EXCLUDED_CLASSES)})\.class,?", "", suite.read_text()))
-    for name, method in IGNORED_TESTS.items():
-        path = functional / f"{name}.java"
+    for test in IGNORED_TESTS:
+        name, method = test.split(".")
         signature = f"public void {method}("
-        path.write_text(path.read_text().replace(signature, f"@org.junit.Ignore {signature}"))
+        replace_text(functional / f"{name}.java", signature, f"@org.junit.Ignore {signature}")
+    replace_text(functional / "FrameMax.java", "byte[AMQP.FRAME_MIN_SIZE]", f"byte[{LOGIN_FRAME_BYTES}]")
     class_path = ["-cp", os.pathsep.join([".", CLASS_PATH, "usr/share/java/*"])]
     assert runner.run(["javac", *class_path, "-d", ".", "-sourcepath", sources, suite], tmp_path) == 0
 
