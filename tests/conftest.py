@@ -24,7 +24,7 @@ from xdist.scheduler import LoadFileScheduling
 from brokers.embedded.supervisor.child import PROJECT_ROOT
 from brokers.framework.operations import identity
 from brokers.system import clock
-from tests import hypothesis_profiles
+from tests import hypothesis_profiles, tiers
 from tests.cluster.fork_server import ForkServers
 from tests.cluster.harness import Cluster, failures
 from tests.prerequisites import require_program
@@ -37,8 +37,9 @@ console.WHITENOISE_AUTOREFRESH = True
 # pika's default timeouts are too short for a machine that stalls while a test is connecting.
 Parameters.DEFAULT_SOCKET_TIMEOUT = Parameters.DEFAULT_STACK_TIMEOUT = WAIT_TIMEOUT_S
 
+RABBITMQ_FOLDER: Final = "tests/peers/"
 SINGLE_WORKER_FOLDERS: Final = (
-    "tests/peers/",
+    RABBITMQ_FOLDER,
     "tests/cluster/conformance/",
     "tests/containers/",
     "tests/browser/",
@@ -53,7 +54,10 @@ class Scheduling(LoadFileScheduling):
     """Send each file, and each of the ``SINGLE_WORKER_FOLDERS``, to one worker."""
 
     def _split_scope(self, nodeid: str) -> str:
-        return next(filter(nodeid.startswith, SINGLE_WORKER_FOLDERS), super()._split_scope(nodeid))
+        folder = next(filter(nodeid.startswith, SINGLE_WORKER_FOLDERS), None)
+        # The extended tests of RabbitMQ would keep one worker for two hours, so each worker starts its own.
+        is_divided = folder == RABBITMQ_FOLDER and tiers.EXTENDED in tiers.selected_tiers(self.config)
+        return super()._split_scope(nodeid) if folder is None or is_divided else folder
 
 
 def pytest_xdist_make_scheduler(config: pytest.Config, log: Producer) -> Scheduling | None:

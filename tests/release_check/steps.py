@@ -20,12 +20,13 @@ NO_HANG_TIMEOUT: Final = "--override-ini=faulthandler_timeout=0"
 WAITING_PATHS: Final = ("tests/applications",)
 """Tests that wait most of the time, but miss their heartbeats if other tests delay their many processes."""
 WHOLE_MACHINE_PATHS: Final = (
+    "tests/client_suites/test_java_client.py",
     "tests/isolation",
     "tests/cluster/standby/test_deployed.py",
     "tests/containers/test_compose_upgrade.py",
     "tests/containers/test_kubernetes.py",
 )
-"""Tests that use all cores. With fewer, they miss their probes, or an attack sends too little to find a fault."""
+"""Tests that must get the cores whenever they want them. Otherwise they miss their probes and deadlines."""
 IMAGE_PATHS: Final = ("tests/containers/test_image_build.py",)
 CPU_BOUND_PATHS: Final = (
     "tests/packaging/test_compiled_build.py",
@@ -79,25 +80,28 @@ def list_stages(cores: int) -> list[Stage]:
         ),
         Step("lint", "make --keep-going lint", "Code style, types, the direction of imports, and templates"),
         Step(
-            "cpu-bound",
-            _run_tests(NO_HANG_TIMEOUT, *CPU_BOUND_PATHS, workers=cores),
-            "Unit and console tests, simulations, and the compiled build",
-        ),
-        Step(
             "minimum-versions",
             f"python -m tests.release_check.minimum_versions --tier fast -n {cores}",
             "The fast tier with the lowest declared version of every direct dependency",
         ),
         *map(_check_python, PYTHON_VERSIONS),
+        # This is last, because it runs beside the busiest foreground, and tolerates that best.
+        Step(
+            "cpu-bound",
+            _run_tests(NO_HANG_TIMEOUT, *CPU_BOUND_PATHS, workers=cores),
+            "Unit and console tests, simulations, and the compiled build",
+        ),
     )
     other_steps_paths = (*WAITING_PATHS, *WHOLE_MACHINE_PATHS, *IMAGE_PATHS, *CPU_BOUND_PATHS)
     processes = Step(
         "processes",
         # These tests often wait for elections and timers, so they use more workers than cores.
-        _run_tests("tests", ignored=other_steps_paths, workers=cores * 3 // 2),
+        _run_tests("tests", ignored=other_steps_paths, workers=cores * 2),
         "All other tests: real nodes, RabbitMQ, Chromium, packages and containers",
     )
     whole_machine = Step(
-        "whole-machine", _run_tests(*WHOLE_MACHINE_PATHS), "Hostile clients, two sites, and Kubernetes"
+        "whole-machine",
+        _run_tests(*WHOLE_MACHINE_PATHS),
+        "The Java client, hostile clients, two sites, and Kubernetes",
     )
-    return [Stage((applications,), background), Stage((processes, whole_machine))]
+    return [Stage((applications, whole_machine), background), Stage((processes,))]

@@ -82,20 +82,27 @@ class Target:
     def send(self, client: httpx.Client, method: str, path: str, body: object = None) -> httpx.Response:
         """Send a request. Record a server error or a malformed response, and raise if the server stalls."""
         content = body if body is None or isinstance(body, bytes) else json.dumps(body).encode()
-        request = re.sub(r"(.{1,12}?)\1{20,}", r"\1...", f"{method} {path} {content!r}")[:1000]
+
+        def describe_request() -> str:
+            return re.sub(r"(.{1,12}?)\1{20,}", r"\1...", f"{method} {path} {content!r}")[:1000]
+
         try:
             response = client.request(
                 method, path, content=content, headers={"content-type": "application/json"}
             )
         except httpx.TransportError as error:
-            raise AssertionError("\n".join([*self.failures, f"no response to {request}"])) from error
+            raise AssertionError(
+                "\n".join([*self.failures, f"no response to {describe_request()}"])
+            ) from error
         is_failed_check = path.startswith("health/checks/") and response.status_code == 503
         if response.is_server_error and not is_failed_check:
-            self.failures.append(f"{response.status_code} {request}: {response.text!r:.150}")
+            self.failures.append(f"{response.status_code} {describe_request()}: {response.text!r:.150}")
         elif response.content and response.headers.get("content-type", "").startswith("application/json"):
             json.loads(
                 response.content.decode(),
-                parse_constant=lambda name: self.failures.append(f"{name} in the response to {request}"),
+                parse_constant=lambda name: self.failures.append(
+                    f"{name} in the response to {describe_request()}"
+                ),
             )
         return response
 
