@@ -5,6 +5,9 @@ from __future__ import annotations
 import asyncio
 import time
 
+import pytest
+
+from tests.timeouts import until
 from tests.unit import virtual_time
 
 DAY_S = 86_400
@@ -32,5 +35,14 @@ def test_a_job_in_a_thread_sees_time_pass_and_does_not_time_out() -> None:
 
     async def scenario() -> None:
         await asyncio.wait_for(asyncio.to_thread(wait_for_clock), DAY_S)
+
+    virtual_time.run(scenario())
+
+
+def test_a_wait_that_would_block_the_loop_fails_instead_of_hanging() -> None:
+    async def scenario() -> None:
+        with pytest.raises(RuntimeError, match="would block the loop"):
+            until(lambda: True, "no wait is needed")
+        assert await asyncio.to_thread(until, lambda: True, "a thread may wait")
 
     virtual_time.run(scenario())
