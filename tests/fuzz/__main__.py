@@ -21,6 +21,7 @@ from tests.fuzz.seeds import REGRESSION_SEEDS_FILE, add_regression_seed
 from tests.fuzz.targets import TARGETS, Target
 
 BATCH_TIMEOUT_S: Final = 30 * 60
+LOG_TAIL_LINES: Final = 5
 FAILED_SEED: Final = re.compile(r"failed: \[(\d+)")
 """The first seed in the summary of a target that has run several seeds."""
 
@@ -87,10 +88,12 @@ class Fuzzer:
             if outcome in (Outcome.PASSED, Outcome.INTERRUPTED):
                 log_path.unlink(missing_ok=True)
                 return
-            command = target.format_command(_find_failed_seeds(log_path.read_text(errors="replace"), seeds))
+            output = log_path.read_text(errors="replace")
+            command = target.format_command(_find_failed_seeds(output, seeds))
             add_regression_seed(command, self._seeds_file)
             progress.has_failed = True
-            print(f"{outcome.upper()}: python -m {command}\n    The log is {log_path}", flush=True)
+            details = [*output.splitlines()[-LOG_TAIL_LINES:], f"The whole log is {log_path}"]
+            print("\n    ".join([f"{outcome.upper()}: .venv/bin/python -m {command}", *details]), flush=True)
 
 
 def _find_failed_seeds(output: str, batch: range) -> range:
@@ -116,7 +119,7 @@ def format_summary(progress: Sequence[Progress]) -> str:
 
 def parse_arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
     names = [target.name for target in TARGETS]
-    parser = argparse.ArgumentParser(prog="make fuzz ARGS=", description=__doc__)
+    parser = argparse.ArgumentParser(prog="python -m tests.fuzz", description=__doc__)
     parser.add_argument(
         "--minutes", type=float, default=20, help="how long to start new seeds (default: %(default)s)"
     )
@@ -141,9 +144,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
         else:
             targets.append(target)
     first_seed = secrets.randbelow(10**9) if options.seed is None else options.seed
-    print(
-        f"Running {len(targets)} targets for {options.minutes:g} minutes, from seed {first_seed}.", flush=True
-    )
+    names = ", ".join(target.name for target in targets)
+    print(f"Running for {options.minutes:g} min, from seed {first_seed}: {names}.")
+    print("A failure is printed at once, and the summary at the end.", flush=True)
     runner = CommandRunner(SOURCE_ROOT)
     runner.stop_on_signals()
     fuzzer = Fuzzer(runner, targets, first_seed, SOURCE_ROOT / "reports" / "fuzz", REGRESSION_SEEDS_FILE)
@@ -151,7 +154,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     print(format_summary(fuzzer.progress))
     if any(progress.has_failed for progress in fuzzer.progress):
         print(
-            f"The failed seeds are now in {REGRESSION_SEEDS_FILE}. Fix their faults, and describe them there."
+            f"The failed seeds are now in {REGRESSION_SEEDS_FILE}. Fix their faults, and describe them there.\n"
+            "If a failure does not depend on its seed, such as a full disk or an import error, discard its entry."
         )
         return 1
     return 0 if any(progress.seed_count for progress in fuzzer.progress) else 1

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Final
 
 from mqconsole.paths import SOURCE_ROOT
-from tests.commands import CommandRunner
+from tests.commands import CommandRunner, Outcome
 from tests.release_check.report import Run, StepResult, format_report, read_junit_report
 from tests.release_check.revisions import list_changed_files, run_git
 from tests.release_check.steps import Stage, Step, list_stages
@@ -26,6 +26,9 @@ MAX_CORES: Final = 8
 
 
 def run_step(runner: CommandRunner, step: Step, directory: Path, has_low_priority: bool) -> StepResult:
+    if runner.stopping.is_set():
+        return StepResult(step, Outcome.INTERRUPTED, duration_s=0)
+    print(f"{time.strftime('%H:%M')} {step.name}: started. {step.description}.", flush=True)
     junit_path = directory / f"{step.name}.xml"
     pytest_options = shlex.join([f"--junitxml={junit_path}", "--override-ini=junit_family=xunit1"])
     started_at = time.monotonic()
@@ -37,9 +40,11 @@ def run_step(runner: CommandRunner, step: Step, directory: Path, has_low_priorit
         has_low_priority=has_low_priority,
     )
     duration_s = time.monotonic() - started_at
-    print(f"{step.name}: {outcome} in {duration_s / 60:.1f} min", flush=True)
     cases = list(read_junit_report(junit_path)) if junit_path.exists() else []
-    return StepResult(step, outcome, duration_s, cases)
+    result = StepResult(step, outcome, duration_s, cases)
+    headline = f"{time.strftime('%H:%M')} {step.name}: {outcome} after {duration_s / 60:.1f} min"
+    print("\n    ".join([headline, *result.list_failed_tests()]), flush=True)
+    return result
 
 
 def run_stage(runner: CommandRunner, stage: Stage, directory: Path) -> list[StepResult]:
@@ -64,6 +69,8 @@ def run_release_check(runner: CommandRunner, stages: Sequence[Stage], directory:
     if changed_files:
         print("The checkout has uncommitted changes, so the report will say that the commit has not passed.")
     print(f"Checking commit {commit}. The logs are in {directory}.", flush=True)
+    names = [step.name for stage in stages for step in (*stage.foreground, *stage.background)]
+    print(f"The steps are: {', '.join(names)}.", flush=True)
     results = [result for stage in stages for result in run_stage(runner, stage, directory)]
     changed_files.update(list_changed_files(runner.root, commit))
     run = Run(commit, sorted(changed_files), date, time.monotonic() - started_at, results)

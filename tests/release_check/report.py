@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 import platform
+import re
+import shlex
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
@@ -59,7 +61,8 @@ class CaseOutcome(StrEnum):
 class Case:
     """One run of a test."""
 
-    name: str
+    node_id: str
+    """The name with which pytest selects the test."""
     outcome: CaseOutcome
     duration_s: float
     reason: str
@@ -69,7 +72,7 @@ class Case:
 
     @property
     def folder(self) -> str:
-        return self.name.removeprefix("tests.").partition(".")[0]
+        return self.node_id.removeprefix("tests/").partition("/")[0]
 
 
 @dataclass(frozen=True)
@@ -78,6 +81,14 @@ class StepResult:
     outcome: Outcome
     duration_s: float
     cases: Sequence[Case] = ()
+
+    def list_failed_tests(self) -> list[str]:
+        """Return a command for each failed test that runs it again."""
+        return [
+            shlex.join([".venv/bin/pytest", case.node_id])
+            for case in self.cases
+            if case.outcome == CaseOutcome.FAILED
+        ]
 
 
 @dataclass(frozen=True)
@@ -100,11 +111,11 @@ class Run:
         problems = [f"`{name}` differs from the commit" for name in self.changed_files]
         for result in self.results:
             name = result.step.name
-            if result.outcome != Outcome.PASSED:
+            if result.outcome == Outcome.INTERRUPTED:
+                problems.append(f"{name}: the check was interrupted before this step had finished")
+            elif result.outcome != Outcome.PASSED:
                 problems.append(f"{name}: {result.outcome}; see `{name}.log`")
-            problems += [
-                f"{name}: `{case.name}`" for case in result.cases if case.outcome == CaseOutcome.FAILED
-            ]
+            problems += [f"{name}: `{command}`" for command in result.list_failed_tests()]
         missing = (case.reason for case in self.cases if case.reason.startswith(MISSING_PREREQUISITE))
         return [*problems, *dict.fromkeys(missing)]
 
@@ -126,12 +137,19 @@ def read_junit_report(path: Path) -> Iterator[Case]:
             reason = " ".join(skipped.get("message", "").split())[:MAX_REASON_LENGTH]
         summaries = element.iterfind("properties/property[@name='summary']")
         yield Case(
-            name=f"{element.get('classname')}::{element.get('name')}",
+            node_id=_restore_node_id(element.get("classname", ""), element.get("name", "")),
             outcome=outcome,
             duration_s=float(element.get("time", 0)),
             reason=reason,
             summaries=tuple(summary.get("value", "") for summary in summaries),
         )
+
+
+def _restore_node_id(classname: str, name: str) -> str:
+    """Convert JUnit's dotted name back. For a module that could not be collected, ``name`` is the module."""
+    module, *classes = re.split(r"\.(?=Test)", classname or name)
+    path = module.replace(".", "/") + ".py"
+    return "::".join([path, *classes, name]) if classname else path
 
 
 def format_report(run: Run) -> str:
@@ -152,7 +170,7 @@ def format_report(run: Run) -> str:
             *(f"- {name}: {reason}" for name, reason in OMITTED_CHECKS.items()),
         ],
         "Expected failures": _list_reasons(cases, CaseOutcome.XFAILED),
-        "Client suites": [f"- `{case.name}`: {text}" for case in cases for text in case.summaries],
+        "Client suites": [f"- `{case.node_id}`: {text}" for case in cases for text in case.summaries],
         "Results by step": _format_table(
             ("Step", "Checks", "Result", "Tests", "Minutes"), map(_describe_step, run.results)
         ),

@@ -55,9 +55,9 @@ class Stage:
 
 
 def _run_tests(*arguments: str, ignored: tuple[str, ...] = (), workers: int = 0) -> str:
-    return " ".join(
-        ("python -m pytest", f"-n {workers}", *arguments, *(f"--ignore={path}" for path in ignored))
-    )
+    # With --verbose, the log names a failed test at once instead of an hour later.
+    options = ("--verbose", f"-n {workers}", *(f"--ignore={path}" for path in ignored))
+    return " ".join(("python -m pytest", *options, *arguments))
 
 
 def _check_python(version: str) -> Step:

@@ -26,12 +26,18 @@ def test_ci_runs_every_guard() -> None:
     guards = list_guards()
     tests = [guard.removeprefix("pytest ") for guard in guards if guard.startswith("pytest ")]
     simulations = {f"python -m {seed.command}" for seed in load_regression_seeds() if seed.is_simulation}
-    assert [guard for guard in guards if not guard.startswith("pytest ") and guard not in simulations] == []
+    unknown = [guard for guard in guards if not guard.startswith("pytest ") and guard not in simulations]
+    assert not unknown, (
+        "In faults.md, name a pytest test or a simulation of tests/fuzz/regression_seeds.toml."
+    )
 
     # pytest fails if a named test does not exist. It lists every case that is in the extended tier.
     command = [sys.executable, "-m", "pytest", "--collect-only", "-q", "--tier", EXTENDED, *tests]
     result = subprocess.run(command, cwd=SOURCE_ROOT, capture_output=True, text=True, check=False)
-    assert result.returncode == pytest.ExitCode.NO_TESTS_COLLECTED, result.stdout + result.stderr
+    assert result.returncode == pytest.ExitCode.NO_TESTS_COLLECTED, (
+        "faults.md names these tests, but they do not exist or are in the extended tier, which CI does not run. "
+        f"Remove their `slow` marker, or name other tests.\n{result.stdout}{result.stderr}"
+    )
     deselected = re.search(r"(\d+) deselected", result.stdout)
     assert deselected is not None
     assert int(deselected[1]) >= len(tests) > 0

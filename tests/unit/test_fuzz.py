@@ -92,7 +92,11 @@ def test_fuzzer_runs_its_regression_seeds(pytestconfig: pytest.Config) -> None:
 
 
 def test_every_seed_names_its_fault() -> None:
-    assert [seed.command for seed in load_regression_seeds() if seed.fault == UNKNOWN_FAULT] == []
+    unexplained = [seed.command for seed in load_regression_seeds() if seed.fault == UNKNOWN_FAULT]
+    assert not unexplained, (
+        f"Describe the fault of each seed in {REGRESSION_SEEDS_FILE}. "
+        "If a failure did not depend on its seed, discard the entry."
+    )
 
 
 def test_no_seed_was_removed() -> None:

@@ -148,6 +148,29 @@ def test_known_fault(): assert False
 """)
     report = check(runner, PYTEST_EXAMPLE)
     assert "| failed | 1 passed, 1 failed, 1 skipped, 1 xfailed |" in report
-    for text in ("::test_fails`", "1 skipped: only for SQLite", "41 passed"):
+    for text in ("test_example.py::test_fails`", "1 skipped: only for SQLite", "41 passed"):
         assert text in report
     assert "1 xfailed: issue 57" in report.partition("## Expected failures")[2]
+
+
+@pytest.mark.parametrize(
+    ("source", "node_id"),
+    [
+        ("def test_fails(): assert False", "tests/test_a.py::test_fails"),
+        ("class TestQueue:\n def test_fails(self): assert False", "tests/test_a.py::TestQueue::test_fails"),
+        (
+            "import pytest\n@pytest.mark.parametrize('x', ['4.2 a'])\ndef test_fails(x): assert False",
+            "'tests/test_a.py::test_fails[4.2 a]'",
+        ),
+        ("import missing_module", "tests/test_a.py"),
+    ],
+    ids=["function", "method", "parameter", "collection error"],
+)
+def test_command_for_a_failed_test_is_printed_when_its_step_ends(
+    runner: CommandRunner, capsys: pytest.CaptureFixture[str], source: str, node_id: str
+) -> None:
+    (runner.root / "tests").mkdir()
+    (runner.root / "tests/test_a.py").write_text(source)
+    report = check(runner, "PYTEST_DISABLE_PLUGIN_AUTOLOAD=1 python -m pytest --rootdir=. tests", "true")
+    assert f"- step1: `.venv/bin/pytest {node_id}`" in report
+    assert f"\n    .venv/bin/pytest {node_id}\n" in capsys.readouterr().out.partition("step2: started")[0]
