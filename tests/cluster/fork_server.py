@@ -10,11 +10,11 @@ import ctypes
 import gc
 import json
 import os
-import select
 import signal
 import subprocess
 import sys
 import threading
+import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final
@@ -24,6 +24,8 @@ from brokers.embedded.supervisor.child import PROJECT_ROOT, terminate_with_paren
 COMMAND_LINE_BYTES: Final = 4096
 """The room that a server reserves in its own command line for that of a node."""
 NAMESPACES: Final = ("net", "mnt")
+EXIT_POLL_INTERVAL_S: Final = 0.01
+"""A pidfd would need no polling, but conda-forge's builds of Python have no ``os.pidfd_open``."""
 
 
 class ForkedNode:
@@ -33,21 +35,20 @@ class ForkedNode:
         self.pid = pid
         self._server = server
         self._exit_code: int | None = None
-        self._pidfd = os.pidfd_open(pid)
         self._lock = threading.Lock()
 
     def poll(self) -> int | None:
         with self._lock:
-            if self._exit_code is None and self._has_exited(0):
-                self._exit_code = self._server.request("wait", self.pid)
-                os.close(self._pidfd)
+            if self._exit_code is None:
+                self._exit_code = self._server.poll(self.pid)
             return self._exit_code
 
     def wait(self, timeout: float) -> int:
-        if self.poll() is None:
-            self._has_exited(timeout)
-        if (exit_code := self.poll()) is None:
-            raise subprocess.TimeoutExpired(f"node process {self.pid}", timeout)
+        deadline = time.monotonic() + timeout
+        while (exit_code := self.poll()) is None:
+            if time.monotonic() >= deadline:
+                raise subprocess.TimeoutExpired(f"node process {self.pid}", timeout)
+            time.sleep(EXIT_POLL_INTERVAL_S)
         return exit_code
 
     def terminate(self) -> None:
@@ -59,11 +60,6 @@ class ForkedNode:
     def _send_signal(self, number: int) -> None:
         if self.poll() is None:
             os.kill(self.pid, number)
-
-    def _has_exited(self, timeout_s: float) -> bool:
-        poller = select.poll()
-        poller.register(self._pidfd, select.POLLIN)
-        return bool(poller.poll(1000 * timeout_s))
 
 
 class _Server:
@@ -80,11 +76,20 @@ class _Server:
         )
         self._lock = threading.Lock()
 
-    def request(self, *request: object) -> int:
+    def fork(self, command: Sequence[str], environment: Mapping[str, str], log: Path) -> int:
+        """Start a node, and return its PID."""
+        return int(self._request("fork", command, environment, str(log)))
+
+    def poll(self, pid: int) -> int | None:
+        """Reap a node that has exited, and return its exit code. Return None while it runs."""
+        exit_code: int | None = json.loads(self._request("poll", pid))
+        return exit_code
+
+    def _request(self, *request: object) -> str:
         assert self._process.stdout is not None
         with self._lock:
             print(json.dumps(request), file=self._process.stdin, flush=True)
-            return int(self._process.stdout.readline())
+            return self._process.stdout.readline()
 
     def close(self) -> None:
         self._process.communicate()
@@ -108,7 +113,7 @@ class ForkServers:
         if name not in self._servers:
             self._servers[name] = _Server()
         server = self._servers[name]
-        return ForkedNode(server, server.request("fork", command, environment, str(log)))
+        return ForkedNode(server, server.fork(command, environment, log))
 
     def close(self) -> None:
         for server in self._servers.values():
@@ -120,15 +125,16 @@ def _read_namespaces() -> list[Path]:
 
 
 def serve() -> None:
-    """Answer each request on standard input with a PID or an exit code."""
+    """Answer each request on standard input with a PID, an exit code, or null for a running node."""
     from brokers.embedded.engine import node_main
 
     gc.freeze()  # A collection in a node would otherwise copy the shared pages.
     tie_to_server = terminate_with_parent()
     for line in sys.stdin:
         match json.loads(line):
-            case ["wait", pid]:
-                print(os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]))
+            case ["poll", pid]:
+                exited_pid, status = os.waitpid(pid, os.WNOHANG)
+                print(json.dumps(os.waitstatus_to_exitcode(status) if exited_pid else None))
             case ["fork", command, environment, log]:
                 # The pipe ends when the child has its command line, or has failed.
                 ready_reader, ready_writer = os.pipe()
