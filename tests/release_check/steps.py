@@ -29,7 +29,7 @@ WHOLE_MACHINE_PATHS: Final = (
 """Tests that must get the cores whenever they want them. Otherwise they miss their probes and deadlines."""
 IMAGE_PATHS: Final = ("tests/containers/test_image_build.py",)
 CPU_BOUND_PATHS: Final = (
-    "tests/packaging/test_compiled_build.py",
+    "tests/packaging",
     "tests/sim",
     "tests/console",
     "tests/unit",
@@ -89,7 +89,7 @@ def list_stages(cores: int) -> list[Stage]:
         Step(
             "cpu-bound",
             _run_tests(NO_HANG_TIMEOUT, *CPU_BOUND_PATHS, workers=cores),
-            "Unit and console tests, simulations, and the compiled build",
+            "Unit and console tests, simulations, packages, and the compiled build",
         ),
     )
     other_steps_paths = (*WAITING_PATHS, *WHOLE_MACHINE_PATHS, *IMAGE_PATHS, *CPU_BOUND_PATHS)
@@ -97,7 +97,7 @@ def list_stages(cores: int) -> list[Stage]:
         "processes",
         # These tests often wait for elections and timers, so they use more workers than cores.
         _run_tests("tests", ignored=other_steps_paths, workers=cores * 2),
-        "All other tests: real nodes, RabbitMQ, Chromium, packages and containers",
+        "All other tests: real nodes, RabbitMQ, Chromium and containers",
     )
     whole_machine = Step(
         "whole-machine",
