@@ -36,6 +36,8 @@ console.WHITENOISE_AUTOREFRESH = True
 
 # pika's default timeouts are too short for a machine that stalls while a test is connecting.
 Parameters.DEFAULT_SOCKET_TIMEOUT = Parameters.DEFAULT_STACK_TIMEOUT = WAIT_TIMEOUT_S
+# A BlockingConnection sends heartbeats only during its calls, so the broker would close it while a test waits.
+Parameters.DEFAULT_HEARTBEAT_TIMEOUT = 0
 
 RABBITMQ_FOLDER: Final = "tests/peers/"
 SINGLE_WORKER_FOLDERS: Final = (

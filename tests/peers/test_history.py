@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Any, Final
 
 import pika
@@ -17,9 +17,11 @@ from brokers.adapters.rabbitmq import replay as rabbitmq_replay
 from brokers.features.messages.operations.replay import KeepHistory, ReplayOperation
 from brokers.framework.operations import runner, worker
 from brokers.models import Cluster, Operation
+from brokers.system import clock
 from tests.bench.rabbitmq import RabbitCluster
 from tests.operations import run_to_success
-from tests.timeouts import until
+from tests.timeouts import WAIT_TIMEOUT_S, until
+from tests.virtual_clock import VirtualClock
 
 pytestmark = pytest.mark.slow
 
@@ -54,10 +56,10 @@ def set_history(row: Cluster, *, keep: bool = True) -> None:
     assert operation.state == "done", operation.error
 
 
-def replay(row: Cluster, seconds: float = 20.0, **params: Any) -> Operation:
-    """Replay into another queue, with worker time slices of up to ``seconds``."""
+def replay(row: Cluster, **params: Any) -> Operation:
+    """Replay into another queue."""
     operation = runner.plan_and_confirm(ReplayOperation(), row, {**ORDERS, "to_queue": "copies", **params})
-    return run_to_success(operation, seconds)
+    return run_to_success(operation, worker.TIME_SLICE_S)
 
 
 def publish(channel: BlockingChannel, numbers: range, exchange: str = "shop", key: str = "order.new") -> None:
@@ -140,18 +142,23 @@ def test_replay_resumes_on_another_worker(
     publish_many(channel, shop, range(COUNT))
     channel.queue_declare("copies")
     monkeypatch.setattr(rabbitmq_replay, "STEP_DURATION_S", 0.01)
-    monkeypatch.setattr(worker, "_claim", without_replay_state(shop, worker._claim))
-    assert replay(shop, seconds=0.6).result["published"] == COUNT
+    operation = runner.plan_and_confirm(ReplayOperation(), shop, {**ORDERS, "to_queue": "copies"})
+    virtual_clock = VirtualClock()
+    positions = {0}
+
+    def end_slice_after_progress(running: Operation) -> None:
+        # A slice of a short real time could end before its first message, again and again on a slow machine.
+        if running.finished_units not in positions:
+            positions.add(running.finished_units)
+            virtual_clock.advance(WAIT_TIMEOUT_S)
+
+    slice_count = 1
+    with clock.override(virtual_clock):
+        while worker.run_slice(operation.pk, WAIT_TIMEOUT_S, end_slice_after_progress):
+            shop.adapter()._replays.clear()  # type: ignore[attr-defined]  # Another process has none of them.
+            slice_count += 1
+    operation.refresh_from_db()
+    assert operation.state == Operation.State.DONE, operation.error
+    assert slice_count > 2
+    assert operation.result["published"] == COUNT
     assert drain(channel, "copies") == [b"order %d" % number for number in range(COUNT)]
-
-
-def without_replay_state(
-    row: Cluster, claim: Callable[[int], Operation | None]
-) -> Callable[[int], Operation | None]:
-    """Wrap ``claim`` so that each time slice runs like a new process, without cached replay state."""
-
-    def claim_with_fresh_state(pk: int) -> Operation | None:
-        row.adapter()._replays.clear()  # type: ignore[attr-defined]  # of RabbitMQ's adapter
-        return claim(pk)
-
-    return claim_with_fresh_state
