@@ -11,7 +11,7 @@ from msgspec import structs
 
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.protocol import Params
-from brokers.embedded.engine.control.rows import ClientAction, Row, row_of
+from brokers.embedded.engine.control.rows import ClientAction
 from brokers.embedded.engine.core.metadata.state_machine import Metadata
 from brokers.embedded.engine.core.metadata.topology import DEFAULT_VHOST
 from brokers.embedded.engine.node.cluster.rpc import RpcDispatcher
@@ -49,7 +49,7 @@ class RecordedCalls:
         self._activity.record_api_change(_describe(change, command, result, actor))
 
 
-def _describe(change: api.Event, command: api.Command[Any], result: object, actor: api.Actor) -> Row:
+def _describe(change: api.Event, command: api.Command[Any], result: object, actor: api.Actor) -> ClientAction:
     params = command.to_params() if isinstance(command, api.EntityCommand) else structs.asdict(command)
     outcome = result if isinstance(result, dict) else {}
     if change is api.OTHER_CALL:
@@ -62,8 +62,7 @@ def _describe(change: api.Event, command: api.Command[Any], result: object, acto
         target = " → ".join(
             str(params.get(key) or outcome.get(key, ""))[:MAX_NAME_CHARS] for key in change.name_params
         )
-    return row_of(
-        ClientAction,
+    return ClientAction(
         at=0.0,
         act="created" if change.action == "changed" and outcome.get("created") else change.action,
         vhost=(params.get("vhost") or DEFAULT_VHOST)[:MAX_NAME_CHARS],

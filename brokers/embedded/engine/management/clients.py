@@ -14,7 +14,7 @@ from weakref import WeakKeyDictionary
 
 from brokers.embedded.engine.control import api, rows
 from brokers.embedded.engine.control.listing import MAX_PAGE_SIZE, Listing, Query, select
-from brokers.embedded.engine.control.protocol import ControlError, not_found, validate
+from brokers.embedded.engine.control.protocol import ControlError, not_found
 from brokers.embedded.engine.control.rows import Record, Row
 from brokers.embedded.engine.control.text_codes import TextCode, coded_text
 from brokers.embedded.engine.core.amqp.channel import Channel
@@ -448,7 +448,7 @@ class ClientsApi(ManagementApi):
 
     async def do_client_acts_here(self, command: api.ClientActionsHere) -> list[rows.ClientAction]:
         activity, since = self._broker.activity, command.since
-        return validate([*activity.since(since), *activity.api_changes_since(since)], list[rows.ClientAction])
+        return [*activity.since(since), *activity.api_changes_since(since)]
 
     def _find_owner_node(self, connection_id: str) -> int:
         """Return the node that owns a connection ID. Raise ControlError ``not-found`` if it is unreachable."""

@@ -15,6 +15,7 @@ import msgspec
 from brokers.embedded.engine import __version__
 from brokers.embedded.engine.control import rows
 from brokers.embedded.engine.control.join_secret import JoinSecret
+from brokers.embedded.engine.control.protocol import to_builtins
 from brokers.embedded.engine.control.rows import NodeState, Row, row_of
 from brokers.embedded.engine.core.accounting import Owner, ResourceAccount
 from brokers.embedded.engine.core.catch_up import CatchUp
@@ -236,7 +237,7 @@ class Statistics(Component):
             ),
             expired_queues=self._broker.counters.expired_queues.report(self._scheduler.now()),
             session_takeovers=self._broker.counters.session_takeovers.report(self._scheduler.now()),
-            refusals=tuple(self._broker.refusals.report()),
+            refusals=to_builtins(self._broker.refusals.report()),
             totals=self._totals(stats.syncs),
             queue_totals=self._broker.counters.queue_totals(),
             memory_owners=memory_owners,

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from brokers.domain.refusals import Refusal, is_recurring
-from brokers.embedded.engine.control.rows import parse_row
+from brokers.domain.refusals import is_recurring
 from brokers.embedded.engine.node.listeners.client_activity import ClientActivity
 from brokers.embedded.engine.node.listeners.refusals import RETENTION_S, Client, Refusals, classify
 
@@ -14,9 +13,6 @@ class Table(Refusals):
     def __init__(self) -> None:
         self.now_s = 1000.0
         super().__init__(lambda: self.now_s * 1000, ClientActivity(float), lambda user: user == "shop")
-
-    def rows(self) -> list[Refusal]:
-        return [parse_row(Refusal, row) for row in self.report()]
 
 
 @pytest.mark.parametrize(
@@ -52,10 +48,10 @@ def test_floods_are_bounded_and_do_not_hide_another_client(caplog: pytest.LogCap
     assert len(caplog.records) < 100
     assert "no\\ninvoices" in caplog.text
     assert {("not_found", "invoices"), ("login", "")} <= {
-        (row.reason, row.target) for row in table.rows() if row.user == "shop"
+        (row.reason, row.target) for row in table.report() if row.user == "shop"
     }
     table.now_s += RETENTION_S + 1
-    assert not table.rows()
+    assert not table.report()
 
 
 @pytest.mark.parametrize(
@@ -77,4 +73,4 @@ def test_only_a_continuing_fault_is_an_incident(reason: str, pauses_s: list[int]
     for pause_s in pauses_s:
         table.record(Client("host", "shop"), "error", reason)
         table.now_s += pause_s
-    assert is_recurring(*table.rows()) is is_incident
+    assert is_recurring(*table.report()) is is_incident

@@ -4,17 +4,11 @@ from __future__ import annotations
 
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Callable, Hashable
-from typing import Any, Final
+from dataclasses import replace
+from typing import Final
 
 from brokers.embedded.engine.control.frameworks import name_worker
-from brokers.embedded.engine.control.rows import (
-    ChangeAction,
-    ChangedResource,
-    ClientAction,
-    QueueAction,
-    Row,
-    row_of,
-)
+from brokers.embedded.engine.control.rows import ChangeAction, ChangedResource, ClientAction, QueueAction
 from brokers.embedded.engine.core.amqp import methods as m
 from brokers.embedded.engine.core.amqp.errors import AmqpError
 from brokers.embedded.engine.core.client import (
@@ -52,10 +46,10 @@ class ClientActivity:
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
-        self._queues: OrderedDict[Key, Row] = OrderedDict()
-        self._consumers: OrderedDict[Key, Row] = OrderedDict()
-        self._api_changes: deque[Row] = deque(maxlen=MAX_API_CHANGES)
-        self._changes: dict[str, RecentDict[tuple[str, str], Row]] = defaultdict(RecentDict)
+        self._queues: OrderedDict[Key, ClientAction] = OrderedDict()
+        self._consumers: OrderedDict[Key, ClientAction] = OrderedDict()
+        self._api_changes: deque[ClientAction] = deque(maxlen=MAX_API_CHANGES)
+        self._changes: dict[str, RecentDict[tuple[str, str], ClientAction]] = defaultdict(RecentDict)
         """The last change that can cause refusals, by kind of resource, and by its virtual host and name."""
 
     @observer
@@ -66,10 +60,16 @@ class ClientActivity:
             vhost, name, user = (
                 escape_field(text, MAX_NAME_CHARS) for text in (vhost, name, proposal.performed_by)
             )
-            self._changes[resource][vhost, name] = row_of(
-                ClientAction, at=self._clock() / 1000, act=act, vhost=vhost, queue=name * (resource == "queue"),
-                user=user, peer="", resource=resource, target=name,
-            )  # fmt: skip
+            self._changes[resource][vhost, name] = ClientAction(
+                at=self._clock() / 1000,
+                act=act,
+                vhost=vhost,
+                queue=name if resource == "queue" else "",
+                user=user,
+                peer="",
+                resource=resource,
+                target=name,
+            )
 
         for event in result.events[:MAX_ENTRIES]:
             if isinstance(event, events.QueueDeleted) and event.info.exclusive is None:
@@ -93,7 +93,9 @@ class ClientActivity:
             case commands.SetVhostLimits(vhost):
                 remember("changed", "vhost limits", vhost, "")
 
-    def find_change(self, reason: str, user: str, vhost: str, resource: str, target: str) -> Row | None:
+    def find_change(
+        self, reason: str, user: str, vhost: str, resource: str, target: str
+    ) -> ClientAction | None:
         """Return the latest change that can explain the ``Refusal`` with these fields."""
         deletion, vhost = (resource, vhost, target), target if resource == "vhost" else vhost
         account, permissions = ("user", "", user), ("permissions", vhost, user)
@@ -104,35 +106,35 @@ class ClientActivity:
             "limit": [("user limits", "", user), ("vhost limits", vhost, "")],
         }.get(reason, [deletion] if reason in ("not_found", "canceled", "probe", "inequivalent") else [])
         changes = filter(None, (self._changes[key[0]].get(key[1:]) for key in keys))
-        latest = max(changes, key=lambda row: row["at"], default=None)
-        return latest if latest and self._clock() / 1000 - latest["at"] < MAX_CHANGE_AGE_S else None
+        latest = max(changes, key=lambda row: row.at, default=None)
+        return latest if latest and self._clock() / 1000 - latest.at < MAX_CHANGE_AGE_S else None
 
     def list_left_queues(self, user: str, vhost: str, host: str, name: str) -> list[tuple[str, str]]:
         """Return the queues that a client has just stopped consuming from. Without ``name``, match its host."""
         since = self._clock() / 1000 - RESTART_WINDOW_S
         return [
-            (row["vhost"], row["queue"])
+            (row.vhost, row.queue)
             for key, row in self._consumers.items()
-            if row["at"] >= since
+            if row.at >= since
             and key[0] == "left"
             and key[2] == user
-            and vhost in ("", row["vhost"])
-            and (row["name"] == name if name else key[3] == host)
+            and vhost in ("", row.vhost)
+            and (row.name == name if name else key[3] == host)
         ]
 
-    def since(self, at: float) -> list[Row]:
-        """Return the ``ClientAction`` rows at or after ``at`` (Unix time in seconds)."""
+    def since(self, at: float) -> list[ClientAction]:
+        """Return the actions at or after ``at`` (Unix time in seconds)."""
         return [
-            row for entries in (self._queues, self._consumers) for row in entries.values() if row["at"] >= at
+            row for entries in (self._queues, self._consumers) for row in entries.values() if row.at >= at
         ]
 
-    def api_changes_since(self, at: float) -> list[Row]:
-        """Return the ``ClientAction`` rows of the changes through the HTTP API at or after ``at``."""
-        return [row for row in self._api_changes if row["at"] >= at]
+    def api_changes_since(self, at: float) -> list[ClientAction]:
+        """Return the changes through the HTTP API at or after ``at``."""
+        return [row for row in self._api_changes if row.at >= at]
 
-    def record_api_change(self, row: Row) -> None:
-        """Record a ``ClientAction`` row with the current time."""
-        self._api_changes.append({**row, "at": round(self._clock() / 1000, 3)})
+    def record_api_change(self, row: ClientAction) -> None:
+        """Record a change with the current time."""
+        self._api_changes.append(replace(row, at=round(self._clock() / 1000, 3)))
 
     def wrap_callback(
         self,
@@ -209,7 +211,10 @@ class ClientActivity:
         connection: ClientConnection,
         subject: Hashable,
         queue: str = "",
-        **fields: Any,
+        *,
+        messages: int | None = None,
+        resource: ChangedResource = "queue",
+        target: str = "",
     ) -> None:
         if connection.vhost == CONSOLE_VHOST:
             return
@@ -218,11 +223,10 @@ class ClientActivity:
         entries = self._consumers if action in ("consumes", "left") else self._queues
         key = action, (connection.vhost, subject), connection.user, peer.rpartition(":")[0]
         previous = entries.get(key)
-        if previous is not None and 0 <= at - previous["at"] < DEDUPLICATION_WINDOW_S:
+        if previous is not None and 0 <= at - previous.at < DEDUPLICATION_WINDOW_S:
             return
         name = connection.client_properties.get("connection_name")
-        entries[key] = row_of(
-            ClientAction,
+        entries[key] = ClientAction(
             at=round(at, 3),
             act=action,
             vhost=connection.vhost,
@@ -230,7 +234,9 @@ class ClientActivity:
             user=connection.user,
             peer=peer,
             name=name[:MAX_NAME_CHARS] if isinstance(name, str) else "",
-            **fields,
+            messages=messages,
+            resource=resource,
+            target=target,
         )
         entries.move_to_end(key)
         if len(entries) > MAX_ENTRIES:

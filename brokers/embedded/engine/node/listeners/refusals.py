@@ -6,11 +6,11 @@ import logging
 import re
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
-from brokers.embedded.engine.control.rows import REFUSAL_BURST_S, Refusal, Row, row_of
+from brokers.embedded.engine.control.rows import REFUSAL_BURST_S, Refusal
 from brokers.embedded.engine.core.amqp.constants import AMQP_1_0_REFUSAL, AMQP_PROTOCOL
 from brokers.embedded.engine.core.amqp.routes import PUBLISH_IDS
 from brokers.embedded.engine.core.metadata.authorization import CONSOLE_USER, DEFAULT_EXCHANGE_NAME
@@ -78,8 +78,7 @@ class Client(NamedTuple):
 
 @dataclass(slots=True)
 class _Entry:
-    row: Row
-    """A ``Refusal``. Its values are replaced and never mutated, because reports share them."""
+    row: Refusal
     owners: Sequence[tuple[str, ...]]
     """The connection, application and user whose ``QUOTAS`` it counts toward."""
     bursts: list[float] = field(default_factory=list)
@@ -163,10 +162,10 @@ class Refusals:
         host = client.address.partition(" -> ")[0].rpartition(":")[0]
         entry = self._find_entry(client, host, reason, *(target if client.user else ("host", host)))
         row = entry.row
-        change = self._activity.find_change(reason, row["user"], row["vhost"], row["resource"], row["target"])
-        if not row["count"] or (change is not None and change is not row["change"]):
-            row.update(first_at=round(now, 3), count=0, change=change)
-        is_harmless |= target[0] == "client" and not row["target"]  # Many devices share this entry.
+        change = self._activity.find_change(reason, row.user, row.vhost, row.resource, row.target)
+        if not row.count or (change is not None and change is not row.change):
+            row = replace(row, first_at=round(now, 3), count=0, change=change)
+        is_harmless |= target[0] == "client" and not row.target  # Many devices share this entry.
         is_fault = not (is_harmless or reason in _HARMLESS_REASONS)
         if not entry.bursts or now - entry.bursts[0] >= REFUSAL_BURST_S:
             if is_fault and queues is not None and len(entry.bursts) < 2:
@@ -176,12 +175,19 @@ class Refusals:
                 )
             entry.bursts = [now, *entry.bursts][:MAX_EXAMPLES]
         self.total += count
-        is_new_text = text != row["text"]
-        row.update(count=row["count"] + count, last_at=now, text=text, client=client.name or host)
-        row["is_fault"] |= is_fault
+        is_new_text = text != row.text
         keys = [(_clean(vhost), _clean(name)) for vhost, name in (queues or ())[:MAX_QUEUES]]
-        row["queues"] = tuple(dict.fromkeys((*keys, *row["queues"])))[:MAX_QUEUES]
-        row["connections"] = tuple(dict.fromkeys((client.id, *row["connections"])))[:MAX_EXAMPLES]
+        row = replace(
+            row,
+            count=row.count + count,
+            last_at=now,
+            text=text,
+            client=client.name or host,
+            is_fault=row.is_fault or is_fault,
+            queues=tuple(dict.fromkeys((*keys, *row.queues)))[:MAX_QUEUES],
+            connections=tuple(dict.fromkeys((client.id, *row.connections)))[:MAX_EXAMPLES],
+        )
+        entry.row = row
         if now - entry.logged_since >= LOG_INTERVAL_S:
             entry.logged_since, entry.log_lines = now, 0
         if not entry.log_lines or (is_new_text and entry.log_lines < MAX_EXAMPLES):
@@ -195,8 +201,13 @@ class Refusals:
             (_log if len(self._entries) < MAX_ENTRIES else unauthenticated_log).log(
                 logging.WARNING if is_fault else logging.INFO,
                 f"{prefix} (reason %s, target %r, vhost %r, %d so far)",
-                *(client.user, client.address, text),
-                *(reason, row["target"], client.vhost, row["count"]),
+                client.user,
+                client.address,
+                text,
+                reason,
+                row.target,
+                client.vhost,
+                row.count,
             )
 
     def _find_entry(self, client: Client, host: str, reason: str, resource: str, target: str) -> _Entry:
@@ -219,10 +230,7 @@ class Refusals:
         if key not in self._entries:
             if len(self._entries) >= MAX_ENTRIES:
                 self._remove_oldest()
-            row = row_of(
-                Refusal, user=key[0], vhost=key[1], reason=reason, resource=key[3], target=key[4], count=0, text="",
-                is_fault=False, connections=(), queues=(),
-            )  # fmt: skip
+            row = Refusal(user=key[0], vhost=key[1], reason=reason, resource=key[3], target=key[4])
             self._entries[key] = _Entry(row, owners)
             self._owned.update(owners)
         self._entries.move_to_end(key)
@@ -234,23 +242,23 @@ class Refusals:
             if not self._owned[owner]:
                 del self._owned[owner]
 
-    def report(self) -> list[Any]:
-        """Return ``Refusal`` rows. If there are too many, repeated faults come first, and users take turns."""
+    def report(self) -> tuple[Refusal, ...]:
+        """Return the refusals. If there are too many, repeated faults come first, and users take turns."""
         now = self._clock() / 1000
-        while self._entries and now - next(iter(self._entries.values())).row["last_at"] > RETENTION_S:
+        while self._entries and now - next(iter(self._entries.values())).row.last_at > RETENTION_S:
             self._remove_oldest()
         turns: Counter[tuple[object, ...]] = Counter()
 
         def take_turn(entry: _Entry) -> tuple[bool, int]:
-            group = entry.owners[-1] if entry.owners else entry.row["user"], len(entry.bursts) > 1
+            group = entry.owners[-1] if entry.owners else entry.row.user, len(entry.bursts) > 1
             turns[group] += 1
-            return not entry.row["is_fault"], turns[group] - len(entry.bursts)
+            return not entry.row.is_fault, turns[group] - len(entry.bursts)
 
-        entries = [entry for entry in reversed(self._entries.values()) if entry.row["user"] != CONSOLE_USER]
-        return [
-            {**entry.row, "burst_ages": [int(now - at) for at in entry.bursts]}
+        entries = [entry for entry in reversed(self._entries.values()) if entry.row.user != CONSOLE_USER]
+        return tuple(
+            replace(entry.row, burst_ages=tuple(int(now - at) for at in entry.bursts))
             for entry in sorted(entries, key=take_turn)[:MAX_REPORTED_ENTRIES]
-        ]
+        )
 
 
 def classify(text: str) -> str:
