@@ -97,7 +97,7 @@ class SetVHost(AccessOperation[SetVHostParameters]):
     parameter_model = SetVHostParameters
     target_template = "{vhost}"
 
-    def plan(
+    def _build_plan(
         self, row: models.Cluster, cluster: Cluster, params: SetVHostParameters
     ) -> Plan[SetVHostParameters]:
         before = find_vhost(cluster, params.vhost)
@@ -196,7 +196,9 @@ class DeleteVHost(AccessOperation[VHostParameters]):
     parameter_model = VHostParameters
     target_template = "{vhost}"
 
-    def plan(self, row: models.Cluster, cluster: Cluster, params: VHostParameters) -> Plan[VHostParameters]:
+    def _build_plan(
+        self, row: models.Cluster, cluster: Cluster, params: VHostParameters
+    ) -> Plan[VHostParameters]:
         name = params.vhost
         vhost = find_vhost(cluster, name)
         if vhost is None:
@@ -316,7 +318,7 @@ class SetBrokerUser(AccessOperation[SetBrokerUserParameters]):
     target_template = "{user}"
     verify_timeout_s = CLOSE_TIMEOUT_S
 
-    def plan(
+    def _build_plan(
         self, row: models.Cluster, cluster: Cluster, params: SetBrokerUserParameters
     ) -> Plan[SetBrokerUserParameters]:
         before = find_user(cluster, params.user)
@@ -431,7 +433,7 @@ class SetUserLimits(AccessOperation[SetUserLimitsParameters]):
     parameter_model = SetUserLimitsParameters
     target_template = "{user}"
 
-    def plan(
+    def _build_plan(
         self, row: models.Cluster, cluster: Cluster, params: SetUserLimitsParameters
     ) -> Plan[SetUserLimitsParameters]:
         user = require_user(cluster, params.user)
@@ -474,7 +476,9 @@ class DeleteBrokerUser(AccessOperation[UserParameters]):
     parameter_model = UserParameters
     target_template = "{user}"
 
-    def plan(self, row: models.Cluster, cluster: Cluster, params: UserParameters) -> Plan[UserParameters]:
+    def _build_plan(
+        self, row: models.Cluster, cluster: Cluster, params: UserParameters
+    ) -> Plan[UserParameters]:
         broker_user = require_user(cluster, params.user)
         _refuse_if_protected(broker_user)
         lines = (
@@ -520,7 +524,9 @@ class DisableBrokerUser(AccessOperation[UserParameters]):
     parameter_model = UserParameters
     target_template = "{user}"
 
-    def plan(self, row: models.Cluster, cluster: Cluster, params: UserParameters) -> Plan[UserParameters]:
+    def _build_plan(
+        self, row: models.Cluster, cluster: Cluster, params: UserParameters
+    ) -> Plan[UserParameters]:
         user = require_user(cluster, params.user)
         _refuse_if_protected(user)
         if not user.has_password:
@@ -575,7 +581,9 @@ class CloseUserConnections(AccessOperation[UserParameters]):
     required_capability = "close_connection"
     verify_timeout_s = CLOSE_TIMEOUT_S
 
-    def plan(self, row: models.Cluster, cluster: Cluster, params: UserParameters) -> Plan[UserParameters]:
+    def _build_plan(
+        self, row: models.Cluster, cluster: Cluster, params: UserParameters
+    ) -> Plan[UserParameters]:
         user = require_user(cluster, params.user)
         if not user.connections:
             raise PreconditionFailed(_("User %s has no open connections.") % user.name)
@@ -725,7 +733,7 @@ class SetPermission(AccessOperation[SetPermissionParameters]):
     parameter_model = SetPermissionParameters
     target_template = "{user} in {vhost}"
 
-    def plan(
+    def _build_plan(
         self, row: models.Cluster, cluster: Cluster, params: SetPermissionParameters
     ) -> Plan[SetPermissionParameters]:
         _require_user_and_vhost(cluster, params)
@@ -767,7 +775,7 @@ class ClearPermission(AccessOperation[PermissionParameters]):
     parameter_model = PermissionParameters
     target_template = "{user} in {vhost}"
 
-    def plan(
+    def _build_plan(
         self, row: models.Cluster, cluster: Cluster, params: PermissionParameters
     ) -> Plan[PermissionParameters]:
         _require_user_and_vhost(cluster, params)
@@ -807,7 +815,7 @@ class SetTopicPermission(AccessOperation[SetTopicPermissionParameters]):
     parameter_model = SetTopicPermissionParameters
     target_template = "{user} at {exchange} in {vhost}"
 
-    def plan(
+    def _build_plan(
         self, row: models.Cluster, cluster: Cluster, params: SetTopicPermissionParameters
     ) -> Plan[SetTopicPermissionParameters]:
         _require_user_and_vhost(cluster, params)
@@ -843,7 +851,7 @@ class ClearTopicPermission(AccessOperation[TopicPermissionParameters]):
     parameter_model = TopicPermissionParameters
     target_template = "{user} at {exchange} in {vhost}"
 
-    def plan(
+    def _build_plan(
         self, row: models.Cluster, cluster: Cluster, params: TopicPermissionParameters
     ) -> Plan[TopicPermissionParameters]:
         _require_user_and_vhost(cluster, params)

@@ -86,7 +86,7 @@ class FollowTasks(OperationType[FollowTasksParameters]):
     parameter_model = FollowTasksParameters
     target_template = "{vhost}"
 
-    def plan(
+    def _build_plan(
         self, row: models.Cluster, cluster: Cluster, params: FollowTasksParameters
     ) -> Plan[FollowTasksParameters]:
         params = params.replace(cluster=row.slug)
@@ -198,7 +198,7 @@ class RetryTasks(MessageOperation[RetryTasksParameters], MessageTransfer[RetryTa
     def queues(self, params: RetryTasksParameters) -> Sequence[QueueKey]:
         return [(params.vhost, name) for name in dict.fromkeys((params.name, *params.destinations))]
 
-    def plan(
+    def _build_plan(
         self, row: models.Cluster, cluster: Cluster, params: RetryTasksParameters
     ) -> Plan[RetryTasksParameters]:
         requested, params = params.selection, _resolve_search(row, params.replace(cluster=row.slug))

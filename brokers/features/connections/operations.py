@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator
 from dataclasses import replace
-from typing import Any, ClassVar, Final
+from typing import ClassVar, Final
 
 from pydantic import Field
 
@@ -16,6 +16,7 @@ from brokers.adapters.statistics import total
 from brokers.domain.effects import Effect
 from brokers.framework.operations.base import WRITES_CLUSTER, OperationType, Plan, Report
 from brokers.framework.operations.parameters import Internal, Name, Parameters
+from brokers.framework.operations.results import Result
 from brokers.framework.operations.side_effects import disconnection_effects
 from brokers.text.translatable import format_plural, gettext_lazy
 from brokers.text.translatable import gettext as _
@@ -47,18 +48,24 @@ class CloseConnectionParameters(Parameters):
     node: Internal[str] = Field(default="", description="Node that the client is connected to.")
 
 
-class CloseConnection(OperationType[CloseConnectionParameters]):
+class CloseConnectionResult(Result):
+    name: str
+    peer: str
+
+
+class CloseConnection(OperationType[CloseConnectionParameters, CloseConnectionResult]):
     """Closes a connection and sends the reason to the client."""
 
     name: ClassVar[str] = "close-connection"
     title = gettext_lazy("Close connection")
     access = WRITES_CLUSTER
     parameter_model = CloseConnectionParameters
+    result_model = CloseConnectionResult
     target_template = "{connection}"
     required_capability = "close_connection"
     verify_timeout_s = CLOSE_TIMEOUT_S
 
-    def plan(
+    def _build_plan(
         self, row: models.Cluster, cluster: Cluster, params: CloseConnectionParameters
     ) -> Plan[CloseConnectionParameters]:
         client = cluster.clients().client(params.connection)
@@ -79,20 +86,22 @@ class CloseConnection(OperationType[CloseConnectionParameters]):
             effects=effects,
         )
 
-    def run(self, cluster: Cluster, params: CloseConnectionParameters, report: Report) -> dict[str, Any]:
+    def run(
+        self, cluster: Cluster, params: CloseConnectionParameters, report: Report
+    ) -> CloseConnectionResult:
         reason = params.reason or _("closed by an operator")
         cluster.clients().close(params.connection, reason)
-        return {"name": params.name, "peer": params.peer}
+        return CloseConnectionResult(name=params.name, peer=params.peer)
 
     def verify_result(
-        self, cluster: Cluster, params: CloseConnectionParameters, result: Mapping[str, Any]
+        self, cluster: Cluster, params: CloseConnectionParameters, result: CloseConnectionResult
     ) -> Iterable[str]:
         return still_open_problems(cluster, params.user, [params.connection])
 
-    def summary(self, result: Mapping[str, Any]) -> str:
+    def summary(self, result: CloseConnectionResult) -> str:
         return _("Closed the connection of %(name)s from %(peer)s.") % {
-            "name": result["name"] or _("an unnamed client"),
-            "peer": result["peer"],
+            "name": result.name or _("an unnamed client"),
+            "peer": result.peer,
         }
 
 

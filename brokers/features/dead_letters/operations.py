@@ -168,7 +168,7 @@ class Redrive(MessageOperation[RedriveParameters], MessageTransfer[RedriveParame
             if has_routing_headers(edit.get("properties") or {}):
                 yield WRITES_CLUSTER
 
-    def plan(
+    def _build_plan(
         self, row: models.Cluster, cluster: Cluster, params: RedriveParameters
     ) -> Plan[RedriveParameters]:
         if params.edit and len(params.positions or ()) != 1:
@@ -778,7 +778,7 @@ class Discard(MessageOperation[SelectionParameters], BackgroundOperation[Selecti
     parameter_model = SelectionParameters
     can_be_partial = True
 
-    def plan(
+    def _build_plan(
         self, row: models.Cluster, cluster: Cluster, params: SelectionParameters
     ) -> Plan[SelectionParameters]:
         resolved, _origin_queues, filters = resolve_selection(row, cluster, params)

@@ -73,7 +73,7 @@ class StartDemo(DemoOperation):
     title = gettext_lazy("Start demo")
     success_message = gettext_noop("The demo is running in the virtual host %(vhost)s.")
 
-    def plan(
+    def _build_plan(
         self, row: models.Cluster, cluster: Cluster, params: ClusterParameters
     ) -> Plan[ClusterParameters]:
         if models.Demo.objects.filter(cluster=row).exists():
@@ -153,7 +153,7 @@ class StopDemo(DemoOperation):
     title = gettext_lazy("Stop demo")
     success_message = gettext_noop("Stopped the demo and removed its data.")
 
-    def plan(
+    def _build_plan(
         self, row: models.Cluster, cluster: Cluster, params: ClusterParameters
     ) -> Plan[ClusterParameters]:
         demo = _demo_of(row.slug)
@@ -215,7 +215,7 @@ class DeployBadRelease(OperationType[ClusterParameters]):
     verify_timeout_s = BREAKER_TIMEOUT_S
     success_message = gettext_noop("The bad release opened the circuit breaker of %(queue)s.")
 
-    def plan(
+    def _build_plan(
         self, row: models.Cluster, cluster: Cluster, params: ClusterParameters
     ) -> Plan[ClusterParameters]:
         _demo_of(row.slug)
@@ -261,7 +261,7 @@ class LosePrimary(DemoOperation, BackgroundOperation[ClusterParameters]):
     required_capability = "standby"
     unit: ClassVar[str] = ""
 
-    def plan(
+    def _build_plan(
         self, row: models.Cluster, cluster: Cluster, params: ClusterParameters
     ) -> Plan[ClusterParameters]:
         _demo_of(row.slug)

@@ -54,7 +54,9 @@ class Drill(BackgroundOperation[DrillParameters]):
     def target(self, params: DrillParameters) -> str:
         return params.drill_target.title
 
-    def plan(self, row: models.Cluster, cluster: Cluster, params: DrillParameters) -> Plan[DrillParameters]:
+    def _build_plan(
+        self, row: models.Cluster, cluster: Cluster, params: DrillParameters
+    ) -> Plan[DrillParameters]:
         target = params.drill_target
         if target.key is not None:
             cluster.queue(*target.key)

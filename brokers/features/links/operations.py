@@ -186,7 +186,7 @@ class SetShovel(LinkOperation[SetLinkParameters]):
     # A link has the console's rights, uses stored credentials, and sends unmasked messages to any host.
     access = Access(reads=(CLUSTER,), writes=(CLUSTER,), administers=(CLUSTER,))
 
-    def plan(
+    def _build_plan(
         self, row: models.Cluster, cluster: Cluster, params: SetLinkParameters
     ) -> Plan[SetLinkParameters]:
         refuse_if(unsupported_reason(cluster, "test_link") if params.test_connection else "")
@@ -265,7 +265,9 @@ class ExistingLinkOperation(LinkOperation[LinkParameters]):
     plan_line: ClassVar[str]
     stops_link: ClassVar[bool] = True
 
-    def plan(self, row: models.Cluster, cluster: Cluster, params: LinkParameters) -> Plan[LinkParameters]:
+    def _build_plan(
+        self, row: models.Cluster, cluster: Cluster, params: LinkParameters
+    ) -> Plan[LinkParameters]:
         stored = _require_definition(cluster, params)
         warnings, effects = (
             tuple(self.warnings(cluster, params, stored)),

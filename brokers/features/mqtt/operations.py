@@ -52,7 +52,7 @@ class DeleteSession(OperationType[DeleteSessionParameters]):
     def queues(self, params: DeleteSessionParameters) -> Sequence[QueueKey]:
         return session_queues(params.vhost)
 
-    def plan(
+    def _build_plan(
         self, row: models.Cluster, cluster: Cluster, params: DeleteSessionParameters
     ) -> Plan[DeleteSessionParameters]:
         session = cluster.mqtt().session(params.vhost, params.client_id).session
@@ -126,7 +126,7 @@ class DeleteRetained(OperationType[DeleteRetainedParameters]):
     def queues(self, params: DeleteRetainedParameters) -> Sequence[QueueKey]:
         return [(params.vhost, RETAINED_QUEUE)]
 
-    def plan(
+    def _build_plan(
         self, row: models.Cluster, cluster: Cluster, params: DeleteRetainedParameters
     ) -> Plan[DeleteRetainedParameters]:
         if "#" in params.topic or "+" in params.topic or (not params.topic and params.position is None):

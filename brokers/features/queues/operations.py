@@ -79,7 +79,7 @@ class DeclareQueue(QueueOperation[DeclareQueueParameters]):
         if forwards_messages(params.arguments):
             yield READS_QUEUES
 
-    def plan(
+    def _build_plan(
         self, row: models.Cluster, cluster: Cluster, params: DeclareQueueParameters
     ) -> Plan[DeclareQueueParameters]:
         if cluster.find_queue(params.vhost, params.name) is None:
@@ -130,7 +130,9 @@ class Purge(BulkOperation[QueuesParameters]):
     required_capability = "change_topology"
     progress_message = gettext_lazy("purging %s")
 
-    def plan(self, row: models.Cluster, cluster: Cluster, params: QueuesParameters) -> Plan[QueuesParameters]:
+    def _build_plan(
+        self, row: models.Cluster, cluster: Cluster, params: QueuesParameters
+    ) -> Plan[QueuesParameters]:
         queues, missing = lookup_queues(cluster, queue_keys(params))
         resolved = params.with_queues([queue.key for queue in queues] or queue_keys(params))
         streams = [queue for queue in queues if queue.type == "stream"]
@@ -241,7 +243,7 @@ class DeleteQueue(BulkOperation[DeleteQueueParameters]):
     required_capability = "change_topology"
     progress_message = gettext_lazy("deleting %s")
 
-    def plan(
+    def _build_plan(
         self, row: models.Cluster, cluster: Cluster, params: DeleteQueueParameters
     ) -> Plan[DeleteQueueParameters]:
         queues, missing = lookup_queues(cluster, queue_keys(params))
@@ -415,7 +417,7 @@ class TransferLeaders(BulkOperation[TransferLeadershipParameters]):
     required_capability = "transfer_leadership"
     progress_message = gettext_lazy("transferring leadership of %s")
 
-    def plan(
+    def _build_plan(
         self, row: models.Cluster, cluster: Cluster, params: TransferLeadershipParameters
     ) -> Plan[TransferLeadershipParameters]:
         keys, target = queue_keys(params), params.target or None

@@ -157,7 +157,7 @@ class SetRetention(OperationType[RetentionParameters]):
     parameter_model = RetentionParameters
     target_template = TARGET
 
-    def plan(
+    def _build_plan(
         self, row: models.Cluster, cluster: Cluster, params: RetentionParameters
     ) -> Plan[RetentionParameters]:
         before = retention_periods()

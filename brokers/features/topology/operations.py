@@ -195,7 +195,7 @@ class DeclareExchange(TopologyOperation[DeclareExchangeParameters]):
         if forwards_messages(params.arguments):
             yield READS_CLUSTER
 
-    def plan(
+    def _build_plan(
         self, row: models.Cluster, cluster: Cluster, params: DeclareExchangeParameters
     ) -> Plan[DeclareExchangeParameters]:
         if _find_exchange(cluster, params) is not None:
@@ -227,7 +227,7 @@ class DeleteExchange(TopologyOperation[ExchangeParameters]):
     parameter_model = ExchangeParameters
     target_template = "{name}"
 
-    def plan(
+    def _build_plan(
         self, row: models.Cluster, cluster: Cluster, params: ExchangeParameters
     ) -> Plan[ExchangeParameters]:
         vhost, name = params.vhost, params.name
@@ -313,7 +313,7 @@ class Bind(TopologyOperation[BindingParameters]):
     parameter_model = BindingParameters
     target_template = "{source} → {destination}"
 
-    def plan(
+    def _build_plan(
         self, row: models.Cluster, cluster: Cluster, params: BindingParameters
     ) -> Plan[BindingParameters]:
         values = {"source": params.source, "to": params.destination, "key": params.routing_key}
@@ -345,7 +345,7 @@ class Unbind(TopologyOperation[BindingParameters]):
     parameter_model = BindingParameters
     target_template = "{source} → {destination}"
 
-    def plan(
+    def _build_plan(
         self, row: models.Cluster, cluster: Cluster, params: BindingParameters
     ) -> Plan[BindingParameters]:
         values = {"source": params.source, "to": params.destination, "key": params.routing_key}
@@ -406,7 +406,7 @@ class SetPolicy(TopologyOperation[SetPolicyParameters]):
             # The policy's pattern selects the remote queues that are consumed with the stored credentials.
             yield Access(reads=(CLUSTER,), administers=(CLUSTER,))
 
-    def plan(
+    def _build_plan(
         self, row: models.Cluster, cluster: Cluster, params: SetPolicyParameters
     ) -> Plan[SetPolicyParameters]:
         policies = cluster.topology().policies(params.vhost)
@@ -540,7 +540,9 @@ class DeletePolicy(TopologyOperation[PolicyParameters]):
     def target(self, params: PolicyParameters) -> str:
         return queue_name(params.vhost, params.name)
 
-    def plan(self, row: models.Cluster, cluster: Cluster, params: PolicyParameters) -> Plan[PolicyParameters]:
+    def _build_plan(
+        self, row: models.Cluster, cluster: Cluster, params: PolicyParameters
+    ) -> Plan[PolicyParameters]:
         policies = cluster.topology().policies(params.vhost)
         policy = _find_policy(policies, params)
         if policy is None:
@@ -600,7 +602,7 @@ class ReleaseDelayed(
         if params.is_search:  # A role's pattern for queues does not apply to an exchange.
             yield READS_CLUSTER
 
-    def plan(
+    def _build_plan(
         self, row: models.Cluster, cluster: Cluster, params: DelayedMessagesParameters
     ) -> Plan[DelayedMessagesParameters]:
         delayed = cluster.messages().delayed_summary((params.vhost, params.name))

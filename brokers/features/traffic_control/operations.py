@@ -96,7 +96,9 @@ class PauseQueues(TrafficControlOperation[PauseParameters]):
     parameter_model = PauseParameters
     progress_message = gettext_lazy("pausing %s")
 
-    def plan(self, row: models.Cluster, cluster: Cluster, params: PauseParameters) -> Plan[PauseParameters]:
+    def _build_plan(
+        self, row: models.Cluster, cluster: Cluster, params: PauseParameters
+    ) -> Plan[PauseParameters]:
         if params.resume_rate is not None and params.duration is None:
             raise PreconditionFailed(
                 _(
@@ -236,7 +238,9 @@ class ResumeQueues(TrafficControlOperation[ResumeParameters]):
     parameter_model = ResumeParameters
     progress_message = gettext_lazy("resuming %s")
 
-    def plan(self, row: models.Cluster, cluster: Cluster, params: ResumeParameters) -> Plan[ResumeParameters]:
+    def _build_plan(
+        self, row: models.Cluster, cluster: Cluster, params: ResumeParameters
+    ) -> Plan[ResumeParameters]:
         selected, missing = _select_queues(cluster, params)
         queues = [queue for queue in selected if _is_controllable(queue) and _can_resume(queue, params)]
         skipped = list(_skip_warnings(selected))

@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
+import logging
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import asdict, dataclass, field, replace
-from functools import wraps
 from itertools import chain
-from typing import Any, ClassVar, Final, Generic, TypeVar, final, get_args
+from typing import Any, ClassVar, Final, Generic, TypeVar, cast, final, get_args
 
 from django.utils.functional import Promise
+from pydantic import ValidationError
 
 from brokers import models
 from brokers.adapters.control.standby import LOCAL_VHOSTS
@@ -30,6 +31,7 @@ from brokers.framework.message_audit import record_message_access
 from brokers.framework.operations.filters import Filter
 from brokers.framework.operations.parameters import P, Parameters, QueueParameters
 from brokers.framework.operations.readback import METADATA_TIMEOUT_S
+from brokers.framework.operations.results import C, R, StoredModel, as_json
 from brokers.framework.operations.risks import Risk, risk_id, risk_refusal, risks_of, types_of
 from brokers.framework.permissions.authorization import (
     CLUSTER,
@@ -42,6 +44,8 @@ from brokers.framework.permissions.authorization import (
 from brokers.system import trace_context
 from brokers.text.naming import queue_name
 from brokers.text.translatable import gettext as _
+
+logger = logging.getLogger(__name__)
 
 READS_QUEUES: Final = Access(reads=(SELECTED_QUEUES,))
 WRITES_QUEUES: Final = Access(writes=(SELECTED_QUEUES,))
@@ -102,8 +106,12 @@ class PreconditionFailed(RequestRejected):
     """The operation is not possible now. Becomes the refusal of a plan, or the error of a run."""
 
 
-def refuse_if(reason: str) -> None:
-    """Raise ``PreconditionFailed`` if ``reason`` is not empty."""
+class UnreadableCursor(RequestRejected):
+    """The stored cursor does not match the model. The operation fails, because a restart would repeat its work."""
+
+
+def refuse_if(reason: str | None) -> None:
+    """Raise ``PreconditionFailed`` if there is a ``reason``."""
     if reason:
         raise PreconditionFailed(reason)
 
@@ -135,54 +143,6 @@ def refuse_if_unmasking(row: models.Cluster, source: tuple[str, str], destinatio
         )
 
 
-PlanMethod = Callable[[Any, models.Cluster, Cluster, P], Plan[P]]
-
-
-def _wrap_plan(plan: PlanMethod[P]) -> PlanMethod[P]:
-    """Wrap ``plan`` so that every call opens a tracing span, is authorized and has its risks assessed.
-
-    The request is authorized before the cluster is queried, and again with the parameters that the plan resolved.
-    """
-
-    @wraps(plan)
-    @forbid_statistics()
-    def wrapper(self: Any, row: models.Cluster, cluster: Cluster, params: P) -> Plan[P]:
-        params = self.load(params)
-        with trace_context.span(
-            f"plan {self.name}", operation__kind=self.name, mqconsole__cluster=row.slug
-        ) as span:
-            row.authorize(self.requirements(row, params))
-            if params.is_search:
-                record_message_access(row, "searched", self.queues(params)[0], preview=self.name)
-            try:
-                refuse_if(cluster.unsupported_capabilities.get(self.required_capability, ""))
-                result = plan(self, row, cluster, params)
-                if result.refusal:
-                    return replace(result, effects=())
-                row.authorize(self.requirements(row, result.params))
-                declared = result.effects or UNDECLARED
-                _refuse_on_standby(cluster, declared)
-                effects = (*declared, *self.side_effects(row, cluster, result.params))
-            except PreconditionFailed as error:
-                span.set_attributes(refusal=str(error))
-                return Plan(refusal=str(error), params=params, effects=())
-            # A search has been authorized and audited above.
-            if not params.is_search and any(item.get("content") for item in result.filters):
-                queue = self.queues(params)[0]
-                if row.allows(Access(reads=(Resource(queue),))):
-                    record_message_access(row, "viewed", queue, preview=self.name)
-                else:
-                    result = replace(
-                        result, filters=tuple(Filter(text=item["text"]) for item in result.filters)
-                    )
-            if self.confinement_note and not row.allows(WRITES_CLUSTER):
-                result = replace(result, lines=(*result.lines, _(self.confinement_note)))
-            warnings = tuple(dict.fromkeys((*result.warnings, *cluster.release_warnings())))
-            return _with_risks(replace(result, warnings=warnings, effects=effects), params)
-
-    return wrapper
-
-
 def _refuse_on_standby(cluster: Cluster, effects: Sequence[Effect]) -> None:
     """Refuse a change of replicated data unless the site is the primary. Site-local virtual hosts are exempt."""
     if effects[0].action == "read" or effects[0].kind not in get_args(ReplicatedKind):
@@ -209,7 +169,7 @@ def _with_risks(plan: Plan[P], params: P) -> Plan[P]:
     return replace(plan, refusal=risk_refusal(plan.effects, params), basis=basis)
 
 
-class OperationType(ABC, Generic[P]):
+class OperationType(ABC, Generic[P, R]):
     """Base class of operation types, which the UI, the API, commands and the audit log all use."""
 
     name: ClassVar[str]
@@ -217,6 +177,8 @@ class OperationType(ABC, Generic[P]):
     """The display name."""
     parameter_model: type[P]
     """The model from which validation, dialog inputs, command-line options and the API schema are derived."""
+    result_model: type[R]
+    """The model of the result, which is stored with the operation and returned by the API."""
     public: ClassVar[bool] = True
     """False if the API and the generic command do not offer the operation."""
     access: ClassVar[Access] = Access()
@@ -226,9 +188,9 @@ class OperationType(ABC, Generic[P]):
     target_template: ClassVar[str] = "the cluster"
     """Format string for the target, with parameter names in braces."""
     success_message: ClassVar[str] = ""
-    """Message shown on success, formatted with the result. Override ``summary`` for more complex messages."""
+    """Message shown on success, formatted with the result's fields. Override ``summary`` for other messages."""
     secret_result: ClassVar[str] = ""
-    """The key of a value in the result that only the requester receives, once. It is never stored."""
+    """The field of the result that only the requester receives, once. It is never stored."""
     confinement_note: ClassVar[str] = ""
     """A sentence for the plan of a user whose role is limited to some queues. See ``confinement``."""
     can_be_partial: ClassVar[bool] = False
@@ -236,15 +198,24 @@ class OperationType(ABC, Generic[P]):
     verify_timeout_s: ClassVar[float] = 0.0
     """Time for which ``verify_result`` is retried, because a change can take a while to become visible."""
 
-    def __init_subclass__(cls, **kwargs: Any) -> None:
-        super().__init_subclass__(**kwargs)
-        if "plan" in cls.__dict__:
-            cls.plan = _wrap_plan(cls.plan)  # type: ignore[assignment,method-assign]  # same signature
-
     @final
     def load(self, values: Mapping[str, Any] | Parameters) -> P:
         """Return trusted or stored ``values`` as the parameter model. Use ``parse_parameters`` for requests."""
         return self.parameter_model.load(values)
+
+    @final
+    def result_of(self, operation: models.Operation) -> R | None:
+        """Return the stored result, or None if there is none or it does not match the model.
+
+        That can be the partial result of a canceled or failed operation, or a result from another release.
+        """
+        if not operation.result:
+            return None
+        try:
+            return self.result_model.load(operation.result)
+        except ValidationError as error:
+            logger.debug("operation %s has no complete result: %s", operation.pk, error)
+            return None
 
     def target(self, params: P) -> str:
         """Return the name of the affected queue, node or other object.
@@ -279,40 +250,85 @@ class OperationType(ABC, Generic[P]):
         """
         return params
 
-    def executor_for(self, params: P) -> OperationType[P]:
+    def executor_for(self, params: P) -> OperationType[P, R]:
         """Return the operation type that executes ``params``: this one, or a background type for large jobs."""
         return self
 
-    @abstractmethod
+    @final
     def plan(self, row: models.Cluster, cluster: Cluster, params: P) -> Plan[P]:
-        """Describe the effects of a run without changing anything. Raises ``ClusterError``."""
+        """Authorize the request, build its plan and assess the plan's risks. Nothing is changed.
+
+        The request is authorized before the cluster is queried, and again with the parameters that the plan
+        resolved. Raises ``AccessDenied`` and ``ClusterError``. ``PreconditionFailed`` becomes the plan's refusal.
+        """
+        params = self.load(params)
+        with (
+            forbid_statistics(),
+            trace_context.span(
+                f"plan {self.name}", operation__kind=self.name, mqconsole__cluster=row.slug
+            ) as span,
+        ):
+            row.authorize(self.requirements(row, params))
+            if params.is_search:
+                record_message_access(row, "searched", self.queues(params)[0], preview=self.name)
+            try:
+                if self.required_capability is not None:
+                    refuse_if(cluster.unsupported_capabilities.get(self.required_capability))
+                plan = self._build_plan(row, cluster, params)
+                if plan.refusal:
+                    return replace(plan, effects=())
+                row.authorize(self.requirements(row, plan.params))
+                declared = plan.effects or UNDECLARED
+                _refuse_on_standby(cluster, declared)
+                effects = (*declared, *self.side_effects(row, cluster, plan.params))
+            except PreconditionFailed as error:
+                span.set_attributes(refusal=str(error))
+                return Plan(refusal=str(error), params=params, effects=())
+            # A search has been authorized and audited above.
+            if not params.is_search and any(item.get("content") for item in plan.filters):
+                queue = self.queues(params)[0]
+                if row.allows(Access(reads=(Resource(queue),))):
+                    record_message_access(row, "viewed", queue, preview=self.name)
+                else:
+                    plan = replace(plan, filters=tuple(Filter(text=item["text"]) for item in plan.filters))
+            if self.confinement_note and not row.allows(WRITES_CLUSTER):
+                plan = replace(plan, lines=(*plan.lines, _(self.confinement_note)))
+            warnings = tuple(dict.fromkeys((*plan.warnings, *cluster.release_warnings())))
+            return _with_risks(replace(plan, warnings=warnings, effects=effects), params)
 
     @abstractmethod
-    def run(self, cluster: Cluster, params: P, report: Report) -> dict[str, Any]:
-        """Run the operation and return a JSON-serializable result. Raises ``ClusterError``."""
+    def _build_plan(self, row: models.Cluster, cluster: Cluster, params: P) -> Plan[P]:
+        """Describe the effects of a run without changing anything. Only ``plan`` may call this.
+
+        Raises ``PreconditionFailed`` to refuse the operation, and ``ClusterError``.
+        """
+
+    @abstractmethod
+    def run(self, cluster: Cluster, params: P, report: Report) -> R:
+        """Run the operation and return its result. Raises ``ClusterError``."""
 
     def side_effects(self, row: models.Cluster, cluster: Cluster, params: P) -> Iterable[Effect]:
         """Return further effects that depend on the cluster's current state. Raises ``ClusterError``."""
         return ()
 
     @abstractmethod
-    def verify_result(self, cluster: Cluster, params: P, result: Mapping[str, Any]) -> Iterable[str]:
+    def verify_result(self, cluster: Cluster, params: P, result: R) -> Iterable[str]:
         """Read the outcome of a run back from the authoritative source, and return a sentence per discrepancy.
 
         The framework calls this after every run, possibly several times, so it must not change anything. Cached
         statistics are not authoritative. Raises ``ClusterError``.
         """
 
-    def has_partial_success(self, params: P, result: Mapping[str, Any], problems: Sequence[str]) -> bool:
+    def has_partial_success(self, params: P, result: R, problems: Sequence[str]) -> bool:
         """Return whether a run with these ``problems`` achieved a part of its goal, and did not simply fail."""
         return self.can_be_partial
 
-    def summary(self, result: Mapping[str, Any]) -> str:
+    def summary(self, result: R) -> str:
         """Summarize a result in one sentence."""
         return _(self.success_message) % dict(result)
 
 
-class AccessOperation(OperationType[P]):
+class AccessOperation(OperationType[P, R]):
     """An operation on a broker's virtual hosts, users or permissions."""
 
     access = ADMINISTERS_CLUSTER
@@ -320,7 +336,7 @@ class AccessOperation(OperationType[P]):
     verify_timeout_s = METADATA_TIMEOUT_S
 
 
-class QueueOperation(OperationType[AnyQueue]):
+class QueueOperation(OperationType[AnyQueue, R]):
     def target(self, params: AnyQueue) -> str:
         return queue_name(params.vhost, params.name)
 
@@ -333,7 +349,7 @@ RETRYABLE_ERRORS: Final = (ClusterUnavailable, OutcomeUnknown, TemporarilyUnavai
 
 
 @dataclass(frozen=True, slots=True)
-class Step:
+class Step(Generic[C]):
     """A checkpoint of a background operation.
 
     ``cursor`` is the state from which another process can resume, so it must describe only completed work.
@@ -345,7 +361,7 @@ class Step:
     The cursor of such a step describes the work to roll back if this process dies.
     """
 
-    cursor: Mapping[str, Any]
+    cursor: C
     done: int = 0
     total: int | None = None
     cost: int = 0
@@ -354,14 +370,14 @@ class Step:
 
 
 @dataclass(frozen=True, slots=True)
-class Job(Generic[P]):
+class Job(Generic[P, C]):
     """One attempt at running a background operation."""
 
     pk: int
     """The operation's primary key, which is the same in every attempt."""
     params: P
-    cursor: Mapping[str, Any] = field(default_factory=dict)
-    """The saved state to resume from (see ``Step.cursor``); empty in the first attempt."""
+    cursor: C = field(default_factory=dict)  # type: ignore[assignment]  # until all operations have models
+    """The saved state to resume from (see ``Step.cursor``). The first attempt has the model's defaults."""
     rate: int | None = None
     """Max units of work (such as messages) per second. A step should cover about ``batch_size`` units."""
     was_interrupted: bool = False
@@ -372,9 +388,11 @@ class Job(Generic[P]):
         return max_size if not self.rate else max(1, min(max_size, self.rate // 4))
 
 
-class BackgroundOperation(OperationType[P]):
+class BackgroundOperation(OperationType[P, R], Generic[P, R, C]):
     """An operation whose ``steps`` run in a worker and can be rate limited, paused, canceled and resumed."""
 
+    cursor_model: type[C]
+    """The model of the state that each step saves."""
     unit: ClassVar[str] = "messages"
     """The items that progress and the rate limit count; empty if the operation cannot be rate limited."""
     runs_on_cluster: ClassVar[bool] = False
@@ -386,8 +404,35 @@ class BackgroundOperation(OperationType[P]):
     cancels_on_interrupt: ClassVar[bool] = False
     """True if Ctrl-C in a command cancels the operation instead of pausing it, because a new run can replace it."""
 
+    @final
+    def load_cursor(self, stored: Mapping[str, Any]) -> C:
+        """Return a value of ``Operation.cursor`` as the cursor model. Raises ``UnreadableCursor``."""
+        if not hasattr(self, "cursor_model"):
+            return stored  # type: ignore[return-value]  # until all operations have models
+        try:
+            cursor = cast(Any, self.cursor_model).load(stored)
+        except ValidationError as error:
+            keys = [str(problem["loc"][0]) for problem in error.errors() if problem["loc"]]
+        else:
+            # With unknown keys only, the defaults would restart the operation.
+            if cursor.model_fields_set or not stored:
+                return cursor
+            keys = list(stored)
+        raise UnreadableCursor(
+            _(
+                "The saved progress of this operation cannot be read (%s), so it cannot continue. Check what it "
+                "has changed before you start it again."
+            )
+            % ", ".join(dict.fromkeys(keys))
+        )
+
+    @final
+    def new_job(self, params: P, pk: int = 0) -> Job[P, C]:
+        """Return the first attempt of a run."""
+        return Job(pk, params, self.load_cursor({}))
+
     @abstractmethod
-    def steps(self, cluster: Cluster, job: Job[P]) -> Generator[Step, None, dict[str, Any]]:
+    def steps(self, cluster: Cluster, job: Job[P, C]) -> Generator[Step[C], None, R]:
         """Run from ``job.cursor``, yielding at least every few seconds, and return the result.
 
         Each step is saved before the next one starts. The generator is closed (``GeneratorExit``) when the
@@ -396,20 +441,20 @@ class BackgroundOperation(OperationType[P]):
         resumes from the last step. Any other ``ClusterError`` fails the operation.
         """
 
-    def remaining_effects(self, row: models.Cluster, cluster: Cluster, job: Job[P]) -> Iterable[Effect]:
+    def remaining_effects(self, row: models.Cluster, cluster: Cluster, job: Job[P, C]) -> Iterable[Effect]:
         """Return the ``side_effects`` of the remaining work. The guard checks them before each attempt."""
         return self.side_effects(row, cluster, job.params)
 
     def check_resume(self, params: P) -> None:
         """Raise ``ClusterError`` if this process's settings would fail the operation, so that it stays paused."""
 
-    def rollback(self, cluster: Cluster, cursor: Mapping[str, Any]) -> None:
+    def rollback(self, cluster: Cluster, cursor: C) -> None:
         """Undo the uninterruptible steps, described by ``cursor``, of a process that died.
 
         Called before the operation is resumed or canceled. Raises ``ClusterError`` if it cannot continue.
         """
 
-    def halt(self, cluster: Cluster, job: Job[P]) -> None:
+    def halt(self, cluster: Cluster, job: Job[P, C]) -> None:
         """Stop work that continues on the cluster without the worker.
 
         Such work remains after a crash or a timeout, or if ``runs_on_cluster`` is set. Called before such an
@@ -417,18 +462,27 @@ class BackgroundOperation(OperationType[P]):
         stop on its own. The call is then retried for a while, and the error is reported with the failure.
         """
 
-    def partial_result(self, cursor: Mapping[str, Any]) -> dict[str, Any]:
+    def partial_result(self, cursor: C) -> StoredModel | dict[str, Any]:
         """Return the result of a canceled or failed operation, from the state saved at its last checkpoint."""
-        return dict(cursor)
+        return cursor  # type: ignore[return-value]  # until all operations have models
 
-    def run(self, cluster: Cluster, params: P, report: Report) -> dict[str, Any]:
+    @final
+    def stored_partial_result(self, operation: models.Operation) -> dict[str, Any]:
+        """Return the value of ``Operation.result`` for an operation that ends before its last step."""
+        try:
+            return as_json(self.partial_result(self.load_cursor(operation.cursor)))
+        except UnreadableCursor as error:
+            logger.warning("operation %s ends without a result: %s", operation.pk, error)
+            return {}
+
+    def run(self, cluster: Cluster, params: P, report: Report) -> R:
         """Run all steps inline, without rate limiting or checkpoints."""
-        steps = self.steps(cluster, Job(0, params))
+        steps = self.steps(cluster, self.new_job(params))
         while True:
             try:
                 step = next(steps)
             except StopIteration as end:
-                result: dict[str, Any] = end.value
+                result: R = end.value
                 return result
             report(percent(step.done, step.total), step.note)
 

@@ -196,7 +196,7 @@ class BackgroundBulkOperation(BackgroundOperation[Queues]):
     def with_requester(self, params: Queues, username: str, reason: str) -> Queues:
         return self.inner.with_requester(params, username, reason)
 
-    def plan(self, row: models.Cluster, cluster: Cluster, params: Queues) -> Plan[Queues]:
+    def _build_plan(self, row: models.Cluster, cluster: Cluster, params: Queues) -> Plan[Queues]:
         return self.inner.plan(row, cluster, params)
 
     def steps(self, cluster: Cluster, job: Job[Queues]) -> Generator[Step, None, dict[str, Any]]:

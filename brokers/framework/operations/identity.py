@@ -138,7 +138,7 @@ def _stop_operations(operations: QuerySet[Operation]) -> None:
         if isinstance(kind, BackgroundOperation):
             if not guard.is_deletion(operation):
                 continue
-            operation.result = kind.partial_result(operation.cursor)
+            operation.result = kind.stored_partial_result(operation)
         operation.state, operation.finished = Operation.State.FAILED, timezone.now()
         operation.control_request = operation.lease = ""
         operation.error = _(

@@ -39,6 +39,7 @@ from brokers.framework.operations.parameters import (
     Positions,
     QueueParameters,
 )
+from brokers.framework.operations.results import R
 from brokers.framework.operations.search_gaps import describe_search_gaps
 from brokers.framework.permissions.authorization import Access, Resource
 from brokers.system import clock
@@ -153,10 +154,10 @@ class QueuedMessageParameters(MessageParameters):
 Selecting = TypeVar("Selecting", bound=MessageParameters)
 
 
-class MessageOperation(QueueOperation[Selecting]):
+class MessageOperation(QueueOperation[Selecting, R]):
     """An operation on a selection of messages."""
 
-    def executor_for(self, params: Selecting) -> OperationType[Selecting]:
+    def executor_for(self, params: Selecting) -> OperationType[Selecting, R]:
         return self if criteria_of(params.selection) <= params.released_criteria else self.variant()
 
     def variant(self) -> Self:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import Any, final
+from collections.abc import Iterable, Iterator, Sequence
+from typing import final
 
 from brokers import models
 from brokers.adapters.interfaces.cluster import Cluster
@@ -23,6 +23,7 @@ from brokers.framework.operations.conservation import (
     reconcile,
 )
 from brokers.framework.operations.parameters import P
+from brokers.framework.operations.results import C, R
 from brokers.framework.operations.side_effects import (
     can_dead_letter_unconsumed,
     create_router,
@@ -33,7 +34,7 @@ from brokers.text.translatable import gettext as _
 from brokers.text.translatable import gettext_noop
 
 
-class MessageTransfer(BackgroundOperation[P]):
+class MessageTransfer(BackgroundOperation[P, R, C]):
     """An operation that copies or moves messages. Its plan is checked for risks, and its result for losses."""
 
     can_be_partial = True
@@ -47,12 +48,10 @@ class MessageTransfer(BackgroundOperation[P]):
         """Describe the messages that a run with the planned ``params`` would carry. Raises ``ClusterError``."""
 
     @abstractmethod
-    def compare_counts(
-        self, cluster: Cluster, params: P, result: Mapping[str, Any]
-    ) -> Iterable[CountComparison]:
+    def compare_counts(self, cluster: Cluster, params: P, result: R) -> Iterable[CountComparison]:
         """Read the final counts back from the clusters. Raises ``ClusterError``."""
 
-    def other_problems(self, cluster: Cluster, params: P, result: Mapping[str, Any]) -> Iterable[str]:
+    def other_problems(self, cluster: Cluster, params: P, result: R) -> Iterable[str]:
         """Verify the parts of the outcome that are not message counts, as ``verify_result`` does."""
         return ()
 
@@ -70,12 +69,12 @@ class MessageTransfer(BackgroundOperation[P]):
         """Return the definitions that a run imports before its messages, and that can route dead letters."""
         return ()
 
-    def remaining_effects(self, row: models.Cluster, cluster: Cluster, job: Job[P]) -> Iterable[Effect]:
+    def remaining_effects(self, row: models.Cluster, cluster: Cluster, job: Job[P, C]) -> Iterable[Effect]:
         """Return nothing: the steps check their destinations, because only they know what remains to be sent."""
         return ()
 
     @final
-    def verify_result(self, cluster: Cluster, params: P, result: Mapping[str, Any]) -> Iterable[str]:
+    def verify_result(self, cluster: Cluster, params: P, result: R) -> Iterable[str]:
         counts = [
             problem
             for comparison in self.compare_counts(cluster, params, result)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -12,6 +11,7 @@ from brokers.domain.errors import ClusterError
 from brokers.framework.operations.base import RETRYABLE_ERRORS, OperationType
 from brokers.framework.operations.parameters import P
 from brokers.framework.operations.readback import FinalProblem
+from brokers.framework.operations.results import R, as_json
 from brokers.models import Operation
 from brokers.system import clock
 from brokers.system.polling import Poller
@@ -35,7 +35,7 @@ class Outcome:
 
 
 @forbid_statistics()
-def verify_outcome(kind: OperationType[P], cluster: Cluster, params: P, result: Mapping[str, Any]) -> Outcome:
+def verify_outcome(kind: OperationType[P, R], cluster: Cluster, params: P, result: R) -> Outcome:
     """Verify the ``result`` of a finished run. This is the only way for an operation to reach the state ``DONE``.
 
     All discrepancies are stored in ``result["problems"]``. They make the operation partial if its type allows
@@ -43,8 +43,8 @@ def verify_outcome(kind: OperationType[P], cluster: Cluster, params: P, result: 
     """
     problems = _read_back(kind, cluster, params, result)
     if not problems:
-        return Outcome(Operation.State.DONE, dict(result), kind.summary(result))
-    stored = {**result, "problems": problems}
+        return Outcome(Operation.State.DONE, as_json(result), kind.summary(result))
+    stored = {**as_json(result), "problems": problems}
     if kind.has_partial_success(params, result, problems):
         summary = join_texts(
             " ", (_("Partially completed."), kind.summary(result), *_truncate_problems(problems))
@@ -53,7 +53,7 @@ def verify_outcome(kind: OperationType[P], cluster: Cluster, params: P, result: 
     return Outcome(Operation.State.FAILED, stored, error=join_texts(" ", _truncate_problems(problems)))
 
 
-def _read_back(kind: OperationType[P], cluster: Cluster, params: P, result: Mapping[str, Any]) -> list[str]:
+def _read_back(kind: OperationType[P, R], cluster: Cluster, params: P, result: R) -> list[str]:
     started = clock.monotonic()
     poller = Poller(POLL_INTERVAL_S)
     while True:

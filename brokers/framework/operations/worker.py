@@ -8,7 +8,7 @@ token, so a process that was presumed dead cannot write.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Generator, Mapping
+from collections.abc import Callable, Generator
 from datetime import timedelta
 from typing import Any, Final, NoReturn
 
@@ -23,6 +23,7 @@ from brokers.framework.db import leases
 from brokers.framework.operations import OPERATION_TYPES, background_type_names, guard, identity
 from brokers.framework.operations.base import RETRYABLE_ERRORS, BackgroundOperation, Job, Step, percent
 from brokers.framework.operations.confinement import adapter_for
+from brokers.framework.operations.results import Result, as_json
 from brokers.framework.operations.verification import verify_outcome
 from brokers.models import Operation
 from brokers.system import clock, trace_context
@@ -123,7 +124,7 @@ def cancel(operation: Operation) -> None:
         # An earlier release may have stored a type that was removed since.
         kind = OPERATION_TYPES.get(operation.kind)
         if isinstance(kind, BackgroundOperation):  # store the partial result
-            operation.result = kind.partial_result(operation.cursor)
+            operation.result = kind.stored_partial_result(operation)
             queryset.update(result=operation.result)
     elif unleased.exists():
         start(operation)
@@ -235,7 +236,7 @@ class _Attempt:
         self._authorized_until = 0.0
         # The previous lease may have expired in the middle of a step.
         self._was_interrupted = kind.runs_on_cluster or operation.attempts > 0
-        self._generator: Generator[Step, None, dict[str, Any]] | None = None
+        self._generator: Generator[Step, None, Result] | None = None
         self._write(attempts=operation.attempts + 1)
 
     def execute(self, deadline: float) -> bool:
@@ -278,7 +279,7 @@ class _Attempt:
         cluster = adapter_for(operation)
         identity.check_cluster(operation)
         if self._was_interrupted:
-            self._kind.rollback(cluster, operation.cursor)
+            self._kind.rollback(cluster, self._job.cursor)
         if self._handle_stop_request():
             return False
         effects = self._kind.remaining_effects(operation.cluster, cluster, self._job)
@@ -320,7 +321,7 @@ class _Attempt:
         return Job(
             operation.pk,
             self._kind.load(guard.confirmed_params(operation)),
-            operation.cursor,
+            self._kind.load_cursor(operation.cursor),
             operation.rate,
             self._was_interrupted,
         )
@@ -328,7 +329,7 @@ class _Attempt:
     def _checkpoint(self, step: Step) -> None:
         self._was_interrupted = self._kind.runs_on_cluster
         self._write(
-            cursor=dict(step.cursor),
+            cursor=as_json(step.cursor),
             finished_units=step.done,
             total_units=step.total,
             progress=percent(step.done, step.total),
@@ -402,7 +403,7 @@ class _Attempt:
         if is_process_outdated():
             self._leave(_("mqconsole was upgraded. Start the new version's console to continue."))
 
-    def _finish(self, result: Mapping[str, Any]) -> None:
+    def _finish(self, result: Result) -> None:
         operation = self._operation
         outcome = verify_outcome(
             self._kind, operation.cluster.adapter(), self._kind.load(operation.params), result
@@ -432,7 +433,7 @@ class _Attempt:
             self._end(State.FAILED, error=reason)
 
     def _end(self, state: Operation.State, error: str = "") -> None:
-        result = self._kind.partial_result(self._operation.cursor)
+        result = self._kind.stored_partial_result(self._operation)
         fields = {"error": error, "result": result, **self._cleared_instructions}
         self._write(state=state, control_request="", finished=timezone.now(), release=True, **fields)
         self._report_end(state)

@@ -819,7 +819,8 @@ def test_a_backlog_that_cannot_be_counted_is_a_risk_of_loss(
 def test_the_secret_for_pauses_is_created_once_and_outlives_an_edit(
     registered: Cluster, rabbit: Side
 ) -> None:
-    job, secrets = Job(1, plan_migration(registered).params, {}, None, False), set()
+    job = MigrateVHost().new_job(plan_migration(registered).params, 1)
+    secrets = set()
     for _ in range(2):
         next(MigrateVHost().steps(rabbit, job))
         registered.refresh_from_db()

@@ -48,9 +48,8 @@ def test_plan_describes_the_effects_with_numbers(row: Cluster, fake: FakeCluster
 
 def test_plan_reports_durations_of_earlier_failovers(row: Cluster, fake: FakeCluster) -> None:
     for millis in (10.0, 30.0, 200.0):
-        Operation.objects.create(
-            kind="failover", cluster=row, target="x", state="done", result={"unavailable_ms": millis}
-        )
+        result = {"from": "node1", "to": "node2", "unavailable_ms": millis, "term": 2}
+        Operation.objects.create(kind="failover", cluster=row, target="x", state="done", result=result)
     assert "took 30 ms (median) and at most 200 ms" in plan(row, fake).lines[1]
 
 

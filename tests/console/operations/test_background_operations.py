@@ -55,7 +55,7 @@ class CountingOperation(BackgroundOperation[CountingParameters]):
         self.before_step: Any = lambda number: None
         self.closed = 0
 
-    def plan(self, row: models.Cluster, cluster: Cluster, params: CountingParameters) -> Plan:
+    def _build_plan(self, row: models.Cluster, cluster: Cluster, params: CountingParameters) -> Plan:
         return Plan(lines=(f"It counts to {params.to}.",), params=params)
 
     def verify_result(self, cluster: Any, params: Any, result: Any) -> list[str]:

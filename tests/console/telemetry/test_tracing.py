@@ -102,7 +102,7 @@ class CountOperation(BackgroundOperation[CountParameters]):
     title = "Count"
     parameter_model = CountParameters
 
-    def plan(self, row: Cluster, cluster: Port, params: CountParameters) -> Plan:
+    def _build_plan(self, row: Cluster, cluster: Port, params: CountParameters) -> Plan:
         return Plan(lines=("It counts.",))
 
     def verify_result(self, cluster: Any, params: Any, result: Any) -> list[str]:

@@ -95,7 +95,9 @@ class BackUp(BackgroundOperation[BackUpParameters]):
     def target(self, params: BackUpParameters) -> str:
         return describe_selection(params.queues)
 
-    def plan(self, row: models.Cluster, cluster: Cluster, params: BackUpParameters) -> Plan[BackUpParameters]:
+    def _build_plan(
+        self, row: models.Cluster, cluster: Cluster, params: BackUpParameters
+    ) -> Plan[BackUpParameters]:
         selection = params.queues
         backup_scope = BackupScope(selection)
         store, keys = Store(), Keys.load()
@@ -386,7 +388,7 @@ class AdoptBackups(OperationType[AdoptBackupsParameters]):
     def target(self, params: AdoptBackupsParameters) -> str:
         return adoption_target(params.backups)
 
-    def plan(
+    def _build_plan(
         self, row: models.Cluster, cluster: Cluster, params: AdoptBackupsParameters
     ) -> Plan[AdoptBackupsParameters]:
         unlisted = list_unregistered()
@@ -485,7 +487,7 @@ class Recovery(BackgroundOperation[RecoveryParameters]):
         moment = datetime.fromtimestamp(params.at, UTC)
         return f"{params.archive} at {moment:%Y-%m-%d %H:%M:%S} UTC"
 
-    def plan(
+    def _build_plan(
         self, row: models.Cluster, cluster: Cluster, params: RecoveryParameters
     ) -> Plan[RecoveryParameters]:
         archived, point = recovery_point(params)

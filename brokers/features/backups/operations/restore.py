@@ -167,7 +167,7 @@ class Restore(MessageTransfer[RestoreParameters]):
     parameter_model = RestoreParameters
     target_template = "backup {backup}"
 
-    def plan(
+    def _build_plan(
         self, row: models.Cluster, cluster: Cluster, params: RestoreParameters
     ) -> Plan[RestoreParameters]:
         scope = _RestoreScope(cluster, params)

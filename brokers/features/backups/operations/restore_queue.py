@@ -94,7 +94,7 @@ class RestoreQueue(MessageTransfer[RestoreQueueParameters]):
     def target(self, params: RestoreQueueParameters) -> str:
         return queue_name(params.vhost, params.name)
 
-    def plan(
+    def _build_plan(
         self, row: models.Cluster, cluster: Cluster, params: RestoreQueueParameters
     ) -> Plan[RestoreQueueParameters]:
         params, outages = _with_archive(row, params)

@@ -88,7 +88,7 @@ class SetBackupSchedule(OperationType[BackupScheduleParameters]):
     access = WRITES_CLUSTER
     parameter_model = BackupScheduleParameters
 
-    def plan(
+    def _build_plan(
         self, row: models.Cluster, cluster: Cluster, params: BackupScheduleParameters
     ) -> Plan[BackupScheduleParameters]:
         before, after = current_schedule(row), updated_schedule(row, params)
@@ -255,7 +255,7 @@ class SetArchive(OperationType[ArchiveParameters]):
     access = WRITES_CLUSTER
     parameter_model = ArchiveParameters
 
-    def plan(
+    def _build_plan(
         self, row: models.Cluster, cluster: Cluster, params: ArchiveParameters
     ) -> Plan[ArchiveParameters]:
         runner.refresh(row)

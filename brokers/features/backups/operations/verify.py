@@ -83,7 +83,9 @@ class VerifyBackup(BackgroundOperation[VerifyParameters]):
     def extra_access(self, row: models.Cluster, params: VerifyParameters) -> Iterator[Access]:
         yield Access(writes=(owner_of_backup(row, params.backup),))
 
-    def plan(self, row: models.Cluster, cluster: Cluster, params: VerifyParameters) -> Plan[VerifyParameters]:
+    def _build_plan(
+        self, row: models.Cluster, cluster: Cluster, params: VerifyParameters
+    ) -> Plan[VerifyParameters]:
         manifest = BackupReader(Store(), params.backup, Keys.load()).manifest
         if backs_up_history(cluster) and not manifest.messages:
             reason = gettext(

@@ -80,7 +80,9 @@ class Export(MessageOperation[ExportParameters], BackgroundOperation[ExportParam
     parameter_model = ExportParameters
     can_be_partial = True
 
-    def plan(self, row: models.Cluster, cluster: Cluster, params: ExportParameters) -> Plan[ExportParameters]:
+    def _build_plan(
+        self, row: models.Cluster, cluster: Cluster, params: ExportParameters
+    ) -> Plan[ExportParameters]:
         queue, dead_letters = cluster.queue(params.vhost, params.name), cluster.dead_letters()
         resolved, _origin_queues, filters = resolve_selection(row, cluster, params)
         unreadable, required_bytes = 0, queue.byte_count.value

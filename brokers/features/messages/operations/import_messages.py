@@ -59,7 +59,9 @@ class ImportMessages(QueueOperation[ImportParameters], MessageTransfer[ImportPar
     access = WRITES_QUEUES
     parameter_model = ImportParameters
 
-    def plan(self, row: models.Cluster, cluster: Cluster, params: ImportParameters) -> Plan[ImportParameters]:
+    def _build_plan(
+        self, row: models.Cluster, cluster: Cluster, params: ImportParameters
+    ) -> Plan[ImportParameters]:
         missing = _("This upload has expired or belongs to another queue. Upload the file again.")
         refuse_if("" if uploads.has_upload(params.upload) else missing)
         upload, target = _open(params)

@@ -72,7 +72,7 @@ class PublishMessage(OperationType[PublishParameters]):
         if has_routing_headers(params.properties):
             yield WRITES_CLUSTER
 
-    def plan(
+    def _build_plan(
         self, row: models.Cluster, cluster: Cluster, params: PublishParameters
     ) -> Plan[PublishParameters]:
         size = len(_encode_body(params))  # refuses text that the declared charset cannot encode

@@ -109,7 +109,7 @@ class KeepHistory(QueueOperation[KeepHistoryParameters]):
     access = WRITES_QUEUES
     parameter_model = KeepHistoryParameters
 
-    def plan(
+    def _build_plan(
         self, row: models.Cluster, cluster: Cluster, params: KeepHistoryParameters
     ) -> Plan[KeepHistoryParameters]:
         histories = _histories(cluster)
@@ -314,7 +314,9 @@ class ReplayOperation(MessageOperation[ReplayParameters], MessageTransfer[Replay
         elif (destination := (target.vhost, target.queue)) not in self.queues(params):
             yield Access(reads=(SELECTED_QUEUES,), writes=(Resource(destination),))
 
-    def plan(self, row: models.Cluster, cluster: Cluster, params: ReplayParameters) -> Plan[ReplayParameters]:
+    def _build_plan(
+        self, row: models.Cluster, cluster: Cluster, params: ReplayParameters
+    ) -> Plan[ReplayParameters]:
         queue = cluster.queue(params.vhost, params.name)
         if not queue.replicated and cluster.histories() is None:
             raise PreconditionFailed(

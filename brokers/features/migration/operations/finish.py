@@ -98,7 +98,9 @@ class FinishMigration(MigrationOperation[FinishParameters]):
     title = gettext_lazy("Finish migration")
     parameter_model = FinishParameters
 
-    def plan(self, row: models.Cluster, cluster: Cluster, params: FinishParameters) -> Plan[FinishParameters]:
+    def _build_plan(
+        self, row: models.Cluster, cluster: Cluster, params: FinishParameters
+    ) -> Plan[FinishParameters]:
         comparison, state = Comparison(cluster, get_destination(row)), MigrationState(row)
         if pending := [vhost for vhost in comparison.vhosts if not state.is_migrated(vhost)]:
             refuse_if(

@@ -512,7 +512,7 @@ class MigrateVHost(Migration[MigrateParameters]):
     parameter_model = MigrateParameters
     to_rabbitmq = False
 
-    def plan(
+    def _build_plan(
         self, row: models.Cluster, cluster: Cluster, params: MigrateParameters
     ) -> Plan[MigrateParameters]:
         get_destination(row)
@@ -541,7 +541,7 @@ class RollBackMigration(Migration[RollBackParameters]):
     parameter_model = RollBackParameters
     to_rabbitmq = True
 
-    def plan(
+    def _build_plan(
         self, row: models.Cluster, cluster: Cluster, params: RollBackParameters
     ) -> Plan[RollBackParameters]:
         get_destination(row)

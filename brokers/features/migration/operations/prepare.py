@@ -87,7 +87,7 @@ class PrepareMigration(MigrationOperation[PrepareParameters]):
     parameter_model = PrepareParameters
     can_be_partial = True
 
-    def plan(
+    def _build_plan(
         self, row: models.Cluster, cluster: Cluster, params: PrepareParameters
     ) -> Plan[PrepareParameters]:
         assessment = Assessment(cluster, get_destination(row), params.vhosts or None)

@@ -278,7 +278,7 @@ class MoveQueue(QueueOperation[MoveQueueParameters], Move[MoveQueueParameters]):
         target = (Resource(cluster=params.to_cluster),)
         yield Access(reads=target, writes=target)
 
-    def plan(
+    def _build_plan(
         self, row: models.Cluster, cluster: Cluster, params: MoveQueueParameters
     ) -> Plan[MoveQueueParameters]:
         resolved = params.replace(
@@ -388,7 +388,9 @@ class MoveVHost(Move[MoveParameters]):
     def extra_access(self, row: models.Cluster, params: MoveParameters) -> Iterator[Access]:
         yield Access(administers=(Resource(cluster=params.to_cluster),))
 
-    def plan(self, row: models.Cluster, cluster: Cluster, params: MoveParameters) -> Plan[MoveParameters]:
+    def _build_plan(
+        self, row: models.Cluster, cluster: Cluster, params: MoveParameters
+    ) -> Plan[MoveParameters]:
         vhost = params.vhost
         resolved = params.replace(to_vhost=vhost, move=secrets.token_hex(6))
         other = _destination_cluster(row, params)

@@ -140,7 +140,7 @@ class ConvertToQuorum(MessageTransfer[ConvertToQuorumParameters]):
     def queues(self, params: ConvertToQuorumParameters) -> Sequence[QueueKey]:
         return queue_keys(params)
 
-    def plan(
+    def _build_plan(
         self, row: models.Cluster, cluster: Cluster, params: ConvertToQuorumParameters
     ) -> Plan[ConvertToQuorumParameters]:
         keys = queue_keys(params)

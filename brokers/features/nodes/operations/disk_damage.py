@@ -49,7 +49,9 @@ class ScanDisk(OperationType[NodeParameters]):
     success_message = gettext_noop("Started the disk scan of %(node)s. The Nodes page shows its progress.")
     verify_timeout_s = METADATA_TIMEOUT_S
 
-    def plan(self, row: models.Cluster, cluster: Cluster, params: NodeParameters) -> Plan[NodeParameters]:
+    def _build_plan(
+        self, row: models.Cluster, cluster: Cluster, params: NodeParameters
+    ) -> Plan[NodeParameters]:
         if not require_node(cluster.status(), params.node).running:
             raise PreconditionFailed(_("%s is not running. Start it before you scan its disk.") % params.node)
         lines = (
@@ -100,7 +102,7 @@ class SalvageQueue(QueueOperation[SalvageParameters]):
         if params.delayed:  # A permission for a queue does not apply to an exchange that has the same name.
             yield WRITES_CLUSTER
 
-    def plan(
+    def _build_plan(
         self, row: models.Cluster, cluster: Cluster, params: SalvageParameters
     ) -> Plan[SalvageParameters]:
         return plan_salvage(cluster, params)

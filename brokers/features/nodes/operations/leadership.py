@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Generator, Iterable, Mapping, Sequence
+from collections.abc import Generator, Iterable, Sequence
 from statistics import median
-from typing import Any, ClassVar, Final
+from typing import ClassVar, Final
 
 from pydantic import Field
 
@@ -37,6 +37,7 @@ from brokers.framework.operations.cluster_checks import (
 )
 from brokers.framework.operations.parameters import Name, Parameters, QueueParameters
 from brokers.framework.operations.readback import METADATA_TIMEOUT_S, differences
+from brokers.framework.operations.results import Cursor, Result
 from brokers.system import clock
 from brokers.text.formatting import millis
 from brokers.text.naming import queue_name
@@ -53,7 +54,14 @@ class FailoverParameters(QueueParameters):
     )
 
 
-class Failover(QueueOperation[FailoverParameters]):
+class FailoverResult(Result):
+    source: str | None = Field(validation_alias="from", serialization_alias="from")
+    target: str = Field(validation_alias="to", serialization_alias="to")
+    unavailable_ms: float | None
+    term: int
+
+
+class Failover(QueueOperation[FailoverParameters, FailoverResult]):
     """Transfers the leadership of one queue to another replica.
 
     It is refused where the broker cannot transfer leadership. Forcing an election by deleting the leader's replica
@@ -64,9 +72,10 @@ class Failover(QueueOperation[FailoverParameters]):
     title = gettext_lazy("Failover")
     access = WRITES_QUEUES
     parameter_model = FailoverParameters
+    result_model = FailoverResult
     verify_timeout_s = ELECTION_TIMEOUT_S
 
-    def plan(
+    def _build_plan(
         self, row: models.Cluster, cluster: Cluster, params: FailoverParameters
     ) -> Plan[FailoverParameters]:
         queue = cluster.queue(params.vhost, params.name)
@@ -115,28 +124,28 @@ class Failover(QueueOperation[FailoverParameters]):
         effects = [Effect("move", "leader", *queue.key)]
         return Plan(tuple(lines), tuple(warnings), basis, params.replace(target=target.node), effects=effects)
 
-    def run(self, cluster: Cluster, params: FailoverParameters, report: Report) -> dict[str, Any]:
+    def run(self, cluster: Cluster, params: FailoverParameters, report: Report) -> FailoverResult:
         report(10, _("transferring leadership to %s") % params.target)
         transfer = cluster.transfer_leadership(params.vhost, params.name, params.target)
-        return {
-            "from": transfer.source,
-            "to": transfer.target,
-            "unavailable_ms": transfer.unavailable_ms,
-            "term": transfer.term,
-        }
+        return FailoverResult(
+            source=transfer.source,
+            target=transfer.target,
+            unavailable_ms=transfer.unavailable_ms,
+            term=transfer.term,
+        )
 
     def verify_result(
-        self, cluster: Cluster, params: FailoverParameters, result: Mapping[str, Any]
+        self, cluster: Cluster, params: FailoverParameters, result: FailoverResult
     ) -> Iterable[str]:
         key = (params.vhost, params.name)
-        if problem := leadership_problem(cluster, key, result["from"], params.target):
+        if problem := leadership_problem(cluster, key, result.source, params.target):
             yield problem
 
-    def summary(self, result: Mapping[str, Any]) -> str:
-        values = {"node": result["to"], "before": result["from"] or _("none")}
-        if result["unavailable_ms"] is None:
+    def summary(self, result: FailoverResult) -> str:
+        values = {"node": result.target, "before": result.source or _("none")}
+        if result.unavailable_ms is None:
             return _("%(node)s is now the leader (previously %(before)s).") % values
-        values["time"] = millis(result["unavailable_ms"])
+        values["time"] = millis(result.unavailable_ms)
         return (
             _("%(node)s is now the leader (previously %(before)s). The queue was unavailable for %(time)s.")
             % values
@@ -159,8 +168,9 @@ def _describe_downtime(row: models.Cluster) -> str:
     failovers = models.Operation.objects.filter(
         cluster=row, kind=Failover.name, state=models.Operation.State.DONE
     ).order_by("-created")
+    results = [Failover().result_of(operation) for operation in failovers[:10]]
     downtimes_ms = [
-        op.result["unavailable_ms"] for op in failovers[:10] if op.result.get("unavailable_ms") is not None
+        result.unavailable_ms for result in results if result and result.unavailable_ms is not None
     ]
     if not downtimes_ms and row.kind == models.Cluster.Kind.RABBITMQ:
         return _("The queue will pause confirms and deliveries briefly, usually for less than a second.")
@@ -202,7 +212,17 @@ MAX_IDLE_ROUNDS: Final = 25
 """Consecutive rounds without a transfer after which rebalancing stops."""
 
 
-class Rebalance(BackgroundOperation[Parameters]):
+class RebalanceResult(Result):
+    moved: int
+    left: int | None
+    """The number of transfers that are still needed. It is unknown if the operation ended early."""
+
+
+class RebalanceCursor(Cursor):
+    moved: int = 0
+
+
+class Rebalance(BackgroundOperation[Parameters, RebalanceResult, RebalanceCursor]):
     """Transfers leadership until queue leaders are spread evenly across the nodes."""
 
     name: ClassVar[str] = "rebalance"
@@ -210,10 +230,12 @@ class Rebalance(BackgroundOperation[Parameters]):
     access = WRITES_CLUSTER
     required_capability = "rebalance"
     parameter_model = Parameters
+    result_model = RebalanceResult
+    cursor_model = RebalanceCursor
     unit: ClassVar[str] = "leaderships"
     verify_timeout_s = METADATA_TIMEOUT_S
 
-    def plan(self, row: models.Cluster, cluster: Cluster, params: Parameters) -> Plan[Parameters]:
+    def _build_plan(self, row: models.Cluster, cluster: Cluster, params: Parameters) -> Plan[Parameters]:
         cluster.snapshot()  # Raises without a majority, when no node leads and the distribution looks even.
         balance = cluster.node_control().balance()
         if balance.even:
@@ -234,12 +256,16 @@ class Rebalance(BackgroundOperation[Parameters]):
         ]
         return Plan(tuple(lines), effects=[Effect("move", "leader", count=Count.estimated(count))])
 
-    def steps(self, cluster: Cluster, job: Job[Parameters]) -> Generator[Step, None, dict[str, Any]]:
-        nodes, moved, idle = cluster.node_control(), int(job.cursor.get("moved", 0)), 0
+    def steps(
+        self, cluster: Cluster, job: Job[Parameters, RebalanceCursor]
+    ) -> Generator[Step[RebalanceCursor], None, RebalanceResult]:
+        nodes = cluster.node_control()
+        moved = job.cursor.moved
+        idle = 0
         while True:
             remaining = len(nodes.balance().moves)
             if not remaining or idle >= MAX_IDLE_ROUNDS:
-                return {"moved": moved, "left": remaining}
+                return RebalanceResult(moved=moved, left=remaining)
             transferred = len(nodes.rebalance(job.batch_size(REBALANCE_BATCH_SIZE)))
             moved += transferred
             idle = 0 if transferred else idle + 1
@@ -247,14 +273,20 @@ class Rebalance(BackgroundOperation[Parameters]):
                 "moved": f"{moved:,}",
                 "left": f"{max(0, remaining - transferred):,}",
             }
-            yield Step({"moved": moved}, moved, moved + max(0, remaining - transferred), transferred, note)
+            yield Step(
+                RebalanceCursor(moved=moved),
+                moved,
+                moved + max(0, remaining - transferred),
+                transferred,
+                note,
+            )
             # Other nodes learn of a new leader from its next heartbeat.
             clock.sleep(POLL_INTERVAL_S)
 
-    def partial_result(self, cursor: Mapping[str, Any]) -> dict[str, Any]:
-        return {"moved": cursor.get("moved", 0), "left": None}
+    def partial_result(self, cursor: RebalanceCursor) -> RebalanceResult:
+        return RebalanceResult(moved=cursor.moved, left=None)
 
-    def verify_result(self, cluster: Cluster, params: Parameters, result: Mapping[str, Any]) -> Iterable[str]:
+    def verify_result(self, cluster: Cluster, params: Parameters, result: RebalanceResult) -> Iterable[str]:
         for move in cluster.node_control().balance().moves:
             yield _("%(queue)s is still led by %(node)s, which leads more than its share of queues.") % {
                 "queue": queue_name(move.vhost, move.queue),
@@ -262,14 +294,15 @@ class Rebalance(BackgroundOperation[Parameters]):
             }
 
     def has_partial_success(
-        self, params: Parameters, result: Mapping[str, Any], problems: Sequence[str]
+        self, params: Parameters, result: RebalanceResult, problems: Sequence[str]
     ) -> bool:
-        return bool(result["moved"])
+        return bool(result.moved)
 
-    def summary(self, result: Mapping[str, Any]) -> str:
-        moved = int(result["moved"])
+    def summary(self, result: RebalanceResult) -> str:
         return format_plural(
-            "Transferred leadership of %(count)s queue.", "Transferred leadership of %(count)s queues.", moved
+            "Transferred leadership of %(count)s queue.",
+            "Transferred leadership of %(count)s queues.",
+            result.moved,
         )
 
 
@@ -277,7 +310,11 @@ class AutoRebalanceParameters(Parameters):
     enabled: bool = Field(description="Rebalance queue leaders automatically.")
 
 
-class SetAutoRebalance(OperationType[AutoRebalanceParameters]):
+class AutoRebalanceResult(Result):
+    on: bool
+
+
+class SetAutoRebalance(OperationType[AutoRebalanceParameters, AutoRebalanceResult]):
     """Enables or disables automatic rebalancing of queue leaders."""
 
     name: ClassVar[str] = "set-auto-rebalance"
@@ -285,9 +322,10 @@ class SetAutoRebalance(OperationType[AutoRebalanceParameters]):
     access = WRITES_CLUSTER
     required_capability = "automatic_balance"
     parameter_model = AutoRebalanceParameters
+    result_model = AutoRebalanceResult
     verify_timeout_s = METADATA_TIMEOUT_S
 
-    def plan(
+    def _build_plan(
         self, row: models.Cluster, cluster: Cluster, params: AutoRebalanceParameters
     ) -> Plan[AutoRebalanceParameters]:
         is_enabled = params.enabled
@@ -315,17 +353,17 @@ class SetAutoRebalance(OperationType[AutoRebalanceParameters]):
         )
         return Plan(tuple(lines), (), {"on": is_enabled}, params, effects=[Effect("change", "cluster")])
 
-    def run(self, cluster: Cluster, params: AutoRebalanceParameters, report: Report) -> dict[str, Any]:
+    def run(self, cluster: Cluster, params: AutoRebalanceParameters, report: Report) -> AutoRebalanceResult:
         cluster.node_control().set_automatic_balance(params.enabled)
-        return {"on": params.enabled}
+        return AutoRebalanceResult(on=params.enabled)
 
     def verify_result(
-        self, cluster: Cluster, params: AutoRebalanceParameters, result: Mapping[str, Any]
+        self, cluster: Cluster, params: AutoRebalanceParameters, result: AutoRebalanceResult
     ) -> Iterable[str]:
         return differences(str(self.title), cluster.node_control().balance(), {"automatic": params.enabled})
 
-    def summary(self, result: Mapping[str, Any]) -> str:
-        return _("Enabled automatic rebalancing.") if result["on"] else _("Disabled automatic rebalancing.")
+    def summary(self, result: AutoRebalanceResult) -> str:
+        return _("Enabled automatic rebalancing.") if result.on else _("Disabled automatic rebalancing.")
 
 
 def _distribution(balance: Balance) -> str:

@@ -71,7 +71,7 @@ class DrainNode(BackgroundOperation[DrainNodeParameters]):
     verify_timeout_s = ELECTION_TIMEOUT_S
     unit: ClassVar[str] = ""
 
-    def plan(
+    def _build_plan(
         self, row: models.Cluster, cluster: Cluster, params: DrainNodeParameters
     ) -> Plan[DrainNodeParameters]:
         snapshot, name = cluster.status(), params.node
@@ -163,7 +163,9 @@ class ReturnNodeToService(OperationType[NodeParameters]):
     target_template = "{node}"
     verify_timeout_s = ELECTION_TIMEOUT_S
 
-    def plan(self, row: models.Cluster, cluster: Cluster, params: NodeParameters) -> Plan[NodeParameters]:
+    def _build_plan(
+        self, row: models.Cluster, cluster: Cluster, params: NodeParameters
+    ) -> Plan[NodeParameters]:
         name = params.node
         node = require_node(cluster.status(), name)
         lines = [
@@ -326,7 +328,7 @@ class RestartNode(BackgroundOperation[NodeProcessParameters]):
     verify_timeout_s = ELECTION_TIMEOUT_S
     unit: ClassVar[str] = ""
 
-    def plan(
+    def _build_plan(
         self, row: models.Cluster, cluster: Cluster, params: NodeProcessParameters
     ) -> Plan[NodeProcessParameters]:
         snapshot, name = cluster.status(), params.node
@@ -428,7 +430,7 @@ class KillNode(OperationType[NodeProcessParameters]):
     target_template = "{node}"
     verify_timeout_s = ELECTION_TIMEOUT_S
 
-    def plan(
+    def _build_plan(
         self, row: models.Cluster, cluster: Cluster, params: NodeProcessParameters
     ) -> Plan[NodeProcessParameters]:
         name = params.node

@@ -80,7 +80,7 @@ class ChangeReplicas(QueueOperation[ChangeReplicasParameters], BackgroundOperati
     unit: ClassVar[str] = ""
     verify_timeout_s = ELECTION_TIMEOUT_S
 
-    def plan(
+    def _build_plan(
         self, row: models.Cluster, cluster: Cluster, params: ChangeReplicasParameters
     ) -> Plan[ChangeReplicasParameters]:
         resolved = params.replace(add=params.add or None, remove=params.remove or None)
@@ -270,7 +270,7 @@ class AddNode(BackgroundOperation[MembershipParameters]):
     unit: ClassVar[str] = ""
     verify_timeout_s = ELECTION_TIMEOUT_S
 
-    def plan(
+    def _build_plan(
         self, row: models.Cluster, cluster: Cluster, params: MembershipParameters
     ) -> Plan[MembershipParameters]:
         snapshot = cluster.snapshot()
@@ -347,7 +347,9 @@ class RemoveNode(BackgroundOperation[NodeParameters]):
     unit: ClassVar[str] = "queues"
     verify_timeout_s = ELECTION_TIMEOUT_S
 
-    def plan(self, row: models.Cluster, cluster: Cluster, params: NodeParameters) -> Plan[NodeParameters]:
+    def _build_plan(
+        self, row: models.Cluster, cluster: Cluster, params: NodeParameters
+    ) -> Plan[NodeParameters]:
         snapshot, name = cluster.status(), params.node
         basis = {"state": require_node(snapshot, name).state, "nodes": len(snapshot.nodes)}
         refuse_if(removal_refusal(snapshot, name))
@@ -640,7 +642,7 @@ class SpreadReplicas(BackgroundOperation[Parameters]):
     unit: ClassVar[str] = "queues"
     verify_timeout_s = ELECTION_TIMEOUT_S
 
-    def plan(self, row: models.Cluster, cluster: Cluster, params: Parameters) -> Plan[Parameters]:
+    def _build_plan(self, row: models.Cluster, cluster: Cluster, params: Parameters) -> Plan[Parameters]:
         snapshot = cluster.snapshot()
         moves = _spread_moves(snapshot)
         if not moves:
@@ -723,7 +725,7 @@ class ConsolidateNodes(BackgroundOperation[MembershipParameters]):
     unit: ClassVar[str] = "queues"
     verify_timeout_s = ELECTION_TIMEOUT_S
 
-    def plan(
+    def _build_plan(
         self, row: models.Cluster, cluster: Cluster, params: MembershipParameters
     ) -> Plan[MembershipParameters]:
         snapshot = cluster.snapshot()

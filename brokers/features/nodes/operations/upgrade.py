@@ -67,7 +67,7 @@ class Upgrade(BackgroundOperation[UpgradeParameters]):
     has_instructions = True
     verify_timeout_s = ELECTION_TIMEOUT_S
 
-    def plan(
+    def _build_plan(
         self, row: models.Cluster, cluster: Cluster, params: UpgradeParameters
     ) -> Plan[UpgradeParameters]:
         snapshot, version = cluster.status(), params.version

@@ -77,7 +77,7 @@ class InviteStandby(SiteOperation[PairingParameters]):
     parameter_model = PairingParameters
     secret_result = "invitation"  # noqa: S105  a key, not a secret
 
-    def plan(
+    def _build_plan(
         self, row: models.Cluster, cluster: Cluster, params: PairingParameters
     ) -> Plan[PairingParameters]:
         status = cluster.standby().status()
@@ -111,7 +111,9 @@ class FollowPrimary(SiteOperation[FollowParameters]):
     title = gettext_lazy("Follow primary")
     parameter_model = FollowParameters
 
-    def plan(self, row: models.Cluster, cluster: Cluster, params: FollowParameters) -> Plan[FollowParameters]:
+    def _build_plan(
+        self, row: models.Cluster, cluster: Cluster, params: FollowParameters
+    ) -> Plan[FollowParameters]:
         status = cluster.standby().status()
         if status.role == "fenced":
             line = _("This site is paired again. It stays fenced, and keeps its messages until it rejoins.")
@@ -169,7 +171,9 @@ class SetMaxLag(SiteOperation[MaxLagParameters]):
     title = gettext_lazy("Set lag limit")
     parameter_model = MaxLagParameters
 
-    def plan(self, row: models.Cluster, cluster: Cluster, params: MaxLagParameters) -> Plan[MaxLagParameters]:
+    def _build_plan(
+        self, row: models.Cluster, cluster: Cluster, params: MaxLagParameters
+    ) -> Plan[MaxLagParameters]:
         status = cluster.standby().status()
         require_other_site(status)
         require_primary(status)
@@ -207,7 +211,7 @@ class ContinueAlone(SiteOperation[Parameters]):
     parameter_model = Parameters
     success_message = gettext_noop("This site continues alone until the standby has caught up.")
 
-    def plan(self, row: models.Cluster, cluster: Cluster, params: Parameters) -> Plan[Parameters]:
+    def _build_plan(self, row: models.Cluster, cluster: Cluster, params: Parameters) -> Plan[Parameters]:
         status = cluster.standby().status()
         other = require_other_site(status)
         require_primary(status)
@@ -240,7 +244,7 @@ class DetachStandby(SiteOperation[Parameters]):
     parameter_model = Parameters
     success_message = gettext_noop("Detached the standby. This cluster is no longer replicated.")
 
-    def plan(self, row: models.Cluster, cluster: Cluster, params: Parameters) -> Plan[Parameters]:
+    def _build_plan(self, row: models.Cluster, cluster: Cluster, params: Parameters) -> Plan[Parameters]:
         status = cluster.standby().status()
         other = require_other_site(status)
         require_primary(status)

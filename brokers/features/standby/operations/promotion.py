@@ -87,7 +87,9 @@ class Switchover(RoleChange[EpochParameters]):
     title = gettext_lazy("Switch over")
     parameter_model = EpochParameters
 
-    def plan(self, row: models.Cluster, cluster: Cluster, params: EpochParameters) -> Plan[EpochParameters]:
+    def _build_plan(
+        self, row: models.Cluster, cluster: Cluster, params: EpochParameters
+    ) -> Plan[EpochParameters]:
         status = cluster.standby().status()
         other = require_other_site(status)
         if status.role in ("fenced", "promoting") or other.role in ("fenced", "promoting"):
@@ -188,7 +190,7 @@ class Promote(RoleChange[PromoteParameters]):
         "save its stranded messages."
     )
 
-    def plan(
+    def _build_plan(
         self, row: models.Cluster, cluster: Cluster, params: PromoteParameters
     ) -> Plan[PromoteParameters]:
         status = cluster.standby().status()

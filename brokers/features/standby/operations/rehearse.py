@@ -65,7 +65,7 @@ class Rehearse(BackgroundOperation[Parameters]):
     parameter_model = Parameters
     unit: ClassVar[str] = ""
 
-    def plan(self, row: models.Cluster, cluster: Cluster, params: Parameters) -> Plan[Parameters]:
+    def _build_plan(self, row: models.Cluster, cluster: Cluster, params: Parameters) -> Plan[Parameters]:
         _promotable_status(cluster)
         lines = (
             _(

@@ -59,7 +59,9 @@ class Rejoin(SiteOperation[RejoinParameters], BackgroundOperation[RejoinParamete
     parameter_model = RejoinParameters
     unit: ClassVar[str] = ""
 
-    def plan(self, row: models.Cluster, cluster: Cluster, params: RejoinParameters) -> Plan[RejoinParameters]:
+    def _build_plan(
+        self, row: models.Cluster, cluster: Cluster, params: RejoinParameters
+    ) -> Plan[RejoinParameters]:
         status = cluster.standby().status()
         refuse_if(_rejection_reason(status))
         stranded = cluster.standby().stranded()
