@@ -166,7 +166,7 @@ def _dispatch(name: str, arguments: list[str]) -> None:
     elif [name, *arguments] == ["config", "check"]:
         _check_configuration()
     elif name == "cluster" and arguments and arguments[0] in lifecycle.ACTIONS:
-        raise SystemExit(lifecycle.main(f"{PROGRAM} cluster", arguments, paths.data_dir()))
+        lifecycle.main(f"{PROGRAM} cluster", arguments, paths.data_dir())
     elif HELP_OPTIONS.isdisjoint(arguments):
         _run(SUBCOMMANDS[name], arguments)
     else:

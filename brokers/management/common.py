@@ -7,13 +7,16 @@ import os
 import signal
 import threading
 from argparse import ArgumentParser, ArgumentTypeError
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from django.core.management.base import BaseCommand, CommandError
 
+from brokers.backup_storage.selection import Selection, build_selection
 from brokers.domain.errors import ClusterError
 from brokers.framework.operations import OPERATION_TYPES, runner
 from brokers.framework.operations.base import BackgroundOperation, OperationType, Plan
@@ -21,6 +24,7 @@ from brokers.framework.operations.filters import filter_lines
 from brokers.framework.operations.parameters import P, parse_parameters
 from brokers.framework.operations.risks import describe_effects
 from brokers.framework.operations.selection import MessageParameters, parse_headers
+from brokers.management.handlers import DEST_PREFIX, Options, run_handler, set_handler
 from brokers.management.interruption import (
     DEFAULT_CLUSTER,
     Interrupted,
@@ -28,7 +32,7 @@ from brokers.management.interruption import (
     is_resumable,
     run_interruptibly,
 )
-from brokers.management.options import DEST_PREFIX, add_parameter_options, read_parameter_options
+from brokers.management.options import add_parameter_options, read_parameter_options
 from brokers.management.subcommands import Subcommands
 from brokers.models import Cluster, Operation
 from brokers.system.allocator import start_trimming
@@ -36,6 +40,55 @@ from brokers.system.secret_url import SecretUrl
 
 PROGRESS_BAR_WIDTH: Final = 30
 PARTIAL_EXIT_STATUS: Final = 3
+
+
+@dataclass(frozen=True, kw_only=True)
+class ClusterOptions(Options):
+    """The options of every ``ClusterCommand``."""
+
+    cluster: str
+    json: bool
+
+
+@dataclass(frozen=True, kw_only=True)
+class RunOptions(ClusterOptions):
+    """The options of ``add_run_options``."""
+
+    dry_run: bool
+    reason: str = ""
+    rate: int | None = None
+
+
+@dataclass(frozen=True, kw_only=True)
+class QueueOptions(RunOptions):
+    """The options of every ``QueueCommand``."""
+
+    vhost: str
+
+
+@dataclass(frozen=True, kw_only=True)
+class SelectionOptions(Options):
+    """The options of ``add_selection_options``."""
+
+    header: list[str]
+
+    def parse_headers(self) -> dict[str, str]:
+        return parse_headers("\n".join(self.header))
+
+
+@dataclass(frozen=True, kw_only=True)
+class BackupSelectionOptions(Options):
+    """The options of ``add_backup_selection_options``."""
+
+    queue: list[list[str]] | None
+    delayed: list[list[str]] | None
+
+    @property
+    def selection(self) -> Selection:
+        return build_selection(self.queue, self.delayed)
+
+
+ClusterOptionsT = TypeVar("ClusterOptionsT", bound=ClusterOptions)
 
 
 class ClusterCommand(BaseCommand):
@@ -60,13 +113,31 @@ class ClusterCommand(BaseCommand):
         return subcommands
 
     def handle(self, *args: Any, **options: Any) -> None:
-        slug = options["cluster"]
+        run_handler(options)
+
+    def set_cluster_handler(
+        self,
+        parser: ArgumentParser,
+        options_class: type[ClusterOptionsT],
+        run: Callable[[Cluster, ClusterOptionsT], None],
+    ) -> None:
+        """Like ``set_handler``, for a handler that runs in ``use_cluster`` with the cluster of ``--cluster``."""
+
+        def run_on_cluster(options: ClusterOptionsT) -> None:
+            with self.use_cluster(options.cluster) as cluster:
+                run(cluster, options)
+
+        set_handler(parser, options_class, run_on_cluster)
+
+    @contextmanager
+    def use_cluster(self, slug: str) -> Iterator[Cluster]:
+        """Yield the cluster ``slug``. A ``ClusterError`` or ``ValueError`` is reported without a traceback."""
         cluster = Cluster.objects.filter(slug=slug).first()
         if cluster is None:
             slugs = ", ".join(Cluster.objects.values_list("slug", flat=True)) or "none"
             raise CommandError(f"Cluster {slug!r} does not exist. Available clusters: {slugs}.")
         try:
-            self.handle_cluster(cluster, options)
+            yield cluster
         except runner.AlreadyInProgress as error:
             message, operation = str(error), error.operation
             if operation is not None and is_resumable(operation):
@@ -77,16 +148,12 @@ class ClusterCommand(BaseCommand):
         except KeyboardInterrupt:
             raise Interrupted("The command was stopped.") from None
 
-    def handle_cluster(self, cluster: Cluster, options: dict[str, Any]) -> None:
-        """Run the command. A ``ClusterError`` or ``ValueError`` is reported without a traceback."""
-        raise NotImplementedError
-
     def confirm_or_preview(
         self,
         kind: OperationType[P],
         cluster: Cluster,
         params: P,
-        options: Mapping[str, Any],
+        options: RunOptions,
         json_keys: Sequence[str] = (),
     ) -> Operation | None:
         """Plan an operation and return it confirmed, or print the plan and return None for ``--dry-run``.
@@ -94,19 +161,19 @@ class ClusterCommand(BaseCommand):
         ``json_keys`` are the resolved parameters (or ``lines`` and ``warnings``) that ``--dry-run --json`` prints.
         Raises ``CommandError`` if the plan is rejected.
         """
-        rate = options.get("rate") or None
+        rate = options.rate or None
         if rate is not None and rate < 0:
             raise CommandError(f"--rate must not be negative, but is {rate}.")
         plan = kind.plan(cluster, cluster.adapter(), params)
         if plan.refusal:
-            if options["dry_run"] and plan.risks and not options["json"]:
+            if options.dry_run and plan.risks and not options.json:
                 self.stdout.write(format_plan(plan))
             raise CommandError(plan.refusal)
-        if not options["dry_run"]:
-            operation = runner.confirm(kind, cluster, plan, reason=options.get("reason", ""), rate=rate)
+        if not options.dry_run:
+            operation = runner.confirm(kind, cluster, plan, reason=options.reason, rate=rate)
             print_notices(self, operation)
             return operation
-        if options["json"] and json_keys:
+        if options.json and json_keys:
             values = {**plan.params.model_dump(), "lines": plan.lines, "warnings": plan.warnings}
             self.stdout.write(json.dumps({key: values[key] for key in json_keys}))
         else:
@@ -123,12 +190,12 @@ class QueueCommand(ClusterCommand):
         add_run_options(parser, rate_unit="messages")
 
     @staticmethod
-    def queue_parameters(kind: OperationType[P], options: Mapping[str, Any], **values: object) -> P:
-        """Return the validated parameters for the queue that ``options`` name."""
-        return parameters_from_options(kind, options, vhost=options["vhost"], name=options["queue"], **values)
+    def queue_parameters(kind: OperationType[P], options: QueueOptions, queue: str, /, **values: object) -> P:
+        """Return the validated parameters for ``queue`` in the virtual host of ``--vhost``."""
+        return parameters_from_options(kind, options, vhost=options.vhost, name=queue, **values)
 
 
-def parameters_from_options(kind: OperationType[P], options: Mapping[str, Any], **values: object) -> P:
+def parameters_from_options(kind: OperationType[P], options: Options, **values: object) -> P:
     """Validate the options from ``add_parameter_options``, plus public ``values``. Raises ``ValueError``."""
     return parse_parameters(kind, read_parameter_options(kind.parameter_model, options) | values)
 
@@ -269,10 +336,6 @@ def add_selection_options(
         add_time("--until", dest=DEST_PREFIX + "before", help="the former name of --before")
     help_text = "only messages with this header (repeatable; all must match)"
     parser.add_argument("--header", action="append", default=[], metavar="NAME=VALUE", help=help_text)
-
-
-def read_header_options(options: Mapping[str, Any]) -> dict[str, str]:
-    return parse_headers("\n".join(options["header"]))
 
 
 def add_time_option(parser: ArgumentParser, flag: str, help_text: str) -> None:

@@ -4,18 +4,48 @@ from __future__ import annotations
 
 import sys
 from argparse import ArgumentParser
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import Final, Literal, NoReturn
 
+from brokers.management.handlers import Options, run_handler, set_handler
 from brokers.management.subcommands import Subcommands
 
 ACTIONS: Final = ("health", "prepare-stop")
 DEFAULT_STOP_TIMEOUT_S: Final = 120.0
 
 
-def add_data_option(parser: ArgumentParser) -> None:
+@dataclass(frozen=True, kw_only=True)
+class DataOptions(Options):
+    """The options of every subcommand of ``mqconsole cluster``."""
+
+    data: Path
+
+    @property
+    def home(self) -> Path:
+        return self.data.expanduser().absolute()
+
+
+@dataclass(frozen=True, kw_only=True)
+class HealthOptions(DataOptions):
+    probe: Literal["live", "serving", "ready"]
+
+
+@dataclass(frozen=True, kw_only=True)
+class PrepareStopOptions(DataOptions):
+    timeout: float
+
+
+def create_subcommands(parser: ArgumentParser, default_home: Path) -> Subcommands:
+    """Return subcommands that share ``--data``."""
+    subcommands = Subcommands(parser, _add_data_option)
+    parser.set_defaults(data=default_home)
+    return subcommands
+
+
+def _add_data_option(parser: ArgumentParser) -> None:
     parser.add_argument("--data", type=Path, metavar="DIR", help="data directory (default: MQ_HOME)")
 
 
@@ -28,6 +58,7 @@ def add_subcommands(subcommands: Subcommands) -> None:
         help="live: running, or waiting for other machines; serving: serving clients; "
         "ready: serving clients, and no node reports data loss or waits for the standby",
     )
+    set_handler(health, HealthOptions, _check_health)
     prepare = subcommands.add(
         "prepare-stop",
         "wait until no queue needs this machine for its majority, then transfer leaderships",
@@ -40,41 +71,38 @@ def add_subcommands(subcommands: Subcommands) -> None:
         metavar="SECONDS",
         help="max time to wait (default: %(default)g)",
     )
+    set_handler(prepare, PrepareStopOptions, _prepare_stop)
 
 
-def run(home: Path, options: Mapping[str, Any]) -> int:
-    """Run the ``health`` or ``prepare-stop`` subcommand, and return the exit status."""
-    # Each action imports only its own modules, because probes run every few seconds.
-    if options["action"] == "health":
-        from brokers.embedded.supervisor.health import Unhealthy, check_live, check_ready
+def _check_health(options: HealthOptions) -> None:
+    # Each handler imports only its own modules, because probes run every few seconds.
+    from brokers.embedded.supervisor.health import Unhealthy, check_live, check_ready
 
-        probe = options["probe"]
-        try:
-            print(
-                check_live(home)
-                if probe == "live"
-                else check_ready(home, is_serving_enough=probe == "serving")
-            )
-        except Unhealthy as error:
-            return _fail(f"not {probe}: {error}")
-    else:
-        from brokers.embedded.supervisor.stop_preparation import StillNeeded, prepare_stop
-
-        try:
-            prepare_stop(home, options["timeout"], partial(print, flush=True))
-        except StillNeeded as error:
-            return _fail(str(error))
-    return 0
+    try:
+        if options.probe == "live":
+            print(check_live(options.home))
+        else:
+            print(check_ready(options.home, is_serving_enough=options.probe == "serving"))
+    except Unhealthy as error:
+        _fail(f"not {options.probe}: {error}")
 
 
-def main(program: str, arguments: Sequence[str], default_home: Path) -> int:
-    """Parse and run a ``health`` or ``prepare-stop`` command line, and return the exit status."""
+def _prepare_stop(options: PrepareStopOptions) -> None:
+    from brokers.embedded.supervisor.stop_preparation import StillNeeded, prepare_stop
+
+    try:
+        prepare_stop(options.home, options.timeout, partial(print, flush=True))
+    except StillNeeded as error:
+        _fail(str(error))
+
+
+def main(program: str, arguments: Sequence[str], default_home: Path) -> None:
+    """Parse and run a ``health`` or ``prepare-stop`` command line. Raises ``SystemExit`` on failure."""
     parser = ArgumentParser(prog=program)
-    add_subcommands(Subcommands(parser, add_data_option))
-    options = vars(parser.parse_args(arguments))
-    return run((options["data"] or default_home).expanduser().absolute(), options)
+    add_subcommands(create_subcommands(parser, default_home))
+    run_handler(vars(parser.parse_args(arguments)))
 
 
-def _fail(message: str) -> int:
+def _fail(message: str) -> NoReturn:
     print(message, file=sys.stderr)
-    return 1
+    raise SystemExit(1)

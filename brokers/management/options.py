@@ -9,15 +9,13 @@ from collections.abc import Collection, Mapping
 from getpass import getpass
 from pathlib import Path
 from types import NoneType, UnionType
-from typing import Annotated, Any, Final, Literal, Union, get_args, get_origin
+from typing import Annotated, Any, Literal, Union, get_args, get_origin
 
 from django.core.management.base import CommandError
 from pydantic.fields import FieldInfo
 
 from brokers.framework.operations.parameters import Parameters
-
-DEST_PREFIX: Final = "param_"
-"""The argparse ``dest`` prefix that separates an operation's parameters from a command's own options."""
+from brokers.management.handlers import DEST_PREFIX, Options
 
 
 def add_parameter_options(
@@ -52,12 +50,10 @@ def add_parameter_options(
 
 
 def read_parameter_options(
-    model: type[Parameters], options: Mapping[str, Any], exclude: Collection[str] = ()
+    model: type[Parameters], options: Options, exclude: Collection[str] = ()
 ) -> dict[str, Any]:
     """Return the parameters that were given, by field name. This reads the secrets not in ``exclude``."""
-    values = {
-        name: options[DEST_PREFIX + name] for name in model.public_fields() if DEST_PREFIX + name in options
-    }
+    values = {name: options.parameters[name] for name in model.public_fields() if name in options.parameters}
     return values | {
         name: _read_secret(name, options) for name in model.secret_fields() if name not in exclude
     }
@@ -158,21 +154,23 @@ def _add_secret_options(parser: ArgumentParser, name: str) -> None:
     group = parser.add_mutually_exclusive_group()
     group.add_argument(
         _flag(f"{name}_stdin"),
+        dest=f"{DEST_PREFIX}{name}_stdin",
         action="store_true",
         help=f"read the {name} from the first line of standard input",
     )
     group.add_argument(
         _flag(f"{name}_file"),
+        dest=f"{DEST_PREFIX}{name}_file",
         type=Path,
         metavar="FILE",
         help=f"read the {name} from the first line of this file; without either option, a terminal prompts for it",
     )
 
 
-def _read_secret(name: str, options: Mapping[str, Any]) -> str | None:
+def _read_secret(name: str, options: Options) -> str | None:
     """Return the secret from standard input, a file or a prompt, or None if none was given."""
-    path: Path | None = options.get(f"{name}_file")
-    if path is None and not options.get(f"{name}_stdin"):
+    path: Path | None = options.parameters.get(f"{name}_file")
+    if path is None and not options.parameters.get(f"{name}_stdin"):
         return _prompt(name) if sys.stdin is not None and sys.stdin.isatty() else None
     source = path or "standard input"
     try:

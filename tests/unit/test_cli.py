@@ -2,18 +2,24 @@
 
 from __future__ import annotations
 
+import argparse
+import dataclasses
 import errno
 import os
 import subprocess
 import sys
+from collections.abc import Iterator
 from pathlib import Path
+from types import GenericAlias
+from typing import Any, Literal, get_args, get_origin, get_type_hints
 from unittest.mock import Mock
 
 import pytest
-from django.core.management import get_commands
+from django.core.management import BaseCommand, get_commands, load_command_class
 from django.test import override_settings
 
 from brokers.embedded.engine import __version__
+from brokers.management.handlers import DEST_PREFIX
 from brokers.management.standalone import StandaloneCommand
 from brokers.text.installation import format_join_command, format_upgrade_command
 from mqconsole import cli, paths
@@ -79,6 +85,67 @@ def test_command_help_describes_its_arguments_and_hides_generic_options(name: st
     assert "--pythonpath" not in parser.format_help()
     if get_commands()[name].partition(".")[0] in PACKAGES and name != "migrate":
         assert [action.dest for action in parser._actions if not action.help] == []
+
+
+def runnable_parsers(
+    parser: argparse.ArgumentParser, inherited: dict[str, Any]
+) -> Iterator[tuple[argparse.ArgumentParser, dict[str, Any]]]:
+    """Yield each parser that can end a command line, with the type of each value in its result."""
+    types = dict(inherited)
+    subparsers = None
+    for action in parser._actions:
+        if isinstance(action, argparse._SubParsersAction):
+            subparsers = action
+        elif action.default is not argparse.SUPPRESS and not action.dest.startswith(DEST_PREFIX):
+            types[action.dest] = parsed_type(action)
+    if subparsers is None or not subparsers.required:
+        yield parser, types
+    if subparsers is not None:
+        for subparser in subparsers.choices.values():
+            yield from runnable_parsers(subparser, types)
+
+
+def parsed_type(action: argparse.Action) -> Any:
+    result: Any = action.type or str
+    if action.nargs == 0:
+        result = bool
+    elif not isinstance(result, type):
+        result = get_type_hints(result)["return"]
+    if action.nargs not in (None, 0, "?"):
+        result = GenericAlias(list, result)
+    if isinstance(action, argparse._AppendAction):
+        result = GenericAlias(list, result)
+    return result | None if action.default is None and not action.required else result
+
+
+def without_literals(annotation: Any) -> Any:
+    if get_origin(annotation) is list:
+        return GenericAlias(list, without_literals(get_args(annotation)[0]))
+    return str if get_origin(annotation) is Literal else annotation
+
+
+@pytest.mark.parametrize(
+    "name",
+    [name for name, app in get_commands().items() if app.partition(".")[0] in PACKAGES and name != "migrate"],
+)
+def test_options_classes_match_the_parsers(name: str) -> None:
+    generic_options = {action.dest for action in BaseCommand().create_parser(cli.PROGRAM, name)._actions}
+    command_parser = load_command_class(get_commands()[name], name).create_parser(cli.PROGRAM, name)
+    for parser, types in runnable_parsers(command_parser, {}):
+        parsed = {dest: kind for dest, kind in types.items() if dest not in generic_options | {"skip_checks"}}
+        handler = parser.get_default("handler")
+        if handler is None:
+            assert not parsed, f"{parser.prog} has options, so it needs set_handler()"
+            assert command_parser is parser or len(list(runnable_parsers(command_parser, {}))) == 1
+            continue
+        hints = get_type_hints(handler.options_class)
+        declared = {
+            field.name: without_literals(hints[field.name])
+            for field in dataclasses.fields(handler.options_class)
+            if field.name not in ("parameters", "action")
+            and (field.name in parsed or field.default is dataclasses.MISSING)
+        }
+        assert declared == parsed, parser.prog
 
 
 @pytest.mark.parametrize(

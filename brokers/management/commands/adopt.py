@@ -8,7 +8,7 @@ import sys
 import textwrap
 from argparse import ArgumentParser
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import asdict
+from dataclasses import asdict, dataclass
 from getpass import getpass
 from ipaddress import ip_address
 from typing import Any, Final, get_args
@@ -30,6 +30,7 @@ from brokers.framework.operations import OPERATION_TYPES, runner, worker
 from brokers.framework.operations.cluster_checks import format_names
 from brokers.framework.operations.parameters import RiskType, parse_parameters
 from brokers.management.common import format_plan, raise_unless_done, run_operation
+from brokers.management.handlers import Options, run_handler, set_handler
 from brokers.models import Cluster, Operation
 from brokers.system.environment import env
 from brokers.system.network import safe_http
@@ -49,6 +50,21 @@ MAX_LISTED_OBJECTS: Final = 10
 
 class NotConfirmed(Exception):
     """The user has seen the next step, and has not confirmed it."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class AdoptOptions(Options):
+    url: str
+    check: bool
+    finish: bool
+    roll_back: bool
+    vhost: str | None
+    amqp: str | None
+    node: list[str]
+    ignore_blockers: bool
+    accept_risk: list[RiskType]
+    yes: bool
+    json: bool
 
 
 class Command(BaseCommand):
@@ -92,15 +108,19 @@ class Command(BaseCommand):
         )
         parser.add_argument("--yes", action="store_true", help="do not ask for confirmation")
         parser.add_argument("--json", action="store_true", help="print the result as JSON")
+        set_handler(parser, AdoptOptions, self._adopt)
 
     def handle(self, *args: Any, **options: Any) -> None:
+        run_handler(options)
+
+    def _adopt(self, options: AdoptOptions) -> None:
         self._options = options
-        self._vhosts = [options["vhost"]] if options["vhost"] else []
-        if options["finish"] and self._vhosts:
+        self._vhosts = [options.vhost] if options.vhost else []
+        if options.finish and self._vhosts:
             raise CommandError("--finish applies to all virtual hosts. Remove --vhost.")
         try:
             self._row = self._load_cluster()
-            if options["check"]:
+            if options.check:
                 self._assess(Cluster(kind=Cluster.Kind.EMBEDDED))
             else:
                 self._continue()
@@ -112,7 +132,7 @@ class Command(BaseCommand):
     def _load_cluster(self) -> Cluster:
         """Return the registered cluster that has the URL, or else a new one. Nothing is saved."""
         try:
-            parts = urlsplit(self._options["url"])
+            parts = urlsplit(self._options.url)
         except ValueError:  # Its text can quote the password.
             parts = urlsplit("")
         # An unescaped / ? or # in a password ends the host early, and the errors below would then quote it.
@@ -124,7 +144,7 @@ class Command(BaseCommand):
         path = parts.path.rstrip("/").removesuffix("/api")
         url = f"{parts.scheme}://{parts.netloc.rpartition('@')[2]}{path}"
         self._allow_host(parts.hostname)
-        registered = () if self._options["check"] else Cluster.objects.filter(kind=Cluster.Kind.RABBITMQ)
+        registered = () if self._options.check else Cluster.objects.filter(kind=Cluster.Kind.RABBITMQ)
         row = next((row for row in registered if url in row.settings.get("urls", ())), None) or Cluster(
             kind=Cluster.Kind.RABBITMQ, name=f"RabbitMQ {parts.hostname}"[:100], settings={"urls": [url]}
         )
@@ -136,11 +156,11 @@ class Command(BaseCommand):
         if not password and not sys.stdin.isatty():
             raise CommandError(f"The password of RabbitMQ's user {user!r} is missing. Set MQ_ADOPT_PASSWORD.")
         row.settings = {**stored, "user": user, "password": password or getpass(f"Password of {user}: ")}
-        if any("@" in node for node in self._options["node"]):
+        if any("@" in node for node in self._options.node):
             raise CommandError("A URL for --node must look like http://rabbit2:15672, without a user.")
-        row.settings["urls"] = list(dict.fromkeys([*stored["urls"], *self._options["node"]]))
-        if self._options["amqp"]:
-            row.settings["amqp"] = [self._options["amqp"]]
+        row.settings["urls"] = list(dict.fromkeys([*stored["urls"], *self._options.node]))
+        if self._options.amqp:
+            row.settings["amqp"] = [self._options.amqp]
         row.adapter().test_connection()
         return row
 
@@ -154,7 +174,7 @@ class Command(BaseCommand):
             address for address in addresses if not safe_http.is_allowed(ip_address(address))
         ):
             allowed = [*map(str, settings.MQ_OUTGOING_ALLOWED), *refused]
-            if not self._options["check"]:
+            if not self._options.check:
                 raise CommandError(
                     f"{host} has a private address. Set MQ_OUTGOING_ALLOWED={','.join(allowed)} for this command. "
                     "If the console is running, restart it with the same setting."
@@ -165,8 +185,8 @@ class Command(BaseCommand):
         """Print the assessment. Raises ``CommandError`` if it has blockers."""
         self.stderr.write("Assessing RabbitMQ...", str)
         assessment = Assessment(self._row.adapter(), embedded.adapter(), self._vhosts or None)
-        blockers = 0 if self._options["ignore_blockers"] else len(assessment.at_level("blocker"))
-        if self._options["json"] and (self._options["check"] or blockers):
+        blockers = 0 if self._options.ignore_blockers else len(assessment.at_level("blocker"))
+        if self._options.json and (self._options.check or blockers):
             findings = [asdict(finding) for finding in assessment.findings]
             self.stdout.write(
                 json.dumps({"version": assessment.version, **assessment.counts, "findings": findings})
@@ -183,20 +203,20 @@ class Command(BaseCommand):
     def _continue(self) -> None:
         """Run the requested or the next steps, and print the state in which they leave the migration."""
         try:
-            if self._options["roll_back"]:
+            if self._options.roll_back:
                 survey_and_renew(embedded_row(), self._vhosts or list(MigrationState(self._row).latest))
-                operation = self._run(ROLL_BACK, {"vhost": self._options["vhost"]})
+                operation = self._run(ROLL_BACK, {"vhost": self._options.vhost})
                 # Resuming the rollback of one virtual host does not roll back the others.
                 while operation.params.get("vhost") and not self._vhosts:
                     operation = self._run(ROLL_BACK, {})
             elif MigrationState(self._row).finished is None:
-                if self._options["finish"]:
+                if self._options.finish:
                     self._run(FINISH, {})
                 else:
                     self._migrate()
         except NotConfirmed:
             # Without an option, the command also serves to print the state.
-            if self._options["roll_back"] or self._options["finish"]:
+            if self._options.roll_back or self._options.finish:
                 raise CommandError("The step was not confirmed. Repeat the command to run it.") from None
         state = MigrationState(self._row)
         if state.finished:
@@ -208,23 +228,23 @@ class Command(BaseCommand):
                 for vhost, usage in read_usage(self._row.adapter()).items()
             ]
             status, text = {"finished": False, "vhosts": rows}, format_status(rows)
-        self.stdout.write(json.dumps(status) if self._options["json"] else replace_unprintable(f"\n{text}"))
+        self.stdout.write(json.dumps(status) if self._options.json else replace_unprintable(f"\n{text}"))
 
     def _migrate(self) -> None:
         state = MigrationState(self._row)
-        if self._vhosts:
-            self._vhosts = linked_vhosts(self._row.adapter(), self._options["vhost"])
+        if self._options.vhost:
+            self._vhosts = linked_vhosts(self._row.adapter(), self._options.vhost)
         vhosts = self._vhosts or list(read_usage(self._row.adapter()))
         survey_and_renew(self._row, vhosts)  # The assessment and the plans can outlast a short x-expires.
         if not state.prepared.issuperset(vhosts):
             if self._assess(embedded_row()).unavailable_reason:
                 raise CommandError("The embedded cluster is not running. Start it with 'mqconsole run'.")
-            self._run(PREPARE, {"vhosts": self._vhosts, "ignore_blockers": self._options["ignore_blockers"]})
+            self._run(PREPARE, {"vhosts": self._vhosts, "ignore_blockers": self._options.ignore_blockers})
         for vhost in sorted(vhosts, key=lambda name: state.find_open(MIGRATE, name) is None):
             # Virtual hosts that links connect migrate together, and a client can return to RabbitMQ.
             usage = read_usage(self._row.adapter()).get(vhost)
             # The usage omits streams and links, so a virtual host that the user has named always runs.
-            is_due = vhost == self._options["vhost"] or not MigrationState(self._row).is_migrated(vhost)
+            is_due = vhost == self._options.vhost or not MigrationState(self._row).is_migrated(vhost)
             if usage and (is_due or usage.messages != 0 or usage.clients):
                 survey_and_renew(self._row, [vhost])
                 self._run(MIGRATE, {"vhost": vhost})
@@ -232,7 +252,7 @@ class Command(BaseCommand):
     def _run(self, name: str, values: Mapping[str, Any]) -> Operation:
         """Resume the open operation of type ``name``, or else confirm a new one, and run it to its end."""
         operation = MigrationState(self._row).find_open(name, values.get("vhost"))
-        if operation and self._options["accept_risk"]:  # An earlier acceptance covers only the earlier plan.
+        if operation and self._options.accept_risk:  # An earlier acceptance covers only the earlier plan.
             self._print(
                 f"To accept further risks, operation {operation.pk} will be canceled and planned again."
             )
@@ -258,7 +278,7 @@ class Command(BaseCommand):
 
     def _confirm(self, name: str, values: Mapping[str, Any]) -> Operation:
         kind = OPERATION_TYPES[name]
-        params = parse_parameters(kind, values).replace(accept_risks=self._options["accept_risk"])
+        params = parse_parameters(kind, values).replace(accept_risks=self._options.accept_risk)
         plan = kind.plan(self._row, self._row.adapter(), params)
         if plan.refusal:
             raise CommandError(plan.refusal)
@@ -273,7 +293,7 @@ class Command(BaseCommand):
 
     def _ask(self) -> None:
         """Raise ``NotConfirmed`` unless the user confirms the step that was printed last."""
-        if self._options["yes"]:
+        if self._options.yes:
             return
         if not sys.stdin.isatty() or input("Continue? [y/N] ").strip().lower() not in ("y", "yes"):
             self._print("This step was not run. To run it without a prompt, add --yes.")
@@ -288,7 +308,7 @@ class Command(BaseCommand):
 
     def _print(self, text: str) -> None:
         """Write text for the user, where it does not mix with JSON."""
-        (self.stderr if self._options["json"] else self.stdout).write(replace_unprintable(text), str)
+        (self.stderr if self._options.json else self.stdout).write(replace_unprintable(text), str)
 
 
 def _format_list(items: Iterable[str], indent: str = "  ", marker: str = "- ") -> str:

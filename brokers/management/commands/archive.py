@@ -4,22 +4,27 @@ from __future__ import annotations
 
 import json
 from argparse import ArgumentParser
-from typing import Any, Final
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Final
 
 import msgspec
 from django.core.management.base import CommandError
 from django.utils import timezone
 
 from brokers.backup_storage.archive.coverage import Gap
-from brokers.backup_storage.selection import build_selection
 from brokers.features.backups import deletion
 from brokers.features.backups.archive import runner as archiver
 from brokers.features.backups.operations.backup import Recovery, gap_scope
 from brokers.features.backups.operations.scheduling import SetArchive
 from brokers.features.backups.operations.verify import VerifyBackup
 from brokers.framework.operations import runner
+from brokers.framework.operations.parameters import RiskType
 from brokers.management.common import (
+    BackupSelectionOptions,
     ClusterCommand,
+    ClusterOptions,
     add_backup_selection_options,
     add_risk_option,
     add_time_option,
@@ -36,6 +41,19 @@ from brokers.models import Archive, Backup, Cluster, Operation
 from brokers.text.formatting import format_utc, size
 
 ARCHIVE_DEFAULTS: Final = {"base_hours": 6, "keep_days": 7}
+
+
+@dataclass(frozen=True, kw_only=True)
+class EnableOptions(ClusterOptions):
+    store: str
+    name: str
+    no_encryption: bool
+
+
+@dataclass(frozen=True, kw_only=True)
+class RecoveryOptions(ClusterOptions, BackupSelectionOptions):
+    at: float | None
+    accept_risk: list[RiskType]
 
 
 class Command(ClusterCommand):
@@ -59,12 +77,17 @@ class Command(ClusterCommand):
         add_parameter_options(
             enable, SetArchive.parameter_model, exclude=("enabled",), defaults=ARCHIVE_DEFAULTS
         )
+        self.set_cluster_handler(enable, EnableOptions, self._enable)
 
-        subcommands.add("off", "disable continuous archiving")
-        subcommands.add("status", "show the archives and their recovery points")
-        for name, summary in (
-            ("recover", "create a backup of a point in time"),
-            ("verify", "test that a point in time can be restored"),
+        disable = subcommands.add("off", "disable continuous archiving")
+        self.set_cluster_handler(disable, ClusterOptions, self._disable)
+
+        status = subcommands.add("status", "show the archives and their recovery points")
+        self.set_cluster_handler(status, ClusterOptions, self._status)
+
+        for name, summary, handler in (
+            ("recover", "create a backup of a point in time", self._recover),
+            ("verify", "test that a point in time can be restored", self._verify),
         ):
             subparser = subcommands.add(name, summary)
             add_time_option(
@@ -74,32 +97,31 @@ class Command(ClusterCommand):
             )
             add_backup_selection_options(subparser)
             add_risk_option(subparser, "use the last archived state if the archive does not cover the time")
+            self.set_cluster_handler(subparser, RecoveryOptions, handler)
 
-    def handle_cluster(self, cluster: Cluster, options: dict[str, Any]) -> None:
-        archiver.refresh(cluster)
-        match options["action"]:
-            case "on":
-                params = parameters_from_options(SetArchive(), options, enabled=True).replace(
-                    store=store_location(options["store"]),
-                    name=options["name"],
-                    encrypted=False if options["no_encryption"] else None,
-                )
-                operation = plan_and_run(SetArchive(), cluster, params)
-                self.stdout.write(f"Continuous archiving to {operation.result['name']} is enabled.")
-                self.stdout.write("Check which machines can write it with: mqconsole archive status")
-            case "off":
-                plan_and_run(SetArchive(), cluster, SetArchive.parameter_model(enabled=False))
-            case "status":
-                self._status(cluster, options["json"])
-            case "recover":
-                run_and_report(self, self._recover(cluster, options), options["json"])
-            case "verify":
-                self._verify(cluster, options)
+    @contextmanager
+    def use_cluster(self, slug: str) -> Iterator[Cluster]:
+        with super().use_cluster(slug) as cluster:
+            archiver.refresh(cluster)
+            yield cluster
 
-    def _status(self, cluster: Cluster, as_json: bool) -> None:
+    def _enable(self, cluster: Cluster, options: EnableOptions) -> None:
+        params = parameters_from_options(SetArchive(), options, enabled=True).replace(
+            store=store_location(options.store),
+            name=options.name,
+            encrypted=False if options.no_encryption else None,
+        )
+        operation = plan_and_run(SetArchive(), cluster, params)
+        self.stdout.write(f"Continuous archiving to {operation.result['name']} is enabled.")
+        self.stdout.write("Check which machines can write it with: mqconsole archive status")
+
+    def _disable(self, cluster: Cluster, options: ClusterOptions) -> None:
+        plan_and_run(SetArchive(), cluster, SetArchive.parameter_model(enabled=False))
+
+    def _status(self, cluster: Cluster, options: ClusterOptions) -> None:
         archives = list(cluster.archives.all())
         rows = [archiver.describe(archive) for archive in archives]
-        if as_json:
+        if options.json:
             self.stdout.write(json.dumps({"cluster": cluster.slug, "archives": rows}))
             return
         for archive, row in zip(archives, rows, strict=True):
@@ -127,27 +149,29 @@ class Command(ClusterCommand):
             raise CommandError(f"{cluster} has no archive. Start one with 'mqconsole archive on'.")
         return archive
 
-    def _recover(self, cluster: Cluster, options: dict[str, Any]) -> Operation:
+    def _recover(self, cluster: Cluster, options: RecoveryOptions) -> None:
+        run_and_report(self, self._confirm_recovery(cluster, options), options.json)
+
+    def _confirm_recovery(self, cluster: Cluster, options: RecoveryOptions) -> Operation:
         archive = self._latest_archive(cluster)
-        queues = build_selection(options["queue"], options["delayed"])
-        at = options["at"] or (archive.complete or timezone.now()).timestamp()
-        params = {"store": archive.store, "archive": archive.name, "at": at, "queues": queues}
+        at = options.at or (archive.complete or timezone.now()).timestamp()
+        params = {"store": archive.store, "archive": archive.name, "at": at, "queues": options.selection}
         operation = runner.plan_and_confirm(
-            Recovery(), cluster, {**params, "accept_risks": options["accept_risk"]}
+            Recovery(), cluster, {**params, "accept_risks": options.accept_risk}
         )
         print_notices(self, operation)
         return operation
 
-    def _verify(self, cluster: Cluster, options: dict[str, Any]) -> None:
+    def _verify(self, cluster: Cluster, options: RecoveryOptions) -> None:
         """Recover the point in time into a temporary backup, verify that backup, and delete it."""
-        recovery = self._recover(cluster, options)
+        recovery = self._confirm_recovery(cluster, options)
         run_operation(recovery, self)
         if recovery.state not in (Operation.State.DONE, Operation.State.PARTIAL):
-            print_result(self, recovery, options["json"])
+            print_result(self, recovery, options.json)
         backup = Backup.objects.get(pk=recovery.result["backup"])
         try:
             operation = runner.plan_and_confirm(VerifyBackup(), cluster, {"backup": backup.name})
             run_operation(operation, self)
         finally:
             deletion.delete_unchecked(backup)
-        print_result(self, operation, options["json"])
+        print_result(self, operation, options.json)

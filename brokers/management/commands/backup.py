@@ -5,10 +5,10 @@ from __future__ import annotations
 import json
 from argparse import ArgumentParser
 from collections import Counter
-from collections.abc import Mapping
+from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from django.core.management.base import CommandError
 
@@ -16,7 +16,6 @@ from brokers.adapters.compat.definitions import for_rabbitmq
 from brokers.adapters.interfaces.messages import MessageSearch
 from brokers.backup_storage.keys import Keys
 from brokers.backup_storage.reader import BackupReader
-from brokers.backup_storage.selection import Selection, build_selection
 from brokers.backup_storage.store import Store
 from brokers.domain.definition_items import without_link_resources
 from brokers.features.backups import deletion, schedule
@@ -34,9 +33,12 @@ from brokers.features.backups.operations.verify import VerifyBackup
 from brokers.features.backups.search import search_backup
 from brokers.framework.message_audit import record_message_access
 from brokers.framework.operations import runner
+from brokers.framework.operations.parameters import RiskType
 from brokers.framework.operations.search_gaps import describe_search_gaps
 from brokers.management.common import (
+    BackupSelectionOptions,
     ClusterCommand,
+    ClusterOptions,
     add_backup_selection_options,
     add_risk_option,
     add_time_option,
@@ -53,6 +55,43 @@ from brokers.text.naming import queue_name
 PREVIEW_CHARS: Final = 100
 
 
+@dataclass(frozen=True, kw_only=True)
+class CreateOptions(ClusterOptions, BackupSelectionOptions):
+    no_messages: bool
+    accept_risk: list[RiskType]
+
+
+@dataclass(frozen=True, kw_only=True)
+class NameOptions(ClusterOptions):
+    name: str
+
+
+@dataclass(frozen=True, kw_only=True)
+class SearchOptions(NameOptions, BackupSelectionOptions):
+    query: str
+
+
+@dataclass(frozen=True, kw_only=True)
+class DeleteOptions(NameOptions):
+    force: bool
+
+
+@dataclass(frozen=True, kw_only=True)
+class AdoptOptions(ClusterOptions):
+    name: str | None
+
+
+@dataclass(frozen=True, kw_only=True)
+class ScheduleOptions(ClusterOptions):
+    enabled: bool | None
+    next: float | None
+
+
+@dataclass(frozen=True, kw_only=True)
+class DefinitionsOptions(ClusterOptions):
+    file: Path | None
+
+
 class Command(ClusterCommand):
     """Create and manage backups, which are stored in MQ_BACKUPS."""
 
@@ -64,8 +103,10 @@ class Command(ClusterCommand):
         add_risk_option(
             create, "use a store that has none of the earlier backups, or another key than the latest one"
         )
+        self.set_cluster_handler(create, CreateOptions, self._create)
 
-        subcommands.add("list", "list the backups of the cluster")
+        list_parser = subcommands.add("list", "list the backups of the cluster")
+        self.set_cluster_handler(list_parser, ClusterOptions, self._list)
 
         search = subcommands.add(
             "search",
@@ -75,18 +116,25 @@ class Command(ClusterCommand):
         search.add_argument("name", help="name of the backup")
         search.add_argument("query", nargs="?", default="", help="search terms (default: all messages)")
         add_backup_selection_options(search)
+        self.set_cluster_handler(search, SearchOptions, self._search)
 
         verify = subcommands.add("verify", "restore a backup into a temporary cluster and compare the result")
         verify.add_argument("name", help="name of the backup")
+        self.set_cluster_handler(verify, NameOptions, self._verify)
 
         delete = subcommands.add("delete", "delete a backup")
         delete.add_argument("name", help="name of the backup")
         delete.add_argument("--force", action="store_true", help="allow deleting the last verified backup")
+        self.set_cluster_handler(delete, DeleteOptions, self._delete)
 
-        subcommands.add("scan", "list the backups in the store that are not registered in this console")
+        scan = subcommands.add(
+            "scan", "list the backups in the store that are not registered in this console"
+        )
+        self.set_cluster_handler(scan, ClusterOptions, self._scan)
 
         adopt = subcommands.add("adopt", "register backups that 'backup scan' lists")
         adopt.add_argument("name", nargs="?", help="name of the backup (default: all intact backups)")
+        self.set_cluster_handler(adopt, AdoptOptions, self._adopt)
 
         schedule_parser = subcommands.add(
             "schedule",
@@ -104,49 +152,44 @@ class Command(ClusterCommand):
             schedule_parser, "--next", "time of the next backup, such as 2026-11-24T03:00:00 (UTC)"
         )
         add_parameter_options(schedule_parser, SetBackupSchedule.parameter_model, exclude=("enabled", "due"))
+        self.set_cluster_handler(schedule_parser, ScheduleOptions, self._schedule)
 
         definitions = subcommands.add(
             "definitions", "print the definitions as JSON, or import a file as a backup"
         )
         definitions.add_argument("file", nargs="?", type=Path, help="definitions file to import")
+        self.set_cluster_handler(definitions, DefinitionsOptions, self._definitions)
 
-    def handle_cluster(self, cluster: Cluster, options: dict[str, Any]) -> None:
-        match options["action"]:
-            case "create":
-                selection, risks = _selection(options), options["accept_risk"]
-                operation = schedule.start(cluster, selection, dispatch=False, accept_risks=risks)
-                print_notices(self, operation)
-                try:
-                    run_and_report(self, operation, options["json"])
-                finally:  # A partial backup is usable too.
-                    if "name" in operation.result and not options["json"]:
-                        self.stdout.write(f"Backup: {operation.result['name']}")
-            case "list":
-                self._list(cluster, options["json"])
-            case "search":
-                self._search(cluster, options)
-            case "definitions":
-                self.stdout.write(self._definitions(cluster, options["file"]))
-            case "verify":
-                backup = self._get_backup(cluster, options["name"])
-                operation = runner.plan_and_confirm(VerifyBackup(), cluster, {"backup": backup.name})
-                run_and_report(self, operation, options["json"])
-            case "scan":
-                self._scan(options["json"])
-            case "adopt":
-                self._adopt(cluster, options["name"], options["json"])
-            case "schedule":
-                self.stdout.write(_schedule(cluster, options))
-            case "delete":
-                deletion.delete(self._get_backup(cluster, options["name"]), force=options["force"])
+    def _create(self, cluster: Cluster, options: CreateOptions) -> None:
+        if options.no_messages and options.selection is not None:
+            raise CommandError("--no-messages cannot be combined with --queue or --delayed.")
+        selection = [] if options.no_messages else options.selection
+        operation = schedule.start(cluster, selection, dispatch=False, accept_risks=options.accept_risk)
+        print_notices(self, operation)
+        try:
+            run_and_report(self, operation, options.json)
+        finally:  # A partial backup is usable too.
+            if "name" in operation.result and not options.json:
+                self.stdout.write(f"Backup: {operation.result['name']}")
 
-    @staticmethod
-    def _definitions(cluster: Cluster, file: Path | None) -> str:
-        """Import ``file`` and return the name of the new backup. Without a file, return the definitions as JSON."""
-        if file is not None:
-            return import_definitions(cluster, file.read_bytes()).name
+    def _verify(self, cluster: Cluster, options: NameOptions) -> None:
+        backup = self._get_backup(cluster, options.name)
+        operation = runner.plan_and_confirm(VerifyBackup(), cluster, {"backup": backup.name})
+        run_and_report(self, operation, options.json)
+
+    def _delete(self, cluster: Cluster, options: DeleteOptions) -> None:
+        deletion.delete(self._get_backup(cluster, options.name), force=options.force)
+
+    def _schedule(self, cluster: Cluster, options: ScheduleOptions) -> None:
+        self.stdout.write(_update_schedule(cluster, options))
+
+    def _definitions(self, cluster: Cluster, options: DefinitionsOptions) -> None:
+        """Import the file and print the name of the new backup. Without a file, print the definitions as JSON."""
+        if options.file is not None:
+            self.stdout.write(import_definitions(cluster, options.file.read_bytes()).name)
+            return
         definitions = without_link_resources(cluster.adapter().content().definitions()[1])
-        return json.dumps(for_rabbitmq(definitions), indent=2)
+        self.stdout.write(json.dumps(for_rabbitmq(definitions), indent=2))
 
     def _get_backup(self, cluster: Cluster, name: str) -> Backup:
         backup = cluster.backups.filter(name=name).first()
@@ -154,7 +197,7 @@ class Command(ClusterCommand):
             raise CommandError(f"Backup {name!r} does not exist. Run 'mqconsole backup list' for a list.")
         return backup
 
-    def _list(self, cluster: Cluster, as_json: bool) -> None:
+    def _list(self, cluster: Cluster, options: ClusterOptions) -> None:
         check_backups(cluster)
         earlier_uids = cluster.earlier_uids()
         backups = list(cluster.backups.all())
@@ -175,7 +218,7 @@ class Command(ClusterCommand):
             }
             for backup in backups
         ]
-        if as_json:
+        if options.json:
             self.stdout.write(json.dumps(rows))
             return
         explained_keys: set[str] = set()
@@ -192,16 +235,15 @@ class Command(ClusterCommand):
                 f"{row['name']}  {state}  {plurals.messages(backup.messages)}  {row['cut']}  {verification}"
             )
 
-    def _search(self, cluster: Cluster, options: Mapping[str, Any]) -> None:
-        backup = BackupReader(Store(), options["name"], Keys.load())
-        search = MessageSearch.parse(options["query"])
-        selection = build_selection(options["queue"], options["delayed"])
+    def _search(self, cluster: Cluster, options: SearchOptions) -> None:
+        backup = BackupReader(Store(), options.name, Keys.load())
+        search = MessageSearch.parse(options.query)
         record_message_access(cluster, "searched", None, backup=backup.manifest.name)
         gaps: Counter[str] = Counter()
         count = 0
-        for row in search_backup(backup, selection, search, gaps):
+        for row in search_backup(backup, options.selection, search, gaps):
             count += 1
-            if options["json"]:
+            if options.json:
                 self.stdout.write(json.dumps(row))
             else:  # repr() escapes the control characters that a publisher could send to this terminal.
                 source = f"{queue_name(row['vhost'], row['queue'])!r}  {row['position']}"
@@ -209,10 +251,10 @@ class Command(ClusterCommand):
         notes = (*partial_warnings(backup.manifest.read_failures), *describe_search_gaps(gaps))
         self.stderr.write("\n".join((f"Found {plurals.messages(count)}.", *notes)), str)
 
-    def _adopt(self, cluster: Cluster, name: str | None, as_json: bool) -> None:
-        """Register the backup ``name``, or all unregistered backups that have a valid manifest."""
-        names = [name] if name else []
-        for candidate in () if name else read_manifests(list_unregistered()):
+    def _adopt(self, cluster: Cluster, options: AdoptOptions) -> None:
+        """Register the named backup, or all unregistered backups that have a valid manifest."""
+        names = [options.name] if options.name else []
+        for candidate in () if options.name else read_manifests(list_unregistered()):
             if candidate.manifest is None:
                 self.stderr.write(f"Skipped {candidate.name}: {candidate.error}")
             else:
@@ -225,9 +267,9 @@ class Command(ClusterCommand):
         operation = plan_and_run(
             AdoptBackups(), cluster, AdoptBackups.parameter_model.load({"backups": names})
         )
-        self.stdout.write(json.dumps(operation.result) if as_json else operation.step)
+        self.stdout.write(json.dumps(operation.result) if options.json else operation.step)
 
-    def _scan(self, as_json: bool) -> None:
+    def _scan(self, cluster: Cluster, options: ClusterOptions) -> None:
         """List unregistered backups, such as those of another console or of an earlier installation."""
         rows = [
             {
@@ -240,7 +282,7 @@ class Command(ClusterCommand):
             }
             for candidate in read_manifests(list_unregistered())
         ]
-        if as_json:
+        if options.json:
             self.stdout.write(json.dumps(rows))
             return
         if not rows:
@@ -250,18 +292,11 @@ class Command(ClusterCommand):
             self.stdout.write(f"{row['name']}  {details}{'  partial' if row['partial'] else ''}")
 
 
-def _selection(options: Mapping[str, Any]) -> Selection:
-    selection = build_selection(options["queue"], options["delayed"])
-    if options["no_messages"] and selection is not None:
-        raise CommandError("--no-messages cannot be combined with --queue or --delayed.")
-    return [] if options["no_messages"] else selection
-
-
-def _schedule(cluster: Cluster, options: Mapping[str, Any]) -> str:
+def _update_schedule(cluster: Cluster, options: ScheduleOptions) -> str:
     """Apply the changes in ``options`` to the backup schedule, and return a description of the schedule."""
     kind = SetBackupSchedule()
-    due = None if options["next"] is None else datetime.fromtimestamp(options["next"], UTC).isoformat()
-    params = parameters_from_options(kind, options, enabled=options["enabled"], due=due)
+    due = None if options.next is None else datetime.fromtimestamp(options.next, UTC).isoformat()
+    params = parameters_from_options(kind, options, enabled=options.enabled, due=due)
     if params.model_dump(exclude_defaults=True):
         plan_and_run(kind, cluster, params)
     current = current_schedule(cluster)
@@ -270,7 +305,7 @@ def _schedule(cluster: Cluster, options: Mapping[str, Any]) -> str:
         if current.pk is not None
         else {**schedule_values(current), "enabled": False, "due": None}
     )
-    if options["json"]:
+    if options.json:
         return json.dumps(values)
     if not values["enabled"]:
         return (

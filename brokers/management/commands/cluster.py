@@ -6,8 +6,8 @@ import json
 import sys
 from argparse import ArgumentParser
 from collections.abc import Collection, Sequence
+from dataclasses import dataclass
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 from brokers.embedded.engine.config import ClusterConfig, ConfigError, normalize_host
@@ -28,8 +28,9 @@ from brokers.embedded.supervisor.health import describe_data_loss
 from brokers.embedded.supervisor.nodes import is_serving
 from brokers.embedded.supervisor.rotation import CREDENTIALS, RotationFailed, rotate
 from brokers.management import lifecycle
+from brokers.management.handlers import run_handler, set_handler
+from brokers.management.lifecycle import DataOptions
 from brokers.management.standalone import CommandError, StandaloneCommand
-from brokers.management.subcommands import Subcommands
 from brokers.system.environment import env
 
 EXIT_NOT_RUNNING = 3
@@ -42,15 +43,58 @@ EXIT_AWAITING_STANDBY = 5
 """Exit status of ``status`` when the primary holds messages until its standby responds."""
 
 
+@dataclass(frozen=True, kw_only=True)
+class LayoutOptions(DataOptions):
+    nodes: int | None
+    amqp_port: int | None
+
+
+@dataclass(frozen=True, kw_only=True)
+class RunNodesOptions(LayoutOptions):
+    join: str | None
+
+
+@dataclass(frozen=True, kw_only=True)
+class StatusOptions(DataOptions):
+    json: bool
+
+
+@dataclass(frozen=True, kw_only=True)
+class ShrinkOptions(DataOptions):
+    keep: list[str]
+
+
+@dataclass(frozen=True, kw_only=True)
+class RecoverOptions(DataOptions):
+    lost: list[str]
+    yes: bool
+
+
+@dataclass(frozen=True, kw_only=True)
+class SalvageOptions(DataOptions):
+    name: str
+    vhost: str
+    delayed: bool
+    force: bool
+    yes: bool
+
+
+@dataclass(frozen=True, kw_only=True)
+class RotateOptions(DataOptions):
+    credential: str
+
+
 class Command(StandaloneCommand):
     """Manage the broker on this machine, without the console and without a database."""
 
     def add_arguments(self, parser: ArgumentParser) -> None:
-        subcommands = Subcommands(parser, lifecycle.add_data_option)
-        _add_layout_options(
-            subcommands.add("start", "start the nodes in the background and wait for a quorum")
-        )
-        subcommands.add("stop", "stop the nodes that run in the background")
+        subcommands = lifecycle.create_subcommands(parser, self.home)
+        start = subcommands.add("start", "start the nodes in the background and wait for a quorum")
+        _add_layout_options(start)
+        set_handler(start, LayoutOptions, self._start)
+
+        stop = subcommands.add("stop", "stop the nodes that run in the background")
+        set_handler(stop, DataOptions, self._stop)
 
         status = subcommands.add(
             "status",
@@ -60,6 +104,7 @@ class Command(StandaloneCommand):
             f"{EXIT_AWAITING_STANDBY} if the site waits for its standby.",
         )
         status.add_argument("--json", action="store_true", help="print the result as JSON")
+        set_handler(status, StatusOptions, self._status)
 
         run = subcommands.add("run", "run the nodes in the foreground until Ctrl-C")
         _add_layout_options(run)
@@ -69,8 +114,10 @@ class Command(StandaloneCommand):
             help="join a cluster with an invitation from 'cluster invite'; '-' reads it from standard input, "
             "which keeps it out of the process list",
         )
+        set_handler(run, RunNodesOptions, self._run_nodes)
 
-        subcommands.add("invite", "print the command that adds another machine to the cluster")
+        invite = subcommands.add("invite", "print the command that adds another machine to the cluster")
+        set_handler(invite, DataOptions, self._invite)
 
         lifecycle.add_subcommands(subcommands)
 
@@ -82,6 +129,7 @@ class Command(StandaloneCommand):
         shrink.add_argument(
             "--keep", nargs="+", required=True, metavar="HOST", help="the MQ_HOST of each machine that stays"
         )
+        set_handler(shrink, ShrinkOptions, self._shrink)
 
         recovery = subcommands.add("recover", "resume after a majority of the nodes or of their data is lost")
         recovery.add_argument(
@@ -96,8 +144,10 @@ class Command(StandaloneCommand):
             action="store_true",
             help="run the recovery instead of only showing the possible data loss",
         )
+        set_handler(recovery, RecoverOptions, self._recover)
 
-        subcommands.add("scan", "start a disk scan on this machine's nodes")
+        scan = subcommands.add("scan", "start a disk scan on this machine's nodes")
+        set_handler(scan, DataOptions, self._scan)
 
         salvage = subcommands.add("salvage", "rebuild a queue that is fenced for data loss")
         salvage.add_argument("name", metavar="QUEUE", help="name of the queue")
@@ -107,6 +157,7 @@ class Command(StandaloneCommand):
             "--force", action="store_true", help="do not wait for an unreachable minority of the replicas"
         )
         salvage.add_argument("--yes", action="store_true", help="accept the loss instead of only showing it")
+        set_handler(salvage, SalvageOptions, self._salvage)
 
         rotation = subcommands.add("rotate", "replace a credential on all running nodes")
         rotation.add_argument(
@@ -114,47 +165,36 @@ class Command(StandaloneCommand):
             choices=CREDENTIALS,
             help="the cluster secret, the certificates of all machines, or the console's broker password",
         )
+        set_handler(rotation, RotateOptions, self._rotate)
 
     def handle(self, *args: Any, **options: Any) -> None:
-        home = (options["data"] or self.home).expanduser().absolute()
         try:
-            match options["action"]:
-                case "start":
-                    self._start(home, *_layout(options))
-                case "run":
-                    invitation = sys.stdin.readline() if options["join"] == "-" else options["join"]
-                    run_nodes(home, *_layout(options), invitation, self.stdout.write)
-                case "invite":
-                    self._invite(home)
-                case "health" | "prepare-stop":
-                    if status := lifecycle.run(home, options):
-                        raise SystemExit(status)
-                case "shrink":
-                    self._shrink(home, options["keep"])
-                case "recover":
-                    recover(home, options["lost"], options["yes"], self.stdout.write)
-                case "scan":
-                    self._scan(home)
-                case "salvage":
-                    self._salvage(home, options)
-                case "rotate":
-                    rotate(home, Credential(options["credential"]), self.stdout.write)
-                case "stop":
-                    stopped = stop_in_background(home)
-                    self.stdout.write(
-                        "The cluster has stopped." if stopped else f"No cluster is running in {home}."
-                    )
-                case "status":
-                    self._status(home, options["json"])
+            run_handler(options)
         except ControlError as error:
             raise CommandError(error.text) from error
         except (RecoveryFailed, RotationFailed) as error:
             raise CommandError(str(error)) from error
 
-    def _invite(self, home: Path) -> None:
+    def _run_nodes(self, options: RunNodesOptions) -> None:
+        invitation = sys.stdin.readline() if options.join == "-" else options.join
+        run_nodes(options.home, *_layout(options), invitation, self.stdout.write)
+
+    def _stop(self, options: DataOptions) -> None:
+        stopped = stop_in_background(options.home)
+        self.stdout.write(
+            "The cluster has stopped." if stopped else f"No cluster is running in {options.home}."
+        )
+
+    def _recover(self, options: RecoverOptions) -> None:
+        recover(options.home, options.lost, options.yes, self.stdout.write)
+
+    def _rotate(self, options: RotateOptions) -> None:
+        rotate(options.home, Credential(options.credential), self.stdout.write)
+
+    def _invite(self, options: DataOptions) -> None:
         from brokers.text.installation import format_join_command  # Needs Django's settings.
 
-        config = ClusterConfig.load(home)
+        config = ClusterConfig.load(options.home)
         control = ControlClient.from_config(config)
         local_node = next((node.name for node in config.local_nodes), None)
         invitation = control.send(api.Invite(new_report(config)), node=local_node)["invitation"]
@@ -162,7 +202,7 @@ class Command(StandaloneCommand):
             f"Run this command on the new machine within one hour:\n\n  {format_join_command(invitation)}\n"
         )
 
-    def _shrink(self, home: Path, keep: list[str]) -> None:
+    def _shrink(self, options: ShrinkOptions) -> None:
         # Only this subcommand needs the console's apps, which are slow to load. It does not use the database.
         import django
 
@@ -171,22 +211,23 @@ class Command(StandaloneCommand):
         from brokers.domain.errors import ClusterError
         from brokers.features.nodes.operations.shrink import shrink
 
+        home = options.home
         has_nodes = ClusterConfig.path(home).exists() and not is_attached(home)
         config = attach(home) if env.MQ_PEERS and not has_nodes else ClusterConfig.load(home)
-        hosts = {normalize_host(host) for host in keep}
+        hosts = {normalize_host(host) for host in options.keep}
         audit = partial(_audit_removal, config, hosts)
         try:
             shrink(EmbeddedCluster(home), hosts, config.host, self.stdout.write, audit)
         except ClusterError as error:
             raise CommandError(str(error)) from error
 
-    def _scan(self, home: Path) -> None:
-        config = ClusterConfig.load(home)
+    def _scan(self, options: DataOptions) -> None:
+        config = ClusterConfig.load(options.home)
         for node in config.local_nodes:
             ControlClient.from_config(config).send(api.StartDiskScan(), node=node.name)
             self.stdout.write(f"Started the disk scan of {node.name}.")
 
-    def _salvage(self, home: Path, options: dict[str, Any]) -> None:
+    def _salvage(self, options: SalvageOptions) -> None:
         # Like ``shrink``, this loads the console's apps but does not use the database.
         import django
 
@@ -196,12 +237,15 @@ class Command(StandaloneCommand):
         from brokers.features.nodes.operations.disk_damage import SalvageQueue, plan_salvage
         from brokers.framework.operations.verification import verify_outcome
 
-        kind, cluster = SalvageQueue(), EmbeddedCluster(home)
-        params = kind.load({name: options[name] for name in ("vhost", "name", "delayed", "force")})
+        kind = SalvageQueue()
+        cluster = EmbeddedCluster(options.home)
+        params = kind.load(
+            {"vhost": options.vhost, "name": options.name, "delayed": options.delayed, "force": options.force}
+        )
         try:
             plan = plan_salvage(cluster, params)
             self.stdout.write("\n".join((*plan.lines, *plan.warnings, *(risk.text for risk in plan.risks))))
-            if not options["yes"]:
+            if not options.yes:
                 self.stdout.write(
                     "Nothing was changed. To accept the loss, run this command again with --yes."
                 )
@@ -213,8 +257,8 @@ class Command(StandaloneCommand):
             raise CommandError(outcome.error)
         self.stdout.write(outcome.step)
 
-    def _start(self, home: Path, nodes: int | None, amqp_port: int | None, host: str | None) -> None:
-        config = start_in_background(home, nodes, amqp_port, host)
+    def _start(self, options: LayoutOptions) -> None:
+        config = start_in_background(options.home, *_layout(options))
         try:
             snapshot = ControlClient.from_config(config).send(api.GetSnapshot(queues=False))
         except ControlError as error:
@@ -228,16 +272,18 @@ class Command(StandaloneCommand):
             if node.name in serving:
                 listeners.append(f"{node.name} on {node.host}:{node.amqp}")
             else:
-                self.stdout.write(f"warning: {node.name} is not serving; see its log in {log_dir(home)}")
+                self.stdout.write(
+                    f"warning: {node.name} is not serving; see its log in {log_dir(options.home)}"
+                )
         self.stdout.write(f"The cluster is ready: {', '.join(listeners) or 'only other machines serve'}")
         if (url := http_api.url(config)) is not None:
             self.stdout.write(f"The management API is at {url}")
 
-    def _status(self, home: Path, as_json: bool) -> None:
+    def _status(self, options: StatusOptions) -> None:
         failure = None
         waiting: list[str] = []
         try:
-            config = ClusterConfig.load(home)
+            config = ClusterConfig.load(options.home)
             try:
                 control = ControlClient.from_config(config)
                 snapshot = control.send(api.GetSnapshot())
@@ -248,7 +294,7 @@ class Command(StandaloneCommand):
             failure, state = str(error), {"nodes": [], "queues": []}
         if waiting:
             state["waiting"] = waiting
-        self.stdout.write(json.dumps(state) if as_json else "\n".join(_format_status(state)))
+        self.stdout.write(json.dumps(state) if options.json else "\n".join(_format_status(state)))
         if failure is not None:
             raise CommandError(failure, returncode=EXIT_NOT_RUNNING)
         if "data_loss" in state:
@@ -289,11 +335,11 @@ def _add_layout_options(parser: ArgumentParser) -> None:
     )
 
 
-def _layout(options: dict[str, Any]) -> tuple[int | None, int | None, str | None]:
+def _layout(options: LayoutOptions) -> tuple[int | None, int | None, str | None]:
     """Return the number of local nodes, the first AMQP port and the address of this machine."""
     return (
-        env.MQ_NODES if options["nodes"] is None else options["nodes"],
-        env.MQ_AMQP_PORT if options["amqp_port"] is None else options["amqp_port"],
+        env.MQ_NODES if options.nodes is None else options.nodes,
+        env.MQ_AMQP_PORT if options.amqp_port is None else options.amqp_port,
         env.MQ_HOST,
     )
 

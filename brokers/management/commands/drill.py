@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from argparse import ArgumentParser
+from dataclasses import dataclass
 from typing import Any
 
 from django.core.management.base import CommandError
@@ -12,12 +13,25 @@ from brokers.features.drills.operations import Drill
 from brokers.features.drills.stages import FAULTS
 from brokers.management.common import (
     ClusterCommand,
+    RunOptions,
     add_run_options,
     parameters_from_options,
     run_and_report,
 )
 from brokers.management.interruption import Interrupted
 from brokers.models import Cluster
+
+
+@dataclass(frozen=True, kw_only=True)
+class DrillOptions(RunOptions):
+    queue: str | None
+    node: str | None
+    every_node: bool
+    fault: str
+    vhost: str
+    max_lost: int
+    max_unavailable: float | None
+    max_catch_up: float | None
 
 
 class Command(ClusterCommand):
@@ -54,18 +68,19 @@ class Command(ClusterCommand):
             help="objective: max time for replicas to catch up (default: no limit)",
         )
         add_run_options(parser)
+        self.set_cluster_handler(parser, DrillOptions, self._run)
 
-    def handle_cluster(self, cluster: Cluster, options: dict[str, Any]) -> None:
-        objective = Objective(options["max_lost"], options["max_unavailable"], options["max_catch_up"])
+    def _run(self, cluster: Cluster, options: DrillOptions) -> None:
+        objective = Objective(options.max_lost, options.max_unavailable, options.max_catch_up)
         kind = Drill()
-        params = parameters_from_options(kind, options, fault=options["fault"], **_drill_target(options))
+        params = parameters_from_options(kind, options, fault=options.fault, **_drill_target(options))
         operation = self.confirm_or_preview(
             kind, cluster, params.replace(objective=objective), options, ("nodes", "lines", "warnings")
         )
         if operation is None:
             return
         try:
-            run_and_report(self, operation, options["json"])
+            run_and_report(self, operation, options.json)
         except Interrupted:
             raise CommandError("The drill was interrupted, and its fault was reverted.") from None
         verdict = operation.result.get("verdict")
@@ -77,12 +92,12 @@ class Command(ClusterCommand):
             raise CommandError(f"The objective was missed. {details}")
 
 
-def _drill_target(options: dict[str, Any]) -> dict[str, Any]:
-    targets = [options["queue"] is not None, options["node"] is not None, options["every_node"]]
-    if sum(targets) != 1:
+def _drill_target(options: DrillOptions) -> dict[str, Any]:
+    targets = [options.queue is not None, options.node is not None, options.every_node]
+    if targets.count(True) != 1:
         raise CommandError("Specify exactly one of a queue, --node NODE and --every-node.")
-    if options["every_node"]:
+    if options.every_node:
         return {"scope": "cluster"}
-    if options["node"] is not None:
-        return {"scope": "node", "node": options["node"]}
-    return {"scope": "queue", "vhost": options["vhost"], "name": options["queue"]}
+    if options.node is not None:
+        return {"scope": "node", "node": options.node}
+    return {"scope": "queue", "vhost": options.vhost, "name": options.queue}

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import shutil
 from argparse import ArgumentParser
+from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
 from django.core.management import CommandError
 
@@ -13,13 +13,20 @@ from brokers.features.messages.operations import export
 from brokers.features.messages.operations.export import Export
 from brokers.management.common import (
     QueueCommand,
+    QueueOptions,
+    SelectionOptions,
     add_selection_options,
     print_result,
-    read_header_options,
     run_operation,
 )
 from brokers.models import Cluster, Operation
 from brokers.system.files import open_output
+
+
+@dataclass(frozen=True, kw_only=True)
+class ExportOptions(QueueOptions, SelectionOptions):
+    queue: str
+    output: Path | None
 
 
 class Command(QueueCommand):
@@ -35,10 +42,11 @@ class Command(QueueCommand):
             metavar="FILE",
             help="copy the export to this file (default: print its path in MQ_HOME)",
         )
+        self.set_cluster_handler(parser, ExportOptions, self._run)
 
-    def handle_cluster(self, cluster: Cluster, options: dict[str, Any]) -> None:
+    def _run(self, cluster: Cluster, options: ExportOptions) -> None:
         kind = Export()
-        params = self.queue_parameters(kind, options, headers=read_header_options(options))
+        params = self.queue_parameters(kind, options, options.queue, headers=options.parse_headers())
         operation = self.confirm_or_preview(kind, cluster, params, options, ("until", "count"))
         if operation is None:
             return
@@ -46,13 +54,13 @@ class Command(QueueCommand):
         file = export.export_path(operation.pk)
         if operation.state == Operation.State.DONE:
             export.record_download(operation)
-            if (output := options["output"]) is not None:
+            if (output := options.output) is not None:
                 try:
                     with file.open("rb") as source, open_output(output) as target:
                         shutil.copyfileobj(source, target)
                 except OSError as error:
                     raise CommandError(f"Cannot copy {file} to {output}: {error.strerror}") from error
                 file = output
-        print_result(self, operation, options["json"], file=str(file))
-        if not options["json"]:
+        print_result(self, operation, options.json, file=str(file))
+        if not options.json:
             self.stdout.write(str(file))

@@ -5,17 +5,30 @@ from __future__ import annotations
 import json
 from argparse import ArgumentParser
 from collections.abc import Iterator
+from dataclasses import dataclass
 from itertools import chain, islice
-from typing import Any, Final
+from typing import Final
 
 from brokers.adapters.interfaces.messages import DEFAULT_PREVIEW_BYTES
 from brokers.framework.message_audit import record_message_access
 from brokers.framework.operations.selection import MessageParameters, describe_omissions
-from brokers.management.common import ClusterCommand, add_selection_options, read_header_options
+from brokers.management.common import (
+    ClusterCommand,
+    ClusterOptions,
+    SelectionOptions,
+    add_selection_options,
+)
 from brokers.management.options import read_parameter_options
 from brokers.models import Cluster
 
 PAGE_SIZE: Final = 100
+
+
+@dataclass(frozen=True, kw_only=True)
+class MessagesOptions(ClusterOptions, SelectionOptions):
+    queues: list[str]
+    vhost: str
+    limit: int | None
 
 
 class Command(ClusterCommand):
@@ -27,16 +40,18 @@ class Command(ClusterCommand):
         parser.add_argument("--vhost", default="/", help="virtual host (default: /)")
         parser.add_argument("--limit", type=int, metavar="N", help="stop after this many messages")
         add_selection_options(parser, MessageParameters, exclude=("accept_risks",))
+        self.set_cluster_handler(parser, MessagesOptions, self._run)
 
-    def handle_cluster(self, cluster: Cluster, options: dict[str, Any]) -> None:
-        lines = chain.from_iterable(self._search(cluster, name, options) for name in options["queues"])
-        for line in islice(lines, options["limit"]):
+    def _run(self, cluster: Cluster, options: MessagesOptions) -> None:
+        lines = chain.from_iterable(self._search(cluster, name, options) for name in options.queues)
+        for line in islice(lines, options.limit):
             self.stdout.write(line)
 
-    def _search(self, cluster: Cluster, name: str, options: dict[str, Any]) -> Iterator[str]:
-        queue, browser = (options["vhost"], name), cluster.adapter().browser()
+    def _search(self, cluster: Cluster, name: str, options: MessagesOptions) -> Iterator[str]:
+        queue = (options.vhost, name)
+        browser = cluster.adapter().browser()
         values = read_parameter_options(MessageParameters, options)
-        params = MessageParameters(vhost=queue[0], name=name, headers=read_header_options(options), **values)
+        params = MessageParameters(vhost=queue[0], name=name, headers=options.parse_headers(), **values)
         record_message_access(cluster, "searched" if params.is_search else "viewed", queue)
         selection = browser.bound(queue, params.selection)
         for page in browser.pages(
@@ -49,4 +64,4 @@ class Command(ClusterCommand):
                 text = (
                     f"{name}  {row['position']}  {row.get('outcome', row['state'])}  {row['payload']!r:.200}"
                 )
-                yield json.dumps({"queue": name, **row}) if options["json"] else text
+                yield json.dumps({"queue": name, **row}) if options.json else text

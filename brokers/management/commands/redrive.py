@@ -4,19 +4,34 @@ from __future__ import annotations
 
 import json
 from argparse import ArgumentParser
+from dataclasses import dataclass
 from typing import Any, Final
 
 from django.core.management.base import CommandError
 
+from brokers.embedded.engine.control.message_rows import DeadLetterGroup
 from brokers.features.dead_letters.operations import Discard, Redrive
 from brokers.framework.operations.base import OperationType
-from brokers.management.common import QueueCommand, add_selection_options, read_header_options, run_and_report
+from brokers.management.common import (
+    QueueCommand,
+    QueueOptions,
+    SelectionOptions,
+    add_selection_options,
+    run_and_report,
+)
 from brokers.management.options import read_parameter_options
 from brokers.models import Cluster
 from brokers.system import clock
 
 POLL_INTERVAL_S: Final = 0.2
 COUNT_TIMEOUT_S: Final = 120.0
+
+
+@dataclass(frozen=True, kw_only=True)
+class RedriveOptions(QueueOptions, SelectionOptions):
+    queue: str | None
+    list: bool
+    discard: str | None
 
 
 class Command(QueueCommand):
@@ -38,34 +53,39 @@ class Command(QueueCommand):
             metavar="QUEUE",
             help="delete the messages instead; repeat the queue's name to confirm",
         )
+        self.set_cluster_handler(parser, RedriveOptions, self._run)
 
-    def handle_cluster(self, cluster: Cluster, options: dict[str, Any]) -> None:
-        if options["queue"] is None:
-            self._show_queues(cluster, options["json"])
-        elif options["list"]:
-            self._show_groups(cluster, options)
+    def _run(self, cluster: Cluster, options: RedriveOptions) -> None:
+        if options.queue is None:
+            self._show_queues(cluster, options.json)
+        elif options.list:
+            self._show_groups(cluster, options.queue, options)
         else:
-            self._run(cluster, options)
+            self._redrive_or_discard(cluster, options.queue, options)
 
     def _show_queues(self, cluster: Cluster, as_json: bool) -> None:
-        rows = []
-        for dead_letter_queue in cluster.adapter().dead_letters().queues():
-            queue = cluster.adapter().queue(*dead_letter_queue.key)
-            rows.append({"vhost": queue.vhost, "name": queue.name, "messages": queue.messages})
+        adapter = cluster.adapter()
+        queues = [adapter.queue(*queue.key) for queue in adapter.dead_letters().queues()]
         if as_json:
+            rows = [
+                {"vhost": queue.vhost, "name": queue.name, "messages": queue.messages} for queue in queues
+            ]
             self.stdout.write(json.dumps({"queues": rows}))
             return
-        for row in rows:
-            self.stdout.write(f"{row['messages']:>10,}  {row['vhost']} {row['name']}")
+        for queue in queues:
+            count = "unknown" if queue.messages is None else f"{queue.messages:,}"
+            self.stdout.write(f"{count:>10}  {queue.vhost} {queue.name}")
 
-    def _show_groups(self, cluster: Cluster, options: dict[str, Any]) -> None:
+    def _show_groups(self, cluster: Cluster, name: str, options: RedriveOptions) -> None:
         parameters = read_parameter_options(Redrive.parameter_model, options)
-        if options["header"] or any(value is not None for value in parameters.values()):
+        if options.header or any(value is not None for value in parameters.values()):
             raise CommandError(
                 "--list counts all messages of the queue. To filter them, use `mqconsole messages`."
             )
-        dead_letters, queue = cluster.adapter().dead_letters(), (options["vhost"], options["queue"])
-        summary, deadline = dead_letters.groups(queue), clock.monotonic() + COUNT_TIMEOUT_S
+        dead_letters = cluster.adapter().dead_letters()
+        queue = (options.vhost, name)
+        summary = dead_letters.groups(queue)
+        deadline = clock.monotonic() + COUNT_TIMEOUT_S
         # Do not wait for later messages, which can arrive without end.
         total = summary.messages
         while summary.is_counting and summary.counted < total and clock.monotonic() < deadline:
@@ -75,25 +95,32 @@ class Command(QueueCommand):
             raise CommandError(summary.unreadable_reason)
         if (listed := sum(group.count for group in summary.groups)) < summary.messages:
             self.stderr.write(f"The listed causes cover only {listed:,} of {summary.messages:,} messages.")
-        cause_fields = ("reason", "queue", "routing_key", "exception", "shape", "task")
-        rows = [
-            {name: getattr(group, name) for name in ("id", "count", *cause_fields)}
-            for group in summary.groups
-        ]
-        if options["json"]:
+        if options.json:
+            rows = [{"id": group.id, "count": group.count, **_cause(group)} for group in summary.groups]
             self.stdout.write(json.dumps({"messages": summary.messages, "groups": rows}))
             return
-        for row in rows:
-            cause = [row[name] for name in cause_fields if row[name]]
-            self.stdout.write(f"{row['count']:>10,}  {row['id']}  {' · '.join(map(str, cause))}")
+        for group in summary.groups:
+            cause = " · ".join(filter(None, _cause(group).values()))
+            self.stdout.write(f"{group.count:>10,}  {group.id}  {cause}")
 
-    def _run(self, cluster: Cluster, options: dict[str, Any]) -> None:
-        if options["discard"] not in (None, options["queue"]):
+    def _redrive_or_discard(self, cluster: Cluster, name: str, options: RedriveOptions) -> None:
+        if options.discard not in (None, name):
             raise CommandError(
-                f"To confirm, --discard must repeat the queue's name, {options['queue']!r}. Nothing was changed."
+                f"To confirm, --discard must repeat the queue's name, {name!r}. Nothing was changed."
             )
-        kind: OperationType[Any] = Redrive() if options["discard"] is None else Discard()
-        params = self.queue_parameters(kind, options, headers=read_header_options(options))
+        kind: OperationType[Any] = Redrive() if options.discard is None else Discard()
+        params = self.queue_parameters(kind, options, name, headers=options.parse_headers())
         operation = self.confirm_or_preview(kind, cluster, params, options, ("until", "count"))
         if operation is not None:
-            run_and_report(self, operation, options["json"])
+            run_and_report(self, operation, options.json)
+
+
+def _cause(group: DeadLetterGroup) -> dict[str, str]:
+    return {
+        "reason": group.reason,
+        "queue": group.queue,
+        "routing_key": group.routing_key,
+        "exception": group.exception,
+        "shape": group.shape,
+        "task": group.task,
+    }

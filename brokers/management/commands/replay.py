@@ -3,18 +3,24 @@
 from __future__ import annotations
 
 from argparse import ArgumentParser
-from typing import Any
+from dataclasses import dataclass
 
 from django.core.management.base import CommandError
 
 from brokers.features.messages.operations.replay import ReplayOperation
 from brokers.management.common import (
     QueueCommand,
+    QueueOptions,
+    SelectionOptions,
     add_selection_options,
-    read_header_options,
     run_and_report,
 )
 from brokers.models import Cluster
+
+
+@dataclass(frozen=True, kw_only=True)
+class ReplayOptions(QueueOptions, SelectionOptions):
+    queue: str
 
 
 class Command(QueueCommand):
@@ -24,12 +30,13 @@ class Command(QueueCommand):
         super().add_arguments(parser)
         parser.add_argument("queue", help="queue whose history is replayed")
         add_selection_options(parser, ReplayOperation.parameter_model)
+        self.set_cluster_handler(parser, ReplayOptions, self._run)
 
-    def handle_cluster(self, cluster: Cluster, options: dict[str, Any]) -> None:
+    def _run(self, cluster: Cluster, options: ReplayOptions) -> None:
         kind = ReplayOperation()
-        params = self.queue_parameters(kind, options, headers=read_header_options(options))
+        params = self.queue_parameters(kind, options, options.queue, headers=options.parse_headers())
         if params.to_queue is not None and params.to_exchange is not None:
             raise CommandError("--to-queue and --to-exchange are mutually exclusive.")
         operation = self.confirm_or_preview(kind, cluster, params, options, ("first", "end", "count"))
         if operation is not None:
-            run_and_report(self, operation, options["json"])
+            run_and_report(self, operation, options.json)

@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 from argparse import ArgumentParser
-from typing import Any
+from dataclasses import dataclass
 
 from django.core.management.base import CommandError
 
-from brokers.backup_storage.selection import build_selection
 from brokers.features.backups.operations.backup import Recovery
 from brokers.features.backups.operations.restore import Restore
 from brokers.features.backups.renaming import parse_rule
 from brokers.framework.operations.runner import AlreadyInProgress
 from brokers.management.common import (
+    BackupSelectionOptions,
     ClusterCommand,
+    RunOptions,
     add_backup_selection_options,
     add_time_option,
     parameters_from_options,
@@ -24,6 +25,17 @@ from brokers.management.common import (
 )
 from brokers.management.options import add_parameter_options
 from brokers.models import Archive, Cluster, Operation
+
+
+@dataclass(frozen=True, kw_only=True)
+class RestoreOptions(RunOptions, BackupSelectionOptions):
+    name: str | None
+    archive: str | None
+    at: float | None
+    no_messages: bool
+    since: float | None
+    until: float | None
+    rename: list[list[str]]
 
 
 class Command(ClusterCommand):
@@ -60,41 +72,43 @@ class Command(ClusterCommand):
             action="store_true",
             help="show the plan without running it",
         )
+        self.set_cluster_handler(parser, RestoreOptions, self._run)
 
-    def handle_cluster(self, cluster: Cluster, options: dict[str, Any]) -> None:
-        if (options["name"] is None) == (options["archive"] is None):
+    def _run(self, cluster: Cluster, options: RestoreOptions) -> None:
+        if (options.name is None) == (options.archive is None):
             raise CommandError("Specify either the name of a backup, or --archive and --at.")
-        if options["archive"] is not None and options["at"] is None:
+        if options.archive is not None and options.at is None:
             raise CommandError("--archive requires --at, the point in time to restore.")
-        queues = build_selection(options["queue"], options["delayed"])
-        backup_name = options["name"]
         kind = Restore()
-        params = parameters_from_options(kind, options, backup=backup_name or "recovered")
-        if options["archive"] is not None:
-            store, is_url, archive = options["archive"].rstrip("/").rpartition("/")
-            if not options["dry_run"]:
-                _check_no_open_restore(cluster, archive, options["at"])
+        params = parameters_from_options(kind, options, backup=options.name or "recovered")
+        if options.archive is not None and options.at is not None:
+            store, is_url, archive = options.archive.rstrip("/").rpartition("/")
+            if not options.dry_run:
+                _check_no_open_restore(cluster, archive, options.at)
             if not is_url:
                 store = Archive.objects.filter(name=archive).values_list("store", flat=True).first() or ""
             source = {
                 "store": store_location(store) if is_url else store,
                 "archive": archive,
-                "at": options["at"],
-                "queues": queues,
+                "at": options.at,
+                "queues": options.selection,
             }
             recovery = Recovery.parameter_model.load({**source, "accept_risks": params.accept_risks})
             recovered = plan_and_run(Recovery(), cluster, recovery)
             print_notices(self, recovered)
             backup_name = recovered.result["name"]
+        else:
+            backup_name = options.name
         params = params.replace(
             backup=backup_name,
-            queues=[] if options["no_messages"] else queues,
-            names=[parse_rule(rename) for rename in options["rename"]],
-            **{name: None if options[name] is None else int(options[name]) for name in ("since", "until")},
+            queues=[] if options.no_messages else options.selection,
+            names=[parse_rule(rename) for rename in options.rename],
+            since=None if options.since is None else int(options.since),
+            until=None if options.until is None else int(options.until),
         )
         operation = self.confirm_or_preview(kind, cluster, params, options)
         if operation is not None:
-            run_and_report(self, operation, options["json"])
+            run_and_report(self, operation, options.json)
 
 
 def _check_no_open_restore(cluster: Cluster, archive: str, at: float) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import sys
 from argparse import ArgumentParser
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
@@ -40,6 +41,7 @@ from brokers.management.common import (
     parameters_from_options,
     run_and_report,
 )
+from brokers.management.handlers import Options, run_handler, set_handler
 from brokers.management.interruption import DEFAULT_CLUSTER
 from brokers.management.options import add_parameter_options, read_parameter_options
 from brokers.management.subcommands import Subcommands
@@ -52,11 +54,29 @@ PROGRESS_INTERVAL_S: Final = 2.0
 CONTACT_TIMEOUT_S: Final = 15.0
 """Time for which ``rejoin`` waits for a restarted primary to learn of the promotion and to elect its leaders."""
 REPORT_TIMEOUT_S: Final = 2.0
-STORED_OPERATIONS: Final = {
-    "rejoin": "make this former primary the standby, and save its stranded messages",
-    "rehearse": "promote and verify a temporary copy of this standby",
-}
-"""The subcommands that need the console's database. ``mqconsole.cli`` loads the console only for these."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class SiteOptions(Options):
+    json: bool
+    yes: bool
+
+
+@dataclass(frozen=True, kw_only=True)
+class OperationOptions(SiteOptions):
+    dry_run: bool
+    reason: str
+
+
+@dataclass(frozen=True, kw_only=True)
+class FollowOptions(OperationOptions):
+    invitation: str
+    no_wait: bool
+
+
+@dataclass(frozen=True, kw_only=True)
+class MaxLagOptions(OperationOptions):
+    seconds: float | None
 
 
 class Command(BaseCommand):
@@ -68,7 +88,6 @@ class Command(BaseCommand):
     requires_system_checks = ()
 
     def add_arguments(self, parser: ArgumentParser) -> None:
-        """Add the subcommands. Each one is handled by the method ``handle_<name>``."""
         subcommands = Subcommands(parser, _add_shared_options)
 
         def add(name: str, summary: str, kind: OperationType[Any], *exclude: str) -> ArgumentParser:
@@ -79,73 +98,99 @@ class Command(BaseCommand):
             add_run_options(subparser)
             return subparser
 
-        subcommands.add("status", "show the role of this site and the recovery point")
-        add("invite", "on the primary, print a one-time invitation for a standby", InviteStandby())
+        status = subcommands.add("status", "show the role of this site and the recovery point")
+        set_handler(status, SiteOptions, self.handle_status)
+
+        invite = add("invite", "on the primary, print a one-time invitation for a standby", InviteStandby())
+        set_handler(invite, OperationOptions, self.handle_invite)
+
         follow = add("follow", "make this empty cluster a standby", FollowPrimary(), "invitation")
         follow.add_argument("invitation", help="the output of 'invite'; '-' reads it from standard input")
         follow.add_argument("--no-wait", action="store_true", help="do not wait for the first sync")
-        add("switchover", "reverse the roles of the sites without losing a message", Switchover())
-        add("promote", "make this standby the primary without the other site", Promote())
-        for name, summary in STORED_OPERATIONS.items():
+        set_handler(follow, FollowOptions, self.handle_follow)
+
+        switchover = add(
+            "switchover", "reverse the roles of the sites without losing a message", Switchover()
+        )
+        set_handler(switchover, OperationOptions, self.handle_switchover)
+
+        promote = add("promote", "make this standby the primary without the other site", Promote())
+        set_handler(promote, OperationOptions, self.handle_promote)
+
+        # These need the console's database. ``mqconsole.cli`` loads the console only for them.
+        for name, summary, handler in (
+            (
+                "rejoin",
+                "make this former primary the standby, and save its stranded messages",
+                self.handle_rejoin,
+            ),
+            ("rehearse", "promote and verify a temporary copy of this standby", self.handle_rehearse),
+        ):
             if kind := OPERATION_TYPES.get(f"standby-{name}"):
-                add(name, summary, kind)
+                set_handler(add(name, summary, kind), OperationOptions, handler)
             else:
                 subcommands.add(name, summary)
+
         max_lag = add("max-lag", "on the primary, set or remove the lag limit", SetMaxLag(), "max_lag")
         max_lag.add_argument("seconds", type=seconds, help="the limit, or 'off'")
-        add("continue-alone", "on a waiting primary, serve without the standby", ContinueAlone())
-        add("detach", "on the primary, end the replication to the standby", DetachStandby())
+        set_handler(max_lag, MaxLagOptions, self.handle_max_lag)
+
+        continue_alone = add(
+            "continue-alone", "on a waiting primary, serve without the standby", ContinueAlone()
+        )
+        set_handler(continue_alone, OperationOptions, self.handle_continue_alone)
+
+        detach = add("detach", "on the primary, end the replication to the standby", DetachStandby())
+        set_handler(detach, OperationOptions, self.handle_detach)
 
     def handle(self, *args: Any, **options: Any) -> None:
         # The row is not loaded, because the database may not exist, or may be lost with the other site.
         self.row = Cluster(slug=DEFAULT_CLUSTER, kind=Cluster.Kind.EMBEDDED)
-        self.cluster, self.options = self.row.adapter(), options
+        self.cluster = self.row.adapter()
         self._last_progress = ("", 0.0)
         self._reports: list[dict[str, Any]] = []
         try:
-            getattr(self, f"handle_{options['action'].replace('-', '_')}")()
+            run_handler(options)
         except (ValueError, ClusterError) as error:
             raise CommandError(str(error)) from error
         finally:
             self._share_reports()
 
-    def handle_status(self) -> None:
+    def handle_status(self, options: SiteOptions) -> None:
         status = self.cluster.standby().status()
-        self.stdout.write(
-            json.dumps(status_as_json(status)) if self.options["json"] else _format_status(status)
-        )
+        self.stdout.write(json.dumps(status_as_json(status)) if options.json else _format_status(status))
 
-    def handle_invite(self) -> None:
-        if (outcome := self.run_operation(InviteStandby())) is None or self.options["json"]:
-            self.print_outcome(outcome)
+    def handle_invite(self, options: OperationOptions) -> None:
+        if (outcome := self.run_operation(InviteStandby(), options)) is None or options.json:
+            self.print_outcome(outcome, options.json)
             return
         self.stderr.write(f"{outcome.step} On the standby, run: mqconsole standby follow INVITATION", str)
         self.stdout.write(outcome.result["invitation"])
 
-    def handle_follow(self) -> None:
-        invitation = self.options["invitation"]
+    def handle_follow(self, options: FollowOptions) -> None:
+        invitation = options.invitation
         outcome = self.run_operation(
-            FollowPrimary(), invitation=sys.stdin.readline() if invitation == "-" else invitation
+            FollowPrimary(), options, invitation=sys.stdin.readline() if invitation == "-" else invitation
         )
-        if outcome is not None and outcome.result["role"] == "standby" and not self.options["no_wait"]:
+        if outcome is not None and outcome.result["role"] == "standby" and not options.no_wait:
             self.wait_until_promotable()
-        self.print_outcome(outcome)
+        self.print_outcome(outcome, options.json)
 
-    def handle_switchover(self) -> None:
-        self.print_outcome(self.run_operation(Switchover(), asks=True))
+    def handle_switchover(self, options: OperationOptions) -> None:
+        self.print_outcome(self.run_operation(Switchover(), options, asks=True), options.json)
 
-    def handle_promote(self) -> None:
-        self.print_outcome(self.run_operation(Promote(), asks=True))
+    def handle_promote(self, options: OperationOptions) -> None:
+        self.print_outcome(self.run_operation(Promote(), options, asks=True), options.json)
 
-    def handle_rejoin(self) -> None:
+    def handle_rejoin(self, options: OperationOptions) -> None:
         from brokers.features.standby.operations.rejoin import Rejoin, temporary_obstacle
 
         deadline = clock.monotonic() + CONTACT_TIMEOUT_S
         while (obstacle := temporary_obstacle(self.cluster)) and clock.monotonic() < deadline:
             self.show_progress(f"Waiting: {obstacle}")
             clock.sleep(POLL_INTERVAL_S)
-        operation = self.run_stored_operation(Rejoin(), asks=True)
-        if operation is None or self.options["json"]:
+        operation = self.run_stored_operation(Rejoin(), options, asks=True)
+        if operation is None or options.json:
             return
         if name := operation.result["backup"]:
             self.stdout.write(f"To list or search these messages: mqconsole backup search {name} [QUERY]")
@@ -154,45 +199,49 @@ class Command(BaseCommand):
             )
         self.stdout.write("To switch back once this site is promotable: mqconsole standby switchover")
 
-    def handle_rehearse(self) -> None:
-        self.run_stored_operation(OPERATION_TYPES["standby-rehearse"])
+    def handle_rehearse(self, options: OperationOptions) -> None:
+        self.run_stored_operation(OPERATION_TYPES["standby-rehearse"], options)
 
-    def handle_max_lag(self) -> None:
-        self.print_outcome(self.run_operation(SetMaxLag(), max_lag=self.options["seconds"]))
+    def handle_max_lag(self, options: MaxLagOptions) -> None:
+        self.print_outcome(self.run_operation(SetMaxLag(), options, max_lag=options.seconds), options.json)
 
-    def handle_continue_alone(self) -> None:
-        self.print_outcome(self.run_operation(ContinueAlone(), asks=True))
+    def handle_continue_alone(self, options: OperationOptions) -> None:
+        self.print_outcome(self.run_operation(ContinueAlone(), options, asks=True), options.json)
 
-    def handle_detach(self) -> None:
-        self.print_outcome(self.run_operation(DetachStandby(), asks=True))
+    def handle_detach(self, options: OperationOptions) -> None:
+        self.print_outcome(self.run_operation(DetachStandby(), options, asks=True), options.json)
 
     def run_operation(
-        self, kind: OperationType[Any], *, asks: bool = False, **values: object
+        self, kind: OperationType[Any], options: OperationOptions, *, asks: bool = False, **values: object
     ) -> Outcome | None:
         """Plan, run, verify and audit an operation. Return None after ``--dry-run``. Raises ``CommandError``.
 
         With ``asks``, a user at a terminal must confirm the plan. ``values`` are parameters that are not options.
         """
         params = parse_parameters(
-            kind, read_parameter_options(kind.parameter_model, self.options, values) | values
+            kind, read_parameter_options(kind.parameter_model, options, values) | values
         )
-        if (plan := self.review_plan(kind, params, asks=asks)) is None:
+        if (plan := self.review_plan(kind, params, options, asks=asks)) is None:
             return None
-        self._audit(kind, "started", params=json.dumps(plan.params.as_json()), plan=format_plan(plan))
+        self._audit(
+            kind, options, "started", params=json.dumps(plan.params.as_json()), plan=format_plan(plan)
+        )
         try:
             with with_secret(params.reveal_secret()):
                 result = kind.run(self.cluster, plan.params, lambda percent, note: self.show_progress(note))
         except ClusterError as error:
-            self._audit(kind, "failed", error=str(error))
+            self._audit(kind, options, "failed", error=str(error))
             raise
         outcome = verify_outcome(kind, self.cluster, plan.params, result)
         if outcome.state != Operation.State.DONE:
-            self._audit(kind, "failed", error=outcome.error or outcome.step)
+            self._audit(kind, options, "failed", error=outcome.error or outcome.step)
             raise CommandError(outcome.error or outcome.step)
-        self._audit(kind, "finished", result=outcome.step)
+        self._audit(kind, options, "finished", result=outcome.step)
         return outcome
 
-    def run_stored_operation(self, kind: OperationType[Any], *, asks: bool = False) -> Operation | None:
+    def run_stored_operation(
+        self, kind: OperationType[Any], options: OperationOptions, *, asks: bool = False
+    ) -> Operation | None:
         """Run or resume an operation that the console's database records, and print its result.
 
         The database is created if only the broker has ever run here. Return None after ``--dry-run``.
@@ -202,39 +251,40 @@ class Command(BaseCommand):
             call_command("migrate", verbosity=0)
         self.row = Cluster.objects.get(slug=DEFAULT_CLUSTER)
         operation = self.row.operations.filter(kind=kind.name, state__in=Operation.OPEN_STATES).first()
-        if operation is None or self.options["dry_run"]:
+        if operation is None or options.dry_run:
             if (
-                plan := self.review_plan(kind, parameters_from_options(kind, self.options), asks=asks)
+                plan := self.review_plan(kind, parameters_from_options(kind, options), options, asks=asks)
             ) is None:
                 return None
-            operation = runner.confirm(kind, self.row, plan, reason=self.options["reason"])
+            operation = runner.confirm(kind, self.row, plan, reason=options.reason)
         else:
             self.stderr.write(f"Resuming operation {operation.pk}.", str)
             if operation.state == Operation.State.PAUSED:
                 worker.resume(operation)
-        run_and_report(self, operation, self.options["json"])
+        run_and_report(self, operation, options.json)
         return operation
 
-    def review_plan(self, kind: OperationType[P], params: P, *, asks: bool) -> Plan[P] | None:
+    def review_plan(
+        self, kind: OperationType[P], params: P, options: OperationOptions, *, asks: bool
+    ) -> Plan[P] | None:
         """Print the plan, and return it unless this is a dry run. Raises if it is refused or declined."""
-        options = self.options
         plan = kind.plan(self.row, self.cluster, params)
         refuse_if(plan.refusal)
-        if options["dry_run"]:
-            self.stdout.write(json.dumps(plan.as_json()) if options["json"] else format_plan(plan))
+        if options.dry_run:
+            self.stdout.write(json.dumps(plan.as_json()) if options.json else format_plan(plan))
             return None
         self.stderr.write(format_plan(plan), str)
-        if asks and not options["yes"] and sys.stdin is not None and sys.stdin.isatty():
+        if asks and not options.yes and sys.stdin is not None and sys.stdin.isatty():
             self.stderr.write("Continue? [y/N] ", str, ending="")
             self.stderr.flush()
             if sys.stdin.readline().strip().lower() not in ("y", "yes"):
                 raise CommandError("Nothing was changed.")
         return plan
 
-    def print_outcome(self, outcome: Outcome | None) -> None:
+    def print_outcome(self, outcome: Outcome | None, as_json: bool) -> None:
         if outcome is not None:
             result = {"state": outcome.state, **outcome.result}
-            self.stdout.write(json.dumps(result) if self.options["json"] else outcome.step)
+            self.stdout.write(json.dumps(result) if as_json else outcome.step)
 
     def show_progress(self, note: str) -> None:
         """Write ``note`` to standard error, unless it is a repetition or follows another one too soon."""
@@ -267,10 +317,10 @@ class Command(BaseCommand):
                 self.show_progress("; ".join(filter(None, (done, *details))))
             clock.sleep(POLL_INTERVAL_S)
 
-    def _audit(self, kind: OperationType[Any], state: str, **details: str) -> None:
+    def _audit(self, kind: OperationType[Any], options: OperationOptions, state: str, **details: str) -> None:
         """Save a report, which the console imports into its audit log. A full disk must not prevent a promotion."""
         config = ClusterConfig.load(settings.MQ_HOME)
-        details["reason"] = self.options["reason"]
+        details["reason"] = options.reason
         report = new_report(config, operation=kind.name, state=state, details=details)
         self._reports.append(report)
         try:

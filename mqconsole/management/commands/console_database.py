@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -29,6 +30,7 @@ from brokers.features.backups.operations.backup import BackUp
 from brokers.framework.db.encrypted_fields import key_id
 from brokers.framework.operations import identity, runner
 from brokers.management.common import run_and_report
+from brokers.management.handlers import Options, run_handler, set_handler
 from brokers.management.subcommands import Subcommands
 from brokers.models import Backup, Cluster, Operation
 from brokers.system.environment import env
@@ -36,6 +38,11 @@ from brokers.system.files import write_atomically
 
 MAX_CONSOLE_BACKUPS: Final = 24
 """The number of its own backups that this command retains. It is meant for cron, so it prunes older ones."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class RestoreOptions(Options):
+    name: str | None
 
 
 class Command(BaseCommand):
@@ -46,27 +53,29 @@ class Command(BaseCommand):
 
     def add_arguments(self, parser: CommandParser) -> None:
         subcommands = Subcommands(parser)
-        subcommands.add("backup", "back up the database and the definitions now, without messages")
+        backup = subcommands.add("backup", "back up the database and the definitions now, without messages")
+        set_handler(backup, Options, self._back_up)
         restore = subcommands.add(
             "restore", "restore the database from MQ_BACKUPS and move the console to this machine"
         )
         restore.add_argument("name", nargs="?", help="name of the backup (default: the newest)")
-        subcommands.add("take-over", "move the console to this machine without restoring the database")
+        set_handler(restore, RestoreOptions, self._restore)
+        take_over = subcommands.add(
+            "take-over", "move the console to this machine without restoring the database"
+        )
+        set_handler(take_over, Options, self._take_over)
 
     def handle(self, *args: Any, **options: Any) -> None:
         try:
-            match options["action"]:
-                case "backup":
-                    self._back_up()
-                case "restore":
-                    self._restore(options["name"])
-                case "take-over":
-                    console_host.request_takeover(settings.MQ_HOME)
-                    self.stdout.write("The next 'mqconsole run' starts the console on this machine.")
+            run_handler(options)
         except ClusterError as error:
             raise CommandError(str(error)) from error
 
-    def _back_up(self) -> None:
+    def _take_over(self, options: Options) -> None:
+        console_host.request_takeover(settings.MQ_HOME)
+        self.stdout.write("The next 'mqconsole run' starts the console on this machine.")
+
+    def _back_up(self, options: Options) -> None:
         if reason := console_database.exclusion_reason():
             raise CommandError(reason)
         has_database = _has_content(_database_path())
@@ -87,8 +96,9 @@ class Command(BaseCommand):
             except ClusterError as error:
                 self.stderr.write(f"Backup {backup.name} is retained: {error}")
 
-    def _restore(self, name: str | None) -> None:
-        store, keys = Store(), Keys.load()
+    def _restore(self, options: RestoreOptions) -> None:
+        store = Store()
+        keys = Keys.load()
         if connection.vendor != "sqlite":
             raise CommandError("Backups contain only SQLite databases. Unset DATABASE_URL to restore one.")
         if keys.encrypting is None:
@@ -98,7 +108,7 @@ class Command(BaseCommand):
             raise CommandError(
                 f"{database} exists. Stop the console, move {database.name}* to another directory, and try again."
             )
-        manifest = read_manifest(store, name, keys) if name else self._find_newest(store)
+        manifest = read_manifest(store, options.name, keys) if options.name else self._find_newest(store)
         # The database appears last and atomically, so a failed restore can be repeated.
         with TemporaryDirectory(prefix="console-restore-", dir=database.parent) as directory:
             staged = Path(directory) / database.name

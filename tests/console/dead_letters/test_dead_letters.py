@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+from dataclasses import replace
 from html import unescape
 from io import StringIO
 
@@ -374,6 +375,16 @@ def test_redrive_command(dead_letters: FakeDeadLetters) -> None:
     with pytest.raises(CommandError, match="Cluster 'nowhere' does not exist"):
         command("--cluster", "nowhere")
     assert [op.kind for op in Operation.objects.order_by("pk")] == ["redrive", "discard"]
+
+
+def test_redrive_command_lists_a_queue_whose_count_is_unknown(
+    dead_letters: FakeDeadLetters, fake: FakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    queue = replace(fake.queue("/", "orders.dead"), messages=None)
+    monkeypatch.setattr(fake, "queue", lambda vhost, name: queue)
+    out = StringIO()
+    call_command("redrive", stdout=out)
+    assert out.getvalue() == "   unknown  / orders.dead\n"
 
 
 def test_redrive_command_dry_run(dead_letters: FakeDeadLetters) -> None:

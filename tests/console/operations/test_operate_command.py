@@ -10,7 +10,9 @@ import pytest
 from django.core.management import CommandError, call_command
 
 from brokers.framework.operations import OPERATION_TYPES
+from brokers.management.commands.operate import OperationOptions
 from brokers.management.common import parameters_from_options
+from brokers.management.handlers import read_options
 from brokers.models import Cluster, Operation
 from mqconsole import cli
 from mqconsole.audit.models import Event
@@ -26,8 +28,9 @@ class Terminal(StringIO):
         return True
 
 
-def parse(*arguments: str) -> dict[str, Any]:
-    return vars(cli.load_command("operate").create_parser(cli.PROGRAM, "operate").parse_args(arguments))
+def parse(*arguments: str) -> OperationOptions:
+    parser = cli.load_command("operate").create_parser(cli.PROGRAM, "operate")
+    return read_options(OperationOptions, vars(parser.parse_args(arguments)))
 
 
 @pytest.mark.parametrize(
@@ -51,18 +54,19 @@ def parse(*arguments: str) -> dict[str, Any]:
 def test_options_become_typed_parameters(command_line: str, expected: dict[str, Any]) -> None:
     options = parse(*command_line.split())
     assert (
-        parameters_from_options(OPERATION_TYPES[options["action"]], options).model_dump(exclude_unset=True)
+        parameters_from_options(OPERATION_TYPES[options.action], options).model_dump(exclude_unset=True)
         == expected
     )
 
 
 def test_shared_options_can_precede_or_follow_the_operation() -> None:
-    assert parse("rebalance")["cluster"] == "local"
+    assert parse("rebalance").cluster == "local"
     for options in (
         parse("--cluster=shop", "--json", "rebalance"),
         parse("rebalance", "--cluster=shop", "--json"),
     ):
-        assert (options["cluster"], options["json"]) == ("shop", True)
+        assert options.cluster == "shop"
+        assert options.json
 
 
 def test_every_public_operation_has_help(capsys: pytest.CaptureFixture[str]) -> None:

@@ -2,12 +2,31 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 
+from brokers.management.handlers import Options, run_handler, set_handler
 from mqconsole.audit import chain, export
+
+
+@dataclass(frozen=True, kw_only=True)
+class VerifyOptions(Options):
+    heads: Path | None
+
+
+@dataclass(frozen=True, kw_only=True)
+class ExportOptions(Options):
+    json: bool
+    csv: bool
+    kind: str
+    actor: str
+    cluster: str
+    since: str
+    until: str
+    q: str
 
 
 class Command(BaseCommand):
@@ -24,6 +43,7 @@ class Command(BaseCommand):
         verify.add_argument(
             "--heads", type=Path, help="file with saved chain heads (default: MQ_HOME/audit-head.jsonl)"
         )
+        set_handler(verify, VerifyOptions, self._verify)
         export_parser = subparsers.add_parser("export", help="print events, oldest first")
         format_group = export_parser.add_mutually_exclusive_group()
         format_group.add_argument("--json", action="store_true", help="print JSON Lines (default)")
@@ -37,22 +57,29 @@ class Command(BaseCommand):
             ("q", "whose subject or details contain these words"),
         ):
             export_parser.add_argument(f"--{name}", default="", help=f"only events {condition}")
+        set_handler(export_parser, ExportOptions, self._export)
 
     def handle(self, *args: Any, **options: Any) -> None:
-        if options["action"] == "verify":
-            self._verify(options["heads"])
-            return
+        run_handler(options)
+
+    def _export(self, options: ExportOptions) -> None:
+        filters = {
+            "kind": options.kind,
+            "actor": options.actor,
+            "cluster": options.cluster,
+            "since": options.since,
+            "until": options.until,
+            "q": options.q,
+        }
         try:
-            events = export.filter_events(
-                {k: options[k] for k in ("kind", "actor", "cluster", "since", "until", "q")}
-            )
+            events = export.filter_events(filters)
         except ValueError as error:
             raise CommandError(str(error)) from None
-        for text in export.csv_lines(events) if options["csv"] else export.json_lines(events):
+        for text in export.csv_lines(events) if options.csv else export.json_lines(events):
             self.stdout.write(text, ending="")
 
-    def _verify(self, heads: Path | None) -> None:
-        verification = chain.verify(heads)
+    def _verify(self, options: VerifyOptions) -> None:
+        verification = chain.verify(options.heads)
         if not verification.is_intact:
             raise CommandError(
                 "audit log verification failed:  " + "\n  ".join(verification.problems), returncode=1
