@@ -45,19 +45,18 @@ def extend_router(existing: Router, topology: Topology, created: Sequence[Item])
 
 def _build_model(topology: Topology, vhost: str, created: Sequence[Item]) -> VHost:
     """Combine the new definitions of ``vhost`` with its existing ones, which an import does not replace."""
-    items = [item for item in created if item["vhost"] == vhost]
+    items = [item for item in created if item.vhost == vhost]
     policies = extract_policies(items)
     exchanges = [
-        Exchange(vhost, item["name"], item["type"], arguments=item["arguments"] or {})
+        Exchange(vhost, item.name, item.type, arguments=item.arguments)
         for item in items
         if item.section == "exchanges"
     ]
-    links = [
-        (item["source"], ResourceKind(item["destination_type"]), item["destination"], item["routing_key"])
+    bindings = [
+        Binding(vhost, item.source, ResourceKind(item.destination_type), item.destination, item.routing_key)
         for item in items
         if item.section == "bindings"
     ]
-    bindings = [Binding(vhost, source, kind, name, key or "") for source, kind, name, key in links]
     with suppress(NotFound):  # The virtual host is new too.
         declared = all_rows(topology.exchanges, replace(ALL, vhost=vhost))
         exchanges += declared

@@ -58,7 +58,7 @@ def unsupported_setting(name: str) -> str:
 
 def missing_password(item: Item) -> Iterator[Omission]:
     """Yield an omission if ``item`` is a link with a masked password, as in an unencrypted backup."""
-    if item.is_link and PASSWORD_MASK in str(item["value"]):
+    if item.is_link and PASSWORD_MASK in str(item.value):
         yield Omission(
             item, _("the backup does not contain its password, so enter that again"), is_whole=False
         )
@@ -68,14 +68,14 @@ def extract_policies(items: Iterable[Item]) -> list[PolicyRow]:
     return [policy for item in items if (policy := item.policy)]
 
 
-def queue_from_definition(row: Row) -> Queue:
+def queue_from_definition(item: Item) -> Queue:
     """Build a ``Queue`` record, without messages, from a queue's entry in exported definitions."""
-    arguments = row.get("arguments") or {}
-    return Queue(row["vhost"], row["name"], type=arguments.get("x-queue-type", "quorum"), arguments=arguments)
+    queue_type = str(item.arguments.get("x-queue-type", "quorum"))
+    return Queue(item.vhost, item.name, type=queue_type, arguments=item.arguments)
 
 
 def short_name(item: Item) -> str:
-    return f"{item['source']} → {item['destination']}" if item.ends else str(item["name"] or item["user"])
+    return f"{item.source} → {item.destination}" if item.ends else item.name or item.user
 
 
 def format_items(items: Iterable[Item]) -> str:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable, Iterator, Mapping
+from collections.abc import Container, Iterator, Mapping
 from typing import Final
 
 from brokers.adapters.compat.releases import DELAYED_RETRY_POLICIES_SINCE, MIRRORING_REMOVED_SINCE
@@ -57,22 +57,18 @@ def for_rabbitmq(definitions: Definitions, release: tuple[int, ...] = ()) -> Def
     RabbitMQ cannot check, the limit ``max-bytes`` and policy keys that the release does not support are removed.
     """
     unknown = _unknown_policy_keys(release)
-    default_types = {item["name"]: item["default_queue_type"] for item in items_of(definitions, "vhosts")}
-    policies = [_without_keys(unknown, row) for row in definitions.get("policies", ())]
+    default_types = {item.name: item.default_queue_type for item in items_of(definitions, "vhosts")}
+    policies = [_without_keys(unknown, item) for item in items_of(definitions, "policies")]
+    parameters = [_with_supported_settings(item, unknown) for item in items_of(definitions, "parameters")]
     return {
         **definitions,
         "policies": [row for row in policies if row["definition"] != {}],
-        "parameters": [
-            {**row, "value": _without_keys(unknown, row["value"])}
-            if row["component"] == OPERATOR_POLICY
-            else row
-            for row in _without_max_bytes(items_of(definitions, "parameters"))
-        ],
+        "parameters": [row for row in parameters if row is not None],
         "vhosts": [_without_undefined_default(row) for row in definitions.get("vhosts", ())],
         "queues": [
-            _with_type(item, default_types.get(item["vhost"])) for item in items_of(definitions, "queues")
+            _with_type(item, default_types.get(item.vhost)) for item in items_of(definitions, "queues")
         ],
-        "users": [_with_supported_hash(row) for row in definitions.get("users", ())],
+        "users": [_with_supported_hash(item) for item in items_of(definitions, "users")],
     }
 
 
@@ -90,16 +86,12 @@ def omissions(
         return
     yield from missing_password(item)
     if has_max_bytes(item):
-        yield Omission(item, unsupported_setting(MAX_BYTES), is_whole=len(item["value"]) == 1)
+        yield Omission(item, unsupported_setting(MAX_BYTES), is_whole=len(item.limits) == 1)
     if item.section == "queues":
-        unknown = sorted({f"x-{name}" for name in EMBEDDED_ONLY_KEYS} & item["arguments"].keys())
+        unknown = sorted({f"x-{name}" for name in EMBEDDED_ONLY_KEYS} & item.arguments.keys())
     for name in unknown:
         yield Omission(item, unsupported_setting(name), is_whole=False)
-    if (
-        item.section == "users"
-        and item["password_hash"]
-        and not _with_supported_hash(item.row)["password_hash"]
-    ):
+    if item.section == "users" and item.password_hash and not _has_supported_hash(item):
         yield Omission(
             item, _("RabbitMQ cannot check this password hash, so set a new password"), is_whole=False
         )
@@ -107,33 +99,31 @@ def omissions(
 
 def has_max_bytes(item: Item) -> bool:
     """Return whether an item holds the limits of a virtual host, and ``max-bytes`` is one of them."""
-    return (
-        item["component"] == VHOST_LIMITS
-        and isinstance(item["value"], Mapping)
-        and MAX_BYTES in item["value"]
-    )
+    return item.component == VHOST_LIMITS and MAX_BYTES in item.limits
 
 
-def _without_max_bytes(parameters: Iterable[Item]) -> Iterator[Row]:
-    for item in parameters:
-        if not has_max_bytes(item):
-            yield item.row
-        elif limits := {name: limit for name, limit in item["value"].items() if name != MAX_BYTES}:
-            yield {**item.row, "value": limits}
+def _with_supported_settings(parameter: Item, unknown_keys: Container[str]) -> Row | None:
+    """Return a parameter without the settings that RabbitMQ rejects, or None if it is left without limits."""
+    if has_max_bytes(parameter):
+        limits = {name: limit for name, limit in parameter.limits.items() if name != MAX_BYTES}
+        return {**parameter.row, "value": limits} if limits else None
+    if parameter.component == OPERATOR_POLICY and isinstance(rules := parameter.row.get("value"), Mapping):
+        return {**parameter.row, "value": _without_keys(unknown_keys, Item("policies", rules))}
+    return parameter.row
 
 
 def _rejection(item: Item, exchange_types: Container[str], plugins: Container[str]) -> str:
     if item.section not in SECTIONS:
         return _("RabbitMQ does not import the section %s") % item.section
-    if item.is_link and item["paused"]:
+    if item.is_link and item.is_paused:
         return _("it is paused, but RabbitMQ would start it")
-    if item.section == "exchanges" and item["type"] not in exchange_types:
-        return _("this cluster has no exchange type %s") % item["type"]
+    if item.section == "exchanges" and item.type not in exchange_types:
+        return _("this cluster has no exchange type %s") % item.type
     if item.section == "queues" and item.is_reserved:
         return _("names that begin with amq. are reserved")
-    if item.section == "bindings" and "~" in str(item["routing_key"]) and item["arguments"]:
+    if item.section == "bindings" and "~" in item.routing_key and item.arguments:
         return _("RabbitMQ's management API fails on bindings with both a ~ in the routing key and arguments")
-    for name in policy.definition if (policy := item.policy) else [item["component"]]:
+    for name in policy.definition if (policy := item.policy) else [item.component]:
         if name in PLUGINS and PLUGINS[name] not in plugins:
             return _("the plugin %s is not enabled") % PLUGINS[name]
     return ""
@@ -174,23 +164,25 @@ def _without_undefined_default(vhost: Row) -> Row:
     return {**vhost, "metadata": metadata}
 
 
-def _without_keys(unknown: Container[str], policy: Row) -> Row:
-    if not isinstance(definition := Item("policies", policy)["definition"], Mapping):
-        return {**policy, "definition": None}
-    return {
-        **policy,
-        "definition": {name: value for name, value in definition.items() if name not in unknown},
-    }
+def _without_keys(unknown: Container[str], policy: Item) -> Row:
+    if not isinstance(policy.fields.get("definition"), Mapping):
+        return {**policy.row, "definition": None}
+    definition = {name: value for name, value in policy.definition.items() if name not in unknown}
+    return {**policy.row, "definition": definition}
 
 
 def _with_type(queue: Item, vhost_default: str | None) -> Row:
-    if CLASSIC_ONLY_ARGUMENTS & queue["arguments"].keys() or not queue["durable"] or queue["auto_delete"]:
+    if CLASSIC_ONLY_ARGUMENTS & queue.arguments.keys() or not queue.is_durable or queue.is_auto_delete:
         return with_default_type(queue.row, "classic")
     default = vhost_default if vhost_default and vhost_default != UNDEFINED else "quorum"
-    return with_default_type(queue.row, queue["type"] or default)
+    return with_default_type(queue.row, queue.type or default)
 
 
-def _with_supported_hash(user: Row) -> Row:
-    if str(user.get("hashing_algorithm", HASHING_MODULE_PREFIX)).startswith(HASHING_MODULE_PREFIX):
-        return user
-    return {**user, "password_hash": "", "hashing_algorithm": f"{HASHING_MODULE_PREFIX}sha256"}
+def _has_supported_hash(user: Item) -> bool:
+    return "hashing_algorithm" not in user.row or user.hashing_algorithm.startswith(HASHING_MODULE_PREFIX)
+
+
+def _with_supported_hash(user: Item) -> Row:
+    if _has_supported_hash(user):
+        return user.row
+    return {**user.row, "password_hash": "", "hashing_algorithm": f"{HASHING_MODULE_PREFIX}sha256"}

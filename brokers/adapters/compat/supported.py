@@ -55,16 +55,10 @@ def unknown_queue_arguments(queues: Iterable[Queue]) -> Iterator[str]:
 def unknown_routing_arguments(items: Collection[Item]) -> Iterator[str]:
     """Yield the unknown arguments of the exchanges and bindings among ``items``."""
     exchanges = [item for item in items if item.section == "exchanges"]
-    by_headers = {
-        item for item in exchanges if "headers" in (item["type"], item["arguments"].get(DELAYED_TYPE))
-    }
+    by_headers = {item for item in exchanges if "headers" in (item.type, item.arguments.get(DELAYED_TYPE))}
     for item in exchanges:
-        yield from describe_unknown(item.label, item["arguments"], EXCHANGE_ARGUMENTS)
+        yield from describe_unknown(item.label, item.arguments, EXCHANGE_ARGUMENTS)
     for item in items:
         # Any other argument of a headers exchange's binding is a header to match.
-        if (
-            item.ends
-            and item.ends[0] not in by_headers
-            and item["source"] not in ("amq.headers", "amq.match")
-        ):
-            yield from describe_unknown(item.label, item["arguments"], BINDING_ARGUMENTS)
+        if item.ends and item.ends[0] not in by_headers and item.source not in ("amq.headers", "amq.match"):
+            yield from describe_unknown(item.label, item.arguments, BINDING_ARGUMENTS)

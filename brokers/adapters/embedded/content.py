@@ -74,12 +74,12 @@ class EmbeddedContent(ControlCalls, Content):
 
     def unsupported(self, items: Iterable[Item]) -> Iterator[Omission]:
         items = list(items)
-        topic_exchanges = {item for item in items if item.section == "exchanges" and item["type"] == "topic"}
+        topic_exchanges = {item for item in items if item.section == "exchanges" and item.type == "topic"}
         for item in items:
             try:
                 reason = _rejection(item) or self._check_link(item)
-                if item.ends and (item["source"] == "amq.topic" or item.ends[0] in topic_exchanges):
-                    check_binding_key(item["routing_key"])
+                if item.ends and (item.source == "amq.topic" or item.ends[0] in topic_exchanges):
+                    check_binding_key(item.routing_key)
             except AmqpError as error:
                 reason = error.text
             except ValueError as error:
@@ -93,7 +93,7 @@ class EmbeddedContent(ControlCalls, Content):
                 yield from missing_password(item)
 
     def exports(self, item: Item) -> bool:
-        return bool(item["durable"]) and not (item.section == "queues" and item["auto_delete"])
+        return item.is_durable and not (item.section == "queues" and item.is_auto_delete)
 
     def import_definitions(self, definitions: Definitions) -> list[Omission]:
         rejected = []
@@ -177,24 +177,23 @@ def _rejection(item: Item) -> str:
     """
     if item.section not in SECTIONS:
         return _("the embedded cluster does not support %s") % item.section
-    if item.section == "parameters" and item["component"] not in (OPERATOR_POLICY, VHOST_LIMITS, *COMPONENTS):
-        return _("the embedded cluster does not support %s") % item["component"]
-    if item.section == "exchanges" and item["type"] not in TABLES:
-        return _("this cluster has no exchange type %s") % item["type"]
+    if item.section == "parameters" and item.component not in (OPERATOR_POLICY, VHOST_LIMITS, *COMPONENTS):
+        return _("the embedded cluster does not support %s") % item.component
+    if item.section == "exchanges" and item.type not in TABLES:
+        return _("this cluster has no exchange type %s") % item.type
     if policy := item.policy:
         check_policy(policy, policy.operator)
-    elif item["component"] == VHOST_LIMITS and isinstance(item["value"], dict):
-        check_limits(item["value"])
+    elif item.component == VHOST_LIMITS:
+        check_limits(item.limits)
     elif item.is_link:
-        parse_link(item["component"], item["value"])
+        parse_link(item.component, item.value)
     elif item.section == "queues":
-        check_queue_arguments(f"queue '{item['name']}'", item["arguments"])
+        check_queue_arguments(f"queue '{item.name}'", item.arguments)
     elif item.section in ("permissions", "topic_permissions"):
-        for name in ("configure", "write", "read"):
-            check_pattern(item[name] or "")
+        for pattern in item.permission_patterns:
+            check_pattern(pattern)
     elif item.section == "users":
-        if isinstance(item["limits"], dict):
-            check_limits(item["limits"], "user")
-        if item["password_hash"] and item["hashing_algorithm"]:
-            passwords.parse_hash(f"{item['hashing_algorithm']}${item['password_hash']}")
+        check_limits(item.limits, "user")
+        if item.password_hash and item.hashing_algorithm:
+            passwords.parse_hash(f"{item.hashing_algorithm}${item.password_hash}")
     return ""

@@ -9,6 +9,7 @@ from typing import Any, Final, Literal, NamedTuple
 from urllib.parse import quote
 
 from brokers.domain.content import Definitions
+from brokers.domain.definition_items import Item, definitions_of, items_of
 from brokers.domain.errors import RequestRejected
 from brokers.embedded.engine.core.links import shovel_messages
 from brokers.embedded.engine.core.links.definitions import KEEP_ROUTE
@@ -31,6 +32,11 @@ class LinkKey(NamedTuple):
     component: Component
     vhost: str
     name: str
+
+    @classmethod
+    def of(cls, link: Item) -> LinkKey:
+        """Return the key of a definition for which ``is_link`` is true."""
+        return cls("shovel" if link.component == "shovel" else "federation-upstream", link.vhost, link.name)
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,15 +98,12 @@ def without_move_objects(definitions: Definitions) -> Definitions:
 
     If restored, the shovels among them would reconnect forever. The exchanges stay, because messages name them.
     """
-    names = ("name", "user", "destination")
-    return {
-        section: [
-            row
-            for row in rows
-            if section == "exchanges" or not any(str(row.get(name)).startswith(MOVE_PREFIX) for name in names)
-        ]
-        for section, rows in definitions.items()
-    }
+    kept = (item for item in items_of(definitions) if item.section == "exchanges" or not _is_for_move(item))
+    return definitions_of(kept, definitions)
+
+
+def _is_for_move(item: Item) -> bool:
+    return any(name.startswith(MOVE_PREFIX) for name in (item.name, item.user, item.destination))
 
 
 class Shovels(ABC):

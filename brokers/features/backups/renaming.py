@@ -87,12 +87,12 @@ class Renaming:
         for section, names in (("exchanges", self.exchanges), ("queues", self.queues)):
             requested += [Item(section, {"vhost": vhost, "name": name}) for vhost, name in names]
         known = set(items_of(definitions))
-        return [item["name"] for item in requested if item not in known]
+        return [item.name for item in requested if item not in known]
 
     def collisions(self, definitions: Definitions) -> list[str]:
         """Return the names that more than one resource would have after renaming."""
         counts = Counter(items_of(self.apply(definitions), "vhosts", "exchanges", "queues"))
-        return [item["name"] for item, count in counts.items() if count > 1]
+        return [item.name for item, count in counts.items() if count > 1]
 
     def apply(self, definitions: Definitions) -> Definitions:
         """Return ``definitions`` with all names replaced."""
@@ -102,15 +102,15 @@ class Renaming:
         """Return ``item`` with all names replaced."""
         if not self:
             return item
-        row, vhost = dict(item.row), item["vhost"]
+        row = dict(item.row)
         for name, section in item.references.items():
             if section == "vhosts":
                 row[name] = self.vhost(row[name])
             elif section in ("exchanges", "queues"):
-                row[name] = (self.queue if section == "queues" else self.exchange)(vhost, row[name])
+                row[name] = (self.queue if section == "queues" else self.exchange)(item.vhost, row[name])
         for part in ("arguments", "definition"):
             if isinstance(row.get(part), Mapping) and item.section in ("exchanges", "queues", "policies"):
-                row[part] = self.arguments(vhost, row[part])
+                row[part] = self.arguments(item.vhost, row[part])
         return Item(item.section, row)
 
     def arguments(self, vhost: str, arguments: Mapping[str, Any]) -> dict[str, Any]:

@@ -21,7 +21,7 @@ from brokers.features.backups.renaming import Renaming
 
 def saved_arguments(saved: Definitions, queues: Iterable[SavedQueue]) -> dict[QueueKey, Mapping[str, Any]]:
     """Return the arguments of ``queues``. Only the definitions name the type of a queue declared without one."""
-    declared = {(row["vhost"], row["name"]): row.get("arguments") or {} for row in saved.get("queues", ())}
+    declared = {(item.vhost, item.name): item.arguments for item in items_of(saved, "queues")}
     return {
         # The TTL and the limits of a deleted queue must not apply to its dead letters again.
         (queue.vhost, queue.name): {}
@@ -34,18 +34,18 @@ def saved_arguments(saved: Definitions, queues: Iterable[SavedQueue]) -> dict[Qu
 
 def destinations(saved: Definitions, queues: Sequence[SavedQueue], renaming: Renaming) -> list[Item]:
     """Return the definitions, already renamed, that must exist before ``queues`` can receive their messages."""
-    vhosts = {row["name"]: row for row in saved.get("vhosts", ())}
+    vhosts = {item.name: item.row for item in items_of(saved, "vhosts")}
     items = [
         Item("vhosts", vhosts.get(name, {"name": name})) for name in sorted({queue.vhost for queue in queues})
     ]
     delayed = {(queue.vhost, queue.name) for queue in queues if queue.delayed}
-    items += [item for item in items_of(saved, "exchanges") if (item["vhost"], item["name"]) in delayed]
-    items += [item for item in items_of(saved, "bindings") if (item["vhost"], item["source"]) in delayed]
+    items += [item for item in items_of(saved, "exchanges") if (item.vhost, item.name) in delayed]
+    items += [item for item in items_of(saved, "bindings") if (item.vhost, item.source) in delayed]
     items = [renaming.item(item) for item in items]
     pauses = {
-        (row["vhost"], row["name"]): {EXPORTED_PAUSE_FIELD: row[EXPORTED_PAUSE_FIELD]}
-        for row in saved.get("queues", ())
-        if EXPORTED_PAUSE_FIELD in row
+        (item.vhost, item.name): {EXPORTED_PAUSE_FIELD: item.row[EXPORTED_PAUSE_FIELD]}
+        for item in items_of(saved, "queues")
+        if EXPORTED_PAUSE_FIELD in item.row
     }
     for key, arguments in saved_arguments(saved, queues).items():
         vhost, name, *_ = renaming.target(key)
@@ -66,10 +66,10 @@ def dependencies(items: Sequence[Item], queues: set[Item]) -> list[Item]:
     effect for them.
     """
     bindings = [item for item in items if not queues.isdisjoint(item.ends)]
-    exchanges = {(item["vhost"], item["source"]) for item in bindings}
+    exchanges: set[tuple[str, object]] = {(item.vhost, item.source) for item in bindings}
     all_policies = extract_policies(items)
     policies = set()
-    for queue in (queue_from_definition(item.row) for item in queues):
+    for queue in map(queue_from_definition, queues):
         exchanges.add((queue.vhost, queue.arguments.get("x-dead-letter-exchange")))
         for is_operator in (False, True):
             if policy := PolicyMatcher().select(queue, all_policies, operator=is_operator):
@@ -79,5 +79,5 @@ def dependencies(items: Sequence[Item], queues: set[Item]) -> list[Item]:
         item
         for item in items
         if ((defined := item.policy) and (defined.vhost, defined.name, defined.operator) in policies)
-        or (item.section == "exchanges" and (item["vhost"], item["name"]) in exchanges)
+        or (item.section == "exchanges" and (item.vhost, item.name) in exchanges)
     ]

@@ -128,7 +128,7 @@ class Assessment:
     def __init__(self, rabbitmq: Cluster, embedded: Cluster, vhosts: Sequence[str] | None = None) -> None:
         self._rabbitmq, self._content = rabbitmq, embedded.content()
         self.items = select_items(rabbitmq.content().definitions()[1], vhosts)
-        self.vhosts = sorted(item["name"] for item in self.items if item.section == "vhosts")
+        self.vhosts = sorted(item.name for item in self.items if item.section == "vhosts")
         if unknown := sorted(set(vhosts or ()) - set(self.vhosts)):
             raise PreconditionFailed(_("RabbitMQ has no virtual host named %s.") % format_names(unknown))
         self._source = rabbitmq.snapshot()
@@ -200,7 +200,7 @@ class Assessment:
         names += (f"{name} (definitions)" for name in self._rabbitmq.content().list_unknown_sections())
         for item in self.items:
             if item.section == "users":
-                names += supported.describe_unknown(item.label, item["tags"], supported.USER_TAGS)
+                names += supported.describe_unknown(item.label, item.tags, supported.USER_TAGS)
             elif item.section == "global_parameters":  # The engine reads only the cluster name, which stays.
                 names.append(item.label)
         try:
@@ -275,7 +275,7 @@ class Assessment:
         return [connection for connection in self._connections if not is_loopback(_host(connection))]
 
     def _logins(self) -> Iterator[Finding]:
-        users = {item["name"]: item for item in self.items if item.section == "users"}
+        users = {item.name: item for item in self.items if item.section == "users"}
         if not (env.MQ_OAUTH_ISSUER or any("http" in str(backend) for backend in env.MQ_AUTH_BACKENDS)):
             text = _(
                 "These clients log in through an external backend. Configure OAuth 2 or the HTTP backend on the "
@@ -292,7 +292,7 @@ class Assessment:
             "The embedded cluster already has these users. They keep their own password, which may differ, and get "
             "RabbitMQ's permissions in new virtual hosts. Set the password with mqconsole ctl change_password."
         )
-        kept = (item["name"] for item, fields in self._different.items() if "password_hash" in fields)
+        kept = (item.name for item, fields in self._different.items() if "password_hash" in fields)
         yield from _if_any("difference", "existing-users", text, kept)
         new_users = [item for item in self.absent if item.section == "users"]
         if "guest" not in env.MQ_LOOPBACK_USERS:
@@ -300,14 +300,12 @@ class Assessment:
                 "The embedded cluster would admit this user from any host. Change its password, or set "
                 "loopback_users."
             )
-            yield from _if_any("difference", "guest", text, {"guest"} & {item["name"] for item in new_users})
+            yield from _if_any("difference", "guest", text, {"guest"} & {item.name for item in new_users})
         if env.MQ_BROKER_SIGN_IN:
             text = _(
                 "These users will be able to sign in to the console. To prevent that, unset MQ_BROKER_SIGN_IN."
             )
-            tagged = (
-                item["name"] for item in new_users if {"administrator", "monitoring"} & set(item["tags"])
-            )
+            tagged = (item.name for item in new_users if {"administrator", "monitoring"} & set(item.tags))
             yield from _if_any("difference", "sign-in", text, tagged)
 
     def _definitions(self) -> Iterator[Finding]:
@@ -324,8 +322,8 @@ class Assessment:
             "ok", "definitions", text % ", ".join(f"{name} {count:,}" for name, count in counts.items())
         )
         for note in dict.fromkeys(EXCHANGE_NOTES.values()):
-            exchanges = (item for item in self.items if EXCHANGE_NOTES.get(item["type"]) == note)
-            names = (queue_name(item["vhost"], item["name"]) for item in exchanges)
+            exchanges = (item for item in self.items if EXCHANGE_NOTES.get(item.type) == note)
+            names = (queue_name(item.vhost, item.name) for item in exchanges)
             yield from _if_any("difference", "exchange-type", _(note), names)
         yield from (
             Finding("difference", "links", text) for text in link_warnings(self._rabbitmq, self.vhosts)
@@ -351,7 +349,7 @@ class Assessment:
         yield from _if_any("blocker", "policies", text, _names(matched))
 
     def _behavior(self) -> Iterator[Finding]:
-        copied = {(item["vhost"], item["name"]) for item in self.items if item.section == "queues"}
+        copied = {(item.vhost, item.name) for item in self.items if item.section == "queues"}
         sessions = [queue for queue in self._queues if SESSION_QUEUE.fullmatch(queue.name)]
         copied -= {queue.key for queue in sessions}
         queues = [queue for queue in self._queues if queue.key in copied]

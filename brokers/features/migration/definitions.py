@@ -39,24 +39,27 @@ def select_items(definitions: Definitions, vhosts: Collection[str] | None = None
     items = [item for item in items if skipped.isdisjoint((item, *item.ends))]
     if vhosts is None:
         return items
-    users = {item["user"] for item in items if item.section == "permissions" and item["vhost"] in vhosts}
+    users = {item.user for item in items if item.section == "permissions" and item.vhost in vhosts}
     names = {"vhosts": vhosts, "users": users}
     return [
         item
         for item in items
-        if (
-            item["name"] in names[item.section] if item.section in names else item["vhost"] in (None, *vhosts)
-        )
+        if (item.name in names[item.section] if item.section in names else _applies_to(item, vhosts))
     ]
+
+
+def _applies_to(item: Item, vhosts: Collection[str]) -> bool:
+    """Return whether ``item`` belongs to one of ``vhosts``, or to the whole cluster."""
+    return not item.has_vhost or item.vhost in vhosts
 
 
 def _stays_behind(item: Item) -> bool:
     # A client declares its auto-delete queue when it connects. Until then, a copy would fill without a consumer.
-    if item.is_reserved or (item.section == "queues" and item["auto_delete"]):
+    if item.is_reserved or (item.section == "queues" and item.is_auto_delete):
         return True
-    if item.section == "exchanges" and item["name"].startswith(MOVE_PREFIX):
+    if item.section == "exchanges" and item.name.startswith(MOVE_PREFIX):
         return False  # The messages of an earlier move or conversion name it.
-    return str(item["name"] or item["user"]).startswith(CONSOLE_PREFIXES)
+    return (item.name or item.user).startswith(CONSOLE_PREFIXES)
 
 
 def absent_items(source: Cluster, target: Content, vhosts: Collection[str] | None) -> list[Item]:
@@ -92,7 +95,7 @@ def returning_items(embedded: Cluster, rabbitmq: Content, vhosts: Collection[str
 
 
 def _is_for_default_user(item: Item) -> bool:
-    user = item["name" if item.section == "users" else "user"]
+    user = item.name if item.section == "users" else item.user
     return user in ("guest", env.MQ_DEFAULT_USER, *env.MQ_LOOPBACK_USERS)
 
 
@@ -123,11 +126,11 @@ def _warn_of_revoked_access(
         item
         for item in select_items(embedded)
         # A user's tags grant access even without permissions in ``vhosts``.
-        if item.section in ACCESS_SECTIONS and (vhosts is None or item["vhost"] in (None, *vhosts))
+        if item.section in ACCESS_SECTIONS and (vhosts is None or _applies_to(item, vhosts))
     ]
     absent, different = compare(items, rabbitmq)
     # A copy has the same salt as its original. Each broker creates its own guest.
-    names = (item["name"] for item, fields in different.items() if "password_hash" in fields)
+    names = (item.name for item, fields in different.items() if "password_hash" in fields)
     text = _(
         "These users have another password hash here than on RabbitMQ: %s. If a password was changed only on "
         "RabbitMQ, the old one still works here. Change it here too."
@@ -153,5 +156,5 @@ def missing_definitions(source: Cluster, target: Cluster, vhosts: Sequence[str] 
         item
         for item in absent
         if transient.isdisjoint((item, *item.ends))
-        or (item.section == "queues" and not target.has_queue((item["vhost"], item["name"])))
+        or (item.section == "queues" and not target.has_queue((item.vhost, item.name)))
     ]

@@ -51,18 +51,16 @@ _LOOPBACK_HOSTS: Final = ("localhost", "127.0.0.1", "::1")
 def _read_links(cluster: Cluster, vhosts: Sequence[str] | None = None) -> dict[LinkKey, Item]:
     """Return the users' shovels and upstreams in ``vhosts``, or in all virtual hosts."""
     return {
-        LinkKey(item["component"], item["vhost"], item["name"]): item
+        LinkKey.of(item): item
         for item in items_of(cluster.content().definitions()[1], "parameters")
-        if item.is_link
-        and not item["name"].startswith(MOVE_PREFIX)
-        and (vhosts is None or item["vhost"] in vhosts)
+        if item.is_link and not item.name.startswith(MOVE_PREFIX) and (vhosts is None or item.vhost in vhosts)
     }
 
 
 def _parse(item: Item) -> ShovelDefinition | UpstreamDefinition | None:
     """Return a link's definition, or None if only RabbitMQ can run it. The import reports the reason."""
     with suppress(ValueError):
-        return parse_link(item["component"], item["value"])
+        return parse_link(item.component, item.value)
     return None
 
 
@@ -135,7 +133,7 @@ def transfer_links(
         for key, item in old_items.items()
         # A link that is paused on the old side was already stopped, so its successor must start.
         if key in new_items
-        and (new_items[key]["paused"] or not item["paused"])
+        and (new_items[key].is_paused or not item.is_paused)
         and not rabbitmq.shovels().describe_invalid_pause(key)
         and (to_rabbitmq or all(map(is_approved, _access_risks(item, new_items[key]))))
     }
@@ -154,7 +152,7 @@ def _access_risks(original: Item, copy: Item | None) -> Iterator[Effect]:
     A rollback has no such risk: it creates no link, and resumes only the definition that RabbitMQ had before.
     """
     link = copy or original
-    if link.needs_approval and (copy["paused"] if copy else not original.ambiguity):
+    if link.needs_approval and (copy.is_paused if copy else not original.ambiguity):
         yield access_risk(link)
 
 
@@ -169,7 +167,7 @@ class _LinkTransfer:
 
     def steps(self) -> Iterator[str]:
         with suppress(NotFound):  # The operator has deleted the link.
-            if self._item["paused"] or not self._copies_messages():
+            if self._item.is_paused or not self._copies_messages():
                 yield from self._stop_then_start()
             else:
                 yield from self._start_then_stop()
@@ -346,7 +344,7 @@ def link_risks(
     if names := [
         key.name
         for key, item in items.items()
-        if not item["paused"] and _LinkTransfer(key, item, old, new).has_unknown_backlog()
+        if not item.is_paused and _LinkTransfer(key, item, old, new).has_unknown_backlog()
     ]:
         text = _(
             "The backlog of these links is deleted when they stop, and it cannot be counted: %s. Check at "
@@ -368,9 +366,9 @@ def describe_link_problems(
         values = {"link": item.label, "old": old_name, "new": new_name, "error": new.describe_failure(key)}
         if reason := (target if to_rabbitmq else source).shovels().describe_invalid_pause(key):
             yield reason
-        elif not item["paused"] or any(link.state == "running" for link in old.links_of(key)):
+        elif not item.is_paused or any(link.state == "running" for link in old.links_of(key)):
             yield _("The %(link)s is still active on %(old)s.") % values
-        elif key not in new_items or new_items[key]["paused"]:
+        elif key not in new_items or new_items[key].is_paused:
             yield _("The %(link)s is active on neither side. Resume it on %(new)s.") % values
         elif values["error"]:
             yield _("The %(link)s does not run on %(new)s: %(error)s") % values

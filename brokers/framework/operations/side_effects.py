@@ -11,8 +11,6 @@ from hashlib import sha256
 from operator import attrgetter
 from typing import Final
 
-from brokers.adapters.compat.policies import policy_of
-from brokers.adapters.compat.rows import as_table
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.histories import HISTORY_STREAM_PREFIX
 from brokers.adapters.interfaces.topology import ParameterKey, PolicyRow, QueueBehavior
@@ -20,7 +18,7 @@ from brokers.adapters.listing import ALL, all_rows
 from brokers.adapters.policy_effect import Router, predict_losses
 from brokers.adapters.republishing import MessageSummary
 from brokers.domain.counts import UNKNOWN
-from brokers.domain.definition_items import OPERATOR_POLICY, UPSTREAM_SET, Item, items_of, mask_value
+from brokers.domain.definition_items import UPSTREAM_SET, Item, items_of, mask_value
 from brokers.domain.effects import Action, Effect, side_effect
 from brokers.domain.errors import ClusterError
 from brokers.domain.types import Queue, QueueKey
@@ -233,12 +231,10 @@ def import_risks(cluster: Cluster, items: Iterable[Item]) -> list[Effect]:
     """Return the risks to existing queues and links of creating ``items``."""
     policies, parameters = [], []
     for item in items:
-        if item.section == "policies":
-            policies.append(policy_of({"pattern": "", **item.row}))
-        elif item.section == "parameters" and item["component"] == OPERATOR_POLICY:
-            policies.append(policy_of({"pattern": "", **as_table(item["value"]), **item.row}, operator=True))
+        if policy := item.policy:
+            policies.append(policy)
         elif item.section == "parameters":
-            parameters.append((item["component"], item["vhost"], item["name"]))
+            parameters.append((item.component, item.vhost, item.name))
     return [*policy_risks(cluster, policies), *federation_risks(cluster, policies, parameters)]
 
 
@@ -248,9 +244,9 @@ def access_risk(link: Item) -> Effect:
         "The %(link)s would have access beyond its virtual host: %(access)s. Any policymaker may have defined it. "
         "Review it, and delete it unless that access is intended."
     ) % {"link": link.label, "access": link.implicit_access}
-    definition = json.dumps([link.label, mask_value(link["value"])], sort_keys=True)
+    definition = json.dumps([link.label, mask_value(link.value)], sort_keys=True)
     digest = sha256(definition.encode()).hexdigest()
-    return Effect("grant", "link", link["vhost"], link["name"], cause="import", text=text, digest=digest)
+    return Effect("grant", "link", link.vhost, link.name, cause="import", text=text, digest=digest)
 
 
 def vhost_deletion_risks(cluster: Cluster, vhost: str) -> list[Effect]:
@@ -258,5 +254,5 @@ def vhost_deletion_risks(cluster: Cluster, vhost: str) -> list[Effect]:
     # The name of a set is irrelevant. Most clusters have no federated exchange, and need no export.
     risks = federation_risks(cluster, parameters=[(UPSTREAM_SET, vhost, "")])
     items = items_of(cluster.content().definitions()[1], "parameters") if risks else ()
-    has_set = any((item["component"], item["vhost"]) == (UPSTREAM_SET, vhost) for item in items)
+    has_set = any((item.component, item.vhost) == (UPSTREAM_SET, vhost) for item in items)
     return risks if has_set else []

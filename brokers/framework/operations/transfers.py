@@ -104,7 +104,7 @@ def dead_letter_risks(
         if can_dead_letter_unconsumed(transfer.behavior) or overflow_risks(transfer):
             for name in route(vhost, settings.dead_letter_exchange, settings.dead_letter_key):
                 feeders[vhost, name].append(key)
-    new_queues = [queue_from_definition(item.row) for item in created if feeders and item.section == "queues"]
+    new_queues = [queue_from_definition(item) for item in created if feeders and item.section == "queues"]
     policies = extract_policies(created)
     behaviors = topology.behaviors(new_queues, policies) if new_queues else {}
     planned = {queue.key: (queue, behaviors[queue.key]) for queue in new_queues}

@@ -335,13 +335,13 @@ def test_temporary_and_internal_definitions_stay_behind(rabbit: Side) -> None:
     rabbit.define("global_parameters", name="cluster_name", value="production")
     rabbit.define("queues", name="elsewhere", vhost="other")
     items = select_items(rabbit.stored.current_definitions, ["/"])
-    assert [item["name"] or item["destination"] for item in items] == ["/", "orders", "orders"]
+    assert [item.name or item.destination for item in items] == ["/", "orders", "orders"]
 
 
 def test_a_converted_mqtt_session_is_not_missing(rabbit: Side, embedded: Side) -> None:
     for name in ("mqtt-subscription-lampqos1", "orders"):
         rabbit.declare(name)
-    assert [item["name"] for item in missing_definitions(rabbit, embedded)] == ["orders"]
+    assert [item.name for item in missing_definitions(rabbit, embedded)] == ["orders"]
 
 
 def test_check_changes_nothing_and_reports_blockers(
@@ -640,7 +640,7 @@ def test_a_rollback_creates_no_administrator_and_no_default_user(rabbit: Side, e
     for user in ("guest", "ann"):
         embedded.define("permissions", **PERMISSION | {"user": user})
     items = returning_items(embedded, rabbit.content(), ["/"])
-    assert [(item["name"] or item["user"], item["tags"]) for item in items] == [("ann", []), ("ann", None)]
+    assert [(item.name or item.user, item.tags) for item in items] == [("ann", []), ("ann", [])]
 
 
 def test_a_deleted_queue_is_declared_on_rabbitmq_only_if_it_is_used_here(

@@ -70,6 +70,22 @@ def test_variants_are_read_in_the_usual_notation(
     assert Item(section, variant).fields == usual
 
 
+def test_value_of_another_type_is_read_as_empty_and_forwarded_unchanged() -> None:
+    item = Item("exchanges", {"vhost": "/", "name": 5, "arguments": "x"})
+    assert item.name == ""
+    assert item.arguments == {}
+    assert item.fields == item.row
+    assert not item.has_valid_key
+    assert not item.is_reserved, "an import must reject it, and not skip it as the default exchange"
+
+
+def test_policy_with_a_fractional_priority_is_read() -> None:
+    row = {"vhost": "/", "name": "p", "pattern": "", "priority": 1.5, "definition": {"max-length": 1}}
+    policy = Item("policies", row).policy
+    assert policy is not None
+    assert policy.priority == 1
+
+
 def test_binding_is_identified_by_its_routing_key_and_unordered_arguments() -> None:
     def binding(**fields: object) -> Item:
         return Item(

@@ -8,6 +8,7 @@ method that creates an item validates them. See decision 0115.
 from __future__ import annotations
 
 import json
+import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -170,7 +171,9 @@ _UNKNOWN_SECTION: Final = Section("{noun} '{name}'", (), optional_key=NAME_FIELD
 class Item:
     """A queue, user or other definition, with its JSON object ``row`` as it was written.
 
-    Items are equal if they define the same object, even with different settings.
+    Items are equal if they define the same object, even with different settings. The typed properties are empty
+    if the item lacks the field or has a value of another type. Such a value stays in ``row`` and ``fields``, so
+    that the broker that imports the item reports it.
     """
 
     section: str
@@ -186,17 +189,137 @@ class Item:
         variants, row = self.declaration.variants, self.declaration.reshape(without_nulls(self.row))
         return {name: variants[name](value) if name in variants else value for name, value in row.items()}
 
-    def __getitem__(self, name: str) -> Any:
+    def _read(self, name: str) -> object:
         """Return the value of a field, its default, or None."""
         return self.fields.get(name, self.declaration.defaults.get(name))
 
-    __iter__ = None  # Otherwise Python would iterate with ``__getitem__``, which never raises.
+    def _read_text(self, name: str) -> str:
+        value = self._read(name)
+        return value if isinstance(value, str) else ""
+
+    def _read_table(self, name: str) -> Mapping[str, object]:
+        value = self._read(name)
+        return value if isinstance(value, Mapping) else {}
+
+    @property
+    def has_valid_key(self) -> bool:
+        """True if each required identifying field is a string. An empty string can be a name, or a missing one."""
+        return all(isinstance(self.row.get(name), str) for name in self.declaration.key)
+
+    @property
+    def has_vhost(self) -> bool:
+        """True if the item names the virtual host to which it belongs."""
+        return isinstance(self.row.get("vhost"), str)
+
+    @property
+    def vhost(self) -> str:
+        return self._read_text("vhost")
+
+    @property
+    def name(self) -> str:
+        """Empty for a binding or a permission."""
+        return self._read_text("name")
+
+    # Virtual hosts, users and permissions
+
+    @property
+    def tags(self) -> list[str]:
+        tags = self._read("tags")
+        return [str(tag) for tag in tags] if isinstance(tags, list | tuple) else []
+
+    @property
+    def default_queue_type(self) -> str:
+        return self._read_text("default_queue_type")
+
+    @property
+    def password_hash(self) -> str:
+        return self._read_text("password_hash")
+
+    @property
+    def hashing_algorithm(self) -> str:
+        return self._read_text("hashing_algorithm")
+
+    @property
+    def limits(self) -> Mapping[str, object]:
+        """The limits of a user, or those that a ``vhost-limits`` parameter sets."""
+        return self._read_table("value" if self.component == VHOST_LIMITS else "limits")
+
+    @property
+    def user(self) -> str:
+        """The user to whom a permission is granted."""
+        return self._read_text("user")
+
+    @property
+    def exchange(self) -> str:
+        """The exchange of a topic permission."""
+        return self._read_text("exchange")
+
+    @property
+    def permission_patterns(self) -> list[str]:
+        return [self._read_text(name) for name in ("configure", "write", "read")]
+
+    # Exchanges, queues and bindings
+
+    @property
+    def type(self) -> str:
+        """The type of an exchange. Some releases also export it for a queue, beside ``x-queue-type``."""
+        return self._read_text("type")
+
+    @property
+    def is_durable(self) -> bool:
+        return bool(self._read("durable"))
+
+    @property
+    def is_auto_delete(self) -> bool:
+        return bool(self._read("auto_delete"))
+
+    @property
+    def arguments(self) -> Mapping[str, object]:
+        return self._read_table("arguments")
+
+    @property
+    def source(self) -> str:
+        return self._read_text("source")
+
+    @property
+    def destination(self) -> str:
+        return self._read_text("destination")
+
+    @property
+    def destination_type(self) -> str:
+        return self._read_text("destination_type")
+
+    @property
+    def routing_key(self) -> str:
+        return self._read_text("routing_key")
+
+    # Policies and parameters
+
+    @property
+    def definition(self) -> Mapping[str, object]:
+        """The settings of a policy. ``policy`` also covers operator policies."""
+        return self._read_table("definition")
+
+    @property
+    def component(self) -> str:
+        return self._read_text("component")
+
+    @property
+    def value(self) -> object:
+        """The value of a parameter, whose shape depends on its component."""
+        return self._read("value")
+
+    @property
+    def is_paused(self) -> bool | None:
+        """Whether a link is paused, or None if the item leaves that to the importing broker."""
+        paused = self._read("paused")
+        return None if paused is None else bool(paused)
 
     @cached_property
     def _key(self) -> tuple[str, ...]:
         # Invalid values may be unhashable, and brokers reorder arguments.
         optional = (
-            json.dumps(self[name] or None, sort_keys=True, default=repr)
+            json.dumps(self._read(name) or None, sort_keys=True, default=repr)
             for name in self.declaration.optional_key
         )
         return (self.section, *(repr(self.row.get(name)) for name in self.declaration.key), *optional)
@@ -210,11 +333,11 @@ class Item:
     @property
     def label(self) -> str:
         """A text that identifies the item, such as ``queue 'orders' in vhost '/'``."""
-        names = {name: self[name] for name in (*self.declaration.key, *self.declaration.optional_key)}
+        names = {name: self._read(name) for name in (*self.declaration.key, *self.declaration.optional_key)}
         text = self.declaration.label.format(noun=self.section.removesuffix("s").replace("_", " "), **names)
-        if names.get("arguments"):
-            text += f" and {json.dumps(names['arguments'], sort_keys=True, ensure_ascii=False)}"
-        return f"{text} in vhost '{self['vhost']}'" if "vhost" in self.row else text
+        if arguments := names.get("arguments"):
+            text += f" and {json.dumps(arguments, sort_keys=True, ensure_ascii=False)}"
+        return f"{text} in vhost '{self._read('vhost')}'" if "vhost" in self.row else text
 
     @property
     def references(self) -> dict[str, str]:
@@ -222,7 +345,7 @@ class Item:
 
         ``name`` refers to the item itself.
         """
-        destination = "queues" if self["destination_type"] == "queue" else "exchanges"
+        destination = "queues" if self.destination_type == "queue" else "exchanges"
         sections = {"vhost": "vhosts", "user": "users", "exchange": "exchanges", "source": "exchanges"}
         sections |= {"destination": destination, "name": self.section}
         return {name: section for name, section in sections.items() if name in self.declaration.key}
@@ -231,7 +354,7 @@ class Item:
     def ends(self) -> list[Item]:
         """The source and the destination of a binding, without their settings. Empty for other items."""
         return [
-            Item(section, {"vhost": self["vhost"], "name": self[name]})
+            Item(section, {"vhost": self._read("vhost"), "name": self._read(name)})
             for name, section in self.references.items()
             if name in ("source", "destination")
         ]
@@ -239,35 +362,34 @@ class Item:
     @property
     def is_reserved(self) -> bool:
         """True if only a broker can create the item, as with a predeclared exchange or a server-named queue."""
-        name = str(self["name"])
         match self.section:
             case "exchanges":
-                return name == DEFAULT_EXCHANGE or name.startswith(RESERVED_PREFIX)
+                return self._read("name") == DEFAULT_EXCHANGE or self.name.startswith(RESERVED_PREFIX)
             case "queues":
-                return name.startswith(RESERVED_PREFIX)
+                return self.name.startswith(RESERVED_PREFIX)
             case "bindings":
-                return self["source"] == DEFAULT_EXCHANGE or any(
+                return self._read("source") == DEFAULT_EXCHANGE or any(
                     end.section == "queues" and end.is_reserved for end in self.ends
                 )
             case _:
-                return self.section == GLOBAL_PARAMETERS and name == CLUSTER_ID
+                return self.section == GLOBAL_PARAMETERS and self.name == CLUSTER_ID
 
     @property
     def is_cluster_identity(self) -> bool:
         """True if the item describes one particular cluster, and is therefore not part of a backup."""
-        return self.section == GLOBAL_PARAMETERS and self["name"] in _CLUSTER_IDENTITY
+        return self.section == GLOBAL_PARAMETERS and self.name in _CLUSTER_IDENTITY
 
     @property
     def is_link(self) -> bool:
         """True for a shovel or a federation upstream."""
-        return self.section == "parameters" and self["component"] in (SHOVEL, UPSTREAM)
+        return self.section == "parameters" and self.component in (SHOVEL, UPSTREAM)
 
     @property
     def implicit_access(self) -> str:
         """The access beyond its virtual host that a link has if it runs without an owner, or an empty string."""
         if not self.is_link:
             return ""
-        parameter = Parameter(self["vhost"], self["component"], self["name"], self["value"])
+        parameter = Parameter(self.vhost, self.component, self.name, self.value)
         try:
             return ", ".join(dict.fromkeys(find_implicit_access(parameter, env.MQ_LOOPBACK_USERS)))
         except ValueError:
@@ -276,31 +398,35 @@ class Item:
     @property
     def needs_approval(self) -> bool:
         """True if a link has ``implicit_access``. RabbitMQ records no owner, so any policymaker may have set it."""
-        return bool(self.implicit_access) and not self["owner"]
+        return bool(self.implicit_access) and not self._read("owner")
 
     @property
     def ambiguity(self) -> str:
         """The reason why the two brokers would read a link's URIs differently, or an empty string."""
-        return describe_ambiguity(self["value"]) if self.is_link else ""
+        return describe_ambiguity(self.value) if self.is_link else ""
 
     @property
     def policy(self) -> PolicyRow | None:
         """The policy or operator policy that the item defines, if it is one and is well-formed."""
-        is_operator = self.section == "parameters" and self["component"] == OPERATOR_POLICY
-        value = self["value"] if is_operator else self.row if self.section == "policies" else None
+        is_operator = self.section == "parameters" and self.component == OPERATOR_POLICY
+        value = self.value if is_operator else self.row if self.section == "policies" else None
         if not isinstance(value, Mapping):
             return None
         rules = Item("policies", value)
-        pattern, priority, definition = rules["pattern"], rules["priority"], rules["definition"]
+        pattern = rules._read("pattern")
+        priority = rules._read("priority")
+        definition = rules.fields.get("definition", {})
+        if isinstance(priority, float) and math.isfinite(priority):  # RabbitMQ accepts any number.
+            priority = math.floor(priority)
         if not (isinstance(pattern, str) and isinstance(priority, int) and isinstance(definition, Mapping)):
             return None
         return PolicyRow(
-            self["name"],
+            self.name,
             pattern,
-            rules["apply-to"],
+            str(rules._read("apply-to")),
             priority,
             definition,
-            vhost=self["vhost"],
+            vhost=self.vhost,
             operator=is_operator,
         )
 
@@ -360,10 +486,7 @@ def for_backup(definitions: Definitions) -> dict[str, list[Any]]:
     """
     sections = {section: list(rows) for section, rows in definitions.items() if section != GLOBAL_PARAMETERS}
     abandoned = {
-        Item("queues", row)
-        for row in sections.get("queues", ())
-        if isinstance(arguments := row.get("arguments"), Mapping)
-        and arguments.get(INTERNAL_PURPOSE) == SHOVEL
+        queue for queue in items_of(sections, "queues") if queue.arguments.get(INTERNAL_PURPOSE) == SHOVEL
     }
     if abandoned and "bindings" in sections:
         bindings = items_of(sections, "bindings")
@@ -376,7 +499,7 @@ def for_backup(definitions: Definitions) -> dict[str, list[Any]]:
 def without_link_resources(definitions: Definitions) -> dict[str, list[Row]]:
     """Remove the private queues and exchanges of links. After an import, they would fill without a consumer."""
     resources = items_of(definitions, "queues", "exchanges")
-    private = {item for item in resources if INTERNAL_PURPOSE in (item["arguments"] or ())}
+    private = {item for item in resources if INTERNAL_PURPOSE in item.arguments}
     kept = (item for item in items_of(definitions) if not private or private.isdisjoint((item, *item.ends)))
     return definitions_of(kept, definitions)
 

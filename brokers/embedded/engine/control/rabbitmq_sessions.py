@@ -47,7 +47,7 @@ def is_own_export(document: Mapping[str, Any]) -> bool:
     names = (GLOBAL_PARAMETERS, "parameters")
     sections = {name: document[name] for name in names if is_section(document.get(name))}
     has_own_id = any(
-        item["name"] == CLUSTER_ID and is_own_cluster_id(item["value"])
+        item.name == CLUSTER_ID and is_own_cluster_id(item.value)
         for item in items_of(sections, GLOBAL_PARAMETERS)
     )
     # Any policymaker can set RabbitMQ's cluster ID, so the ID must not exempt a link from its check.
@@ -56,9 +56,9 @@ def is_own_export(document: Mapping[str, Any]) -> bool:
 
 def match_session(item: Item) -> re.Match[str] | None:
     """Match ``SESSION_QUEUE`` against the name of a queue, or of the queue to which a binding leads."""
-    is_binding = item.section == "bindings" and item["destination_type"] == "queue"
-    name = item["destination"] if is_binding else item["name"] if item.section == "queues" else None
-    return SESSION_QUEUE.fullmatch(name) if isinstance(name, str) else None
+    if item.section == "bindings" and item.destination_type == "queue":
+        return SESSION_QUEUE.fullmatch(item.destination)
+    return SESSION_QUEUE.fullmatch(item.name) if item.section == "queues" else None
 
 
 class SessionConverter:
@@ -69,7 +69,7 @@ class SessionConverter:
         self._transient = {
             queue
             for queue in items_of(definitions, "queues")
-            if match_session(queue) and (queue["auto_delete"] or not queue["durable"])
+            if match_session(queue) and (queue.is_auto_delete or not queue.is_durable)
         }
         """The queues of sessions that end with their connection. RabbitMQ 3.x exports them."""
 
@@ -79,28 +79,30 @@ class SessionConverter:
             return item
         if not self._transient.isdisjoint([item, *item.ends]):
             return None
-        vhost, queue = item["vhost"], get_replicated_queue(match["client_id"])
+        if not item.has_valid_key:  # The import rejects it.
+            return item
+        queue = get_replicated_queue(match["client_id"])
         if item.section == "queues":
-            row = {"vhost": vhost, "name": queue, "durable": True, "auto_delete": False}
+            row = {"vhost": item.vhost, "name": queue, "durable": True, "auto_delete": False}
             return Item("queues", row | {"arguments": {QUEUE_TYPE: "classic"}})
-        options, identifier = _read_options(item["arguments"])
+        options, identifier = _read_options(item.arguments)
         binding = Subscription(
             create_session_id(match["client_id"], _TOKEN, is_persistent=True),
-            str(item["routing_key"]).translate(_KEY_TO_FILTER),
+            item.routing_key.translate(_KEY_TO_FILTER),
             int(match["qos"]) | options,
             identifier,
-            str(item["source"]),
+            item.source,
             queue,
-        ).to_binding(str(vhost))
+        ).to_binding(item.vhost)
         if Subscription.from_binding(binding) is None:
             return None
         changes = {"destination": queue, "routing_key": binding.routing_key, "arguments": binding.arguments}
         return Item("bindings", {**item.row, **changes})
 
 
-def _read_options(arguments: object) -> tuple[int, int]:
+def _read_options(arguments: Mapping[str, object]) -> tuple[int, int]:
     """Return the options other than the QoS, and the identifier, of an MQTT 5 subscription."""
-    table = arguments.get("x-mqtt-subscription-opts") if isinstance(arguments, Mapping) else None
+    table = arguments.get("x-mqtt-subscription-opts")
     if not isinstance(table, Mapping):
         return 0, 0
     flags = {"no-local": NO_LOCAL, "retain-as-published": RETAIN_AS_PUBLISHED}
@@ -126,11 +128,9 @@ def convert_sessions(definitions: Definitions, list_ordinary: Callable[[], list[
 
 def is_superseded(state: MetadataState, item: Item) -> bool:
     """Return whether ``item`` is a converted subscription of a client that has since connected to this cluster."""
-    if item.section != "bindings" or not is_session_queue(str(item["destination"])):
+    if item.section != "bindings" or not is_session_queue(item.destination):
         return False
-    session_id = (
-        str(item["arguments"].get("x-mqtt-session")) if isinstance(item["arguments"], Mapping) else ""
-    )
-    vhost = state.vhosts.get(str(item["vhost"]))
+    session_id = str(item.arguments.get("x-mqtt-session"))
+    vhost = state.vhosts.get(item.vhost)
     session = vhost.mqtt.find(get_client_id(session_id)) if vhost and session_id.endswith(_TOKEN) else None
     return session is not None and (bool(session.connection) or session.id != session_id)

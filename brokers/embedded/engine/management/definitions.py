@@ -62,28 +62,27 @@ async def export_complete(state: MetadataState, sections: Sequence[str]) -> dict
 
 def has_topology(state: MetadataState, item: Item) -> bool:
     """Return whether a complete export would contain the exchange, queue or binding, without exporting all."""
-    vhost_name, name = item["vhost"], item["destination" if item.section == "bindings" else "name"]
-    if not isinstance(vhost_name, str) or not isinstance(name, str) or vhost_name == CONSOLE_VHOST:
+    vhost = state.vhosts.get(item.vhost)
+    if vhost is None or vhost.name == CONSOLE_VHOST or not item.has_valid_key:
         return False
-    if (vhost := state.vhosts.get(vhost_name)) is None:
-        return False
+    name = item.destination if item.section == "bindings" else item.name
     if item.section == "exchanges":
         return name in vhost.exchanges and not name.startswith(RESERVED_PREFIX)
     if item.section == "queues":
         return name in vhost.queues and _is_exported(vhost.queues[name], is_complete=True)
-    kind = ResourceKind.QUEUE if item["destination_type"] == "queue" else ResourceKind.EXCHANGE
-    source, routing_key = item["source"], item["routing_key"]
+    kind = ResourceKind.QUEUE if item.destination_type == "queue" else ResourceKind.EXCHANGE
     if kind is ResourceKind.QUEUE and is_session_queue(name):  # Too many bindings to scan per item.
         try:
-            arguments = arguments_from_json(item["arguments"] or {})
-            return vhost.has_binding(Binding(vhost_name, source, kind, name, routing_key, arguments).key)
+            arguments = arguments_from_json(item.arguments)
+            subscription = Binding(vhost.name, item.source, kind, name, item.routing_key, arguments)
+            return vhost.has_binding(subscription.key)
         except (TypeError, ValueError):
             return False
     return any(
         Item("bindings", _binding(binding)) == item
         for binding in vhost.bindings_to((kind, name))
-        if binding.routing_key == routing_key
-        and binding.source == source
+        if binding.routing_key == item.routing_key
+        and binding.source == item.source
         and _has_exported_ends(vhost, binding, is_complete=True)
     )
 

@@ -39,6 +39,8 @@ TOPOLOGY_SECTIONS: Final = ("exchanges", "queues", "bindings")
 """The sections whose existing items are never overwritten, as in RabbitMQ."""
 SUBSCRIPTION_BATCH_SIZE: Final = 64
 MAX_NAMED_ITEMS: Final = 20
+_VHOST_SWITCHES: Final = {"set_deletion_protection": "protected_from_deletion", "set_tracing": "tracing"}
+"""The control methods that apply a field of a virtual host which ``set_vhost`` ignores."""
 _PAUSED_LINKS: Final = (
     "new shovels and federation upstreams are imported paused, because the broker that exported them may still run "
     "them: {}. Start each with 'mqconsole ctl resume_link' when its consumers have moved, or import with "
@@ -82,15 +84,15 @@ class _Takeover:
 
     def adapt(self, item: Item) -> Item | None:
         """Return the item to import in place of ``item``, or None to skip it."""
-        if self._checks_links and item["paused"] is None and self._gains_access(item):
+        if self._checks_links and item.is_paused is None and self._gains_access(item):
             self._labels[_UNCHECKED_LINKS].append(f"{item.label} [{item.implicit_access:.300}]")
             return Item(item.section, {**item.row, "paused": True})
-        if item.is_link and self._is_export and item["paused"] is None and self._find_link(item) is None:
+        if item.is_link and self._is_export and item.is_paused is None and self._find_link(item) is None:
             self._labels[_PAUSED_LINKS if self._pauses_links else _RUNNING_LINKS].append(item.label)
             return Item(item.section, {**item.row, "paused": True}) if self._pauses_links else item
-        is_name = item.section == GLOBAL_PARAMETERS and item["name"] == "cluster_name"
-        if is_name and self._pauses_links and self._would_rename_federation_queues(item["value"]):
-            self._labels[_SKIPPED_NAME].append(repr(item["value"]))
+        is_name = item.section == GLOBAL_PARAMETERS and item.name == "cluster_name"
+        if is_name and self._pauses_links and self._would_rename_federation_queues(item.value):
+            self._labels[_SKIPPED_NAME].append(repr(item.value))
             return None
         if (converted := self._sessions.convert(item)) is None:
             self._labels[_SKIPPED_SESSIONS].append(item.label)
@@ -103,11 +105,11 @@ class _Takeover:
             return False
         # A link that an operator has resumed must keep running when the same file is imported at the next start.
         link = self._find_link(item)
-        return link is None or link.value != item["value"]
+        return link is None or link.value != item.value
 
     def _find_link(self, item: Item) -> Parameter | None:
-        vhost = self._state.vhosts.get(str(item["vhost"]))
-        return None if vhost is None else vhost.parameters.get((item["component"], str(item["name"])))
+        vhost = self._state.vhosts.get(item.vhost)
+        return None if vhost is None else vhost.parameters.get((item.component, item.name))
 
     def _would_rename_federation_queues(self, cluster_name: object) -> bool:
         has_upstream = any(parameter.component == UPSTREAM for parameter in self._state.parameters())
@@ -167,7 +169,7 @@ async def import_definitions(
                 unchanged[section] += 1
                 continue
             # There can be thousands of MQTT subscriptions. Their order is irrelevant, so they share commits.
-            if section == "bindings" and is_session_queue(str(item["destination"])):
+            if section == "bindings" and is_session_queue(item.destination):
                 subscriptions.append((item, index))
             else:
                 await create(item, index)
@@ -187,11 +189,12 @@ async def _deny_topics(
     state: MetadataState, call: Callable[[str, Row], Awaitable[object]], item: Item
 ) -> str:
     """Replace a rejected topic permission, without which its user is unrestricted. Return a note for its error."""
-    user, vhost, exchange = (str(item[field]) for field in ("user", "vhost", "exchange"))
-    is_restricted = exchange in state.topic_permissions.get(user, {}).get(vhost, {})
-    if is_restricted or user not in state.users or vhost not in state.vhosts:
+    if not item.has_valid_key:
         return ""
-    denial = {"user": user, "vhost": vhost, "exchange": exchange, "write": "^$", "read": "^$"}
+    is_restricted = item.exchange in state.topic_permissions.get(item.user, {}).get(item.vhost, {})
+    if is_restricted or item.user not in state.users or item.vhost not in state.vhosts:
+        return ""
+    denial = {"user": item.user, "vhost": item.vhost, "exchange": item.exchange, "write": "^$", "read": "^$"}
     try:
         await call("set_topic_permissions", denial)
     except ControlError as error:
@@ -201,41 +204,38 @@ async def _deny_topics(
 
 def _method_calls(item: Item, *, is_restore: bool = False) -> Iterator[MethodCall]:
     """Yield the control API calls that create or replace an item."""
+    # These values are not validated yet. The control method does that, and its error quotes an invalid one.
     params = {**item.declaration.defaults, **item.fields}
     match item.section:
         case "vhosts":
             _table(params.get("metadata", {}), "metadata")  # Only invalid metadata is still there.
             yield "set_vhost", params
-            if "protected_from_deletion" in params:
-                yield (
-                    "set_deletion_protection",
-                    {"vhost": item["name"], "on": item["protected_from_deletion"]},
-                )
-            if "tracing" in params:
-                yield "set_tracing", {"vhost": item["name"], "on": item["tracing"]}
+            for method, field in _VHOST_SWITCHES.items():
+                if field in params:
+                    yield method, {"vhost": item.name, "on": params[field]}
         case "users":
-            password = item["password"] or None
+            password = params.get("password") or None
             yield "set_user", {**params, "password": password, "password_hash": _password_hash(params)}
         case "permissions" | "topic_permissions":
             yield f"set_{item.section}", params
         case "global_parameters":
             yield "set_global_parameter", params
-        case "parameters" if item["component"] in COMPONENTS:
+        case "parameters" if item.component in COMPONENTS:
             yield "import_parameter", {**params, "is_restore": is_restore}
         case "parameters":
             yield _parameter_call(params)
         case "policies":
-            yield "set_policy", {"apply_to": item["apply-to"], **params}
+            yield "set_policy", {"apply_to": params["apply-to"], **params}
         case "exchanges" | "queues":
             # Without a name, a declaration would create a server-named queue.
-            if not item["name"]:
+            if not params.get("name"):
                 raise bad_params("'name' must not be missing or empty")
             yield f"declare_{item.section[:-1]}", params
             if item.section == "queues" and EXPORTED_PAUSE_FIELD in params:
                 pause = without_nulls(_table(params[EXPORTED_PAUSE_FIELD], EXPORTED_PAUSE_FIELD))
-                yield "restore_pause", {**pause, "vhost": params.get("vhost", "/"), "name": item["name"]}
+                yield "restore_pause", {**pause, "vhost": params.get("vhost", "/"), "name": item.name}
         case _:
-            yield "bind", {**params, "kind": item["destination_type"]}
+            yield "bind", {**params, "kind": params.get("destination_type")}
 
 
 def _table(value: object, name: str) -> Row:

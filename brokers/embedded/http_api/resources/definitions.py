@@ -82,8 +82,8 @@ def export_vhost_definitions(request: Request, vhost: str) -> Response:
         raise bad_request("vhost_not_found")
     row = find_vhost(request, vhost)
     sections = {
-        section: [_without_vhost(item) for item in items if item["vhost"] == vhost]
-        for section, items in _export(request, VHOST_SECTIONS).items()
+        section: [_without_vhost(row) for row in rows if Item(section, row).vhost == vhost]
+        for section, rows in _export(request, VHOST_SECTIONS).items()
     }
     return _download(
         request,
@@ -105,7 +105,7 @@ def import_definitions(request: Request) -> Response:
     """Import definitions from a JSON body, or from the field `file` of a multipart form."""
     sections, origin = _read_sections(request, SECTIONS)
     existing = {row.name for row in request.cluster.call(api.ListVhosts())}
-    imported = {str(item.get("name")) for item in sections["vhosts"]}
+    imported = {item.name for item in items_of(sections, "vhosts") if item.has_valid_key}
     _check_vhosts(sections, existing | imported)
     failures = _import(request, {"vhosts": sections.pop("vhosts")})
     # Before the file's own permissions, which take precedence.
@@ -113,11 +113,12 @@ def import_definitions(request: Request) -> Response:
         if row.name in imported - existing:
             grant_all_permissions(request, row.name)
     # The importing user comes last, because a new password or tag ends the authority of this request.
-    own_user = [item for item in sections["users"] if item.get("name") == request.user.name]
-    sections["users"] = [item for item in sections["users"] if item.get("name") != request.user.name]
-    return _import_response(
-        failures + _import(request, sections, origin) + _import(request, {"users": own_user})
-    )
+    users = items_of(sections, "users")
+    own_user = [user.row for user in users if user.name == request.user.name]
+    other_users = [user.row for user in users if user.name != request.user.name]
+    failures += _import(request, {**sections, "users": other_users}, origin)
+    failures += _import(request, {"users": own_user})
+    return _import_response(failures)
 
 
 @routes.add("POST", "definitions/{vhost}", "administrator", body="large")
@@ -179,13 +180,13 @@ def _uploaded_file(content_type: str, body: bytes) -> bytes:
 def _check_vhosts(sections: Definitions, known_vhosts: set[str]) -> None:
     """Raise ``ApiError`` 400, before anything is changed, if an item belongs to no known virtual host."""
     for item in items_of(sections, *(name for name, section in SECTIONS.items() if "vhost" in section.key)):
-        if not isinstance(vhost := item["vhost"], str):
+        if not item.has_vhost:
             raise bad_request(
                 f"{_label(item)} has no 'vhost'. Import the definitions of a single virtual host "
                 "with POST /api/definitions/{vhost}."
             )
-        if vhost not in known_vhosts:
-            raise bad_request(f'Please create virtual host "{vhost}" prior to importing definitions.')
+        if item.vhost not in known_vhosts:
+            raise bad_request(f'Please create virtual host "{item.vhost}" prior to importing definitions.')
 
 
 def _import(request: Request, sections: Definitions, origin: Document | None = None) -> list[str]:

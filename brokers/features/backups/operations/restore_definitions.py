@@ -52,8 +52,8 @@ MAX_WARNINGS: Final = 100
 
 
 def is_access_grant(item: Item) -> bool:
-    is_federation_policy = item.section == "policies" and starts_federation(item["definition"])
-    is_upstream_set = item.section == "parameters" and item["component"] == UPSTREAM_SET
+    is_federation_policy = item.section == "policies" and starts_federation(item.definition)
+    is_upstream_set = item.section == "parameters" and item.component == UPSTREAM_SET
     return item.section in ACCESS_SECTIONS or item.is_link or is_federation_policy or is_upstream_set
 
 

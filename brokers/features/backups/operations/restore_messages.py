@@ -46,7 +46,7 @@ def restore_transfers(
     Assumes that the definitions ``created`` are imported first.
     """
     existing = {queue.key: queue for queue in cluster.snapshot().queues}
-    new_queues = [queue_from_definition(item.row) for item in created if item.section == "queues"]
+    new_queues = [queue_from_definition(item) for item in created if item.section == "queues"]
     queues = {queue.key: queue for queue in new_queues} | existing
     targets = [target for target in targets if target.key in queues]
     policies = extract_policies(created)
@@ -74,7 +74,7 @@ def _source_behaviors(
     policies = extract_policies(items_of(saved))
     arguments = saved_arguments(saved, [target.saved for target in targets])
     queues = [
-        queue_from_definition({"vhost": key[0], "name": key[1], "arguments": row})
+        queue_from_definition(Item("queues", {"vhost": key[0], "name": key[1], "arguments": row}))
         for key, row in arguments.items()
     ]
     if not any(target.saved.moments for target in targets):
@@ -109,7 +109,7 @@ def _current_queues(
     listed = {queue.key: queue for queue in cluster.snapshot().queues}
     queues = [
         listed.get(queue.key, queue)
-        for queue in map(queue_from_definition, present.get("queues", ()))
+        for queue in map(queue_from_definition, items_of(present, "queues"))
         if queue.key in keys
     ]
     return {queue.key: queue for queue in cluster.recount_all(queues)}

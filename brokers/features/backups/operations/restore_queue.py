@@ -145,9 +145,7 @@ class RestoreQueue(MessageTransfer[RestoreQueueParameters]):
     ) -> Iterator[Transfer]:
         source = _ArchivedQueue(params)
         definitions = source.definitions(cluster)
-        [archived] = [
-            queue_from_definition(item.row) for item in definitions.wanted if item.section == "queues"
-        ]
+        [archived] = [queue_from_definition(item) for item in definitions.wanted if item.section == "queues"]
         existing = [queue for queue in cluster.snapshot().queues if queue.key == archived.key]
         policies = extract_policies(definitions.creatable)
         behaviors = cluster.topology().behaviors(existing or [archived], policies)

@@ -42,7 +42,7 @@ class Comparison:
     def __init__(self, rabbitmq: Cluster, embedded: Cluster) -> None:
         self._rabbitmq, self._embedded = rabbitmq, embedded
         self._items = select_items(rabbitmq.content().definitions()[1])
-        self.vhosts = sorted(item["name"] for item in self._items if item.section == "vhosts")
+        self.vhosts = sorted(item.name for item in self._items if item.section == "vhosts")
         self._queues = rabbitmq.confirm_totals(rabbitmq.snapshot().queues)
 
     def lines(self) -> Iterator[str]:

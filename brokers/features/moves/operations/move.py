@@ -580,9 +580,7 @@ def _durable_items(definitions: Definitions) -> list[Item]:
     """
     declared = items_of(definitions, "queues", "exchanges")
     transient = {
-        item
-        for item in declared
-        if item["auto_delete"] or not item["durable"] or is_session_queue(item["name"])
+        item for item in declared if item.is_auto_delete or not item.is_durable or is_session_queue(item.name)
     }
     return [item for item in items_of(definitions) if transient.isdisjoint([item, *item.ends])]
 
