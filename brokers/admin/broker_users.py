@@ -27,11 +27,15 @@ from brokers.adapters.interfaces.administration import User
 from brokers.adapters.listing import search_matcher
 from brokers.domain.errors import ClusterError
 from brokers.features.access.operations import MATCH_ALL_PATTERN, PERMISSION_PATTERNS, find_vhost
-from brokers.features.access.views.actions import parse_name, parse_pattern
+from brokers.features.access.views.actions import parse_pattern
 from brokers.framework.operations import OPERATION_TYPES, runner
 from brokers.framework.operations.base import Plan
 from brokers.framework.permissions.authorization import MANAGE
 from brokers.framework.ui.operation_dialog import MAX_REASON_LENGTH, plan_fingerprint
+from brokers.framework.ui.operation_forms import (
+    NameField,
+    ParsedField,
+)
 from brokers.framework.ui.reauthentication import session_principal
 from brokers.models import BrokerUser, Cluster, Operation
 from brokers.text.naming import NameConverter
@@ -114,7 +118,7 @@ The cluster and tag filters are derived from the listed users.
 
 class AddBrokerUserForm(forms.Form):
     cluster = forms.ModelChoiceField(Cluster.objects.all(), label=lazy("Cluster"), empty_label=None)
-    user = forms.CharField(label=lazy("Username"))
+    user = NameField(lazy("Enter a username."), label=lazy("Username"))
     password = forms.CharField(
         label=lazy("Password"),
         max_length=1024,
@@ -127,9 +131,9 @@ class AddBrokerUserForm(forms.Form):
             "The user can access only this virtual host, and only the names that match these regular expressions."
         ),
     )
-    configure = forms.CharField(label=lazy("Configure"), initial=MATCH_ALL_PATTERN, required=False)
-    write = forms.CharField(label=lazy("Write"), initial=MATCH_ALL_PATTERN, required=False)
-    read = forms.CharField(label=lazy("Read"), initial=MATCH_ALL_PATTERN, required=False)
+    configure = ParsedField(parse_pattern, default=MATCH_ALL_PATTERN, label=lazy("Configure"))
+    write = ParsedField(parse_pattern, default=MATCH_ALL_PATTERN, label=lazy("Write"))
+    read = ParsedField(parse_pattern, default=MATCH_ALL_PATTERN, label=lazy("Read"))
     reason = forms.CharField(label=lazy("Reason"), max_length=MAX_REASON_LENGTH, required=False)
 
 
@@ -268,9 +272,10 @@ class BrokerUserAdmin(admin.ModelAdmin):
 
 def _add_user(request: HttpRequest, data: Mapping[str, Any]) -> None:
     """Create the user, and then set its permissions. Check the input first, so that a typo creates no user."""
-    cluster, user = data["cluster"], parse_name(request.POST, "user", _("Enter a username."))
+    cluster = data["cluster"]
+    user = data["user"]
     cluster.principal = session_principal(request)
-    patterns = {name: parse_pattern(request.POST, name) for name in PERMISSION_PATTERNS}
+    patterns = {name: data[name] for name in PERMISSION_PATTERNS}
     if find_vhost(cluster.adapter(), data["vhost"]) is None:
         raise ValueError(_("Virtual host %s does not exist.") % data["vhost"])
     for kind, params, secret in (

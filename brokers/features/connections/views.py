@@ -23,6 +23,10 @@ from brokers.framework.permissions.authorization import VIEW
 from brokers.framework.ui.labels import CONSUMER_STATUSES
 from brokers.framework.ui.listing import ListingPage, sortable_column
 from brokers.framework.ui.operation_dialog import OperationView
+from brokers.framework.ui.operation_forms import (
+    OperationForm,
+    ParsedField,
+)
 
 _STATES: Final = {
     "running": gettext_lazy("running"),
@@ -194,15 +198,22 @@ class ConnectionPage(PollingPage):
             return None
 
 
+MAX_CLOSE_REASON_CHARS: Final = 200
+
+
+class CloseReasonForm(OperationForm):
+    """The client receives the start of the reason that is recorded with the operation."""
+
+    reason = ParsedField(lambda text: text.strip()[:MAX_CLOSE_REASON_CHARS])
+
+
 class CloseConnectionView(OperationView):
     """Close a connection and send the reason to its client."""
 
     kind = CloseConnection()
     title = gettext_lazy("Close connection")
     parent = ("connections",)
-
-    def clean_reason(self, form: QueryDict) -> str:
-        return form.get("reason", "").strip()[:200]
+    form_class = CloseReasonForm
 
     def confirmation_text(self, form: QueryDict) -> str:
         return _("close")

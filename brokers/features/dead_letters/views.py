@@ -5,13 +5,16 @@ from __future__ import annotations
 import base64
 import json
 import logging
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from functools import partial
 from typing import Any, Final
 
+from django import forms
+from django.core.files.uploadedfile import UploadedFile
 from django.http import HttpRequest, HttpResponse, QueryDict
 from django.shortcuts import render
 from django.urls import reverse
+from django.utils.datastructures import MultiValueDict
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
@@ -37,9 +40,14 @@ from brokers.framework.permissions.authorization import VIEW
 from brokers.framework.ui.base import ClusterView
 from brokers.framework.ui.form_values import (
     definition_text,
-    parse_whole_number,
 )
 from brokers.framework.ui.message_dialogs import MessageOperationView
+from brokers.framework.ui.operation_forms import (
+    OperationForm,
+    ParsedField,
+    TextField,
+    WholeNumberField,
+)
 from brokers.framework.ui.selection_query import selection_from_query
 from brokers.text.bodies.editable_body import (
     MAX_TEXT_BYTES,
@@ -220,9 +228,6 @@ class DeadLetterOperationView(MessageOperationView):
 
     fields_template = "dead_letters/_selection.html"
 
-    def clean_oldest(self, form: QueryDict) -> int | None:
-        return parse_whole_number(form.get("oldest", ""), _("the number of messages"))
-
     def back_url(self) -> str:
         page = "queue-messages" if self.is_from_queue_page else "dead-letter-queue"
         if self.request.GET.get("history") or self.request.POST.get("history"):
@@ -245,57 +250,67 @@ class ExportView(DeadLetterOperationView):
     title = gettext_lazy("Export from %s")
 
 
-class RedriveView(DeadLetterOperationView):
-    """Redrive or move messages. A single message can be edited first."""
+def _parse_properties(text: str) -> dict[str, Any]:
+    try:
+        properties = json.loads(text, parse_float=exact_float)
+    except InexactNumber:
+        raise
+    except (ValueError, RecursionError) as error:
+        raise ValueError(_("the properties are not valid JSON: %s") % error) from None
+    if not isinstance(properties, dict):
+        raise ValueError(_("the properties must be a JSON object"))
+    return properties
 
-    kind = Redrive()
-    fields_template = "dead_letters/_redrive_fields.html"
-    _selected_messages: Sequence[Message] | None = None
-    """The single selected message, cached because reading it from RabbitMQ gets and requeues it."""
 
-    def heading(self, form: QueryDict) -> str:
-        title = _("Move messages from %s") if self.is_from_queue_page else _("Redrive %s")
-        if form.get("group"):
-            title = _("Redrive by cause from %s")
-        return title % queue_name(self.names["vhost"], self.names["name"])
+class RedriveForm(OperationForm):
+    """The destination of a redrive, and the edit of a single message.
 
-    def is_submitted(self, form: QueryDict) -> bool:
-        return self.clean_queue(form) != ""
+    ``read_message`` returns the message that can be edited. It is called only for an edit.
+    """
 
-    def clean_stop_after(self, form: QueryDict) -> int | None:
-        text = form.get("stop_after", str(DEFAULT_STOP_AFTER))
-        return parse_whole_number(text, _("the limit for messages that are dead-lettered again"))
+    stop_after = WholeNumberField(
+        gettext_lazy("the limit for messages that are dead-lettered again"), default=str(DEFAULT_STOP_AFTER)
+    )
+    to_queue = TextField(gettext_lazy("Queue"))
+    exchange = TextField(gettext_lazy("Exchange"), strip=False)
+    routing_key = TextField(gettext_lazy("Routing key"), strip=False)
+    properties = ParsedField(_parse_properties, default="{}")
+    payload = ParsedField(str)
+    payload_encoding = ParsedField(str)
+    payload_file = forms.FileField(required=False, allow_empty_file=True)
 
-    def clean_queue(self, form: QueryDict) -> str | None:
-        return form.get("to_queue", "").strip()[:255] if self._destination(form) == "queue" else None
+    def __init__(
+        self,
+        data: QueryDict,
+        files: MultiValueDict[str, UploadedFile],
+        *,
+        destination: str,
+        read_message: Callable[[], Message | None],
+        has_mask: bool,
+    ) -> None:
+        super().__init__(data, files)
+        self._destination = destination
+        self._read_message = read_message
+        self._has_mask = has_mask
 
-    def clean_exchange(self, form: QueryDict) -> str | None:
-        return form.get("exchange", "")[:255] if self._destination(form) == "exchange" else None
+    def to_params(self) -> dict[str, Any]:
+        is_to_exchange = self._destination == "exchange"
+        return {
+            "stop_after": self.cleaned_data["stop_after"],
+            "queue": self.cleaned_data["to_queue"] if self._destination == "queue" else None,
+            "exchange": self.cleaned_data["exchange"] if is_to_exchange else None,
+            "routing_key": (self.cleaned_data["routing_key"] or None) if is_to_exchange else None,
+            "edit": self._edit() if "properties" in self.data else None,
+        }
 
-    def clean_routing_key(self, form: QueryDict) -> str | None:
-        return (form.get("routing_key", "")[:255] or None) if self._destination(form) == "exchange" else None
-
-    def _destination(self, form: QueryDict) -> str:
-        """Return "back" (the original queue), "queue" or "exchange"."""
-        return form.get("to") or ("queue" if self.is_from_queue_page else "back")
-
-    def clean_edit(self, form: QueryDict) -> dict[str, Any] | None:
+    def _edit(self) -> dict[str, Any] | None:
         """Return the edited message, or None if unchanged. Raises ``ValueError`` and ``ClusterError``."""
-        if "properties" not in form:
-            return None
-        try:
-            properties = json.loads(form.get("properties", ""), parse_float=exact_float)
-        except InexactNumber:
-            raise
-        except (ValueError, RecursionError) as error:
-            raise ValueError(_("the properties are not valid JSON: %s") % error) from None
-        if not isinstance(properties, dict):
-            raise ValueError(_("the properties must be a JSON object"))
-        row = self._editable_message(form)
+        properties = self.cleaned_data["properties"]
+        row = self._read_message()
         # Even an edit of the properties alone could make the body decode in a way that no rule matches.
-        if self.cluster.masking.mask_for(self.names["vhost"]) and (row is None or row.get("masked")):
+        if self._has_mask and (row is None or row.get("masked")):
             raise ValueError(_("Editing a masked message requires the permission unmask_messages."))
-        body = self._edited_body(form, row, properties)
+        body = self._edited_body(row, properties)
         if body is None:
             # Compared as JSON, because in Python 1, 1.0 and True are equal.
             if row is not None and _to_canonical_json(properties) == _to_canonical_json(
@@ -311,11 +326,12 @@ class RedriveView(DeadLetterOperationView):
             "properties": properties,
         }
 
-    def _edited_body(self, form: QueryDict, row: Message | None, properties: dict[str, Any]) -> bytes | None:
+    def _edited_body(self, row: Message | None, properties: dict[str, Any]) -> bytes | None:
         """Return the new body, encoded as ``properties`` declare, or None if the body is unchanged."""
-        encoding, payload = encoding_of(properties), form.get("payload")
+        encoding = encoding_of(properties)
+        payload = self.cleaned_data["payload"]
         stored = None if row is None or row["truncated"] else body_of(row)
-        if (file := self.request.FILES.get("payload_file")) is not None:
+        if (file := self.cleaned_data["payload_file"]) is not None:
             if (file.size or 0) > MAX_EDITABLE_BODY_BYTES:
                 raise ValueError(
                     _("the file is too large: an edited body can have at most %s bytes")
@@ -323,9 +339,9 @@ class RedriveView(DeadLetterOperationView):
                 )
             file.seek(0)
             body: bytes = file.read()
-        elif payload is None:
+        elif "payload" not in self.data:
             return None
-        elif form.get("payload_encoding") == "base64":
+        elif self.cleaned_data["payload_encoding"] == "base64":
             body = decode_base64(payload)
         elif row is not None and (editable := _editable_body(row)) is not None:
             body = editable.encode(payload, encoding)
@@ -334,6 +350,37 @@ class RedriveView(DeadLetterOperationView):
         if row is None or body != stored or encoding != encoding_of(row["properties"]):
             check_compression(body, encoding)
         return None if body == stored else body
+
+
+class RedriveView(DeadLetterOperationView):
+    """Redrive or move messages. A single message can be edited first."""
+
+    kind = Redrive()
+    fields_template = "dead_letters/_redrive_fields.html"
+    _selected_messages: Sequence[Message] | None = None
+    """The single selected message, cached because reading it from RabbitMQ gets and requeues it."""
+
+    def heading(self, form: QueryDict) -> str:
+        title = _("Move messages from %s") if self.is_from_queue_page else _("Redrive %s")
+        if form.get("group"):
+            title = _("Redrive by cause from %s")
+        return title % queue_name(self.names["vhost"], self.names["name"])
+
+    def is_submitted(self, form: QueryDict) -> bool:
+        return self._destination(form) != "queue" or bool(form.get("to_queue", "").strip())
+
+    def get_form(self, data: QueryDict) -> OperationForm:
+        return RedriveForm(
+            data,
+            self.request.FILES,
+            destination=self._destination(data),
+            read_message=partial(self._editable_message, data),
+            has_mask=bool(self.cluster.masking.mask_for(self.names["vhost"])),
+        )
+
+    def _destination(self, form: QueryDict) -> str:
+        """Return "back" (the original queue), "queue" or "exchange"."""
+        return form.get("to") or ("queue" if self.is_from_queue_page else "back")
 
     def _editable_message(self, form: QueryDict) -> Message | None:
         """Return the selected message if exactly one is selected and it is small enough to edit."""

@@ -5,12 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from datetime import UTC
 from types import SimpleNamespace
-from typing import Any, ClassVar, Final
+from typing import Any, Final
 
 from django import forms
 from django.db.models import QuerySet
 from django.http import HttpRequest, HttpResponse, QueryDict
 from django.shortcuts import get_object_or_404, render
+from django.utils.functional import cached_property
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
@@ -30,6 +31,9 @@ from brokers.framework.live.page import Page
 from brokers.framework.live.state import State
 from brokers.framework.ui.base import ClusterView
 from brokers.framework.ui.operation_dialog import OperationView
+from brokers.framework.ui.operation_forms import (
+    OperationForm,
+)
 from brokers.models import Operation
 from brokers.text.operation_labels import format_target
 
@@ -73,10 +77,20 @@ class DrillsPage(Page):
         return self.cluster.operations.filter(kind=Drill.name).select_related("created_by")
 
 
-class ObjectiveForm(forms.Form):
-    lost = forms.IntegerField(min_value=0, max_value=MAX_LOST_PROBES)
-    unavailable_s = forms.FloatField(required=False, min_value=0.001, max_value=MAX_LIMIT_S)
-    catch_up_s = forms.FloatField(required=False, min_value=0.001, max_value=MAX_LIMIT_S)
+class ObjectiveForm(OperationForm):
+    lost = forms.IntegerField(label=gettext_lazy("Max lost messages"), min_value=0, max_value=MAX_LOST_PROBES)
+    unavailable_s = forms.FloatField(
+        label=gettext_lazy("Max downtime (seconds)"), required=False, min_value=0.001, max_value=MAX_LIMIT_S
+    )
+    catch_up_s = forms.FloatField(
+        label=gettext_lazy("Max catch-up time (seconds)"),
+        required=False,
+        min_value=0.001,
+        max_value=MAX_LIMIT_S,
+    )
+
+    def to_params(self) -> dict[str, Any]:
+        return {"objective": Objective(**self.cleaned_data).as_json()}
 
 
 class DrillView(OperationView):
@@ -88,27 +102,24 @@ class DrillView(OperationView):
     parent = ("drills",)
     fields_template = "drills/_fields.html"
     has_live_preview = True
-    initial: ClassVar = {"fault": "transfer"}
 
     @property
     def scope(self) -> str:
         """The drill's scope: "queue", "node" or "cluster"."""
         return "queue" if "vhost" in self.names else "node" if "node" in self.names else "cluster"
 
-    def clean_scope(self, form: QueryDict) -> str:
-        return self.scope
+    def get_initial(self) -> Mapping[str, Any]:
+        return {"fault": "transfer", "objective": self._previous_objective.as_json()}
 
-    def clean_objective(self, form: QueryDict) -> Mapping[str, Any]:
-        return self._objective(form).as_json()
+    def get_fixed_params(self) -> Mapping[str, Any]:
+        return {"scope": self.scope}
 
-    def _objective(self, form: QueryDict) -> Objective:
-        """Return the submitted objective, or else the previous drill's, since it rarely changes."""
-        if "lost" in form:
-            objective_form = ObjectiveForm(form)
-            if not objective_form.is_valid():
-                name, errors = next(iter(objective_form.errors.items()))
-                raise ValueError(f"{name}: {errors[0]}")
-            return Objective(**objective_form.cleaned_data)
+    def get_form(self, data: QueryDict) -> OperationForm:
+        return ObjectiveForm(data) if "lost" in data else OperationForm(data)
+
+    @cached_property
+    def _previous_objective(self) -> Objective:
+        """The previous drill's objective, which is the default because it rarely changes."""
         last = self.cluster.operations.filter(
             kind=Drill.name, params__scope=self.scope, params__objective__isnull=False
         ).first()
@@ -128,7 +139,7 @@ class DrillView(OperationView):
             return ""
 
     def extra_context(self, form: QueryDict) -> dict[str, Any]:
-        objective_values = form if "lost" in form else self._objective(form).as_json()
+        objective_values = form if "lost" in form else self._previous_objective.as_json()
         adapter, faults = self.cluster.adapter(), dict(FAULTS)
         if self.scope != "queue" or "kill_leader" in adapter.unsupported_capabilities:
             del faults["kill-leader"]

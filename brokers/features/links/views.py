@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from typing import Any, ClassVar, Final
 
 from django.http import QueryDict
@@ -17,6 +18,11 @@ from brokers.framework.live.state import State
 from brokers.framework.permissions.authorization import VIEW
 from brokers.framework.ui.form_values import definition_text
 from brokers.framework.ui.operation_dialog import OperationView
+from brokers.framework.ui.operation_forms import (
+    ListField,
+    OperationForm,
+    ParsedField,
+)
 from brokers.framework.ui.queue_dialogs import FormOperationView
 
 MAX_ROWS: Final = 500
@@ -40,6 +46,24 @@ class LinksPage(Page):
             "shovels_error": health.unreadable.get("shovels", ""),
             "federation_error": health.unreadable.get("federation", ""),
         }
+
+
+class LinkDefinitionForm(OperationForm):
+    """The definition of a shovel or upstream. ``keys`` have their own input, and the others share a text area."""
+
+    shown = ListField(str)
+    definition = ParsedField(lambda text: parse_headers(text, json_types=(str, int, float, bool, list, dict)))
+
+    def __init__(self, data: QueryDict, keys: Collection[str]) -> None:
+        super().__init__(data)
+        self._keys = keys
+        self.fields |= {key: ParsedField(str) for key in keys}
+
+    def to_params(self) -> dict[str, Any]:
+        # Only a key that the dialog showed can have been removed.
+        removed = dict.fromkeys(self.cleaned_data["shown"])
+        entered = {key: self.cleaned_data[key] for key in self._keys if self.cleaned_data[key]}
+        return {"definition": {**removed, **self.cleaned_data["definition"], **entered}}
 
 
 class SetShovelView(FormOperationView):
@@ -66,13 +90,8 @@ class SetShovelView(FormOperationView):
     """The keys of the definition that have their own input. The others share a text area."""
     common_keys = "src-exchange-key, dest-exchange-key, src-prefetch-count, src-delete-after, ack-mode"
 
-    def clean_definition(self, form: QueryDict) -> dict[str, object]:
-        return {
-            # Only a key that the dialog showed can have been removed.
-            **dict.fromkeys(form.getlist("shown")),
-            **parse_headers(form.get("definition", ""), json_types=(str, int, float, bool, list, dict)),
-            **{key: form[key] for key in self.labels if form.get(key)},
-        }
+    def get_form(self, data: QueryDict) -> OperationForm:
+        return LinkDefinitionForm(data, self.labels)
 
     def extra_context(self, form: QueryDict) -> dict[str, Any]:
         link = LinkKey(self.component, form.get("vhost", "/"), form.get("name", ""))

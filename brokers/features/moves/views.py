@@ -11,6 +11,10 @@ from brokers.features.moves.operations.move import MoveQueue, MoveVHost
 from brokers.features.moves.operations.to_quorum import ConvertToQuorum
 from brokers.features.moves.shovels import QUEUE_TYPES, move_unsupported_reason
 from brokers.framework.ui.operation_dialog import OperationView
+from brokers.framework.ui.operation_forms import (
+    OperationForm,
+    ParsedField,
+)
 from brokers.framework.ui.queue_dialogs import BulkQueueOperationView, QueueOperationView
 from brokers.framework.ui.settings_base import AccessControlView
 from brokers.models import Cluster
@@ -24,6 +28,22 @@ class ToQuorumView(BulkQueueOperationView):
     title = gettext_lazy("Convert %s to the quorum queue type")
 
 
+class MoveForm(OperationForm):
+    """The destination of a move from ``source``, by default the first other cluster."""
+
+    to_cluster = ParsedField(str)
+
+    def __init__(self, data: QueryDict, source: Cluster) -> None:
+        super().__init__(data)
+        self._source = source
+
+    def to_params(self) -> dict[str, Any]:
+        others = self._source.other_operable_clusters()
+        if not others:
+            raise ValueError(move_unsupported_reason(self._source))
+        return {"to_cluster": self.cleaned_data["to_cluster"] or others[0].slug}
+
+
 class MoveView(OperationView):
     """Base view for moves, whose form selects the destination cluster."""
 
@@ -31,11 +51,8 @@ class MoveView(OperationView):
     fields_template = "moves/_fields.html"
     has_live_preview = True
 
-    def clean_to_cluster(self, form: QueryDict) -> str:
-        others = self.cluster.other_operable_clusters()
-        if not others:
-            raise ValueError(move_unsupported_reason(self.cluster))
-        return form.get("to_cluster") or others[0].slug
+    def get_form(self, data: QueryDict) -> OperationForm:
+        return MoveForm(data, self.cluster)
 
     def extra_context(self, form: QueryDict) -> dict[str, Any]:
         others = self.cluster.other_operable_clusters()

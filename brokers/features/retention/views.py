@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from datetime import timedelta
-from functools import partialmethod
 from typing import Any, ClassVar, Final
 
 from django.http import QueryDict
@@ -14,7 +13,11 @@ from brokers.features.retention.operations import RULES, SetRetention, retention
 from brokers.framework.live.state import State
 from brokers.framework.operations.base import OperationType
 from brokers.framework.permissions.authorization import MANAGE
-from brokers.framework.ui.form_values import parse_whole_number
+from brokers.framework.ui.operation_forms import (
+    OperationForm,
+    ParsedField,
+    WholeNumberField,
+)
 from brokers.framework.ui.settings_base import AccessControlView, BaseSettingsPage
 
 TIME_UNITS: Final = {
@@ -36,6 +39,28 @@ class RetentionPage(BaseSettingsPage):
         return {"rows": [{"rule": rule, "period": periods[kind]} for kind, rule in RULES.items()]}
 
 
+class RetentionForm(OperationForm):
+    """A number and a unit for each retention period. An empty number leaves its period unchanged."""
+
+    def __init__(self, data: QueryDict) -> None:
+        super().__init__(data)
+        for kind, rule in RULES.items():
+            self.fields[kind] = WholeNumberField(str(rule.title), MAX_RETENTION_VALUE)
+            self.fields[f"{kind}-unit"] = ParsedField(str)
+
+    def to_params(self) -> dict[str, Any]:
+        return {kind: self._period_s(kind) for kind in RULES}
+
+    def _period_s(self, kind: str) -> int | None:
+        if (number := self.cleaned_data[kind]) is None:
+            return None
+        unit = self.cleaned_data[f"{kind}-unit"]
+        if unit not in TIME_UNITS:
+            raise ValueError(_("%.40s is not a valid time unit.") % unit)
+        _label, unit_s = TIME_UNITS[unit]
+        return number * unit_s
+
+
 class SetRetentionView(AccessControlView):
     """Change retention periods. Shortening one deletes data, so it requires a typed confirmation."""
 
@@ -45,24 +70,10 @@ class SetRetentionView(AccessControlView):
     parent = ("settings-retention",)
     fields_template = "retention/_fields.html"
     has_live_preview = True
+    form_class = RetentionForm
 
     def is_submitted(self, form: QueryDict) -> bool:
         return any(kind in form for kind in RULES)
-
-    def _period(self, kind: str, form: QueryDict) -> int | None:
-        """Return the period of ``kind`` in seconds, or None if its input is empty."""
-        number = parse_whole_number(form.get(kind, ""), str(RULES[kind].title), MAX_RETENTION_VALUE)
-        return (
-            None if number is None else number * TIME_UNITS[_validate_unit(form.get(f"{kind}-unit", ""))][1]
-        )
-
-    clean_samples_1s = partialmethod(_period, "samples_1s")
-    clean_samples_10s = partialmethod(_period, "samples_10s")
-    clean_samples_1m = partialmethod(_period, "samples_1m")
-    clean_samples_10m = partialmethod(_period, "samples_10m")
-    clean_exports = partialmethod(_period, "exports")
-    clean_events = partialmethod(_period, "events")
-    clean_failed_tasks = partialmethod(_period, "failed_tasks")
 
     def extra_context(self, form: QueryDict) -> dict[str, Any]:
         rows = []
@@ -74,12 +85,6 @@ class SetRetentionView(AccessControlView):
 
     def confirmation_text(self, form: QueryDict) -> str:
         return "delete"
-
-
-def _validate_unit(name: str) -> str:
-    if name not in TIME_UNITS:
-        raise ValueError(_("%.40s is not a valid time unit.") % name)
-    return name
 
 
 def _to_largest_unit(time: timedelta) -> tuple[int, str]:

@@ -29,6 +29,10 @@ from brokers.framework.live.watcher import get_state
 from brokers.framework.operations import visible_operations
 from brokers.framework.permissions.authorization import VIEW
 from brokers.framework.ui.operation_dialog import OperationView
+from brokers.framework.ui.operation_forms import (
+    OperationForm,
+    ParsedField,
+)
 from brokers.models import Operation
 
 LATE_RECOVERY_POINT_S: Final = 30.0
@@ -77,16 +81,18 @@ class SiteOperationView(OperationView):
     def heading(self, form: QueryDict) -> str:
         return str(self.kind.title)
 
-    def clean_addresses(self, form: QueryDict) -> list[str]:
-        return form.get("addresses", "").replace(",", " ").split()
-
     def confirmation_text(self, form: QueryDict) -> str:
         return get_state(self.cluster).cluster_name or self.cluster.name
+
+
+class AddressesForm(OperationForm):
+    addresses = ParsedField(lambda text: text.replace(",", " ").split())
 
 
 class InviteStandbyView(SiteOperationView):
     kind = InviteStandby()
     inputs = ("max_lag", "addresses")
+    form_class = AddressesForm
     has_live_preview = True
 
     def result_response(self, request: HttpRequest, operation: Operation) -> HttpResponse:
@@ -99,6 +105,7 @@ class InviteStandbyView(SiteOperationView):
 class FollowPrimaryView(SiteOperationView):
     kind = FollowPrimary()
     inputs = ("invitation", "addresses")
+    form_class = AddressesForm
 
 
 class SwitchoverView(SiteOperationView):

@@ -6,10 +6,9 @@ import json
 import re
 from collections.abc import Collection, Mapping
 from datetime import UTC, date, datetime, time, timedelta
-from typing import Any, Final
+from typing import Final
 
 from django.db.models import Q
-from django.forms import Form
 from django.http import QueryDict
 from django.utils import timezone
 from django.utils.dateparse import parse_date
@@ -20,13 +19,8 @@ from brokers.adapters.interfaces.messages import MessageSearch
 
 MAX_SELECTED_ITEMS = 1000
 """The number of messages or dead-letter groups that can be selected individually."""
-
-
-def cleaned_data(form: Form) -> dict[str, Any]:
-    """Return the values of a bound Django form. Raises ``ValueError`` with its first error."""
-    if not form.is_valid():
-        raise ValueError(next(iter(form.errors.values()))[0])
-    return form.cleaned_data
+MAX_WHOLE_NUMBER: Final = 1 << 52
+"""The largest integer that a form accepts. JavaScript and the database represent it exactly."""
 
 
 def parse_search(form: QueryDict) -> str:
@@ -50,7 +44,7 @@ def parse_position(text: str) -> int | None:
     return parse_whole_number(text, _("the position"))
 
 
-def parse_whole_number(text: str, label: str, maximum: int = 1 << 52) -> int | None:
+def parse_whole_number(text: str, label: str, maximum: int = MAX_WHOLE_NUMBER) -> int | None:
     """Parse a non-negative integer. Return None for empty text. Raises ``ValueError`` naming ``label``."""
     text = text.strip()
     if not text:

@@ -13,6 +13,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import replace
 from typing import Any, ClassVar, Final, final
 
+from django.core.exceptions import ImproperlyConfigured
 from django.http import HttpRequest, HttpResponse, QueryDict
 from django.utils.encoding import escape_uri_path
 from django.utils.functional import Promise
@@ -28,6 +29,9 @@ from brokers.framework.operations.selection import PARAMETER_NAMES, MessageParam
 from brokers.framework.permissions.authorization import AccessDenied, Requirement
 from brokers.framework.ui.base import ClusterView
 from brokers.framework.ui.form_values import parse_whole_number
+from brokers.framework.ui.operation_forms import (
+    OperationForm,
+)
 from brokers.framework.ui.parameter_forms import Input, build_parameters, inputs_of, read_form
 from brokers.framework.ui.selection_query import selection_from_query
 from brokers.models import Operation
@@ -63,8 +67,8 @@ class OperationView(ClusterView):
     """The text inputs in which whitespace is significant and the empty string is a value."""
     submission_inputs: ClassVar[tuple[str, ...]] = ()
     """The inputs whose presence distinguishes a submitted form from a dialog that has just been opened."""
-    blank_errors: ClassVar[Mapping[str, str | Promise]] = {}
-    """The error message for each input that must not be blank."""
+    form_class: ClassVar[type[OperationForm]] = OperationForm
+    """The form for the inputs that need conversion, or that do not have the name of a parameter."""
     initial: ClassVar[Mapping[str, Any]] = {}
     """The values of parameters that the form omits. They override the model's defaults."""
     fixed_params: ClassVar[Mapping[str, Any]] = {}
@@ -93,19 +97,24 @@ class OperationView(ClusterView):
         """Return the form's initial values. Override this if they depend on the request."""
         return self.initial
 
+    def get_fixed_params(self) -> Mapping[str, Any]:
+        """Return the parameters that the user cannot change. Override this if they depend on the request."""
+        return self.fixed_params
+
+    def get_form(self, data: QueryDict) -> OperationForm:
+        """Return the form that is bound to ``data``. Override this if the form needs more arguments."""
+        return self.form_class(data)
+
     @final
     def params(self, form: QueryDict) -> dict[str, Any]:
         """Return the values for the parameter model. Raises ``ValueError``.
 
-        Each field comes from the first of these sources that has it: ``fixed_params``, the URL, the view's method
-        ``clean_<field>(form)``, the input with the field's name, and ``get_initial()``. A selection of
-        messages is always read with ``selection_from_query``.
+        Each field comes from the first of these sources that has it: ``get_fixed_params()``, the URL,
+        ``get_form()``, the input with the field's name, and ``get_initial()``. A selection of messages is always
+        read with ``selection_from_query``.
         """
         if not self.is_submitted(form):
             raise FormNotSubmitted
-        for name, message in self.blank_errors.items():
-            if not form.get(name, "").strip():
-                raise ValueError(str(message))
         model = self.kind.parameter_model
         values: dict[str, Any] = {
             name: self.names[name] for name in model.public_fields() if name in self.names
@@ -118,10 +127,11 @@ class OperationView(ClusterView):
             # None selects the default. In a form, ``until`` is a time and not the parameter of that name.
             values |= dict.fromkeys((*PARAMETER_NAMES.values(), "until"))
             values |= model.values_of(selection_from_query(query))
-        values |= self.fixed_params
-        for name in model.model_fields:
-            if name not in values and (clean := getattr(self, f"clean_{name}", None)):
-                values[name] = clean(form)
+        values |= self.get_fixed_params()
+        converted = self.get_form(form).params()
+        if unknown := converted.keys() - model.model_fields.keys():
+            raise ImproperlyConfigured(f"{model.__name__} has no field {min(unknown)}. Override to_params().")
+        values = converted | values
         submitted = read_form(model, form, (*values, "accept_risks"), self.verbatim_inputs)
         return {**self.get_initial(), **submitted, **values}
 

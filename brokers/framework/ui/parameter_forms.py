@@ -6,7 +6,7 @@ import json
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from types import NoneType, UnionType
-from typing import Annotated, Any, Final, Literal, Union, get_args, get_origin
+from typing import Annotated, Any, Literal, Union, get_args, get_origin
 
 from django.http import QueryDict
 from django.utils.translation import gettext as _
@@ -15,10 +15,9 @@ from pydantic.fields import FieldInfo
 from pydantic_core import ErrorDetails
 
 from brokers.framework.operations.parameters import P, Parameters
+from brokers.framework.ui.form_values import MAX_WHOLE_NUMBER
 
 Widget = Literal["checkbox", "hidden", "number", "password", "select", "text"]
-MAX_FORM_INTEGER: Final = 1 << 52
-"""The largest integer that a form accepts. JavaScript and the database represent it exactly."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,7 +53,7 @@ def read_form(
                 values[name] = TypeAdapter(field.rebuild_annotation()).validate_python(value)
             except ValidationError as error:
                 raise ValueError(_describe(_label(name, field), error.errors()[0])) from None
-            if isinstance(values[name], int) and abs(values[name]) > MAX_FORM_INTEGER:
+            if isinstance(values[name], int) and abs(values[name]) > MAX_WHOLE_NUMBER:
                 raise ValueError(_("%(field)s: enter a valid value.") % {"field": _label(name, field)})
     return values
 

@@ -11,6 +11,7 @@ from django.urls import get_resolver
 from brokers.framework.operations import OPERATION_TYPES
 from brokers.framework.operations.parameters import parse_parameters
 from brokers.framework.ui.operation_dialog import OperationView
+from brokers.framework.ui.operation_forms import OperationForm
 from brokers.framework.ui.parameter_forms import inputs_of, read_form
 
 QUEUE = {"vhost": "/", "name": "orders"}
@@ -102,9 +103,11 @@ def test_dialogs_refer_only_to_fields_of_their_model() -> None:
     for view in views:
         views.extend(view.__subclasses__())
         if hasattr(view, "kind"):
-            cleaned = [name.removeprefix("clean_") for name in vars(view) if name.startswith("clean_")]
-            names = {*cleaned, *view.inputs, *view.verbatim_inputs, *view.fixed_params, *view.url_params}
+            names = {*view.inputs, *view.verbatim_inputs, *view.fixed_params, *view.url_params}
+            if view.form_class.to_params is OperationForm.to_params:
+                names.update(view.form_class.base_fields)
             assert names <= view.kind.parameter_model.model_fields.keys(), view
+            assert not [name for name in vars(view) if name.startswith("clean_")], "use form_class"
 
 
 def test_inputs_are_derived_from_the_model() -> None:

@@ -147,6 +147,15 @@ def test_a_queue_is_declared(reauthenticated: Client, fake: FakeCluster) -> None
     assert ("/", "other") not in fake.queues
 
 
+def test_a_long_queue_argument_is_rejected_instead_of_truncated(
+    reauthenticated: Client, fake: FakeCluster
+) -> None:
+    url = url_for("queue-declare")
+    response = submit_dialog(reauthenticated, url, vhost="/", name="new", dead_letter_exchange="x" * 256)
+    assert "x-dead-letter-exchange: Ensure this value has at most 255 characters" in str(response)
+    assert ("/", "new") not in fake.queues
+
+
 def test_publish_reports_the_receiving_queues(reauthenticated: Client, fake: FakeCluster) -> None:
     url = url_for("queue-publish", *HELLO)
     form = reauthenticated.get(url).content.decode()

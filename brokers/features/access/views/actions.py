@@ -6,6 +6,7 @@ import re
 from collections.abc import Collection, Mapping
 from typing import Any, ClassVar, Final
 
+from django import forms
 from django.http import HttpRequest, HttpResponse, QueryDict
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
@@ -36,9 +37,16 @@ from brokers.framework.ui.form_values import (
     MAX_NAME_LENGTH,
     format_exact_size,
     parse_size,
-    parse_whole_number,
 )
 from brokers.framework.ui.operation_dialog import is_preview_request
+from brokers.framework.ui.operation_forms import (
+    ListField,
+    NameField,
+    OperationForm,
+    ParsedField,
+    TextField,
+    WholeNumberField,
+)
 from brokers.framework.ui.settings_base import AccessControlView
 from brokers.text.patterns.regex import PatternError, Regex
 
@@ -47,19 +55,9 @@ USER_TAGS: Final = ("administrator", "monitoring", "policymaker", "management", 
 MAX_VHOST_LIMIT: Final = 1_000_000
 
 
-def parse_name(form: QueryDict, name: str, missing_message: str) -> str:
-    """Return the name in a form field. Raises ``ValueError`` if it is empty or too long."""
-    text = form.get(name, "").strip()
-    if not text:
-        raise ValueError(missing_message)
-    if len(text.encode()) > MAX_NAME_LENGTH:
-        raise ValueError(_("A name can have at most %d bytes.") % MAX_NAME_LENGTH)
-    return text
-
-
-def parse_pattern(form: QueryDict, name: str) -> str:
-    """Return the regular expression in a form field. Raises ``ValueError`` if it is invalid."""
-    text = form.get(name, MATCH_ALL_PATTERN).strip()
+def parse_pattern(text: str) -> str:
+    """Return the regular expression of a permission. Raises ``ValueError`` if it is invalid."""
+    text = text.strip()
     try:
         Regex(text)
     except PatternError as error:
@@ -80,12 +78,6 @@ def is_edited(form: QueryDict, name: str) -> bool:
     return name in form and form[name] != form.get(f"initial-{name}")
 
 
-def parse_edited_limits(form: QueryDict, names: Collection[str], maximum: int) -> dict[str, int | None]:
-    """Return the limits that the user has edited. None removes a limit. Raises ``ValueError``."""
-    edited = [name for name in names if is_edited(form, name)]
-    return {name: parse_whole_number(form.get(name, ""), _("the limit"), maximum) for name in edited}
-
-
 def form_values(form: QueryDict, initial: Mapping[str, object]) -> dict[str, Any]:
     """Return a dialog's template context: the field ``values``, and the ``initial`` ones to detect edits."""
     # Browsers strip line breaks from the value of a text input.
@@ -94,6 +86,47 @@ def form_values(form: QueryDict, initial: Mapping[str, object]) -> dict[str, Any
         "values": {name: form.get(name, value) for name, value in displayed.items()},
         "initial": {name: form.get(f"initial-{name}", value) for name, value in displayed.items()},
     }
+
+
+def _with_tracing_checkbox(form: QueryDict) -> QueryDict:
+    """Add the tracing checkbox to a submitted form, because browsers omit it when it is unchecked."""
+    form = form.copy()
+    if "description" in form:
+        form.setdefault("tracing", "")
+    return form
+
+
+def _parse_queue_type(text: str) -> str | None:
+    if text and text not in QUEUE_TYPES:
+        raise ValueError(_("The default queue type must be one of: %s.") % ", ".join(QUEUE_TYPES))
+    return text or None
+
+
+class VHostForm(OperationForm):
+    """A virtual host's name and the settings that the user has edited. An empty limit removes the limit."""
+
+    vhost = NameField(gettext_lazy("Enter a virtual host name."))
+    description = TextField(gettext_lazy("Description"))
+    default_queue_type = ParsedField(_parse_queue_type)
+    tracing = forms.BooleanField(required=False)
+
+    def __init__(self, data: QueryDict) -> None:
+        data = _with_tracing_checkbox(data)
+        super().__init__(data)
+        for name in LIMITS:
+            is_size = name == MAX_BYTES
+            self.fields[name] = (
+                ParsedField(parse_size) if is_size else WholeNumberField(_("the limit"), MAX_VHOST_LIMIT)
+            )
+        self.fields = {
+            name: field for name, field in self.fields.items() if name == "vhost" or is_edited(data, name)
+        }
+
+    def to_params(self) -> dict[str, Any]:
+        unchanged = dict.fromkeys(self.base_fields)
+        edited = {name: value for name, value in self.cleaned_data.items() if name not in LIMITS}
+        limits = {name: value for name, value in self.cleaned_data.items() if name in LIMITS}
+        return {**unchanged, **edited, "limits": limits}
 
 
 class SetVHostView(AccessControlView):
@@ -105,44 +138,11 @@ class SetVHostView(AccessControlView):
     parent = ("settings-vhosts",)
     skips_plan_review = True
     fields_template = "access/_vhost_fields.html"
+    form_class = VHostForm
     has_live_preview = True
 
     def is_submitted(self, form: QueryDict) -> bool:
         return "description" in form or bool(form.get("vhost"))
-
-    def clean_vhost(self, form: QueryDict) -> str:
-        return parse_name(form, "vhost", _("Enter a virtual host name."))
-
-    def clean_description(self, form: QueryDict) -> str | None:
-        return (
-            form.get("description", "").strip()[:MAX_NAME_LENGTH] if is_edited(form, "description") else None
-        )
-
-    def clean_default_queue_type(self, form: QueryDict) -> str | None:
-        queue_type = form.get("default_queue_type") if is_edited(form, "default_queue_type") else None
-        if queue_type and queue_type not in QUEUE_TYPES:
-            raise ValueError(_("The default queue type must be one of: %s.") % ", ".join(QUEUE_TYPES))
-        return queue_type or None
-
-    def clean_limits(self, form: QueryDict) -> dict[str, int | None]:
-        limits = parse_edited_limits(form, [name for name in LIMITS if name != MAX_BYTES], MAX_VHOST_LIMIT)
-        return (
-            {**limits, MAX_BYTES: parse_size(form.get(MAX_BYTES, ""))}
-            if is_edited(form, MAX_BYTES)
-            else limits
-        )
-
-    def clean_tracing(self, form: QueryDict) -> bool | None:
-        form = self._with_checkbox(form)
-        return bool(form["tracing"]) if is_edited(form, "tracing") else None
-
-    @staticmethod
-    def _with_checkbox(form: QueryDict) -> QueryDict:
-        """Add the tracing checkbox to a submitted form, because browsers omit it when it is unchecked."""
-        form = form.copy()
-        if "description" in form:
-            form.setdefault("tracing", "")
-        return form
 
     def extra_context(self, form: QueryDict) -> dict[str, Any]:
         adapter = self.cluster.adapter()
@@ -160,7 +160,7 @@ class SetVHostView(AccessControlView):
         return {
             "existing_vhost": existing,
             "queue_types": queue_types,
-            **form_values(self._with_checkbox(form), initial),
+            **form_values(_with_tracing_checkbox(form), initial),
         }
 
 
@@ -169,6 +169,52 @@ class DeleteVHostView(AccessControlView):
     confirm_label = gettext_lazy("Delete permanently")
     title = gettext_lazy("Delete virtual host %s")
     parent = ("settings-vhosts",)
+
+
+class NewUserForm(OperationForm):
+    """A new user. The password is optional in a preview, which is planned before the password is typed."""
+
+    user = NameField(gettext_lazy("Enter a username."))
+    tag = ListField(str)
+    password = ParsedField(str)
+
+    def __init__(self, data: QueryDict, *, is_preview: bool) -> None:
+        super().__init__(data)
+        self._is_preview = is_preview
+
+    def to_params(self) -> dict[str, Any]:
+        password = self.cleaned_data["password"]
+        if not password and not self._is_preview:
+            raise ValueError(
+                _("Enter a password. The console never stores it, so you may have to enter it again.")
+            )
+        return {
+            "user": self.cleaned_data["user"],
+            "tags": _built_in_tags(self.cleaned_data["tag"]),
+            "password": password or True,
+        }
+
+
+class ChangeUserForm(OperationForm):
+    """A user's tags and optional new password. ``custom_tags`` have no checkbox, and are retained."""
+
+    tag = ListField(str)
+    password = ParsedField(str)
+    renew = forms.BooleanField(required=False)
+
+    def __init__(self, data: QueryDict, *, custom_tags: list[str]) -> None:
+        super().__init__(data)
+        self._custom_tags = custom_tags
+
+    def to_params(self) -> dict[str, Any]:
+        password = self.cleaned_data["password"]
+        if self.cleaned_data["renew"] and not password:
+            raise ValueError(_("Enter the new password again. The console never stores it."))
+        return {"tags": [*_built_in_tags(self.cleaned_data["tag"]), *self._custom_tags], "password": password}
+
+
+def _built_in_tags(selected: Collection[str]) -> list[str]:
+    return [tag for tag in USER_TAGS if tag in selected]
 
 
 class SetBrokerUserView(AccessControlView):
@@ -183,19 +229,8 @@ class SetBrokerUserView(AccessControlView):
     submission_inputs = ("user",)
     fixed_params: ClassVar = {"new": True}
 
-    def clean_user(self, form: QueryDict) -> str:
-        return parse_name(form, "user", _("Enter a username."))
-
-    def clean_tags(self, form: QueryDict) -> list[str]:
-        return [tag for tag in USER_TAGS if tag in form.getlist("tag")]
-
-    def clean_password(self, form: QueryDict) -> str | bool | None:
-        password = form.get("password", "")
-        if not password and self.request.method == "POST" and not is_preview_request(self.request):
-            raise ValueError(
-                _("Enter a password. The console never stores it, so you may have to enter it again.")
-            )
-        return password or True  # The preview is planned before the password is typed.
+    def get_form(self, data: QueryDict) -> OperationForm:
+        return NewUserForm(data, is_preview=self.request.method != "POST" or is_preview_request(self.request))
 
     def extra_context(self, form: QueryDict) -> dict[str, Any]:
         return {"tags": USER_TAGS, "selected_tags": form.getlist("tag"), "is_new": True}
@@ -218,13 +253,8 @@ class ChangeBrokerUserView(SetBrokerUserView):
             request.POST = form  # type: ignore[assignment]  # the stubs declare POST as immutable
         return super().post(request, **kwargs)
 
-    def clean_tags(self, form: QueryDict) -> list[str]:
-        return [*super().clean_tags(form), *self._custom_tags()]
-
-    def clean_password(self, form: QueryDict) -> str | None:
-        if form.get("renew") and not form.get("password"):
-            raise ValueError(_("Enter the new password again. The console never stores it."))
-        return form.get("password")
+    def get_form(self, data: QueryDict) -> OperationForm:
+        return ChangeUserForm(data, custom_tags=self._custom_tags())
 
     def extra_context(self, form: QueryDict) -> dict[str, Any]:
         selected_tags = form.getlist("tag")
@@ -244,6 +274,19 @@ class ChangeBrokerUserView(SetBrokerUserView):
         return [tag for tag in user.tags if tag not in USER_TAGS] if user else []
 
 
+class UserLimitsForm(OperationForm):
+    """The limits that the user has edited. An empty limit removes the limit."""
+
+    def __init__(self, data: QueryDict) -> None:
+        super().__init__(data)
+        for name in USER_LIMITS:
+            if is_edited(data, name):
+                self.fields[name] = WholeNumberField(_("the limit"), MAX_USER_LIMIT)
+
+    def to_params(self) -> dict[str, Any]:
+        return {"limits": self.cleaned_data}
+
+
 class SetUserLimitsView(AccessControlView):
     kind = SetUserLimits()
     confirm_label = gettext_lazy("Save limits")
@@ -253,9 +296,7 @@ class SetUserLimitsView(AccessControlView):
     fields_template = "access/_user_limit_fields.html"
     has_live_preview = True
     submission_inputs = tuple(USER_LIMITS)
-
-    def clean_limits(self, form: QueryDict) -> dict[str, int | None]:
-        return parse_edited_limits(form, USER_LIMITS, MAX_USER_LIMIT)
+    form_class = UserLimitsForm
 
     def extra_context(self, form: QueryDict) -> dict[str, Any]:
         user = find_user(self.cluster.adapter(), self.names["user"])
@@ -266,6 +307,18 @@ class DeleteBrokerUserView(AccessControlView):
     kind = DeleteBrokerUser()
     confirm_label = gettext_lazy("Delete permanently")
     title = gettext_lazy("Delete user %s")
+
+
+class PermissionForm(OperationForm):
+    configure = ParsedField(parse_pattern, default=MATCH_ALL_PATTERN)
+    write = ParsedField(parse_pattern, default=MATCH_ALL_PATTERN)
+    read = ParsedField(parse_pattern, default=MATCH_ALL_PATTERN)
+
+
+class TopicPermissionForm(OperationForm):
+    exchange = NameField(gettext_lazy("Enter the name of the topic exchange."))
+    write = ParsedField(parse_pattern, default=MATCH_ALL_PATTERN)
+    read = ParsedField(parse_pattern, default=MATCH_ALL_PATTERN)
 
 
 class SetPermissionView(AccessControlView):
@@ -281,15 +334,7 @@ class SetPermissionView(AccessControlView):
     verbatim_inputs = ("vhost",)
     submission_inputs = ("vhost", "configure")
     initial = dict.fromkeys(PERMISSION_PATTERNS, MATCH_ALL_PATTERN)
-
-    def clean_configure(self, form: QueryDict) -> str:
-        return parse_pattern(form, "configure")
-
-    def clean_write(self, form: QueryDict) -> str:
-        return parse_pattern(form, "write")
-
-    def clean_read(self, form: QueryDict) -> str:
-        return parse_pattern(form, "read")
+    form_class: ClassVar[type[OperationForm]] = PermissionForm
 
     def input_choices(self) -> Mapping[str, Collection[Any]]:
         return {"vhost": [vhost.name for vhost in self.cluster.adapter().administration().vhosts()]}
@@ -308,9 +353,7 @@ class SetTopicPermissionView(SetPermissionView):
     title = gettext_lazy("Set topic permissions for %s")
     inputs = ("vhost", "exchange", "write", "read")
     submission_inputs = ("vhost", "exchange")
-
-    def clean_exchange(self, form: QueryDict) -> str:
-        return parse_name(form, "exchange", _("Enter the name of the topic exchange."))
+    form_class = TopicPermissionForm
 
 
 class ClearTopicPermissionView(ClearPermissionView):

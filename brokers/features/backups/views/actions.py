@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import math
+from collections.abc import Mapping
 from datetime import UTC, datetime, timedelta
 from typing import Any, ClassVar, Final
 
@@ -31,11 +32,15 @@ from brokers.features.backups.operations.backup import AdoptBackups, BackUp, Rec
 from brokers.features.backups.operations.scheduling import SetArchive, SetBackupSchedule
 from brokers.framework.ui.form_values import (
     DATETIME_LOCAL_FORMAT,
-    cleaned_data,
     format_timestamp,
     parse_timestamp,
 )
 from brokers.framework.ui.operation_dialog import OperationView
+from brokers.framework.ui.operation_forms import (
+    ListField,
+    OperationForm,
+    ParsedField,
+)
 from brokers.framework.ui.queue_dialogs import BulkQueueOperationView, parse_queue_key, queue_form_value
 from brokers.models import Archive
 from brokers.system.secret_url import SecretUrl
@@ -51,6 +56,31 @@ MAX_SELECTABLE_QUEUES: Final = 200
 """The number of queue checkboxes in the form. Larger selections are made in the queue list."""
 
 
+class NewBackupForm(OperationForm):
+    """The queues to back up. ``delayed`` selects the delayed messages of exchanges."""
+
+    scope = ParsedField(str, default="all")
+    queue = ListField(parse_queue_key)
+    delayed = ListField(parse_queue_key)
+
+    def to_params(self) -> dict[str, Any]:
+        return {"queues": self._selection()}
+
+    def _selection(self) -> Selection:
+        scope = self.cleaned_data["scope"]
+        if scope == "none":
+            return []
+        if scope != "some":
+            return None
+        selected_queues = build_selection(
+            [list(key) for key in self.cleaned_data["queue"]],
+            [list(key) for key in self.cleaned_data["delayed"]],
+        )
+        if not selected_queues:
+            raise ValueError(_("Choose at least one queue."))
+        return selected_queues
+
+
 class NewBackupView(OperationView):
     """Start a backup of the selected queues, or of the whole cluster by default."""
 
@@ -61,21 +91,7 @@ class NewBackupView(OperationView):
     skips_plan_review = True
     fields_template = "backups/_new_fields.html"
     has_live_preview = True
-
-    def clean_queues(self, form: QueryDict) -> Selection:
-        """Return the selected queues. Raises ``ValueError`` if a selection is required but empty."""
-        scope = form.get("scope", "all")
-        if scope == "none":
-            return []
-        if scope != "some":
-            return None
-        selected_queues = build_selection(
-            [list(parse_queue_key(text)) for text in form.getlist("queue")],
-            [list(parse_queue_key(text)) for text in form.getlist("delayed")],
-        )
-        if not selected_queues:
-            raise ValueError(_("Choose at least one queue."))
-        return selected_queues
+    form_class = NewBackupForm
 
     def extra_context(self, form: QueryDict) -> dict[str, Any]:
         cluster = self.cluster.adapter()
@@ -121,6 +137,22 @@ MAX_MANIFESTS_READ: Final = 50
 """The number of backup manifests read per request."""
 
 
+class AdoptForm(OperationForm):
+    """The backups to adopt. A dialog that has just been opened may have none."""
+
+    backup = ListField(str)
+
+    def __init__(self, data: QueryDict, *, is_submitted: bool) -> None:
+        super().__init__(data)
+        self._is_submitted = is_submitted
+
+    def to_params(self) -> dict[str, Any]:
+        names = self.cleaned_data["backup"]
+        if not names and self._is_submitted:
+            raise ValueError(_("Choose at least one backup."))
+        return {"backups": names}
+
+
 class AdoptView(OperationView):
     """GET lists the unregistered backups in the store. POST adopts the selected ones."""
 
@@ -133,11 +165,8 @@ class AdoptView(OperationView):
     fields_template = "backups/_import_fields.html"
     has_live_preview = True
 
-    def clean_backups(self, form: QueryDict) -> list[str]:
-        names = form.getlist("backup")
-        if not names and self.request.method == "POST":
-            raise ValueError(_("Choose at least one backup."))
-        return names
+    def get_form(self, data: QueryDict) -> OperationForm:
+        return AdoptForm(data, is_submitted=self.request.method == "POST")
 
     def extra_context(self, form: QueryDict) -> dict[str, Any]:
         names = list_unregistered()
@@ -155,7 +184,7 @@ class AdoptView(OperationView):
 MAX_QUEUES_SHOWN: Final = 200
 
 
-class RecoveryPointForm(forms.Form):
+class RecoveryPointForm(OperationForm):
     """The point in time, in the user's time zone, and the queues to recover."""
 
     at = forms.DateTimeField(
@@ -165,6 +194,21 @@ class RecoveryPointForm(forms.Form):
         choices=[("all", gettext_lazy("all queues")), ("some", gettext_lazy("selected queues"))],
         initial="all",
     )
+    queues = ListField(json.loads)
+
+    def __init__(self, data: QueryDict | None, archived: ArchiveReader, latest: datetime) -> None:
+        super().__init__(data)
+        self._archived = archived
+        self._latest = latest
+
+    def to_params(self) -> dict[str, Any]:
+        at = _recovery_timestamp(self._archived, self.cleaned_data["at"], self._latest)
+        if self.cleaned_data["scope"] == "all":
+            return {"at": at, "queues": None}
+        # The plan explains a key that the archive lacks at the selected time.
+        if not (queues := self.cleaned_data["queues"]):
+            raise ValueError(_("Choose at least one queue."))
+        return {"at": at, "queues": queues}
 
 
 class RecoverView(OperationView):
@@ -184,27 +228,17 @@ class RecoverView(OperationView):
             return render(request, "backups/no_archive.html", {"cluster": self.cluster})
         return super().get(request, **kwargs)
 
-    def clean_archive(self, form: QueryDict) -> str:
-        return self._archive[1].name
+    def get_fixed_params(self) -> Mapping[str, Any]:
+        row, archived, _earliest, _latest = self._archive
+        return {"archive": archived.name, "store": row.store}
 
-    def clean_store(self, form: QueryDict) -> str:
-        return self._archive[0].store
-
-    def clean_at(self, form: QueryDict) -> float:
+    def get_form(self, data: QueryDict) -> RecoveryPointForm:
         _row, archived, _earliest, latest = self._archive
-        return _recovery_timestamp(archived, cleaned_data(RecoveryPointForm(form))["at"], latest)
-
-    def clean_queues(self, form: QueryDict) -> list[list[str]] | None:
-        """Return the selected keys. The plan explains a key that the archive lacks at the selected time."""
-        if cleaned_data(RecoveryPointForm(form))["scope"] == "all":
-            return None
-        if not form.getlist("queues"):
-            raise ValueError(_("Choose at least one queue."))
-        return [json.loads(key) for key in form.getlist("queues")]
+        return RecoveryPointForm(data if self.is_submitted(data) else None, archived, latest)
 
     def extra_context(self, form: QueryDict) -> dict[str, Any]:
         _row, archived, earliest, latest = self._archive
-        recovery_form = RecoveryPointForm(form if "at" in form else None, initial={"scope": "all"})
+        recovery_form = self.get_form(form)
         recovery_form.is_valid()
         at = recovery_form.cleaned_data.get("at", latest) if recovery_form.is_bound else latest
         point = archived.point_at(_recovery_timestamp(archived, min(max(at, earliest), latest), latest))
@@ -266,6 +300,17 @@ class BackupSettingsView(OperationView):
         return self.cluster.name
 
 
+def _parse_due_time(text: str) -> str:
+    due = parse_timestamp(text)
+    if due is None:
+        raise ValueError(_("Enter the start time of the next backup."))
+    return datetime.fromtimestamp(due, UTC).isoformat()
+
+
+class ScheduleForm(OperationForm):
+    due = ParsedField(_parse_due_time)
+
+
 class ScheduleView(BackupSettingsView):
     """Configure scheduled backups. Times are in the user's time zone."""
 
@@ -273,12 +318,7 @@ class ScheduleView(BackupSettingsView):
     title = gettext_lazy("Backup schedule")
     fields_template = "backups/_schedule_fields.html"
     submission_inputs = ("every",)
-
-    def clean_due(self, form: QueryDict) -> str:
-        due = parse_timestamp(form.get("due", ""))
-        if due is None:
-            raise ValueError(_("Enter the start time of the next backup."))
-        return datetime.fromtimestamp(due, UTC).isoformat()
+    form_class = ScheduleForm
 
     def extra_context(self, form: QueryDict) -> dict[str, Any]:
         current = scheduling.current_schedule(self.cluster)

@@ -16,6 +16,10 @@ from brokers.framework.permissions.authorization import VIEW
 from brokers.framework.ui.base import ClusterView
 from brokers.framework.ui.form_values import format_timestamp, parse_timestamp
 from brokers.framework.ui.operation_dialog import OperationView
+from brokers.framework.ui.operation_forms import (
+    OperationForm,
+    ParsedField,
+)
 from brokers.models import DeletedQueue
 
 MAX_DELETIONS_LISTED: Final = 200
@@ -45,6 +49,20 @@ class DeletedQueuesView(ClusterView):
         return render(request, "backups/deleted_queues.html", context)
 
 
+class RestoreQueueForm(OperationForm):
+    """The point in time, in whole seconds. ``default_second`` stands for the exact last archived time."""
+
+    at = ParsedField(parse_timestamp)
+
+    def __init__(self, data: QueryDict, default_second: int | None) -> None:
+        super().__init__(data)
+        self._default_second = default_second
+
+    def clean_at(self) -> float | None:
+        at = self.cleaned_data["at"]
+        return None if at == self._default_second else at
+
+
 class RestoreQueueView(OperationView):
     """Restore a queue to a point in time, by default to just before its deletion."""
 
@@ -63,10 +81,8 @@ class RestoreQueueView(OperationView):
     def _default_second(self) -> int | None:
         return None if self._deleted_queue is None else math.floor(self._deleted_queue.last_archived)
 
-    def clean_at(self, form: QueryDict) -> float | None:
-        # The field holds whole seconds. Its initial value stands for the exact last archived time.
-        at = parse_timestamp(form.get("at", ""))
-        return None if at == self._default_second else at
+    def get_form(self, data: QueryDict) -> OperationForm:
+        return RestoreQueueForm(data, self._default_second)
 
     def extra_context(self, form: QueryDict) -> dict[str, Any]:
         default = "" if self._default_second is None else format_timestamp(self._default_second)

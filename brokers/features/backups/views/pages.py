@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
+from datetime import datetime
 from typing import Any, Final
 
 import msgspec
@@ -35,9 +36,11 @@ from brokers.framework.operations import visible_operations
 from brokers.framework.operations.base import ADMINISTERS_CLUSTER
 from brokers.framework.permissions.authorization import MANAGE, OPERATE, VIEW
 from brokers.framework.ui.base import ClusterView
-from brokers.framework.ui.form_values import cleaned_data
 from brokers.framework.ui.labels import as_sentence
 from brokers.framework.ui.operation_dialog import OperationView
+from brokers.framework.ui.operation_forms import (
+    OperationForm,
+)
 from brokers.models import Backup
 
 MAX_BACKUPS_LISTED: Final = 100
@@ -138,11 +141,11 @@ class BackupOperationView(OperationView):
         completed_backups = self.cluster.backups.filter(completed__isnull=False)
         return get_object_or_404(completed_backups, name=self.names["name"])
 
-    def clean_backup(self, form: QueryDict) -> str:
-        return self.backup.name
+    def get_fixed_params(self) -> Mapping[str, Any]:
+        return {"backup": self.backup.name}
 
 
-class RestoreForm(forms.Form):
+class RestoreForm(OperationForm):
     """The definitions and queues to restore, and their new names."""
 
     definitions = forms.BooleanField(required=False, initial=True)
@@ -166,6 +169,20 @@ class RestoreForm(forms.Form):
         except BackupError as error:
             raise forms.ValidationError(str(error)) from error
 
+    def to_params(self) -> dict[str, Any]:
+        selected_queues = [list(self.rows[number].key) for number in self.cleaned_data["queues"]]
+        return {
+            "queues": {"all": None, "none": []}.get(self.cleaned_data["scope"], selected_queues),
+            "prefix": self.cleaned_data["name_prefix"],
+            "names": self.cleaned_data["names"],
+            "since": _whole_seconds(self.cleaned_data["since"]),
+            "until": _whole_seconds(self.cleaned_data["until"]),
+        }
+
+
+def _whole_seconds(at: datetime | None) -> int | None:
+    return None if at is None else int(at.timestamp())
+
 
 class RestoreView(BackupOperationView):
     """Restore the selected parts of a backup."""
@@ -178,7 +195,7 @@ class RestoreView(BackupOperationView):
     restore_form: RestoreForm | None = None
     """The parsed form, cached for the request."""
 
-    def form(self, form: QueryDict) -> RestoreForm:
+    def get_form(self, data: QueryDict) -> RestoreForm:
         """Return the form. Only missing queues are preselected, because existing ones would get duplicates."""
         if self.restore_form is None:
             existing_queues = get_state(self.cluster).queues.copy()
@@ -192,36 +209,14 @@ class RestoreView(BackupOperationView):
                 "scope": "some" if is_partial else "all",
                 "queues": missing if is_partial else [],
             }
-            self.restore_form = RestoreForm(self.backup, form if "scope" in form else None, initial=initial)
+            self.restore_form = RestoreForm(self.backup, data if "scope" in data else None, initial=initial)
         return self.restore_form
-
-    def clean_queues(self, form: QueryDict) -> list[list[str]] | None:
-        restore_form = self.form(form)
-        data = cleaned_data(restore_form)
-        selected_queues = [list(restore_form.rows[number].key) for number in data["queues"]]
-        return {"all": None, "none": []}.get(data["scope"], selected_queues)
-
-    def clean_prefix(self, form: QueryDict) -> Any:
-        return cleaned_data(self.form(form))["name_prefix"]
-
-    def clean_names(self, form: QueryDict) -> Any:
-        return cleaned_data(self.form(form))["names"]
-
-    def clean_since(self, form: QueryDict) -> int | None:
-        return self._timestamp(form, "since")
-
-    def clean_until(self, form: QueryDict) -> int | None:
-        return self._timestamp(form, "until")
-
-    def _timestamp(self, form: QueryDict, name: str) -> int | None:
-        at = cleaned_data(self.form(form))[name]
-        return None if at is None else int(at.timestamp())
 
     def confirmation_text(self, form: QueryDict) -> str:
         return self.cluster.name
 
     def extra_context(self, form: QueryDict) -> dict[str, Any]:
-        restore_form = self.form(form)
+        restore_form = self.get_form(form)
         queues = list(restore_form.rows.values())[:MAX_QUEUES_SHOWN]
         selected_numbers = {str(number) for number in restore_form["queues"].value() or ()}
         return {

@@ -17,10 +17,13 @@ from brokers.features.messages.operations.replay import (
 )
 from brokers.features.messages.views.browse import QueueTabView
 from brokers.features.messages.views.browser import EXPORT, Action
-from brokers.framework.ui.form_values import (
-    parse_whole_number,
-)
 from brokers.framework.ui.message_dialogs import MessageOperationView
+from brokers.framework.ui.operation_forms import (
+    OperationForm,
+    ParsedField,
+    TextField,
+    WholeNumberField,
+)
 from brokers.framework.ui.queue_dialogs import QueueOperationView
 
 
@@ -52,6 +55,19 @@ GIB: Final = 1 << 30
 SECONDS_PER_DAY: Final = 86400
 
 
+class HistoryLimitsForm(OperationForm):
+    gibibytes = WholeNumberField(gettext_lazy("the size"), HISTORY_BYTES_RANGE[2] // GIB)
+    days = WholeNumberField(gettext_lazy("the number of days"), HISTORY_AGE_RANGE_S[2] // SECONDS_PER_DAY)
+
+    def to_params(self) -> dict[str, Any]:
+        gibibytes = self.cleaned_data["gibibytes"]
+        days = self.cleaned_data["days"]
+        return {
+            "bytes": HISTORY_BYTES_RANGE[1] if gibibytes is None else gibibytes * GIB,
+            "seconds": HISTORY_AGE_RANGE_S[1] if days is None else days * SECONDS_PER_DAY,
+        }
+
+
 class _HistoryOperationView(QueueOperationView):
     kind = KeepHistory()
     parent = "queue-history", "vhost", "name"
@@ -62,16 +78,7 @@ class EnableHistoryView(_HistoryOperationView):
     fields_template = "messages/history/_enable_fields.html"
     has_live_preview = True
     fixed_params: ClassVar = {"keep": True}
-
-    def clean_bytes(self, form: QueryDict) -> int:
-        size = parse_whole_number(form.get("gibibytes", ""), _("the size"), HISTORY_BYTES_RANGE[2] // GIB)
-        return HISTORY_BYTES_RANGE[1] if size is None else size * GIB
-
-    def clean_seconds(self, form: QueryDict) -> int:
-        days = parse_whole_number(
-            form.get("days", ""), _("the number of days"), HISTORY_AGE_RANGE_S[2] // SECONDS_PER_DAY
-        )
-        return HISTORY_AGE_RANGE_S[1] if days is None else days * SECONDS_PER_DAY
+    form_class = HistoryLimitsForm
 
     def extra_context(self, form: QueryDict) -> dict[str, Any]:
         return {"gibibytes": HISTORY_BYTES_RANGE[1] // GIB, "days": HISTORY_AGE_RANGE_S[1] // SECONDS_PER_DAY}
@@ -85,7 +92,24 @@ class DisableHistoryView(_HistoryOperationView):
     fixed_params: ClassVar = {"keep": False}
 
 
-MAX_FIELD_LENGTH: Final = 4_000
+class ReplayDestinationForm(OperationForm):
+    """The destination of a replay. ``to`` selects another queue or an exchange."""
+
+    to = ParsedField(str)
+    to_queue = TextField(gettext_lazy("Queue"))
+    to_exchange = TextField(gettext_lazy("Exchange"))
+    to_key = TextField(gettext_lazy("Routing key"))
+
+    def to_params(self) -> dict[str, Any]:
+        queue = exchange = routing_key = None
+        if self.cleaned_data["to"] == "queue":
+            queue = self.cleaned_data["to_queue"]
+            if not queue:
+                raise ValueError(_("enter the queue to replay into"))
+        elif self.cleaned_data["to"] == "exchange":
+            exchange = self.cleaned_data["to_exchange"]
+            routing_key = self.cleaned_data["to_key"] or None
+        return {"to_queue": queue, "to_exchange": exchange, "to_key": routing_key}
 
 
 class ReplayView(MessageOperationView):
@@ -97,20 +121,4 @@ class ReplayView(MessageOperationView):
     fields_template = "messages/replay/_fields.html"
     fixed_params: ClassVar = {**MessageOperationView.fixed_params, "to_vhost": None}
     editable_criteria = ("search", "since", "until", "routing_key")
-
-    def clean_to_queue(self, form: QueryDict) -> str | None:
-        if form.get("to") != "queue":
-            return None
-        if not (queue := _field_value(form, "to_queue")):
-            raise ValueError(_("enter the queue to replay into"))
-        return queue
-
-    def clean_to_exchange(self, form: QueryDict) -> str | None:
-        return _field_value(form, "to_exchange") if form.get("to") == "exchange" else None
-
-    def clean_to_key(self, form: QueryDict) -> str | None:
-        return (_field_value(form, "to_key") or None) if form.get("to") == "exchange" else None
-
-
-def _field_value(form: QueryDict, name: str) -> str:
-    return form.get(name, "").strip()[:MAX_FIELD_LENGTH]
+    form_class = ReplayDestinationForm

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from typing import Any, ClassVar, Final
 
+from django import forms
 from django.http import HttpRequest, HttpResponse, QueryDict
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
@@ -16,8 +17,15 @@ from brokers.framework.message_audit import record_message_access
 from brokers.framework.operations.base import WRITES_CLUSTER
 from brokers.framework.operations.selection import parse_headers
 from brokers.framework.permissions.authorization import Access, Requirement, Resource
-from brokers.framework.ui.form_values import MAX_NAME_LENGTH, parse_position, parse_whole_number
-from brokers.framework.ui.queue_dialogs import QueueOperationView, parse_json_object
+from brokers.framework.ui.form_values import parse_position
+from brokers.framework.ui.operation_forms import (
+    OperationForm,
+    ParsedField,
+    TextField,
+    WholeNumberField,
+    parse_json_object,
+)
+from brokers.framework.ui.queue_dialogs import QueueOperationView
 from brokers.text.bodies.editable_body import MAX_TEXT_BYTES, EditableBody, encoding_of, normalize_newlines
 
 MAX_PAYLOAD_CHARS: Final = 256 * 1024
@@ -32,6 +40,41 @@ UNCOPIED_HEADER_PREFIXES: Final = (
 """Headers that identify a message or record its past, and therefore do not apply to a new one."""
 
 
+def _parse_payload(text: str) -> str:
+    payload = normalize_newlines(text)
+    if len(payload) > MAX_PAYLOAD_CHARS:
+        raise ValueError(_("The payload must not exceed %s KiB.") % (MAX_PAYLOAD_CHARS // 1024))
+    return payload
+
+
+def _parse_message_headers(text: str) -> dict[str, Any]:
+    """Parse a JSON object, or lines of ``name=value``. Raises ``ValueError``."""
+    text = text.strip()
+    if len(text) > MAX_PAYLOAD_CHARS:
+        raise ValueError(_("The headers must not exceed %s KiB.") % (MAX_PAYLOAD_CHARS // 1024))
+    return parse_json_object(text, _("Headers")) if text.startswith("{") else parse_headers(text)
+
+
+class PublishForm(OperationForm):
+    """A message's payload and properties. Empty properties are omitted."""
+
+    payload = ParsedField(_parse_payload)
+    transient = forms.BooleanField(required=False)
+    priority = WholeNumberField(gettext_lazy("the priority"), 255)
+    headers = ParsedField(_parse_message_headers)
+
+    def __init__(self, data: QueryDict) -> None:
+        super().__init__(data)
+        self.fields |= {name: TextField(name) for name in TEXT_PROPERTIES}
+
+    def to_params(self) -> dict[str, Any]:
+        properties = {"delivery_mode": 1 if self.cleaned_data["transient"] else 2}
+        for name in (*TEXT_PROPERTIES, "priority", "headers"):
+            if self.cleaned_data[name] not in (None, "", {}):
+                properties[name] = self.cleaned_data[name]
+        return {"payload": self.cleaned_data["payload"], "properties": properties}
+
+
 class PublishView(QueueOperationView):
     """Publish one message, by default to the queue in the URL. ``?template=POSITION`` copies a past one."""
 
@@ -43,6 +86,7 @@ class PublishView(QueueOperationView):
     inputs: ClassVar[tuple[str, ...]] = ("exchange", "routing_key")
     verbatim_inputs = ("exchange", "routing_key")
     submission_inputs = ("payload",)
+    form_class = PublishForm
     url_params: ClassVar = {"name": "name"}
 
     def get_initial(self) -> dict[str, Any]:
@@ -84,15 +128,6 @@ class PublishView(QueueOperationView):
             "payload": body.form_text,
         }
 
-    def clean_payload(self, form: QueryDict) -> str:
-        payload = normalize_newlines(form.get("payload", ""))
-        if len(payload) > MAX_PAYLOAD_CHARS:
-            raise ValueError(_("The payload must not exceed %s KiB.") % (MAX_PAYLOAD_CHARS // 1024))
-        return payload
-
-    def clean_properties(self, form: QueryDict) -> dict[str, Any]:
-        return parse_message_properties(form)
-
 
 class ExchangePublishView(PublishView):
     """Publish one message to the exchange in the URL."""
@@ -109,19 +144,3 @@ class ExchangePublishView(PublishView):
 
     def get_initial(self) -> dict[str, Any]:
         return {"routing_key": ""}
-
-
-def parse_message_properties(form: QueryDict) -> dict[str, Any]:
-    """Return the message properties from the form's fields. Raises ``ValueError``."""
-    properties: dict[str, Any] = {"delivery_mode": 1 if form.get("transient") else 2}
-    for name in TEXT_PROPERTIES:
-        if text := form.get(name, "").strip()[:MAX_NAME_LENGTH]:
-            properties[name] = text
-    if (priority := parse_whole_number(form.get("priority", ""), _("the priority"), 255)) is not None:
-        properties["priority"] = priority
-    text = form.get("headers", "").strip()
-    if len(text) > MAX_PAYLOAD_CHARS:
-        raise ValueError(_("The headers must not exceed %s KiB.") % (MAX_PAYLOAD_CHARS // 1024))
-    if headers := parse_json_object(text, _("Headers")) if text.startswith("{") else parse_headers(text):
-        properties["headers"] = headers
-    return properties

@@ -4,21 +4,27 @@ from __future__ import annotations
 
 from typing import Any, ClassVar, Final
 
+from django import forms
 from django.http import QueryDict
 from django.urls import reverse
-from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
 from brokers.features.nodes.operations.disk_damage import SalvageQueue
 from brokers.features.nodes.operations.leadership import Failover
 from brokers.features.queues.operations import DeclareQueue, DeleteQueue, Purge, TransferLeaders
 from brokers.framework.operations.cluster_checks import eligible_leaders
-from brokers.framework.ui.form_values import MAX_NAME_LENGTH, parse_whole_number
+from brokers.framework.ui.operation_forms import (
+    JsonObjectField,
+    NameField,
+    OperationForm,
+    ParsedField,
+    TextField,
+    WholeNumberField,
+)
 from brokers.framework.ui.queue_dialogs import (
     BulkQueueOperationView,
     FormOperationView,
     QueueOperationView,
-    parse_json_object,
 )
 
 
@@ -54,26 +60,6 @@ class TransferLeadersView(BulkQueueOperationView):
         return {**super().extra_context(form), "nodes": running}
 
 
-class DeclareQueueView(FormOperationView):
-    kind = DeclareQueue()
-    confirm_label = gettext_lazy("Declare")
-    title = gettext_lazy("Declare a queue")
-    parent = ("queues",)
-    skips_plan_review = True
-    fields_template = "queues/_declare_fields.html"
-    inputs = ("name", "vhost", "auto_delete")
-    verbatim_inputs = ("name", "vhost")
-    submission_inputs = ("name",)
-    blank_errors: ClassVar = {"name": gettext_lazy("Enter a queue name.")}
-    initial: ClassVar = {"vhost": "/"}
-
-    def clean_durable(self, form: QueryDict) -> bool:
-        return form.get("kind") != "memory"
-
-    def clean_arguments(self, form: QueryDict) -> dict[str, Any]:
-        return parse_queue_arguments(form)
-
-
 _NUMERIC_ARGUMENTS: Final = {
     "replicas": "x-quorum-initial-group-size",
     "ttl": "x-message-ttl",
@@ -89,21 +75,53 @@ _TEXT_ARGUMENTS: Final = {
 }
 
 
-def parse_queue_arguments(form: QueryDict) -> dict[str, Any]:
-    """Return the queue arguments from the form, including its JSON field ``more``. Raises ``ValueError``."""
-    arguments: dict[str, Any] = {}
-    for field, name in _NUMERIC_ARGUMENTS.items():
-        if (number := parse_whole_number(form.get(field, ""), name)) is not None:
-            arguments[name] = number
-    for field, name in _TEXT_ARGUMENTS.items():
-        if text := form.get(field, "").strip()[:MAX_NAME_LENGTH]:
-            arguments[name] = text
-    if rate := form.get("delivery_rate", "").strip()[:MAX_NAME_LENGTH]:
-        # Clients must redeclare the same value, and several libraries can send a fraction only as a string.
-        arguments["x-delivery-rate"] = int(rate) if rate.isascii() and rate.isdecimal() else rate
-    if form.get("dead_letters_to_default"):
-        arguments.setdefault("x-dead-letter-exchange", "")
-    return arguments | parse_json_object(form.get("more", ""), _("Additional arguments"))
+class QueueForm(OperationForm):
+    """A new queue. The JSON in ``more`` overrides the arguments that have their own input."""
+
+    name = NameField(gettext_lazy("Enter a queue name."), strip=False)
+    kind = ParsedField(str)
+    delivery_rate = TextField("x-delivery-rate")
+    dead_letters_to_default = forms.BooleanField(required=False)
+    more = JsonObjectField(gettext_lazy("Additional arguments"))
+
+    def __init__(self, data: QueryDict) -> None:
+        super().__init__(data)
+        self.fields |= {field: WholeNumberField(argument) for field, argument in _NUMERIC_ARGUMENTS.items()}
+        self.fields |= {field: TextField(argument) for field, argument in _TEXT_ARGUMENTS.items()}
+
+    def to_params(self) -> dict[str, Any]:
+        return {
+            "name": self.cleaned_data["name"],
+            "durable": self.cleaned_data["kind"] != "memory",
+            "arguments": self._arguments(),
+        }
+
+    def _arguments(self) -> dict[str, Any]:
+        arguments = {
+            argument: self.cleaned_data[field]
+            for field, argument in (_NUMERIC_ARGUMENTS | _TEXT_ARGUMENTS).items()
+            if self.cleaned_data[field] not in (None, "")
+        }
+        if rate := self.cleaned_data["delivery_rate"]:
+            # Clients must redeclare the same value, and several libraries can send a fraction only as a string.
+            arguments["x-delivery-rate"] = int(rate) if rate.isascii() and rate.isdecimal() else rate
+        if self.cleaned_data["dead_letters_to_default"]:
+            arguments.setdefault("x-dead-letter-exchange", "")
+        return arguments | self.cleaned_data["more"]
+
+
+class DeclareQueueView(FormOperationView):
+    kind = DeclareQueue()
+    confirm_label = gettext_lazy("Declare")
+    title = gettext_lazy("Declare a queue")
+    parent = ("queues",)
+    skips_plan_review = True
+    fields_template = "queues/_declare_fields.html"
+    inputs = ("name", "vhost", "auto_delete")
+    verbatim_inputs = ("vhost",)
+    submission_inputs = ("name",)
+    form_class = QueueForm
+    initial: ClassVar = {"vhost": "/"}
 
 
 class SalvageView(QueueOperationView):

@@ -7,6 +7,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import replace
 from typing import Any, ClassVar, Final
 
+from django import forms
 from django.http import QueryDict
 from django.urls import reverse
 from django.utils.translation import gettext as _
@@ -25,17 +26,25 @@ from brokers.features.topology.operations import (
 from brokers.features.topology.views.pages import parse_headers
 from brokers.framework.ui.form_values import MAX_NAME_LENGTH, definition_text
 from brokers.framework.ui.operation_dialog import OperationView
-from brokers.framework.ui.queue_dialogs import FormOperationView, parse_json_object
+from brokers.framework.ui.operation_forms import (
+    JsonObjectField,
+    NameField,
+    OperationForm,
+    ParsedField,
+    TextField,
+)
+from brokers.framework.ui.queue_dialogs import FormOperationView
 
 EXCHANGE_TYPES: Final = (
-    *("direct", "fanout", "topic", "headers"),
-    *(
-        "x-consistent-hash",
-        "x-delayed-message",
-        "x-local-random",
-        "x-message-deduplication",
-        "x-modulus-hash",
-    ),
+    "direct",
+    "fanout",
+    "topic",
+    "headers",
+    "x-consistent-hash",
+    "x-delayed-message",
+    "x-local-random",
+    "x-message-deduplication",
+    "x-modulus-hash",
 )
 APPLY_TO: Final = {
     "all": gettext_lazy("queues and exchanges"),
@@ -46,6 +55,33 @@ APPLY_TO: Final = {
     "exchanges": gettext_lazy("exchanges"),
 }
 REGEX_METACHARACTER: Final = re.compile(r"[.^$*+?{}\[\]\\|()]")
+MAX_HEADERS_CHARS: Final = 8000
+"""The text area allows 4,000 characters, and browsers send each line break as two."""
+
+
+def _parse_exchange_type(text: str) -> str:
+    if text not in EXCHANGE_TYPES:
+        raise ValueError(_("Unknown exchange type: %.60s.") % text)
+    return text
+
+
+class ExchangeForm(OperationForm):
+    name = NameField(gettext_lazy("Enter an exchange name."))
+    type = ParsedField(_parse_exchange_type, default="direct")
+    transient = forms.BooleanField(required=False)
+    alternate = TextField(gettext_lazy("Alternate exchange"))
+    more = JsonObjectField(gettext_lazy("Arguments"))
+
+    def to_params(self) -> dict[str, Any]:
+        arguments = self.cleaned_data["more"]
+        if alternate := self.cleaned_data["alternate"]:
+            arguments["alternate-exchange"] = alternate
+        return {
+            "name": self.cleaned_data["name"],
+            "type": self.cleaned_data["type"],
+            "durable": not self.cleaned_data["transient"],
+            "arguments": arguments,
+        }
 
 
 class DeclareExchangeView(FormOperationView):
@@ -57,23 +93,8 @@ class DeclareExchangeView(FormOperationView):
     inputs = ("name", "vhost", "type", "auto_delete", "internal")
     verbatim_inputs = ("vhost",)
     submission_inputs = ("name",)
-    blank_errors: ClassVar = {"name": gettext_lazy("Enter an exchange name.")}
+    form_class = ExchangeForm
     initial: ClassVar = {"vhost": "/"}
-
-    def clean_type(self, form: QueryDict) -> str:
-        type_ = form.get("type", "direct")
-        if type_ not in EXCHANGE_TYPES:
-            raise ValueError(_("Unknown exchange type: %.60s.") % type_)
-        return type_
-
-    def clean_durable(self, form: QueryDict) -> bool:
-        return not form.get("transient")
-
-    def clean_arguments(self, form: QueryDict) -> dict[str, Any]:
-        arguments = parse_json_object(form.get("more", ""), _("Arguments"))
-        if alternate := form.get("alternate", "").strip()[:MAX_NAME_LENGTH]:
-            arguments["alternate-exchange"] = alternate
-        return arguments
 
     def input_choices(self) -> Mapping[str, Collection[Any]]:
         return {**super().input_choices(), "type": EXCHANGE_TYPES}
@@ -94,6 +115,32 @@ class DeleteExchangeView(ExchangeOperationView):
     parent = ("exchanges",)
 
 
+def _parse_binding_arguments(text: str) -> dict[str, object]:
+    if len(text) > MAX_HEADERS_CHARS:
+        message = _("%(field)s: the maximum length is %(maximum)s.")
+        raise ValueError(message % {"field": _("Headers"), "maximum": MAX_HEADERS_CHARS})
+    return dict(parse_headers(text))
+
+
+class BindingForm(OperationForm):
+    """Base form for a new binding. A subclass adds the end of the binding that the URL does not name."""
+
+    headers = ParsedField(_parse_binding_arguments)
+
+    def to_params(self) -> dict[str, Any]:
+        params = dict(self.cleaned_data)
+        params["arguments"] = params.pop("headers")
+        return params
+
+
+class ExchangeBindingForm(BindingForm):
+    destination = NameField(gettext_lazy("Enter the destination queue or exchange."), strip=False)
+
+
+class QueueBindingForm(BindingForm):
+    source = NameField(gettext_lazy("Enter an exchange name."), strip=False)
+
+
 class BindView(FormOperationView, ExchangeOperationView):
     """Bind a queue or an exchange to the exchange in the URL."""
 
@@ -101,14 +148,11 @@ class BindView(FormOperationView, ExchangeOperationView):
     title = gettext_lazy("Bind to %s")
     fields_template = "topology/_binding_fields.html"
     inputs = ("destination", "routing_key")
-    verbatim_inputs = ("destination", "routing_key")
+    verbatim_inputs = ("routing_key",)
     submission_inputs = ("destination",)
-    blank_errors: ClassVar = {"destination": gettext_lazy("Enter the destination queue or exchange.")}
+    form_class = ExchangeBindingForm
     initial: ClassVar = {"destination_type": "queue", "routing_key": ""}
     url_params: ClassVar = {"source": "name"}
-
-    def clean_arguments(self, form: QueryDict) -> dict[str, Any]:
-        return dict(parse_headers(form.get("headers", "")[:4000]))
 
 
 class UnbindView(ExchangeOperationView):
@@ -138,15 +182,12 @@ class BindQueueView(FormOperationView):
     parent = ("queue-setup", "vhost", "name")
     fields_template = "topology/_queue_binding_fields.html"
     inputs = ("routing_key",)
-    verbatim_inputs = ("source", "routing_key")
+    verbatim_inputs = ("routing_key",)
     submission_inputs = ("source",)
-    blank_errors: ClassVar = {"source": gettext_lazy("Enter an exchange name.")}
+    form_class = QueueBindingForm
     initial: ClassVar = {"routing_key": ""}
     fixed_params: ClassVar = {"destination_type": "queue"}
     url_params: ClassVar = {"destination": "name"}
-
-    def clean_arguments(self, form: QueryDict) -> dict[str, Any]:
-        return dict(parse_headers(form.get("headers", "")[:4000]))
 
     def extra_context(self, form: QueryDict) -> dict[str, Any]:
         query = replace(ALL, vhost=self.names["vhost"], sort="name")
@@ -171,6 +212,29 @@ class UnbindQueueView(OperationView):
         }
 
 
+def _parse_definition(text: str) -> dict[str, object]:
+    return dict(parse_headers(text, json_types=(str, int, float, bool, list, dict)))
+
+
+class PolicyForm(OperationForm):
+    name = TextField(gettext_lazy("Name"), strip=False)
+    definition = ParsedField(_parse_definition)
+    apply_to = ParsedField(lambda text: text if text in APPLY_TO else "queues")
+
+    def __init__(self, data: QueryDict) -> None:
+        super().__init__(data)
+        self.fields["initial-definition"] = ParsedField(_parse_definition)
+
+    def to_params(self) -> dict[str, Any]:
+        name = self.cleaned_data["name"]
+        definition = self.cleaned_data["definition"]
+        if not name.strip() or not definition:
+            raise ValueError(_("Enter a policy name and at least one definition key."))
+        # Only a key that the dialog showed can have been removed by the user.
+        removed = dict.fromkeys(self.cleaned_data["initial-definition"])
+        return {"name": name, "definition": removed | definition, "apply_to": self.cleaned_data["apply_to"]}
+
+
 class SetPolicyView(FormOperationView):
     """Create or update a policy. ``name`` and ``vhost`` in the query prefill an existing policy.
 
@@ -183,21 +247,10 @@ class SetPolicyView(FormOperationView):
     parent = ("policies",)
     fields_template = "topology/_policy_fields.html"
     inputs = ("vhost", "operator")
-    verbatim_inputs = ("vhost", "name", "pattern")
+    verbatim_inputs = ("vhost", "pattern")
     submission_inputs = ("pattern",)
     initial: ClassVar = {"vhost": "/", "priority": 0}
-
-    def clean_definition(self, form: QueryDict) -> dict[str, object]:
-        definition = _parse_definition(form.get("definition", ""))
-        if not form.get("name", "").strip() or not definition:
-            raise ValueError(_("Enter a policy name and at least one definition key."))
-        # Only a key that the dialog showed can have been removed by the user.
-        removed = dict.fromkeys(_parse_definition(form.get("initial-definition", "")))
-        return {**removed, **definition}
-
-    def clean_apply_to(self, form: QueryDict) -> str:
-        apply_to = form.get("apply_to", "")
-        return apply_to if apply_to in APPLY_TO else "queues"
+    form_class = PolicyForm
 
     def extra_context(self, form: QueryDict) -> dict[str, Any]:
         values: dict[str, Any] = form.dict()
@@ -253,7 +306,3 @@ class DeletePolicyView(OperationView):
     title = gettext_lazy("Delete policy %s")
     parent = ("policies",)
     hidden_inputs = ("operator",)
-
-
-def _parse_definition(text: str) -> dict[str, object]:
-    return dict(parse_headers(text, json_types=(str, int, float, bool, list, dict)))
