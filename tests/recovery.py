@@ -11,7 +11,7 @@ Contents = dict[str, list[bytes]]
 T = TypeVar("T")
 
 
-def run_generator(work: Generator[int, None, T]) -> T:
+def run_generator(work: Generator[object, None, T]) -> T:
     """Exhaust a generator and return its return value."""
     while True:
         try:

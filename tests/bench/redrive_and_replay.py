@@ -17,6 +17,7 @@ from typing import Any
 import django
 import pika
 
+from brokers.features.dead_letters.operations import RedriveResult
 from tests.cluster.clients import channel_on
 from tests.cluster.harness import Cluster
 
@@ -81,7 +82,7 @@ def run(cluster: Cluster, kind: Any, params: dict[str, Any]) -> float:
     started = time.monotonic()
     result = kind.run(adapter, plan.params, lambda percent, note: None)
     seconds = time.monotonic() - started
-    done = result.get("done", result.get("published"))
+    done = result.done if isinstance(result, RedriveResult) else result.published
     assert done == plan.params.count, result
     return float(done / seconds)
 

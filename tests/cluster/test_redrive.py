@@ -21,7 +21,7 @@ from brokers.domain.errors import NotFound
 from brokers.embedded.engine.control.protocol import ControlError
 from brokers.features.dead_letters.operations import Discard, Redrive, RedriveParameters, resolve_selection
 from brokers.features.messages.operations.replay import ReplayOperation
-from brokers.framework.operations.base import Job, OperationType
+from brokers.framework.operations.base import OperationType
 from tests.cluster.clients import channel_on
 from tests.cluster.harness import Cluster
 from tests.timeouts import WAIT_TIMEOUT_S
@@ -395,14 +395,14 @@ def test_redrive_of_oldest_selects_same_messages_after_lost_response(cluster: Cl
         RedriveParameters(vhost="/", name="dead10", oldest=3, stop_after=None),
     )
     assert selection.count == 3
-    job = Job(0, selection)
+    job = Redrive().new_job(selection)
     first = Redrive().steps(adapter, job)
     next(first)  # The result of this step is never recorded.
     first.close()
     leader = cluster.leader("dead10")
     adapter.transfer_leadership("/", "dead10", None)
     cluster.wait_for(lambda: cluster.leader("dead10") not in (leader, None), "another node is the leader")
-    for _ in Redrive().steps(adapter, replace(job, was_interrupted=True)):
+    for _ in Redrive().steps(adapter, replace(Redrive().new_job(selection), was_interrupted=True)):
         pass
     assert [int(properties.message_id) for _, properties, _ in drain_queue(cluster, "work10")] == [0, 1, 2]
     assert len(drain_queue(cluster, "dead10")) == 6

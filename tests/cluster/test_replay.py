@@ -12,9 +12,10 @@ from pika.adapters.blocking_connection import BlockingChannel
 
 from brokers.adapters.embedded.cluster import EmbeddedCluster
 from brokers.embedded.engine.control.protocol import ControlError
-from brokers.features.messages.operations.replay import ReplayOperation
+from brokers.features.messages.operations.replay import ReplayCursor, ReplayOperation
 from brokers.framework.operations.base import Job
 from tests.cluster.harness import Cluster
+from tests.recovery import run_generator
 from tests.timeouts import WAIT_TIMEOUT_S
 
 QUEUE = "orders"
@@ -209,24 +210,20 @@ def test_replay_fails_with_cursor_when_target_queue_is_full(filled_cluster: Clus
 def test_replay_operation_resumes_when_its_node_is_killed(filled_cluster: Cluster) -> None:
     params = {"vhost": "/", "name": QUEUE, "first": 0, "end": 100, "to_queue": "copies", "replay": "op"}
     steps = ReplayOperation().steps(
-        EmbeddedCluster(filled_cluster.config.home), Job(1, ReplayOperation().load(params), rate=25)
+        EmbeddedCluster(filled_cluster.config.home),
+        Job(1, ReplayOperation().load(params), ReplayCursor(), rate=25),
     )
     step = next(steps)
     while step.done < 5:
         step = next(steps)
-    node = step.cursor["node"]
+    node = step.cursor.node
+    assert node is not None
     filled_cluster.kill(node)
     filled_cluster.wait_for_leader(QUEUE, node)
     filled_cluster.wait_for_leader("copies", node)
     filled_cluster.start_node(node)
     filled_cluster.wait_until_running(node)
-    result: dict[str, Any] = {}
-    while not result:
-        try:
-            next(steps)
-        except StopIteration as stop:
-            result = stop.value
-    assert result["published"] == 100
+    assert run_generator(steps).published == 100
     end = filled_cluster.control.call("history", {"name": "copies"})["end"]
     received = take_all(open_channel(filled_cluster, filled_cluster.running()[0]), "copies", end)
     assert {int(body) for _, body in received} == set(range(100))

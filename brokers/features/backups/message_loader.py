@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import hashlib
+import secrets
 from collections import deque
 from collections.abc import Generator, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import dataclass
 from itertools import islice
-from typing import Final
+from typing import Final, NamedTuple
 
 from brokers.adapters.interfaces.content import Content
 from brokers.backup_storage.manifest import SavedQueue
@@ -17,6 +18,7 @@ from brokers.backup_storage.parts import batch_message_blocks, clip_blocks
 from brokers.backup_storage.reader import BackupReader
 from brokers.domain.content import MAX_POSITION, BatchPosition, SourceKey
 from brokers.domain.entries import MessageBlock
+from brokers.framework.operations.results import Cursor, OmitIfEmpty
 
 MAX_BATCH_BYTES: Final = 1 << 20
 """Max size of one write to a queue. A single block of messages may exceed it."""
@@ -37,8 +39,7 @@ class RestoreTarget:
     position_range: tuple[int, int] = (0, MAX_POSITION)
 
 
-@dataclass(frozen=True, slots=True)
-class RestoreCursor:
+class RestoreCursor(NamedTuple):
     """The point at which a restore resumes: the index of the queue, of its file, and of the batch in that file.
 
     ``serial`` numbers the batches of one queue, so that the queue can discard a repeated batch.
@@ -61,6 +62,34 @@ class BatchResult:
     bytes: int
     repeated: int = 0
     """The messages that an earlier run has restored."""
+
+
+class WriteCursor(Cursor):
+    """The progress of checking the files of a backup or an upload, and then writing their messages."""
+
+    run: str = ""
+    batch: int = 0
+    """Max messages per batch. The cluster deduplicates writes by this and ``run``, so neither may change."""
+    checked: int = 0
+    """The number of files that were verified."""
+    at: RestoreCursor = RestoreCursor()
+    written: int = 0
+    refused: int = 0
+    may_have_duplicates: OmitIfEmpty[bool] = False
+
+    def start(self, batch_size: int) -> None:
+        """Choose ``run`` and ``batch``, unless an earlier attempt has done so."""
+        self.run = self.run or secrets.token_hex(16)
+        self.batch = self.batch or batch_size
+
+    def add(self, batch: BatchResult) -> None:
+        self.at = batch.after
+        self.written += batch.written
+        self.refused += batch.refused
+
+    @property
+    def handled(self) -> int:
+        return self.written + self.refused
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,10 +6,10 @@ import secrets
 import time
 from collections import Counter
 from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
-from typing import Any, ClassVar, Final
+from typing import Any, ClassVar, Final, Literal
 
 from django.db.models import QuerySet
-from pydantic import Field
+from pydantic import Field, field_serializer, field_validator
 
 from brokers import models
 from brokers.adapters.interfaces.cluster import Cluster
@@ -19,7 +19,7 @@ from brokers.domain.effects import Effect
 from brokers.domain.types import QueueKey
 from brokers.features.celery_tasks.lookup import TaskMessage, find_message
 from brokers.features.celery_tasks.records import FAILURE_CRITERIA, TaskRecords, in_group, in_selection
-from brokers.features.messages.operations.replay import ReplayMonitor, ReplayParameters
+from brokers.features.messages.operations.replay import ReplayCursor, ReplayMonitor, ReplayParameters
 from brokers.framework.operations.base import (
     WRITES_CLUSTER,
     WRITES_QUEUES,
@@ -32,7 +32,9 @@ from brokers.framework.operations.base import (
 )
 from brokers.framework.operations.conservation import CountComparison, Transfer
 from brokers.framework.operations.destinations import (
+    DestinationCursor,
     DestinationParameters,
+    DestinationResult,
     Destinations,
     Sample,
     destination_params,
@@ -46,6 +48,7 @@ from brokers.framework.operations.parameters import (
     VHostParameters,
 )
 from brokers.framework.operations.readback import differences, verify_deleted
+from brokers.framework.operations.results import Result
 from brokers.framework.operations.selection import (
     MessageOperation,
     MessageParameters,
@@ -58,7 +61,10 @@ from brokers.text.translatable import gettext_lazy, gettext_noop, join_texts
 PLAN_TIMEOUT_S: Final = 4.0
 SEARCH_TIMEOUT_S: Final = 30.0
 POLL_INTERVAL_S: Final = 0.02
-_SKIP_REASONS: Final = {
+
+SkipReason = Literal["missing", "expired", "timeout"]
+Outcome = Literal["published", SkipReason]
+_SKIP_REASONS: Final[Mapping[Outcome, str]] = {
     "missing": gettext_noop(
         "Tasks that cannot be retried, because the history does not have their messages: %s."
     ),
@@ -77,13 +83,18 @@ class FollowTasksParameters(VHostParameters, ClusterParameters):
     )
 
 
-class FollowTasks(OperationType[FollowTasksParameters]):
+class FollowTasksResult(Result):
+    follow: bool
+
+
+class FollowTasks(OperationType[FollowTasksParameters, FollowTasksResult]):
     """Starts or stops following the task events of the Celery workers in a virtual host."""
 
     name: ClassVar[str] = "follow-tasks"
     title = gettext_lazy("Follow task events")
     access = WRITES_CLUSTER
     parameter_model = FollowTasksParameters
+    result_model = FollowTasksResult
     target_template = "{vhost}"
 
     def _build_plan(
@@ -108,16 +119,16 @@ class FollowTasks(OperationType[FollowTasksParameters]):
             lines, _history_notes(cluster), params=params, effects=[Effect("create", "queue", params.vhost)]
         )
 
-    def run(self, cluster: Cluster, params: FollowTasksParameters, report: Report) -> dict[str, Any]:
+    def run(self, cluster: Cluster, params: FollowTasksParameters, report: Report) -> FollowTasksResult:
         subscriptions = models.Cluster.objects.get(slug=params.cluster).task_subscriptions
         if params.follow:
             subscriptions.get_or_create(vhost=params.vhost)
         else:
             subscriptions.filter(vhost=params.vhost).delete()
-        return {"follow": params.follow}
+        return FollowTasksResult(follow=params.follow)
 
     def verify_result(
-        self, cluster: Cluster, params: FollowTasksParameters, result: Mapping[str, Any]
+        self, cluster: Cluster, params: FollowTasksParameters, result: FollowTasksResult
     ) -> Iterable[str]:
         stored = models.TaskSubscription.objects.filter(
             cluster__slug=params.cluster, vhost=params.vhost
@@ -126,10 +137,8 @@ class FollowTasks(OperationType[FollowTasksParameters]):
             differences(params.vhost, stored, {}) if params.follow else verify_deleted(params.vhost, stored)
         )
 
-    def summary(self, result: Mapping[str, Any]) -> str:
-        return (
-            _("Started following task events.") if result["follow"] else _("Stopped following task events.")
-        )
+    def summary(self, result: FollowTasksResult) -> str:
+        return _("Started following task events.") if result.follow else _("Stopped following task events.")
 
 
 def _history_notes(cluster: Cluster) -> tuple[str, ...]:
@@ -186,13 +195,53 @@ def _resolve_search(row: models.Cluster, params: RetryTasksParameters) -> RetryT
     return params.replace(search="", positions=[failure["id"] for failure in failures], masking_rules=rules)
 
 
-class RetryTasks(MessageOperation[RetryTasksParameters], MessageTransfer[RetryTasksParameters]):
+class TaskReplay(ReplayCursor):
+    """The replay of one task's message."""
+
+    failure: int
+    queue: str
+    first: int
+    """The position of the message in the history of ``queue``."""
+
+
+class RetryTasksCursor(DestinationCursor):
+    done_id: int = 0
+    """The ID of the last failure that was handled."""
+    counts: dict[Outcome, int] = Field(default_factory=dict)
+    replay: TaskReplay | None = None
+    """The replay in progress. None is stored as an empty object."""
+
+    @field_validator("replay", mode="before")
+    @classmethod
+    def _load_replay(cls, stored: object) -> object:
+        return stored or None
+
+    @field_serializer("replay")
+    def _store_replay(self, replay: TaskReplay | None) -> dict[str, Any]:
+        return {} if replay is None else replay.as_json()
+
+
+class RetryTasksResult(DestinationResult):
+    """The number of tasks with each ``Outcome``."""
+
+    published: int = 0
+    missing: int = 0
+    expired: int = 0
+    timeout: int = 0
+
+
+class RetryTasks(
+    MessageOperation[RetryTasksParameters, RetryTasksResult],
+    MessageTransfer[RetryTasksParameters, RetryTasksResult, RetryTasksCursor],
+):
     """Retries failed Celery tasks of a queue, by replaying the last attempt of each from the message history."""
 
     name: ClassVar[str] = "retry-tasks"
     title = gettext_lazy("Retry tasks")
     access = WRITES_QUEUES
     parameter_model = RetryTasksParameters
+    result_model = RetryTasksResult
+    cursor_model = RetryTasksCursor
     confinement_note = ""
 
     def queues(self, params: RetryTasksParameters) -> Sequence[QueueKey]:
@@ -204,7 +253,9 @@ class RetryTasks(MessageOperation[RetryTasksParameters], MessageTransfer[RetryTa
         requested, params = params.selection, _resolve_search(row, params.replace(cluster=row.slug))
         if not (failures := list(params.select_failures())):
             raise PreconditionFailed(_("No failed tasks match. They may have been retried already."))
-        summary, skipped, deadline = MessageSummary(), Counter[str](), clock.monotonic() + PLAN_TIMEOUT_S
+        summary = MessageSummary()
+        skipped = Counter[Outcome]()
+        deadline = clock.monotonic() + PLAN_TIMEOUT_S
         for failure in failures:
             original = _find_original(cluster, params.vhost, failure, deadline)
             if isinstance(original, TaskMessage):
@@ -258,79 +309,86 @@ class RetryTasks(MessageOperation[RetryTasksParameters], MessageTransfer[RetryTa
         return Destinations(cluster, params.vhost, params).transfers()
 
     def steps(
-        self, cluster: Cluster, job: Job[RetryTasksParameters]
-    ) -> Generator[Step, None, dict[str, Any]]:
-        params, counts = job.params, Counter[str](job.cursor.get("counts", {}))
-        destinations, failures = Destinations(cluster, params.vhost, params), params.select_failures()
-        destinations.start(job)
-        done_id, replay_cursor = job.cursor.get("done_id", 0), job.cursor.get("replay", {})
+        self, cluster: Cluster, job: Job[RetryTasksParameters, RetryTasksCursor]
+    ) -> Generator[Step[RetryTasksCursor], None, RetryTasksResult]:
+        params = job.params
+        counts = Counter(job.cursor.counts)
+        done_id = job.cursor.done_id
+        failures = params.select_failures()
+        destinations = Destinations(cluster, params.vhost, params)
+        destinations.start(job.cursor, was_interrupted=job.was_interrupted)
 
-        def checkpoint(replay: Mapping[str, Any], cost: int = 0) -> Step:
-            cursor = {"done_id": done_id, "counts": dict(counts), "replay": replay, **destinations.as_json()}
+        def checkpoint(replay: TaskReplay | None = None, cost: int = 0) -> Step[RetryTasksCursor]:
+            cursor = RetryTasksCursor(
+                done_id=done_id, counts=counts, replay=replay, baselines=destinations.baselines
+            )
             return Step(cursor, counts.total(), params.count, cost)
 
         while failure := failures.filter(pk__gt=done_id).first():
             destinations.recheck(counts.total)
+            outcome: Outcome = "missing"
             # An interrupted replay continues with its own position, because a search would find its copy.
-            replay = replay_cursor if replay_cursor.get("failure") == failure.pk else {}
-            outcome = "missing"
-            if not replay:
+            replay = job.cursor.replay
+            if replay is None or replay.failure != failure.pk:
                 original = _find_original(
                     cluster, params.vhost, failure, clock.monotonic() + SEARCH_TIMEOUT_S
                 )
                 if isinstance(original, TaskMessage):
-                    replay = {
-                        "failure": failure.pk,
-                        "queue": original.queue,
-                        "first": original.message["position"],
-                    }
+                    replay = TaskReplay(
+                        failure=failure.pk, queue=original.queue, first=original.message["position"]
+                    )
                 else:
+                    replay = None
                     outcome = original
-            if replay:
+            if replay is not None:
                 monitor = _monitor_replay(cluster, job, replay)
                 try:
                     monitor.poll()
                     while not monitor.is_finished:
-                        yield checkpoint({**replay, **monitor.step().cursor})
+                        yield checkpoint(replay.model_copy(update=dict(monitor.step().cursor)))
                         clock.sleep(POLL_INTERVAL_S)
                         monitor.poll()
                 finally:
                     monitor.stop()
-                    if monitor.result()["published"]:
+                    if monitor.result().published:
                         outcome = "published"
                         failures.filter(pk=failure.pk).update(state=models.FailedTask.State.RETRIED)
             counts[outcome] += 1
             done_id = failure.pk
-            yield checkpoint({}, cost=1)
-        return {**self.partial_result({"counts": counts}), **destinations.as_json()}
+            yield checkpoint(cost=1)
+        result = self.partial_result(checkpoint().cursor)
+        result.baselines = destinations.baselines
+        return result
 
-    def partial_result(self, cursor: Mapping[str, Any]) -> dict[str, Any]:
-        return {name: cursor.get("counts", {}).get(name, 0) for name in ("published", *_SKIP_REASONS)}
+    def partial_result(self, cursor: RetryTasksCursor) -> RetryTasksResult:
+        return RetryTasksResult.model_validate(cursor.counts)
 
     def compare_counts(
-        self, cluster: Cluster, params: RetryTasksParameters, result: Mapping[str, Any]
+        self, cluster: Cluster, params: RetryTasksParameters, result: RetryTasksResult
     ) -> Iterable[CountComparison]:
         return Destinations(cluster, params.vhost, params).compare_counts(
-            result, params.count - result["published"]
+            result, params.count - result.published
         )
 
     def other_problems(
-        self, cluster: Cluster, params: RetryTasksParameters, result: Mapping[str, Any]
+        self, cluster: Cluster, params: RetryTasksParameters, result: RetryTasksResult
     ) -> Iterable[str]:
-        return _describe_skipped(result)
+        return _describe_skipped(
+            {"missing": result.missing, "expired": result.expired, "timeout": result.timeout}
+        )
 
-    def summary(self, result: Mapping[str, Any]) -> str:
-        return _("Retried tasks: %s.") % f"{result['published']:,}"
+    def summary(self, result: RetryTasksResult) -> str:
+        return _("Retried tasks: %s.") % f"{result.published:,}"
 
 
 def _monitor_replay(
-    cluster: Cluster, job: Job[RetryTasksParameters], cursor: Mapping[str, Any]
+    cluster: Cluster, job: Job[RetryTasksParameters, RetryTasksCursor], cursor: TaskReplay
 ) -> ReplayMonitor:
     """Return the monitor that replays the single message in ``cursor`` to its own queue."""
-    params = ReplayParameters(vhost=job.params.vhost, name=cursor["queue"]).replace(
-        first=cursor["first"],
-        end=cursor["first"] + 1,
-        replay=f"{job.params.replay}-{cursor['failure']}",
+    params = ReplayParameters(vhost=job.params.vhost, name=cursor.queue).replace(
+        first=cursor.first,
+        end=cursor.first + 1,
+        replay=f"{job.params.replay}-{cursor.failure}",
         accept_risks=job.params.accept_risks,
         confirmed_risks=job.params.confirmed_risks,
     )
@@ -339,8 +397,8 @@ def _monitor_replay(
 
 def _find_original(
     cluster: Cluster, vhost: str, failure: models.FailedTask, deadline: float
-) -> TaskMessage | str:
-    """Return the message with which ``failure`` can be retried, or a key of ``_SKIP_REASONS``."""
+) -> TaskMessage | SkipReason:
+    """Return the message with which ``failure`` can be retried, or the reason why there is none."""
     try:
         original = find_message(
             cluster, vhost, failure.queues, failure.task_id, failure.failed.timestamp(), deadline
@@ -358,5 +416,5 @@ def _find_original(
     return "expired" if expires and expires.timestamp() <= time.time() else original
 
 
-def _describe_skipped(counts: Mapping[str, int]) -> Iterator[str]:
+def _describe_skipped(counts: Mapping[Outcome, int]) -> Iterator[str]:
     return (_(text) % f"{counts[reason]:,}" for reason, text in _SKIP_REASONS.items() if counts[reason])

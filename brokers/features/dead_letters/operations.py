@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import secrets
 import time
-from collections import Counter
-from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Generator, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
-from typing import Any, ClassVar, Final, TypeVar
+from typing import ClassVar, Final, NamedTuple, TypeVar
 
 from pydantic import Field
 
@@ -46,7 +45,9 @@ from brokers.framework.operations.base import (
 )
 from brokers.framework.operations.conservation import CountComparison, Transfer
 from brokers.framework.operations.destinations import (
+    DestinationCursor,
     DestinationParameters,
+    DestinationResult,
     Destinations,
     MessageVolume,
     Sample,
@@ -60,6 +61,7 @@ from brokers.framework.operations.parameters import (
     Name,
     NonNegativeInt,
 )
+from brokers.framework.operations.results import Cursor, Result, StoredModel
 from brokers.framework.operations.risks import allows_alteration
 from brokers.framework.operations.routing_access import has_routing_headers
 from brokers.framework.operations.search_gaps import describe_search_gaps
@@ -144,7 +146,117 @@ class RedriveParameters(SelectionParameters, DestinationParameters):
 AnySelection = TypeVar("AnySelection", bound=SelectionParameters)
 
 
-class Redrive(MessageOperation[RedriveParameters], MessageTransfer[RedriveParameters]):
+class RemovalCursor(Cursor):
+    """The progress of a redrive or discard, which is saved after each batch."""
+
+    at: int | None = 0
+    """The position of the next batch, or None after the last one."""
+    done: int = 0
+    kept: dict[str, int] = Field(default_factory=dict)
+    """The number of messages that were left in the queue, by reason."""
+    dead_lettered_again: int = 0
+    watched: int | None = None
+    """The position from which messages that come back are counted, or None before the first step."""
+    originals: list[JsonObject] = Field(default_factory=list)
+    """The messages as they were before an edit."""
+    was_interrupted: bool = Field(default=False, validation_alias="lost", serialization_alias="lost")
+    """True if a worker stopped mid-batch. If the broker node also failed, that batch is not counted."""
+    in_doubt: int = 0
+    """The number of the next messages that an interrupted worker may already have republished.
+
+    In an unordered queue, any remaining message may be one of them.
+    """
+    may_have_lost_acks: bool = False
+    """True if the run was interrupted after removing messages, which the broker may then have requeued."""
+    _is_first_batch: bool = True
+
+    def record_interruption(self) -> None:
+        """Record that the previous worker was interrupted mid-batch."""
+        self.was_interrupted = True
+        if self.done:
+            self.may_have_lost_acks = True
+
+    def add(self, batch: BatchResult) -> None:
+        if batch.has_restarted:
+            self.kept.clear()
+            self.may_have_lost_acks |= not self._is_first_batch
+        self._is_first_batch = False
+        self.at = batch.next_position
+        self.done += batch.count
+        for reason, count in batch.skipped.items():
+            self.kept[reason] = self.kept.get(reason, 0) + count
+
+    @property
+    def handled(self) -> int:
+        """The number of messages processed, whatever their outcome."""
+        return self.done + sum(self.kept.values())
+
+    def remaining(self, params: SelectionParameters) -> int:
+        """Return how many more messages to process under ``params.oldest``, or a full batch if it is unset."""
+        oldest = params.oldest
+        return MAX_BATCH_MESSAGES if oldest is None else max(0, oldest - self.handled)
+
+
+class WatchedQueue(NamedTuple):
+    position: int
+    """The position from which the next poll counts."""
+    returned: int
+    """The number of redriven messages that have arrived in the queue."""
+
+
+class RedriveCursor(RemovalCursor, DestinationCursor):
+    since: float | None = None
+    """The Unix time from which other dead-letter queues are searched, or None before the first step."""
+    dead_lettered_elsewhere: dict[str, WatchedQueue] = Field(default_factory=dict)
+    not_watched: int = 0
+
+    @property
+    def returned(self) -> int:
+        """The number of redriven messages that were dead-lettered again, to any queue."""
+        return self.dead_lettered_again + sum(
+            queue.returned for queue in self.dead_lettered_elsewhere.values()
+        )
+
+
+class RemovalResult(Result):
+    done: int = 0
+    """The number of messages that were redriven or discarded."""
+    kept: dict[str, int] = Field(default_factory=dict)
+    """The number of messages that were left in the queue, by reason."""
+    not_found: int = 0
+    """The number of selected messages that a finished run has not found."""
+    may_have_lost_acks: bool = False
+
+
+class PartialRedriveResult(RemovalResult):
+    dead_lettered_again: int = 0
+    """The number of redriven messages that came back to this queue."""
+    originals: list[JsonObject] = Field(default_factory=list)
+    dead_lettered_elsewhere: dict[str, int] = Field(default_factory=dict)
+    """The number of redriven messages that reached other dead-letter queues, by name."""
+    not_watched: int = 0
+    """The number of other dead-letter queues that were not checked."""
+
+    def dead_lettered_again_in(self, source: str) -> list[str]:
+        """Return the queues to which messages from the queue ``source`` were dead-lettered again."""
+        same_queue = [source] if self.dead_lettered_again else []
+        return same_queue + list(self.dead_lettered_elsewhere)
+
+
+class DeathCause(StoredModel):
+    reason: str
+    queue: str
+
+
+class RedriveResult(PartialRedriveResult, DestinationResult):
+    death_cause: DeathCause | None = None
+    """Why one of the messages was dead-lettered again."""
+
+
+class Redrive(
+    MessageOperation[RedriveParameters, RedriveResult],
+    MessageTransfer[RedriveParameters, RedriveResult, RedriveCursor],
+):
     """Republishes selected dead letters to their original queues, another queue or an exchange.
 
     A plan that returns messages to their original queues sets ``origins`` and ``is_confined``.
@@ -154,6 +266,8 @@ class Redrive(MessageOperation[RedriveParameters], MessageTransfer[RedriveParame
     title = gettext_lazy("Redrive")
     access = WRITES_QUEUES
     parameter_model = RedriveParameters
+    result_model = RedriveResult
+    cursor_model = RedriveCursor
 
     def extra_access(self, row: models.Cluster, params: RedriveParameters) -> Iterator[Access]:
         vhost = params.vhost
@@ -262,15 +376,15 @@ class Redrive(MessageOperation[RedriveParameters], MessageTransfer[RedriveParame
         return dead_letter_risks(cluster, transfers, drained_queue=params.name)
 
     def compare_counts(
-        self, cluster: Cluster, params: RedriveParameters, result: Mapping[str, Any]
+        self, cluster: Cluster, params: RedriveParameters, result: RedriveResult
     ) -> Iterable[CountComparison]:
-        expected = params.count - sum(result["kept"].values())
-        yield CountComparison(self.target(params), expected, result["done"])
-        undelivered = max(0, params.count - result["done"])
+        expected = params.count - sum(result.kept.values())
+        yield CountComparison(self.target(params), expected, result.done)
+        undelivered = max(0, params.count - result.done)
         yield from Destinations(cluster, params.vhost, params).compare_counts(result, undelivered)
 
     def other_problems(
-        self, cluster: Cluster, params: RedriveParameters, result: Mapping[str, Any]
+        self, cluster: Cluster, params: RedriveParameters, result: RedriveResult
     ) -> Iterable[str]:
         yield from _skipped_message_problems(params, result)
         if leftovers := _count_remaining_selected(cluster, params, result):
@@ -280,9 +394,12 @@ class Redrive(MessageOperation[RedriveParameters], MessageTransfer[RedriveParame
                 "others not. Redrive them again and expect duplicates."
             ) % {"queue": self.target(params), "messages": plurals.messages(leftovers)}
 
-    def steps(self, cluster: Cluster, job: Job[RedriveParameters]) -> Generator[Step, None, dict[str, Any]]:
+    def steps(
+        self, cluster: Cluster, job: Job[RedriveParameters, RedriveCursor]
+    ) -> Generator[Step[RedriveCursor], None, RedriveResult]:
         params = job.params
-        queue, dead_letters = (params.vhost, params.name), cluster.dead_letters()
+        queue = (params.vhost, params.name)
+        dead_letters = cluster.dead_letters()
         allowed = frozenset(params.origins) if params.is_confined and params.queue is None else None
         redrive_target = RedriveTarget(
             params.exchange,
@@ -291,19 +408,24 @@ class Redrive(MessageOperation[RedriveParameters], MessageTransfer[RedriveParame
             allowed,
             allows_alteration=allows_alteration(params),
         )
-        counts = RedriveCounts(job.cursor, (params.until or 0) if params.watch is None else params.watch)
-        counts.resume(job)
+        cursor = job.cursor
         destinations = Destinations(cluster, params.vhost, params)
-        destinations.start(job)
+        destinations.start(cursor, was_interrupted=job.was_interrupted)
+        if cursor.watched is None:
+            cursor.watched = (params.until or 0) if params.watch is None else params.watch
         limit = params.stop_after
         if job.was_interrupted:
+            cursor.record_interruption()
             # Only the max size of the interrupted batch is known, regardless of the rate limit.
-            counts.in_doubt = _next_batch(counts.done, limit)[0]
-        other_queues = OtherDeadLetterQueues(dead_letters, queue[0], params.run, job.cursor)
-        while (at := counts.at) is not None and (left := counts.remaining(params)):
-            with _reporting_duplicates(counts.in_doubt):
-                destinations.recheck(lambda: counts.handled)
-                max_messages, is_ramping_up = _next_batch(counts.done, limit)
+            cursor.in_doubt = _next_batch(cursor.done, limit)[0]
+        other_queues = OtherDeadLetterQueues(dead_letters, queue[0], params.run, cursor)
+        while (at := cursor.at) is not None and (left := cursor.remaining(params)):
+            with _reporting_duplicates(cursor.in_doubt):
+                _check_stop_limit(
+                    cursor, limit
+                )  # A run can be paused between a checkpoint and the check below.
+                destinations.recheck(lambda: cursor.handled)
+                max_messages, is_ramping_up = _next_batch(cursor.done, limit)
                 batch = dead_letters.redrive(
                     queue,
                     params.run,
@@ -311,92 +433,76 @@ class Redrive(MessageOperation[RedriveParameters], MessageTransfer[RedriveParame
                     at,
                     job.batch_size(min(max_messages, left)),
                     redrive_target,
-                    watch=counts.watched,
-                    is_possible_duplicate=counts.in_doubt > 0,
+                    watch=cursor.watched,
+                    is_possible_duplicate=cursor.in_doubt > 0,
                     edit=params.edit,
                 )
             batch_handled = batch.count + sum(batch.skipped.values())
             if dead_letters.preserves_order:
                 # A batch that is not a possible duplicate is the interrupted one, confirmed by the same leader.
-                counts.in_doubt = (
-                    max(0, counts.in_doubt - batch_handled) if batch.is_possible_duplicate else 0
+                cursor.in_doubt = (
+                    max(0, cursor.in_doubt - batch_handled) if batch.is_possible_duplicate else 0
                 )
-            counts.add(batch)
-            counts.originals += batch.originals
-            counts.dead_lettered_again += batch.dead_lettered_again
-            counts.watched = max(counts.watched, batch.watched_position)
+            cursor.add(batch)
+            cursor.originals += map(dict, batch.originals)
+            cursor.dead_lettered_again += batch.dead_lettered_again
+            cursor.watched = max(cursor.watched, batch.watched_position)
             other_queues.add(batch.reachable_queues)
-            cursor = {**counts.as_json(), **other_queues.as_json(), **destinations.as_json()}
-            yield Step(
-                cursor, counts.handled, params.count, batch.count, _("%s redriven") % f"{counts.done:,}"
-            )
-            if counts.at is None:
+            cursor.baselines = destinations.baselines
+            note = _("%s redriven") % f"{cursor.done:,}"
+            yield Step(cursor, cursor.handled, params.count, batch.count, note)
+            if cursor.at is None:
                 break
             if is_ramping_up and batch.count:
                 clock.sleep(POLL_INTERVAL_S)
+            saved_count = cursor.returned
             other_queues.poll()
-            returned = counts.dead_lettered_again + other_queues.count
-            if limit is not None and returned > limit:
-                raise TooManyDeadLetteredAgain(
-                    _(
-                        "Stopped: %(count)s of %(done)s messages were dead-lettered again, which exceeds "
-                        "the limit of %(limit)s. The remaining messages stay in the queue."
-                    )
-                    % {"count": f"{returned:,}", "done": f"{counts.done:,}", "limit": f"{limit:,}"}
-                )
-        if counts.done:
+            if cursor.returned != saved_count:  # The result of a stopped run comes from its last checkpoint.
+                yield Step(cursor, cursor.handled, params.count, 0, note)
+            _check_stop_limit(cursor, limit)
+        if cursor.done:
             # It is too late to stop the run, but the summary should still be accurate.
             returned = 0
-            for _attempt in range(MAX_FINAL_POLLS if counts.done <= MIN_RAMP_UP_MESSAGES else 1):
+            for _attempt in range(MAX_FINAL_POLLS if cursor.done <= MIN_RAMP_UP_MESSAGES else 1):
                 clock.sleep(POLL_INTERVAL_S)
                 other_queues.poll()
-                returned = other_queues.count_returned(queue[1], counts.watched)
-                if counts.dead_lettered_again + returned + other_queues.count >= counts.done:
+                returned = other_queues.count_returned(queue[1], cursor.watched)
+                if cursor.returned + returned >= cursor.done:
                     break
-            counts.dead_lettered_again += returned
-        result = self.partial_result({**counts.as_json(), **other_queues.as_json(), "all": params.count})
-        result |= destinations.as_json()
-        return result | {
-            "death_cause": _find_death_cause(
-                cluster, queue[0], dead_lettered_again_in(params.name, result), params.run
-            )
-        }
+            cursor.dead_lettered_again += returned
+        result = RedriveResult(**dict(self.partial_result(cursor)), baselines=destinations.baselines)
+        result.not_found = max(0, params.count - cursor.handled)
+        result.death_cause = _find_death_cause(
+            cluster, params.vhost, result.dead_lettered_again_in(params.name), params.run
+        )
+        return result
 
-    def partial_result(self, cursor: Mapping[str, Any]) -> dict[str, Any]:
-        """Return the result of the redrive so far. Its keys are stored with the operation.
+    def partial_result(self, cursor: RedriveCursor) -> PartialRedriveResult:
+        return PartialRedriveResult(
+            done=cursor.done,
+            kept=cursor.kept,
+            may_have_lost_acks=cursor.may_have_lost_acks,
+            dead_lettered_again=cursor.dead_lettered_again,
+            originals=cursor.originals,
+            dead_lettered_elsewhere={
+                name: queue.returned
+                for name, queue in cursor.dead_lettered_elsewhere.items()
+                if queue.returned
+            },
+            not_watched=cursor.not_watched,
+        )
 
-        ``done`` counts redriven messages, and ``kept`` the messages left in the queue, by reason.
-        ``dead_lettered_again`` counts those that came back to this queue, and ``dead_lettered_elsewhere`` those
-        that reached other dead-letter queues, by name.
-        """
-        counts = {
-            name: cursor[name]
-            for name in ("done", "kept", "dead_lettered_again", "originals")
-            if name in cursor
-        }
-        elsewhere = {
-            name: count for name, (_, count) in cursor.get("dead_lettered_elsewhere", {}).items() if count
-        }
-        not_watched = cursor.get("not_watched", 0)
-        return {
-            **counts,
-            "dead_lettered_elsewhere": elsewhere,
-            "not_watched": not_watched,
-            **_unverified_result_fields(cursor),
-        }
-
-    def summary(self, result: Mapping[str, Any]) -> str:
-        done = result.get("done", 0)
-        text = format_plural("Redrove %(count)s message", "Redrove %(count)s messages", done)
-        elsewhere = result.get("dead_lettered_elsewhere") or {}
-        if returned := result.get("dead_lettered_again", 0) + sum(elsewhere.values()):
+    def summary(self, result: RedriveResult) -> str:
+        text = format_plural("Redrove %(count)s message", "Redrove %(count)s messages", result.done)
+        elsewhere = result.dead_lettered_elsewhere
+        if returned := result.dead_lettered_again + sum(elsewhere.values()):
             text += format_plural(
                 ", but %(count)s was dead-lettered again",
                 ", but %(count)s were dead-lettered again",
                 returned,
             )
-            if died := result.get("death_cause"):
-                text += _(" (%(reason)s in %(queue)s)") % died
+            if result.death_cause is not None:
+                text += _(" (%(reason)s in %(queue)s)") % dict(result.death_cause)
             if elsewhere:
                 queue_template = _("%(count)s to %(name)s")
                 queue_counts = (
@@ -404,7 +510,7 @@ class Redrive(MessageOperation[RedriveParameters], MessageTransfer[RedriveParame
                     for name, count in elsewhere.items()
                 )
                 text += ": " + join_texts(", ", queue_counts)
-        if unwatched := result.get("not_watched", 0):
+        if unwatched := result.not_watched:
             text += (
                 ngettext(
                     "; %s other dead-letter queue that they may reach was not checked",
@@ -434,10 +540,15 @@ def _reporting_duplicates(in_doubt: int) -> Iterator[None]:
         raise type(error)(join_texts("; ", (str(error), text % f"{in_doubt:,}"))) from error
 
 
-def dead_lettered_again_in(name: str, result: Mapping[str, Any]) -> list[str]:
-    """Return the queues to which redriven messages were dead-lettered again."""
-    same_queue = [name] if result.get("dead_lettered_again") else []
-    return same_queue + list(result.get("dead_lettered_elsewhere") or ())
+def _check_stop_limit(cursor: RedriveCursor, limit: int | None) -> None:
+    if limit is not None and cursor.returned > limit:
+        raise TooManyDeadLetteredAgain(
+            _(
+                "Stopped: %(count)s of %(done)s messages were dead-lettered again, which exceeds "
+                "the limit of %(limit)s. The remaining messages stay in the queue."
+            )
+            % {"count": f"{cursor.returned:,}", "done": f"{cursor.done:,}", "limit": f"{limit:,}"}
+        )
 
 
 def search_query_for_run(run: str) -> str:
@@ -445,7 +556,7 @@ def search_query_for_run(run: str) -> str:
     return f"{REDRIVE_ID_HEADER}={run}"
 
 
-def _find_death_cause(cluster: Cluster, vhost: str, names: Iterable[str], run: str) -> dict[str, str] | None:
+def _find_death_cause(cluster: Cluster, vhost: str, names: Iterable[str], run: str) -> DeathCause | None:
     """Return the reason and queue of one message that was dead-lettered again, if one can be read."""
     for name in names:
         with suppress(ClusterError):
@@ -456,38 +567,36 @@ def _find_death_cause(cluster: Cluster, vhost: str, names: Iterable[str], run: s
                 .messages
             )
             if messages:
-                return {part: messages[0]["cause"][part] for part in ("reason", "queue")}
+                return DeathCause.load(messages[0]["cause"])
     return None
 
 
 class OtherDeadLetterQueues:
-    """Counts the redriven messages that are dead-lettered again into queues other than the redrive's source."""
+    """Counts the redriven messages that are dead-lettered again into queues other than the redrive's source.
 
-    def __init__(self, dead_letters: DeadLetters, vhost: str, run: str, cursor: Mapping[str, Any]) -> None:
+    The counts are recorded in ``cursor``.
+    """
+
+    def __init__(self, dead_letters: DeadLetters, vhost: str, run: str, cursor: RedriveCursor) -> None:
         self._dead_letters = dead_letters
         self._vhost = vhost
         self._run = run
-        # Allow for node clocks that are behind the local clock.
-        self._since: float = cursor.get("since", time.time() - 60.0)
-        self._queues: dict[str, tuple[int, int]] = {
-            name: (watched, count)
-            for name, (watched, count) in cursor.get("dead_lettered_elsewhere", {}).items()
-        }
+        self._cursor = cursor
+        if cursor.since is None:
+            cursor.since = time.time() - 60.0  # Allow for node clocks that are behind the local clock.
+        self._since = cursor.since
+        self._queues = cursor.dead_lettered_elsewhere
         self._not_watched: set[str] = set()
-
-    @property
-    def count(self) -> int:
-        """The number of redriven messages that have arrived in the other dead-letter queues."""
-        return sum(count for _, count in self._queues.values())
 
     def add(self, names: Iterable[str]) -> None:
         """Add dead-letter queues to check for redriven messages, up to ``MAX_WATCHED_QUEUES``."""
         for name in names:
             if name not in self._queues:
                 if len(self._queues) < MAX_WATCHED_QUEUES:
-                    self._queues[name] = (-1, 0)
+                    self._queues[name] = WatchedQueue(position=-1, returned=0)
                 else:
                     self._not_watched.add(name)
+        self._cursor.not_watched = max(self._cursor.not_watched, len(self._not_watched))
 
     def poll(self) -> None:
         """Count the redriven messages that arrived in each dead-letter queue since the last poll."""
@@ -499,7 +608,7 @@ class OtherDeadLetterQueues:
             except (NotFound, *RETRYABLE_ERRORS):
                 # The queue was deleted or has no leader. The next poll resumes from the same position.
                 continue
-            self._queues[name] = (position, count + new_count)
+            self._queues[name] = WatchedQueue(position, count + new_count)
 
     def count_returned(self, name: str, watched: int) -> int:
         """Count the redriven messages in a queue from position ``watched``, or 0 if it is unavailable."""
@@ -507,74 +616,6 @@ class OtherDeadLetterQueues:
             return self._dead_letters.count_returned((self._vhost, name), self._run, watched, self._since)[0]
         except (NotFound, *RETRYABLE_ERRORS):
             return 0
-
-    def as_json(self) -> dict[str, Any]:
-        """Return the state to save with the redrive's progress, which has a (position, count) for each queue."""
-        return {
-            "since": self._since,
-            "dead_lettered_elsewhere": self._queues,
-            "not_watched": len(self._not_watched),
-        }
-
-
-class RedriveCounts:
-    """The progress of a redrive or discard, which is saved after each batch so that it can be resumed."""
-
-    def __init__(self, cursor: Mapping[str, Any], watched: int) -> None:
-        self.at: int | None = cursor.get("at", 0)
-        self.done: int = cursor.get("done", 0)
-        self.kept = Counter(cursor.get("kept", {}))
-        self.dead_lettered_again: int = cursor.get("dead_lettered_again", 0)
-        self.watched: int = cursor.get("watched", watched)
-        self.originals: list[Mapping[str, Any]] = list(cursor.get("originals", ()))
-        self.was_interrupted: bool = cursor.get("lost", False)
-        """True if a worker stopped mid-batch. If the broker node also failed, that batch is not counted."""
-        self.in_doubt: int = cursor.get("in_doubt", 0)
-        """The number of the next messages that an interrupted worker may already have republished.
-
-        In an unordered queue, any remaining message may be one of them.
-        """
-        self.may_have_lost_acks: bool = cursor.get("may_have_lost_acks", False)
-        """True if the run was interrupted after removing messages, which the broker may then have requeued."""
-        self._is_first_batch = True
-
-    def resume(self, job: Job) -> None:
-        """Record whether the previous worker that ran ``job`` was interrupted mid-batch."""
-        self.was_interrupted |= job.was_interrupted
-        self.may_have_lost_acks |= job.was_interrupted and self.done > 0
-
-    def add(self, batch: BatchResult) -> None:
-        if batch.has_restarted:
-            self.kept.clear()
-            self.may_have_lost_acks |= not self._is_first_batch
-        self._is_first_batch = False
-        self.at = batch.next_position
-        self.done += batch.count
-        self.kept.update(batch.skipped)
-
-    @property
-    def handled(self) -> int:
-        """The number of messages processed, whatever their outcome."""
-        return self.done + sum(self.kept.values())
-
-    def remaining(self, params: SelectionParameters) -> int:
-        """Return how many more messages to process under ``params.oldest``, or a full batch if it is unset."""
-        oldest = params.oldest
-        return MAX_BATCH_MESSAGES if oldest is None else max(0, oldest - self.handled)
-
-    def as_json(self) -> dict[str, Any]:
-        """Return the progress to save: the next position (``at``) and the counts of ``Redrive.partial_result``."""
-        return {
-            "at": self.at,
-            "done": self.done,
-            "kept": dict(self.kept),
-            "dead_lettered_again": self.dead_lettered_again,
-            "watched": self.watched,
-            "originals": self.originals,
-            "lost": self.was_interrupted,
-            "in_doubt": self.in_doubt,
-            "may_have_lost_acks": self.may_have_lost_acks,
-        }
 
 
 def resolve_selection(
@@ -593,7 +634,9 @@ def resolve_selection(
     if criteria_of(selection) <= {"end", "cursor", "causes"}:
         grouping = unmasked.dead_letters().groups(queue)
         # The count of a queue that cannot be browsed comes from statistics, and does not prove that it is empty.
-        refuse_if(grouping.unreadable_reason or ("" if grouping.messages else _("The queue is empty.")))
+        refuse_if(grouping.unreadable_reason)
+        if not grouping.messages:
+            raise PreconditionFailed(_("The queue is empty."))
         groups = [group for group in grouping.groups if not selection.causes or group.id in selection.causes]
         origin_queues = {group.queue for group in groups}
         is_complete = grouping.counted == grouping.messages and len(groups) == len(selection.causes)
@@ -656,28 +699,19 @@ def _next_batch(done: int, limit: int | None) -> tuple[int, bool]:
     return (max_messages, True) if max_messages < MAX_BATCH_MESSAGES else (MAX_BATCH_MESSAGES, False)
 
 
-def _unverified_result_fields(cursor: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the number of selected messages that were never found, and whether acks may be lost."""
-    handled = cursor.get("done", 0) + sum(cursor.get("kept", {}).values())
-    return {
-        "not_found": max(0, cursor.get("all", 0) - handled),
-        "may_have_lost_acks": cursor.get("may_have_lost_acks", False),
-    }
-
-
-def describe_messages_not_found(result: Mapping[str, Any]) -> str:
+def describe_messages_not_found(result: RemovalResult) -> str:
     """Return a sentence, with a leading space, about selected messages that were not found, or ``""``."""
-    if not result.get("not_found"):
+    if not result.not_found:
         return ""
     text = _(
         "Not found in the queue: %s. They were consumed, expired, or handled by an interrupted attempt that could "
         "not record it."
     )
-    return " " + text % plurals.messages(result["not_found"])
+    return " " + text % plurals.messages(result.not_found)
 
 
-def _skipped_message_problems(params: SelectionParameters, result: Mapping[str, Any]) -> Iterator[str]:
-    if kept := sum(result["kept"].values()):
+def _skipped_message_problems(params: SelectionParameters, result: RemovalResult) -> Iterator[str]:
+    if kept := sum(result.kept.values()):
         yield _("%(queue)s: %(kept)s of %(count)s selected messages could not be processed.") % {
             "queue": queue_name(params.vhost, params.name),
             "kept": f"{kept:,}",
@@ -685,17 +719,15 @@ def _skipped_message_problems(params: SelectionParameters, result: Mapping[str, 
         }
 
 
-def _count_remaining_selected(
-    cluster: Cluster, params: SelectionParameters, result: Mapping[str, Any]
-) -> int:
+def _count_remaining_selected(cluster: Cluster, params: SelectionParameters, result: RemovalResult) -> int:
     """Count the selected messages that are still in the queue although they were not reported as skipped."""
-    removed = None if result["may_have_lost_acks"] else result["done"]
+    removed = None if result.may_have_lost_acks else result.done
     queue = (params.vhost, params.name)
     try:
         remaining = cluster.dead_letters().remaining(queue, params.run, params.selection, removed)
     except NotFound:  # the queue was deleted after the run
         return 0
-    return int(max(0, remaining - sum(result["kept"].values()) - params.excluded))
+    return max(0, remaining - sum(result.kept.values()) - params.excluded)
 
 
 def _inspect(
@@ -743,9 +775,9 @@ def _destination_volumes(
     return {name: load for name, load in loads.items() if not params.is_confined or name in params.origins}
 
 
-def describe_skipped_messages(result: Mapping[str, Any]) -> str:
+def describe_skipped_messages(result: RemovalResult) -> str:
     """Return a sentence, with a leading space, about the messages left in the queue, or ``""``."""
-    kept = result.get("kept") or {}
+    kept = result.kept
     left = join_texts(", ", (f"{count:,} " + reason for reason, count in kept.items()))
     return " " + _("Left in the queue: %s.") % left if kept else ""
 
@@ -769,13 +801,18 @@ def _describe_destination(params: RedriveParameters, origin_queues: list[str]) -
     return _("published to %(exchange)s with %(key)s") % {"exchange": exchange_text, "key": key_text}
 
 
-class Discard(MessageOperation[SelectionParameters], BackgroundOperation[SelectionParameters]):
+class Discard(
+    MessageOperation[SelectionParameters, RemovalResult],
+    BackgroundOperation[SelectionParameters, RemovalResult, RemovalCursor],
+):
     """Permanently removes the selected messages from a queue."""
 
     name: ClassVar[str] = "discard"
     title = gettext_lazy("Discard")
     access = WRITES_QUEUES
     parameter_model = SelectionParameters
+    result_model = RemovalResult
+    cursor_model = RemovalCursor
     can_be_partial = True
 
     def _build_plan(
@@ -800,28 +837,32 @@ class Discard(MessageOperation[SelectionParameters], BackgroundOperation[Selecti
             effects=effects,
         )
 
-    def steps(self, cluster: Cluster, job: Job[SelectionParameters]) -> Generator[Step, None, dict[str, Any]]:
+    def steps(
+        self, cluster: Cluster, job: Job[SelectionParameters, RemovalCursor]
+    ) -> Generator[Step[RemovalCursor], None, RemovalResult]:
         params = job.params
-        queue, dead_letters = (params.vhost, params.name), cluster.dead_letters()
-        counts = RedriveCounts(job.cursor, (params.until or 0))
-        counts.resume(job)
-        while counts.at is not None and (left := counts.remaining(params)):
+        queue = (params.vhost, params.name)
+        dead_letters = cluster.dead_letters()
+        cursor = job.cursor
+        if cursor.watched is None:
+            cursor.watched = params.until or 0
+        if job.was_interrupted:
+            cursor.record_interruption()
+        while cursor.at is not None and (left := cursor.remaining(params)):
             size = job.batch_size(min(MAX_BATCH_MESSAGES, left))
-            batch = dead_letters.discard(queue, params.run, params.selection, counts.at, size)
-            counts.add(batch)
-            note = _("%s discarded") % f"{counts.done:,}"
-            yield Step(counts.as_json(), counts.handled, params.count, batch.count, note)
-        return self.partial_result({**counts.as_json(), "all": params.count})
+            batch = dead_letters.discard(queue, params.run, params.selection, cursor.at, size)
+            cursor.add(batch)
+            note = _("%s discarded") % f"{cursor.done:,}"
+            yield Step(cursor, cursor.handled, params.count, batch.count, note)
+        result = self.partial_result(cursor)
+        result.not_found = max(0, params.count - cursor.handled)
+        return result
 
-    def partial_result(self, cursor: Mapping[str, Any]) -> dict[str, Any]:
-        return {
-            "done": cursor.get("done", 0),
-            "kept": cursor.get("kept", {}),
-            **_unverified_result_fields(cursor),
-        }
+    def partial_result(self, cursor: RemovalCursor) -> RemovalResult:
+        return RemovalResult(done=cursor.done, kept=cursor.kept, may_have_lost_acks=cursor.may_have_lost_acks)
 
     def verify_result(
-        self, cluster: Cluster, params: SelectionParameters, result: Mapping[str, Any]
+        self, cluster: Cluster, params: SelectionParameters, result: RemovalResult
     ) -> Iterable[str]:
         yield from _skipped_message_problems(params, result)
         if leftovers := _count_remaining_selected(cluster, params, result):
@@ -830,9 +871,9 @@ class Discard(MessageOperation[SelectionParameters], BackgroundOperation[Selecti
                 "messages": plurals.messages(leftovers),
             }
 
-    def summary(self, result: Mapping[str, Any]) -> str:
+    def summary(self, result: RemovalResult) -> str:
         return (
-            plurals.discarded(result.get("done", 0))
+            plurals.discarded(result.done)
             + describe_messages_not_found(result)
             + describe_skipped_messages(result)
         )

@@ -15,7 +15,7 @@ from django.utils.translation import gettext as _
 
 from brokers.domain.errors import ClusterError
 from brokers.domain.types import QueueKey
-from brokers.features.dead_letters.operations import Redrive, dead_lettered_again_in, search_query_for_run
+from brokers.features.dead_letters.operations import Redrive, search_query_for_run
 from brokers.features.messages.operations import export
 from brokers.features.messages.operations.export import Export
 from brokers.features.migration.state import MIGRATE, ROLL_BACK, STEPS
@@ -117,6 +117,7 @@ class OperationPage(Page):
             operation.params.get("vhost") or "", operation.params.get("name") or ""
         )
         redrive = operation if operation is not None and operation.type_name == Redrive.name else None
+        redrive_result = None if redrive is None else Redrive().result_of(redrive)
         return {
             "operation": operation,
             "missing": operation is None,
@@ -132,8 +133,8 @@ class OperationPage(Page):
             )
             if operation
             else (),
-            "dead_lettered_again_in": dead_lettered_again_in(redrive.params.get("name", ""), redrive.result)
-            if redrive
+            "dead_lettered_again_in": redrive_result.dead_lettered_again_in(redrive.params.get("name", ""))
+            if redrive and redrive_result
             else (),
             "run_search": search_query_for_run(redrive.params.get("run", "")) if redrive else "",
             "is_finished_export": operation is not None

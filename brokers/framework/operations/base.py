@@ -31,7 +31,7 @@ from brokers.framework.message_audit import record_message_access
 from brokers.framework.operations.filters import Filter
 from brokers.framework.operations.parameters import P, Parameters, QueueParameters
 from brokers.framework.operations.readback import METADATA_TIMEOUT_S
-from brokers.framework.operations.results import C, R, StoredModel, as_json
+from brokers.framework.operations.results import C, Cursor, R, StoredModel, as_json
 from brokers.framework.operations.risks import Risk, risk_id, risk_refusal, risks_of, types_of
 from brokers.framework.permissions.authorization import (
     CLUSTER,
@@ -57,6 +57,7 @@ NO_PARAMETERS: Final[Any] = Parameters()
 """The default of ``Plan.params``, for operations that have no parameters."""
 
 AnyQueue = TypeVar("AnyQueue", bound=QueueParameters)
+OuterCursor = TypeVar("OuterCursor", bound=Cursor)
 Report = Callable[[int, str], None]
 """Progress callback, called with the percentage completed and a description of the current step."""
 
@@ -367,6 +368,10 @@ class Step(Generic[C]):
     cost: int = 0
     note: str = ""
     is_uninterruptible: bool = False
+
+    def with_cursor(self, cursor: OuterCursor) -> Step[OuterCursor]:
+        """Return this step with the cursor of an operation that runs another one as a part of its work."""
+        return Step(cursor, self.done, self.total, self.cost, self.note, self.is_uninterruptible)
 
 
 @dataclass(frozen=True, slots=True)

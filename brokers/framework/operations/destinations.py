@@ -31,6 +31,7 @@ from brokers.framework.operations.conservation import (
     recount_length_limited_queues,
 )
 from brokers.framework.operations.parameters import Internal, Parameters, QueueParameters
+from brokers.framework.operations.results import Cursor, OmitIfEmpty, Result
 from brokers.framework.operations.risks import allows_alteration, risk_refusal, risks_of_alterations
 from brokers.system import clock
 from brokers.text.translatable import format_plural
@@ -219,6 +220,16 @@ def destination_params(
     }
 
 
+class DestinationCursor(Cursor):
+    baselines: OmitIfEmpty[dict[str, Baseline]] = Field(default_factory=dict)
+    """The value of ``Destinations.baselines``."""
+
+
+class DestinationResult(Result):
+    baselines: OmitIfEmpty[dict[str, Baseline]] = Field(default_factory=dict)
+    """The value of ``Destinations.baselines``."""
+
+
 class Destinations:
     """Tracks the queues that a redrive or replay publishes to, to check their limits and count arrivals."""
 
@@ -228,21 +239,18 @@ class Destinations:
         self._params = params
         self._volumes: Mapping[str, MessageVolume] = params.destinations
         self._next_check = 0.0
-        self._baselines: dict[str, Baseline] = {}
+        self.baselines: dict[str, Baseline] = {}
+        """The initial counts by queue name, which the operation must save with its checkpoints and its result."""
 
-    def start(self, job: Job) -> None:
+    def start(self, cursor: DestinationCursor, *, was_interrupted: bool) -> None:
         """Record each destination's message count before sending starts. A resumed job reuses the saved counts."""
-        if "baselines" in job.cursor:
-            self._baselines = dict(job.cursor["baselines"])
+        if cursor.baselines:
+            self.baselines = dict(cursor.baselines)
             return
         queues = self._cluster.recount_all(find_queues(self._cluster, self._vhost, self._volumes))
-        if job.cursor or job.was_interrupted:  # The counts may include messages of this operation.
+        if cursor.model_fields_set or was_interrupted:  # The counts may include messages of this operation.
             queues = [queue.without_counts() for queue in queues]
-        self._baselines = {queue.name: baseline_of(queue) for queue in queues}
-
-    def as_json(self) -> dict[str, Any]:
-        """Return the initial queue counts, which the operation must save with its checkpoints and its result."""
-        return {"baselines": dict(self._baselines)} if self._baselines else {}
+        self.baselines = {queue.name: baseline_of(queue) for queue in queues}
 
     def transfers(self, *, waits_for_sizes: bool = True) -> list[Transfer]:
         """Return a ``Transfer`` per destination queue, with its current settings and message counts."""
@@ -282,10 +290,10 @@ class Destinations:
         # After the first check, the run's own messages keep the statistics out of date.
         transfers, handled = self.transfers(waits_for_sizes=not self._next_check), count_handled()
         for queue in (transfer.destination for transfer in transfers):
-            if queue.name in self._baselines:
-                self._baselines[queue.name] = record_consumer_presence(self._baselines[queue.name], queue)
+            if queue.name in self.baselines:
+                self.baselines[queue.name] = record_consumer_presence(self.baselines[queue.name], queue)
         remainders = [
-            _remaining_transfer(transfer, handled, self._baselines.get(transfer.destination.name))
+            _remaining_transfer(transfer, handled, self.baselines.get(transfer.destination.name))
             for transfer in transfers
         ]
         risks = [risk for remainder in remainders for risk in preflight(remainder)]
@@ -294,7 +302,7 @@ class Destinations:
         now = clock.monotonic()
         self._next_check = now + max(RECHECK_INTERVAL_S, RECHECK_BACKOFF_FACTOR * (now - started))
 
-    def compare_counts(self, result: Mapping[str, Any], undelivered: int) -> Iterator[CountComparison]:
+    def compare_counts(self, result: DestinationResult, undelivered: int) -> Iterator[CountComparison]:
         """Count the messages that each destination retained.
 
         ``undelivered`` messages were not sent. Their destinations are unknown, so they are subtracted from every
@@ -304,7 +312,7 @@ class Destinations:
         queues = self._cluster.recount_all([transfer.destination for transfer in transfers])
         for transfer, queue in zip(transfers, queues, strict=True):
             volume = self._volumes[queue.name]
-            if baseline := result.get("baselines", {}).get(queue.name):
+            if baseline := result.baselines.get(queue.name):
                 sent = replace(transfer, destination=queue, messages=max(0, volume["messages"] - undelivered))
                 yield compare_destination_depth(sent, baseline, is_upper_bound=not volume["is_exact"])
 

@@ -16,8 +16,8 @@ from django.utils import timezone
 from brokers.backup_storage.archive.coverage import Gap
 from brokers.features.backups import deletion
 from brokers.features.backups.archive import runner as archiver
-from brokers.features.backups.operations.backup import Recovery, gap_scope
-from brokers.features.backups.operations.scheduling import SetArchive
+from brokers.features.backups.operations.backup import Recovery, RecoveryResult, gap_scope
+from brokers.features.backups.operations.scheduling import ArchiveResult, SetArchive
 from brokers.features.backups.operations.verify import VerifyBackup
 from brokers.framework.operations import runner
 from brokers.framework.operations.parameters import RiskType
@@ -112,7 +112,7 @@ class Command(ClusterCommand):
             encrypted=False if options.no_encryption else None,
         )
         operation = plan_and_run(SetArchive(), cluster, params)
-        self.stdout.write(f"Continuous archiving to {operation.result['name']} is enabled.")
+        self.stdout.write(f"Continuous archiving to {ArchiveResult.load(operation.result).name} is enabled.")
         self.stdout.write("Check which machines can write it with: mqconsole archive status")
 
     def _disable(self, cluster: Cluster, options: ClusterOptions) -> None:
@@ -168,7 +168,7 @@ class Command(ClusterCommand):
         run_operation(recovery, self)
         if recovery.state not in (Operation.State.DONE, Operation.State.PARTIAL):
             print_result(self, recovery, options.json)
-        backup = Backup.objects.get(pk=recovery.result["backup"])
+        backup = Backup.objects.get(pk=RecoveryResult.load(recovery.result).backup)
         try:
             operation = runner.plan_and_confirm(VerifyBackup(), cluster, {"backup": backup.name})
             run_operation(operation, self)

@@ -22,9 +22,8 @@ from brokers.features.backups import deletion, schedule
 from brokers.features.backups.definitions_file import import_definitions
 from brokers.features.backups.discovery import list_unregistered, read_manifests
 from brokers.features.backups.integrity import check_backups, key_problem
-from brokers.features.backups.operations.backup import AdoptBackups, partial_warnings
+from brokers.features.backups.operations.backup import AdoptBackups, BackUp, partial_warnings
 from brokers.features.backups.operations.scheduling import (
-    SCHEDULE_LIMITS,
     SetBackupSchedule,
     current_schedule,
     schedule_values,
@@ -169,8 +168,9 @@ class Command(ClusterCommand):
         try:
             run_and_report(self, operation, options.json)
         finally:  # A partial backup is usable too.
-            if "name" in operation.result and not options.json:
-                self.stdout.write(f"Backup: {operation.result['name']}")
+            result = BackUp().result_of(operation)
+            if result is not None and not options.json:
+                self.stdout.write(f"Backup: {result.name}")
 
     def _verify(self, cluster: Cluster, options: NameOptions) -> None:
         backup = self._get_backup(cluster, options.name)
@@ -299,22 +299,21 @@ def _update_schedule(cluster: Cluster, options: ScheduleOptions) -> str:
     params = parameters_from_options(kind, options, enabled=options.enabled, due=due)
     if params.model_dump(exclude_defaults=True):
         plan_and_run(kind, cluster, params)
-    current = current_schedule(cluster)
-    values = (
-        schedule_values(current)
-        if current.pk is not None
-        else {**schedule_values(current), "enabled": False, "due": None}
-    )
+    values = schedule_values(current_schedule(cluster))
+    if not cluster.backup_schedules.exists():
+        values.enabled = False
+        values.due = None
     if options.json:
-        return json.dumps(values)
-    if not values["enabled"]:
+        return json.dumps(values.as_json())
+    if not values.enabled:
         return (
             f"Scheduled backups of {cluster} are disabled. Enable them with 'mqconsole backup schedule --on'."
         )
-    retention = ", ".join(
-        f"{values[name]} {name.removeprefix('keep_')}" for name in SCHEDULE_LIMITS if name != "every"
+    retention = (
+        f"{values.keep_last} last, {values.keep_daily} daily, {values.keep_weekly} weekly, "
+        f"{values.keep_monthly} monthly"
     )
     return (
-        f"Interval: {values['every']} minutes. Next backup: {values['due']}. Retention: {retention}. "
-        f"Verification: {'on' if values['verify'] else 'off'}."
+        f"Interval: {values.every} minutes. Next backup: {values.due}. Retention: {retention}. "
+        f"Verification: {'on' if values.verify else 'off'}."
     )

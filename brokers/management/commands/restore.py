@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from django.core.management.base import CommandError
 
-from brokers.features.backups.operations.backup import Recovery
+from brokers.features.backups.operations.backup import Recovery, RecoveryResult
 from brokers.features.backups.operations.restore import Restore
 from brokers.features.backups.renaming import parse_rule
 from brokers.framework.operations.runner import AlreadyInProgress
@@ -96,7 +96,7 @@ class Command(ClusterCommand):
             recovery = Recovery.parameter_model.load({**source, "accept_risks": params.accept_risks})
             recovered = plan_and_run(Recovery(), cluster, recovery)
             print_notices(self, recovered)
-            backup_name = recovered.result["name"]
+            backup_name: str | None = RecoveryResult.load(recovered.result).name
         else:
             backup_name = options.name
         params = params.replace(
@@ -118,6 +118,6 @@ def _check_no_open_restore(cluster: Cluster, archive: str, at: float) -> None:
     """
     recoveries = cluster.operations.filter(kind=Recovery.name, params__archive=archive)
     for restore in cluster.operations.filter(kind=Restore.name, state__in=Operation.OPEN_STATES):
-        recovery = recoveries.filter(params__name=restore.params["backup"]).first()
-        if recovery is not None and recovery.params["at"] == at:
+        recovery = recoveries.filter(params__name=Restore().load(restore.params).backup).first()
+        if recovery is not None and Recovery().load(recovery.params).at == at:
             raise AlreadyInProgress.from_operation(restore)

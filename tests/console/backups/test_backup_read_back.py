@@ -16,7 +16,7 @@ from brokers.domain.content import Chunk
 from brokers.domain.errors import ClusterError
 from brokers.domain.stream_gaps import Gap
 from brokers.features.backups import deletion, integrity, schedule
-from brokers.features.backups.operations.backup import AdoptBackups, BackUp
+from brokers.features.backups.operations.backup import AdoptBackups, AdoptBackupsResult, BackUp, BackUpResult
 from brokers.features.backups.operations.scheduling import SetBackupSchedule
 from brokers.features.retention import operations as retention_operations
 from brokers.framework.operations import runner
@@ -79,7 +79,9 @@ def test_a_file_that_disappears_is_found(row: Cluster, content: FakeContent, set
     operation = run_to_success(schedule.start(row, dispatch=False))
     path = "queues/000002/000001.mqb.zst"
     (Path(settings.MQ_BACKUPS) / operation.backup.name / path).unlink()
-    [problem] = BackUp().verify_result(row.adapter(), BackUp().load(operation.params), operation.result)
+    [problem] = BackUp().verify_result(
+        row.adapter(), BackUp().load(operation.params), BackUpResult.load(operation.result)
+    )
     assert path in problem
 
 
@@ -127,6 +129,8 @@ def test_settings_that_are_not_stored_fail(row: Cluster, monkeypatch: pytest.Mon
 
 def test_a_backup_that_was_not_adopted_is_named(row: Cluster) -> None:
     [problem] = AdoptBackups().verify_result(
-        row.adapter(), AdoptBackups().load({"cluster": row.slug, "backups": ["old"]}), {}
+        row.adapter(),
+        AdoptBackups().load({"cluster": row.slug, "backups": ["old"]}),
+        AdoptBackupsResult(backups=[]),
     )
     assert "old" in problem

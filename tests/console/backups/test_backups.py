@@ -17,6 +17,7 @@ from brokers.backup_storage.keys import Keys
 from brokers.backup_storage.reader import BackupReader
 from brokers.backup_storage.store import Store
 from brokers.domain.content import Definitions, DelayedExchange
+from brokers.domain.definition_items import Omission, items_of
 from brokers.domain.errors import ClusterUnavailable
 from brokers.domain.types import ClusterUpdate, Queue
 from brokers.features.backups import schedule
@@ -29,6 +30,7 @@ from mqconsole.audit.models import Event as AuditEvent
 from tests.console.dialogs import confirm
 from tests.console.fakes.cluster import FakeCluster, queue
 from tests.console.fakes.content import FakeContent, run_to_success
+from tests.operations import run_until_finished
 
 BACKUPS_URL = "/clusters/local/backups/"
 
@@ -237,13 +239,51 @@ def test_resumed_restore_sends_the_same_batches(backup: Backup, content: FakeCon
     first = set(content.batch_positions)
     operation.refresh_from_db()
     # Simulate a crash before the last steps were saved.
-    resumed_job = Job(
-        operation.pk, Restore().load(operation.params), {**operation.cursor, "at": [0, 0, 0, 1]}
-    )
+    cursor = Restore().load_cursor({**operation.cursor, "at": [0, 0, 0, 1]})
+    resumed_job = Job(operation.pk, Restore().load(operation.params), cursor)
     for _ in Restore().steps(row.adapter(), resumed_job):
         pass
     assert set(content.batch_positions) == first
     assert len({place.origin for place in first}) == 3
+
+
+def test_restore_resumes_from_the_cursor_of_release_1_0_0(backup: Backup, content: FakeContent) -> None:
+    operation = runner.plan_and_confirm(
+        Restore(), backup.cluster, {"backup": backup.name, "definitions": False}
+    )
+    queues = [{"vhost": "/", "name": "hello"}, {"vhost": "billing", "name": "invoices"}]
+    content.import_definitions({"vhosts": [{"name": "billing"}], "queues": queues})
+    unwritten = {"baseline": None, "written": 0, "refused": 0, "skipped": False}
+    operation.cursor = {
+        "run": "14767d69fe137a6792db34822b993ef9",
+        "batch": 4096,
+        "checked": 4,
+        "before": {"absent": 0, "conflicts": [], "incomplete": []},
+        "definitions": {"created": 0, "missing": {}},
+        "counts": [{**unwritten, "written": 10, "repeated": 0}, unwritten, unwritten],
+        "at": [0, 0, 1, 2],
+        "written": 10,
+        "refused": 0,
+    }
+    operation.save()
+    assert run_to_success(operation).result["written"] == 30
+    assert list(content.written.values()) == [10, 10]
+
+
+def test_restore_reports_why_a_definition_was_not_created(
+    backup: Backup, content: FakeContent, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    content.current_definitions["bindings"] = []
+    monkeypatch.setattr(
+        content,
+        "import_definitions",
+        lambda definitions: [Omission(item, "it is not allowed") for item in items_of(definitions)],
+    )
+    operation = run_until_finished(
+        runner.plan_and_confirm(Restore(), backup.cluster, {"backup": backup.name})
+    )
+    [problem] = [text for text in operation.problems if text.startswith("Not created: binding")]
+    assert problem.endswith(": it is not allowed.")
 
 
 def test_tampered_backup_is_reported(

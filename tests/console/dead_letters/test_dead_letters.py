@@ -19,13 +19,21 @@ from brokers.adapters.interfaces.topology import EffectiveSettings, PolicyRow
 from brokers.domain.errors import ClusterUnavailable, OutcomeUnknown
 from brokers.features.dead_letters import operations as dead_letter_operations
 from brokers.features.dead_letters import views as redrive_view
-from brokers.features.dead_letters.operations import Discard, Redrive
+from brokers.features.dead_letters.operations import (
+    Discard,
+    Redrive,
+    RedriveCursor,
+    RemovalCursor,
+    TooManyDeadLetteredAgain,
+)
 from brokers.framework.operations import worker
 from brokers.framework.operations.base import Job
 from brokers.models import Cluster, Operation
 from tests.console.dialogs import confirm
 from tests.console.fakes.cluster import FakeCluster, queue
 from tests.console.fakes.dead_letters import FakeDeadLetters, make_dead_letter
+from tests.operations import run_until_finished
+from tests.recovery import run_generator
 
 DEAD_LETTERS_URL = "/clusters/local/dead-letters/"
 QUEUE_URL = f"{DEAD_LETTERS_URL}~2F/orders.dead/"
@@ -215,6 +223,43 @@ def test_messages_dead_lettered_to_another_queue_count_toward_the_limit(
     assert len(dead_letters.messages) == 6
 
 
+def test_redrive_resumes_from_the_cursor_of_release_1_0_0(
+    operator: Client, dead_letters: FakeDeadLetters
+) -> None:
+    confirm(operator, f"{QUEUE_URL}redrive/", {}, headers=HTMX)
+    operation = Operation.objects.get()
+    for position in range(3):
+        del dead_letters.messages[position]
+    operation.cursor = {
+        "at": 3,
+        "done": 3,
+        "kept": {},
+        "dead_lettered_again": 0,
+        "watched": 8,
+        "originals": [],
+        "lost": False,
+        "in_doubt": 0,
+        "may_have_lost_acks": False,
+        "since": 0.0,
+        "dead_lettered_elsewhere": {"orders.graveyard": [4, 1]},
+        "not_watched": 0,
+    }
+    operation.save()
+    run_until_finished(operation)
+    assert operation.step == "Redrove 8 messages, but 1 was dead-lettered again: 1 to orders.graveyard."
+    assert not dead_letters.messages
+
+
+def test_a_redrive_that_was_paused_above_its_limit_sends_no_further_batch(
+    fake: FakeCluster, dead_letters: FakeDeadLetters
+) -> None:
+    params = Redrive().load({"vhost": "/", "name": "orders.dead", "until": 8, "count": 8, "stop_after": 1})
+    cursor = RedriveCursor(at=2, done=2, dead_lettered_again=2)
+    with pytest.raises(TooManyDeadLetteredAgain):
+        next(Redrive().steps(fake, Job(1, params, cursor)))
+    assert not dead_letters.calls
+
+
 def test_message_dead_lettered_again_is_reported(
     operator: Client, dead_letters: FakeDeadLetters, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -241,9 +286,13 @@ def test_redrive_with_a_stop_limit_starts_with_small_batches() -> None:
     )
 
 
-def test_planned_messages_that_were_not_found_are_reported() -> None:
-    result = Discard().partial_result({"done": 5, "kept": {"held by consumers": 1}, "all": 9})
-    assert result["not_found"] == 3
+def test_planned_messages_that_were_not_found_are_reported(
+    fake: FakeCluster, dead_letters: FakeDeadLetters
+) -> None:
+    params = Discard().load({"vhost": "/", "name": "orders.dead", "count": 9})
+    cursor = RemovalCursor(at=None, done=5, kept={"held by consumers": 1})
+    result = run_generator(Discard().steps(fake, Job(1, params, cursor)))
+    assert result.not_found == 3
     assert "Not found in the queue: 3 messages." in Discard().summary(result)
 
 
@@ -293,8 +342,8 @@ def test_every_message_of_a_lost_batch_is_marked_as_a_possible_duplicate(
     params = Redrive().load(
         {"vhost": "/", "name": "orders.dead", "until": 8, "count": 8, "run": "a", "stop_after": None}
     )
-    job = Job(1, params, was_interrupted=True)
-    while (step := next(Redrive().steps(fake, job))).cursor["at"] != 8:
+    job = Job(1, params, RedriveCursor(), was_interrupted=True)
+    while (step := next(Redrive().steps(fake, job))).cursor.at != 8:
         job = Job(1, params, step.cursor)
     assert [call["is_possible_duplicate"] for call in dead_letters.calls] == [True, True, False, False]
 
@@ -319,7 +368,7 @@ def test_all_remaining_messages_are_marked_when_order_is_not_preserved(
     params = Redrive().load(
         {"vhost": "/", "name": "orders.dead", "until": 8, "count": 8, "run": "a", "stop_after": None}
     )
-    list(Redrive().steps(fake, Job(1, params, was_interrupted=True)))
+    list(Redrive().steps(fake, Job(1, params, RedriveCursor(), was_interrupted=True)))
     assert {call["is_possible_duplicate"] for call in dead_letters.calls} == {True}
 
 

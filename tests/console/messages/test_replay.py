@@ -281,12 +281,12 @@ def test_paused_replay_resumes_at_the_nodes_cursor(operator: Client, retained: F
 
 def test_another_worker_resumes_after_a_crash(operator: Client, retained: FakeRetained) -> None:
     operation = confirm_replay(operator)
-    job = worker.Job(operation.pk, ReplayOperation().load(operation.params))
+    job = ReplayOperation().new_job(ReplayOperation().load(operation.params), operation.pk)
     steps = ReplayOperation().steps(operation.cluster.adapter(), job)
     first = next(steps)
-    assert first.cursor["at"] == 10
+    assert first.cursor.at == 10
     retained.replay_status("x", "node1")
-    Operation.objects.filter(pk=operation.pk).update(cursor=dict(first.cursor))
+    Operation.objects.filter(pk=operation.pk).update(cursor=first.cursor.as_json())
     run_to_end(operation)
     assert len(retained.started) == 1
     assert operation.result["published"] == 50
@@ -302,7 +302,8 @@ def test_cancel_or_pause_stops_a_replay_started_by_a_crashed_worker(
     operation = confirm_replay(operator)
     next(
         ReplayOperation().steps(
-            operation.cluster.adapter(), worker.Job(operation.pk, ReplayOperation().load(operation.params))
+            operation.cluster.adapter(),
+            ReplayOperation().new_job(ReplayOperation().load(operation.params), operation.pk),
         )
     )
     retained.running["node2"] = replace(retained.running["node2"], state="running", cursor=20, published=10)

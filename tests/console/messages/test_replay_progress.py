@@ -9,7 +9,7 @@ import pytest
 
 from brokers.adapters.interfaces.retained import Replay
 from brokers.domain.errors import ClusterUnavailable, NotFound, OutcomeUnknown
-from brokers.features.messages.operations.replay import ReplayOperation
+from brokers.features.messages.operations.replay import ReplayCursor, ReplayOperation
 from brokers.framework.operations.base import Job
 from tests.console.fakes.cluster import FakeCluster, node
 
@@ -56,22 +56,28 @@ def retained(fake: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> FakeRetained
 def test_start_with_an_unknown_outcome_is_not_repeated(fake: FakeCluster, retained: FakeRetained) -> None:
     retained.is_responding = False
     with pytest.raises(OutcomeUnknown):
-        next(ReplayOperation().steps(fake, Job(1, ReplayOperation().load(PARAMS))))
+        next(ReplayOperation().steps(fake, Job(1, ReplayOperation().load(PARAMS), ReplayCursor())))
     retained.jobs["node2"] = RUNNING
-    steps = ReplayOperation().steps(fake, Job(1, ReplayOperation().load(PARAMS), was_interrupted=True))
+    steps = ReplayOperation().steps(
+        fake, Job(1, ReplayOperation().load(PARAMS), ReplayCursor(), was_interrupted=True)
+    )
     step = next(steps)
-    assert (step.done, step.cursor["node"], step.cursor["published"]) == (4, "node2", 4)
+    assert step.done == 4
+    assert step.cursor.node == "node2"
+    assert step.cursor.published == 4
     retained.jobs["node2"] = replace(RUNNING, state="done", cursor=10, published=10)
     next(steps)
     with pytest.raises(StopIteration) as end:
         next(steps)
-    assert end.value.value["published"] == 10
+    assert end.value.value.published == 10
     assert retained.start_positions == [0]
 
 
 def test_start_that_never_took_effect_is_repeated(fake: FakeCluster, retained: FakeRetained) -> None:
-    steps = ReplayOperation().steps(fake, Job(1, ReplayOperation().load(PARAMS), was_interrupted=True))
-    assert next(steps).cursor["node"] == "node2"
+    steps = ReplayOperation().steps(
+        fake, Job(1, ReplayOperation().load(PARAMS), ReplayCursor(), was_interrupted=True)
+    )
+    assert next(steps).cursor.node == "node2"
     assert retained.start_positions == [0]
 
 
@@ -79,5 +85,9 @@ def test_replay_that_ended_on_another_node_does_not_count_as_running(
     fake: FakeCluster, retained: FakeRetained
 ) -> None:
     retained.jobs["node3"] = replace(RUNNING, node="node3", state="cancelled")
-    next(ReplayOperation().steps(fake, Job(1, ReplayOperation().load(PARAMS), was_interrupted=True)))
+    next(
+        ReplayOperation().steps(
+            fake, Job(1, ReplayOperation().load(PARAMS), ReplayCursor(), was_interrupted=True)
+        )
+    )
     assert retained.start_positions == [0]

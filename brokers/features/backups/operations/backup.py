@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import secrets
-from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Generator, Iterable, Iterator, Sequence
 from datetime import UTC, datetime
 from typing import Any, ClassVar, Final
 
 from django.utils import timezone
-from pydantic import Field
+from pydantic import Field, computed_field
 
 from brokers import models
 from brokers.adapters.interfaces.cluster import Cluster
@@ -52,6 +52,7 @@ from brokers.framework.operations.base import (
 from brokers.framework.operations.cluster_checks import format_names, format_queue_names, unsupported_reason
 from brokers.framework.operations.conservation import conversion_notice
 from brokers.framework.operations.parameters import ClusterParameters, Internal, Names, Parameters, QueueKeys
+from brokers.framework.operations.results import Cursor, OmitIfNone, Result
 from brokers.framework.permissions.authorization import ALL_CLUSTERS, CLUSTER, Access, Resource
 from brokers.system import clock
 from brokers.text import plurals
@@ -81,7 +82,44 @@ class BackUpParameters(Parameters):
     )
 
 
-class BackUp(BackgroundOperation[BackUpParameters]):
+class BackupGaps(Result):
+    """The part of a result that tells whether a backup lacks messages."""
+
+    unavailable: list[list[str]] = Field(default_factory=list)
+    """The keys of the queues whose messages are missing or incomplete. See ``unavailable_keys``."""
+
+    @computed_field
+    def partial(self) -> bool:
+        return bool(self.unavailable)
+
+
+class NewBackupResult(BackupGaps):
+    backup: int
+    """The primary key of the backup's row."""
+    name: str
+    queues: int
+    messages: int
+    bytes: int
+    """The size of the message bodies."""
+
+
+class BackUpResult(NewBackupResult):
+    stored: int
+    """The bytes in the store."""
+    removed_messages: int
+    """The messages that were settled and removed before they could be read."""
+    converted: int = 0
+    """The messages that RabbitMQ converted from another protocol."""
+    seconds: float
+
+
+class BackupCursor(Cursor):
+    """Names the backup, whose own rows record the progress."""
+
+    backup: OmitIfNone[int] = None
+
+
+class BackUp(BackgroundOperation[BackUpParameters, BackUpResult, BackupCursor]):
     """Creates a backup of the definitions and the selected queues. See ``selection.Selection``."""
 
     name: ClassVar[str] = "backup"
@@ -89,6 +127,8 @@ class BackUp(BackgroundOperation[BackUpParameters]):
     can_be_partial = True
     access = WRITES_CLUSTER
     parameter_model = BackUpParameters
+    result_model = BackUpResult
+    cursor_model = BackupCursor
     unit: ClassVar[str] = "bytes"
     cancels_on_interrupt = True  # A paused backup would block the scheduled ones.
 
@@ -195,7 +235,9 @@ class BackUp(BackgroundOperation[BackUpParameters]):
         effects = [Effect("create", "backup", name=resolved.name), *risks]
         return Plan(tuple(lines), tuple(warnings), params=resolved, effects=effects)
 
-    def steps(self, cluster: Cluster, job: Job[BackUpParameters]) -> Generator[Step, None, dict[str, Any]]:
+    def steps(
+        self, cluster: Cluster, job: Job[BackUpParameters, BackupCursor]
+    ) -> Generator[Step[BackupCursor], None, BackUpResult]:
         operation = models.Operation.objects.get(pk=job.pk)
         backup, _ = models.Backup.objects.get_or_create(
             operation=operation,
@@ -207,20 +249,22 @@ class BackUp(BackgroundOperation[BackUpParameters]):
         )
         if not check_completed(backup):
             yield from self._write(cluster, job, backup)
-        return {
-            "backup": backup.pk,
-            "name": backup.name,
-            "queues": backup.queues.count(),
-            "messages": backup.messages,
-            "bytes": backup.size,
-            "stored": backup.stored,
-            "removed_messages": backup.removed_messages,
-            "converted": sum(backup.queues.values_list("converted", flat=True)),
-            "seconds": round((timezone.now() - backup.created).total_seconds(), 1),
-            **partial_backup_fields([SkippedQueue(**row) for row in backup.unavailable]),
-        }
+        return BackUpResult(
+            backup=backup.pk,
+            name=backup.name,
+            queues=backup.queues.count(),
+            messages=backup.messages,
+            bytes=backup.size,
+            stored=backup.stored,
+            removed_messages=backup.removed_messages,
+            converted=sum(backup.queues.values_list("converted", flat=True)),
+            seconds=round((timezone.now() - backup.created).total_seconds(), 1),
+            unavailable=unavailable_keys([SkippedQueue(**row) for row in backup.unavailable]),
+        )
 
-    def _write(self, cluster: Cluster, job: Job[BackUpParameters], backup: models.Backup) -> Iterator[Step]:
+    def _write(
+        self, cluster: Cluster, job: Job[BackUpParameters, BackupCursor], backup: models.Backup
+    ) -> Iterator[Step[BackupCursor]]:
         keys = Keys.load()
         if backup.has_other_key or (
             backup.cut is not None and backup.encrypted != (keys.encrypting is not None)
@@ -240,7 +284,7 @@ class BackUp(BackgroundOperation[BackUpParameters]):
                 total = sum(source.byte_count.known_part for source in included.values())
             # A worker that takes over in the middle of a part would have to read it again.
             yield Step(
-                {"backup": backup.pk},
+                BackupCursor(backup=backup.pk),
                 done,
                 max(done, total),
                 done - last,
@@ -250,25 +294,25 @@ class BackUp(BackgroundOperation[BackUpParameters]):
             last = done
 
     def verify_result(
-        self, cluster: Cluster, params: BackUpParameters, result: Mapping[str, Any]
+        self, cluster: Cluster, params: BackUpParameters, result: BackUpResult
     ) -> Iterable[str]:
         return _read_back(result, params.queues)
 
-    def summary(self, result: Mapping[str, Any]) -> str:
+    def summary(self, result: BackUpResult) -> str:
         text = gettext("Saved %(messages)s from %(queues)s (%(size)s, %(stored)s stored).") % {
-            "messages": plurals.messages(result["messages"]),
-            "queues": plurals.queues(result["queues"]),
-            "size": size(result["bytes"]),
-            "stored": size(result["stored"]),
+            "messages": plurals.messages(result.messages),
+            "queues": plurals.queues(result.queues),
+            "size": size(result.bytes),
+            "stored": size(result.stored),
         }
-        if result["removed_messages"]:
+        if result.removed_messages:
             text += " " + format_plural(
                 "%(count)s message was settled and removed before it could be read.",
                 "%(count)s messages were settled and removed before they could be read.",
-                result["removed_messages"],
+                result.removed_messages,
             )
-        if result.get("converted"):
-            text += " " + _("Note: %s") % conversion_notice(result["converted"])
+        if result.converted:
+            text += " " + _("Note: %s") % conversion_notice(result.converted)
         return text
 
 
@@ -284,15 +328,15 @@ def owner_of_backup(row: models.Cluster, name: str) -> Resource:
     return CLUSTER if slug == row.slug else Resource(cluster=slug)
 
 
-def _read_back(result: Mapping[str, Any], selection: Selection) -> Iterator[str]:
+def _read_back(result: NewBackupResult, selection: Selection) -> Iterator[str]:
     """Read a new backup from the store, and yield an error for each part that is missing.
 
     Checksums are not compared here, because ``put_file`` has done that.
     """
     store = Store()
-    for backup in models.Backup.objects.filter(name=result["name"]):
+    for backup in models.Backup.objects.filter(name=result.name):
         check_backup(store, backup)
-    manifest = read_manifest(store, result["name"], Keys.load())
+    manifest = read_manifest(store, result.name, Keys.load())
     sizes = store.sizes(manifest.name)
     for file in manifest.files:
         if sizes.get(file.path) != file.size:
@@ -300,10 +344,10 @@ def _read_back(result: Mapping[str, Any], selection: Selection) -> Iterator[str]
                 _("The file %s is missing from the store or has the wrong size. Create a new backup.")
                 % file.path
             )
-    if manifest.messages != result["messages"]:
+    if manifest.messages != result.messages:
         yield _("The stored manifest lists %(stored)s instead of %(saved)s.") % {
             "stored": plurals.messages(manifest.messages),
-            "saved": f"{result['messages']:,}",
+            "saved": f"{result.messages:,}",
         }
     yield from partial_warnings(manifest.read_failures)
     # A backup of the whole cluster omits some queues by design, and its plan lists them.
@@ -315,10 +359,8 @@ def _read_back(result: Mapping[str, Any], selection: Selection) -> Iterator[str]
             }
 
 
-def partial_backup_fields(unavailable: Sequence[SkippedQueue]) -> dict[str, Any]:
-    """Return the result fields that mark a backup as partial if any queues were ``unavailable``."""
-    keys = dict.fromkeys(row.key for row in unavailable)
-    return {"partial": bool(keys), "unavailable": [list(key) for key in keys]}
+def unavailable_keys(unavailable: Sequence[SkippedQueue]) -> list[list[str]]:
+    return [list(key) for key in dict.fromkeys(row.key for row in unavailable)]
 
 
 def partial_warnings(unavailable: Sequence[SkippedQueue]) -> Iterator[str]:
@@ -377,13 +419,18 @@ class AdoptBackupsParameters(ClusterParameters):
     backups: Names = Field(description="Names of the backups in the backup store.")
 
 
-class AdoptBackups(OperationType[AdoptBackupsParameters]):
+class AdoptBackupsResult(Result):
+    backups: list[str]
+
+
+class AdoptBackups(OperationType[AdoptBackupsParameters, AdoptBackupsResult]):
     """Registers backups found in the store with the console. Changes neither the cluster nor the store."""
 
     name: ClassVar[str] = "adopt-backups"
     title = gettext_lazy("Adopt backups")
     access = Access(reads=(ALL_CLUSTERS,), writes=(ALL_CLUSTERS,))  # the store is shared by all clusters
     parameter_model = AdoptBackupsParameters
+    result_model = AdoptBackupsResult
 
     def target(self, params: AdoptBackupsParameters) -> str:
         return adoption_target(params.backups)
@@ -417,25 +464,25 @@ class AdoptBackups(OperationType[AdoptBackupsParameters]):
             tuple(lines), warnings, params=params.replace(cluster=row.slug, backups=names), effects=effects
         )
 
-    def run(self, cluster: Cluster, params: AdoptBackupsParameters, report: Report) -> dict[str, Any]:
+    def run(self, cluster: Cluster, params: AdoptBackupsParameters, report: Report) -> AdoptBackupsResult:
         row = models.Cluster.objects.get(slug=params.cluster)
         store, keys = Store(), Keys.load()
         known = set(models.Backup.objects.values_list("name", flat=True))
         names = [name for name in params.backups if name not in known]
         for name in names:
             import_backup(row, read_manifest(store, name, keys))
-        return {"backups": names}
+        return AdoptBackupsResult(backups=names)
 
     def verify_result(
-        self, cluster: Cluster, params: AdoptBackupsParameters, result: Mapping[str, Any]
+        self, cluster: Cluster, params: AdoptBackupsParameters, result: AdoptBackupsResult
     ) -> Iterator[str]:
         rows = models.Backup.objects.filter(cluster__slug=params.cluster, completed__isnull=False)
         for name in params.backups:
             if not rows.filter(name=name).exists():
                 yield _("The backup %s is not listed for this cluster.") % name
 
-    def summary(self, result: Mapping[str, Any]) -> str:
-        count = len(result["backups"])
+    def summary(self, result: AdoptBackupsResult) -> str:
+        count = len(result.backups)
         return format_plural(
             "Adopted %(count)s backup. It can now be restored and verified.",
             "Adopted %(count)s backups. They can now be restored and verified.",
@@ -471,7 +518,12 @@ class RecoveryParameters(Parameters):
     name: Internal[str] = Field(default="", description="Name of the new backup.")
 
 
-class Recovery(BackgroundOperation[RecoveryParameters]):
+class RecoveryResult(NewBackupResult):
+    moment: float
+    """The point in time that the backup represents, as a Unix timestamp."""
+
+
+class Recovery(BackgroundOperation[RecoveryParameters, RecoveryResult, BackupCursor]):
     """Point-in-time recovery: builds a backup from the state of an archive at a given time."""
 
     name: ClassVar[str] = "recovery"
@@ -479,6 +531,8 @@ class Recovery(BackgroundOperation[RecoveryParameters]):
     can_be_partial = True
     access = WRITES_CLUSTER
     parameter_model = RecoveryParameters
+    result_model = RecoveryResult
+    cursor_model = BackupCursor
     public = False
     unit: ClassVar[str] = ""
     cancels_on_interrupt = True
@@ -500,7 +554,9 @@ class Recovery(BackgroundOperation[RecoveryParameters]):
         effects = [Effect("create", "backup", name=name), *gap_risks(point, params.queues)]
         return Plan(tuple(lines), tuple(warnings), params=resolved, effects=effects)
 
-    def steps(self, cluster: Cluster, job: Job[RecoveryParameters]) -> Generator[Step, None, dict[str, Any]]:
+    def steps(
+        self, cluster: Cluster, job: Job[RecoveryParameters, BackupCursor]
+    ) -> Generator[Step[BackupCursor], None, RecoveryResult]:
         operation = models.Operation.objects.get(pk=job.pk)
         keys = Keys.load()
         encrypted = keys.encrypting is not None
@@ -511,17 +567,19 @@ class Recovery(BackgroundOperation[RecoveryParameters]):
         if not check_completed(backup):
             yield from self._write(job, backup, keys)
         assert backup.cut is not None  # noqa: S101  every completed backup has one
-        return {
-            "backup": backup.pk,
-            "name": backup.name,
-            "moment": backup.cut.timestamp(),
-            "queues": backup.queues.count(),
-            "messages": backup.messages,
-            "bytes": backup.size,
-            **partial_backup_fields([SkippedQueue(**row) for row in backup.unavailable]),
-        }
+        return RecoveryResult(
+            backup=backup.pk,
+            name=backup.name,
+            moment=backup.cut.timestamp(),
+            queues=backup.queues.count(),
+            messages=backup.messages,
+            bytes=backup.size,
+            unavailable=unavailable_keys([SkippedQueue(**row) for row in backup.unavailable]),
+        )
 
-    def _write(self, job: Job[RecoveryParameters], backup: models.Backup, keys: Keys) -> Iterator[Step]:
+    def _write(
+        self, job: Job[RecoveryParameters, BackupCursor], backup: models.Backup, keys: Keys
+    ) -> Iterator[Step[BackupCursor]]:
         try:
             if backup.encrypted != (keys.encrypting is not None):
                 raise BackupError(
@@ -538,7 +596,7 @@ class Recovery(BackgroundOperation[RecoveryParameters]):
                 if not at.is_mid_queue or clock.monotonic() - last_report_at >= PROGRESS_INTERVAL_S:
                     last_report_at = clock.monotonic()
                     yield Step(
-                        {"backup": backup.pk},
+                        BackupCursor(backup=backup.pk),
                         at.queues,
                         len(archived_logs),
                         0,
@@ -553,16 +611,16 @@ class Recovery(BackgroundOperation[RecoveryParameters]):
             raise
 
     def verify_result(
-        self, cluster: Cluster, params: RecoveryParameters, result: Mapping[str, Any]
+        self, cluster: Cluster, params: RecoveryParameters, result: RecoveryResult
     ) -> Iterable[str]:
         return _read_back(result, params.queues)
 
-    def summary(self, result: Mapping[str, Any]) -> str:
+    def summary(self, result: RecoveryResult) -> str:
         return gettext("Recovered %(messages)s from %(queues)s as of %(timestamp)s into backup %(name)s.") % {
-            "messages": plurals.messages(result["messages"]),
-            "queues": plurals.queues(result["queues"]),
-            "timestamp": format_utc(result["moment"]),
-            "name": result["name"],
+            "messages": plurals.messages(result.messages),
+            "queues": plurals.queues(result.queues),
+            "timestamp": format_utc(result.moment),
+            "name": result.name,
         }
 
 

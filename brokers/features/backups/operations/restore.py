@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import secrets
 from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
+from functools import cached_property
 from itertools import chain, groupby
 from operator import attrgetter
-from typing import Any, ClassVar, Final
+from typing import ClassVar, Final
 
 from brokers import models
 from brokers.adapters.interfaces.browser import MessageSelection
@@ -27,22 +27,28 @@ from brokers.features.backups.message_loader import (
     BatchResult,
     RestoreCursor,
     RestoreTarget,
+    WriteCursor,
     restore_messages,
     restore_remaining_messages,
 )
 from brokers.features.backups.operations.backup import (
+    BackupGaps,
     backs_up_history,
     owner_of_backup,
-    partial_backup_fields,
     partial_warnings,
+    unavailable_keys,
 )
 from brokers.features.backups.operations.restore_alterations import alterations_in_part, inspect_backup
 from brokers.features.backups.operations.restore_definitions import (
+    DefinitionsAfter,
+    DefinitionsBefore,
+    DefinitionsResult,
     DefinitionsToRestore,
     RestoreParameters,
     is_access_grant,
 )
 from brokers.features.backups.operations.restore_messages import (
+    QueueCounts,
     count_restored_messages,
     read_initial_counts,
     restore_transfers,
@@ -60,6 +66,7 @@ from brokers.framework.operations.base import (
 from brokers.framework.operations.conservation import CountComparison, Transfer, preflight
 from brokers.framework.operations.destinations import refuse_remaining_risks
 from brokers.framework.operations.filters import message_filters
+from brokers.framework.operations.results import OmitIfNone
 from brokers.framework.operations.risks import (
     allows_alteration,
     is_accepted,
@@ -110,6 +117,10 @@ class _RestoreScope:
         self.is_repeatable = params.is_stranded and self._content.is_write_idempotent
         """True if each message is restored only once, however often the operation runs."""
 
+    @cached_property
+    def message_count(self) -> int:
+        return sum(target.saved.count_in_range(*target.position_range) for target in self.targets)
+
     def postponed(self, cluster: Cluster) -> dict[SourceKey, str]:
         """Return the queues that a repeatable restore leaves for a later run, with the risks that are not accepted.
 
@@ -152,7 +163,30 @@ class _RestoreScope:
         return [row for row in self.archive.manifest.read_failures if restores_all or row.key in keys]
 
 
-class Restore(MessageTransfer[RestoreParameters]):
+class RestoreBackupCursor(WriteCursor):
+    """Each phase of a restore sets one of these fields, which is None until then."""
+
+    before: OmitIfNone[DefinitionsBefore] = None
+    definitions: DefinitionsAfter | None = None
+    counts: OmitIfNone[list[QueueCounts]] = None
+    """One item for each target. Their order must be the same in every attempt, because ``at`` refers to it."""
+    postponed: OmitIfNone[list[bool]] = None
+    """For each target of a repeatable restore, whether it is left for a later run."""
+
+
+class PartialRestoreResult(DefinitionsResult):
+    written: int
+    refused: int
+    repeated: int = 0
+    """The messages that an earlier run has restored."""
+    may_have_duplicates: bool
+
+
+class RestoreResult(PartialRestoreResult, BackupGaps):
+    counts: list[QueueCounts]
+
+
+class Restore(MessageTransfer[RestoreParameters, RestoreResult, RestoreBackupCursor]):
     """Restores a backup.
 
     ``queues`` is a ``selection.Selection``, where ``[]`` selects none. If the backup or the restore covers
@@ -165,6 +199,8 @@ class Restore(MessageTransfer[RestoreParameters]):
     # Renaming diverts the saved messages, and restored bindings and policies divert future ones.
     access = Access(reads=(CLUSTER,), writes=(CLUSTER,))
     parameter_model = RestoreParameters
+    result_model = RestoreResult
+    cursor_model = RestoreBackupCursor
     target_template = "backup {backup}"
 
     def _build_plan(
@@ -215,9 +251,7 @@ class Restore(MessageTransfer[RestoreParameters]):
                 )
         if scope.is_repeatable:  # The queues with other risks are postponed.
             risks += [risk for risk in scope.queue_risks(cluster) if is_accepted(risk, params)]
-        count = Count.estimated(
-            sum(target.saved.count_in_range(*target.position_range) for target in scope.targets)
-        )
+        count = Count.estimated(scope.message_count)
         grants_access = any(map(is_access_grant, definitions.absent))
         if grants_access and not row.allows(ADMINISTERS_CLUSTER):
             refuse_if(
@@ -258,95 +292,71 @@ class Restore(MessageTransfer[RestoreParameters]):
         except BackupError:
             pass  # The worker retries or reports these errors.
 
-    def steps(self, cluster: Cluster, job: Job[RestoreParameters]) -> Generator[Step, None, dict[str, Any]]:
-        scope, content = _RestoreScope(cluster, job.params), cluster.content()
-        archive, queues = scope.archive, scope.queues
-        total = sum(target.saved.count_in_range(*target.position_range) for target in scope.targets)
-        # "run", "batch" and the order of the queues must be the same in every attempt, because the cluster
-        # uses them to deduplicate writes.
-        cursor: dict[str, Any] = {
-            "run": secrets.token_hex(16), "batch": job.batch_size(content.max_batch_messages),
-            "checked": 0, "definitions": None,
-            "at": [0, 0, 0, 1], "written": 0, "refused": 0, **job.cursor,
-        }  # fmt: skip
-        if job.was_interrupted and cursor["definitions"] is not None and not content.is_write_idempotent:
-            cursor["may_have_duplicates"] = True
-        files = [archive.manifest.definitions, *(part for queue in queues for part in queue.parts)]
-        publisher = None if allows_alteration(job.params) else cluster.client_publisher()
-        owners = {part: target for target in scope.targets for part in target.saved.parts}
-        for file in files[cursor["checked"] :]:
-            archive.verify_file(file)
-            if publisher is not None and file in owners:
-                alterations = alterations_in_part(publisher, archive, owners[file], file)
-                refuse_if(risk_refusal(risks_of_alterations(alterations), job.params))
-            cursor["checked"] += 1
-            note = gettext("checking file %(number)s of %(count)s")
-            yield Step(
-                dict(cursor),
-                0,
-                total,
-                0,
-                note % {"number": f"{cursor['checked']:,}", "count": f"{len(files):,}"},
-            )
-        if "before" not in cursor:
+    def steps(
+        self, cluster: Cluster, job: Job[RestoreParameters, RestoreBackupCursor]
+    ) -> Generator[Step[RestoreBackupCursor], None, RestoreResult]:
+        scope = _RestoreScope(cluster, job.params)
+        content = cluster.content()
+        cursor = job.cursor
+        is_resumed = cursor.counts is not None
+        cursor.start(job.batch_size(content.max_batch_messages))
+        if job.was_interrupted and cursor.definitions is not None and not content.is_write_idempotent:
+            cursor.may_have_duplicates = True
+        yield from _check_files(cluster, scope, job)
+        if cursor.before is None:
             row = models.Operation.objects.get(pk=job.pk).cluster
             refuse_if(risk_refusal(self.side_effects(row, cluster, job.params), job.params))
             refuse_if(risk_refusal(import_risks(cluster, scope.definitions().creatable), job.params))
-            cursor["before"] = scope.definitions().before_import()
-            yield Step(dict(cursor), 0, total, 0, gettext("creating definitions"))
-        if "counts" not in cursor:
+            cursor.before = scope.definitions().before_import()
+            yield Step(cursor, 0, scope.message_count, 0, gettext("creating definitions"))
+        if cursor.counts is None:
             reasons = scope.definitions().create(grants_access=job.params.grants_access)
             after = scope.definitions()
             missing = after.missing(reasons)
-            cursor["definitions"] = {
-                "created": max(0, cursor["before"]["absent"] - len(missing)),
-                "missing": missing,
-            }
-            cursor["counts"] = read_initial_counts(cluster, scope.targets, after.cluster[1], missing)
-            yield Step(dict(cursor), 0, total, 0, gettext("created the definitions"))
-        counts = cursor["counts"] = list(cursor["counts"])
+            created = max(0, cursor.before.absent - len(missing))
+            cursor.definitions = DefinitionsAfter(created=created, missing=missing)
+            cursor.counts = read_initial_counts(cluster, scope.targets, after.cluster[1], missing)
+            yield Step(cursor, 0, scope.message_count, 0, gettext("created the definitions"))
+        counts = cursor.counts
         # A target that could not be created stays in the list, because the cursor refers to positions in it.
         targets = [
-            replace(target, position_range=(0, 0)) if record["skipped"] else target
+            replace(target, position_range=(0, 0)) if record.skipped else target
             for target, record in zip(scope.targets, counts, strict=True)
         ]
-        if "counts" in job.cursor and not scope.is_repeatable:
+        if is_resumed and not scope.is_repeatable:
             records = {target.key: record for target, record in zip(targets, counts, strict=True)}
-            for transfer in restore_transfers(cluster, archive, targets[cursor["at"][0] :], ()):
-                if (record := records[transfer.destination.key])["baseline"]:
-                    refuse_remaining_risks(transfer, record["written"], record["baseline"], job)
-        cost = unsaved_bytes = 0
-        last_checkpoint_at = clock.monotonic()
-        start = RestoreCursor(*cursor["at"])
+            for transfer in restore_transfers(cluster, scope.archive, targets[cursor.at.target :], ()):
+                record = records[transfer.destination.key]
+                if record.baseline is not None:
+                    refuse_remaining_risks(transfer, record.written, record.baseline, job)
+        start = cursor.at
         batches: Iterator[BatchResult]
         if scope.is_repeatable:
             # Decided once, because the messages that this run adds would count twice afterward.
-            if "postponed" not in cursor:
+            if cursor.postponed is None:
                 keys = scope.postponed(cluster)
-                cursor["postponed"] = [target.key in keys for target in targets]
+                cursor.postponed = [target.key in keys for target in targets]
+            postponed = cursor.postponed
             # The depth of a queue in use proves nothing. Its own counts of the accepted messages do.
-            counts[:] = [{**record, "baseline": None} for record in counts]
+            for record in counts:
+                record.baseline = None
             batches = chain.from_iterable(
                 restore_remaining_messages(
-                    content, archive, target, start if index == start.target else RestoreCursor(index),
-                    may_write=not (cursor["postponed"][index] or counts[index]["refused"]),
+                    content,
+                    scope.archive,
+                    target,
+                    start if index == start.target else RestoreCursor(index),
+                    may_write=not (postponed[index] or counts[index].refused),
                 )
                 for index, target in enumerate(targets[start.target :], start.target)
-            )  # fmt: skip
+            )
         else:
-            batches = restore_messages(content, archive, targets, cursor["run"], start, cursor["batch"])
+            batches = restore_messages(content, scope.archive, targets, cursor.run, start, cursor.batch)
+        cost = unsaved_bytes = 0
+        last_checkpoint_at = clock.monotonic()
         for batch in batches:
-            position = batch.after
-            cursor["at"] = [position.target, position.part, position.group, position.serial]
-            record = counts[position.target]
-            counts[position.target] = {
-                **record,
-                "written": record["written"] + batch.written,
-                "refused": record["refused"] + batch.refused,
-                "repeated": record.get("repeated", 0) + batch.repeated,
-            }
-            cursor["written"] += batch.written
-            cursor["refused"] += batch.refused
+            cursor.add(batch)
+            counts[batch.after.target].add(batch)
             cost += batch.written + batch.refused
             unsaved_bytes += batch.bytes
             if (
@@ -355,69 +365,92 @@ class Restore(MessageTransfer[RestoreParameters]):
                 or clock.monotonic() - last_checkpoint_at >= CHECKPOINT_INTERVAL_S
             ):
                 note = gettext("restoring %(queue)s") % {"queue": batch.target.key[1]}
-                handled = cursor["written"] + cursor["refused"]
-                yield Step({**cursor, "counts": list(counts)}, handled, total, cost, note)
+                yield Step(cursor, cursor.handled, scope.message_count, cost, note)
                 cost = unsaved_bytes = 0
                 last_checkpoint_at = clock.monotonic()
-        return {**self.partial_result(cursor), "counts": counts, **partial_backup_fields(scope.unavailable())}
+        return RestoreResult(
+            **dict(self.partial_result(cursor)),
+            counts=counts,
+            unavailable=unavailable_keys(scope.unavailable()),
+        )
 
-    def partial_result(self, cursor: Mapping[str, Any]) -> dict[str, Any]:
-        """Return the message counts, and the definitions that were created, are missing, or exist and differ."""
-        before, definitions = cursor.get("before") or {}, cursor.get("definitions") or {}
-        return {
-            "written": cursor.get("written", 0),
-            "refused": cursor.get("refused", 0),
-            "repeated": sum(record.get("repeated", 0) for record in cursor.get("counts", ())),
-            "created": definitions.get("created", 0),
-            "missing": definitions.get("missing", {}),
-            "incomplete": before.get("incomplete", []),
-            "conflicts": before.get("conflicts", []),
-            "may_have_duplicates": cursor.get("may_have_duplicates", False),
-        }
+    def partial_result(self, cursor: RestoreBackupCursor) -> PartialRestoreResult:
+        before = cursor.before or DefinitionsBefore()
+        after = cursor.definitions or DefinitionsAfter()
+        return PartialRestoreResult(
+            written=cursor.written,
+            refused=cursor.refused,
+            repeated=sum(record.repeated or 0 for record in cursor.counts or ()),
+            created=after.created,
+            missing=after.missing,
+            incomplete=before.incomplete,
+            conflicts=before.conflicts,
+            may_have_duplicates=cursor.may_have_duplicates,
+        )
 
     def compare_counts(
-        self, cluster: Cluster, params: RestoreParameters, result: Mapping[str, Any]
+        self, cluster: Cluster, params: RestoreParameters, result: RestoreResult
     ) -> Iterable[CountComparison]:
         scope = _RestoreScope(cluster, params)
-        return count_restored_messages(cluster, scope.saved, scope.targets, result["counts"])
+        return count_restored_messages(cluster, scope.saved, scope.targets, result.counts)
 
     def other_problems(
-        self, cluster: Cluster, params: RestoreParameters, result: Mapping[str, Any]
+        self, cluster: Cluster, params: RestoreParameters, result: RestoreResult
     ) -> Iterator[str]:
         scope = _RestoreScope(cluster, params)
         yield from partial_warnings(scope.unavailable())
         yield from scope.definitions().problems(result)
-        if scope.is_repeatable and result["refused"]:
+        if scope.is_repeatable and result.refused:
             yield from scope.postponed(cluster).values()
             yield gettext(
                 "Run the restore again when the queues have room. It adds only the missing messages."
             )
-        if result["may_have_duplicates"]:
+        if result.may_have_duplicates:
             yield gettext(
                 "The restore was interrupted, so some messages may have been published twice. Duplicates have the "
                 "same x-restored-from header."
             )
 
-    def summary(self, result: Mapping[str, Any]) -> str:
+    def summary(self, result: RestoreResult) -> str:
         text = gettext("Restored %(written)s and created %(created)s.") % {
-            "written": plurals.messages(result["written"]),
-            "created": plurals.definitions(result["created"]),
+            "written": plurals.messages(result.written),
+            "created": plurals.definitions(result.created),
         }
-        if result.get("repeated"):
-            text += " " + gettext("Restored earlier: %s.") % plurals.messages(result["repeated"])
-        if result["refused"]:
+        if result.repeated:
+            text += " " + gettext("Restored earlier: %s.") % plurals.messages(result.repeated)
+        if result.refused:
             text += " " + format_plural(
                 "%(count)s message was rejected by a full queue.",
                 "%(count)s messages were rejected by full queues.",
-                result["refused"],
+                result.refused,
             )
-        if result.get("missing"):
-            text += " " + gettext("Could not be created: %s.") % plurals.definitions(len(result["missing"]))
-        if result["conflicts"]:
+        if result.missing:
+            text += " " + gettext("Could not be created: %s.") % plurals.definitions(len(result.missing))
+        if result.conflicts:
             text += " " + gettext("Already present with other values: %s.") % (
-                plurals.definitions(len(result["conflicts"]))
+                plurals.definitions(len(result.conflicts))
             )
         return text
+
+
+def _check_files(
+    cluster: Cluster, scope: _RestoreScope, job: Job[RestoreParameters, RestoreBackupCursor]
+) -> Iterator[Step[RestoreBackupCursor]]:
+    """Verify the remaining files, and refuse to alter their messages unless that risk is accepted."""
+    cursor = job.cursor
+    files = [scope.archive.manifest.definitions, *(part for queue in scope.queues for part in queue.parts)]
+    publisher = None if allows_alteration(job.params) else cluster.client_publisher()
+    owners = {part: target for target in scope.targets for part in target.saved.parts}
+    for file in files[cursor.checked :]:
+        scope.archive.verify_file(file)
+        if publisher is not None and file in owners:
+            alterations = alterations_in_part(publisher, scope.archive, owners[file], file)
+            refuse_if(risk_refusal(risks_of_alterations(alterations), job.params))
+        cursor.checked += 1
+        numbers = {"number": f"{cursor.checked:,}", "count": f"{len(files):,}"}
+        yield Step(
+            cursor, 0, scope.message_count, 0, gettext("checking file %(number)s of %(count)s") % numbers
+        )
 
 
 def _plan_lines(queues: Sequence[SavedQueue], renaming: Renaming, params: RestoreParameters) -> Iterator[str]:

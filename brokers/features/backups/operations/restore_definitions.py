@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from functools import cached_property
-from typing import Any, Final
+from typing import Final
 
 from pydantic import Field
 
@@ -32,6 +32,7 @@ from brokers.framework.operations.parameters import (
     Parameters,
     QueueKeys,
 )
+from brokers.framework.operations.results import Result, StoredModel
 from brokers.framework.operations.risks import is_accepted
 from brokers.framework.operations.routing_access import starts_federation
 from brokers.framework.operations.side_effects import access_risk
@@ -86,6 +87,29 @@ class RestoreParameters(Parameters):
     def is_stranded(self) -> bool:
         """True if the backup holds the stranded messages of a former primary."""
         return Backup.STRANDED_MARKER in self.backup
+
+
+class DefinitionsBefore(StoredModel):
+    """The state of the definitions before their import, which the final report needs."""
+
+    absent: int = 0
+    conflicts: list[str] = Field(default_factory=list)
+    """The labels of the definitions that exist with other values."""
+    incomplete: list[str] = Field(default_factory=list)
+    """The settings that the cluster does not support."""
+
+
+class DefinitionsAfter(StoredModel):
+    created: int = 0
+    missing: dict[str, str] = Field(default_factory=dict)
+    """The reason, by label, for each definition that could not be created."""
+
+
+class DefinitionsResult(DefinitionsAfter, Result):
+    """The definitions that a restore has created, and those that are missing or differ from the backup."""
+
+    incomplete: list[str]
+    conflicts: list[str]
 
 
 class DefinitionsToRestore:
@@ -215,15 +239,14 @@ class DefinitionsToRestore:
                 f"{len(self.omissions) - MAX_WARNINGS:,}"
             )
 
-    def before_import(self) -> dict[str, Any]:
-        """Return data for the final report: the number of missing definitions, conflicts and omitted settings."""
-        return {
-            "absent": len(self.absent),
-            "conflicts": [
+    def before_import(self) -> DefinitionsBefore:
+        return DefinitionsBefore(
+            absent=len(self.absent),
+            conflicts=[
                 item.label for item, fields in self.different.items() if set(fields) - INCONCLUSIVE_FIELDS
             ],
-            "incomplete": [str(item) for item in self.omissions if not item.is_whole],
-        }
+            incomplete=[str(item) for item in self.omissions if not item.is_whole],
+        )
 
     def create(self, *, grants_access: bool) -> dict[Item, str]:
         """Create the missing definitions. Return the reason for each one that was not created."""
@@ -257,13 +280,14 @@ class DefinitionsToRestore:
             if item in reasons or transient.isdisjoint([item, *item.ends])
         }
 
-    def problems(self, result: Mapping[str, Any]) -> Iterator[str]:
+    def problems(self, result: DefinitionsResult) -> Iterator[str]:
         """Yield a sentence for each definition that is missing or differs from the backup after the import."""
-        for label, reason in self.missing(result["missing"]).items():
+        reasons = {item: result.missing[item.label] for item in self.absent if item.label in result.missing}
+        for label, reason in self.missing(reasons).items():
             yield _("Not created: %(item)s: %(reason)s.") % {"item": label, "reason": reason.rstrip(".")}
-        for omission in result["incomplete"]:
+        for omission in result.incomplete:
             yield _("Created incompletely: %s.") % omission
-        conflicts = set(result["conflicts"])
+        conflicts = set(result.conflicts)
         for item, all_fields in self.different.items():
             if fields := [name for name in all_fields if name not in INCONCLUSIVE_FIELDS]:
                 text = (

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterator, Mapping, Sequence
+from collections.abc import Container, Iterator, Sequence
 from dataclasses import replace
-from typing import Any, Final
+from typing import Final
 
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.policy_matching import PolicyMatcher
@@ -21,21 +21,41 @@ from brokers.domain.definition_items import (
 )
 from brokers.domain.entries import collect_priorities
 from brokers.domain.types import Queue, QueueKey
-from brokers.features.backups.message_loader import RestoreTarget
+from brokers.features.backups.message_loader import BatchResult, RestoreTarget
 from brokers.features.backups.required_definitions import saved_arguments
 from brokers.framework.operations.conservation import (
+    Baseline,
     CountComparison,
     Transfer,
     baseline_of,
     compare_destination_depth,
     recount_length_limited_queues,
 )
+from brokers.framework.operations.results import OmitIfNone, StoredModel
 from brokers.text.naming import queue_name
 
 MAX_SCANNED_BYTES: Final = 128 << 20
 """Unpacked bytes that one plan reads to find the priorities of messages. Beyond that they count as unknown."""
 _POLICY_FREE_VHOST_PREFIX: Final = "\0"
 """A prefix that no real virtual host has, so that none of the cluster's policies applies."""
+
+
+class QueueCounts(StoredModel):
+    """The messages that a restore has sent to one destination."""
+
+    baseline: Baseline | None
+    """None if the depth of the destination cannot be compared."""
+    written: int = 0
+    refused: int = 0
+    skipped: bool = False
+    """True if the destination could not be created."""
+    repeated: OmitIfNone[int] = None
+    """The messages that an earlier run has restored, or None before the first batch."""
+
+    def add(self, batch: BatchResult) -> None:
+        self.written += batch.written
+        self.refused += batch.refused
+        self.repeated = (self.repeated or 0) + batch.repeated
 
 
 def restore_transfers(
@@ -117,7 +137,7 @@ def _current_queues(
 
 def read_initial_counts(
     cluster: Cluster, targets: Sequence[RestoreTarget], present: Definitions, missing: Container[str]
-) -> list[dict[str, Any]]:
+) -> list[QueueCounts]:
     """Return the initial counts of each destination queue, which the restore updates and finally verifies.
 
     ``missing`` has the labels of the definitions that could not be created.
@@ -128,7 +148,7 @@ def read_initial_counts(
         baseline = baseline_of(queues[target.key]) if target.key in queues else None
         section = "exchanges" if target.saved.delayed else "queues"
         is_missing = Item(section, {"vhost": target.key[0], "name": target.key[1]}).label in missing
-        records.append({"baseline": baseline, "written": 0, "refused": 0, "skipped": is_missing})
+        records.append(QueueCounts(baseline=baseline, skipped=is_missing))
     return records
 
 
@@ -136,22 +156,24 @@ def count_restored_messages(
     cluster: Cluster,
     definitions: Definitions,
     targets: Sequence[RestoreTarget],
-    records: Sequence[Mapping[str, Any]],
+    records: Sequence[QueueCounts],
 ) -> Iterator[CountComparison]:
     """Yield the expected and the actual message count of each restored queue, to verify the restore."""
     queues = _current_queues(cluster, targets, cluster.content().definitions()[1])
     behaviors = cluster.topology().behaviors(list(queues.values()))
     sources = _source_behaviors(cluster, definitions, targets)
     for target, record in zip(targets, records, strict=True):
-        saved, written, repeated = target.saved, record["written"], record.get("repeated", 0)
-        expected = written + repeated + record["refused"]
-        if target.position_range == (0, MAX_POSITION) or record["skipped"]:
+        saved = target.saved
+        written = record.written
+        repeated = record.repeated or 0
+        expected = written + repeated + record.refused
+        if target.position_range == (0, MAX_POSITION) or record.skipped:
             expected = saved.count_in_range(*target.position_range)
         comparison = CountComparison(queue_name(*target.key[:2]), expected, written + repeated)
         if written and not saved.delayed:
             if (queue := queues.get(target.key)) is None:
                 comparison = replace(comparison, arrived=0)
-            elif baseline := record.get("baseline"):
+            elif baseline := record.baseline:
                 source = sources[saved.vhost, saved.name]
                 transfer = Transfer(queue, behaviors[queue.key], written, saved.bytes, source)
                 retained = compare_destination_depth(transfer, baseline)

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Generator, Iterable, Iterator, Sequence
 from dataclasses import replace
-from typing import Any, ClassVar, Final, TypeVar
+from typing import ClassVar, Final, TypeVar
 
 from pydantic import Field
 
@@ -24,13 +24,20 @@ from brokers.features.backups.archive.runner import refresh
 from brokers.features.backups.operations.backup import (
     Recovery,
     RecoveryParameters,
+    RecoveryResult,
     gap_risks,
     recovered_backup_name,
     recovery_point,
     recovery_warnings,
     select_archived_logs,
 )
-from brokers.features.backups.operations.restore import Restore, target_warnings
+from brokers.features.backups.operations.restore import (
+    PartialRestoreResult,
+    Restore,
+    RestoreBackupCursor,
+    RestoreResult,
+    target_warnings,
+)
 from brokers.features.backups.operations.restore_definitions import DefinitionsToRestore, RestoreParameters
 from brokers.features.backups.renaming import Renaming
 from brokers.framework.generators import map_yields
@@ -41,6 +48,7 @@ from brokers.framework.operations.conservation import (
     recount_length_limited_queues,
 )
 from brokers.framework.operations.parameters import Internal, QueueParameters
+from brokers.framework.operations.results import Cursor, OmitIfNone
 from brokers.framework.operations.side_effects import import_risks
 from brokers.framework.operations.transfers import MessageTransfer
 from brokers.system import clock
@@ -82,7 +90,16 @@ class RestoreQueueParameters(QueueParameters):
         return RestoreParameters.load({**values, "queues": [[self.vhost, self.name]]})
 
 
-class RestoreQueue(MessageTransfer[RestoreQueueParameters]):
+class RestoreQueueCursor(Cursor):
+    recovered: OmitIfNone[RecoveryResult] = None
+    restore: OmitIfNone[RestoreBackupCursor] = None
+
+
+class RestoreQueueResult(RestoreResult):
+    recovered: RecoveryResult
+
+
+class RestoreQueue(MessageTransfer[RestoreQueueParameters, RestoreQueueResult, RestoreQueueCursor]):
     """Restores a deleted queue with its arguments, bindings and messages from the continuous archive."""
 
     name: ClassVar[str] = "restore-queue"
@@ -90,6 +107,8 @@ class RestoreQueue(MessageTransfer[RestoreQueueParameters]):
     access = Restore.access
     required_capability = "archive"
     parameter_model = RestoreQueueParameters
+    result_model = RestoreQueueResult
+    cursor_model = RestoreQueueCursor
 
     def target(self, params: RestoreQueueParameters) -> str:
         return queue_name(params.vhost, params.name)
@@ -159,46 +178,50 @@ class RestoreQueue(MessageTransfer[RestoreQueueParameters]):
         return _ArchivedQueue(params).definitions(cluster).creatable
 
     def steps(
-        self, cluster: Cluster, job: Job[RestoreQueueParameters]
-    ) -> Generator[Step, None, dict[str, Any]]:
-        params, recovered = job.params, job.cursor.get("recovered")
-        if recovered is None:
-            recovered = yield from map_yields(
-                Recovery().steps(cluster, Job(job.pk, params.for_recovery())),
+        self, cluster: Cluster, job: Job[RestoreQueueParameters, RestoreQueueCursor]
+    ) -> Generator[Step[RestoreQueueCursor], None, RestoreQueueResult]:
+        params = job.params
+        cursor = job.cursor
+        if cursor.recovered is None:
+            recovery = Recovery()
+            cursor.recovered = yield from map_yields(
+                recovery.steps(cluster, recovery.new_job(params.for_recovery(), job.pk)),
                 # The recovery counts queues, whereas this operation counts restored messages.
-                lambda step: replace(step, cursor={}, done=0, total=params.messages),
+                lambda step: replace(step.with_cursor(cursor), done=0, total=params.messages),
             )
-            note = _("recovered the messages from the archive")
-            yield Step({"recovered": recovered}, 0, recovered["messages"], note=note)
+            yield Step(
+                cursor, 0, cursor.recovered.messages, note=_("recovered the messages from the archive")
+            )
+        recovered = cursor.recovered
         restore = Job(
-            job.pk, params.for_restore(), _restore_cursor(job.cursor), job.rate, job.was_interrupted
+            job.pk,
+            params.for_restore(),
+            cursor.restore or RestoreBackupCursor(),
+            job.rate,
+            job.was_interrupted,
         )
         result = yield from map_yields(
             Restore().steps(cluster, restore),
-            lambda step: replace(step, cursor={"recovered": recovered, "restore": step.cursor}),
+            lambda step: step.with_cursor(RestoreQueueCursor(recovered=recovered, restore=step.cursor)),
         )
-        return {**result, "recovered": recovered}
+        return RestoreQueueResult(**dict(result), recovered=recovered)
 
-    def partial_result(self, cursor: Mapping[str, Any]) -> dict[str, Any]:
-        return Restore().partial_result(_restore_cursor(cursor))
+    def partial_result(self, cursor: RestoreQueueCursor) -> PartialRestoreResult:
+        return Restore().partial_result(cursor.restore or RestoreBackupCursor())
 
     def compare_counts(
-        self, cluster: Cluster, params: RestoreQueueParameters, result: Mapping[str, Any]
+        self, cluster: Cluster, params: RestoreQueueParameters, result: RestoreQueueResult
     ) -> Iterable[CountComparison]:
         return Restore().compare_counts(cluster, params.for_restore(), result)
 
     def other_problems(
-        self, cluster: Cluster, params: RestoreQueueParameters, result: Mapping[str, Any]
+        self, cluster: Cluster, params: RestoreQueueParameters, result: RestoreQueueResult
     ) -> Iterator[str]:
-        yield from Recovery().verify_result(cluster, params.for_recovery(), result["recovered"])
+        yield from Recovery().verify_result(cluster, params.for_recovery(), result.recovered)
         yield from Restore().other_problems(cluster, params.for_restore(), result)
 
-    def summary(self, result: Mapping[str, Any]) -> str:
+    def summary(self, result: RestoreQueueResult) -> str:
         return Restore().summary(result)
-
-
-def _restore_cursor(cursor: Mapping[str, Any]) -> dict[str, Any]:
-    return dict(cursor.get("restore", {}))
 
 
 def _with_archive(

@@ -20,6 +20,7 @@ from brokers.features.backups.archive import runner
 from brokers.features.backups.deletion import expired
 from brokers.framework.operations.base import WRITES_CLUSTER, OperationType, Plan, PreconditionFailed, Report
 from brokers.framework.operations.parameters import ClusterParameters, Internal, Name, NonNegativeInt
+from brokers.framework.operations.results import Result
 from brokers.models import Archive, BackupSchedule
 from brokers.text.formatting import duration
 from brokers.text.translatable import format_plural, gettext_lazy, gettext_noop
@@ -80,32 +81,47 @@ class BackupScheduleParameters(ClusterParameters):
         return value
 
 
-class SetBackupSchedule(OperationType[BackupScheduleParameters]):
+class ScheduleValues(Result):
+    """A backup schedule, with the names and the units of ``BackupScheduleParameters``."""
+
+    enabled: bool
+    verify: bool
+    due: str | None
+    every: int
+    keep_last: int
+    keep_daily: int
+    keep_weekly: int
+    keep_monthly: int
+
+
+class SetBackupSchedule(OperationType[BackupScheduleParameters, ScheduleValues]):
     """Updates the backup schedule. Omitted parameters are unchanged, and the cluster is not modified."""
 
     name: ClassVar[str] = "set-backup-schedule"
     title = gettext_lazy("Set backup schedule")
     access = WRITES_CLUSTER
     parameter_model = BackupScheduleParameters
+    result_model = ScheduleValues
 
     def _build_plan(
         self, row: models.Cluster, cluster: Cluster, params: BackupScheduleParameters
     ) -> Plan[BackupScheduleParameters]:
         before, after = current_schedule(row), updated_schedule(row, params)
-        basis = schedule_values(before)
+        basis = schedule_values(before).as_json()
         _check_limits(after, SCHEDULE_LIMITS)
-        resolved = params.replace(**schedule_values(after), cluster=row.slug)
+        resolved = params.replace(**schedule_values(after).as_json(), cluster=row.slug)
         warnings = tuple(schedule_warnings(row, params))
         effects = _setting_effects(warnings)
         return Plan(tuple(_schedule_lines(after)), warnings, basis, resolved, effects=effects)
 
-    def run(self, cluster: Cluster, params: BackupScheduleParameters, report: Report) -> dict[str, Any]:
+    def run(self, cluster: Cluster, params: BackupScheduleParameters, report: Report) -> ScheduleValues:
         row = models.Cluster.objects.get(slug=params.cluster)
-        updated_schedule(row, params).save()
-        return params.public_values()
+        schedule = updated_schedule(row, params)
+        schedule.save()
+        return schedule_values(schedule)
 
     def verify_result(
-        self, cluster: Cluster, params: BackupScheduleParameters, result: Mapping[str, Any]
+        self, cluster: Cluster, params: BackupScheduleParameters, result: ScheduleValues
     ) -> Iterator[str]:
         stored = BackupSchedule.objects.filter(cluster__slug=params.cluster).first()
         # "due" is left out: the scheduler advances it as soon as it has started a backup.
@@ -113,8 +129,8 @@ class SetBackupSchedule(OperationType[BackupScheduleParameters]):
             stored, params.model_dump(include={"enabled", "verify", *SCHEDULE_LIMITS})
         )
 
-    def summary(self, result: Mapping[str, Any]) -> str:
-        return _("Saved the backup schedule.") if result["enabled"] else _("Disabled scheduled backups.")
+    def summary(self, result: ScheduleValues) -> str:
+        return _("Saved the backup schedule.") if result.enabled else _("Disabled scheduled backups.")
 
 
 def _check_limits(values: object, limits: Mapping[str, tuple[object, int, int]]) -> None:
@@ -140,15 +156,17 @@ def current_schedule(row: models.Cluster) -> BackupSchedule:
     return row.backup_schedules.first() or BackupSchedule(cluster=row, due=now, verify=True)
 
 
-def schedule_values(schedule: BackupSchedule) -> dict[str, Any]:
-    """Return a schedule as operation parameters."""
-    numbers = {name: getattr(schedule, name) for name in SCHEDULE_LIMITS}
-    return {
-        "enabled": schedule.enabled,
-        "verify": schedule.verify,
-        "due": schedule.due.isoformat(),
-        **numbers,
-    }
+def schedule_values(schedule: BackupSchedule) -> ScheduleValues:
+    return ScheduleValues(
+        enabled=schedule.enabled,
+        verify=schedule.verify,
+        due=schedule.due.isoformat(),
+        every=schedule.every,
+        keep_last=schedule.keep_last,
+        keep_daily=schedule.keep_daily,
+        keep_weekly=schedule.keep_weekly,
+        keep_monthly=schedule.keep_monthly,
+    )
 
 
 def updated_schedule(row: models.Cluster, params: BackupScheduleParameters) -> BackupSchedule:
@@ -244,7 +262,12 @@ class ArchiveParameters(ClusterParameters):
     )
 
 
-class SetArchive(OperationType[ArchiveParameters]):
+class ArchiveResult(Result):
+    enabled: bool
+    name: str
+
+
+class SetArchive(OperationType[ArchiveParameters, ArchiveResult]):
     """Enables, updates or disables continuous archiving. Omitted parameters are unchanged.
 
     Only management commands can set ``store``, ``name`` and ``encrypted``.
@@ -254,6 +277,7 @@ class SetArchive(OperationType[ArchiveParameters]):
     title = gettext_lazy("Set archive")
     access = WRITES_CLUSTER
     parameter_model = ArchiveParameters
+    result_model = ArchiveResult
 
     def _build_plan(
         self, row: models.Cluster, cluster: Cluster, params: ArchiveParameters
@@ -278,31 +302,31 @@ class SetArchive(OperationType[ArchiveParameters]):
         effects = _setting_effects(warnings)
         return Plan(tuple(_archive_lines(current, resolved)), warnings, basis, resolved, effects=effects)
 
-    def run(self, cluster: Cluster, params: ArchiveParameters, report: Report) -> dict[str, Any]:
+    def run(self, cluster: Cluster, params: ArchiveParameters, report: Report) -> ArchiveResult:
         row = models.Cluster.objects.get(slug=params.cluster)
         if not params.enabled:
             runner.disable(row)
-            return {"enabled": False, "name": current_archive(row).name}
+            return ArchiveResult(enabled=False, name=current_archive(row).name)
         archive = runner.enable(
             row, **params.model_dump(include={"store", "name", "encrypted", "new", *ARCHIVE_LIMITS})
         )
-        return {"enabled": True, "name": archive.name}
+        return ArchiveResult(enabled=True, name=archive.name)
 
     def verify_result(
-        self, cluster: Cluster, params: ArchiveParameters, result: Mapping[str, Any]
+        self, cluster: Cluster, params: ArchiveParameters, result: ArchiveResult
     ) -> Iterator[str]:
         config = cluster.logs().archive_state().config
         stored = config if config is not None and config.enabled else None
         if params.enabled:
             yield from _unsaved_value_problems(
-                stored, {"name": result["name"], **params.model_dump(include=set(ARCHIVE_LIMITS))}
+                stored, {"name": result.name, **params.model_dump(include=set(ARCHIVE_LIMITS))}
             )
         elif stored is not None:
             yield _("The archive %s is still enabled.") % stored.name
 
-    def summary(self, result: Mapping[str, Any]) -> str:
-        if result["enabled"]:
-            return _("Enabled continuous archiving to %(name)s.") % {"name": result["name"]}
+    def summary(self, result: ArchiveResult) -> str:
+        if result.enabled:
+            return _("Enabled continuous archiving to %(name)s.") % {"name": result.name}
         return _("Disabled continuous archiving. Archived data is kept.")
 
 

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import secrets
-from collections.abc import Generator, Iterable, Iterator, Mapping
+from collections.abc import Generator, Iterable, Iterator
 from contextlib import closing
 from itertools import accumulate
-from typing import Any, ClassVar, Final, TypeVar
+from typing import ClassVar, Final, TypeVar
 
 from django.conf import settings
 from django.utils import timezone
@@ -29,10 +29,11 @@ from brokers.domain.entries import BlockReader, MessageBlock
 from brokers.domain.errors import ClusterError
 from brokers.features.backups.message_loader import RestoreTarget, restore_messages
 from brokers.features.backups.operations.backup import (
+    BackupGaps,
     backs_up_history,
     owner_of_backup,
-    partial_backup_fields,
     partial_warnings,
+    unavailable_keys,
 )
 from brokers.framework.operations.base import (
     RETRYABLE_ERRORS,
@@ -44,6 +45,7 @@ from brokers.framework.operations.base import (
     Step,
 )
 from brokers.framework.operations.parameters import Name, Parameters
+from brokers.framework.operations.results import Cursor
 from brokers.framework.permissions.authorization import Access
 from brokers.system import clock
 from brokers.text import plurals
@@ -68,7 +70,14 @@ class VerifyParameters(Parameters):
     backup: Name = Field(description="Name of the backup.")
 
 
-class VerifyBackup(BackgroundOperation[VerifyParameters]):
+class VerifyResult(BackupGaps):
+    queues: int
+    messages: int
+    bytes: int
+    definitions: int
+
+
+class VerifyBackup(BackgroundOperation[VerifyParameters, VerifyResult, Cursor]):
     """Verifies a backup. The run cannot be resumed: if its process dies, another starts over."""
 
     name: ClassVar[str] = "verify"
@@ -76,6 +85,8 @@ class VerifyBackup(BackgroundOperation[VerifyParameters]):
     can_be_partial = True
     access = WRITES_CLUSTER
     parameter_model = VerifyParameters
+    result_model = VerifyResult
+    cursor_model = Cursor
     target_template = "backup {backup}"
     unit: ClassVar[str] = ""
     cancels_on_interrupt = True
@@ -120,7 +131,9 @@ class VerifyBackup(BackgroundOperation[VerifyParameters]):
         effects = [Effect("read", "backup", name=params.backup)]
         return Plan(lines, tuple(partial_warnings(manifest.read_failures)), params=params, effects=effects)
 
-    def steps(self, cluster: Cluster, job: Job[VerifyParameters]) -> Generator[Step, None, dict[str, Any]]:
+    def steps(
+        self, cluster: Cluster, job: Job[VerifyParameters, Cursor]
+    ) -> Generator[Step[Cursor], None, VerifyResult]:
         rows = models.Backup.objects.filter(name=job.params.backup)
         try:
             result = yield from _verify_backup(
@@ -134,47 +147,48 @@ class VerifyBackup(BackgroundOperation[VerifyParameters]):
         rows.update(problem="", verified=timezone.now())
         return result
 
-    def partial_result(self, cursor: Mapping[str, Any]) -> dict[str, Any]:
-        """Return an empty result, because an incomplete verification proves nothing."""
-        return {}
-
     def verify_result(
-        self, cluster: Cluster, params: VerifyParameters, result: Mapping[str, Any]
+        self, cluster: Cluster, params: VerifyParameters, result: VerifyResult
     ) -> Iterator[str]:
-        # The run has compared the content with a restored copy. A backup can be intact and still be partial.
-        if models.Backup.objects.filter(name=params.backup, verified__isnull=True).exists():
-            yield gettext("The backup %s is not marked as verified.") % params.backup
-        yield from partial_warnings(read_manifest(Store(), params.backup, Keys.load()).read_failures)
+        return verification_problems(params.backup)
 
-    def summary(self, result: Mapping[str, Any]) -> str:
+    def summary(self, result: VerifyResult) -> str:
         text = (
             gettext(
                 "Verified %(messages)s from %(queues)s and %(definitions)s. The restored copy "
                 "matches the backup."
             )
-            if result["definitions"]
+            if result.definitions
             else gettext("Verified %(messages)s from %(queues)s. The restored copy matches the backup.")
         )
         text %= {
-            "messages": plurals.messages(result["messages"]),
-            "queues": plurals.queues(result["queues"]),
-            "definitions": plurals.definitions(result["definitions"]),
+            "messages": plurals.messages(result.messages),
+            "queues": plurals.queues(result.queues),
+            "definitions": plurals.definitions(result.definitions),
         }
         return text
+
+
+def verification_problems(name: str) -> Iterator[str]:
+    """Yield a sentence for each reason why the backup ``name`` does not count as verified and complete."""
+    # The run has compared the content with a restored copy. A backup can be intact and still be partial.
+    if models.Backup.objects.filter(name=name, verified__isnull=True).exists():
+        yield gettext("The backup %s is not marked as verified.") % name
+    yield from partial_warnings(read_manifest(Store(), name, Keys.load()).read_failures)
 
 
 SCRATCH_VHOST: Final = "mqconsole-verify"
 
 
-def _verify_backup(name: str, *, with_definitions: bool) -> Generator[Step, None, dict[str, Any]]:
+def _verify_backup(name: str, *, with_definitions: bool) -> Generator[Step[Cursor], None, VerifyResult]:
     """Restore a backup into a temporary cluster and compare it. Raises ``BackupError`` for any difference."""
     archive = BackupReader(Store(), name, Keys.load())
     manifest = archive.manifest
     # Every message is written once and read once.
     total = 2 * manifest.messages
 
-    def step(done: int, note: str) -> Step:
-        return Step({}, done, total, is_uninterruptible=True, note=note)
+    def step(done: int, note: str) -> Step[Cursor]:
+        return Step(Cursor(), done, total, is_uninterruptible=True, note=note)
 
     for number, file in enumerate(manifest.files, 1):
         archive.verify_file(file)
@@ -203,13 +217,13 @@ def _verify_backup(name: str, *, with_definitions: bool) -> Generator[Step, None
             for count in throttle(PROGRESS_INTERVAL_S, accumulate(steps, initial=done)):
                 yield step(count, target.saved.name)
             done += 2 * target.saved.messages
-    return {
-        "queues": len(manifest.queues),
-        "messages": manifest.messages,
-        "bytes": manifest.bytes,
-        "definitions": sum(len(rows) for rows in definitions.values()) if with_definitions else 0,
-        **partial_backup_fields(manifest.read_failures),
-    }
+    return VerifyResult(
+        queues=len(manifest.queues),
+        messages=manifest.messages,
+        bytes=manifest.bytes,
+        definitions=sum(len(rows) for rows in definitions.values()) if with_definitions else 0,
+        unavailable=unavailable_keys(manifest.read_failures),
+    )
 
 
 def _verify_definitions(content: Content, definitions: Definitions, name: str) -> None:

@@ -8,7 +8,7 @@ import json
 import math
 import os
 import shutil
-from collections.abc import Generator, Iterable, Iterator, Mapping
+from collections.abc import Generator, Iterable, Iterator
 from contextlib import suppress
 from datetime import datetime
 from pathlib import Path
@@ -44,6 +44,7 @@ from brokers.framework.operations.base import (
     PreconditionFailed,
     Step,
 )
+from brokers.framework.operations.results import Cursor, Result
 from brokers.framework.operations.selection import (
     MessageOperation,
     count_selection,
@@ -71,13 +72,42 @@ class ExportParameters(SelectionParameters):
     criteria = ALL_CRITERIA
 
 
-class Export(MessageOperation[ExportParameters], BackgroundOperation[ExportParameters]):
+class ExportCursor(Cursor):
+    at: int | None = 0
+    """The position of the next page, or None after the last one."""
+    size: int = 0
+    """The bytes of the file that are synced."""
+    done: int = 0
+    bodies: int = 0
+
+
+class PartialExportResult(Result):
+    done: int
+    """The number of messages in the file."""
+    bytes: int
+    """The size of the file."""
+    bodies: int
+    """The total size of the message bodies."""
+
+
+class ExportResult(PartialExportResult):
+    left: int
+    """The messages that left the queue before they could be exported."""
+    file: str
+
+
+class Export(
+    MessageOperation[ExportParameters, ExportResult],
+    BackgroundOperation[ExportParameters, ExportResult, ExportCursor],
+):
     """Writes the selected messages to a file without removing them from the queue."""
 
     name: ClassVar[str] = "export"
     title = gettext_lazy("Export")
     access = Access(reads=(SELECTED_QUEUES,), writes=(SELECTED_QUEUES,), exports=(SELECTED_QUEUES,))
     parameter_model = ExportParameters
+    result_model = ExportResult
+    cursor_model = ExportCursor
     can_be_partial = True
 
     def _build_plan(
@@ -138,18 +168,23 @@ class Export(MessageOperation[ExportParameters], BackgroundOperation[ExportParam
             effects=[Effect("read", "message", *queue.key, Count.estimated(resolved.count))],
         )
 
-    def steps(self, cluster: Cluster, job: Job[ExportParameters]) -> Generator[Step, None, dict[str, Any]]:
-        params, cursor = job.params, job.cursor
-        queue, selection = (params.vhost, params.name), params.selection
+    def steps(
+        self, cluster: Cluster, job: Job[ExportParameters, ExportCursor]
+    ) -> Generator[Step[ExportCursor], None, ExportResult]:
+        params = job.params
+        cursor = job.cursor
+        queue = (params.vhost, params.name)
+        selection = params.selection
         mask = Mask(frozenset(params.masking_rules))
         masker = Masker(lambda _vhost: mask, models.MessageSchema.decode, timeout_s=math.inf)
-        browser, messages = cluster.browser(), masker.wrap(cluster).messages()
-        with ResumableFile(export_path(job.pk), cursor.get("size", 0)) as file:
+        browser = cluster.browser()
+        messages = masker.wrap(cluster).messages()
+        with ResumableFile(export_path(job.pk), cursor.size) as file:
             if not file.is_intact:
-                cursor = {}
-            position: int | None = cursor.get("at", 0)
-            done = done_at_checkpoint = cursor.get("done", 0)
-            body_bytes = cursor.get("bodies", 0)
+                cursor = ExportCursor()
+            position = cursor.at
+            done = done_at_checkpoint = cursor.done
+            body_bytes = cursor.bodies
             last_checkpoint_at = clock.monotonic()
             max_messages = params.oldest or params.count
             while position is not None and done < max_messages:
@@ -176,66 +211,59 @@ class Export(MessageOperation[ExportParameters], BackgroundOperation[ExportParam
                     or clock.monotonic() - last_checkpoint_at >= CHECKPOINT_INTERVAL_S
                 ):
                     file.sync()
-                    cursor = {"at": position, "size": file.size, "done": done, "bodies": body_bytes}
+                    cursor = ExportCursor(at=position, size=file.size, done=done, bodies=body_bytes)
                     yield Step(
                         cursor, done, params.count, done - done_at_checkpoint, _("%s written") % f"{done:,}"
                     )
-                    done_at_checkpoint, last_checkpoint_at = done, clock.monotonic()
-        return {
-            **self.partial_result(cursor),
-            "left": max(0, params.count - done),
-            "file": export_path(job.pk).name,
-        }
+                    done_at_checkpoint = done
+                    last_checkpoint_at = clock.monotonic()
+        return ExportResult(
+            **dict(self.partial_result(cursor)),
+            left=max(0, params.count - done),
+            file=export_path(job.pk).name,
+        )
 
     def verify_result(
-        self, cluster: Cluster, params: ExportParameters, result: Mapping[str, Any]
+        self, cluster: Cluster, params: ExportParameters, result: ExportResult
     ) -> Iterable[str]:
-        path = export_directory() / result["file"]
+        path = export_directory() / result.file
         try:
             lines, length = sum(chunk.count(b"\n") for chunk in read_chunks(path)), path.stat().st_size
         except OSError as error:
             yield _("The export file cannot be read: %s.") % error.strerror
             return
-        if (lines, length) != (result["done"], result["bytes"]):
+        if lines != result.done or length != result.bytes:
             yield _(
                 "The export file is damaged: its size is wrong (%(lines)s lines, %(messages)s). Export again."
             ) % {
                 "lines": f"{lines:,}",
-                "messages": plurals.messages(result["done"]),
+                "messages": plurals.messages(result.done),
             }
-        if result["left"]:
+        if result.left:
             yield _("%(left)s of %(count)s selected messages are not in the export file.") % {
-                "left": f"{result['left']:,}",
+                "left": f"{result.left:,}",
                 "count": f"{params.count:,}",
             }
 
-    def partial_result(self, cursor: Mapping[str, Any]) -> dict[str, Any]:
-        """Return the message count (``done``), file size (``bytes``) and total body size (``bodies``) so far.
+    def partial_result(self, cursor: ExportCursor) -> PartialExportResult:
+        return PartialExportResult(done=cursor.done, bytes=cursor.size, bodies=cursor.bodies)
 
-        The final result adds ``left``, the number of messages that left the queue before they could be exported.
-        """
-        return {
-            "done": cursor.get("done", 0),
-            "bytes": cursor.get("size", 0),
-            "bodies": cursor.get("bodies", 0),
-        }
-
-    def summary(self, result: Mapping[str, Any]) -> str:
+    def summary(self, result: ExportResult) -> str:
         text = format_plural(
             "Exported %(count)s message (%(size)s).",
             "Exported %(count)s messages (%(size)s).",
-            result["done"],
-            size=size(result["bodies"]),
+            result.done,
+            size=size(result.bodies),
         )
-        if result["left"]:
+        if result.left:
             text += (
                 " "
                 + ngettext(
                     "%s message left the queue before it could be exported.",
                     "%s messages left the queue before they could be exported.",
-                    result["left"],
+                    result.left,
                 )
-                % f"{result['left']:,}"
+                % f"{result.left:,}"
             )
         return text
 

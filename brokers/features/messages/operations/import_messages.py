@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import secrets
-from collections.abc import Generator, Iterator, Mapping
-from dataclasses import astuple, replace
-from typing import Any, ClassVar
+from collections.abc import Generator, Iterator
+from dataclasses import replace
+from typing import ClassVar
 
 from pydantic import Field
 
@@ -16,7 +15,11 @@ from brokers.backup_storage.reader import BackupReader
 from brokers.domain.counts import Count
 from brokers.domain.effects import Effect
 from brokers.domain.types import Queue
-from brokers.features.backups.message_loader import RestoreCursor, RestoreTarget, restore_messages
+from brokers.features.backups.message_loader import (
+    RestoreTarget,
+    WriteCursor,
+    restore_messages,
+)
 from brokers.features.backups.operations.restore_alterations import alterations_in_part, inspect_backup
 from brokers.features.backups.operations.restore_messages import MAX_SCANNED_BYTES, priorities_of
 from brokers.features.messages import uploads
@@ -31,6 +34,7 @@ from brokers.framework.operations.base import (
     refuse_if_mqtt,
 )
 from brokers.framework.operations.conservation import (
+    Baseline,
     CountComparison,
     Transfer,
     baseline_of,
@@ -39,6 +43,7 @@ from brokers.framework.operations.conservation import (
 )
 from brokers.framework.operations.destinations import refuse_remaining_risks
 from brokers.framework.operations.parameters import Name, QueueParameters
+from brokers.framework.operations.results import OmitIfNone, Result
 from brokers.framework.operations.risks import allows_alteration, risk_refusal, risks_of_alterations
 from brokers.framework.operations.transfers import MessageTransfer
 from brokers.text import plurals
@@ -51,19 +56,43 @@ class ImportParameters(QueueParameters):
     upload: Name = Field(description="ID of the export file that was uploaded for this queue.")
 
 
-class ImportMessages(QueueOperation[ImportParameters], MessageTransfer[ImportParameters]):
+class ImportCursor(WriteCursor):
+    baseline: OmitIfNone[Baseline] = None
+    """The counts of the queue before the first write, or None while the upload is checked."""
+
+
+class PartialImportResult(Result):
+    written: int
+    refused: int
+    may_have_duplicates: bool
+
+
+class ImportResult(PartialImportResult):
+    messages: int
+    """The messages in the upload."""
+    bytes: int
+    baseline: Baseline
+
+
+class ImportMessages(
+    QueueOperation[ImportParameters, ImportResult],
+    MessageTransfer[ImportParameters, ImportResult, ImportCursor],
+):
     """Publishes the messages of an uploaded export file to a queue."""
 
     name: ClassVar[str] = "import-messages"
     title = gettext_lazy("Import messages")
     access = WRITES_QUEUES
     parameter_model = ImportParameters
+    result_model = ImportResult
+    cursor_model = ImportCursor
 
     def _build_plan(
         self, row: models.Cluster, cluster: Cluster, params: ImportParameters
     ) -> Plan[ImportParameters]:
         missing = _("This upload has expired or belongs to another queue. Upload the file again.")
-        refuse_if("" if uploads.has_upload(params.upload) else missing)
+        if not uploads.has_upload(params.upload):
+            raise PreconditionFailed(missing)
         upload, target = _open(params)
         # Permissions were checked only for this queue, so an upload for another queue is rejected.
         if (upload.manifest.cluster_name, target.saved.key) != (row.slug, target.key):
@@ -111,74 +140,72 @@ class ImportMessages(QueueOperation[ImportParameters], MessageTransfer[ImportPar
             priorities = priorities_of(upload, target)
         yield Transfer(queue, behavior, saved.messages, saved.bytes, source, priorities)
 
-    def steps(self, cluster: Cluster, job: Job[ImportParameters]) -> Generator[Step, None, dict[str, Any]]:
-        params, content, publisher = job.params, cluster.content(), cluster.client_publisher()
+    def steps(
+        self, cluster: Cluster, job: Job[ImportParameters, ImportCursor]
+    ) -> Generator[Step[ImportCursor], None, ImportResult]:
+        params = job.params
+        content = cluster.content()
+        publisher = cluster.client_publisher()
         upload, target = _open(params)
         total = target.saved.messages
-        # "run" and "batch" must be the same in every attempt, because the cluster deduplicates writes by them.
-        cursor: dict[str, Any] = {
-            "run": secrets.token_hex(16), "batch": job.batch_size(content.max_batch_messages),
-            "checked": 0, "at": astuple(RestoreCursor()), "written": 0, "refused": 0, **job.cursor,
-        }  # fmt: skip
-        if job.was_interrupted and "baseline" in cursor and not content.is_write_idempotent:
-            cursor["may_have_duplicates"] = True
-        for part in target.saved.parts[cursor["checked"] :]:
+        cursor = job.cursor
+        cursor.start(job.batch_size(content.max_batch_messages))
+        if job.was_interrupted and cursor.baseline is not None and not content.is_write_idempotent:
+            cursor.may_have_duplicates = True
+        for part in target.saved.parts[cursor.checked :]:
             upload.verify_file(part)
             if publisher is not None:
                 alterations = alterations_in_part(publisher, upload, target, part)
                 refuse_if(risk_refusal(risks_of_alterations(alterations), params))
-            cursor["checked"] += 1
-            yield Step(dict(cursor), 0, total, note=_("checking the upload"))
+            cursor.checked += 1
+            yield Step(cursor, 0, total, note=_("checking the upload"))
         row = models.Operation.objects.get(pk=job.pk).cluster
-        if "baseline" in cursor:
+        if cursor.baseline is not None:
             [transfer] = self.transfers(row, cluster, params)
-            refuse_remaining_risks(transfer, cursor["written"], cursor["baseline"], job)
+            refuse_remaining_risks(transfer, cursor.written, cursor.baseline, job)
         else:
             refuse_if(risk_refusal(self.side_effects(row, cluster, params), params))
-            cursor["baseline"] = baseline_of(cluster.recount(cluster.queue(params.vhost, params.name)))
-            yield Step(dict(cursor), 0, total, note=_("checking the upload"))
-        start = RestoreCursor(*cursor["at"])
-        for batch in restore_messages(content, upload, [target], cursor["run"], start, cursor["batch"]):
-            cursor["at"] = astuple(batch.after)
-            cursor["written"] += batch.written
-            cursor["refused"] += batch.refused
-            done, note = cursor["written"] + cursor["refused"], _("%s written") % f"{cursor['written']:,}"
-            yield Step(dict(cursor), done, total, batch.written + batch.refused, note)
-        counts = {"messages": total, "bytes": target.saved.bytes, "baseline": cursor["baseline"]}
-        return {**self.partial_result(cursor), **counts}
+            cursor.baseline = baseline_of(cluster.recount(cluster.queue(params.vhost, params.name)))
+            yield Step(cursor, 0, total, note=_("checking the upload"))
+        baseline = cursor.baseline
+        for batch in restore_messages(content, upload, [target], cursor.run, cursor.at, cursor.batch):
+            cursor.add(batch)
+            note = _("%s written") % f"{cursor.written:,}"
+            yield Step(cursor, cursor.handled, total, batch.written + batch.refused, note)
+        return ImportResult(
+            **dict(self.partial_result(cursor)), messages=total, bytes=target.saved.bytes, baseline=baseline
+        )
 
-    def partial_result(self, cursor: Mapping[str, Any]) -> dict[str, Any]:
-        return {
-            "written": cursor.get("written", 0),
-            "refused": cursor.get("refused", 0),
-            "may_have_duplicates": cursor.get("may_have_duplicates", False),
-        }
+    def partial_result(self, cursor: ImportCursor) -> PartialImportResult:
+        return PartialImportResult(
+            written=cursor.written, refused=cursor.refused, may_have_duplicates=cursor.may_have_duplicates
+        )
 
     def compare_counts(
-        self, cluster: Cluster, params: ImportParameters, result: Mapping[str, Any]
+        self, cluster: Cluster, params: ImportParameters, result: ImportResult
     ) -> Iterator[CountComparison]:
         queue = cluster.recount(cluster.queue(params.vhost, params.name))
         behavior = cluster.topology().behaviors([queue])[queue.key]
-        transfer = Transfer(queue, behavior, result["written"], result["bytes"])
-        retained = compare_destination_depth(transfer, result["baseline"])
-        yield replace(retained, expected=retained.expected + result["messages"] - result["written"])
+        transfer = Transfer(queue, behavior, result.written, result.bytes)
+        retained = compare_destination_depth(transfer, result.baseline)
+        yield replace(retained, expected=retained.expected + result.messages - result.written)
 
     def other_problems(
-        self, cluster: Cluster, params: ImportParameters, result: Mapping[str, Any]
+        self, cluster: Cluster, params: ImportParameters, result: ImportResult
     ) -> Iterator[str]:
-        if result["may_have_duplicates"]:
+        if result.may_have_duplicates:
             yield _(
                 "The import was interrupted, so some messages may have been published twice. Duplicates have the "
                 "same x-restored-from header."
             )
 
-    def summary(self, result: Mapping[str, Any]) -> str:
-        text = _("Imported %s.") % plurals.messages(result["written"])
-        if result["refused"]:
+    def summary(self, result: ImportResult) -> str:
+        text = _("Imported %s.") % plurals.messages(result.written)
+        if result.refused:
             text += " " + format_plural(
                 "%(count)s message was rejected by a full queue.",
                 "%(count)s messages were rejected by full queues.",
-                result["refused"],
+                result.refused,
             )
         return text
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import Any, ClassVar, Final
+from collections.abc import Iterable, Iterator, Sequence
+from typing import ClassVar, Final
 
 from pydantic import Field
 
@@ -22,6 +22,7 @@ from brokers.framework.operations.base import (
     refuse_if_mqtt,
 )
 from brokers.framework.operations.parameters import Internal, JsonObject, Name, VHostParameters
+from brokers.framework.operations.results import Result
 from brokers.framework.operations.routing_access import has_routing_headers
 from brokers.framework.operations.side_effects import displacement_risks, reachable_queues
 from brokers.framework.permissions.authorization import Access
@@ -50,7 +51,12 @@ class PublishParameters(VHostParameters):
     )
 
 
-class PublishMessage(OperationType[PublishParameters]):
+class PublishResult(Result):
+    queues: list[str]
+    """The queues that confirmed the message."""
+
+
+class PublishMessage(OperationType[PublishParameters, PublishResult]):
     """Publishes one message. The payload and properties are stored with the operation for auditing."""
 
     name: ClassVar[str] = "publish"
@@ -58,6 +64,7 @@ class PublishMessage(OperationType[PublishParameters]):
     access = WRITES_QUEUES
     required_capability = "publish"
     parameter_model = PublishParameters
+    result_model = PublishResult
 
     def target(self, params: PublishParameters) -> str:
         if params.name is not None:
@@ -108,7 +115,7 @@ class PublishMessage(OperationType[PublishParameters]):
         lines = (_("The message will be routed to: %s.") % _format_names(names),)
         return Plan(lines, (), {}, params, effects=effects)
 
-    def run(self, cluster: Cluster, params: PublishParameters, report: Report) -> dict[str, Any]:
+    def run(self, cluster: Cluster, params: PublishParameters, report: Report) -> PublishResult:
         published = cluster.messages().publish(
             params.vhost,
             params.exchange,
@@ -116,17 +123,17 @@ class PublishMessage(OperationType[PublishParameters]):
             _encode_body(params),
             params.properties,
         )
-        return {"queues": list(published.queues)}
+        return PublishResult(queues=list(published.queues))
 
     def verify_result(
-        self, cluster: Cluster, params: PublishParameters, result: Mapping[str, Any]
+        self, cluster: Cluster, params: PublishParameters, result: PublishResult
     ) -> Iterable[str]:
         # The publisher confirm is the authoritative answer. A consumer may already have taken the message.
-        if not result["queues"]:
+        if not result.queues:
             yield _("The message is unroutable: no binding matches it.")
 
-    def summary(self, result: Mapping[str, Any]) -> str:
-        return _("Published and confirmed by %s.") % _format_names(result["queues"])
+    def summary(self, result: PublishResult) -> str:
+        return _("Published and confirmed by %s.") % _format_names(result.queues)
 
 
 def _encode_body(params: PublishParameters) -> bytes:

@@ -40,13 +40,14 @@ from brokers.framework.operations.base import (
     QueueOperation,
     Report,
     Step,
-    refuse_if,
     refuse_if_unmasking,
 )
 from brokers.framework.operations.cluster_checks import format_names
 from brokers.framework.operations.conservation import CountComparison, Transfer
 from brokers.framework.operations.destinations import (
+    DestinationCursor,
     DestinationParameters,
+    DestinationResult,
     Destinations,
     MessageVolume,
     Sample,
@@ -61,6 +62,7 @@ from brokers.framework.operations.parameters import (
     Parameters,
     QueueParameters,
 )
+from brokers.framework.operations.results import Result, StoredModel
 from brokers.framework.operations.risks import allows_alteration
 from brokers.framework.operations.selection import (
     MessageOperation,
@@ -101,13 +103,18 @@ class KeepHistoryParameters(QueueParameters):
     )
 
 
-class KeepHistory(QueueOperation[KeepHistoryParameters]):
+class KeepHistoryResult(Result):
+    keep: bool
+
+
+class KeepHistory(QueueOperation[KeepHistoryParameters, KeepHistoryResult]):
     """Enables or disables the message history of a queue."""
 
     name: ClassVar[str] = "keep-history"
     title = gettext_lazy("Keep history")
     access = WRITES_QUEUES
     parameter_model = KeepHistoryParameters
+    result_model = KeepHistoryResult
 
     def _build_plan(
         self, row: models.Cluster, cluster: Cluster, params: KeepHistoryParameters
@@ -131,7 +138,7 @@ class KeepHistory(QueueOperation[KeepHistoryParameters]):
                 params,
                 effects=effects,
             )
-        refuse_if(_history_validation_error(cluster.queue(*queue), limits, params))
+        _check_new_history(cluster.queue(*queue), limits, params)
         sources = histories.sources(queue)
         requested_limits = HistoryLimits(params.bytes, params.seconds)
         return Plan(
@@ -142,17 +149,17 @@ class KeepHistory(QueueOperation[KeepHistoryParameters]):
             effects=[Effect("create", "history", *queue)],
         )
 
-    def run(self, cluster: Cluster, params: KeepHistoryParameters, report: Report) -> dict[str, Any]:
+    def run(self, cluster: Cluster, params: KeepHistoryParameters, report: Report) -> KeepHistoryResult:
         histories = _histories(cluster)
         queue, keep = (params.vhost, params.name), params.keep
         if keep:
             histories.enable(queue, HistoryLimits(params.bytes, params.seconds))
         else:
             histories.disable(queue)
-        return {"keep": keep}
+        return KeepHistoryResult(keep=keep)
 
     def verify_result(
-        self, cluster: Cluster, params: KeepHistoryParameters, result: Mapping[str, Any]
+        self, cluster: Cluster, params: KeepHistoryParameters, result: KeepHistoryResult
     ) -> Iterable[str]:
         histories, queue = _histories(cluster), (params.vhost, params.name)
         stream, limits = histories.stream_name(queue), histories.limits_by_queue().get(queue)
@@ -172,8 +179,8 @@ class KeepHistory(QueueOperation[KeepHistoryParameters]):
                     "key": repr(binding.routing_key),
                 }
 
-    def summary(self, result: Mapping[str, Any]) -> str:
-        if result["keep"]:
+    def summary(self, result: KeepHistoryResult) -> str:
+        if result.keep:
             return _("Enabled history. New messages are retained from now on.")
         return _("Disabled history.")
 
@@ -187,29 +194,32 @@ def _histories(cluster: Cluster) -> Histories:
     return histories
 
 
-def _history_validation_error(
-    queue: Queue, limits: HistoryLimits | None, params: KeepHistoryParameters
-) -> str:
+def _check_new_history(queue: Queue, limits: HistoryLimits | None, params: KeepHistoryParameters) -> None:
+    """Raise ``PreconditionFailed`` unless a history can be enabled. ``limits`` are those of an existing one."""
     if limits is not None:
-        return _(
+        text = _(
             "History is already enabled (up to %(size)s, for %(time)s). To change the limits, disable it "
             "and enable it again."
-        ) % {"size": size(limits.bytes), "time": duration(limits.seconds)}
+        )
+        raise PreconditionFailed(text % {"size": size(limits.bytes), "time": duration(limits.seconds)})
     if queue.type == "stream":
-        return _("A stream retains its own messages, so you can already browse and replay its history.")
+        raise PreconditionFailed(
+            _("A stream retains its own messages, so you can already browse and replay its history.")
+        )
     if queue.exclusive or queue.auto_delete:
-        return _("History is not available for exclusive or auto-delete queues.")
+        raise PreconditionFailed(_("History is not available for exclusive or auto-delete queues."))
     for value, (minimum, _default, maximum), format_limit in (
         (params.bytes, HISTORY_BYTES_RANGE, size),
         (params.seconds, HISTORY_AGE_RANGE_S, duration),
     ):
         if not minimum <= value <= maximum:
-            return _("The history limit must be between %(minimum)s and %(maximum)s, not %(value)s.") % {
+            text = _("The history limit must be between %(minimum)s and %(maximum)s, not %(value)s.")
+            values = {
                 "minimum": format_limit(minimum),
                 "maximum": format_limit(maximum),
                 "value": format_limit(value),
             }
-    return ""
+            raise PreconditionFailed(text % values)
 
 
 def _history_lines(stream: str, limits: HistoryLimits, sources: HistorySources) -> Iterator[str]:
@@ -260,8 +270,6 @@ POLL_INTERVAL_S: Final = 0.5
 """Max interval between polls of the node that runs the replay."""
 NODE_TIMEOUT_S: Final = 10.0
 """Time for which the node that runs a replay may be unreachable before another node takes over."""
-COUNTER_NAMES: Final = ("published", "unroutable", "gone", "unreadable")
-"""The counters in a replay's stored result. ``gone`` counts messages that retention removed before the replay."""
 
 
 class ReplayParameters(MessageParameters, DestinationParameters):
@@ -294,7 +302,49 @@ class ReplayParameters(MessageParameters, DestinationParameters):
         return self.first, self.end or 0
 
 
-class ReplayOperation(MessageOperation[ReplayParameters], MessageTransfer[ReplayParameters]):
+class ReplayCounts(StoredModel):
+    """The messages that a replay has handled, by outcome."""
+
+    published: int = 0
+    unroutable: int = 0
+    gone: int = 0
+    """The messages that retention removed before the replay."""
+    unreadable: int = 0
+
+    @property
+    def handled(self) -> int:
+        return self.published + self.unroutable + self.gone + self.unreadable
+
+    def plus(self, other: ReplayCounts | Replay) -> ReplayCounts:
+        return ReplayCounts(
+            published=self.published + other.published,
+            unroutable=self.unroutable + other.unroutable,
+            gone=self.gone + other.gone,
+            unreadable=self.unreadable + other.unreadable,
+        )
+
+
+class ReplayCursor(ReplayCounts, DestinationCursor):
+    at: int | None = None
+    """The next position, or None before the first step."""
+    node: str | None = None
+    before: ReplayCounts = ReplayCounts()
+    """The part of the counts that precedes the node's current replay, which counts from zero."""
+
+    @property
+    def totals(self) -> ReplayCounts:
+        return ReplayCounts().plus(self)
+
+
+class ReplayResult(ReplayCounts, DestinationResult):
+    replay: str
+    """The ID in the headers of the messages."""
+
+
+class ReplayOperation(
+    MessageOperation[ReplayParameters, ReplayResult],
+    MessageTransfer[ReplayParameters, ReplayResult, ReplayCursor],
+):
     """Republishes messages from a queue's history. Planning resolves the filters to a range of positions.
 
     A node does the work (``engine/management/replay.py``) and the worker monitors it. If the worker dies, the next
@@ -306,6 +356,8 @@ class ReplayOperation(MessageOperation[ReplayParameters], MessageTransfer[Replay
     title = gettext_lazy("Replay")
     access = WRITES_QUEUES
     parameter_model = ReplayParameters
+    result_model = ReplayResult
+    cursor_model = ReplayCursor
 
     def extra_access(self, row: models.Cluster, params: ReplayParameters) -> Iterator[Access]:
         target = replay_target(params)
@@ -373,34 +425,38 @@ class ReplayOperation(MessageOperation[ReplayParameters], MessageTransfer[Replay
         return _destinations(cluster, params).transfers()
 
     def compare_counts(
-        self, cluster: Cluster, params: ReplayParameters, result: Mapping[str, Any]
+        self, cluster: Cluster, params: ReplayParameters, result: ReplayResult
     ) -> Iterable[CountComparison]:
-        handled = sum(result[name] for name in COUNTER_NAMES)
-        expected = max(params.count, handled)
-        if handled < expected and _skips_only_tracking_entries(cluster, params, result):
-            expected = handled
-        yield CountComparison(self.target(params), expected, result["published"])
-        yield from _destinations(cluster, params).compare_counts(
-            result, max(0, params.count - result["published"])
-        )
+        expected = max(params.count, result.handled)
+        if result.handled < expected and _skips_only_tracking_entries(cluster, params, result):
+            expected = result.handled
+        yield CountComparison(self.target(params), expected, result.published)
+        undelivered = max(0, params.count - result.published)
+        yield from _destinations(cluster, params).compare_counts(result, undelivered)
 
-    def steps(self, cluster: Cluster, job: Job[ReplayParameters]) -> Generator[Step, None, dict[str, Any]]:
-        monitor, destinations = ReplayMonitor(cluster, job), _destinations(cluster, job.params)
-        destinations.start(job)
+    def steps(
+        self, cluster: Cluster, job: Job[ReplayParameters, ReplayCursor]
+    ) -> Generator[Step[ReplayCursor], None, ReplayResult]:
+        monitor = ReplayMonitor(cluster, job)
+        destinations = _destinations(cluster, job.params)
+        destinations.start(job.cursor, was_interrupted=job.was_interrupted)
         poller = Poller(POLL_INTERVAL_S)
         try:
             while True:
                 destinations.recheck(monitor.count_handled)
                 monitor.poll()
                 step = monitor.step()
-                yield replace(step, cursor={**step.cursor, **destinations.as_json()})
+                step.cursor.baselines = destinations.baselines
+                yield step
                 if monitor.is_finished:
-                    return {**monitor.result(), **destinations.as_json()}
+                    return ReplayResult(
+                        **dict(monitor.result()), replay=job.params.replay, baselines=destinations.baselines
+                    )
                 poller.sleep()
         finally:
             monitor.stop()
 
-    def halt(self, cluster: Cluster, job: Job[ReplayParameters]) -> None:
+    def halt(self, cluster: Cluster, job: Job[ReplayParameters, ReplayCursor]) -> None:
         """Cancel the replay on every node, because the node saved with its progress may be out of date.
 
         Otherwise the node would keep replaying until it has not been polled for a minute.
@@ -413,46 +469,47 @@ class ReplayOperation(MessageOperation[ReplayParameters], MessageTransfer[Replay
             with suppress(ClusterError):
                 cluster.retained().replay_cancel(job.params.replay, node)
 
-    def partial_result(self, cursor: Mapping[str, Any]) -> dict[str, Any]:
-        return {name: cursor.get(name, 0) for name in COUNTER_NAMES}
+    def partial_result(self, cursor: ReplayCursor) -> ReplayCounts:
+        return cursor.totals
 
     def other_problems(
-        self, cluster: Cluster, params: ReplayParameters, result: Mapping[str, Any]
+        self, cluster: Cluster, params: ReplayParameters, result: ReplayResult
     ) -> Iterator[str]:
-        if result["unreadable"]:
+        if result.unreadable:
             yield _(
                 "Not replayed, because RabbitMQ cannot deliver them over AMQP 0-9-1: %s. The History page shows "
                 "their offsets."
-            ) % plurals.messages(result["unreadable"])
+            ) % plurals.messages(result.unreadable)
 
-    def summary(self, result: Mapping[str, Any]) -> str:
-        text = _("Replayed %s.") % plurals.messages(result["published"])
-        if result["unroutable"]:
-            text += " " + _("%s could not be routed.") % plurals.messages(result["unroutable"])
-        if result["gone"]:
+    def summary(self, result: ReplayResult) -> str:
+        text = _("Replayed %s.") % plurals.messages(result.published)
+        if result.unroutable:
+            text += " " + _("%s could not be routed.") % plurals.messages(result.unroutable)
+        if result.gone:
             text += " " + ngettext(
                 "%s message was removed by retention before it could be replayed.",
                 "%s messages were removed by retention before they could be replayed.",
-                result["gone"],
-            ) % (f"{result['gone']:,}")
+                result.gone,
+            ) % (f"{result.gone:,}")
         return text
 
 
 class ReplayMonitor:
     """Starts a replay on a node, polls its progress, and restarts it on another node if that node fails."""
 
-    def __init__(self, cluster: Cluster, job: Job[ReplayParameters]) -> None:
-        params, cursor = job.params, job.cursor
+    def __init__(self, cluster: Cluster, job: Job[ReplayParameters, ReplayCursor]) -> None:
+        params = job.params
+        cursor = job.cursor
         self._cluster = cluster
         self._retained = cluster.retained()
         self._was_interrupted = job.was_interrupted
         self._params = params
         self._rate = job.rate or 0
         self._name: str = params.replay
-        self._position: int = cursor.get("at", params.span[0])
-        self._earlier_counts = {name: cursor.get("before", {}).get(name, 0) for name in COUNTER_NAMES}
-        self._saved_counts = {name: cursor.get(name, 0) for name in COUNTER_NAMES}
-        self._node: str | None = cursor.get("node")
+        self._position = params.span[0] if cursor.at is None else cursor.at
+        self._earlier_counts = cursor.before
+        self._saved_counts = cursor.totals
+        self._node = cursor.node
         self._status: Replay | None = None
         self._unreachable_since: float | None = None
         self._has_started = False
@@ -474,7 +531,7 @@ class ReplayMonitor:
         """Return the number of messages that the replay has published or skipped so far."""
         if self._node is not None and self._cluster.histories() is None:
             self.poll()  # a node keeps publishing between polls, whereas the console publishes only during them
-        return sum(self._totals().values())
+        return self._totals().handled
 
     def poll(self) -> None:
         """Fetch the status from the node, or start the replay if no node is running it."""
@@ -515,7 +572,9 @@ class ReplayMonitor:
             self._name, queue, span, params.selection, replay_target(params), self._rate
         )
         self._was_interrupted = False
-        self._node, self._unreachable_since, self._has_started = self._status.node, None, True
+        self._node = self._status.node
+        self._unreachable_since = None
+        self._has_started = True
 
     def _find_running(self) -> Replay | None:
         """Return the replay's status if a node is already running it."""
@@ -529,19 +588,17 @@ class ReplayMonitor:
                 return status
         return None
 
-    def _totals(self) -> dict[str, int]:
-        status = self._status
-        if status is None:
-            return self._saved_counts
-        return {name: self._earlier_counts[name] + getattr(status, name) for name in COUNTER_NAMES}
+    def _totals(self) -> ReplayCounts:
+        return self._saved_counts if self._status is None else self._earlier_counts.plus(self._status)
 
-    def step(self) -> Step:
-        status, totals = self._status, self._totals()
+    def step(self) -> Step[ReplayCursor]:
+        status = self._status
+        totals = self._totals()
         at = self._position if status is None else status.cursor
-        cursor = {"at": at, "node": self._node, "before": self._earlier_counts, **totals}
+        cursor = ReplayCursor(**dict(totals), at=at, node=self._node, before=self._earlier_counts)
         first, end = self._params.span
         note = _("%(done)s replayed, at position %(at)s of %(end)s") % {
-            "done": plurals.messages(totals["published"]),
+            "done": plurals.messages(totals.published),
             "at": f"{at:,}",
             "end": f"{end:,}",
         }
@@ -551,13 +608,13 @@ class ReplayMonitor:
             note = _("waiting: %s") % status.waiting
         return Step(cursor, at - first, end - first, 0, note)
 
-    def result(self) -> dict[str, Any]:
-        totals = self._totals()
+    def result(self) -> ReplayCounts:
+        totals = self._totals().model_copy()
         if not criteria_of(self._params.selection) <= RANGE_CRITERIA - {"since", "until"}:
             # A broker cannot filter messages that it no longer has, so it also counts those that did not match.
-            missing = self._params.count - totals["published"] - totals["unroutable"]
-            totals["gone"] = min(totals["gone"], max(0, missing))
-        return {**totals, "replay": self._name}
+            missing = self._params.count - totals.published - totals.unroutable
+            totals.gone = min(totals.gone, max(0, missing))
+        return totals
 
     def stop(self) -> None:
         """Cancel the replay on the node, which keeps its position for the next attempt."""
@@ -584,9 +641,7 @@ def _estimate_volume_by_queue(
     return predict_routed_volumes(cluster, target.vhost, target.exchange or "", by_key)
 
 
-def _skips_only_tracking_entries(
-    cluster: Cluster, params: ReplayParameters, result: Mapping[str, Any]
-) -> bool:
+def _skips_only_tracking_entries(cluster: Cluster, params: ReplayParameters, result: ReplayResult) -> bool:
     """Return whether RabbitMQ's offset tracking entries explain why fewer messages were replayed than planned.
 
     Without a filter, the planned count is a number of stream offsets, which includes tracking entries. The other
@@ -595,7 +650,7 @@ def _skips_only_tracking_entries(
     if cluster.histories() is None or criteria_of(params.selection) - RANGE_CRITERIA:
         return False
     history = cluster.browser().bound(params.source, MessageSelection(history=True))
-    return bool(history.first <= params.span[0] + result["gone"])
+    return history.first <= params.span[0] + result.gone
 
 
 def replay_target(params: ReplayParameters) -> ReplayTarget:

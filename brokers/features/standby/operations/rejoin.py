@@ -5,7 +5,7 @@ from __future__ import annotations
 import secrets
 from collections.abc import Generator, Iterator, Mapping, Sequence
 from dataclasses import asdict, replace
-from typing import Any, ClassVar
+from typing import Any, ClassVar, cast
 
 from django.utils import timezone
 from pydantic import Field
@@ -21,7 +21,7 @@ from brokers.domain.counts import UNKNOWN
 from brokers.domain.effects import Effect, side_effect
 from brokers.features.backups.integrity import store_mismatch
 from brokers.features.backups.operations.backup import BackUp, BackUpParameters
-from brokers.features.backups.operations.verify import VerifyBackup, VerifyParameters
+from brokers.features.backups.operations.verify import VerifyBackup, VerifyParameters, verification_problems
 from brokers.features.standby.operations.base import SiteOperation
 from brokers.framework.generators import map_yields
 from brokers.framework.operations.base import (
@@ -35,6 +35,7 @@ from brokers.framework.operations.base import (
 )
 from brokers.framework.operations.cluster_checks import format_names
 from brokers.framework.operations.parameters import Internal, JsonObject, Parameters
+from brokers.framework.operations.results import Cursor
 from brokers.text import plurals
 from brokers.text.naming import queue_name
 from brokers.text.translatable import gettext as _
@@ -109,8 +110,10 @@ class Rejoin(SiteOperation[RejoinParameters], BackgroundOperation[RejoinParamete
             cursor["messages"] = yield from _save_stranded(cluster, job)
             yield Step(dict(cursor), note=_("saved the stranded messages"))
         if params.backup and "backup" not in cursor:
-            verification = VerifyBackup().steps(cluster, Job(job.pk, VerifyParameters(backup=params.backup)))
-            yield from map_yields(verification, lambda step: replace(step, cursor=cursor))
+            verification = VerifyBackup().steps(
+                cluster, VerifyBackup().new_job(VerifyParameters(backup=params.backup), job.pk)
+            )
+            yield from map_yields(verification, lambda step: replace(cast(Step, step), cursor=cursor))
             cursor["backup"] = params.backup
             yield Step(dict(cursor), note=_("verified the backup"))
         status = standby.status()
@@ -132,7 +135,7 @@ class Rejoin(SiteOperation[RejoinParameters], BackgroundOperation[RejoinParamete
         if (role := cluster.standby().status().role) != "standby":
             yield _("This site has the role %s instead of standby.") % role
         if params.backup:
-            yield from VerifyBackup().verify_result(cluster, VerifyParameters(backup=params.backup), result)
+            yield from verification_problems(params.backup)
 
     def summary(self, result: Mapping[str, Any]) -> str:
         if result["backup"] is None:
@@ -191,10 +194,10 @@ def _save_stranded(cluster: Cluster, job: Job[RejoinParameters]) -> Generator[St
     )
     # The backup records its progress in its own rows, so its cursor is not needed.
     result = yield from map_yields(
-        BackUp().steps(cluster, Job(job.pk, params)), lambda step: replace(step, cursor={})
+        BackUp().steps(cluster, BackUp().new_job(params, job.pk)), lambda step: step.with_cursor(Cursor())
     )
     refuse_if(join_texts(" ", BackUp().verify_result(cluster, params, result)))
-    return int(result["messages"])
+    return result.messages
 
 
 def _check_all_saved(params: RejoinParameters, status: SiteStatus, stranded: Sequence[StrandedQueue]) -> None:
