@@ -90,7 +90,9 @@ def _describe_default(field: DeclaredField) -> str:
     default = field.default
     if default is msgspec.NODEFAULT:
         return ""
-    if default is ... or field.name == "format":  # The default of a format is the release's.
+    if (
+        default is ... or default is msgspec.UNSET or field.name == "format"
+    ):  # The default of a format is the release's.
         return ", optional"
     if isinstance(default, Enum):
         return f" = {default.value!r}"
@@ -140,6 +142,8 @@ class TypeDescriber:
         if origin in (Union, UnionType):
             shapes = set()
             for member in arguments:
+                if member is msgspec.UnsetType:
+                    continue  # It stands for the absence of the field.
                 shape = self._describe(member, key, since, is_result)
                 if (
                     key[0]
@@ -287,6 +291,9 @@ def _describe_json_keys(module: str, path: str) -> Schema:
     for name in filter(None, path.split(".")):
         scope = next(node for node in ast.iter_child_nodes(scope) if getattr(node, "name", "") == name)
     keys: list[ast.expr | None] = []
+    if isinstance(scope, ast.ClassDef) and "Struct" in map(ast.unparse, scope.bases):
+        fields = [node for node in scope.body if isinstance(node, ast.AnnAssign)]
+        keys += [ast.Constant(ast.unparse(field.target)) for field in fields]
     for node in ast.walk(scope):
         if isinstance(node, ast.Dict):
             keys += node.keys

@@ -79,12 +79,15 @@ JSON_BUILDERS: Final = {
     "archiver.base_snapshots": ("BaseSnapshotWriter",),
     "backup_storage.signing": ("sign_document",),
     "control.protocol": ("ControlError.as_dict", "build_request", "split_data"),
-    "core.queue.state": ("QueueState.dump",),
+    "core.queue.snapshot_header": ("SnapshotHeader",),
     "links.federation": ("FederatedExchangeLink",),
     "links.shovel": ("Shovel", "_build_stream_progress"),
     "management.archive_lease": ("ArchiveLeaseApi._describe",),
 }
-"""The functions and classes that build or read JSON objects by hand, by module. The schema has their keys."""
+"""The functions and classes that build or read JSON objects by hand, by module. The schema has their keys.
+
+The keys of a ``Struct`` in this list are its fields.
+"""
 
 CONSTANT_MODULES: Final = (
     "backup_storage.archive.manifest",
@@ -106,6 +109,7 @@ DESCRIBED_ENCODERS: Final = (
     "core.metadata",
     "core.peer_messages",
     "core.queue.gate_record",
+    "core.queue.state",
     "credentials",
     "management.reading.snapshot",
     "node.cluster.notices",

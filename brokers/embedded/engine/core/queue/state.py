@@ -13,6 +13,8 @@ from collections.abc import Iterable, Iterator
 from hashlib import sha256
 from typing import Final, NamedTuple, TypeVar
 
+import msgspec
+
 from brokers.embedded.engine.core.messages.table_values import Arguments, to_compact_json
 from brokers.embedded.engine.core.queue import entries, offsets, source_entries
 from brokers.embedded.engine.core.queue.deduplication import DeduplicationCache
@@ -26,6 +28,7 @@ from brokers.embedded.engine.core.queue.positions import RUN_BYTES, Location, Po
 from brokers.embedded.engine.core.queue.priorities import Priorities
 from brokers.embedded.engine.core.queue.relocations import MovedMessages
 from brokers.embedded.engine.core.queue.retention import SAMPLE_INTERVAL_BYTES, LogSize, RetentionMarks
+from brokers.embedded.engine.core.queue.snapshot_header import SnapshotHeader, decode_header
 from brokers.embedded.engine.core.queue.source_entries import (
     Cursor,
     DeferredSettlements,
@@ -619,51 +622,6 @@ class QueueState:
 
     def dump(self) -> bytes:
         """Serialize the state as a JSON header followed by packed integers."""
-        # These keys are part of the snapshot format. "floor": all lower positions are settled. "refusals": partly
-        # rejected batches. "kept": the first retained position. "marked" and "logged": bytes ever published and
-        # logged. "moved": the end of the compacted positions. "columns": the lengths of the integer arrays.
-        head = {
-            "version": VERSION,
-            "applied": self.applied,
-            "checksum": self.checksum,
-            "next_position": self.next_position,
-            "messages": self.messages,
-            "bytes": self.bytes,
-            "watermark": self.watermark,
-            "redelivered_below": self.redelivered_below,
-            "published": self.published,
-            "settled_total": self.settled_total,
-            "floor": self.settled.floor,
-            "origins": list(self.origins.items()),
-            "flags": self.flags,
-            "refusals": [
-                [origin, list(by_serial.items())] for origin, by_serial in self.accepted_counts.items()
-            ],
-            "kept": self.kept,
-            "closed": self.closed,
-            "marked": self.marks.total,
-            "logged": self.log.total,
-            "moved": self.moved.end,
-            "priorities": None if self.priorities is None else self.priorities.max_priority,
-            "term_starts": self.term_starts,
-            "is_new_term": self.is_new_term,
-            "jumps": [self.jumps, self.is_jump_due],
-            "source": self.source,
-            "deferred": [
-                [batch.index, batch.body_bytes, list(batch.positions.runs())] for batch in self.deferred
-            ],
-            "promotion": self.promotion,
-        }
-        if self.priorities is not None and self.priorities.is_two_tier:
-            head["two_tier"] = True
-        if self.copies.by_group:
-            head["copies"] = self.copies.to_list()
-        if self.ttls:
-            head["ttls"] = self.ttls
-        if self.gate != OPEN_GATE:
-            head["gate"] = self.gate._asdict()
-        if self.consumer_nodes is not None:
-            head["consumer_nodes"] = [sorted(self.consumer_nodes.nodes), self.consumer_nodes.is_exclusive]
         # This blocks the event loop and the tables can be large, so pack whole columns at once.
         counted, dying, retried = sorted(self.counts), sorted(self.dying), sorted(self.retries)
         columns = [
@@ -679,24 +637,66 @@ class QueueState:
             array("Q", [] if self.priorities is None else self.priorities.to_ints()),
             array("Q", self.log.to_ints()),
         ]
-        head["columns"] = [len(column) for column in columns]
-        text = to_compact_json(head).encode()
+        head = self._build_header([len(column) for column in columns])
+        text = to_compact_json(msgspec.to_builtins(head)).encode()
         return b"".join((len(text).to_bytes(4, "big"), text, *(column.tobytes() for column in columns)))
+
+    def _build_header(self, column_lengths: list[int]) -> SnapshotHeader:
+        head = SnapshotHeader(
+            version=VERSION,
+            applied=self.applied,
+            checksum=self.checksum,
+            next_position=self.next_position,
+            messages=self.messages,
+            bytes=self.bytes,
+            watermark=self.watermark,
+            redelivered_below=self.redelivered_below,
+            published=self.published,
+            settled_total=self.settled_total,
+            floor=self.settled.floor,
+            origins=list(self.origins.items()),
+            flags=self.flags,
+            refusals=[
+                (origin, list(by_serial.items())) for origin, by_serial in self.accepted_counts.items()
+            ],
+            kept=self.kept,
+            closed=self.closed,
+            marked=self.marks.total,
+            logged=self.log.total,
+            moved=self.moved.end,
+            priorities=None if self.priorities is None else self.priorities.max_priority,
+            term_starts=self.term_starts,
+            is_new_term=self.is_new_term,
+            jumps=(self.jumps, self.is_jump_due),
+            source=self.source,
+            deferred=[
+                (batch.index, batch.body_bytes, list(batch.positions.runs())) for batch in self.deferred
+            ],
+            promotion=self.promotion,
+            columns=column_lengths,
+        )
+        if self.priorities is not None and self.priorities.is_two_tier:
+            head.two_tier = True
+        if self.copies.by_group:
+            head.copies = self.copies.to_list()
+        if self.ttls:
+            head.ttls = self.ttls
+        if self.gate != OPEN_GATE:
+            head.gate = self.gate._asdict()
+        if self.consumer_nodes is not None:
+            head.consumer_nodes = (sorted(self.consumer_nodes.nodes), self.consumer_nodes.is_exclusive)
+        return head
 
     @classmethod
     def load(cls, data: bytes) -> QueueState:
-        """Deserialize the output of ``dump``. Raise ``ValueError`` for an unsupported version."""
+        """Deserialize the output of ``dump``. Raise ``ValueError`` for an unsupported version or header."""
         if not data:
             return cls()
         size = int.from_bytes(data[:4], "big")
-        head = json.loads(data[4 : 4 + size])
-        if head["version"] != VERSION:
-            raise ValueError(
-                f"queue snapshot has version {head['version']}; this release supports version {VERSION}"
-            )
+        head = decode_header(data[4 : 4 + size], VERSION)
         columns = []
         offset = 4 + size
-        for length in head["columns"]:
+        for length in head.columns:
             column = array("Q", data[offset : offset + 8 * length])
             columns.append(column.tolist())
             offset += 8 * length
@@ -704,57 +704,50 @@ class QueueState:
             columns
         )
         state = cls()
-        for name in (
-            "applied",
-            "next_position",
-            "messages",
-            "bytes",
-            "watermark",
-            "redelivered_below",
-            "published",
-            "settled_total",
-            "flags",
-            "kept",
-            "checksum",
-            "closed",
-        ):
-            setattr(state, name, head[name])
-        state.settled = IntervalSet(
-            head["floor"], zip(settled_bounds[0::2], settled_bounds[1::2], strict=True)
-        )
+        state.applied = head.applied
+        state.next_position = head.next_position
+        state.messages = head.messages
+        state.bytes = head.bytes
+        state.watermark = head.watermark
+        state.redelivered_below = head.redelivered_below
+        state.published = head.published
+        state.settled_total = head.settled_total
+        state.flags = head.flags
+        state.kept = head.kept
+        state.checksum = head.checksum
+        state.closed = head.closed
+        state.settled = IntervalSet(head.floor, zip(settled_bounds[0::2], settled_bounds[1::2], strict=True))
         state.index = PositionIndex(index_ints)
-        for group, runs in head.get("copies", ()):
-            for first, end in runs:
-                state.copies.add(group, first, end)
-        state.ttls = [(position, ttl) for position, ttl in head.get("ttls", ())]
-        if "gate" in head:
-            state.gate = GateRecord(**head["gate"])
-        if "consumer_nodes" in head:
-            nodes, is_exclusive = head["consumer_nodes"]
+        if isinstance(head.copies, list):
+            for group, runs in head.copies:
+                for first, end in runs:
+                    state.copies.add(group, first, end)
+        if isinstance(head.ttls, list):
+            state.ttls = head.ttls
+        if isinstance(head.gate, dict):
+            state.gate = GateRecord(**head.gate)
+        if isinstance(head.consumer_nodes, tuple):
+            nodes, is_exclusive = head.consumer_nodes
             state.consumer_nodes = entries.ConsumerNodesRecord(frozenset(nodes), is_exclusive)
-        jumps, state.is_jump_due = head.get("jumps", ([], False))
-        state.jumps = [(position, first_offset) for position, first_offset in jumps]
-        if "source" in head:  # Older archives lack these keys.
-            state.term_starts, state.is_new_term = (
-                [*map(TermStart._make, head["term_starts"])],
-                head["is_new_term"],
-            )
-            state.source = head["source"] and Cursor(*head["source"])
-            state.promotion = head["promotion"] and Promotion(*head["promotion"])
-            state.deferred = [
-                DeferredSettlements(index, size, IntervalSet(0, map(tuple, runs)))
-                for index, size, runs in head["deferred"]
-            ]
-        state.marks = RetentionMarks.load(marks, head["marked"])
-        state.log = LogSize.load(head["logged"], log)
+        if isinstance(head.jumps, tuple):
+            state.jumps, state.is_jump_due = head.jumps
+        state.term_starts = head.term_starts
+        state.is_new_term = head.is_new_term
+        state.source = head.source
+        state.promotion = head.promotion
+        state.deferred = [
+            DeferredSettlements(index, size, IntervalSet(0, runs)) for index, size, runs in head.deferred
+        ]
+        state.marks = RetentionMarks.load(marks, head.marked)
+        state.log = LogSize.load(head.logged, log)
         state.journals = JournalIndex.load(journals)
-        state.moved = MovedMessages.load(head["moved"], moved)
+        state.moved = MovedMessages.load(head.moved, moved)
         state.counts = dict(zip(counts[0::2], counts[1::2], strict=True))
-        state.origins = dict(head["origins"])
-        if head["priorities"] is not None:
-            state.priorities = Priorities.load(head["priorities"], priorities, is_two_tier="two_tier" in head)
+        state.origins = dict(head.origins)
+        if head.priorities is not None:
+            state.priorities = Priorities.load(head.priorities, priorities, is_two_tier=head.two_tier is True)
         state.keys = DeduplicationCache.load(keys)
-        state.accepted_counts = {origin: dict(by_serial) for origin, by_serial in head["refusals"]}
+        state.accepted_counts = {origin: dict(by_serial) for origin, by_serial in head.refusals}
         for position, outcome, stamp in zip(dying[0::3], dying[1::3], dying[2::3], strict=True):
             state.dying[position] = Death(SettleOutcome(outcome), stamp)
         for position, attempts, due in zip(retries[0::3], retries[1::3], retries[2::3], strict=True):

@@ -1,0 +1,76 @@
+"""The JSON header of a queue's snapshot. ``QueueState`` is compiled, so it cannot declare a ``Struct`` itself."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+from msgspec import UNSET, Struct, UnsetType, convert
+
+from brokers.embedded.engine.core.queue.entries import Run
+from brokers.embedded.engine.core.queue.forwarding import CopiesStored
+from brokers.embedded.engine.core.queue.offsets import Jumps
+from brokers.embedded.engine.core.queue.source_entries import Cursor, Promotion
+from brokers.embedded.engine.core.queue.term_history import TermStart
+from brokers.embedded.engine.core.queue.ttl_history import TtlHistory
+
+
+class SnapshotHeader(Struct, kw_only=True):
+    """Most fields are the attributes of ``QueueState`` with the same name.
+
+    Older archives lack the fields that have a default. Those that are ``UNSET`` are not written.
+    """
+
+    version: int
+    applied: int
+    checksum: int
+    next_position: int
+    messages: int
+    bytes: int
+    watermark: int
+    redelivered_below: int
+    published: int
+    settled_total: int
+    floor: int
+    """All lower positions are settled."""
+    origins: list[tuple[int, int]]
+    flags: int
+    refusals: list[tuple[int, list[tuple[int, int]]]]
+    """The ``accepted_counts`` of the partly rejected batches."""
+    kept: int
+    closed: str
+    marked: int
+    """The bytes that were ever published. ``logged`` are those that were ever logged."""
+    logged: int
+    moved: int
+    """The end of the compacted positions."""
+    priorities: int | None
+    """The max priority."""
+    term_starts: list[TermStart] = []
+    is_new_term: bool = True
+    jumps: tuple[Jumps, bool] | UnsetType = UNSET
+    """``jumps`` and ``is_jump_due``."""
+    source: Cursor | None = None
+    deferred: list[tuple[int, int, list[Run]]] = []
+    """The log index, the body bytes and the positions of each deferred settlement."""
+    promotion: Promotion | None = None
+    two_tier: bool | UnsetType = UNSET
+    copies: list[CopiesStored] | UnsetType = UNSET
+    ttls: TtlHistory | UnsetType = UNSET
+    gate: dict[str, Any] | UnsetType = UNSET
+    """The fields of a ``GateRecord``, by name."""
+    consumer_nodes: tuple[list[int], bool] | UnsetType = UNSET
+    """The nodes, and ``is_exclusive``."""
+    columns: list[int]
+    """The lengths of the integer arrays that follow the header."""
+
+
+def decode_header(data: bytes, supported_version: int) -> SnapshotHeader:
+    """Raise ``ValueError`` if the header is invalid, or has another version."""
+    content = json.loads(data)  # msgspec's decoder rejects the surrogates in names that are not UTF-8.
+    version = content["version"]
+    if version != supported_version:
+        raise ValueError(
+            f"queue snapshot has version {version}; this release supports version {supported_version}"
+        )
+    return convert(content, SnapshotHeader)
