@@ -44,11 +44,16 @@ class LocalNode:
         """True once the node has registered and its metadata is current."""
         self.ready = asyncio.Event()
         """Set when the node accepts clients."""
-        self.shutdown_phase = ShutdownPhase.NONE
+        self.stopping_nodes: dict[int, int] = {}
+        """The ``ShutdownPhase`` of this node and of each connected peer, if it is stopping."""
+
+    @property
+    def shutdown_phase(self) -> int:
+        return self.stopping_nodes.get(self.me.id, ShutdownPhase.NONE)
 
     @property
     def is_stopping(self) -> bool:
-        return self.shutdown_phase is not ShutdownPhase.NONE
+        return self.me.id in self.stopping_nodes
 
 
 class Credentials:

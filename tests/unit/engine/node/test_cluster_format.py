@@ -130,7 +130,7 @@ def describe_pending_format(connected: dict[int, int], site_key: str, is_held: b
     return assemble(
         directory.ClusterDirectory,
         metadata=metadata,
-        local=SimpleNamespace(me=SimpleNamespace(id=1)),
+        local=SimpleNamespace(me=SimpleNamespace(id=1), stopping_nodes={}),
         peers=SimpleNamespace(connections=connections, format=NEWEST_FORMAT, is_format_held=is_held),
     ).describe_pending_format()
 

@@ -133,8 +133,8 @@ class QueueProxy:
         if self.is_unavailable:
             self.publishes.answer_buffered()
             self.settlements.complete_commits(is_successful=True)
-        if self.requests.limit_callbacks and (self.leader is None or self.is_unavailable):
-            self.requests.complete_limit_callbacks()
+        if self.requests.round_trips and (self.leader is None or self.is_unavailable):
+            self.requests.complete_round_trips()
         if self.publishes.sent_serial < self.publishes.serial:
             self.publishes.send_pending_batches()
         if self.consumers.drained:
@@ -203,7 +203,7 @@ class QueueProxy:
 
     def _follows_deliveries(self, message: m.Message) -> bool:
         if isinstance(message, m.QueryResponse):
-            return message.request in self.requests.limit_callbacks
+            return message.request in self.requests.round_trips
         return isinstance(message, m.Deliver | m.GetResponse | m.ReaderAttached)
 
     def on_hello(self, node: int, message: m.Hello) -> None:
@@ -225,7 +225,7 @@ class QueueProxy:
         self.consumers.resend_gets(node)
         self.requests.resend()
         self.send(node, m.Resumed(self.group, message.term))
-        self.requests.complete_limit_callbacks()
+        self.requests.complete_round_trips()
 
     def set_unavailable(self, is_unavailable: bool) -> None:
         if is_unavailable != self.is_unavailable:

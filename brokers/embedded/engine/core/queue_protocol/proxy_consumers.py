@@ -196,7 +196,7 @@ class ProxyConsumers:
         limit = (prefetch, proxied.windowed) if granted_credit is None else (granted_credit, True)
         self._proxy.send_to_leader(m.Limit(self._proxy.group, number, *limit))
         if on_applied is not None:
-            self._proxy.requests.await_limit(on_applied)
+            self._proxy.requests.await_round_trip(on_applied)
 
     def cancel(self, consumer: ClientConsumer) -> None:
         """Stop deliveries to ``consumer``. It keeps its unacked messages."""

@@ -36,8 +36,8 @@ class ProxyRequests:
         self.owes_dead_letters = False
         """True if the leader has closed the queue, but could not forward all of its dead letters in time."""
         self.pending: dict[int, _PendingRequest] = {}
-        self.limit_callbacks: dict[int, Callable[[], None]] = {}
-        """Callbacks that wait for the leader to apply a prefetch limit, by request number."""
+        self.round_trips: dict[int, Callable[[], None]] = {}
+        """The callbacks of ``await_round_trip``, by request number."""
 
     def count_or_purge(self, purge: bool, done: Callable[[int | None, int], None]) -> int:
         """Count or purge the ready messages. Return a request number for ``withdraw``.
@@ -54,9 +54,12 @@ class ProxyRequests:
         """
         return self._request(m.Close(self._proxy.group, self._next_request, if_unused, if_empty), done)
 
-    def await_limit(self, on_applied: Callable[[], None]) -> None:
-        """Call ``on_applied`` once the leader has applied the prefetch limit that was just sent, or is lost."""
-        self.limit_callbacks[self._next_request] = on_applied
+    def await_round_trip(self, on_done: Callable[[], None]) -> None:
+        """Call ``on_done`` once the leader has handled all that was sent to it so far, or is lost.
+
+        The deliveries that the leader has sent until then arrive first.
+        """
+        self.round_trips[self._next_request] = on_done
         if self._proxy.is_unavailable:
             self._proxy.schedule_flush()
         self._proxy.send_to_leader(m.Query(self._proxy.group, self._next_request, False))
@@ -99,17 +102,18 @@ class ProxyRequests:
         self.owes_dead_letters |= message.owes_dead_letters
         if message.request in self.pending:
             self.pending.pop(message.request).done(message.ready, message.consumers)
-        elif message.request in self.limit_callbacks:
-            self.limit_callbacks.pop(message.request)()
+        elif message.request in self.round_trips:
+            self.round_trips.pop(message.request)()
 
-    def complete_limit_callbacks(self) -> None:
-        """Complete the prefetch changes that a lost leader will not confirm.
+    def complete_round_trips(self) -> None:
+        """Complete the round trips that a lost leader will not answer.
 
-        The next leader gets the new limits.
+        The next leader gets any new prefetch limits.
         """
-        limits, self.limit_callbacks = self.limit_callbacks, {}
-        for on_applied in limits.values():
-            on_applied()
+        callbacks = self.round_trips
+        self.round_trips = {}
+        for on_done in callbacks.values():
+            on_done()
 
     def on_queue_closed(self) -> None:
         """Complete all pending requests without the leader, because the queue is deleted or has crashed."""

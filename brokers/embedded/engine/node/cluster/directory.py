@@ -24,8 +24,7 @@ class ClusterDirectory:
         self._local = local
         self._peers = peers
         self._lease = lease
-        self.stopping_nodes: dict[int, int] = {}
-        """The ``ShutdownPhase`` of this node and of each connected peer, if it is stopping."""
+        self.stopping_nodes = local.stopping_nodes
         self.last_frame_at: dict[int, float] = {}
         """Event loop time of the latest message from each peer. Written by ``PeerDispatcher``."""
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Collection
+from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from brokers.embedded.engine.core.amqp.methods import ExchangeDeclare, Method, QueueDeclare
@@ -74,6 +75,18 @@ def _is_deleted_with_node(vhost: VHost, target: Destination, node: int) -> bool:
     return True
 
 
+@dataclass(slots=True)
+class _Member:
+    """This node's view of one member of the cluster."""
+
+    without_lease_since: float | None = None
+    is_unavailable: bool = False
+    absent_for_s: float | None = None
+    """None while it is connected, and until this node has noticed its absence while holding a lease."""
+    is_lost: bool = False
+    is_deletion_logged: bool = False
+
+
 class LostNodes:
     """Tracks how long each peer has been unreachable, and declares it lost after a timeout."""
 
@@ -87,19 +100,16 @@ class LostNodes:
         self._lease = cluster.lease
         self._queues = queues
         self._isolation = isolation
-        self._absent_for_s: dict[int, float] = {}
+        self._members: dict[int, _Member] = {}
+        """The members at the last tick, including this node."""
         self._last_tick_at = self._scheduler.running_time()
-        self._members: set[int] = set()
-        self._lost: set[int] = set()
         self._proposed_index = 0
-        self._reported: set[int] = set()
-        self._without_lease_since: dict[int, float] = {}
-        self._unavailable: set[int] = set()
         cluster.scheduler.on_tick(Phase.ISOLATION, self.tick, is_pending=self._needs_tick)
 
     def unreachable(self) -> set[int]:
         """Return the nodes that have no connection but may still have clients."""
-        gone = self._lost | self._peers.stopped | self._lease.released
+        lost = {node for node, member in self._members.items() if member.is_lost}
+        gone = lost | self._peers.stopped | self._lease.released
         return self._metadata.state.nodes.keys() - self._directory.live_nodes() - gone
 
     def is_silent(self, node: int) -> bool:
@@ -108,7 +118,7 @@ class LostNodes:
         return not is_alive and (node in self._peers.connections or node in self.unreachable())
 
     def is_lost(self, node: int) -> bool:
-        return node in self._lost
+        return node in self._members and self._members[node].is_lost
 
     def undecided(self) -> list[int]:
         """Return the peers whose transient queues are about to be deleted or declared unavailable."""
@@ -119,7 +129,8 @@ class LostNodes:
         node = other.id
         if node in self._peers.connections:
             return node in self._directory.stopping_nodes or self._has_restarted(other)
-        return node not in self._unavailable or node in self._lost or self._is_checking_exit(node)
+        member = self._members.get(node)
+        return member is None or not member.is_unavailable or member.is_lost or self._is_checking_exit(node)
 
     def _has_restarted(self, other: NodeInfo) -> bool:
         """Return whether a new process of a node has connected, but has not registered yet."""
@@ -127,59 +138,72 @@ class LostNodes:
         return connection is not None and connection.boot != other.boot
 
     def _is_checking_exit(self, node: int) -> bool:
-        is_open = node in self._peers.stopped and node not in self._lost
-        return is_open and self._absent_for_s.get(node, 0.0) < EXIT_CHECK_S
+        member = self._members[node]
+        is_open = node in self._peers.stopped and not member.is_lost
+        return is_open and (member.absent_for_s or 0.0) < EXIT_CHECK_S
 
     def _needs_tick(self) -> bool:
-        for node in self._without_lease_since:
-            if node not in self._unavailable or self._lease.is_held_by(node) or self._is_checking_exit(node):
+        for node, member in self._members.items():
+            if member.without_lease_since is None:
+                continue
+            if not member.is_unavailable or self._lease.is_held_by(node) or self._is_checking_exit(node):
                 return True
         return False
 
     def tick(self) -> None:
+        nodes = self._metadata.state.nodes
+        for added in nodes.keys() - self._members.keys():
+            self._members[added] = _Member()
         self._find_unavailable()
+        for removed in self._members.keys() - nodes.keys():
+            del self._members[removed]
+            self._queues.leaders.peer_lost(removed)
         self._find_lost()
 
     def _find_unavailable(self) -> None:
         lease = self._lease
-        previous = self._without_lease_since
-        self._without_lease_since = {
-            node: previous.get(node) or monotonic_s()
-            for node in self._metadata.state.nodes
-            if node != self._local.me.id and not lease.is_held_by(node)
-        }
-        if not (previous or self._without_lease_since):
-            return
-        if self._without_lease_since.keys() - previous.keys():
-            lease.renew_soon()
-        # A node that is cut off sees its peers fail while its own lease is still valid. It must confirm nothing.
-        self._unavailable = {
-            node for node, since in self._without_lease_since.items() if lease.is_renewed_since(since)
-        }
-        self._queues.set_unavailable_homes(self._unavailable)
+        may_have_changed = False
+        for node, member in self._members.items():
+            if (
+                node != self._local.me.id
+                and node in self._metadata.state.nodes
+                and not lease.is_held_by(node)
+            ):
+                if member.without_lease_since is None:
+                    member.without_lease_since = monotonic_s()
+                    lease.renew_soon()
+                # A node that is cut off sees its peers fail while its own lease is still valid. It must confirm
+                # nothing.
+                member.is_unavailable = lease.is_renewed_since(member.without_lease_since)
+                may_have_changed = True
+            elif member.without_lease_since is not None:
+                member.without_lease_since = None
+                member.is_unavailable = False
+                may_have_changed = True
+        if may_have_changed:
+            unavailable = {node for node, member in self._members.items() if member.is_unavailable}
+            self._queues.set_unavailable_homes(unavailable)
 
     def _find_lost(self) -> None:
-        now, has_lease = self._scheduler.running_time(), self._lease.is_current()
-        elapsed_s, self._last_tick_at = now - self._last_tick_at, now
-        nodes = self._metadata.state.nodes
-        for removed in self._members - nodes.keys():
-            self._queues.leaders.peer_lost(removed)
-        self._members = set(nodes)
-        for other in list(nodes.values()):
+        now = self._scheduler.running_time()
+        has_lease = self._lease.is_current()
+        elapsed_s = now - self._last_tick_at
+        self._last_tick_at = now
+        for other in list(self._metadata.state.nodes.values()):
+            member = self._members[other.id]
             if other.id == self._local.me.id or other.id in self._peers.connections:
-                self._absent_for_s.pop(other.id, None)
-                self._lost.discard(other.id)
+                member.absent_for_s = None
+                member.is_lost = False
                 if self._has_restarted(other):  # Its own registration can take minutes.
                     self._delete_transient_queues(other)
                 else:
-                    self._reported.discard(other.id)
+                    member.is_deletion_logged = False
             elif has_lease:  # Otherwise, this node may be the one that is cut off.
                 # The first interval does not count, because the peer may have disconnected at its end.
-                absent_for_s = self._absent_for_s[other.id] = (
-                    self._absent_for_s.get(other.id, -elapsed_s) + elapsed_s
-                )
+                absent_for_s = 0.0 if member.absent_for_s is None else member.absent_for_s + elapsed_s
+                member.absent_for_s = absent_for_s
                 is_overdue = absent_for_s >= self._isolation.timeout_s + ISOLATION_MARGIN_S
-                if is_overdue or other.id in self._lost or self._check_exited(other.id, absent_for_s):
+                if is_overdue or member.is_lost or self._check_exited(other.id, absent_for_s):
                     self._declare_lost(other)
 
     def _check_exited(self, node: int, absent_for_s: float) -> bool:
@@ -193,8 +217,9 @@ class LostNodes:
         return absent_for_s >= LEASE_S and not self._lease.may_be_held_by(node)
 
     def _declare_lost(self, other: NodeInfo) -> None:
-        if other.id not in self._lost:
-            self._lost.add(other.id)
+        member = self._members[other.id]
+        if not member.is_lost:
+            member.is_lost = True
             self._queues.leaders.peer_lost(other.id)
         self._delete_transient_queues(other)
 
@@ -208,8 +233,9 @@ class LostNodes:
             >= min(self._proposed_index, replication.multi.status(METADATA_GROUP).last)
             and self._metadata.state.transient_queues_on(other.id)
         ):
-            if other.id not in self._reported:
-                self._reported.add(other.id)
+            member = self._members[other.id]
+            if not member.is_deletion_logged:
+                member.is_deletion_logged = True
                 _log.warning("%s is lost: deleting its transient queues", other.name)
             # Proposed directly, not submitted: the verdict must never be forwarded to a later leader.
             verdict = commands.Proposal(

@@ -90,7 +90,6 @@ class Shutdown:
         await self._wait_until(lambda: not transfer(), timeout_s)
 
     def _enter(self, phase: ShutdownPhase) -> None:
-        self._local.shutdown_phase = phase
         self._directory.stopping_nodes[self._local.me.id] = phase
         self._report()
 
@@ -107,7 +106,7 @@ class Shutdown:
         # A leader's reply follows its deliveries, which would be marked as redelivered if they arrived too late.
         for proxy in self._queues.proxies.values():
             if proxy.consumers.by_number:
-                proxy.requests.await_limit(lambda: None)
+                proxy.requests.await_round_trip(lambda: None)
         await self._wait_until(self._are_clients_idle, CLIENT_GRACE_S)
         self._sockets.close_all("broker is shutting down")
         # The clients declare their transient queues again on other nodes, which wait for this deletion.
@@ -121,7 +120,7 @@ class Shutdown:
             return False
         return not any(
             proxy.publishes.unconfirmed
-            or proxy.requests.limit_callbacks
+            or proxy.requests.round_trips
             or any(proxied.consumer.unsettled for proxied in proxy.consumers.by_number.values())
             for proxy in self._queues.proxies.values()
         )
