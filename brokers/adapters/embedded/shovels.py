@@ -52,12 +52,12 @@ class EmbeddedShovels(ControlCalls, Shovels):
     def restart(self, key: LinkKey) -> None:
         self._call(api.RestartLink(**key._asdict()))
 
-    def invalid_reason(self, key: LinkKey, value: Mapping[str, Any]) -> str:
+    def invalid_reason(self, key: LinkKey, value: Mapping[str, Any]) -> str | None:
         try:
             parse_link(key.component, value)
         except ValueError as error:
             return _("Invalid definition: %s.") % error
-        return ""
+        return None
 
     def test_connection(self, key: LinkKey, value: Mapping[str, Any]) -> None:
         if errors := self._call(api.CheckLinkConnection(**key._asdict(), value=value)):

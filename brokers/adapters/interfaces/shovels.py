@@ -143,9 +143,9 @@ class Shovels(ABC):
     def restart(self, key: LinkKey) -> None:
         """Reconnect the links of a definition."""
 
-    def invalid_reason(self, key: LinkKey, value: Mapping[str, Any]) -> str:
-        """Return why the broker would reject a definition, or "" if no reason is known."""
-        return ""
+    def invalid_reason(self, key: LinkKey, value: Mapping[str, Any]) -> str | None:
+        """Return why the broker would reject a definition, or None if no reason is known."""
+        return None
 
     def test_connection(self, key: LinkKey, value: Mapping[str, Any]) -> None:
         """Raise ``RequestRejected`` unless the broker can log in with every URI in ``value``."""

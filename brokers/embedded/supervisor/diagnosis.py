@@ -85,10 +85,10 @@ def _leaderless_queues(snapshot: Mapping[str, Any]) -> list[Mapping[str, Any]]:
 
 def _cause(
     replicas: Sequence[Survivor], members: Collection[str], names: Mapping[int, str], down: Sequence[str]
-) -> str:
-    """Return why a group cannot elect a leader, or an empty string if it can."""
+) -> str | None:
+    """Return why a group cannot elect a leader, or None if it can."""
     if has_majority(replicas):
-        return ""
+        return None
     # During a membership change, the voters differ from the members that the topology lists.
     voters = {names.get(node) for node in most_complete(replicas).voters} if replicas else set()
     abstaining = [replica for replica in replicas if replica.node not in voting_nodes(replicas)]

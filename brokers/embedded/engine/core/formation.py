@@ -220,8 +220,8 @@ def _is_scale_up_pod(host: str, size: int) -> bool:
 
 def _reason_not_to_create(
     me: EmptyMachine, size: int, answers: Answers, empty: Mapping[str, EmptyMachine]
-) -> str:
-    """Return why these answers do not permit creating a new cluster, or an empty string."""
+) -> str | None:
+    """Return why these answers do not permit creating a new cluster, or None."""
     silent = [
         f"{address} ({answer.reason})"
         for address, answer in answers.items()
@@ -244,7 +244,7 @@ def _reason_not_to_create(
         return f"waiting for {size} machines, but MQ_PEERS leads to {len(empty)}: {_join_sorted(empty) or 'none'}"
     if me.machine not in [answer.machine for answer in empty.values()]:
         return f"waiting for the peers to found the cluster, because MQ_PEERS does not list {me.machine.host}"
-    return ""
+    return None
 
 
 def _await_outcome(plan: Plan, empty: Mapping[str, EmptyMachine]) -> Action:

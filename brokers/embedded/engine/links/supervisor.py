@@ -188,14 +188,14 @@ class LinkSupervisor(LinkHost):
         return replace(spec.row, state="starting") if self.is_active() else spec.row
 
     async def check_connections(self, parameter: Parameter) -> list[str]:
-        async def check(uri: AmqpUri) -> str:
+        async def check(uri: AmqpUri) -> str | None:
             try:
                 async with asyncio.timeout(CONNECT_TIMEOUT_MS / 1000):
                     client = await self.connect(uri, parameter, "Connection test")
                     await client.close()
             except Exception as error:
                 return f"{uri}: {describe_error(error)}"
-            return ""
+            return None
 
         uris = (
             []

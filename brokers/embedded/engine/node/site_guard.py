@@ -87,13 +87,13 @@ class SiteGuard:
     def is_active(self) -> bool:
         return self._metadata.state.site.role == "primary" and not self.is_lag_exceeded()
 
-    def refusal(self) -> str:
-        """Return the reason why applications may not connect, or an empty string."""
+    def refusal(self) -> str | None:
+        """Return the reason why applications may not connect, or None."""
         if self.site.role != "primary":
             return self.site.refusal()
         if self.is_lag_exceeded() and monotonic_s() - self._unblocked_at >= REFUSE_CLIENTS_AFTER_S:
             return f"{LAG_EXCEEDED}, and may have been promoted; connect to the active site"
-        return ""
+        return None
 
     def tick(self) -> None:
         """Note when the primary was last allowed to serve, and when the standby's progress was last committed."""

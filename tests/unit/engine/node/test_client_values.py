@@ -157,7 +157,7 @@ def test_login_handles_arbitrary_bytes_and_the_console_credential(
     async def login() -> AmqpError | None:
         answer: asyncio.Future[AmqpError | None] = asyncio.get_running_loop().create_future()
         connection: Any = Mock(
-            mechanism="AMQPLAIN", loopback=True, login_restriction="", peer="127.0.0.1:1 -> 127.0.0.1:2"
+            mechanism="AMQPLAIN", loopback=True, login_restriction=None, peer="127.0.0.1:1 -> 127.0.0.1:2"
         )
         Logins(Metadata(), Keyring(b"its own"), asyncio.get_running_loop(), Mock()).check(
             connection, user, password, answer.set_result

@@ -256,13 +256,15 @@ class Connection:
         return principal if self.client_id is None else MqttClient(principal, self.client_id)
 
     @property
-    def login_restriction(self) -> str:
-        """Why applications may not log in with this connection's port or mechanism. Empty if they may."""
+    def login_restriction(self) -> str | None:
+        """Why applications may not log in with this connection's port or mechanism. None if they may."""
         if self.is_tunneled:
             return "the cluster port is reserved for the console"
         if self.settings.requires_tls and not self.tls:
             return "TLS is required"
-        return "" if self.mechanism in self.settings.mechanisms else f"mechanism {self.mechanism} is disabled"
+        return (
+            None if self.mechanism in self.settings.mechanisms else f"mechanism {self.mechanism} is disabled"
+        )
 
     def may_impersonate(self) -> bool:
         return self.broker.router.may_impersonate(self)

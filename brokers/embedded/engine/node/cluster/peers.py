@@ -444,8 +444,10 @@ class Peers:
         if position != ZERO_POSITION:
             self._sync_marker.record(node, boot, position)
 
-    def rejection_reason(self, hello: auth.PeerHello, expected: int | None, certificate: str = "") -> str:
-        """Return why a peer that knows the secret must still be rejected, or an empty string."""
+    def rejection_reason(
+        self, hello: auth.PeerHello, expected: int | None, certificate: str = ""
+    ) -> str | None:
+        """Return why a peer that knows the secret must still be rejected, or None."""
         if hello.cluster != self._cluster:
             return f"the peer belongs to cluster {hello.cluster!r}, not {self._cluster!r}"
         if hello.newest < self.format:
@@ -470,20 +472,20 @@ class Peers:
             return (
                 f"another process is still connected as node {node_id}; a copied volume must not be started"
             )
-        return ""
+        return None
 
-    def address_problem(self, hello: auth.PeerHello, expected: int | None) -> str:
-        """Return an error text if the peer has an unexpected node ID or an unverified new host, or else ""."""
+    def address_problem(self, hello: auth.PeerHello, expected: int | None) -> str | None:
+        """Return an error text if the peer has an unexpected node ID or an unverified new host, or else None."""
         node_id = hello.id
         if hello.cluster != self._cluster:
-            return ""
+            return None
         if node_id == self._me.id or (expected is not None and node_id != expected):
             return f"the peer is node {node_id}, but node {expected} was expected"
         known = self._peer_configs.get(node_id)
         if self._tls is not None and known is not None and hello.host != known.host:
             # It may be a copy of that node. ``PeerLocator`` decides.
             return f"the move of {known.name} from {known.host} to {hello.host!r:.260} is not verified yet"
-        return ""
+        return None
 
     def is_trusted(self, node: Any, certificate: str) -> bool:
         """Return whether ``certificate`` identifies the machine of the peer ``node``."""

@@ -144,8 +144,8 @@ class AuthChain:
         deadline = self._scheduler.loop.time() + HTTP_LOGIN_TIMEOUT_S
         self.start(run())
 
-    async def _check_login(self, attempt: _Attempt) -> str:
-        """Return why the login is refused, or an empty string. The throttle counts the whole chain once."""
+    async def _check_login(self, attempt: _Attempt) -> str | None:
+        """Return why the login is refused, or None. The throttle counts the whole chain once."""
         user, source = attempt.user, attempt.source
         throttle, clock = self._logins.throttle, self._scheduler.loop.time
         internal = self._metadata.state.users.get(user)
@@ -162,7 +162,7 @@ class AuthChain:
         await asyncio.sleep(delay_s)
         if self._metadata.state.users.get(user) != internal:
             return "the user was changed during the login"
-        return "" if is_accepted else f"not accepted by {', '.join(self.backends)}"
+        return None if is_accepted else f"not accepted by {', '.join(self.backends)}"
 
     async def _try_backend(self, attempt: _Attempt, backend: str) -> bool:
         authn, _, authz = backend.partition("/")

@@ -342,8 +342,10 @@ class PendingCleanups:
             done()
 
 
-def _timeout_reason(dependency: Dependency, waited_s: float, grace_s: float, *, is_isolated: bool) -> str:
-    """Return why a request fails now, or an empty string if it may wait longer."""
+def _timeout_reason(
+    dependency: Dependency, waited_s: float, grace_s: float, *, is_isolated: bool
+) -> str | None:
+    """Return why a request fails now, or None if it may wait longer."""
     name, timeout_s = dependency.name, NO_LEADER_TIMEOUT_S + grace_s
     if dependency.has_leader():
         if waited_s >= LEADER_TIMEOUT_S:
@@ -357,4 +359,4 @@ def _timeout_reason(dependency: Dependency, waited_s: float, grace_s: float, *, 
         )
     elif waited_s >= timeout_s:
         return f"{name} has had no leader for {timeout_s:g} s: a majority of its replicas is unreachable"
-    return ""
+    return None

@@ -103,8 +103,8 @@ class Revocation:
     def forget(self, connection: ClientConnection) -> None:
         self._reviews.pop(connection, None)
 
-    def reason_to_close(self, connection: ClientConnection) -> str:
-        """Return why the connection's login or virtual host is no longer valid, or an empty string."""
+    def reason_to_close(self, connection: ClientConnection) -> str | None:
+        """Return why the connection's login or virtual host is no longer valid, or None."""
         state, name, vhost = self._metadata.state, connection.user, connection.vhost
         user = state.users.get(name)
         if connection.account is not None:
@@ -119,16 +119,16 @@ class Revocation:
             if user.password_hash != connection.password_hash:
                 return f"password of user '{name}' was changed"
         if not vhost:
-            return ""
+            return None
         if vhost not in state.vhosts:
             return f"vhost '{vhost}' is deleted"
         if _has_remote_permissions(connection):
-            return ""
+            return None
         try:
             self._metadata.check_open(connection.principal, vhost)
         except AmqpError:
             return f"access to vhost '{vhost}' was revoked for user '{name}'"
-        return ""
+        return None
 
     def _continue_permission_check(self, connection: ClientConnection, steps: Steps) -> None:
         if connection not in self._reviews:
