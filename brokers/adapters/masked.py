@@ -14,6 +14,7 @@ from functools import cache, partial
 from typing import Any, Final
 
 from django.utils.crypto import salted_hmac
+from msgspec import structs
 
 from brokers.adapters.control.mqtt import RETAINED_QUEUE, Mqtt, MqttSessionDetails, RetainedPage
 from brokers.adapters.control.traffic_control import MessageGroup, MessageGroups, TrafficControl
@@ -200,7 +201,7 @@ class Masker:
     def _last_values(self, mqtt: Mqtt, vhost: str, topic_filter: str, *args: int) -> RetainedPage:
         self.reject_filter((vhost, RETAINED_QUEUE), topic_filter)
         page = mqtt.retained_messages(vhost, topic_filter, *args)
-        return {**page, "messages": self.mask_messages((vhost, RETAINED_QUEUE), page["messages"])}
+        return structs.replace(page, messages=self.mask_messages((vhost, RETAINED_QUEUE), page.messages))
 
     def _tail(self, cluster: Cluster, source: TailSource) -> Tail:
         if not self.mask_for(source.vhost):

@@ -53,7 +53,7 @@ def update_compiled() -> None:
 
 def verify(control: ControlClient, node: str, build: str) -> None:
     """Raise ``MeasurementError`` unless the running node reports ``build``."""
-    if (reported := control.send(api.Ping(), node=node)["build"]) != build:
+    if (reported := control.send(api.Ping(), node=node).build) != build:
         raise MeasurementError(f"{node} runs the {reported} build instead of the {build} one")
 
 

@@ -107,8 +107,8 @@ class Deployment:
             _call_management(self.rabbit, "POST", "definitions", definitions)
         elif self.cluster is not None:
             imported = self.cluster.control.send(api.ImportDefinitions(definitions=definitions))
-            if imported["conflicts"]:
-                raise MeasurementError(f"the import of queues failed: {imported['conflicts'][0]}")
+            if imported.conflicts:
+                raise MeasurementError(f"the import of queues failed: {imported.conflicts[0]}")
 
     def add_imported_queues(self, count: int) -> None:
         names = [f"imported-{len(self.imported_queues) + number}" for number in range(count)]

@@ -72,7 +72,7 @@ def _standby_site(trial: Trial) -> Iterator[tuple[Cluster, float]]:
         delay_proxy([node.peer for node in standby.config.nodes], ROUND_TRIP_MS / 1000) as standby_addresses,
     ):
         standby.start()
-        invitation = primary.control.send(api.StandbyInvite(addresses=primary_addresses))["invitation"]
+        invitation = primary.control.send(api.StandbyInvite(addresses=primary_addresses)).invitation
         started_at = time.perf_counter()
         standby.control.send(api.StandbyFollow(invitation, addresses=standby_addresses))
         while not (status := _status(primary)).promotable:

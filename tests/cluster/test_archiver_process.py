@@ -212,7 +212,7 @@ def test_archive_follows_the_primary_site(
     def wait_until_active(site: Cluster) -> None:
         until(lambda: site.control.send(api.StandbyStatus()).is_active, "the site is active")
 
-    site_b.control.send(api.StandbyFollow(site_a.control.send(api.StandbyInvite())["invitation"]))
+    site_b.control.send(api.StandbyFollow(site_a.control.send(api.StandbyInvite()).invitation))
     assert site_b.control.send(api.GetArchiveState()).config is None
     site_b.control.send(api.ConfigureArchive(config))
     wait_until_replicated(site_b)

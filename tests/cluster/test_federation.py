@@ -127,7 +127,7 @@ def test_promoted_standby_continues_with_the_upstream_queue(
     upstream.publish("a", "b")
     rehearsal = make_cluster(1).start()
     rehearsal.control.send(
-        api.StandbyFollow(standby.control.send(api.StandbyInvite(rehearsal=True))["invitation"])
+        api.StandbyFollow(standby.control.send(api.StandbyInvite(rehearsal=True)).invitation)
     )
     rehearsal.wait_for(lambda: status(rehearsal).promotable, "the copy is complete")
     rehearsal.control.send(api.StandbyPromote(status(rehearsal).epoch, force=True, skip_wait=True))

@@ -65,7 +65,7 @@ class Site:
         self.cluster.wait_for(lambda: self.cluster.queue(queue)["messages"] == count, f"{queue} has {count}")
 
     def retained(self, topic_filter: str = "") -> dict[str, str]:
-        messages = self.mqtt.retained_messages("/", topic_filter, 0, 50, 100)["messages"]
+        messages = self.mqtt.retained_messages("/", topic_filter, 0, 50, 100).messages
         return {topic_of(message): message["payload"] for message in messages}
 
 
@@ -160,8 +160,8 @@ def test_only_the_previewed_retained_message_is_deleted(site: Site) -> None:
         assert list(site.retained()) == ["$state", "a", "a/b", "b/b", "c"]
         assert list(site.retained("+/b")) == ["a/b", "b/b"]
         page = site.mqtt.retained_messages("/", "#", 0, 2, 0)
-        page = site.mqtt.retained_messages("/", "#", page["next"] or 0, 2, 0)
-        assert ([*map(topic_of, page["messages"])], page["next"], page["total"]) == (["b/b", "c"], None, 5)
+        page = site.mqtt.retained_messages("/", "#", page.next or 0, 2, 0)
+        assert ([*map(topic_of, page.messages)], page.next, page.total) == (["b/b", "c"], None, 5)
         with pytest.raises(RequestRejected, match="not a valid topic filter"):
             site.retained("#/a")
 
@@ -311,7 +311,7 @@ def test_backup_is_restored_into_an_empty_cluster(
 
 def test_switchover_keeps_sessions_and_retained_messages(start_site: Callable[[], Site]) -> None:
     primary, standby = start_site(), start_site()
-    standby.adapter.standby().follow(primary.adapter.standby().invite()["invitation"])
+    standby.adapter.standby().follow(primary.adapter.standby().invite().invitation)
     fill(primary)
     standby.wait_for_messages(QUEUE, 2)
     assert [row.client_id for row in standby.mqtt.sessions(Query(vhost="/")).rows] == ["lamp"]
@@ -330,7 +330,7 @@ def test_backup_is_verified_and_promotion_is_rehearsed(
     site: Site, start_site: Callable[[], Site], settings: Any
 ) -> None:
     primary, standby = start_site(), start_site()
-    standby.adapter.standby().follow(primary.adapter.standby().invite()["invitation"])
+    standby.adapter.standby().follow(primary.adapter.standby().invite().invitation)
     fill(primary)
     settings.MQ_HOME = primary.cluster.config.home
     operation = run_to_success(schedule.start(Row.objects.get(slug="local"), dispatch=False))

@@ -321,7 +321,7 @@ def test_errors_and_events_contain_no_password(shovel: Shovel, cluster: Cluster)
 def define_as(shovel: Shovel, user: str) -> None:
     control, value = shovel.host.control, shovel.build_value()
     login = control.send(api.Authenticate(user, "secret", "127.0.0.1", 1))
-    required = api.RequiredLogin(user, login["fingerprint"], login["tags"], login["vhosts"])
+    required = api.RequiredLogin(user, login.fingerprint, login.tags, login.vhosts)
     control.send(api.SetParameter(component="shovel", name=shovel.name, value=value, required_login=required))
 
 

@@ -118,7 +118,7 @@ def pair(sites: tuple[Site, Site], db: None, settings: Any, tmp_path: Path) -> t
     primary, standby = sites
     settings.MQ_BACKUPS = str(tmp_path / "backups")
     primary.publish("orders", range(20))
-    standby.standby.follow(primary.standby.invite()["invitation"])
+    standby.standby.follow(primary.standby.invite().invitation)
     standby.wait_for_messages("orders", 20)
     return sites
 

@@ -75,7 +75,7 @@ def test_partition_blocks_the_primary_and_promotion_fences_it(machines: Machines
     consumer = first.open_channel()
     deliveries = consumer.consume("orders", inactivity_timeout=WAIT_TIMEOUT_S)
     assert int(next(deliveries)[2]) == 0
-    second.send(api.StandbyFollow(first.send(api.StandbyInvite(max_lag_s=MAX_LAG_S))["invitation"]))
+    second.send(api.StandbyFollow(first.send(api.StandbyInvite(max_lag_s=MAX_LAG_S)).invitation))
     publish(confirming, range(10, 20))
     assert [int(body) for _, _, body in islice(deliveries, 19)] == [*range(1, 20)], (
         "pairing affects no client"
@@ -135,7 +135,7 @@ def test_site_credentials_permit_only_replication(machines: Machines) -> None:
             call(credential, key, command)
 
     # The test pairs in place of a standby, so that it knows the site key.
-    invitation = primary.send(api.StandbyInvite())["invitation"]
+    invitation = primary.send(api.StandbyInvite()).invitation
     invitation_key, site_key = invitation.rpartition("/")[2], "the key of the test's site"
     report = SiteReport(
         "another", "another", 1, 0, ("127.0.0.1:1",), "primary", 0, None, None, "", "", 0, NEWEST_FORMAT
@@ -163,6 +163,6 @@ def test_site_credentials_permit_only_replication(machines: Machines) -> None:
         other.send(api.SiteTermHistories(), ControlClient([primary.endpoint], site_key.encode(), None, SITE))
     assert call(SITE, site_key, api.SiteTermHistories()) == []
 
-    other.send(api.StandbyFollow(primary.send(api.StandbyInvite())["invitation"]))
+    other.send(api.StandbyFollow(primary.send(api.StandbyInvite()).invitation))
     until(lambda: primary.status().promotable, "the new standby is in sync")
     assert_refused(SITE, site_key, api.SiteTermHistories())

@@ -120,7 +120,7 @@ def test_sites_replicate_between_two_releases_and_raise_their_formats_together(
         MixedVersionCluster(tmp_path / "b", 1).start() as second,
     ):
         RawClient(first.node("node1").amqp).declare("orders")
-        second.control.send(api.StandbyFollow(first.control.send(api.StandbyInvite())["invitation"]))
+        second.control.send(api.StandbyFollow(first.control.send(api.StandbyInvite()).invitation))
         first.restart_from(next_release)
         start_switchover(first)
         second.wait_for(

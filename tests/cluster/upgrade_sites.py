@@ -187,10 +187,10 @@ class Sites(PairedSites[Machine]):
         standby.start("manage.py", "cluster", "run", MQ_HOST=standby.address, MQ_NODES="1")
         self._run(first, MQ_HOST=first.address, MQ_NODES="1")
         for machine in self.primary[1:]:
-            self._run(machine, "--join", send(first, api.Invite())["invitation"])
+            self._run(machine, "--join", send(first, api.Invite()).invitation)
         standby.wait_for("the cluster is ready")
         self.wait_until_complete()
-        send(standby, api.StandbyFollow(send(first, api.StandbyInvite())["invitation"]))
+        send(standby, api.StandbyFollow(send(first, api.StandbyInvite()).invitation))
         self._enable_archive()
         self.wait_until_replicated()
 

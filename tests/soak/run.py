@@ -126,7 +126,7 @@ class Soak:
             for name in cluster.names:
                 builds.verify(cluster.control, name, COMPILED)
         control = stack.cluster.control
-        self.standby.control.send(api.StandbyFollow(control.send(api.StandbyInvite())["invitation"]))
+        self.standby.control.send(api.StandbyFollow(control.send(api.StandbyInvite()).invitation))
         self._manage("archive", "on", "--keep-days", "1", "--base-hours", "1")
         self._manage("demo", "start")
         self._limit_stored_messages()

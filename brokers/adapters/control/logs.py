@@ -45,9 +45,9 @@ class Logs(ControlCalls):
     def poll(self, node: str, positions: Sequence[ReadPosition], max_bytes: int) -> LogPoll:
         """Read about ``max_bytes`` of the entries after ``positions``. The node retains them for some minutes."""
         response = self._call(api.PollLogs(positions, max_bytes), node)
-        poll = response["poll"]
-        logs = {head.group: (head, data) for head, data in split_entries(poll["heads"], response["data"])}
-        return LogPoll(poll["boot"], poll["metadata_index"], poll["next_group"], logs)
+        poll = response.poll
+        logs = {head.group: (head, data) for head, data in split_entries(poll.heads, response.data)}
+        return LogPoll(poll.boot, poll.metadata_index, poll.next_group, logs)
 
     def topology_snapshot(self, node: str | None = None) -> TopologySnapshot:
         """Return the definitions and the queues that have a Raft log, as ``node`` or any node knows them."""
@@ -56,7 +56,7 @@ class Logs(ControlCalls):
     def open_snapshot(self, node: str, group: int, index: int) -> tuple[str, bytes]:
         """Return a queue's identity and ``QueueState.dump`` at Raft ``index`` or later, and hold its messages."""
         response = self._call(api.OpenLog(group, index), node)
-        return response["identity"], zlib.decompress(response["data"])
+        return response.identity, zlib.decompress(response.data)
 
     def archive_state(self) -> ArchiveState:
         """Return the archive's settings, and the archivers that are running."""

@@ -37,7 +37,7 @@ class EmbeddedAdministration(ControlCalls, Administration):
         existing = next((vhost for vhost in self.vhosts() if vhost.name == name), VHost(name))
         description = existing.description if description is None else description
         tags = existing.tags if tags is None else tags
-        return self._call(api.SetVhost(name, description, tags, default_queue_type))["created"]
+        return self._call(api.SetVhost(name, description, tags, default_queue_type)).created
 
     def set_tracing(self, vhost: str, enabled: bool) -> None:
         self._call(api.SetTracing(enabled, vhost=vhost))
@@ -55,7 +55,7 @@ class EmbeddedAdministration(ControlCalls, Administration):
         return tuple(sorted(self._call(api.ListUsers()), key=lambda user: user.name))
 
     def set_user(self, name: str, *, password: str | None = None, tags: Sequence[str] | None = None) -> bool:
-        return self._call(api.SetUser(name, password, tags=tags))["created"]
+        return self._call(api.SetUser(name, password, tags=tags)).created
 
     def password_hash(self, user: str) -> str:
         for row in self._call(api.ListDefinitions(["users"]))["users"]:
@@ -105,7 +105,7 @@ class EmbeddedAdministration(ControlCalls, Administration):
 
 
 def _check_existed(result: api.Existed) -> None:
-    if not result["existed"]:
+    if not result.existed:
         raise NotFound(_("the object does not exist in this cluster"))
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Final, TypeVar
@@ -53,10 +52,10 @@ class EmbeddedBrowser(ControlCalls, MessageBrowser):
             plan = self._call(
                 api.PlanReplay(selection.first, selection.end, since, until, **queue_params(queue))
             )
-            selection = replace(selection, first=plan["first"], end=plan["end"], since=None, until=None)
+            selection = replace(selection, first=plan.first, end=plan.end, since=None, until=None)
         else:
             check_selection(selection, FORMAT_17_QUEUE_CRITERIA | {"first"}, _UPGRADE_REQUIRED)
-            end = self._call(api.Browse(1, 0, **queue_params(queue)))["end"]
+            end = self._call(api.Browse(1, 0, **queue_params(queue))).end
             selection = replace(selection, end=end if selection.end is None else min(end, selection.end))
         return replace(selection, cursor=selection.cursor or self._call(api.GetCursor(**queue_params(queue))))
 
@@ -76,18 +75,16 @@ class EmbeddedBrowser(ControlCalls, MessageBrowser):
             part = self._call(
                 api.ScanMessages(rest, newest_first, count, True, max_bytes, is_export, **queue_params(queue))
             )
-            rows = sorted(part["messages"], key=lambda row: row["position"], reverse=newest_first)
-            resume_at = (part["first"] if newest_first else part["end"]) if part["remaining"] else None
-            return ScanPage(
-                rows, resume_at, part["end"] - part["first"], part["remaining"], part["search_gaps"]
-            )
+            rows = sorted(part.messages, key=lambda row: row["position"], reverse=newest_first)
+            resume_at = (part.first if newest_first else part.end) if part.remaining else None
+            return ScanPage(rows, resume_at, part.end - part.first, part.remaining, part.search_gaps)
         if selection.history:
             check_selection(rest, set() if is_export else RANGE_CRITERIA | {"search"}, _UPGRADE_REQUIRED)
             return self._read_history(queue, self.bound(queue, rest), count, max_bytes, newest_first)
         command = api.Browse(count, max_bytes, wire_headers=is_export, **queue_params(queue))
         page = self._call(select(command, self.bound(queue, selection), resume_at or 0))
-        remaining = 0 if page["next"] is None else page["end"] - page["next"]
-        return ScanPage(page["messages"], page["next"], len(page["messages"]), remaining, page["search_gaps"])
+        remaining = 0 if page.next is None else page.end - page.next
+        return ScanPage(page.messages, page.next, len(page.messages), remaining, page.search_gaps)
 
     def _read_history(
         self, queue: SourceKey, bound: MessageSelection, count: int, max_bytes: int, newest_first: bool
@@ -99,10 +96,8 @@ class EmbeddedBrowser(ControlCalls, MessageBrowser):
         command.search = bound.search or "exchange=*"  # Only a search runs backward.
         command.cursor = bound.cursor
         page = self._call(command)
-        rows = [row for row in page["messages"] if row["position"] in span]
-        return ScanPage.of_range(
-            rows, range(page["first"], page["next"]), span, newest_first, page["search_gaps"]
-        )
+        rows = [row for row in page.messages if row["position"] in span]
+        return ScanPage.of_range(rows, range(page.first, page.next), span, newest_first, page.search_gaps)
 
     def count(self, queue: SourceKey, selection: MessageSelection, limit: int | None = None) -> MessageCount:
         total, deadline = MessageCount(), clock.monotonic() + INSPECTION_TIMEOUT_S
@@ -115,22 +110,23 @@ class EmbeddedBrowser(ControlCalls, MessageBrowser):
             )
             total.end = end if position is None else position
             if is_inspected:
-                total.messages += part["count"]
-                total.body_bytes += part["bytes"]
+                total.messages += part.count
+                total.body_bytes += part.bytes
             else:
-                total.extrapolate(part["count"])
-            total.search_gaps.update(part["search_gaps"])
-            if summary := part.get("summary"):
-                total.summary.inspected += summary["inspected"]
-                total.summary.counts.update(summary["counts"])
-                total.summary.sizes.update(summary["sizes"])
-                total.summary.priorities.update(summary["priorities"])
-                total.summary.has_deduplication_header |= summary["has_deduplication_header"]
+                total.extrapolate(part.count)
+            total.search_gaps.update(part.search_gaps)
+            if not isinstance(part, api.Counted):
+                summary = part.summary
+                total.summary.inspected += summary.inspected
+                total.summary.counts.update(summary.counts)
+                total.summary.sizes.update(summary.sizes)
+                total.summary.priorities.update(summary.priorities)
+                total.summary.has_deduplication_header |= summary.has_deduplication_header
         return total
 
     def _count_part(
         self, queue: SourceKey, rest: MessageSelection, limit: int | None, is_inspected: bool
-    ) -> tuple[Mapping[str, Any], int | None]:
+    ) -> tuple[api.Scanned | api.ReplayPlan | api.Counted, int | None]:
         """Return a node's counts for the oldest part of ``rest``, and the position of the next part."""
         with suppress(UpgradeRequired):
             part = self._call(
@@ -138,13 +134,13 @@ class EmbeddedBrowser(ControlCalls, MessageBrowser):
                     rest, limit=limit, with_rows=False, with_summary=is_inspected, **queue_params(queue)
                 )
             )
-            return part, part["end"] if part["remaining"] else None
+            return part, part.end if part.remaining else None
         if rest.history:
             command = api.PlanReplay(rest.first, rest.end, inspect=is_inspected, **queue_params(queue))
             plan = self._call(select_retained(command, rest))
-            return plan, plan["counted_to"]
+            return plan, plan.counted_to
         counted = self._call(select(api.BrowseCount(limit, **queue_params(queue)), rest, 0))
-        return counted, counted["next"]
+        return counted, counted.next
 
 
 def select(command: SelectionCommand, selection: MessageSelection, first: int) -> SelectionCommand:

@@ -41,11 +41,11 @@ class EmbeddedClients(ControlCalls, Clients):
     def _publishers(self, command: api.ListPublishers) -> Publishers:
         result = self._call(command)
         caveat = _("Some publishers may be missing, because clients use more routes than a node tracks.")
-        listing = Listing(result["rows"], result["total"], result["silent"])
-        return Publishers(listing, caveat if result["is_incomplete"] else "")
+        listing = Listing(result.rows, result.total, result.silent)
+        return Publishers(listing, caveat if result.is_incomplete else "")
 
     def queue_events(self, since: float) -> Sequence[ClientAction]:
-        return self._call(api.ListClientActions(int(since)))["rows"]
+        return self._call(api.ListClientActions(int(since))).rows
 
     def client(self, connection: str) -> Client:
         return self._call(api.GetClient(connection))

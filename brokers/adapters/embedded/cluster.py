@@ -227,7 +227,7 @@ class EmbeddedCluster(Adapter):
 
     def transfer_leadership(self, vhost: str, name: str, target: str | None) -> LeadershipTransfer:
         result = self._call(api.TransferLeadership(target, vhost=vhost, name=name))
-        return LeadershipTransfer(result["from"], result["to"], result["unavailable_ms"], result["term"])
+        return LeadershipTransfer(result.source, result.target, result.unavailable_ms, result.term)
 
     def health(self) -> Health:
         try:

@@ -109,7 +109,7 @@ class EmbeddedContent(ControlCalls, Content):
             for first in range(0, len(rows), IMPORT_BATCH_SIZE):
                 part = {section: rows[first : first + IMPORT_BATCH_SIZE]}
                 response = self._call(api.ImportDefinitions(part))
-                for _section, index, reason in response["rejected"]:
+                for _section, index, reason in response.rejected:
                     rejected.append(Omission(Item(section, rows[first + index]), reason))
         return rejected
 
@@ -119,8 +119,8 @@ class EmbeddedContent(ControlCalls, Content):
     def open(self, node: str, queues: Sequence[SourceKey]) -> list[OpenedQueue]:
         response = self._call(api.BackupOpen(queues), node)
         return [
-            OpenedQueue(q["identity"], list(zip(q["runs"][0::2], q["runs"][1::2], strict=True)), q["next"])
-            for q in response["queues"]
+            OpenedQueue(q.identity, list(zip(q.runs[0::2], q.runs[1::2], strict=True)), q.next)
+            for q in response.queues
         ]
 
     def end_positions(
@@ -135,8 +135,8 @@ class EmbeddedContent(ControlCalls, Content):
         requested = runs[:MAX_RANGES_PER_READ]
         flat = [position for run in requested for position in run]
         response = self._call(api.BackupRead(identity, flat, skip, MAX_READ_BYTES), node)
-        done = response["done"] and len(requested) == len(runs)
-        return Chunk(response["data"], done, response["at"], response["skip"], response["gone"])
+        done = response.done and len(requested) == len(runs)
+        return Chunk(response.data, done, response.at, response.skip, response.gone)
 
     def write(self, queue: SourceKey, data: bytes, place: BatchPosition, mark: str | None) -> tuple[int, int]:
         command = api.BackupWrite(
@@ -157,7 +157,7 @@ class EmbeddedContent(ControlCalls, Content):
                 raise
             else:
                 self._leaders[queue] = node
-                return response["written"], response["refused"]
+                return response.written, response.refused
 
     def _find_leader(self, queue: SourceKey) -> str:
         if queue[2:] == (DELAYED,):

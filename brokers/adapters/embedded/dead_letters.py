@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from django.utils.translation import override
+from msgspec import UNSET
 
 from brokers.adapters.control.calls import ControlCalls, queue_params
 from brokers.adapters.embedded.browser import EmbeddedBrowser, select
@@ -29,7 +30,7 @@ class EmbeddedDeadLetters(ControlCalls, DeadLetters):
     """Reads, redrives and discards dead letters through the control API."""
 
     def queues(self) -> tuple[DeadLetterQueue, ...]:
-        return tuple(self._call(api.ListDeadLetterQueues())["queues"])
+        return tuple(self._call(api.ListDeadLetterQueues()).queues)
 
     def groups(self, queue: QueueKey) -> DeadLetterSummary:
         return self._call(api.GroupDeadLetters(**queue_params(queue)))
@@ -67,7 +68,7 @@ class EmbeddedDeadLetters(ControlCalls, DeadLetters):
 
     def count_returned(self, queue: QueueKey, run: str, watched: int, since: float) -> tuple[int, int]:
         response = self._call(api.CountReturned(run, watched, round(since * 1000), **queue_params(queue)))
-        return response["returned"], response["watched"]
+        return response.returned, response.watched
 
     def discard(
         self, queue: QueueKey, run: str, selection: MessageSelection, first: int, count: int
@@ -78,19 +79,19 @@ class EmbeddedDeadLetters(ControlCalls, DeadLetters):
 
 
 def _batch_result(row: api.Batch) -> BatchResult:
-    codes = row["kept_codes"]
+    codes = row.kept_codes
     with override("en"):  # Count each reason under one key, regardless of the active language.
         skipped = {
             translatable(with_code(reason, codes.get(reason, {}))): count
-            for reason, count in row["kept"].items()
+            for reason, count in row.kept.items()
         }
     return BatchResult(
-        row["next"],
-        row["done"],
+        row.next,
+        row.done,
         skipped,
-        row["originals"],
-        row.get("returned", 0),
-        row.get("watched", -1),
-        tuple(row["reached"]),
-        row["may_be_duplicate"],
+        row.originals,
+        0 if row.returned is UNSET else row.returned,
+        -1 if row.watched is UNSET else row.watched,
+        tuple(row.reached),
+        row.may_be_duplicate,
     )

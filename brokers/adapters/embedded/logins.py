@@ -51,7 +51,7 @@ def look_up(home: Path, name: str, backend: str) -> BrokerLogin | None:
 def _parse(login: api.Login | None) -> BrokerLogin | None:
     if login is None:
         return None
-    return BrokerLogin(tuple(login["tags"]), login["fingerprint"], login["backend"])
+    return BrokerLogin(tuple(login.tags), login.fingerprint, login.backend)
 
 
 def _call(home: Path, command: api.Command[api.Result], timeout_s: float | None = None) -> api.Result | None:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import base64
 from collections.abc import Iterator, Mapping
 
+from msgspec import UNSET
+
 from brokers.adapters.control.calls import ControlCalls, queue_params
 from brokers.adapters.embedded.browser import select
 from brokers.adapters.interfaces.browser import (
@@ -37,13 +39,14 @@ class EmbeddedMessages(ControlCalls, Messages):
         ready_only: bool = False,
     ) -> MessagePage:
         page = self._call(api.Browse(count, max_bytes, ready_only, first=first, **queue_params(queue)))
-        return MessagePage(page["messages"], page["next"], page["end"])
+        return MessagePage(page.messages, page.next, page.end)
 
     def body(self, queue: SourceKey, position: int) -> Iterator[bytes]:
         offset, size = 0, 1
         while offset < size:
             response = self._call(api.ReadBody(position, offset, **queue_params(queue)))
-            chunk, size = base64.b64decode(response["data"]), response["bytes"]
+            chunk = base64.b64decode(response.data)
+            size = response.bytes
             yield chunk
             offset += len(chunk)
 
@@ -59,7 +62,7 @@ class EmbeddedMessages(ControlCalls, Messages):
     ) -> BatchResult:
         command = api.ReleaseDelayed(vhost=exchange[0], name=exchange[1], count=count, discard=discard)
         response = self._call(select(command, selection, first))
-        return BatchResult(response["next"], response["done"], {"in flight": response["left"]})
+        return BatchResult(response.next, response.done, {"in flight": response.left})
 
     def publish(
         self,
@@ -71,4 +74,7 @@ class EmbeddedMessages(ControlCalls, Messages):
     ) -> PublishResult:
         payload = base64.b64encode(body).decode("ascii")
         command = api.Publish(payload, "base64", exchange, routing_key, dict(properties or {}), vhost=vhost)
-        return PublishResult(tuple(self._call(command)["queues"]))
+        queues = self._call(command).queues
+        if queues is UNSET:
+            raise ValueError("the result of 'publish' has no queues, although the command had no actor")
+        return PublishResult(tuple(queues))

@@ -75,7 +75,7 @@ class EmbeddedNodes(ControlCalls, Nodes):
         return self._call(api.GetBalance())
 
     def rebalance(self, max_moves: int = 50) -> tuple[LeaderMove, ...]:
-        return self._call(api.Rebalance(max_moves))["moves"]
+        return self._call(api.Rebalance(max_moves)).moves
 
     def set_automatic_balance(self, enabled: bool) -> None:
         self._call(api.SetAutomaticBalance(enabled))
@@ -100,7 +100,7 @@ class EmbeddedNodes(ControlCalls, Nodes):
     def invite(self) -> str:
         # Only the issuing node knows an invitation, so the new node is directed to the node called here.
         local_node = next((node.name for node in ClusterConfig.load(self._home).local_nodes), None)
-        return self._call(api.Invite(), local_node)["invitation"]
+        return self._call(api.Invite(), local_node).invitation
 
     def remove_node(self, node: str) -> None:
         if any(local.name == node for local in ClusterConfig.load(self._home).local_nodes):
@@ -173,7 +173,7 @@ class EmbeddedNodes(ControlCalls, Nodes):
             report
             for node in self._call(api.GetSnapshot(queues=False))["nodes"]
             if node.get("data_loss") and node["state"] != "down"
-            for report in self._call(api.GetDamageReport(), node["name"])["queues"]
+            for report in self._call(api.GetDamageReport(), node["name"]).queues
             if report.is_fenced and (report.vhost, report.name, report.kind) == (*queue, "queue")[:3]
         ]
         return min(reports, key=lambda report: (not report.is_exact, report.lost_messages), default=None)

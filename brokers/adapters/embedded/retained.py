@@ -27,7 +27,7 @@ class EmbeddedRetained(ControlCalls, Retained):
         return self._call(api.ReadMessage(position, max_bytes, **queue_params(queue)))
 
     def timeline(self, queue: QueueKey) -> Sequence[TimelineBucket]:
-        return self._call(api.GetTimeline(**queue_params(queue)))["buckets"]
+        return self._call(api.GetTimeline(**queue_params(queue))).buckets
 
     def check_target(self, queue: QueueKey, target: ReplayTarget) -> None:
         self._call(_set_target(api.PlanReplay(0, 0, **queue_params(queue)), target))

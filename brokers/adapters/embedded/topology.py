@@ -70,17 +70,17 @@ class EmbeddedTopology(ControlCalls, Topology):
         auto_delete: bool = False,
         arguments: Arguments | None = None,
     ) -> str:
-        return self._call(api.DeclareQueue(name, durable, auto_delete, dict(arguments or {}), vhost=vhost))[
-            "name"
-        ]
+        return self._call(
+            api.DeclareQueue(name, durable, auto_delete, dict(arguments or {}), vhost=vhost)
+        ).name
 
     def delete_queue(
         self, queue: QueueKey, *, if_empty: bool = False, if_unused: bool = False, force: bool = False
     ) -> int:
-        return self._call(api.DeleteQueue(queue[1], if_unused, if_empty, force, vhost=queue[0]))["messages"]
+        return self._call(api.DeleteQueue(queue[1], if_unused, if_empty, force, vhost=queue[0])).messages
 
     def purge(self, queue: QueueKey) -> int:
-        return self._call(api.PurgeQueue(queue[1], vhost=queue[0]))["messages"]
+        return self._call(api.PurgeQueue(queue[1], vhost=queue[0])).messages
 
     def declare_exchange(self, exchange: Exchange) -> None:
         self._call(api.DeclareExchange(exchange))

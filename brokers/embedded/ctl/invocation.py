@@ -130,8 +130,15 @@ class Invocation:
     def config(self) -> ClusterConfig:
         if self._attachment is not None:
             answer = self._attachment[1]
-            identity, pinned = (answer["cluster_id"], answer["name"]), tuple(answer["certificates"])
-            return ClusterConfig(self.home, *identity, answer["nodes"], (), host="", pinned=pinned)
+            return ClusterConfig(
+                home=self.home,
+                cluster_id=answer.cluster_id,
+                name=answer.name,
+                nodes=answer.nodes,
+                founders=(),
+                host="",
+                pinned=tuple(answer.certificates),
+            )
         try:
             return ClusterConfig.load(self.home)
         except ConfigError as error:
@@ -156,7 +163,7 @@ class Invocation:
         name = requested.partition("@")[0]
         is_local_host = self.remote_host is None
         if self._attachment is not None:
-            return self.config.node(self.call(api.Ping())["node"])
+            return self.config.node(self.call(api.Ping()).node)
         if member := self.find_member(requested):
             return member
         # Scripts also omit the host of a local node, or spell it differently.
@@ -184,7 +191,7 @@ class Invocation:
 
     def _responding_node(self) -> NodeConfig:
         try:
-            return self.config.node(self._client.send(api.Ping())["node"])
+            return self.config.node(self._client.send(api.Ping()).node)
         except ControlError:
             return self.config.nodes[0]  # The command's own call reports the failure.
 
@@ -192,7 +199,7 @@ class Invocation:
     def _client(self) -> ControlClient:
         if self._attachment is not None:
             endpoint, answer = self._attachment
-            return ControlClient([endpoint], bytes.fromhex(answer["key"]), client_tls(self.config))
+            return ControlClient([endpoint], bytes.fromhex(answer.key), client_tls(self.config))
         try:
             return ControlClient.from_config(self.config)
         except ConfigError as error:

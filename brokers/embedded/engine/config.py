@@ -14,12 +14,13 @@ import stat
 import uuid
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import dataclass, field, replace
 from ipaddress import ip_address
 from pathlib import Path
-from typing import Annotated, Any, NotRequired, Self, TypedDict
+from typing import Annotated, Any, Self
 
 import msgspec
+from msgspec import UNSET, Struct, UnsetType
 
 from brokers.embedded.engine import hosts, machine_keys
 from brokers.embedded.engine.cluster_format import FIRST_FORMAT, NEWEST_FORMAT, OLDEST_FORMAT
@@ -108,7 +109,7 @@ class NodeConfig:
         return cls(number, name, host, amqp, peer, management, addresses["certificate"])
 
 
-class ClusterFile(TypedDict):
+class ClusterFile(Struct, frozen=True):
     """The content of cluster.json. See ``ClusterConfig``."""
 
     format: int
@@ -118,11 +119,11 @@ class ClusterFile(TypedDict):
     next_id: int
     host: str
     nodes: tuple[NodeConfig, ...]
-    lost: NotRequired[dict[str, int]]
-    pinned: NotRequired[tuple[str, ...]]
+    lost: dict[str, int] | UnsetType = UNSET
+    pinned: tuple[str, ...] | UnsetType = UNSET
 
 
-class JoinResponse(TypedDict):
+class JoinResponse(Struct, frozen=True):
     config: ClusterFile
     secret: str
     files: dict[str, str]
@@ -241,8 +242,11 @@ class ClusterConfig:
             address = host or LOOPBACK
             initial_nodes = _assign_ports(range(1, count + 1), base, address, _certificate(home, address))
             config = cls(
-                *(home, uuid.uuid4().hex, "mqconsole", initial_nodes),
-                tuple(node.id for node in initial_nodes),
+                home=home,
+                cluster_id=uuid.uuid4().hex,
+                name="mqconsole",
+                nodes=initial_nodes,
+                founders=tuple(node.id for node in initial_nodes),
                 host=address,
             )
             config.create()
@@ -285,16 +289,16 @@ class ClusterConfig:
     @classmethod
     def join(cls, home: Path, response: JoinResponse) -> ClusterConfig:
         """Save the configuration from the cluster's join response. Raise ``ConfigError`` if it is invalid."""
-        if (format_ := response["config"]["format"]) not in range(OLDEST_FORMAT, NEWEST_FORMAT + 1):
+        if (format_ := response.config.format) not in range(OLDEST_FORMAT, NEWEST_FORMAT + 1):
             raise ConfigError(
                 f"the cluster uses format {format_}, which this version of mqconsole does not "
                 "support; install the cluster's version"
             )
-        write_atomically(home / "cluster" / "secret", response["secret"].encode() + b"\n", mode=0o600)
-        for name, content in response["files"].items():
+        write_atomically(home / "cluster" / "secret", response.secret.encode() + b"\n", mode=0o600)
+        for name, content in response.files.items():
             if name in _INHERITED_FILES:
                 write_atomically(home / "cluster" / name, content.encode(), mode=0o600)
-        _write_cluster_file(home, response["config"])
+        _write_cluster_file(home, response.config)
         config = cls.load(home)
         config.secret()
         return config
@@ -322,13 +326,21 @@ class ClusterConfig:
             saved = msgspec.convert(data, ClusterFile)
         except msgspec.ValidationError as error:
             raise ConfigError(f"{path} is invalid: {error}") from None
-        nodes, host, pinned = saved["nodes"], saved["host"], saved.get("pinned", ())
-        _check_saved_nodes(path, nodes)
-        if not pinned and host not in [node.host for node in nodes]:
-            raise ConfigError(f"{path}: none of the nodes is on this machine, {host!r}")
+        pinned = () if saved.pinned is UNSET else saved.pinned
+        _check_saved_nodes(path, saved.nodes)
+        if not pinned and saved.host not in [node.host for node in saved.nodes]:
+            raise ConfigError(f"{path}: none of the nodes is on this machine, {saved.host!r}")
         return cls(
-            *(home, saved["cluster_id"], saved["name"], nodes, tuple(saved["founders"]), saved["next_id"]),
-            *(host, saved.get("lost", {}), pinned, NEWEST_FORMAT if pinned else saved["format"]),
+            home=home,
+            cluster_id=saved.cluster_id,
+            name=saved.name,
+            nodes=saved.nodes,
+            founders=tuple(saved.founders),
+            next_id=saved.next_id,
+            host=saved.host,
+            lost={} if saved.lost is UNSET else saved.lost,
+            pinned=pinned,
+            format=NEWEST_FORMAT if pinned else saved.format,
         )
 
     @property
@@ -420,27 +432,27 @@ class ClusterConfig:
 
     def save(self) -> None:
         """Write cluster.json atomically. An existing file keeps its format, which a node may have raised."""
-        content: ClusterFile = {
-            "format": self.format,
-            "cluster_id": self.cluster_id,
-            "name": self.name,
-            "founders": list(self.founders),
-            "next_id": self.next_id,
-            "host": self.host,
-            "nodes": self.nodes,
-            "lost": dict(self.lost),
-        }
-        if self.is_attached:
-            content["pinned"] = self.pinned
         with _cluster_file_lock(self.home):
+            format_ = self.format
             if (path := self.path(self.home)).exists():
-                content["format"] = json.loads(path.read_bytes()).get("format", self.format)
+                format_ = json.loads(path.read_bytes()).get("format", format_)
+            content = ClusterFile(
+                format=format_,
+                cluster_id=self.cluster_id,
+                name=self.name,
+                founders=list(self.founders),
+                next_id=self.next_id,
+                host=self.host,
+                nodes=self.nodes,
+                lost=dict(self.lost),
+                pinned=self.pinned if self.is_attached else UNSET,
+            )
             _write_cluster_file(self.home, content)
 
     def record_format(self, format_: int) -> None:
         """Durably raise the format in cluster.json, so that older releases refuse this machine's data."""
         with _cluster_file_lock(self.home):
-            content = json.loads(self.path(self.home).read_bytes())
+            content = json.loads(self.path(self.home).read_bytes())  # Unparsed, to keep unknown fields.
             if content["format"] < format_:
                 _write_cluster_file(self.home, content | {"format": format_})
 
@@ -591,11 +603,11 @@ def _check_format(home: Path, data: object) -> None:
         )
 
 
-def encode_cluster_file(content: ClusterFile) -> str:
-    return json.dumps(content, indent=2, default=asdict)
+def encode_cluster_file(content: ClusterFile | dict[str, Any]) -> str:
+    return json.dumps(msgspec.to_builtins(content), indent=2)
 
 
-def _write_cluster_file(home: Path, content: ClusterFile) -> None:
+def _write_cluster_file(home: Path, content: ClusterFile | dict[str, Any]) -> None:
     write_atomically(ClusterConfig.path(home), f"{encode_cluster_file(content)}\n".encode())
 
 

@@ -118,15 +118,15 @@ def authenticate(http: HttpRequest, cluster: Gateway, call: Call) -> User:
         raise
     user = User(
         call.user,
-        tuple(account["tags"]),
-        frozenset(account["vhosts"]),
-        account["fingerprint"],
-        account["backend"],
+        tuple(account.tags),
+        frozenset(account.vhosts),
+        account.fingerprint,
+        account.backend,
     )
     for tag in ("management", call.route.tag):
         if not user.has_tag(tag):
             raise not_authorized(_MISSING_TAG_REASONS[tag])
-    if call.works_without_quorum and not account["is_current"]:
+    if call.works_without_quorum and not account.is_current:
         return User(
             call.user, ("management",), frozenset()
         )  # The user may have been deleted, so it sees no names.

@@ -43,7 +43,7 @@ class Gateway:
         It reflects every queue creation and deletion that completed before this call. The rows are shared, and
         must not be modified.
         """
-        return self._cache.snapshot(self.call(api.SyncQueues())["sequence"], CALL_TIMEOUT_S)
+        return self._cache.snapshot(self.call(api.SyncQueues()).sequence, CALL_TIMEOUT_S)
 
     def require_majority(self) -> None:
         """Raise ControlError ``no-quorum`` in a minority. Only health checks need this: other logins check it."""

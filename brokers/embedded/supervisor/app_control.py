@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Any, Final, TypeVar
 
 import msgspec
+from msgspec import UNSET
 
 from brokers.embedded.engine import machine_keys
 from brokers.embedded.engine.config import (
@@ -445,9 +446,9 @@ def _other_nodes(config: ClusterConfig) -> list[NodeConfig]:
 def _find_cluster(host: str, key: bytes) -> tuple[Endpoint, str]:
     endpoint = app_requests.locate_node(host, key)
     state = ControlClient.for_applicant(endpoint, key).send(api.Discover())
-    if "member" not in state:
+    if state.member is UNSET:
         raise protocol.unavailable("it is not a member of a cluster yet")
-    return endpoint, state["member"].cluster_id
+    return endpoint, state.member.cluster_id
 
 
 def _find_messages(config: ClusterConfig, is_final: bool) -> str:

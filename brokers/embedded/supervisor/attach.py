@@ -99,14 +99,14 @@ class Attachment:
             except ControlError as error:
                 failures.append(f"{endpoint.host}: {error.text}")
                 continue
-            if answer["is_current"]:
+            if answer.is_current:
                 self._preferred = endpoint
                 return self._store(answer)
             answers.append(answer)
         self._preferred = None
         if not answers:
             raise NoMemberAnswered(f"no member of the cluster answered: {'; '.join(failures)}")
-        return self._store(max(answers, key=lambda answer: answer["next_id"]))
+        return self._store(max(answers, key=lambda answer: answer.next_id))
 
     def _candidates(self, failures: list[str]) -> Iterator[Endpoint]:
         """Yield the endpoints to ask: the last member that answered, the configured peers, then known members."""
@@ -126,20 +126,20 @@ class Attachment:
 
     def _store(self, answer: api.Attachment) -> ClusterConfig:
         path = ClusterConfig.path(self._home)
-        cluster_file: ClusterFile = {
-            "format": NEWEST_FORMAT,
-            "cluster_id": answer["cluster_id"],
-            "name": answer["name"],
-            "founders": [],
-            "next_id": answer["next_id"],
-            "host": self._name,
-            "nodes": answer["nodes"],
-            "pinned": tuple(answer["certificates"]),
-        }
+        cluster_file = ClusterFile(
+            format=NEWEST_FORMAT,
+            cluster_id=answer.cluster_id,
+            name=answer.name,
+            founders=[],
+            next_id=answer.next_id,
+            host=self._name,
+            nodes=answer.nodes,
+            pinned=tuple(answer.certificates),
+        )
         # cluster.json comes last, because its presence promises the credentials.
         contents = {
-            path.parent / Credential.SECRET: answer["key"],
-            path.parent / Credential.CONSOLE_PASSWORD: answer["password"],
+            path.parent / Credential.SECRET: answer.key,
+            path.parent / Credential.CONSOLE_PASSWORD: answer.password,
             path: encode_cluster_file(cluster_file),
         }
         try:

@@ -84,7 +84,7 @@ def claim(home: Path, tasks_queue: str) -> None:
     """
     config = ClusterConfig.load(home)
     control = ControlClient.from_config(config)
-    host = _call_local_node(config, control, api.GetConsoleHost())["host"]
+    host = _call_local_node(config, control, api.GetConsoleHost()).host
     is_alone = len(config.local_nodes) == len(config.nodes)
     if host != config.host and not is_alone:
         if host and not (home / _TAKEOVER_FILE).exists():
@@ -102,7 +102,7 @@ def claim(home: Path, tasks_queue: str) -> None:
 def check(home: Path) -> None:
     """Raise ``ConsoleElsewhere`` if another machine now runs the console, and ControlError without a majority."""
     config = ClusterConfig.load(home)
-    host = _call_local_node(config, ControlClient.from_config(config), api.GetConsoleHost())["host"]
+    host = _call_local_node(config, ControlClient.from_config(config), api.GetConsoleHost()).host
     if host not in ("", config.host):
         raise ConsoleElsewhere(host)
 

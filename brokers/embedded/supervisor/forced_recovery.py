@@ -159,7 +159,7 @@ class ForcedRecovery:
         """Report the possible data loss, and recover if ``confirmed``. Raises ``RecoveryFailed``."""
         responses = await self._collect_replica_states()
         topology = self._newest_topology(responses)
-        lost = await self._validate_lost_nodes(responses, topology["nodes"])
+        lost = await self._validate_lost_nodes(responses, topology.nodes)
         # Reuse the report of an interrupted recovery: groups that were already forced now look complete. A
         # recovery without lost nodes can be needed repeatedly, so an earlier report does not identify it.
         # Neither do the names alone, because a replacement keeps the name of the node that it replaces.
@@ -170,7 +170,7 @@ class ForcedRecovery:
         missing = (
             earlier_reports[-1]["missing"]
             if earlier_reports
-            else list(self._describe_losses(responses, topology["queues"]))
+            else list(self._describe_losses(responses, topology.queues))
         )
         report = (
             earlier_reports[-1]
@@ -204,7 +204,7 @@ class ForcedRecovery:
             self._echo(
                 "A log is damaged or outdated. Unreadable data is dropped: keep a copy of MQ_HOME/cluster.\n"
             )
-        if any(response["damaged_records"] for response in responses.values()):
+        if any(response.damaged_records for response in responses.values()):
             self._echo(
                 "A log has damaged records. A queue that needs one stays fenced until you salvage it: see "
                 "'mqconsole cluster status' after the recovery.\n"
@@ -247,7 +247,7 @@ class ForcedRecovery:
         return await self._poll_nodes(
             "connect to all other nodes",
             api.ListSurvivors(),
-            lambda name, response: len(response["connected"]) == len(self._surviving_nodes) - 1,
+            lambda name, response: len(response.connected) == len(self._surviving_nodes) - 1,
         )
 
     def _newest_topology(self, responses: Responses) -> api.Survivors:
@@ -255,7 +255,7 @@ class ForcedRecovery:
         newest = responses[
             self._surviving_nodes[most_complete(survivors_by_group(responses.values())[METADATA_GROUP]).node]
         ]
-        if not newest["nodes"]:
+        if not newest.nodes:
             raise RecoveryFailed("no surviving node has the topology: restore a backup into a new cluster")
         return newest
 
@@ -268,7 +268,7 @@ class ForcedRecovery:
                     f"the cluster has no node {name!r}; its nodes are {', '.join(sorted(members))}"
                 )
             if any(
-                known[name] in response["connected"] for response in responses.values()
+                known[name] in response.connected for response in responses.values()
             ) or await self._is_running(name):
                 raise RecoveryFailed(
                     f"{name} is still running. If its data is lost, stop mqconsole on its machine first"
@@ -291,7 +291,7 @@ class ForcedRecovery:
             return False
         return True
 
-    def _describe_losses(self, responses: Responses, queues: Sequence[Sequence[Any]]) -> Iterator[str]:
+    def _describe_losses(self, responses: Responses, queues: Sequence[tuple[int, str, str]]) -> Iterator[str]:
         groups = survivors_by_group(responses.values())
         if not has_majority(groups[METADATA_GROUP]):
             yield (
@@ -349,17 +349,17 @@ class ForcedRecovery:
         await self._poll_nodes(
             "start again",
             api.ListSurvivors(),
-            lambda name, response: response["boot"] != before[name]["boot"],
+            lambda name, response: response.boot != before[name].boot,
         )
 
     async def _force_recovery(self) -> None:
         await self._force_single_voter([METADATA_GROUP])
         responses = await self._poll_nodes(
-            "learn the topology", api.ListSurvivors(), lambda name, response: response["current"]
+            "learn the topology", api.ListSurvivors(), lambda name, response: response.current
         )
         next_group = max(survivors_by_group(responses.values())) + 1
         await self._call(self.local_nodes[0], api.GiveUpNodes(next_group, keep_nodes=not self._lost))
-        await self._force_single_voter([group for group, _, _ in self._newest_topology(responses)["queues"]])
+        await self._force_single_voter([group for group, _, _ in self._newest_topology(responses).queues])
 
     async def _force_single_voter(self, group_ids: Sequence[int]) -> None:
         """Reduce each group without a majority to one voter, and wait until it is elected."""
@@ -379,7 +379,7 @@ class ForcedRecovery:
             # The forced entry uses the next term; a later term starts only once that entry is on disk.
             return all(
                 survivor.last_term > forced[name, survivor.group] + 1
-                for survivor in response["survivors"]
+                for survivor in response.survivors
                 if (name, survivor.group) in forced
             )
 

@@ -26,7 +26,7 @@ def check_host_change(home: Path, host: str | None) -> None:
         return
     endpoints = [Endpoint(node.name, node.host, node.peer, node_id=node.id) for node in config.local_nodes]
     try:
-        name = ControlClient(endpoints, config.secret(), client_tls(config)).send(api.Ping())["node"]
+        name = ControlClient(endpoints, config.secret(), client_tls(config)).send(api.Ping()).node
     except ControlError as error:
         _log.debug("No node answers at the previous host: %s", error.text)
         return

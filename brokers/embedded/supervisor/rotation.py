@@ -124,7 +124,7 @@ class Rotator:
                     raise RotationFailed(f"{name} still accepts the old value")
         # This also shows that the attempts above did not fail because a node was down.
         deadline = time.monotonic() + RECONNECT_TIMEOUT_S
-        expected: api.AcceptedValues = {"accepted": fingerprints, "revoked_connections": 0}
+        expected = api.AcceptedValues(accepted=fingerprints, revoked_connections=0)
         check = api.RotationStatus(*self._rotation)
         while behind := [name for name, status in self._step(check).items() if status != expected]:
             if time.monotonic() > deadline:

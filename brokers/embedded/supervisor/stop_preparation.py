@@ -152,4 +152,4 @@ def _wait_until_safe(
 
 def _announce(control: ControlClient, names: Set[str], *, transfer: bool = False) -> int:
     """Notify the nodes ``names`` that they will stop. Return the number of leadership transfers in progress."""
-    return sum(control.send(api.PrepareStop(transfer), node=name)["pending"] for name in names)
+    return sum(control.send(api.PrepareStop(transfer), node=name).pending for name in names)

@@ -291,7 +291,7 @@ class LosePrimary(DemoOperation, BackgroundOperation[ClusterParameters]):
                 yield step(0, note=_("starting a temporary cluster"))
             yield step(1, note=_("inviting the standby"))
             try:
-                site.standby().follow(cluster.standby().invite()["invitation"], addresses=[scratch.address])
+                site.standby().follow(cluster.standby().invite().invitation, addresses=[scratch.address])
                 for note in wait_until_promotable(site):
                     yield step(1, note=note)
                 for remaining_s in range(STANDBY_DURATION_S, 0, -1):

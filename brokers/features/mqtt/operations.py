@@ -169,7 +169,7 @@ class DeleteRetained(OperationType[DeleteRetainedParameters]):
 
 def _find_retained(cluster: Cluster, params: DeleteRetainedParameters) -> Message | None:
     if params.topic:
-        messages = cluster.mqtt().retained_messages(params.vhost, params.topic, 0, 1, 0)["messages"]
+        messages = cluster.mqtt().retained_messages(params.vhost, params.topic, 0, 1, 0).messages
     else:
         queue = params.vhost, RETAINED_QUEUE
         messages = cluster.messages().peek(queue, first=params.position or 0, count=1, max_bytes=1).messages

@@ -150,8 +150,8 @@ class RetainedView(MqttView):
                     vhost, topic_filter, first, MESSAGES_PER_PAGE, MAX_LISTED_BODY_BYTES
                 )
                 record_message_access(self.cluster, "searched" if topic_filter else "viewed", queue)
-                rows = [(topic_of(row), row) for row in with_previews(page["messages"], RETAINED_QUEUE)]
-                context |= {"rows": rows, "first": first, "next": page["next"], "total": page["total"]}
+                rows = [(topic_of(row), row) for row in with_previews(page.messages, RETAINED_QUEUE)]
+                context |= {"rows": rows, "first": first, "next": page.next, "total": page.total}
             except NotFound:
                 pass  # The first retained message creates the queue.
             except (ValueError, ClusterError) as error:

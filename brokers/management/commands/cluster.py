@@ -197,7 +197,7 @@ class Command(StandaloneCommand):
         config = ClusterConfig.load(options.home)
         control = ControlClient.from_config(config)
         local_node = next((node.name for node in config.local_nodes), None)
-        invitation = control.send(api.Invite(new_report(config)), node=local_node)["invitation"]
+        invitation = control.send(api.Invite(new_report(config)), node=local_node).invitation
         self.stdout.write(
             f"Run this command on the new machine within one hour:\n\n  {format_join_command(invitation)}\n"
         )

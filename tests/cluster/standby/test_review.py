@@ -29,7 +29,7 @@ def status(site: Cluster) -> SiteStatus:
 
 
 def follow(primary: Cluster, standby: Cluster, max_lag_s: float | None = None) -> None:
-    standby.control.send(api.StandbyFollow(primary.control.send(api.StandbyInvite(max_lag_s))["invitation"]))
+    standby.control.send(api.StandbyFollow(primary.control.send(api.StandbyInvite(max_lag_s)).invitation))
 
 
 def wait_for_round(standby: Cluster) -> None:
@@ -64,7 +64,7 @@ def publish(site: Cluster, queue: str, count: int = 1) -> None:
 def test_invitation_of_a_primary_reads_nothing(make_cluster: MakeCluster, credential: str) -> None:
     primary = make_cluster(1).start()
     primary.control.send(api.DeclareQueue(vhost="/", name="orders"))
-    address, _, key = primary.control.send(api.StandbyInvite())["invitation"].rpartition("/")
+    address, _, key = primary.control.send(api.StandbyInvite()).invitation.rpartition("/")
     read = api.BackupRead("uid 1 0", [])
 
     async def send(command: api.Command[Any]) -> None:

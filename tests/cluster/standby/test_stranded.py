@@ -43,7 +43,7 @@ def test_stranded_messages_are_restored_once(make_cluster: Callable[..., Cluster
         publish(first, queue, b"")
     with connected(ports[0], "subscriber", "events"):
         pass
-    second.standby.follow(first.standby.invite()["invitation"])
+    second.standby.follow(first.standby.invite().invitation)
     second.wait_for_messages("orders", 0)
     second.cluster.kill(NODE)
     for queue in QUEUES:
@@ -94,7 +94,7 @@ def test_a_rehearsal_after_a_rollback_includes_the_wait(
 ) -> None:
     primary, standby = (Site(make_cluster(1), tmp_path / "backups") for _ in range(2))
     primary.publish("orders", range(5))
-    standby.standby.follow(primary.standby.invite(20)["invitation"])
+    standby.standby.follow(primary.standby.invite(20).invitation)
     standby.wait_for_messages("orders", 5)
     primary.cluster.kill(NODE)
     shutil.copytree(primary.home, tmp_path / "image", ignore=shutil.ignore_patterns("*.sock"))

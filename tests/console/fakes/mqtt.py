@@ -31,7 +31,7 @@ class FakeMqtt(Mqtt):
     def retained_messages(
         self, vhost: str, topic_filter: str, first: int, count: int, max_bytes: int
     ) -> RetainedPage:
-        return {"messages": self.retained, "next": None, "total": len(self.retained)}
+        return RetainedPage(messages=self.retained, next=None, total=len(self.retained))
 
     def delete_retained(self, vhost: str, position: int) -> None:
         pass

@@ -43,7 +43,7 @@ class FakeStandby(Standby):
         self, max_lag_s: float | None = None, addresses: Sequence[str] = (), *, rehearsal: bool = False
     ) -> StandbyInvitation:
         self._record("invite", max_lag_s, list(addresses))
-        return {"invitation": INVITATION, "seconds": 3600}
+        return StandbyInvitation(invitation=INVITATION, seconds=3600)
 
     def follow(self, invitation: str, max_lag_s: float | None = None, addresses: Sequence[str] = ()) -> None:
         self._record("follow", invitation)

@@ -66,7 +66,7 @@ def test_change_is_one_control_call(method: str) -> None:
 
     def node(command: api.Command[Any], node: str | None = None) -> Any:
         calls.append((command.method, command.to_params()))
-        return {"created": True, "existed": True}
+        return command.parse_result({"created": True, "existed": True})
 
     change, params = CHANGES[method]
     change(EmbeddedAdministration(node))

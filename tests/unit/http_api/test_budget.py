@@ -46,7 +46,7 @@ PUBLISH = "POST /api/exchanges/%2F/events/publish"
 def answer(command: object) -> object:
     if isinstance(command, api.ListVhosts):
         return [SimpleNamespace(name="other")]
-    return {"tags": ["management"], "vhosts": ["/"], "fingerprint": "", "backend": "internal"}
+    return api.Login(tags=["management"], vhosts=["/"], fingerprint="", is_current=True, backend="internal")
 
 
 def head(target: str, user: str = "ada", length: int = 0) -> bytes:

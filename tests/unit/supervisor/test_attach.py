@@ -15,16 +15,16 @@ from brokers.embedded.supervisor import attach
 
 def test_attached_home_can_be_loaded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     nodes = (NodeConfig.from_amqp_port(5672, 1, "node1", "10.0.0.1", "certificate"),)
-    answer: api.Attachment = {
-        "is_current": True,
-        "cluster_id": "id",
-        "name": "mqconsole",
-        "next_id": 2,
-        "nodes": nodes,
-        "certificates": ["certificate"],
-        "key": "ab" * 32,
-        "password": "cd" * 32,
-    }
+    answer = api.Attachment(
+        is_current=True,
+        cluster_id="id",
+        name="mqconsole",
+        next_id=2,
+        nodes=nodes,
+        certificates=["certificate"],
+        key="ab" * 32,
+        password="cd" * 32,
+    )
     client = MagicMock()
     client.for_applicant().send = lambda command: command.parse_result(to_builtins(answer))
     monkeypatch.setenv("MQ_PEERS", "10.0.0.1,10.0.0.2,10.0.0.3")
@@ -33,5 +33,5 @@ def test_attached_home_can_be_loaded(tmp_path: Path, monkeypatch: pytest.MonkeyP
 
     config = attach.attach(tmp_path)
 
-    assert (config.nodes, config.pinned, config.secret().hex()) == (nodes, ("certificate",), answer["key"])
+    assert (config.nodes, config.pinned, config.secret().hex()) == (nodes, ("certificate",), answer.key)
     assert attach.is_attached(tmp_path)

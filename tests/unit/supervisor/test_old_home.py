@@ -8,11 +8,12 @@ import subprocess
 import sys
 from pathlib import Path
 
+import msgspec
 import pytest
 
 from brokers.embedded.engine import config as config_module
 from brokers.embedded.engine.cluster_format import NEWEST_FORMAT, OLDEST_FORMAT
-from brokers.embedded.engine.config import ClusterConfig, ConfigError, JoinResponse
+from brokers.embedded.engine.config import ClusterConfig, ClusterFile, ConfigError, JoinResponse
 from brokers.embedded.supervisor.child import PROJECT_ROOT
 from brokers.embedded.supervisor.home import HomeLock
 from tests.timeouts import WAIT_TIMEOUT_S
@@ -100,10 +101,11 @@ def test_joining_machine_takes_the_format_of_the_cluster(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     config = ClusterConfig.ensure(tmp_path / "member", 1)
-    content = json.loads(ClusterConfig.path(config.home).read_text())
-    response: JoinResponse = {"config": content, "secret": config.secret().hex(), "files": {}}
+    content = msgspec.json.decode(ClusterConfig.path(config.home).read_bytes(), type=ClusterFile)
+    response = JoinResponse(config=content, secret=config.secret().hex(), files={})
+    newer_content = msgspec.structs.replace(content, format=NEWEST_FORMAT + 1)
     with pytest.raises(ConfigError, match="install the cluster's version"):
-        ClusterConfig.join(tmp_path / "new", {**response, "config": content | {"format": NEWEST_FORMAT + 1}})
+        ClusterConfig.join(tmp_path / "new", msgspec.structs.replace(response, config=newer_content))
     assert not (tmp_path / "new").exists()
     monkeypatch.setattr(config_module, "NEWEST_FORMAT", NEWEST_FORMAT + 1)
     assert ClusterConfig.join(tmp_path / "new", response).format == NEWEST_FORMAT

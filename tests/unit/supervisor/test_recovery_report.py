@@ -17,9 +17,11 @@ def test_report_counts_the_queues_that_the_damaged_topology_does_not_have(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     responses = {
-        "ping": {},
+        "ping": {"node": "node1", "version": "1", "build": "compiled"},
         "verify_log": [[0, 0], [1, 1000], [2, 2000], [3, 0]],
         "survivors": {
+            "boot": "1",
+            "current": True,
             "connected": [],
             "damaged_records": 1,
             "nodes": {"node1": 1},
@@ -29,7 +31,7 @@ def test_report_counts_the_queues_that_the_damaged_topology_does_not_have(
     }
 
     async def call(self: ForcedRecovery, node: str, command: Command[Any]) -> Any:
-        return responses[command.method]
+        return command.parse_result(responses[command.method])
 
     monkeypatch.setattr(ForcedRecovery, "_call", call)
     lines: list[str] = []

@@ -57,11 +57,11 @@ def import_definitions(cli: Invocation) -> Message:
         content = sys.stdin.buffer.read()
     definitions = parse_json_object(content, ExitCode.DATA_ERROR)
     result = cli.change(api.ImportDefinitions(definitions=definitions, overwrite=True))
-    for notice in result.get("notices", ()):
+    for notice in result.notices or ():
         cli.announce(f"Note: {notice}.")
-    if result["conflicts"]:
+    if result.conflicts:
         raise failure(
-            ExitCode.DATA_ERROR, "\n".join(["Some definitions were not imported:", *result["conflicts"]])
+            ExitCode.DATA_ERROR, "\n".join(["Some definitions were not imported:", *result.conflicts])
         )
     return Message(
         None if cli.is_quiet else "Successfully imported the definitions.",

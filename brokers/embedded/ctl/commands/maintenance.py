@@ -138,7 +138,7 @@ def post_upgrade(cli: Invocation) -> Table:
 
 def _rebalance(cli: Invocation) -> Table:
     cli.wait_until(
-        lambda: not cli.change(api.Rebalance())["moves"],
+        lambda: not cli.change(api.Rebalance()).moves,
         CommandError(
             ExitCode.TEMPORARY_FAILURE, "Error: the leaders are not balanced yet. Run the command again."
         ),

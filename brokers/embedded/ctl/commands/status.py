@@ -71,7 +71,7 @@ def version(cli: Invocation) -> Message:
 def server_version(cli: Invocation) -> Message:
     """Print the RabbitMQ version that the node announces."""
     cli.announce(f"Asking node {cli.node_name} for its RabbitMQ version...")
-    _name_product(cli, cli.call(api.Ping())["version"])
+    _name_product(cli, cli.call(api.Ping()).version)
     return Message(RABBITMQ_VERSION, {"result": "ok", "value": RABBITMQ_VERSION})
 
 

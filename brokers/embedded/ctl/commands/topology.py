@@ -134,4 +134,4 @@ def delete_queue(cli: Invocation) -> Message:
             if error.code == protocol.CONFLICT and error.text.endswith(state):
                 raise failure(ExitCode.USAGE, f"The queue is {state}") from error
         raise
-    return Message(f"Queue was successfully deleted with {deleted['messages']} ready messages")
+    return Message(f"Queue was successfully deleted with {deleted.messages} ready messages")

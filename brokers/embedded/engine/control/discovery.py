@@ -3,18 +3,20 @@
 from __future__ import annotations
 
 from dataclasses import asdict
-from typing import Any, TypedDict
+from typing import Any
+
+from msgspec import UNSET, Struct, UnsetType
 
 from brokers.embedded.engine.config import ConfigError, NodeConfig
 from brokers.embedded.engine.control.protocol import ControlError, bad_request, validate
 from brokers.embedded.engine.core.formation import Applicant, EmptyMachine, Member
 
 
-class MachineState(TypedDict, total=False):
+class MachineState(Struct, frozen=True):
     """A discovery response: ``empty`` if the machine has no data yet, or ``member`` if it is in a cluster."""
 
-    empty: EmptyMachine
-    member: Member
+    empty: EmptyMachine | UnsetType = UNSET
+    member: Member | UnsetType = UNSET
 
 
 def encode_answer(answer: EmptyMachine | Member) -> dict[str, Any]:
@@ -25,14 +27,16 @@ def parse_answer(data: Any) -> EmptyMachine | Member:
     """Parse a result of ``encode_answer``, ignoring unknown fields. Raise ``ControlError`` if it is invalid."""
     try:
         state = validate(data, MachineState)
-        if "empty" not in state:
-            return state["member"]
-        empty = state["empty"]
+        empty = state.empty
+        if empty is UNSET:
+            if state.member is UNSET:
+                raise bad_request("the machine is neither empty nor a member")
+            return state.member
         if empty.promise is not None and not empty.promise.founders:
             raise bad_request("the formation plan has no founders")
         for machine in (empty.machine, *(empty.promise.founders if empty.promise else ())):
             node_config(machine).validate()
-    except (ConfigError, ControlError, KeyError) as error:
+    except (ConfigError, ControlError) as error:
         raise bad_request(f"the machine's state is invalid: {error!r:.200}") from error
     return empty
 

@@ -59,7 +59,7 @@ class DefinitionsApi(Api, ABC):
         return await self._create(commands.SetUser(name, password_hash, command.tags, command.limits or None))
 
     async def _create(self, change: commands.Command) -> api.Created:
-        return {"created": bool((await self._commit(change)).get("created"))}
+        return api.Created(created=bool((await self._commit(change)).get("created")))
 
     def _hash_password(self, name: str, password: str) -> str:
         # A new hash closes the user's connections, and provisioning tools set the same password on every run.
@@ -81,14 +81,14 @@ class DefinitionsApi(Api, ABC):
         user, vhost, granted = command.user, command.vhost, command.permission
         is_new = vhost not in self._state.permissions.get(user, {})
         await self._commit(commands.SetPermissions(user, vhost, granted))
-        return {"created": is_new}
+        return api.Created(created=is_new)
 
     async def do_delete_permissions(self, command: api.DeletePermissions) -> api.Existed:
         user, vhost = command.user, command.vhost
         existed = vhost in self._state.permissions.get(user, {})
         # Commit in any case: this node may not have applied the grant yet.
         await self._commit(commands.ClearPermissions(user, vhost))
-        return {"existed": existed}
+        return api.Existed(existed=existed)
 
     async def do_list_topic_permissions(
         self, command: api.ListTopicPermissions
@@ -103,13 +103,13 @@ class DefinitionsApi(Api, ABC):
         user, vhost, granted = command.user, command.vhost, command.permission
         is_new = vhost not in self._state.topic_permissions.get(user, {})
         await self._commit(commands.SetTopicPermissions(user, vhost, command.exchange, granted))
-        return {"created": is_new}
+        return api.Created(created=is_new)
 
     async def do_delete_topic_permissions(self, command: api.DeleteTopicPermissions) -> api.Existed:
         user, vhost = command.user, command.vhost
         existed = vhost in self._state.topic_permissions.get(user, {})
         await self._commit(commands.ClearTopicPermissions(user, vhost, command.exchange))
-        return {"existed": existed}
+        return api.Existed(existed=existed)
 
     # -- vhosts ---------------------------------------------------------------------------------------
 
@@ -193,7 +193,7 @@ class DefinitionsApi(Api, ABC):
         check_upstream_use(vhost.parameters, definition, find_author(self._state, command))
         is_new = policy.name not in (vhost.operator_policies if operator else vhost.policies)
         await self._commit(commands.SetPolicy(vhost.name, policy, operator))
-        return {"created": is_new}
+        return api.Created(created=is_new)
 
     async def do_delete_policy(self, command: api.DeletePolicy) -> None:
         await self._commit(commands.DeletePolicy(self._vhost(command.vhost).name, command.name))
@@ -209,17 +209,17 @@ class DefinitionsApi(Api, ABC):
             command.name, durable=command.durable, auto_delete=command.auto_delete, arguments=arguments
         )
         reply = await self._execute(command, command.vhost, _check_encodable(method))
-        return {"name": reply.queue if isinstance(reply, m.QueueDeclareOk) else command.name}
+        return api.Declared(name=reply.queue if isinstance(reply, m.QueueDeclareOk) else command.name)
 
     async def do_delete_queue(self, command: api.DeleteQueue) -> api.Removed:
         check_exists(self._vhost(command.vhost), queue=command.name)
         method = m.QueueDelete(command.name, if_unused=command.if_unused, if_empty=command.if_empty)
         reply = await self._execute(command, command.vhost, method)
-        return {"messages": reply.message_count if isinstance(reply, m.QueueDeleteOk) else 0}
+        return api.Removed(messages=reply.message_count if isinstance(reply, m.QueueDeleteOk) else 0)
 
     async def do_purge_queue(self, command: api.PurgeQueue) -> api.Removed:
         reply = await self._execute(command, command.vhost, m.QueuePurge(queue=command.name))
-        return {"messages": reply.message_count if isinstance(reply, m.QueuePurgeOk) else 0}
+        return api.Removed(messages=reply.message_count if isinstance(reply, m.QueuePurgeOk) else 0)
 
     async def do_declare_exchange(self, command: api.DeclareExchange) -> None:
         exchange = command.exchange

@@ -103,7 +103,7 @@ class NodeApi(ManagementApi):
     # -- methods --------------------------------------------------------------------------------------
 
     async def do_ping(self, command: api.Ping) -> api.Pong:
-        return {"node": self._local.me.name, "version": __version__, "build": BUILD}
+        return api.Pong(node=self._local.me.name, version=__version__, build=BUILD)
 
     async def do_cluster_info(self, command: api.GetClusterInfo) -> api.ClusterInfo:
         live_nodes = self._directory.live_nodes()
@@ -135,9 +135,9 @@ class NodeApi(ManagementApi):
         return [row for row in rows if row["leader"] == self._local.me.name]
 
     async def do_sync_queues(self, command: api.SyncQueues) -> api.Synced:
-        return {"sequence": await self.view.sync_queues()}
+        return api.Synced(sequence=await self.view.sync_queues())
 
-    async def do_digest(self, command: api.GetDigest) -> Row:
+    async def do_digest(self, command: api.GetDigest) -> api.Table:
         info = queue_of(self._state, command)
         replica = self._queues.replicas.get(info.group)
         if replica is None:
@@ -225,12 +225,12 @@ class NodeApi(ManagementApi):
         unavailable_ms = round((self._scheduler.now() - started_at) * 1000, 1)
         send_notice(self._peers, [leader], Notice(transfer=(info.group, unavailable_ms)))
         self._peers.flush()
-        return {
-            "from": self._local.me.name,
-            "to": self._directory.node_name(leader),
-            "unavailable_ms": unavailable_ms,
-            "term": term,
-        }
+        return api.Transferred(
+            source=self._local.me.name,
+            target=self._directory.node_name(leader),
+            unavailable_ms=unavailable_ms,
+            term=term,
+        )
 
     async def _empty_for_transfer(self, queue: LeaderQueue) -> None:
         """Withhold publishes until the consumers have emptied the queue. Raise ``conflict`` if they do not."""

@@ -45,16 +45,16 @@ class AttachmentsApi(ManagementApi):
         if console := command.console:
             self._record_call(console)
         keys, password = self._credentials.attachment_keys, self._credentials.console_passwords.current
-        return {
-            "is_current": self._local.ready.is_set() and self._lease.is_valid(),
-            "cluster_id": config.cluster_id,
-            "name": config.name,
-            "next_id": config.next_free_id,
-            "nodes": config.nodes,
-            "certificates": sorted(tls.trusted),
-            "key": keys.issue().hex(),
-            "password": password.decode() if keys.issues_permanent_key else attachment_key(password).hex(),
-        }
+        return api.Attachment(
+            is_current=self._local.ready.is_set() and self._lease.is_valid(),
+            cluster_id=config.cluster_id,
+            name=config.name,
+            next_id=config.next_free_id,
+            nodes=config.nodes,
+            certificates=sorted(tls.trusted),
+            key=keys.issue().hex(),
+            password=password.decode() if keys.issues_permanent_key else attachment_key(password).hex(),
+        )
 
     def _record_call(self, console: str) -> None:
         now = asyncio.get_running_loop().time()

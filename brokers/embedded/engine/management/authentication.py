@@ -10,6 +10,8 @@ from dataclasses import dataclass
 from ipaddress import ip_address
 from typing import Final
 
+from msgspec import structs
+
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.protocol import ControlError, access_refused, as_bad_params, unavailable
 from brokers.embedded.engine.core.amqp.errors import AmqpError
@@ -51,12 +53,10 @@ class AuthenticationApi(ManagementApi):
             raise access_refused("the login was refused; see the node's log")
         if account is not None and account.remote is not None and account.tags:
             vhosts = list(self._state.vhosts) if command.vhosts is None else command.vhosts
-            login["vhosts"] = await self._accessible_vhosts(account, vhosts)
+            login = structs.replace(login, vhosts=await self._accessible_vhosts(account, vhosts))
         if not command.allows_outdated:  # The throttle can delay the outcome for longer than a lease lasts.
             await self.check_login(
-                api.RequiredLogin(
-                    name, login["fingerprint"], login["tags"], login["vhosts"], login["backend"]
-                )
+                api.RequiredLogin(name, login.fingerprint, login.tags, login.vhosts, login.backend)
             )
         return login
 
@@ -84,9 +84,9 @@ class AuthenticationApi(ManagementApi):
         login = self._describe(required.user, required.backend, required.tags, required.vhosts)
         if (
             login is None
-            or login["fingerprint"] != required.fingerprint
-            or not set(required.tags).issubset(login["tags"])
-            or any(vhost in self._state.vhosts for vhost in set(required.vhosts).difference(login["vhosts"]))
+            or login.fingerprint != required.fingerprint
+            or not set(required.tags).issubset(login.tags)
+            or any(vhost in self._state.vhosts for vhost in set(required.vhosts).difference(login.vhosts))
         ):
             raise access_refused("the user's password, tags or permissions were revoked during the request")
 
@@ -125,13 +125,13 @@ class AuthenticationApi(ManagementApi):
             else:
                 identity = f"{backend}:{user.password_hash}:{user.tags}"
         credentials = f"{identity}:{self._broker.logins.is_loopback_only(name)}"
-        return {
-            "backend": backend,
-            "tags": tags,
-            "vhosts": list(self._state.permissions.get(name, {})) if backend.endswith("internal") else vhosts,
-            "fingerprint": hashlib.sha256(credentials.encode()).hexdigest(),
-            "is_current": self._lease.is_current(),
-        }
+        return api.Login(
+            backend=backend,
+            tags=tags,
+            vhosts=list(self._state.permissions.get(name, {})) if backend.endswith("internal") else vhosts,
+            fingerprint=hashlib.sha256(credentials.encode()).hexdigest(),
+            is_current=self._lease.is_current(),
+        )
 
     def _require_ready(self) -> None:
         if not self._local.ready.is_set():

@@ -61,7 +61,7 @@ class BackupApi(ManagementApi):
 
     async def do_import_definitions(self, command: api.ImportDefinitions) -> api.Imported:
         result = await import_definitions(self._state, self._calls.call, command)
-        for notice in result["notices"]:
+        for notice in result.notices or ():
             _log.warning("import of definitions: %r", notice)
         return result
 
@@ -84,7 +84,7 @@ class BackupApi(ManagementApi):
         info = queue_of(self._state, command)
         origin, serial = _parse_origin(command.origin), command.serial
         if command.is_query and self._readable_replica(info.group).state.origins.get(origin, 0) < serial:
-            return {"written": 0, "refused": 0}
+            return api.Restored(written=0, refused=0)
         due_from = self._clock.now() if info.type == DELAY_QUEUE else None
         try:
             reader = BlockReader()
@@ -101,7 +101,7 @@ class BackupApi(ManagementApi):
             .state.accepted_counts.get(origin, {})
             .get(serial, batch.messages)
         )
-        return {"written": written, "refused": batch.messages - written}
+        return api.Restored(written=written, refused=batch.messages - written)
 
     async def _restore_batch(self, info: QueueInfo, origin: int, serial: int, batch: bytes) -> None:
         submitted_to: QueueLeader | None = None  # After a leader change, the batch must be submitted again.

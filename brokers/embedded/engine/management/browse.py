@@ -70,16 +70,16 @@ class BrowseApi(ReadingApi):
             totals, rows = await scanner.fill(Totals(command.limit or Totals.limit)), []
         if not scanner.is_done:
             first, end = (scanner.end, end) if command.newest_first else (first, scanner.first)
-        return {
-            "messages": rows,
-            "first": first,
-            "end": end,
-            "remaining": scanner.end - scanner.first,
-            "count": totals.count,
-            "bytes": totals.body_bytes,
-            "summary": summarize(totals),
-            "search_gaps": +scanner.gaps,
-        }
+        return api.Scanned(
+            messages=rows,
+            first=first,
+            end=end,
+            remaining=scanner.end - scanner.first,
+            count=totals.count,
+            bytes=totals.body_bytes,
+            summary=summarize(totals),
+            search_gaps=+scanner.gaps,
+        )
 
     async def do_message(self, command: api.ReadMessage, queue: LeaderQueue) -> Message:
         position = require_retained(command.position, queue)
@@ -152,22 +152,22 @@ class BrowseApi(ReadingApi):
             queue, replace(selection, outcomes=("ready", "dying")) if command.ready_only else selection
         )
         page = await scanner.fill(_create_rows(command.count, command.max_bytes, command.wire_headers))
-        return {
-            "messages": await self._describe(queue, page, with_traces=False),
-            "next": scanner.next_position,
-            "end": queue.replica.state.next_position,
-            "search_gaps": +scanner.gaps,
-        }
+        return api.Browsed(
+            messages=await self._describe(queue, page, with_traces=False),
+            next=scanner.next_position,
+            end=queue.replica.state.next_position,
+            search_gaps=+scanner.gaps,
+        )
 
     async def do_browse_count(self, command: api.BrowseCount, queue: LeaderQueue) -> api.Counted:
         scanner = self._scanner(queue, selection_of(command))
         totals = await scanner.fill(Totals(command.count or Totals.limit))
-        return {
-            "count": totals.count,
-            "bytes": totals.body_bytes,
-            "next": scanner.next_position,
-            "search_gaps": +scanner.gaps,
-        }
+        return api.Counted(
+            count=totals.count,
+            bytes=totals.body_bytes,
+            next=scanner.next_position,
+            search_gaps=+scanner.gaps,
+        )
 
     async def do_history(self, command: api.ReadHistory, queue: LeaderQueue) -> api.HistoryPage:
         oldest, end = oldest_position(queue.replica.state), queue.replica.state.next_position
@@ -186,15 +186,15 @@ class BrowseApi(ReadingApi):
             _create_rows(command.count, min(command.max_bytes, api.DEFAULT_MAX_BODY_BYTES), False)
         )
         rows = await self._describe(queue, page)
-        return {
-            "oldest": oldest,
-            "end": end,
-            "first": scanner.end if start is None else low,
-            "next": high if start is None else scanner.first,
-            "complete": all(row["complete"] for row in rows),
-            "messages": sorted(rows, key=itemgetter("position")),
-            "search_gaps": +scanner.gaps,
-        }
+        return api.HistoryPage(
+            oldest=oldest,
+            end=end,
+            first=scanner.end if start is None else low,
+            next=high if start is None else scanner.first,
+            complete=all(row["complete"] for row in rows),
+            messages=sorted(rows, key=itemgetter("position")),
+            search_gaps=+scanner.gaps,
+        )
 
 
 def _create_rows(count: int, max_bytes: int, has_wire_headers: bool) -> Rows:
@@ -211,10 +211,10 @@ def summarize(totals: Totals) -> api.ReplaySummary:
         key = split_route(route)[1].encode("utf-8", "surrogateescape").decode("utf-8", "replace")
         counts[key] += count
         sizes[key] += totals.sizes[route]
-    return {
-        "inspected": totals.count if totals.counts else 0,
-        "counts": counts,
-        "sizes": sizes,
-        "priorities": sorted(totals.priorities),
-        "has_deduplication_header": totals.has_deduplication_header,
-    }
+    return api.ReplaySummary(
+        inspected=totals.count if totals.counts else 0,
+        counts=counts,
+        sizes=sizes,
+        priorities=sorted(totals.priorities),
+        has_deduplication_header=totals.has_deduplication_header,
+    )

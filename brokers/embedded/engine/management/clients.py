@@ -444,7 +444,9 @@ class ClientsApi(ManagementApi):
 
     async def do_client_acts(self, command: api.ListClientActions) -> api.ClientActions:
         answers, _ = await self._calls.call_all(api.ClientActionsHere(command.since))
-        return {"rows": sorted((row for part in answers.values() for row in part), key=lambda row: row.at)}
+        return api.ClientActions(
+            rows=sorted((row for part in answers.values() for row in part), key=lambda row: row.at)
+        )
 
     async def do_client_acts_here(self, command: api.ClientActionsHere) -> list[rows.ClientAction]:
         activity, since = self._broker.activity, command.since

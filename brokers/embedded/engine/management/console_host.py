@@ -42,7 +42,7 @@ class ConsoleHostApi(ManagementApi):
         tags = () if vhost is None else vhost.tags
         hosts = [node.host for node in self._local.config.nodes if f"{_NODE_TAG_PREFIX}{node.id}" in tags]
         hosts += [tag.removeprefix(_TAG_PREFIX) for tag in tags if tag.startswith(_TAG_PREFIX)]
-        return {"host": hosts[0] if hosts else ""}
+        return api.ConsoleHost(host=hosts[0] if hosts else "")
 
     async def do_set_console_host(self, command: api.SetConsoleHost) -> None:
         host = command.host

@@ -71,7 +71,7 @@ class DeadLetterSummaryApi(ReadingApi):
         answers, unresponsive = await self._calls.call_all(api.DeadLetterHeads())
         for key in chain(*answers.values()):
             rows[key] = replace(rows.get(key) or _empty_row(*key), holds_dead=True)
-        return {"queues": [rows[key] for key in sorted(rows)], "silent": unresponsive}
+        return api.DeadLetterQueues(queues=[rows[key] for key in sorted(rows)], silent=unresponsive)
 
     async def do_dead_letter_heads(self, command: api.DeadLetterHeads) -> list[tuple[str, str]]:
         queue_keys: list[tuple[str, str]] = []

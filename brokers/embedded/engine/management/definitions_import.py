@@ -176,13 +176,13 @@ async def import_definitions(
     for start in range(0, len(subscriptions), SUBSCRIPTION_BATCH_SIZE):
         await asyncio.gather(*starmap(create, subscriptions[start : start + SUBSCRIPTION_BATCH_SIZE]))
     conflicts = [f"{section}: {reason}" for section, _index, reason in rejected]
-    return {
-        "created": created,
-        "kept": unchanged,
-        "conflicts": conflicts,
-        "rejected": rejected,
-        "notices": list(takeover.describe()),
-    }
+    return api.Imported(
+        created=created,
+        kept=unchanged,
+        conflicts=conflicts,
+        rejected=rejected,
+        notices=list(takeover.describe()),
+    )
 
 
 async def _deny_topics(

@@ -68,7 +68,7 @@ class DelayedApi(ReadingApi):
             await asyncio.sleep(POLL_INTERVAL_S)
             check_leader(replica, leader)
         done = len(positions) - remaining
-        return {"next": scanner.next_position, "done": done, "left": len(messages) - done}
+        return api.Released(next=scanner.next_position, done=done, left=len(messages) - done)
 
     def _releaser(self, info: QueueInfo) -> DelayReleaser:
         releaser = self._delays.releaser(info.group)

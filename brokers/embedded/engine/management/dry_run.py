@@ -58,7 +58,7 @@ class DryRun(DefinitionsApi):
 
     async def do_import_definitions(self, command: api.ImportDefinitions) -> api.Imported:
         result = await import_definitions(self._state, self.call, command)
-        self.notices += result["notices"]
+        self.notices += result.notices or ()
         return result
 
     async def do_restore_pause(self, command: api.RestorePause) -> Row:
@@ -66,7 +66,7 @@ class DryRun(DefinitionsApi):
         parse_pause(command, now=0)
         return {}
 
-    async def _commit(self, command: commands.Command) -> Row:
+    async def _commit(self, command: commands.Command) -> dict[str, Any]:
         with protocol.as_bad_params():
             command.validate()
         result = self._metadata.apply(command)

@@ -94,12 +94,12 @@ class TrafficApi(ManagementApi):
 
     async def do_publishers(self, command: api.ListPublishers) -> api.PublisherList:
         answers, silent = await self._calls.call_all(api.PublishersHere.from_row(command))
-        return {
-            "rows": _top_publishers([row for answer in answers.values() for row in answer["rows"]]),
-            "total": sum(answer["total"] for answer in answers.values()),
-            "is_incomplete": any(answer["is_incomplete"] for answer in answers.values()),
-            "silent": silent,
-        }
+        return api.PublisherList(
+            rows=_top_publishers([row for answer in answers.values() for row in answer.rows]),
+            total=sum(answer.total for answer in answers.values()),
+            is_incomplete=any(answer.is_incomplete for answer in answers.values()),
+            silent=silent,
+        )
 
     async def do_publishers_here(self, command: api.PublishersHere) -> api.PublisherList:
         vhost, queue = self._vhost(command.vhost), command.queue
@@ -114,12 +114,12 @@ class TrafficApi(ManagementApi):
             rows += [self._publisher_row(publisher, name, flows) for name, flows in by_exchange.items()]
             await pacer.pace()
         is_incomplete = self._traffic.is_incomplete
-        return {
-            "rows": _top_publishers(rows),
-            "total": len(rows),
-            "is_incomplete": is_incomplete,
-            "silent": [],
-        }
+        return api.PublisherList(
+            rows=_top_publishers(rows),
+            total=len(rows),
+            is_incomplete=is_incomplete,
+            silent=[],
+        )
 
     def _publisher_row(
         self, publisher: ClientConnection | ClosedConnections, exchange: str, flows: Sequence[PublishFlow]

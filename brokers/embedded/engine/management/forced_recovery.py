@@ -74,15 +74,15 @@ class ForcedRecoveryApi(ManagementApi):
                 survivors.append(
                     self._describe_survivor(group, group == METADATA_GROUP and lost_index is not None)
                 )
-        return {
-            "boot": str(self._local.boot),
-            "current": any(info.boot == self._local.boot for info in self._state.nodes.values()),
-            "connected": list(self._peers.connections),
-            "nodes": {info.name: info.id for info in state.nodes.values()},
-            "queues": [(info.group, info.vhost, info.name) for info in state.queues() if info.replicas],
-            "survivors": survivors,
-            "damaged_records": self._replication.log.fault_count,
-        }
+        return api.Survivors(
+            boot=str(self._local.boot),
+            current=any(info.boot == self._local.boot for info in self._state.nodes.values()),
+            connected=list(self._peers.connections),
+            nodes={info.name: info.id for info in state.nodes.values()},
+            queues=[(info.group, info.vhost, info.name) for info in state.queues() if info.replicas],
+            survivors=survivors,
+            damaged_records=self._replication.log.fault_count,
+        )
 
     def _describe_survivor(self, group: int, has_lost_entry: bool) -> Survivor:
         status, replica = self._replication.multi.status(group), self._queues.replicas.get(group)

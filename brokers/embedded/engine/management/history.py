@@ -51,10 +51,12 @@ class HistoryApi(ManagementApi):
             _, _, body = queue.replica.read(entry).message(position - base)
         except EntryLost as error:
             raise no_longer_retained(position) from error
-        return {"data": base64.b64encode(body[first : first + max_bytes]).decode("ascii"), "bytes": len(body)}
+        return api.BodyChunk(
+            data=base64.b64encode(body[first : first + max_bytes]).decode("ascii"), bytes=len(body)
+        )
 
     async def do_timeline(self, command: api.GetTimeline, queue: LeaderQueue) -> api.Timeline:
-        return {"buckets": await _build_timeline_buckets(queue.replica)}
+        return api.Timeline(buckets=await _build_timeline_buckets(queue.replica))
 
 
 def require_retained(position: int, queue: LeaderQueue) -> int:

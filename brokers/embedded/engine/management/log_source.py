@@ -110,18 +110,18 @@ class LogSource(ConfirmedReadsApi):
     ) -> api.NodePollData:
         """Answer a poll with about ``room`` bytes of entries. Without a ``reader``, ask for a full poll."""
         is_coordinator = reader is not None and self._is_coordinator
-        poll: api.NodePoll = {
-            "node": self._local.me.id,
-            "boot": str(self._local.boot),
-            "needs_full_poll": reader is None,
-            "groups": [],
-            "heads": [],
-            "definitions_version": self._definitions_version if is_coordinator else "",
-            "metadata_index": self._replication.last_applied(METADATA_GROUP) if is_coordinator else 0,
-            "next_group": self._state.next_group if is_coordinator else 0,
-        }
+        poll = api.NodePoll(
+            node=self._local.me.id,
+            boot=str(self._local.boot),
+            needs_full_poll=reader is None,
+            groups=[],
+            heads=[],
+            definitions_version=self._definitions_version if is_coordinator else "",
+            metadata_index=self._replication.last_applied(METADATA_GROUP) if is_coordinator else 0,
+            next_group=self._state.next_group if is_coordinator else 0,
+        )
         if reader is None:
-            return {"poll": poll, "data": b""}
+            return api.NodePollData(poll=poll, data=b"")
         for change in changes:
             reader.positions[change.group], reader.read_indexes[change.group] = change, change.index
         self._snapshots.retain_unread(reader.name, reader.read_indexes, self._scheduler.now())
@@ -139,16 +139,17 @@ class LogSource(ConfirmedReadsApi):
                 replica.state.checksum,
             ):
                 unread.append((replica, position))
-        poll["groups"], reader.led_groups = None if groups == reader.led_groups else groups, groups
+        poll.groups = None if groups == reader.led_groups else groups
+        reader.led_groups = groups
         parts = []
         # The shortest first, so that one long log does not hold up all others.
         unread.sort(key=lambda item: item[0].state.applied - item[1].index)
         async for replica, position in iter_yielding(unread):
             head, data = await self._read_log(replica, position, reader.max_entries, room)
-            poll["heads"].append(head)
+            poll.heads.append(head)
             parts.append(data)
             room -= len(data)
-        return {"poll": poll, "data": b"".join(parts)}
+        return api.NodePollData(poll=poll, data=b"".join(parts))
 
     async def _read_log(
         self, replica: QueueReplica, position: ReadPosition, max_entries: int, max_bytes: int
@@ -186,7 +187,7 @@ class LogSource(ConfirmedReadsApi):
         self._hold(replica, replica.state.settled.floor)
         identity = self._identify(replica)
         data = await asyncio.to_thread(zlib.compress, replica.state.dump(), 1)
-        return {"node": self._local.me.id, "identity": identity, "data": data}
+        return api.OpenedLog(node=self._local.me.id, identity=identity, data=data)
 
     # -- messages -------------------------------------------------------------------------------------
 
@@ -205,9 +206,11 @@ class LogSource(ConfirmedReadsApi):
                         "acknowledge the old ones first"
                     )
             self._hold(replica, state.settled.floor)
-            results.append({"identity": self._identify(replica), "runs": gaps, "next": state.next_position})
+            results.append(
+                api.HeldQueue(identity=self._identify(replica), runs=gaps, next=state.next_position)
+            )
             await asyncio.sleep(0)
-        return {"queues": results}
+        return api.HeldQueues(queues=results)
 
     async def do_backup_end(self, command: api.BackupEnd) -> list[tuple[str, int] | None]:
         ends: list[tuple[str, int] | None] = []
@@ -237,17 +240,17 @@ class LogSource(ConfirmedReadsApi):
         identity, requested = _parse_identity(command.identity), _parse_runs(command.runs)
         skip, limit = command.skip, min(command.max_bytes, api.MAX_CHUNK_BYTES)
         if not requested:
-            return {"data": b"", "done": True, "at": 0, "skip": 0, "gone": 0}
+            return api.BackupChunk(data=b"", done=True, at=0, skip=0, gone=0)
         if (info := self._find_queue(identity)) is None:
             if skip:
                 raise not_found("the queue was deleted within a block; retry from the last complete block")
-            return {
-                "data": b"",
-                "done": True,
-                "at": requested[-1][1],
-                "skip": 0,
-                "gone": count_positions(requested),
-            }
+            return api.BackupChunk(
+                data=b"",
+                done=True,
+                at=requested[-1][1],
+                skip=0,
+                gone=count_positions(requested),
+            )
         end = max(requested[-1][1], identity.history.end)
         await self._catch_up(lambda: self._readable_replica(info.group).state.next_position >= end)
         replica = self._continuing_replica(info, identity)
@@ -261,7 +264,7 @@ class LogSource(ConfirmedReadsApi):
 
         def chunk(at: int, skip: int = 0, *, done: bool = False) -> api.BackupChunk:
             gone = _count_positions_below(old_runs, at) - _count_positions_below(readable, at)
-            return {"data": b"".join(parts), "done": done, "at": at, "skip": skip, "gone": gone}
+            return api.BackupChunk(data=b"".join(parts), done=done, at=at, skip=skip, gone=gone)
 
         parts: list[bytes | memoryview] = []
         size = bytes_since_yield = 0

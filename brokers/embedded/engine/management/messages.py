@@ -72,7 +72,7 @@ class MessagesApi(ManagementApi):
         publisher = ConfirmedPublisher(self._queues)
         if not (queues := publisher.select_receiving(queues, route, header)):
             counters.returned += 1
-            return {"routed": False, "queues": []}
+            return api.Published(routed=False, queues=[])
         counters.routed += 1
         counters.extra_copies += len(queues) - 1
         publisher.publish(0, queues, route, header, body)
@@ -86,7 +86,9 @@ class MessagesApi(ManagementApi):
             raise conflict(
                 "a queue is full or fenced, and rejected the message; other queues may have stored it"
             )
-        return {"routed": True, "queues": [queue.name for queue in queues if queue.type != DELAY_QUEUE]}
+        return api.Published(
+            routed=True, queues=[queue.name for queue in queues if queue.type != DELAY_QUEUE]
+        )
 
     async def _publish_as_user(self, command: api.Publish) -> api.Published:
         """Handle a ``publish`` call that has an ``actor``: publish a mandatory message, and await its confirm."""
@@ -100,7 +102,7 @@ class MessagesApi(ManagementApi):
             connection.publish(method, Content(header, body))
             try:
                 async with asyncio.timeout(CONFIRM_TIMEOUT_S):
-                    return {"routed": await _await_confirm(connection)}
+                    return api.Published(routed=await _await_confirm(connection))
             except TimeoutError:
                 if connection.is_blocked:
                     raise _blocked_error(f"flow control lasted {CONFIRM_TIMEOUT_S:g} s") from None
@@ -126,10 +128,10 @@ class MessagesApi(ManagementApi):
                 raise timed_out(f"queue {queue!r} did not answer within {GET_TIMEOUT_S:g} s") from None
             if fetched:
                 await _settle(connection, queue, fetched[-1][0].delivery_tag, outcome)
-        return {
-            "messages": [_message_row(*message) for message in fetched],
-            "data": b"".join(part for _, content in fetched for part in content),
-        }
+        return api.Fetched(
+            messages=[_message_row(*message) for message in fetched],
+            data=b"".join(part for _, content in fetched for part in content),
+        )
 
     @asynccontextmanager
     async def _connect(self, command: api.VhostCommand[Any]) -> AsyncIterator[DirectConnection]:
@@ -198,11 +200,11 @@ async def _settle(connection: DirectConnection, queue: str, last_tag: int, outco
 
 
 def _message_row(reply: m.BasicGetOk, content: Content) -> api.FetchedMessage:
-    return {
-        "exchange": reply.exchange,
-        "routing_key": reply.routing_key,
-        "redelivered": reply.redelivered,
-        "message_count": reply.message_count,
-        "header_bytes": len(content.header),
-        "body_bytes": len(content.body),
-    }
+    return api.FetchedMessage(
+        exchange=reply.exchange,
+        routing_key=reply.routing_key,
+        redelivered=reply.redelivered,
+        message_count=reply.message_count,
+        header_bytes=len(content.header),
+        body_bytes=len(content.body),
+    )

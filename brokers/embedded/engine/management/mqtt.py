@@ -187,12 +187,12 @@ class MqttApi(ManagementApi):
             position, route, header, body = message
             if len(rows) >= min(command.count, MAX_PAGE_SIZE) or size > MAX_PAGE_BYTES:
                 first = bisect_left(index.sorted_keys, route[route[0] + 2 :])
-                return {"messages": rows, "next": first, "total": len(index.sorted_keys)}
+                return api.RetainedPage(messages=rows, next=first, total=len(index.sorted_keys))
             stamp = queue.replica.read(queue.leader.state.locate(position)[0]).stamp
             row = message_to_json(route, header, bytes(body), min(command.max_bytes, MAX_PAGE_BYTES))
             rows.append({**row, "position": position, "at": stamp / 1000})
             size += len(header) + len(row["payload"])
-        return {"messages": rows, "next": None, "total": len(index.sorted_keys)}
+        return api.RetainedPage(messages=rows, next=None, total=len(index.sorted_keys))
 
     async def do_delete_retained(self, command: api.DeleteRetained, queue: LeaderQueue) -> None:
         index, position, state, key = (
@@ -245,7 +245,7 @@ class MqttApi(ManagementApi):
         cursors.append((finished, after))
         await publisher.drain()
         finished, after = cursors[publisher.first_unconfirmed(-1)]  # A full queue may have rejected some.
-        return {"count": publisher.confirmed, "finished": finished, "after": after.hex()}
+        return api.CopiedPage(count=publisher.confirmed, finished=finished, after=after.hex())
 
     async def do_retained_version(
         self, command: api.GetRetainedVersion, queue: LeaderQueue

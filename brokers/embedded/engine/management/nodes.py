@@ -92,7 +92,7 @@ class NodesApi(ManagementApi):
         return self._progress(self._find_node(command.node))
 
     async def do_prepare_stop(self, command: api.PrepareStop) -> api.PendingTransfers:
-        return {"pending": self._draining.prepare_stop(transfer=command.transfer)}
+        return api.PendingTransfers(pending=self._draining.prepare_stop(transfer=command.transfer))
 
     async def do_refuse_clients(self, command: api.RefuseClients) -> None:
         self._draining.refuse_clients(command.seconds)
@@ -167,7 +167,7 @@ class NodesApi(ManagementApi):
     async def do_rebalance(self, command: api.Rebalance) -> api.Rebalanced:
         max_moves = min(command.max_moves, MAX_MOVES)
         completed = await self.balancer.move(max_moves, self._scheduler.now() + CALL_TIME_LIMIT_S)
-        return {"moves": self._move_rows(completed)}
+        return api.Rebalanced(moves=self._move_rows(completed))
 
     def _move_rows(self, moves: list[LeaderTransfer]) -> tuple[rows.LeaderMove, ...]:
         by_group = self._state.by_group

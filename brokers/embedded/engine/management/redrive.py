@@ -14,6 +14,8 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import TYPE_CHECKING
 
+from msgspec import structs
+
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.message_rows import Message
 from brokers.embedded.engine.control.message_selection import MessageSelection
@@ -99,7 +101,7 @@ class RedriveApi(ReadingApi):
     async def do_count_returned(self, command: api.CountReturned, queue: LeaderQueue) -> api.Returned:
         first = command.first if command.first >= 0 else position_at(queue.replica, command.since)
         count, watched = await self._count_returned(queue, first, command.run)
-        return {"returned": count, "watched": watched}
+        return api.Returned(returned=count, watched=watched)
 
     async def _count_returned(self, queue: LeaderQueue, first: int, run: str) -> tuple[int, int]:
         """Count the messages from position ``first`` on with the redrive ID ``run``. Also return where it ended."""
@@ -132,15 +134,14 @@ class RedriveApi(ReadingApi):
                 "queue until they are"
             )
         try:
-            result = batch.task.result().copy()
+            result = batch.task.result()
         except (ControlError, UnreadableRecord):
             if self._batches.get(info.group) is batch:
                 del self._batches[info.group]
             raise
         if command.watch >= 0:
-            result["returned"], result["watched"] = await self._count_returned(
-                queue, command.watch, command.run
-            )
+            returned, watched = await self._count_returned(queue, command.watch, command.run)
+            return structs.replace(result, returned=returned, watched=watched)
         return result
 
     # -- batches --------------------------------------------------------------------------------------
@@ -176,15 +177,15 @@ class RedriveApi(ReadingApi):
             if replica.leader is leader:
                 leader.dispatcher.detach(key)
                 self._queues.leaders.schedule(replica)
-        return {
-            "next": scanner.next_position,
-            "done": len(done),
-            "kept": {reason: number for reason, number in skipped.items() if number},
-            "kept_codes": {reason: code_fields(reason) for reason in +skipped},
-            "originals": originals,
-            "reached": await self._dead_letter_queues(batch, info),
-            "may_be_duplicate": redrive is not None and redrive.may_be_duplicate,
-        }
+        return api.Batch(
+            next=scanner.next_position,
+            done=len(done),
+            kept={reason: number for reason, number in skipped.items() if number},
+            kept_codes={reason: code_fields(reason) for reason in +skipped},
+            originals=originals,
+            reached=await self._dead_letter_queues(batch, info),
+            may_be_duplicate=redrive is not None and redrive.may_be_duplicate,
+        )
 
     async def _dead_letter_queues(self, batch: RedriveBatch, info: QueueInfo) -> list[str]:
         """Return the other queues to which the batch's target queues may dead-letter its messages."""

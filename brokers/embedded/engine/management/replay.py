@@ -386,17 +386,17 @@ class ReplayApi(ReadingApi):
         )
         if preview.limit:
             preview = await self._scanner(queue, selection).fill(preview)
-        return {
-            "oldest": oldest_position(replica.state),
-            "first": first,
-            "end": end,
-            "counted_to": end if scanner.is_done else scanner.first,
-            "count": totals.count,
-            "bytes": totals.body_bytes,
-            "messages": preview.rows,
-            "search_gaps": +scanner.gaps,
-            "summary": summarize(totals),
-        }
+        return api.ReplayPlan(
+            oldest=oldest_position(replica.state),
+            first=first,
+            end=end,
+            counted_to=end if scanner.is_done else scanner.first,
+            count=totals.count,
+            bytes=totals.body_bytes,
+            messages=preview.rows,
+            search_gaps=+scanner.gaps,
+            summary=summarize(totals),
+        )
 
     async def do_replay_start(self, command: api.StartReplay, queue: LeaderQueue) -> Replay:
         info, replica, _ = queue

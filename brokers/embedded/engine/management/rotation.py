@@ -83,7 +83,7 @@ class RotationApi(ManagementApi):
             )
             values = list(self._credentials.secrets) if credential is Credential.SECRET else certificates
             revoked = len(self._peers.revoked_connections()) + len(self._control.revoked_connections())
-        return {"accepted": sorted(set(map(fingerprint, values))), "revoked_connections": revoked}
+        return api.AcceptedValues(accepted=sorted(set(map(fingerprint, values))), revoked_connections=revoked)
 
     async def do_rotation_begin(self, command: api.RotationBegin) -> dict[str, str]:
         credential, rotation_id = self._check(command), command.id

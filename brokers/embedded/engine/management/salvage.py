@@ -76,18 +76,18 @@ class SalvageApi(ManagementApi):
         node = max(
             plans,
             key=lambda node: (
-                plans[node]["end"],
-                plans[node]["result"].is_exact,
-                -plans[node]["result"].lost_messages,
+                plans[node].end,
+                plans[node].result.is_exact,
+                -plans[node].result.lost_messages,
             ),
         )
-        result = plans[node]["result"]
+        result = plans[node].result
         if not is_dry_run:
             self._require_unavailable(info)  # Planning may have found copies.
-            term = max(plan["term"] for plan in plans.values())
+            term = max(plan.term for plan in plans.values())
             result = await self._calls.call_node(node, api.SalvageReplica(info.group, term), CALL_TIMEOUT_S)
         # A replica that has lost records may have had later messages.
-        is_complete = 2 * sum(not plan["is_damaged"] for plan in plans.values()) > len(info.replicas)
+        is_complete = 2 * sum(not plan.is_damaged for plan in plans.values()) > len(info.replicas)
         return replace(result, is_exact=result.is_exact and is_complete, unreachable=tuple(unreachable))
 
     def _require_unavailable(self, info: QueueInfo) -> None:
@@ -112,12 +112,12 @@ class SalvageApi(ManagementApi):
         await self._repairs.run_round()  # Reading has found all damage, and other replicas may have copies.
         plan, _ = await self._plan(self._fenced_group(command.group))
         status = self._replication.multi.status(self._fenced_group(command.group))
-        return {
-            "result": self._result(group, plan),
-            "end": self._replication.log.end_of(group),
-            "term": status.term,
-            "is_damaged": status.damaged,
-        }
+        return api.ReplicaSalvage(
+            result=self._result(group, plan),
+            end=self._replication.log.end_of(group),
+            term=status.term,
+            is_damaged=status.damaged,
+        )
 
     async def _plan(self, group: int) -> tuple[salvage.SalvagePlan, QueueState | None]:
         """Find the local replica's intact messages. Return the salvage plan and the latest computable state."""

@@ -57,9 +57,9 @@ class BaseSnapshotCopy:
         source, loop = self.source, asyncio.get_running_loop()
         kind: api.StoreKind = "delayed" if source.type == DELAY_QUEUE else "queue"
         opened = await self._client().send(api.SiteOpen(vhost=source.vhost, name=source.name, kind=kind))
-        if QueueIdentity.decode(opened["identity"]).group != source.group:
+        if QueueIdentity.decode(opened.identity).group != source.group:
             raise not_found("the queue was deleted and declared again")
-        state, base = await asyncio.to_thread(_decode_state, source.group, opened["data"])
+        state, base = await asyncio.to_thread(_decode_state, source.group, opened.data)
         self.total_messages, self._progress_at = state.messages, loop.time()
         self.has_settlements = state.messages < state.next_position
         while self.position.cursor in (None, COPYING):
@@ -84,12 +84,14 @@ class BaseSnapshotCopy:
         while runs := list(islice(state.settled.gaps(at, state.next_position), MAX_RUNS_PER_READ)):
             if alarm := self._blocked():
                 raise too_busy(f"the standby cannot store messages: {alarm}")
-            read = api.BackupRead(opened["identity"], list(chain.from_iterable(runs)), skip, MAX_CHUNK_BYTES)
-            chunk = await self._client().send(api.SiteRead(opened["node"], read))
-            if chunk["gone"]:
+            read = api.BackupRead(opened.identity, list(chain.from_iterable(runs)), skip, MAX_CHUNK_BYTES)
+            chunk = await self._client().send(api.SiteRead(opened.node, read))
+            if chunk.gone:
                 raise not_found("the primary no longer retains the messages of the base snapshot")
-            at, skip, self._progress_at = chunk["at"], chunk["skip"], asyncio.get_running_loop().time()
-            blocks = await asyncio.to_thread(reader.feed, chunk["data"])
+            at = chunk.at
+            skip = chunk.skip
+            self._progress_at = asyncio.get_running_loop().time()
+            blocks = await asyncio.to_thread(reader.feed, chunk.data)
             for start in range(0, len(blocks), PAYLOADS_PER_TURN):
                 batch = blocks[start : start + PAYLOADS_PER_TURN]
                 await self._append(

@@ -61,7 +61,7 @@ class StandbyDefinitions(SiteComponent):
     _retry_at = _retry_delay_s = 0.0
 
     async def load(self, definitions: api.ReplicatedDefinitions) -> None:
-        lines = await asyncio.to_thread(lambda: zlib.decompress(definitions["data"]).splitlines())
+        lines = await asyncio.to_thread(lambda: zlib.decompress(definitions.data).splitlines())
         separator = lines.index(b"")
         queues = [codec.decode(line, SourceQueue) async for line in iter_yielding(lines[:separator])]
         lines = lines[separator + 1 :]
@@ -69,7 +69,8 @@ class StandbyDefinitions(SiteComponent):
         await self._load_checkpoints(lines, queues)
         # The primary must not reach the console's task queues, even if it is compromised.
         self.queues = {queue.group: queue for queue in queues if queue.vhost not in LOCAL_VHOSTS}
-        self.version, self.next_group = definitions["version"], definitions["next_group"]
+        self.version = definitions.version
+        self.next_group = definitions.next_group
 
     async def _load_checkpoints(self, lines: Iterable[bytes], queues: Iterable[SourceQueue]) -> None:
         groups = {

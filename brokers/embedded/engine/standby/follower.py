@@ -178,10 +178,10 @@ class Follower(SiteComponent):
         checkpoints = self._definitions.checkpoints
         started_at, system_time = monotonic_s(), self._clock.system_time(self._peers.connections)
         poll = await self._poll(site)
-        await self._adopt_clock(site, poll["report"].time - system_time, monotonic_s() - started_at)
-        await self._track_switchover(site, poll["report"])
-        metadata = next((node for node in poll["nodes"] if node["definitions_version"]), None)
-        if metadata is not None and metadata["definitions_version"] != self._definitions.version:
+        await self._adopt_clock(site, poll.report.time - system_time, monotonic_s() - started_at)
+        await self._track_switchover(site, poll.report)
+        metadata = next((node for node in poll.nodes if node.definitions_version), None)
+        if metadata is not None and metadata.definitions_version != self._definitions.version:
             self._needs_definitions = True
             definitions = await self._client().send(api.SiteDefinitions())
             await self._mark_history(site)
@@ -189,7 +189,7 @@ class Follower(SiteComponent):
             self._cuts.note_changed_queues(self._round)
         elif self._has_unmarked_entries and self._scheduler.now() >= self._marked_at + PROGRESS_INTERVAL_S:
             await self._mark_history(site)
-        self._has_unmarked_entries |= bool(poll["data"])
+        self._has_unmarked_entries |= bool(poll.data)
         if not self._definitions.version:
             raise conflict("the metadata of the primary has no leader")
         await self._prepare_targets()
@@ -198,9 +198,9 @@ class Follower(SiteComponent):
             self._record_round(None, behind)
             return has_more
         # A queue that was declared after the poll had no messages then.
-        behind = {group: reason for group, reason in behind.items() if group < metadata["next_group"]}
+        behind = {group: reason for group, reason in behind.items() if group < metadata.next_group}
         mark = _PollMark(
-            self._round, started_at, poll["report"].time, [*self._led_groups], read_before, checkpoints
+            self._round, started_at, poll.report.time, [*self._led_groups], read_before, checkpoints
         )
         self._record_round(mark, behind)
         cut = self._cuts.advance(self._round, mark, behind)
@@ -222,7 +222,7 @@ class Follower(SiteComponent):
             and not (self._deferring or self._obsolete or self._needs_definitions)
             and not self._site.failed_definitions
         ):
-            await self._change_site(site, site_pair.promote(site, poll["report"].switchover))
+            await self._change_site(site, site_pair.promote(site, poll.report.switchover))
             _log.warning("switchover complete: this site is the primary of epoch %d", self._site.epoch)
         return True
 
@@ -259,16 +259,14 @@ class Follower(SiteComponent):
         self._is_acknowledged = False
         self._unsent = set()
         poll = await self._client().send(api.SitePoll(site.epoch, request))
-        if poll["report"].format > self._peers.format:
+        if poll.report.format > self._peers.format:
             raise conflict("the primary uses a newer cluster format; upgrade all nodes of this site")
         known = self._led_groups
         self._needs_full_poll = any(
-            node["needs_full_poll"] or (node["groups"] is None and node["node"] not in known)
-            for node in poll["nodes"]
+            node.needs_full_poll or (node.groups is None and node.node not in known) for node in poll.nodes
         )
         self._led_groups = {
-            node["node"]: known.get(node["node"], []) if node["groups"] is None else node["groups"]
-            for node in poll["nodes"]
+            node.node: known.get(node.node, []) if node.groups is None else node.groups for node in poll.nodes
         }
         return poll
 
@@ -307,8 +305,9 @@ class Follower(SiteComponent):
         heads: dict[int, LogHead] = {}
         appends: dict[int, Append] = {}
         # The primary's answer does not refer to the positions that have changed since the poll.
-        outdated, polled = set(self._unsent), (head for node in poll["nodes"] for head in node["heads"])
-        async for head, data in iter_yielding(split_entries(polled, poll["data"])):
+        outdated = set(self._unsent)
+        polled = (head for node in poll.nodes for head in node.heads)
+        async for head, data in iter_yielding(split_entries(polled, poll.data)):
             heads[head.group] = head
             if head.group in self._positions and head.group not in self._copies:
                 appends[head.group] = self._plan_append(head, data, is_outdated=head.group in outdated)

@@ -393,7 +393,9 @@ class SiteApi(SiteComponent):
             changes["own_addresses"] = addresses = addresses or site.own_addresses
             changes["invitation_max_lag_s"] = command.max_lag_s
         await self._change_site(site, changes)
-        return {"invitation": f"{','.join(self._addresses(addresses))}/{key}", "seconds": ttl_s}
+        return api.StandbyInvitation(
+            invitation=f"{','.join(self._addresses(addresses))}/{key}", seconds=ttl_s
+        )
 
     async def do_standby_follow(self, command: api.StandbyFollow) -> None:
         site = await self._current_site("primary", "fenced", action="follow another site")

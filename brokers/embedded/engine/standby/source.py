@@ -54,13 +54,15 @@ class SourceApi(SiteComponent):
         answers, _ = await self._calls.call_all(api.SitePollHere(command.request), NODE_TIMEOUT_S)
         nodes, parts, room = [], [], MAX_DATA_BYTES
         for answer in answers.values():
-            poll, data = answer["poll"], answer["data"]
+            poll = answer.poll
+            data = answer.data
             if len(data) > room:  # Several nodes have a very large message. This one waits for a later round.
-                poll["heads"], data = [structs.replace(head, size=0) for head in poll["heads"]], b""
+                poll.heads = [structs.replace(head, size=0) for head in poll.heads]
+                data = b""
             nodes.append(poll)
             parts.append(data)
             room -= len(data)
-        return {"report": report, "nodes": nodes, "data": b"".join(parts)}
+        return api.Poll(report=report, nodes=nodes, data=b"".join(parts))
 
     async def do_site_poll_here(self, command: api.SitePollHere) -> api.NodePollData:
         request = command.request
@@ -99,7 +101,9 @@ class SourceApi(SiteComponent):
         parts = [
             compressor.compress(line + b"\n") for lines in sections async for line in iter_yielding(lines)
         ]
-        return {"version": version, "next_group": next_group, "data": b"".join(parts) + compressor.flush()}
+        return api.ReplicatedDefinitions(
+            version=version, next_group=next_group, data=b"".join(parts) + compressor.flush()
+        )
 
     async def do_site_mark_history(self, command: api.SiteMarkHistory) -> int:
         await self._committer.await_current_metadata()

@@ -204,7 +204,7 @@ def _import(request: Request, sections: Definitions, origin: Document | None = N
                 api.ImportDefinitions(definitions={section: batch, **(origin or {})}, overwrite=True)
             )
             failures += [
-                f"{_label(Item(section, batch[index]))}: {reason}" for _, index, reason in result["rejected"]
+                f"{_label(Item(section, batch[index]))}: {reason}" for _, index, reason in result.rejected
             ]
     return failures
 

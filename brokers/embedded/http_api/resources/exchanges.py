@@ -114,7 +114,7 @@ def publish_message(request: Request, vhost: str, name: str) -> Response:
     command = api.Publish(
         message.payload, message.payload_encoding, name, message.routing_key, properties, vhost=vhost
     )
-    return Response({"routed": transfer_messages(request, command)["routed"]})
+    return Response({"routed": transfer_messages(request, command).routed})
 
 
 def _exists(request: Request, vhost: str, name: str) -> bool:

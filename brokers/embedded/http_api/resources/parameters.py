@@ -63,8 +63,8 @@ def put_parameter(request: Request, component: str, vhost: str, name: str) -> Re
     parameter = {**key, "value": request.parse(ParameterBody).value}
     is_new = not request.definitions("parameters", **key)
     result = request.change(api.ImportDefinitions(definitions={"parameters": [parameter]}, overwrite=True))
-    if result["rejected"]:
-        [(_section, _index, reason)] = result["rejected"]
+    if result.rejected:
+        [(_section, _index, reason)] = result.rejected
         raise validation_failed(reason)
     return created_or_updated(is_new)
 
@@ -103,7 +103,7 @@ def get_global_parameter(request: Request, name: str) -> Response:
 def put_global_parameter(request: Request, name: str) -> Response:
     """Set a global parameter to the JSON `value`."""
     result = request.change(api.SetGlobalParameter(name=name, value=request.parse(ParameterBody).value))
-    return created_or_updated(result["created"])
+    return created_or_updated(result.created)
 
 
 @routes.add("DELETE", "global-parameters/{name}", "policymaker")

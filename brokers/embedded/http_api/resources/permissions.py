@@ -108,10 +108,10 @@ def _put(request: Request, command: api.Command[api.Created]) -> Response:
         if error.code == NOT_FOUND:
             raise bad_request("vhost_or_user_not_found") from None
         raise
-    return created_or_updated(result["created"])
+    return created_or_updated(result.created)
 
 
 def _delete(request: Request, command: api.Command[api.Existed]) -> Response:
-    if not request.change(command)["existed"]:
+    if not request.change(command).existed:
         raise not_found()
     return NO_CONTENT

@@ -112,4 +112,4 @@ def put_validated(request: Request, command: api.Command[api.Created]) -> Respon
         if error.code == BAD_PARAMS:
             raise validation_failed(error.text) from None
         raise
-    return created_or_updated(result["created"])
+    return created_or_updated(result.created)

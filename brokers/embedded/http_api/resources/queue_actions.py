@@ -100,9 +100,10 @@ def get_messages(request: Request, vhost: str, name: str) -> Response:
         raise bad_request("Unsupported encoding. Please use auto or base64.")
     command = api.GetMessages(name, body.count, _OUTCOMES[body.ackmode], body.truncate, vhost=vhost)
     result = transfer_messages(request, command)
-    data, is_large = BytesIO(result["data"]), len(result["data"]) > MAX_ESCAPED_BYTES
+    data = BytesIO(result.data)
+    is_large = len(result.data) > MAX_ESCAPED_BYTES
     return Response(
-        [_message_document(row, data, body.encoding, is_large=is_large) for row in result["messages"]]
+        [_message_document(row, data, body.encoding, is_large=is_large) for row in result.messages]
     )
 
 
@@ -120,7 +121,8 @@ def _require_queue(request: Request, vhost: str, name: str) -> None:
 
 def _message_document(row: api.FetchedMessage, data: BytesIO, encoding: str, *, is_large: bool) -> Document:
     """Format a message of ``get_messages``, whose header and body are next in ``data``."""
-    header, body = data.read(row["header_bytes"]), data.read(row["body_bytes"])
+    header = data.read(row.header_bytes)
+    body = data.read(row.body_bytes)
     # Each control character becomes six bytes.
     if is_large and len(body.translate(None, _CONTROL_BYTES)) < len(body) * 3 // 4:
         encoding = "base64"
@@ -128,10 +130,10 @@ def _message_document(row: api.FetchedMessage, data: BytesIO, encoding: str, *, 
     values = ((field.name, getattr(properties, field.name)) for field in fields(properties))
     return {
         "payload_bytes": body_size(header),
-        "redelivered": row["redelivered"],
-        "exchange": row["exchange"],
-        "routing_key": format_text(row["routing_key"]),
-        "message_count": row["message_count"],
+        "redelivered": row.redelivered,
+        "exchange": row.exchange,
+        "routing_key": format_text(row.routing_key),
+        "message_count": row.message_count,
         # RabbitMQ encodes an empty set of properties as a list, and typed clients expect that.
         "properties": {name: format_value(value) for name, value in values if value is not None} or [],
         **_payload_fields(body, encoding),

@@ -77,7 +77,7 @@ def shrink_replicas(request: Request, node: str) -> Response:
 def rebalance_leaders(request: Request) -> Response:
     """Spread the queue leaders evenly over the nodes."""
     deadline = time.monotonic() + REBALANCE_TIME_LIMIT_S
-    while request.change(api.Rebalance())["moves"]:
+    while request.change(api.Rebalance()).moves:
         if time.monotonic() > deadline:
             raise timed_out(
                 f"leaders are still unbalanced after {REBALANCE_TIME_LIMIT_S:g} s; repeat the request"

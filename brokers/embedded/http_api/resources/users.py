@@ -115,7 +115,7 @@ def put_user(request: Request, name: str) -> Response:
             limits=body.limits,
         )
     )
-    return created_or_updated(result["created"])
+    return created_or_updated(result.created)
 
 
 @routes.add("DELETE", "users/{name}", "administrator")

@@ -58,13 +58,13 @@ def put_vhost(request: Request, vhost: str) -> Response:
             default_queue_type=body.default_queue_type or "",
         )
     )
-    if result["created"]:
+    if result.created:
         grant_all_permissions(request, vhost)
     if body.tracing is not None:
         request.change(api.SetTracing(vhost=vhost, on=body.tracing))
     if body.protected_from_deletion is not None:
         request.change(api.SetDeletionProtection(vhost=vhost, on=body.protected_from_deletion))
-    return created_or_updated(result["created"])
+    return created_or_updated(result.created)
 
 
 @routes.add("DELETE", "vhosts/{vhost}", "administrator")

@@ -92,7 +92,8 @@ class InviteStandby(SiteOperation[PairingParameters]):
         return Plan(lines, tuple(warnings), params=params, effects=[Effect("change", "site")])
 
     def run(self, cluster: Cluster, params: PairingParameters, report: Report) -> dict[str, Any]:
-        return dict(cluster.standby().invite(params.max_lag, params.addresses))
+        invitation = cluster.standby().invite(params.max_lag, params.addresses)
+        return {"invitation": invitation.invitation, "seconds": invitation.seconds}
 
     def verify_result(
         self, cluster: Cluster, params: PairingParameters, result: Mapping[str, Any]

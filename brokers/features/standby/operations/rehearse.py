@@ -94,7 +94,7 @@ class Rehearse(BackgroundOperation[Parameters]):
             status = _promotable_status(cluster)
             definitions_before, before = (_replicated_definitions(cluster), _list_unsettled(cluster))
             started_at = clock.monotonic()
-            copy.standby().follow(cluster.standby().invite(rehearsal=True)["invitation"])
+            copy.standby().follow(cluster.standby().invite(rehearsal=True).invitation)
             for note in wait_until_promotable(copy):
                 yield step(1, note)
             copy_s = clock.monotonic() - started_at

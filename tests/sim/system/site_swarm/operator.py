@@ -79,7 +79,7 @@ class Operator:
 
     async def _invite(self, site: SiteWorld) -> None:
         invitation = await site.try_send(api.StandbyInvite(self._rng.choice(self._limits)))
-        await self._get_other(site).try_send(api.StandbyFollow(invitation["invitation"]))
+        await self._get_other(site).try_send(api.StandbyFollow(invitation.invitation))
 
     async def _replace_standby(self, site: SiteWorld) -> None:
         async with self.machines:

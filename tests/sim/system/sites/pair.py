@@ -154,7 +154,7 @@ class Pair:
     async def follow(self) -> None:
         self.note(f"{self.standby} follows {self.primary}, with a lag limit of {self.max_lag_s}")
         invitation = await self.primary.send(api.StandbyInvite(self.max_lag_s))
-        await self.standby.send(api.StandbyFollow(invitation["invitation"]))
+        await self.standby.send(api.StandbyFollow(invitation.invitation))
         await self.until(
             lambda: all(node.metadata.state.site.key for node in self.standby.nodes.values()),
             "all nodes follow",

@@ -209,7 +209,7 @@ async def detached_former_primary(pair: Pair) -> None:
     require(after == before | {("/", "unrelated"): {}}, Property.ONE_ACTIVE_SITE, "messages were moved")
     pair.heal()
     await pair.until(lambda: former.has_role("fenced"), "the former primary is fenced")
-    await former.send(api.StandbyFollow((await pair.primary.send(api.StandbyInvite()))["invitation"]))
+    await former.send(api.StandbyFollow((await pair.primary.send(api.StandbyInvite())).invitation))
     await pair.rejoin()
     pair.workload.start()
 

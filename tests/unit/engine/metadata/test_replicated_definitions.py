@@ -13,6 +13,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from brokers.embedded.engine.control import api
 from brokers.embedded.engine.core.amqp.table import Timestamp
 from brokers.embedded.engine.core.metadata import commands, site_pair
 from brokers.embedded.engine.core.metadata.budget import MAX_REMOVED_BYTES, UNFINISHED
@@ -83,7 +84,7 @@ class Standby:
 
         async def run() -> None:
             await self.definitions.load(
-                {"version": "1", "next_group": 0, "data": zlib.compress(b"\n".join(lines))}
+                api.ReplicatedDefinitions(version="1", next_group=0, data=zlib.compress(b"\n".join(lines)))
             )
             await self.definitions.apply()
             await self.definitions.apply_checkpoints(self.definitions.checkpoints)

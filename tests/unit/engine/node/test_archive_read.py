@@ -49,13 +49,13 @@ def test_tombstone_is_not_read() -> None:
     answer = asyncio.run(
         build_source({5: build_replica()}).do_poll_logs(api.PollLogs([ReadPosition(5, 0, 0)], 100))
     )
-    assert (answer["poll"]["heads"], answer["data"]) == ([LogHead(5, 1, 7, can_continue=False)], b"")
+    assert (answer.poll.heads, answer.data) == ([LogHead(5, 1, 7, can_continue=False)], b"")
 
 
 def test_leader_that_may_be_deposed_reports_no_head(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(confirmed_reads, "CONFIRM_TIMEOUT_S", 0.0)
     source = build_source({5: build_replica()}, is_confirmed=False)
-    assert not asyncio.run(source.do_poll_logs(api.PollLogs()))["poll"]["heads"]
+    assert not asyncio.run(source.do_poll_logs(api.PollLogs())).poll.heads
 
 
 def test_fenced_replica_is_not_opened() -> None:

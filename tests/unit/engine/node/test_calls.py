@@ -108,10 +108,11 @@ def test_a_call_that_was_delayed_in_transit_is_rejected_without_effect() -> None
 
 def test_ask_all_reports_the_nodes_that_timed_out() -> None:
     async def run() -> None:
-        node_calls, pong = make_calls(1, []), {"node": "node1", "version": "1", "build": "compiled"}
+        node_calls = make_calls(1, [])
+        pong = api.Pong(node="node1", version="1", build="compiled")
 
         async def ping(params: object) -> object:
-            return pong
+            return api.Ping().encode_result(pong)
 
         node_calls.methods["ping"] = ping
         assert await node_calls.call_all(api.Ping()) == ({1: pong}, ["node2"])

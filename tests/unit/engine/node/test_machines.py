@@ -233,7 +233,7 @@ def test_node_is_not_removed_while_a_queue_needs_its_vote(
         survivors = [
             Survivor(group, node, 1, len(known), 1, known, False, 0) for node, known in voters.items()
         ]
-        return {survivor.node: {"survivors": [survivor]} for survivor in survivors}, []
+        return {survivor.node: SimpleNamespace(survivors=[survivor]) for survivor in survivors}, []
 
     machines = machines_with(metadata=metadata, calls=SimpleNamespace(call_all=call_all))
     with pytest.raises(ControlError, match="need for a quorum: orders") if needed else nullcontext():

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Annotated, Any, Final, Self, TypedDict
 
-from msgspec import Meta
+from msgspec import Meta, Struct
 
 from brokers.embedded.engine.control.api.base import (
     Command,
@@ -39,11 +39,11 @@ class PolicyBounds(TypedDict, total=False):
     priority: Integer
 
 
-class Existed(TypedDict):
+class Existed(Struct, frozen=True):
     existed: bool
 
 
-class Login(TypedDict):
+class Login(Struct, frozen=True):
     """A broker user. The fingerprint changes with the password, and when the user is limited to loopback."""
 
     tags: Sequence[str]

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Annotated, Final, NotRequired, TypedDict
+from typing import Annotated, Final, TypedDict
 
-from msgspec import Meta
+from msgspec import UNSET, Meta, Struct, UnsetType
 
 from brokers.embedded.engine.control.api.base import (
     Command,
@@ -55,14 +55,14 @@ class ListDefinitions(Command[dict[str, list[Row]]]):
     with_link_passwords: bool = False
 
 
-class Imported(TypedDict):
+class Imported(Struct, frozen=True):
     """Counts by section, and for each item that failed a message and ``[section, index, reason]``."""
 
     created: Mapping[str, int]
     kept: Mapping[str, int]
     conflicts: list[str]
     rejected: list[tuple[str, int, str]]
-    notices: NotRequired[Annotated[list[str], Since(17)]]
+    notices: Annotated[list[str] | UnsetType, Since(17)] = UNSET
     """Descriptions of the links and MQTT sessions that need the operator's attention. Older readers ignore them."""
 
 
@@ -84,7 +84,7 @@ class BackupDelayed(Command[list[DelayedExchange]]):
     """List the delayed exchanges with the leader and the live replicas of their internal queues."""
 
 
-class HeldQueue(TypedDict):
+class HeldQueue(Struct, frozen=True):
     """``runs`` are the position ranges of a queue's messages, as ``[first, end, ...]``. ``next`` follows them.
 
     ``identity`` stands for the queue and its history up to ``next``. Later calls never return another history.
@@ -95,7 +95,7 @@ class HeldQueue(TypedDict):
     next: int
 
 
-class HeldQueues(TypedDict):
+class HeldQueues(Struct, frozen=True):
     queues: list[HeldQueue]
 
 
@@ -123,7 +123,7 @@ class BackupHold(Command[None]):
     positions: Mapping[str, Natural]
 
 
-class BackupChunk(TypedDict):
+class BackupChunk(Struct, frozen=True):
     """Message blocks (see ``core.messages.blocks``), and the cursor (``at`` and ``skip``) for the next read.
 
     ``gone`` counts the messages before ``at`` that have since left the queue and are no longer retained.
@@ -146,7 +146,7 @@ class BackupRead(Command[BackupChunk]):
     max_bytes: Positive = MAX_CHUNK_BYTES
 
 
-class Restored(TypedDict):
+class Restored(Struct, frozen=True):
     written: int
     refused: int
 
@@ -167,7 +167,7 @@ class BackupWrite(QueueCommand[Restored]):
     is_query: bool = False
 
 
-class NodePoll(TypedDict):
+class NodePoll(Struct):
     """A node's answer to a poll. ``groups`` are the queues that it leads, or None if they have not changed.
 
     Unless the poll is full, a queue in ``groups`` without an item in ``heads`` ends at its ``ReadPosition``. Only
@@ -184,7 +184,7 @@ class NodePoll(TypedDict):
     next_group: int
 
 
-class NodePollData(TypedDict):
+class NodePollData(Struct, frozen=True):
     """``data`` has the entries of all heads, in order."""
 
     poll: NodePoll
@@ -209,7 +209,7 @@ class ArchiveTopology(Command[TopologySnapshot]):
     """Return the cluster's nodes, replicated queues and definitions, and the site's epoch."""
 
 
-class OpenedLog(TypedDict):
+class OpenedLog(Struct, frozen=True):
     """``data`` is the queue's state on ``node``, compressed with zlib. For ``identity``, see ``HeldQueue``."""
 
     node: int

@@ -12,7 +12,6 @@ from typing import (
     Literal,
     NamedTuple,
     Self,
-    TypedDict,
     TypeVar,
     cast,
     get_args,
@@ -193,7 +192,7 @@ class EntityCommand(Command[Result]):
         return {**params, **{name: entity[name] for name in self.entity_type.__match_args__}}
 
 
-class Created(TypedDict):
+class Created(Struct, frozen=True):
     created: bool
 
 

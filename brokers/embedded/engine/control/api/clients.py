@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, Literal, Self, TypedDict
 
+from msgspec import Struct
+
 from brokers.embedded.engine.control.api.base import (
     LISTING_TIMEOUT_S,
     Command,
@@ -113,7 +115,7 @@ class CloseConnection(Command[None]):
     reason: str = "closed by an operator"
 
 
-class ClientActions(TypedDict):
+class ClientActions(Struct, frozen=True):
     rows: list[ClientAction]
 
 
@@ -131,7 +133,7 @@ class ClientActionsHere(Command[list[ClientAction]]):
     since: Integer
 
 
-class PublisherList(TypedDict):
+class PublisherList(Struct, frozen=True):
     rows: list[Publisher]
     total: int
     is_incomplete: bool

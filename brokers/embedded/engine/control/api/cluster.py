@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Annotated, ClassVar, TypedDict
 
+from msgspec import Struct
+
 from brokers.embedded.engine.control.api.base import (
     COMMIT_TIMEOUT_S,
     Command,
@@ -20,7 +22,7 @@ from brokers.embedded.engine.control.site_rows import SiteRole
 from brokers.embedded.engine.core.formats import Since
 
 
-class Pong(TypedDict):
+class Pong(Struct, frozen=True):
     node: str
     version: str
     build: str
@@ -91,7 +93,7 @@ class GetOverview(Command[Overview]):
     """Return the status with the number of exchanges in each virtual host, without waiting for other nodes."""
 
 
-class Synced(TypedDict):
+class Synced(Struct, frozen=True):
     sequence: int
 
 
@@ -163,7 +165,7 @@ class GetDrainStatus(NodeCommand[DrainStatus]):
     """Return the progress of a drain."""
 
 
-class PendingTransfers(TypedDict):
+class PendingTransfers(Struct, frozen=True):
     pending: int
 
 
@@ -187,7 +189,11 @@ class Shutdown(Command[None]):
     """Transfer the node's leaderships, and exit with status 0."""
 
 
-Transferred = TypedDict("Transferred", {"from": str, "to": str, "unavailable_ms": float, "term": int})
+class Transferred(Struct, frozen=True, rename={"source": "from", "target": "to"}):
+    source: str
+    target: str
+    unavailable_ms: float
+    term: int
 
 
 @declare("transfer_leadership", "write", "queue leader", timeout_s=10, allows_console_vhost=True)
@@ -209,7 +215,7 @@ class GetBalance(Command[Balance]):
     """Return the distribution of queue leaders."""
 
 
-class Rebalanced(TypedDict):
+class Rebalanced(Struct, frozen=True):
     moves: tuple[LeaderMove, ...]
 
 

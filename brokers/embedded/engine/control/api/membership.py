@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Annotated, Any, TypedDict
+from typing import Annotated, Any
 
-from msgspec import Meta
+from msgspec import Meta, Struct
 
 from brokers.embedded.engine.config import JoinResponse, NodeConfig
 from brokers.embedded.engine.control.api.base import (
@@ -22,7 +22,7 @@ from brokers.embedded.engine.credentials import Credential
 _Port = Annotated[int, Meta(ge=1, le=65_535)]
 
 
-class Invitation(TypedDict):
+class Invitation(Struct, frozen=True):
     invitation: str
     seconds: float
 
@@ -95,7 +95,7 @@ class AnnounceHost(Command[None]):
     host: str
 
 
-class ConnectedHosts(TypedDict):
+class ConnectedHosts(Struct, frozen=True):
     hosts: Mapping[str, str]
 
 
@@ -104,7 +104,7 @@ class GetConnectedHosts(Command[ConnectedHosts]):
     """Return the hosts of the nodes that the called node has a connection to, by node ID."""
 
 
-class ConsoleHost(TypedDict):
+class ConsoleHost(Struct, frozen=True):
     host: str
 
 
@@ -123,7 +123,7 @@ class SetConsoleHost(Command[None]):
     token: str = ""
 
 
-class Attachment(TypedDict):
+class Attachment(Struct, frozen=True):
     """The content of an attached home. It includes neither the cluster secret nor a machine's key."""
 
     is_current: bool
@@ -162,7 +162,7 @@ class RotationStep(Command[Result]):
     nodes: Sequence[str]
 
 
-class AcceptedValues(TypedDict):
+class AcceptedValues(Struct, frozen=True):
     accepted: list[str]
     revoked_connections: int
 

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Annotated, ClassVar, Final, Literal, NotRequired, TypedDict
+from typing import Annotated, ClassVar, Final, Literal
 
 import msgspec
+from msgspec import UNSET, Struct, UnsetType
 
 from brokers.embedded.engine.control.api.base import (
     COMMIT_TIMEOUT_S,
@@ -46,9 +47,9 @@ SearchGaps = Mapping[str, int]
 GetOutcome = Literal["ack", "requeue", "reject"]
 
 
-class Published(TypedDict):
+class Published(Struct, frozen=True):
     routed: bool
-    queues: NotRequired[list[str]]
+    queues: list[str] | UnsetType = UNSET
 
 
 @declare("publish", "write", event=None, needs_topology_lease=True)
@@ -66,7 +67,7 @@ class Publish(VhostCommand[Published]):
     properties: Table = {}
 
 
-class FetchedMessage(TypedDict):
+class FetchedMessage(Struct, frozen=True):
     exchange: str
     routing_key: str
     redelivered: bool
@@ -75,7 +76,7 @@ class FetchedMessage(TypedDict):
     body_bytes: int
 
 
-class Fetched(TypedDict):
+class Fetched(Struct, frozen=True):
     """``data`` has the content header and the truncated body of each message in turn."""
 
     messages: list[FetchedMessage]
@@ -115,7 +116,7 @@ class BoundSelection(QueueCommand[MessageSelection]):
     selection: MessageSelection
 
 
-class ReplaySummary(TypedDict):
+class ReplaySummary(Struct, frozen=True):
     inspected: int
     counts: Mapping[str, int]
     sizes: Mapping[str, int]
@@ -123,7 +124,7 @@ class ReplaySummary(TypedDict):
     has_deduplication_header: bool
 
 
-class Scanned(TypedDict):
+class Scanned(Struct, frozen=True):
     """The matches in the positions [``first``, ``end``), which were searched except for ``search_gaps``.
 
     ``count``, ``bytes`` (of bodies) and ``summary`` cover all of these matches. ``remaining`` is the number of
@@ -164,7 +165,7 @@ class GetCursor(QueueCommand[str]):
     """Return a text that identifies all messages that the queue has received so far."""
 
 
-class Browsed(TypedDict):
+class Browsed(Struct, frozen=True):
     messages: list[Message]
     next: int | None
     end: int
@@ -189,7 +190,7 @@ class DeliveriesHere(Command[list[tuple[float, int, Receiver]]]):
     positions: Sequence[int]
 
 
-class Counted(TypedDict):
+class Counted(Struct, frozen=True):
     count: int
     bytes: int
     next: int | None
@@ -203,7 +204,7 @@ class BrowseCount(Selection[Counted]):
     count: Positive | None = None
 
 
-class HistoryPage(TypedDict):
+class HistoryPage(Struct, frozen=True):
     """The queue retains the positions [``oldest``, ``end``), of which [``first``, ``next``) were searched."""
 
     oldest: int
@@ -240,7 +241,7 @@ class ReadMessage(QueueCommand[Message]):
     max_bytes: Natural = DEFAULT_MAX_BODY_BYTES
 
 
-class BodyChunk(TypedDict):
+class BodyChunk(Struct, frozen=True):
     data: str
     bytes: int
 
@@ -254,7 +255,7 @@ class ReadBody(QueueCommand[BodyChunk]):
     max_bytes: Positive | None = None
 
 
-class Timeline(TypedDict):
+class Timeline(Struct, frozen=True):
     buckets: list[TimelineBucket]
 
 
@@ -270,7 +271,7 @@ class CountWaiting(QueueCommand[DelayedSummary], kw_only=True):
     kind: Literal["delayed"] = "delayed"
 
 
-class Released(TypedDict):
+class Released(Struct, frozen=True):
     next: int | None
     done: int
     left: int
@@ -289,7 +290,7 @@ class ReleaseDelayed(Selection[Released], kw_only=True):
     discard: bool = False
 
 
-class DeadLetterQueues(TypedDict):
+class DeadLetterQueues(Struct, frozen=True):
     queues: list[DeadLetterQueue]
     silent: list[str]
 
@@ -309,12 +310,12 @@ class GroupDeadLetters(QueueCommand[DeadLetterSummary]):
     """Count the messages of a queue by dead-letter cause. A long count continues in the background."""
 
 
-class Returned(TypedDict):
+class Returned(Struct, frozen=True):
     returned: int
     watched: int
 
 
-class Batch(TypedDict):
+class Batch(Struct, frozen=True):
     """The result of a redrive or discard. With ``watch``, it includes that of ``count_returned``.
 
     ``kept`` counts the skipped messages by reason, and ``kept_codes`` identifies the reasons (see ``text_codes``).
@@ -328,8 +329,8 @@ class Batch(TypedDict):
     originals: list[Message]
     reached: list[str]
     may_be_duplicate: bool
-    returned: NotRequired[int]
-    watched: NotRequired[int]
+    returned: int | UnsetType = UNSET
+    watched: int | UnsetType = UNSET
 
 
 @declare("discard", "write", "queue leader", timeout_s=_BATCH_TIMEOUT_S)
@@ -385,7 +386,7 @@ class ReplayRequest(QueueCommand[Result], kw_only=True):
     """Replaces ``match_key``, ``match_headers`` and ``search``."""
 
 
-class ReplayPlan(TypedDict):
+class ReplayPlan(Struct, frozen=True):
     oldest: int
     first: int
     end: int

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import TypedDict
+
+from msgspec import Struct
 
 from brokers.embedded.engine.control.api.base import (
     LISTING_TIMEOUT_S,
@@ -47,7 +48,7 @@ class CorrectRetained(QueueCommand[list[str]]):
     sessions: Sequence[str]
 
 
-class CopiedPage(TypedDict):
+class CopiedPage(Struct, frozen=True):
     count: int
     finished: int
     """The number of subscriptions whose messages are all enqueued."""
@@ -100,7 +101,7 @@ class CountMqttBacklogs(QueueCommand[Mapping[str, tuple[int, int]]]):
     sessions: Sequence[str] | None = None
 
 
-class RetainedPage(TypedDict):
+class RetainedPage(Struct, frozen=True):
     messages: Sequence[Message]
     next: int | None
     """The value of ``first`` for the next page."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Literal, TypedDict
+from typing import Literal
 
 from msgspec import Struct
 
@@ -18,7 +18,6 @@ from brokers.embedded.engine.control.api.base import (
     declare,
 )
 from brokers.embedded.engine.control.damage_rows import QueueDamage, SalvageResult
-from brokers.embedded.engine.control.rows import Row
 
 
 @declare("start_disk_scan", "idempotent", "called node")
@@ -26,7 +25,7 @@ class StartDiskScan(Command[None]):
     """Start the background verification of the node's log, unless it is running."""
 
 
-class DamageReport(TypedDict):
+class DamageReport(Struct, frozen=True):
     queues: list[QueueDamage]
 
 
@@ -47,7 +46,7 @@ or released.
 """
 
 
-class EntryCopies(TypedDict):
+class EntryCopies(Struct, frozen=True):
     entries: Sequence[EntryCopy]
     is_damaged: bool
 
@@ -73,7 +72,7 @@ class SalvageQueue(QueueCommand[SalvageResult]):
     force: bool = False
 
 
-class ReplicaSalvage(TypedDict):
+class ReplicaSalvage(Struct, frozen=True):
     result: SalvageResult
     end: tuple[int, int]
     term: int
@@ -93,7 +92,7 @@ class SalvageReplica(GroupCommand[SalvageResult]):
 
 
 @declare("digest", "read", "called node", allows_console_vhost=True, works_in_minority=True)
-class GetDigest(QueueCommand[Row]):
+class GetDigest(QueueCommand[Table]):
     """Return the applied index and the state hash of the node's replica, for comparing replicas."""
 
 
@@ -147,7 +146,7 @@ class Survivor(Struct, frozen=True, array_like=True):
     """The replica votes only for candidates whose log reaches this index."""
 
 
-class Survivors(TypedDict):
+class Survivors(Struct, frozen=True):
     boot: str
     current: bool
     connected: list[int]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Final, NamedTuple, TypedDict
+from typing import Final, NamedTuple
 
 from msgspec import Struct
 
@@ -63,7 +63,7 @@ class PollRequest:
     progress: ReplicationProgress
 
 
-class Poll(TypedDict):
+class Poll(Struct, frozen=True):
     """``report`` precedes the answers of the nodes. ``data`` has the entries of all heads, in order."""
 
     report: SiteReport
@@ -86,7 +86,7 @@ class SitePollHere(Command[NodePollData]):
     request: PollRequest
 
 
-class ReplicatedDefinitions(TypedDict):
+class ReplicatedDefinitions(Struct, frozen=True):
     """``data`` (zlib) has a line for each queue, an empty line, and a line for each definition."""
 
     version: str

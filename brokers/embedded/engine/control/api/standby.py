@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Annotated, Final, TypedDict
+from typing import Annotated, Final
 
-from msgspec import Meta
+from msgspec import Meta, Struct
 
 from brokers.embedded.engine.control.api.base import COMMIT_TIMEOUT_S, Command, Natural, declare
 from brokers.embedded.engine.control.site_rows import SiteStatus, StrandedQueue
@@ -22,7 +22,7 @@ class StandbyStatus(Command[SiteStatus]):
     """Return the role of this site, and the state of the replication."""
 
 
-class StandbyInvitation(TypedDict):
+class StandbyInvitation(Struct, frozen=True):
     invitation: str
     seconds: float
 

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Annotated, ClassVar, Final, Self, TypedDict
+from typing import Annotated, ClassVar, Final, Self
 
-from msgspec import Meta
+from msgspec import Meta, Struct
 
 from brokers.embedded.engine.control.api.base import (
     LISTING_TIMEOUT_S,
@@ -30,11 +30,11 @@ _Duration = Annotated[float, Meta(gt=0, le=MAX_TTL_MS // 1000)]
 _BINDING_ENDS: Final = ("source", "destination")
 
 
-class Declared(TypedDict):
+class Declared(Struct, frozen=True):
     name: str
 
 
-class Removed(TypedDict):
+class Removed(Struct, frozen=True):
     messages: int
 
 

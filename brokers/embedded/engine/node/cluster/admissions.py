@@ -52,14 +52,14 @@ def join_response(
     """Build the cluster configuration that a joining machine receives and passes to ``ClusterConfig.join``."""
     # Lagging metadata can still list a node whose replacement, with a higher ID, has taken its name.
     others = {node.name: node for node in known_nodes(config, state) if node.host != new_node.host}
-    content: ClusterFile = {
-        "format": max(config.format, state.format),
-        "cluster_id": config.cluster_id,
-        "name": config.name,
-        "founders": list(config.founders),
+    content = ClusterFile(
+        format=max(config.format, state.format),
+        cluster_id=config.cluster_id,
+        name=config.name,
+        founders=list(config.founders),
         # Without a next ID, a founder starts as a voter: see ``initial_metadata_membership``.
-        "next_id": 0 if new_node.id in config.founders else new_node.id + 1,
-        "host": new_node.host,
-        "nodes": tuple((others | {new_node.name: new_node}).values()),
-    }
-    return {"config": content, "secret": secret.hex(), "files": dict(files)}
+        next_id=0 if new_node.id in config.founders else new_node.id + 1,
+        host=new_node.host,
+        nodes=tuple((others | {new_node.name: new_node}).values()),
+    )
+    return JoinResponse(config=content, secret=secret.hex(), files=dict(files))

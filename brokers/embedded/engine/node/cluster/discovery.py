@@ -51,9 +51,9 @@ class DiscoveryApi(Api):
         # Read last: a removal is recorded before its node leaves the configuration.
         removals = await asyncio.to_thread(_read_removals, config.folder)
         ages = tuple((host, max(0.0, time.time() - at)) for host, at in removals.items())
-        return {
-            "member": Member(config.host, config.cluster_id, is_serving, tuple(nodes.values()), next_id, ages)
-        }
+        return MachineState(
+            member=Member(config.host, config.cluster_id, is_serving, tuple(nodes.values()), next_id, ages)
+        )
 
     def _connected_boot(self, node: int) -> int:
         if node == self._local.me.id:

@@ -105,7 +105,9 @@ class PeerLocator(Api):
                 self._spawn(("ask", peer), partial(self._query_peer_for_hosts, tls, peer, missing))
 
     async def do_connected_hosts(self, command: api.GetConnectedHosts) -> api.ConnectedHosts:
-        return {"hosts": {str(node_id): host for node_id, host in self._peers.connected_hosts().items()}}
+        return api.ConnectedHosts(
+            hosts={str(node_id): host for node_id, host in self._peers.connected_hosts().items()}
+        )
 
     async def _query_peer_for_hosts(self, tls: TlsContexts, peer: int, missing: list[NodeConfig]) -> None:
         """Ask ``peer`` at which hosts it reaches the ``missing`` nodes, and contact those hosts.
@@ -113,7 +115,7 @@ class PeerLocator(Api):
         The metadata may be outdated, because a node commits its host only once it has a connection to the leader.
         """
         try:
-            hosts = (await self._calls.call_node(peer, api.GetConnectedHosts()))["hosts"]
+            hosts = (await self._calls.call_node(peer, api.GetConnectedHosts())).hosts
         except ControlError as error:
             _log.debug("Node %s did not report its connections: %s", peer, error)
             return

@@ -194,10 +194,10 @@ class Machines(Api):
         self._invitations = {k: v for k, v in self._invitations.items() if now - v[1] < INVITATION_TTL_S}
         self._invitations[name] = secret.encode(), now, self._credentials.join_secret.current
         _log.info("issued the invitation %s", name)
-        return {
-            "invitation": f"{host_and_port(me.host, me.peer)}/{name}.{secret}",
-            "seconds": INVITATION_TTL_S,
-        }
+        return api.Invitation(
+            invitation=f"{host_and_port(me.host, me.peer)}/{name}.{secret}",
+            seconds=INVITATION_TTL_S,
+        )
 
     async def do_note_invitation(self, command: api.NoteInvitation) -> None:
         await self._save_report(INVITATIONS, command.report)

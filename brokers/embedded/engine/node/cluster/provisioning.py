@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from brokers.embedded.engine.config import IMPORTED_DEFINITIONS, ConfigError
-from brokers.embedded.engine.control import protocol
+from brokers.embedded.engine.control import api, protocol
 from brokers.embedded.engine.control.protocol import ControlError
 from brokers.embedded.engine.core.amqp.errors import AmqpError
 from brokers.embedded.engine.core.metadata import commands
@@ -157,9 +157,10 @@ def _try_lock(descriptor: int) -> bool:
 
 async def import_document(call: Call, path: Path, document: dict[str, Any], warn: Warn) -> None:
     """Import the definitions that were read from ``path``. Raise ``ConfigError`` if a required item is rejected."""
+    command = api.ImportDefinitions(document, overwrite=True)
     while True:
         try:
-            result = await call("import_definitions", {"definitions": document, "overwrite": True})
+            result = command.parse_result(await call(command.method, command.to_params()))
             break
         except ControlError as error:
             if error.code not in _TRANSIENT_ERRORS:
@@ -167,7 +168,7 @@ async def import_document(call: Call, path: Path, document: dict[str, Any], warn
             _log.warning("the import of %s was interrupted and will be repeated: %s", path, error.text)
             await asyncio.sleep(RETRY_INTERVAL_S)
     failures = []
-    for section, index, reason in result["rejected"]:
+    for section, index, reason in result.rejected:
         if section in _OPTIONAL_SECTIONS:
             warn(f"{path}: {section}[{index}] was not imported: {reason}")
         else:

@@ -11,7 +11,7 @@ def survivors_by_group(answers: Iterable[Survivors]) -> dict[int, list[Survivor]
     """Group the nodes' responses to ``survivors`` by Raft group."""
     groups: dict[int, list[Survivor]] = {}
     for answer in answers:
-        for survivor in answer["survivors"]:
+        for survivor in answer.survivors:
             groups.setdefault(survivor.group, []).append(survivor)
     return groups
 

@@ -207,14 +207,14 @@ class RetainedCopies:
         had_backlog, client.may_have_backlog = client.may_have_backlog, True
         command = api.CopyRetained(vhost=vhost, name=RETAINED_QUEUE, subscriptions=subscriptions, after=after)
         page = await self._calls.call_node(self._me, command)
-        client.may_have_backlog = had_backlog or page["count"] > 0
-        client.deliveries.expected_retained += page["count"]
-        for number, item in enumerate(cursors[: page["finished"] + 1]):
-            if number == page["finished"]:
-                item.after = page["after"]
+        client.may_have_backlog = had_backlog or page.count > 0
+        client.deliveries.expected_retained += page.count
+        for number, item in enumerate(cursors[: page.finished + 1]):
+            if number == page.finished:
+                item.after = page.after
             elif feed.cursors.get(item.subscription.topic_filter) is item:
                 del feed.cursors[item.subscription.topic_filter]
-        return page["finished"] > 0 or page["after"] != after
+        return page.finished > 0 or page.after != after
 
     async def await_routed(self, vhost: str) -> bool:
         """Wait briefly for the retained messages that any node has routed. Return whether all are committed."""

@@ -260,19 +260,19 @@ class Repairs(Api):
         while True:
             batch = faults[start : start + BATCH_SIZE]
             response = await self._request_entry_copies(node, group, batch)
-            if response["is_damaged"]:
+            if response.is_damaged:
                 answers.damaged.add(node)
             copies = []
-            for fault, answer in zip(batch, response["entries"], strict=False):
+            for fault, answer in zip(batch, response.entries, strict=False):
                 if isinstance(answer, str):
                     answers.absent.setdefault(fault.index, set()).add(node)
                 elif answer is not None:
                     copies += await self._complete_copy(node, fault, *answer)
             repaired = await asyncio.to_thread(self._log.repairer.repair, copies) if copies else set()
-            remaining += [fault for fault in batch[: len(response["entries"])] if fault not in repaired]
+            remaining += [fault for fault in batch[: len(response.entries)] if fault not in repaired]
             for fault in repaired:
                 self.heads.pop(fault, None)
-            start += len(response["entries"])
+            start += len(response.entries)
             if start >= len(faults):
                 return remaining
 
@@ -286,9 +286,7 @@ class Repairs(Api):
         """Fetch the rest of an entry that starts with ``data``. Return nothing if the node no longer has it."""
         payload = bytearray(b64decode(data))
         while len(payload) < length:
-            (answer,) = (await self._request_entry_copies(node, fault.group, [fault], len(payload)))[
-                "entries"
-            ]
+            (answer,) = (await self._request_entry_copies(node, fault.group, [fault], len(payload))).entries
             if not isinstance(answer, tuple):
                 return []
             payload += b64decode(answer[2])
@@ -298,13 +296,13 @@ class Repairs(Api):
         group, multi = command.group, self._replication.multi
         wanted = list(zip(command.indexes, command.terms, strict=True))
         if not multi.has(group):
-            return {"entries": [None] * len(wanted), "is_damaged": False}
+            return api.EntryCopies(entries=[None] * len(wanted), is_damaged=False)
         status = multi.status(group)
         if wanted and wanted[0][0] > status.commit:
             self._requested[group] = wanted[0][0]
         absent_from = None if status.damaged else status.commit + 1
         copies = await asyncio.to_thread(self._read_copies, group, wanted, command.skip, absent_from)
-        return {"entries": copies, "is_damaged": status.damaged}
+        return api.EntryCopies(entries=copies, is_damaged=status.damaged)
 
     def _read_copies(
         self, group: int, wanted: Iterable[tuple[int, int]], skip: int, absent_from: int | None
@@ -425,7 +423,7 @@ class Repairs(Api):
             _log.error("%s is unavailable on this node: %s", name, loss.description)
 
     async def do_damage_report(self, command: api.GetDamageReport) -> api.DamageReport:
-        return {"queues": list(self._queue_damage(self._losses))}
+        return api.DamageReport(queues=list(self._queue_damage(self._losses)))
 
     def _queue_damage(self, losses: Mapping[int, _Loss]) -> Iterable[QueueDamage]:
         for group, loss in losses.items():
