@@ -7,14 +7,17 @@ from django.core import checks
 
 from brokers.system.allocator import limit_retained_memory
 from monitoring.broadcast import check_redis_authentication
+from mqconsole import data_directory
 
 
 class ProjectConfig(AppConfig):
-    """Makes the project's Celery application the default in every process that sets up Django."""
+    """Prepares the data directory and the default Celery application in every process that sets up Django."""
 
     name = "mqconsole"
 
     def ready(self) -> None:
+        # This app is the first in INSTALLED_APPS, so the others can use the secret key and write files.
+        data_directory.prepare()
         limit_retained_memory()
         # Not in __init__.py, as Celery suggests: "mqconsole --help" and the package build must not import Celery.
         import_module("mqconsole.celery")

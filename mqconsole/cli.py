@@ -245,9 +245,12 @@ def load_command(name: str, *, needs_console: bool = True) -> BaseCommand | Stan
     from django.apps import AppConfig, apps
     from django.core.management import get_commands, load_command_class
 
+    from mqconsole import data_directory
+
     if needs_console:
         django.setup()
     else:
+        data_directory.prepare()
         apps.populate([AppConfig(app, import_module(app)) for app in MODEL_APPS])
     command = load_command_class(get_commands()[name] if needs_console else "brokers", name)
     command.suppressed_base_arguments = set(HIDDEN_OPTIONS)

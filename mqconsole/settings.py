@@ -1,6 +1,7 @@
 """Django settings.
 
 All come from the environment (docs/reference/configuration.md), with defaults for a single machine.
+Importing them writes nothing. ``mqconsole.data_directory`` creates the files when Django starts.
 """
 
 from __future__ import annotations
@@ -14,7 +15,6 @@ from django.core.exceptions import ImproperlyConfigured
 
 from brokers.embedded.engine import rabbitmq_conf, secret_files
 from brokers.embedded.engine.config import DEFAULT_AMQP_PORT, check_home_format
-from brokers.embedded.supervisor import private_files
 from brokers.system.environment import ConfigError, Environment
 from brokers.system.environment.variable import SMTP_PORTS
 from mqconsole import paths
@@ -44,14 +44,7 @@ CONSOLE_BASE_PATH = urlsplit(env.MQ_BASE_URL).path.rstrip("/") or MQ_MANAGEMENT_
 _host_cookie = "__Host" + CONSOLE_BASE_PATH.replace("/", "-")
 
 DEBUG = env.MQ_DEBUG
-try:
-    # Every process of the console loads the settings before it writes a file, however it was started.
-    private_files.make_home_private(MQ_HOME)
-    SECRET_KEY = env.MQ_SECRET_KEY or private_files.read_or_create_secret(MQ_HOME / "secret-key")
-except OSError as error:
-    raise ImproperlyConfigured(
-        f"Cannot use the data directory {MQ_HOME}: {error.strerror}. Set MQ_HOME to a writable directory."
-    ) from error
+SECRET_KEY = env.MQ_SECRET_KEY  # If it is empty, data_directory.prepare() sets the generated key.
 
 ALLOWED_HOSTS = list(env.MQ_ALLOWED_HOSTS)
 # "*" is safe for sessions: cookies belong to a host name, the CSRF and WebSocket checks compare Origin with Host,
@@ -188,9 +181,6 @@ if _database["ENGINE"] == "django.db.backends.sqlite3":
         "timeout": 20,
         "init_command": "PRAGMA journal_mode=WAL; PRAGMA synchronous=NORMAL; PRAGMA busy_timeout=20000;",
     }
-    for _suffix in ("", "-wal", "-shm"):  # DATABASE_URL may place it outside MQ_HOME.
-        if (_file := Path(f"{_database['NAME']}{_suffix}")).is_file():
-            private_files.restrict(_file)
 elif _database["ENGINE"] == "django.db.backends.postgresql":
     # Without these timeouts, a console whose machine is lost or frozen in a transaction would hold its locks
     # for two hours and block a takeover.

@@ -63,6 +63,57 @@ def test_secret_is_generated_once_with_owner_only_permissions(tmp_path: Path) ->
     assert [entry.name for entry in path.parent.iterdir()] == ["secret"]
 
 
+def start_python(home: Path, code: str, **variables: str) -> subprocess.Popen[str]:
+    env = {"MQ_HOME": str(home), "DJANGO_SETTINGS_MODULE": "mqconsole.settings", **variables}
+    return subprocess.Popen(
+        [sys.executable, "-c", code], cwd=ROOT, env=env, stdout=subprocess.PIPE, text=True
+    )
+
+
+def output_of(process: subprocess.Popen[str]) -> str:
+    output, _ = process.communicate(timeout=WAIT_TIMEOUT_S)
+    assert process.returncode == 0
+    return output.strip()
+
+
+def test_only_the_startup_writes_files(tmp_path: Path) -> None:
+    home = tmp_path / "home"
+    database = tmp_path / "outside.sqlite3"
+    database.touch()
+    database.chmod(0o644)
+    url = f"sqlite:///{database}"
+
+    code = "import os; os.umask(0o022); import mqconsole.settings; print(oct(os.umask(0)))"
+    assert output_of(start_python(home, code, DATABASE_URL=url)) == "0o22"
+    assert list(tmp_path.iterdir()) == [database]
+    assert stat.S_IMODE(database.stat().st_mode) == 0o644
+
+    code = "import os, django; os.umask(0o022); django.setup(); print(oct(os.umask(0)))"
+    assert output_of(start_python(home, code, DATABASE_URL=url)) == "0o77"
+    assert stat.S_IMODE(home.stat().st_mode) == 0o700
+    assert stat.S_IMODE(database.stat().st_mode) == 0o600
+
+
+def test_entry_points_that_start_together_share_one_secret_key(tmp_path: Path) -> None:
+    home = tmp_path / "home"
+    entry_points = (
+        "import mqconsole.asgi",
+        "from mqconsole.celery import app; app.loader.import_default_modules()",
+        "from mqconsole import cli; cli.load_command('standby', needs_console=False)",
+    )
+    print_key = "from django.conf import settings; print(settings.SECRET_KEY)"
+    processes = [start_python(home, f"{start}; {print_key}") for start in entry_points]
+    keys = {output_of(process) for process in processes}
+    assert keys == {(home / "secret-key").read_text().strip()}
+
+
+def test_unusable_data_directory_stops_the_startup(tmp_path: Path) -> None:
+    tmp_path.chmod(0o1777)
+    result = manage(tmp_path, "check")
+    assert result.returncode != 0
+    assert f"Cannot use the data directory {tmp_path}" in result.stderr
+
+
 def evaluate(home: Path, expression: str, **variables: str) -> subprocess.CompletedProcess[str]:
     code = f"from django.conf import settings; print({expression})"
     return manage(home, "shell", "--no-imports", "--command", code, **variables)
