@@ -17,6 +17,7 @@ from functools import partial
 from itertools import groupby
 from typing import Any, Final
 
+import msgspec
 from msgspec.json import schema_components
 
 from brokers.embedded.engine.control.api import COMMANDS, OTHER_CALL, Command
@@ -42,14 +43,51 @@ from mqconsole import cli
 from mqconsole.api.schema import openapi_schema
 from mqconsole.stability import is_stable
 
-JsonSchema = Mapping[str, Any]
 
-CONSTRAINT_LABELS: Final = {
-    "minimum": "Min",
-    "maximum": "Max",
-    "maxLength": "Max length",
-    "maxItems": "Max items",
-}
+class JsonSchema(msgspec.Struct, rename="camel"):
+    """The keywords of JSON Schema that the reference shows."""
+
+    ref: str | None = msgspec.field(default=None, name="$ref")
+    definitions: dict[str, JsonSchema] = msgspec.field(default_factory=dict, name="$defs")
+    description: str = ""
+    type: str | list[str] = "any"
+    format: str | None = None
+    any_of: list[JsonSchema] = []
+    enum: list[object] | None = None
+    items: JsonSchema | bool = False
+    properties: dict[str, JsonSchema] | None = None
+    required: list[str] = []
+    discriminator: object = None
+    default: object = None
+    minimum: int | float | None = None
+    maximum: int | float | None = None
+    max_length: int | None = None
+    max_items: int | None = None
+
+
+class Parameter(msgspec.Struct):
+    name: str
+    location: str = msgspec.field(name="in")
+    schema: JsonSchema
+
+
+class MediaType(msgspec.Struct):
+    schema: JsonSchema
+
+
+class Body(msgspec.Struct):
+    content: dict[str, MediaType] = {}
+
+
+class Endpoint(msgspec.Struct, rename="camel"):
+    """An operation object of OpenAPI."""
+
+    tags: list[str]
+    summary: str
+    responses: dict[str, Body]
+    description: str = ""
+    parameters: list[Parameter] = []
+    request_body: Body = msgspec.field(default_factory=Body)
 
 
 def command_parsers() -> dict[str, ArgumentParser]:
@@ -98,31 +136,38 @@ def generate_management_api() -> Iterator[str]:
 def generate_control_api() -> Iterator[str]:
     """Yield the control commands by subject, and the types that they use."""
     commands = list(COMMANDS.values())
-    results, schemas = schema_components(
+    raw_results, raw_schemas = schema_components(
         [*(command.result_type for command in commands), *commands], schema_hook=lambda kind: {"type": "any"}
     )
-    schemas_text = json.dumps([schema.get("properties") for schema in schemas.values()])
+    schemas_text = json.dumps([schema.get("properties") for schema in raw_schemas.values()])
+    results = msgspec.convert(raw_results, list[JsonSchema])
+    schemas = msgspec.convert(raw_schemas, dict[str, JsonSchema])
     for module, pairs in groupby(zip(commands, results, strict=False), key=lambda pair: pair[0].__module__):
         yield from (f"## {inspect.getdoc(sys.modules[module])}".rstrip("."), "")
         for command, result in pairs:
             # A command that is a parameter of another one is also listed with the types.
             is_parameter = f'/{command.__name__}"' in schemas_text
             parameters = schemas[command.__name__] if is_parameter else schemas.pop(command.__name__)
-            yield from (f"### {command.method} ({command.__name__})", "", parameters["description"], "")
+            yield from (f"### {command.method} ({command.__name__})", "", parameters.description, "")
             yield f"- Effect: {command.effect}. Runs on: {command.runs_on}. Timeout: {command.timeout_s:g} s."
             if command.works_in_minority:
                 yield "- Works without a majority, on metadata that may be stale."
             if command.event and command.event is not OTHER_CALL:
                 yield f"- Event: {command.event.resource} {command.event.action}."
-            if result != {"type": "null"}:
+            if result.type != "null":
                 yield f"- Result: {_type_name(result, {})}"
-            for name in Command.__struct_fields__:
-                del parameters["properties"][name]
+            parameters.properties = {
+                name: field
+                for name, field in (parameters.properties or {}).items()
+                if name not in Command.__struct_fields__
+            }
             yield from ("", *_field_table(parameters, "Parameter"))
     yield from ("## Types", "")
     for name, schema in sorted(schemas.items()):
-        yield from (f"#### {name}", "", schema.get("description", ""), "")
-        yield from _field_table(schema, "Field") if "properties" in schema else (_type_name(schema, {}), "")
+        yield from (f"#### {name}", "", schema.description, "")
+        yield from (
+            _field_table(schema, "Field") if schema.properties is not None else (_type_name(schema, {}), "")
+        )
 
 
 def generate_operations() -> Iterator[str]:
@@ -141,7 +186,8 @@ def generate_operations() -> Iterator[str]:
     for name, operation_type in operation_types.items():
         yield from (f"## {name}", "", f"{operation_type.title}.", "")
         yield from _command_status(f"operate {name}", parsers[name])
-        yield from _field_table(operation_type.parameter_model.model_json_schema(), "Parameter")
+        schema = msgspec.convert(operation_type.parameter_model.model_json_schema(), JsonSchema)
+        yield from _field_table(schema, "Parameter")
         yield from _code_block(parsers[name].format_usage())
 
 
@@ -205,25 +251,23 @@ def generate_api() -> Iterator[str]:
     """Yield the endpoints of the OpenAPI document, grouped by tag, and the schemas that they use."""
     document = openapi_schema()
     endpoints: dict[str, list[str]] = {}
-    for path, methods in document["paths"].items():
+    for path, methods in msgspec.convert(document["paths"], dict[str, dict[str, Endpoint]]).items():
         for method, endpoint in methods.items():
-            endpoints.setdefault(endpoint["tags"][0], []).extend(
-                _endpoint(f"{method.upper()} {path}", endpoint)
-            )
+            endpoints.setdefault(endpoint.tags[0], []).extend(_endpoint(f"{method.upper()} {path}", endpoint))
     for tag, lines in endpoints.items():
         yield from (f"## {tag}", "", *lines)
     yield from ("## Schemas", "")
-    schemas = document["components"]["schemas"]
-    for name in sorted(
-        _referenced_schemas([document["paths"], document["components"]["responses"]], schemas)
-    ):
+    components = document["components"]
+    schemas = components["schemas"]
+    for name in sorted(_referenced_schemas([document["paths"], components["responses"]], schemas)):
+        schema = msgspec.convert(schemas[name], JsonSchema)
         yield from (f"#### {name}", "")
-        if "discriminator" in schemas[name]:
+        if schema.discriminator is not None:
             yield from ("See [Operations](operations.md#request-format).", "")
-        elif "enum" in schemas[name]:
-            yield from (f"One of {_type_name(schemas[name], {})}.", "")
+        elif schema.enum is not None:
+            yield from (f"One of {_type_name(schema, {})}.", "")
         else:
-            yield from _field_table(schemas[name], "Field", definitions={})
+            yield from _field_table(schema, "Field", definitions={})
 
 
 def generate_stored_metrics() -> Iterator[str]:
@@ -306,29 +350,27 @@ def _help_section(level: str, command: str, parser: ArgumentParser) -> Iterator[
     yield from _code_block(parser.format_help())
 
 
-def _endpoint(request_line: str, endpoint: JsonSchema) -> Iterator[str]:
-    yield from (f"### {endpoint['summary'].capitalize()}", "", f"`{request_line}`", "")
+def _endpoint(request_line: str, endpoint: Endpoint) -> Iterator[str]:
+    yield from (f"### {endpoint.summary.capitalize()}", "", f"`{request_line}`", "")
     yield from (f"Status: {_status(f'rest {request_line}')}.", "")
-    yield from (endpoint.get("description", ""), "")
+    yield from (endpoint.description, "")
     yield from _table(
         ("Parameter", "In", "Type", "Description"),
         (
-            (f"`{field['name']}`", field["in"], _type_name(field["schema"], {}), _describe(field["schema"]))
-            for field in endpoint.get("parameters", ())
-            if field["in"] != "path"
+            (f"`{field.name}`", field.location, _type_name(field.schema, {}), _describe(field.schema))
+            for field in endpoint.parameters
+            if field.location != "path"
         ),
     )
-    bodies = {"Request body": endpoint.get("requestBody", {})}
-    bodies |= {
-        f"Response {status}": body for status, body in endpoint["responses"].items() if status.isdigit()
-    }
+    bodies = {"Request body": endpoint.request_body}
+    bodies |= {f"Response {status}": body for status, body in endpoint.responses.items() if status.isdigit()}
     for label, body in bodies.items():
-        for content in body.get("content", {}).values():
-            yield f"- {label}: {_type_name(content['schema'], {})}"
+        for content in body.content.values():
+            yield f"- {label}: {_type_name(content.schema, {})}"
     yield ""
 
 
-def _referenced_schemas(root: object, schemas: Mapping[str, JsonSchema]) -> set[str]:
+def _referenced_schemas(root: object, schemas: Mapping[str, object]) -> set[str]:
     """Return the names of the schemas that ``root`` uses, without the requests for individual operations."""
     names: set[str] = set()
     pending = [root]
@@ -348,48 +390,51 @@ def _referenced_schemas(root: object, schemas: Mapping[str, JsonSchema]) -> set[
 def _field_table(
     schema: JsonSchema, heading: str, definitions: Mapping[str, JsonSchema] | None = None
 ) -> Iterator[str]:
-    definitions = schema.get("$defs", {}) if definitions is None else definitions
-    required = schema.get("required", ())
+    definitions = schema.definitions if definitions is None else definitions
     yield from _table(
         (heading, "Type", "Required", "Description"),
         (
             (
                 f"`{name}`",
                 _type_name(field, definitions),
-                "Yes" if name in required else "No",
+                "Yes" if name in schema.required else "No",
                 _describe(field),
             )
-            for name, field in schema.get("properties", {}).items()
+            for name, field in (schema.properties or {}).items()
         ),
     )
 
 
 def _type_name(schema: JsonSchema, definitions: Mapping[str, JsonSchema]) -> str:
     """Describe a type. A reference is inlined if it is in ``definitions``, and becomes a link otherwise."""
-    if "$ref" in schema:
-        name = schema["$ref"].rpartition("/")[2]
+    if schema.ref is not None:
+        name = schema.ref.rpartition("/")[2]
         return (
             _type_name(definitions[name], definitions)
             if name in definitions
             else f"[{name}](#{name.lower()})"
         )
-    if "anyOf" in schema:
-        return " or ".join(_type_name(option, definitions) for option in schema["anyOf"])
-    if "enum" in schema:
-        return ", ".join(f"`{json.dumps(value)}`" for value in schema["enum"])
-    if schema.get("items"):
-        return f"array of {_type_name(schema['items'], definitions)}"
-    return str(schema.get("format", schema.get("type", "any")))
+    if schema.any_of:
+        return " or ".join(_type_name(option, definitions) for option in schema.any_of)
+    if schema.enum is not None:
+        return ", ".join(f"`{json.dumps(value)}`" for value in schema.enum)
+    if isinstance(schema.items, JsonSchema) and schema.items != JsonSchema():
+        return f"array of {_type_name(schema.items, definitions)}"
+    return schema.format or str(schema.type)
 
 
 def _describe(schema: JsonSchema) -> str:
-    sentences = [schema.get("description", "")]
-    constraints = {key: value for option in schema.get("anyOf", [schema]) for key, value in option.items()}
-    sentences += [
-        f"{label}: {constraints[key]:,}." for key, label in CONSTRAINT_LABELS.items() if key in constraints
-    ]
-    if schema.get("default") not in (None, "", [], {}):
-        sentences.append(f"Default: `{json.dumps(schema['default'])}`.")
+    sentences = [schema.description]
+    for option in schema.any_of or [schema]:
+        limits = {
+            "Min": option.minimum,
+            "Max": option.maximum,
+            "Max length": option.max_length,
+            "Max items": option.max_items,
+        }
+        sentences += [f"{label}: {limit:,}." for label, limit in limits.items() if limit is not None]
+    if schema.default not in (None, "", [], {}):
+        sentences.append(f"Default: `{json.dumps(schema.default)}`.")
     return " ".join(sentences).strip()
 
 

@@ -13,7 +13,7 @@ from brokers.domain.types import ResourceOwner
 from brokers.framework.live.client_texts import advise_on_refusal, describe_refusal
 from brokers.framework.live.owners import describe_owner, get_advice
 from brokers.text.formatting import duration, size
-from monitoring.alerts.rules.affected import names_of
+from monitoring.alerts.rules.affected import names_of, reasons_of
 from monitoring.alerts.rules.defaults import BUILTIN_RULES, BuiltinRule
 from monitoring.alerts.views.rule_descriptions import condition, format_rule_value, rule_name
 from monitoring.diagnosis.report import Report
@@ -65,10 +65,9 @@ def list_owners(alert: Alert) -> list[ResourceOwner]:
 def list_alert_refusals(alert: Alert) -> list[Refusal]:
     """Return the refusals that ``alert`` reports, newest target first."""
     names = names_of(alert.affected) if alert.rule.metric == "recurring_refusals" else []
+    reasons = reasons_of(alert.affected)
     # If the rule's metric was edited, the alert can still have the plain reasons of other objects.
-    encoded = [
-        text for name in names if (text := alert.affected[name].get("reason", "")).startswith('[{"user"')
-    ]
+    encoded = [text for name in names if (text := reasons.get(name, "")).startswith('[{"user"')]
     return [refusal for text in encoded for refusal in msgspec.json.decode(text, type=list[Refusal])]
 
 
@@ -86,9 +85,8 @@ def _with_names(text: str, alert: Alert) -> str:
         if len(refusals) <= MAX_REFUSALS:
             return text
     else:
-        names = [
-            f"{name} ({reason})" if (reason := alert.affected[name].get("reason")) else name for name in names
-        ]
+        reasons = reasons_of(alert.affected)
+        names = [f"{name} ({reasons[name]})" if name in reasons else name for name in names]
     listed = ", ".join(names[:MAX_NAMES]) + (", …" if len(names) > MAX_NAMES else "")
     return _("{problem} Affected: {names}.").format(problem=text, names=listed)
 

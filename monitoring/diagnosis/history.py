@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from itertools import pairwise
 from statistics import fmean, median_low
-from typing import Final
+from typing import Final, NamedTuple
 
 from brokers.domain.types import Queue
 from monitoring.diagnosis.causes import History
-
-Samples = Sequence[Mapping[str, float]]
-"""The means of metrics over equal intervals, oldest first."""
 
 HISTORY_STEP_S: Final = 10
 BASELINE_POINTS: Final = 30
@@ -24,62 +21,99 @@ MAX_JOB_CONNECTED_FRACTION: Final = 0.2
 """A consumer that is connected for a larger share of the time is a service, not a periodic job."""
 
 
+# A sample has the means of the stored metrics that its fields name. Its first metric must have a value.
+
+
+class RecentSample(NamedTuple):
+    """An interval of the last minute."""
+
+    depth: float
+    consumers: float
+    deliver_rate: float
+    ack_rate: float
+    redeliver_rate: float
+    dead_letter_rate: float
+
+
+class ConsumedSample(NamedTuple):
+    """An interval of the last hour, for a queue with consumers."""
+
+    publish_rate: float
+    ready: float
+    processing_time_p99: float
+    unacked: float
+    ack_rate: float
+
+
+class UnconsumedSample(NamedTuple):
+    """An interval of the last hours, for a queue without consumers."""
+
+    ready: float
+    consumers: float
+    deliver_rate: float
+
+
 def summarize(
-    queue: Queue, recent: Samples, hour: Samples, hours: Samples, *, is_dead_letter_target: bool
+    queue: Queue,
+    recent: Sequence[RecentSample],
+    hour: Sequence[ConsumedSample],
+    hours: Sequence[UnconsumedSample],
+    *,
+    is_dead_letter_target: bool,
 ) -> History:
-    """Summarize the last minute, and either the last hour (with consumers) or several hours (without)."""
+    """Summarize the last minute, and either the last hour (with consumers) or several hours (without).
+
+    The samples have equal intervals, oldest first.
+    """
     earlier_rate = _find_earlier_rate(hour)
-    has_acks = any(sample["ack_rate"] for sample in recent)
-    processing_times_s = [seconds for sample in hour if (seconds := sample["processing_time_p99"])]
-    is_new_batch = earlier_rate == 0 and not all(sample["ready"] for sample in hour[-MAX_BATCH_POINTS:])
+    has_acks = any(sample.ack_rate for sample in recent)
+    processing_times_s = [seconds for sample in hour if (seconds := sample.processing_time_p99)]
+    is_new_batch = earlier_rate == 0 and not all(sample.ready for sample in hour[-MAX_BATCH_POINTS:])
     return History(
-        growth=queue.messages - recent[0]["depth"] if recent and queue.messages is not None else 0.0,
-        deliver_rate=fmean(sample["deliver_rate"] for sample in recent) if recent else 0.0,
+        growth=queue.messages - recent[0].depth if recent and queue.messages is not None else 0.0,
+        deliver_rate=fmean(sample.deliver_rate for sample in recent) if recent else 0.0,
         earlier_publish_rate=earlier_rate,
         usual_processing_s=median_low(processing_times_s or _list_ack_gaps_s(hour) or [0.0]),
         max_processing_s=max(processing_times_s, default=0.0),
-        had_consumers=any(sample["consumers"] for sample in hours),
-        has_new_consumers=not all(sample["consumers"] for sample in recent),
+        had_consumers=any(sample.consumers for sample in hours),
+        has_new_consumers=not all(sample.consumers for sample in recent),
         # The delivery rate is still above zero in the interval after the last consumer has left.
-        is_polled=any(b["deliver_rate"] and not a["consumers"] + b["consumers"] for a, b in pairwise(recent)),
+        is_polled=any(b.deliver_rate and not a.consumers + b.consumers for a, b in pairwise(recent)),
         is_batch=is_new_batch or _is_drained_periodically(hours),
-        is_crash_loop=not has_acks and _count(recent, "redeliver_rate") >= MIN_LOOP_POINTS,
-        is_rejecting_all=not has_acks and _count(recent, "dead_letter_rate") >= 2 * MIN_LOOP_POINTS,
+        is_crash_loop=not has_acks and sum(sample.redeliver_rate > 0 for sample in recent) >= MIN_LOOP_POINTS,
+        is_rejecting_all=not has_acks
+        and sum(sample.dead_letter_rate > 0 for sample in recent) >= 2 * MIN_LOOP_POINTS,
         is_dead_letter_target=is_dead_letter_target,
     )
 
 
-def _count(samples: Samples, metric: str) -> int:
-    return sum(sample[metric] > 0 for sample in samples)
-
-
-def _list_ack_gaps_s(hour: Samples) -> list[float]:
+def _list_ack_gaps_s(hour: Sequence[ConsumedSample]) -> list[float]:
     """Return how long messages were held before each acknowledgment. RabbitMQ reports no processing time."""
     gaps_s, held_s = [], 0.0
     for sample in hour:
-        if sample["ack_rate"]:
+        if sample.ack_rate:
             gaps_s.append(held_s)
-        held_s = held_s + HISTORY_STEP_S if sample["unacked"] and not sample["ack_rate"] else 0.0
+        held_s = held_s + HISTORY_STEP_S if sample.unacked and not sample.ack_rate else 0.0
     # One acknowledgment can appear in the rates of two points, so the second must not count as a quick one.
     return [gap_s for before_s, gap_s in pairwise((0.0, *gaps_s)) if gap_s or not before_s]
 
 
-def _find_earlier_rate(hour: Samples) -> float | None:
+def _find_earlier_rate(hour: Sequence[ConsumedSample]) -> float | None:
     """Return the usual publish rate when the consumers last kept up, or None if that was not recorded."""
-    rates = [sample["publish_rate"] for sample in hour if sample["ready"] <= sample["publish_rate"]]
+    rates = [sample.publish_rate for sample in hour if sample.ready <= sample.publish_rate]
     if len(rates) < BASELINE_POINTS:
         # A new queue is idle until its publishers start, which is not a rise.
         rates = [rate for rate in rates if rate]
     return median_low(rates[-BASELINE_POINTS:]) if len(rates) > 1 else None
 
 
-def _is_drained_periodically(hours: Samples) -> bool:
+def _is_drained_periodically(hours: Sequence[UnconsumedSample]) -> bool:
     """Return whether a job has collected the messages before, after a wait about as long as the current one."""
     longest_wait = wait = 0
     for sample in hours:
-        if sample["deliver_rate"]:
+        if sample.deliver_rate:
             longest_wait, wait = max(longest_wait, wait), 0
-        elif sample["ready"]:
+        elif sample.ready:
             wait += 1
-    is_job = _count(hours, "consumers") <= MAX_JOB_CONNECTED_FRACTION * len(hours)
+    is_job = sum(sample.consumers > 0 for sample in hours) <= MAX_JOB_CONNECTED_FRACTION * len(hours)
     return is_job and longest_wait > 1 and wait <= 1.2 * longest_wait + 1

@@ -305,7 +305,8 @@ class Report:
     def evidence(self) -> list[tuple[str, str]]:
         """The label and formatted value of each known measurement and estimate."""
         values = asdict(self.diagnosis)
-        values |= values["stuck_consumer"] or {}
+        if self.diagnosis.stuck_consumer:
+            values |= asdict(self.diagnosis.stuck_consumer)
         return [
             (gettext(label), format_value(values[name]))
             for name, label, format_value in _EVIDENCE

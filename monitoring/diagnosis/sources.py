@@ -8,7 +8,7 @@ from collections.abc import Collection, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
 from dataclasses import replace
 from functools import cache
-from typing import Final
+from typing import Final, TypeVar
 
 from brokers.adapters.interfaces.clients import Consumer
 from brokers.adapters.interfaces.dead_letters import DeadLetterQueue
@@ -19,7 +19,13 @@ from brokers.framework.live.watcher import statistics_of
 from brokers.models import Cluster
 from brokers.text.naming import escape_for_storage, unescape_stored
 from monitoring.diagnosis.causes import RECENT_S, Diagnosis, History, diagnose
-from monitoring.diagnosis.history import HISTORY_STEP_S, Samples, summarize
+from monitoring.diagnosis.history import (
+    HISTORY_STEP_S,
+    ConsumedSample,
+    RecentSample,
+    UnconsumedSample,
+    summarize,
+)
 from monitoring.timeseries import store
 from monitoring.timeseries.live import Failures, queue_values
 from monitoring.timeseries.subject import queue_of_subject, subject_of_queue
@@ -127,16 +133,22 @@ def _is_retried(cluster: Cluster, queue: Queue, targets: Sequence[str]) -> bool:
     return any(statistics_of(cluster).latest_queue(queue.vhost, name).is_delay_queue for name in targets)
 
 
+_Sample = TypeVar("_Sample", RecentSample, ConsumedSample, UnconsumedSample)
+
+
 def _read_histories(cluster: Cluster, queues: Sequence[Queue], at: float) -> dict[QueueKey, History]:
     """Return the histories of the ``queues`` that have a symptom. One query serves all: each has a fixed cost."""
 
-    def read(selected: Sequence[Queue], span_s: int, step_s: int, *metrics: str) -> dict[QueueKey, Samples]:
+    def read(
+        selected: Sequence[Queue], span_s: int, step_s: int, sample_type: type[_Sample]
+    ) -> dict[QueueKey, list[_Sample]]:
+        metrics = sample_type._fields
         keys = {subject_of_queue(*queue.key): queue.key for queue in selected}
         series = store.window(cluster.pk, "queue", metrics, at - span_s, at, step_s, keys) if keys else {}
         return {
             keys[name]: [
-                dict(zip(points, (value or 0.0 for value in values), strict=True))
-                for values in zip(*(column.values for column in points.values()), strict=True)
+                sample_type(*(value or 0.0 for value in values))
+                for values in zip(*(points[metric].values for metric in metrics), strict=True)
                 if values[0] is not None
             ]
             for name, points in series.items()
@@ -148,19 +160,19 @@ def _read_histories(cluster: Cluster, queues: Sequence[Queue], at: float) -> dic
         for queue in queues
         if queue.dead_letter_rate or queue.key in failures or "backlog" in queue_values(queue, 0)
     ]
-    rates = ("deliver_rate", "ack_rate", "redeliver_rate", "dead_letter_rate")
-    recent = read(queues, RECENT_S, HISTORY_STEP_S, "depth", "consumers", *rates)
+    recent = read(queues, RECENT_S, HISTORY_STEP_S, RecentSample)
     consumed = [queue for queue in queues if queue.consumers and queue.messages]
-    metrics = ("publish_rate", "ready", "processing_time_p99", "unacked", "ack_rate")
-    hour = read(consumed, HISTORY_S, HISTORY_STEP_S, *metrics)
+    hour = read(consumed, HISTORY_S, HISTORY_STEP_S, ConsumedSample)
     unconsumed = [queue for queue in queues if queue.consumers == 0 and queue.messages]
-    hours = read(unconsumed, SCHEDULE_HISTORY_S, 60, "ready", "consumers", "deliver_rate")
+    hours = read(unconsumed, SCHEDULE_HISTORY_S, 60, UnconsumedSample)
     targets = {row.key for row in list_dead_letter_queues(cluster)} if unconsumed else ()
     return {
         queue.key: replace(
             summarize(
                 queue,
-                *(samples.get(queue.key, []) for samples in (recent, hour, hours)),
+                recent.get(queue.key, []),
+                hour.get(queue.key, []),
+                hours.get(queue.key, []),
                 is_dead_letter_target=queue.key in targets,
             ),
             failures=failures.get(queue.key),

@@ -11,6 +11,7 @@ from django.utils.translation import gettext as _
 from brokers.signals import action_performed
 from monitoring.models import Channel, Delivery, Notification, Route
 from monitoring.notifications import outbox, payload, sender
+from monitoring.notifications.channel_settings import ChannelSettings
 from monitoring.notifications.transports import TRANSPORTS
 from monitoring.signals import notify_feed_changed
 
@@ -102,7 +103,7 @@ def _audit(kind: str, channel: Channel, **details: Any) -> None:
     """Write an audit entry that includes the channel's destination without its secrets."""
     audit_details = {
         "kind": channel.kind,
-        "to": TRANSPORTS[channel.kind].display_target(channel.settings),
+        "to": TRANSPORTS[channel.kind].display_target(ChannelSettings.decode(channel.settings)),
         **details,
     }
     action_performed.send(_audit, kind=kind, subject=channel.name, details=audit_details)

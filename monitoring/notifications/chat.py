@@ -6,13 +6,16 @@ import json
 import os
 import subprocess
 import sys
-from collections.abc import Mapping
-from typing import Any, Final
+from dataclasses import asdict
+from typing import Final
 
+import msgspec
 from django.conf import settings as django_settings
 from django.utils.translation import gettext as _
 
 from brokers.system.secret_url import SecretUrl
+from monitoring.notifications.channel_settings import ChannelSettings
+from monitoring.notifications.chat_process import ChatMessage, ChatRequest, ChatResponse
 from monitoring.notifications.message import AlertMessage, DeliveryError
 
 SUBPROCESS_TIMEOUT_S: Final = 45.0
@@ -30,58 +33,53 @@ _INHERITED_VARIABLES: Final = (
 """The environment of the subprocess, which must not include the console's secrets."""
 
 
-def check(settings: Mapping[str, Any]) -> None:
+def check(settings: ChannelSettings) -> None:
     """Validate the channel settings. Raises ``ValueError`` with a message for the user."""
-    url = settings.get("url", "")
+    url = settings.url
     if not url or len(url) > MAX_URL_LENGTH or not url.isprintable():
         raise ValueError(_("Enter an Apprise URL, such as slack://… or tgram://…"))
     try:
-        result = _run_subprocess({"url": url})
+        result = _run_subprocess(url)
     except DeliveryError as error:
         raise ValueError(str(error)) from error
-    if not result["ok"]:
-        raise ValueError(result["detail"])
+    if not result.ok:
+        raise ValueError(result.detail)
 
 
-def display_target(settings: Mapping[str, Any]) -> str:
+def display_target(settings: ChannelSettings) -> str:
     """Return only the URL's scheme, because the rest can be secret."""
-    return str(SecretUrl(settings.get("url", ""), "scheme"))
+    return str(SecretUrl(settings.url, "scheme"))
 
 
-def send(settings: Mapping[str, Any], message: AlertMessage) -> str:
+def send(settings: ChannelSettings, message: AlertMessage) -> str:
     """Send ``message`` through Apprise and return the result text. Raises ``DeliveryError``."""
     result = _run_subprocess(
-        {
-            "url": settings["url"],
-            "title": message.subject,
-            "body": message.text,
-            "type": _APPRISE_TYPES[message.tone],
-        }
+        settings.url, ChatMessage(message.subject, message.text, _APPRISE_TYPES[message.tone])
     )
-    if not result["ok"]:
-        raise DeliveryError(result["detail"], is_permanent=result["is_permanent"])
-    return str(result["detail"])
+    if not result.ok:
+        raise DeliveryError(result.detail, is_permanent=result.is_permanent)
+    return result.detail
 
 
-def _run_subprocess(request: Mapping[str, Any]) -> dict[str, Any]:
+def _run_subprocess(url: str, message: ChatMessage | None = None) -> ChatResponse:
+    request = ChatRequest(url, message, tuple(django_settings.MQ_OUTGOING_ALLOWED))
     environment = {name: os.environ[name] for name in _INHERITED_VARIABLES if name in os.environ}
     try:
         process = subprocess.run(
             [sys.executable, "-m", "monitoring.notifications.chat_process"],
-            input=json.dumps({**request, "allowed": django_settings.MQ_OUTGOING_ALLOWED}).encode(),
+            input=json.dumps(asdict(request)).encode(),
             capture_output=True,
             cwd=django_settings.BASE_DIR,
             env=environment,
             timeout=SUBPROCESS_TIMEOUT_S,
             check=True,
         )
-        result = json.loads(process.stdout)
+        return msgspec.convert(json.loads(process.stdout), ChatResponse)
     except subprocess.TimeoutExpired as error:
         raise DeliveryError(_("no response within %d seconds") % SUBPROCESS_TIMEOUT_S) from error
     except subprocess.CalledProcessError as error:
         # Use only the exception name from the last line; the rest could contain the URL.
         error_name = error.stderr.decode("utf-8", "replace").strip().rpartition("\n")[2].partition(":")[0]
         raise DeliveryError(f"Apprise exited with code {error.returncode}: {error_name:.100}") from error
-    except (OSError, ValueError) as error:
+    except (OSError, ValueError, msgspec.ValidationError) as error:
         raise DeliveryError(f"Cannot run Apprise: {type(error).__name__}") from error
-    return dict(result)

@@ -5,10 +5,6 @@ server-side request forgery, every name lookup in this process is checked by ``s
 HTTPS services are allowed, and none that runs programs, writes files or loads code. Options that read files
 or disable certificate verification are rejected. The process has none of the console's secrets and can be
 killed safely.
-
-A request with ``url`` and ``allowed`` (a list of networks) only validates the URL. With ``title``, ``body``
-and ``type``, it also sends a message. The response has ``ok``, ``detail`` and ``is_permanent`` (the failure is
-permanent).
 """
 
 from __future__ import annotations
@@ -18,10 +14,11 @@ import logging
 import re
 import socket
 import sys
-from collections.abc import Mapping
+from dataclasses import asdict, dataclass, field
 from typing import Any, Final
 from urllib.parse import urlsplit
 
+import msgspec
 from django.conf import settings
 
 from brokers.system.network import safe_http
@@ -52,43 +49,64 @@ class ChatUrlRejected(Exception):
     """The URL is not allowed. The message is shown to the user."""
 
 
+@dataclass(frozen=True, slots=True)
+class ChatMessage:
+    title: str
+    body: str
+    type: str
+    """A value of Apprise's ``NotifyType``."""
+
+
+@dataclass(frozen=True, slots=True)
+class ChatRequest:
+    """The input of the process. Without a message, the URL is only validated."""
+
+    url: str = field(repr=False)
+    message: ChatMessage | None = None
+    allowed: tuple[str, ...] = ()
+    """The value of ``MQ_OUTGOING_ALLOWED``."""
+
+
+@dataclass(frozen=True, slots=True)
+class ChatResponse:
+    """The output of the process. ``is_permanent`` means that a retry would fail too."""
+
+    ok: bool
+    detail: str
+    is_permanent: bool = False
+
+
 def main() -> None:
     """Handle one request from stdin."""
-    request = json.load(sys.stdin)
-    settings.configure(MQ_OUTGOING_ALLOWED=request["allowed"])
-    json.dump(handle_request(request), sys.stdout)
+    request = msgspec.convert(json.load(sys.stdin), ChatRequest)
+    settings.configure(MQ_OUTGOING_ALLOWED=list(request.allowed))
+    json.dump(asdict(handle_request(request)), sys.stdout)
 
 
-def handle_request(request: Mapping[str, Any], services: frozenset[str] = ALLOWED_SERVICES) -> dict[str, Any]:
+def handle_request(request: ChatRequest, services: frozenset[str] = ALLOWED_SERVICES) -> ChatResponse:
     """Validate the URL, and send the message if the request contains one."""
     try:
-        service = find_service(request["url"], services)
+        service = find_service(request.url, services)
     except ChatUrlRejected as error:
-        return {"ok": False, "detail": str(error), "is_permanent": True}
-    if "body" not in request:
-        return {"ok": True, "detail": service.service_name, "is_permanent": False}
+        return ChatResponse(ok=False, detail=str(error), is_permanent=True)
+    if request.message is None:
+        return ChatResponse(ok=True, detail=str(service.service_name))
     restrict_name_resolution()
-    log = _RedactingHandler(request["url"])
+    log = _RedactingHandler(request.url)
     logger = logging.getLogger("apprise")
     logger.handlers, logger.propagate = [log], False
     logger.setLevel(logging.WARNING)
-    is_sent = _notify(service, request)
-    detail = (
-        f"accepted by {service.service_name}"
-        if is_sent
-        else log.text or f"rejected by {service.service_name}"
-    )
-    return {"ok": bool(is_sent), "detail": detail, "is_permanent": False}
+    if _notify(service, request.message):
+        return ChatResponse(ok=True, detail=f"accepted by {service.service_name}")
+    return ChatResponse(ok=False, detail=log.text or f"rejected by {service.service_name}")
 
 
-def _notify(service: Any, request: Mapping[str, Any]) -> bool:
+def _notify(service: Any, message: ChatMessage) -> bool:
     from apprise import Apprise, NotifyType
 
     sender = Apprise()
     sender.add(service)
-    return bool(
-        sender.notify(title=request["title"], body=request["body"], notify_type=NotifyType(request["type"]))
-    )
+    return bool(sender.notify(title=message.title, body=message.body, notify_type=NotifyType(message.type)))
 
 
 def restrict_name_resolution() -> None:

@@ -18,6 +18,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
 from brokers.system.tls import restrict_context
+from monitoring.notifications.channel_settings import ChannelSettings
 from monitoring.notifications.message import AlertMessage, DeliveryError
 
 MAX_RECIPIENTS: Final = 50
@@ -51,9 +52,9 @@ class _RefusalTrackingBackend(EmailBackend):
         return opened
 
 
-def check(settings: Mapping[str, Any]) -> None:
+def check(settings: ChannelSettings) -> None:
     """Validate the channel settings. Raises ``ValueError`` with a message for the user."""
-    addresses = settings.get("to", [])
+    addresses = settings.to
     if not 1 <= len(addresses) <= MAX_RECIPIENTS:
         raise ValueError(_("Enter between 1 and %d addresses.") % MAX_RECIPIENTS)
     for address in addresses:
@@ -63,11 +64,11 @@ def check(settings: Mapping[str, Any]) -> None:
             raise ValueError(_("%s is not a valid email address.") % repr(address)[:100]) from None
 
 
-def display_target(settings: Mapping[str, Any]) -> str:
-    return ", ".join(settings.get("to", []))
+def display_target(settings: ChannelSettings) -> str:
+    return ", ".join(settings.to)
 
 
-def send(settings: Mapping[str, Any], message: AlertMessage) -> str:
+def send(settings: ChannelSettings, message: AlertMessage) -> str:
     """Submit ``message`` to the mail server and return the result text. Raises ``DeliveryError``."""
     if django_settings.EMAIL_BACKEND == SMTP_BACKEND and not django_settings.EMAIL_HOST:
         raise DeliveryError(_("no mail server is configured; set MQ_SMTP_URL"))
@@ -81,7 +82,7 @@ def send(settings: Mapping[str, Any], message: AlertMessage) -> str:
     if message.thread_id:
         headers["References"] = headers["In-Reply-To"] = f"<{message.thread_id}@{host}>"
     mail = EmailMultiAlternatives(
-        message.subject, message.text, to=list(settings["to"]), headers=headers, connection=backend
+        message.subject, message.text, to=list(settings.to), headers=headers, connection=backend
     )
     mail.attach_alternative(message.html, "text/html")
     try:
@@ -98,7 +99,7 @@ def send(settings: Mapping[str, Any], message: AlertMessage) -> str:
     except (smtplib.SMTPException, OSError, ValueError) as error:
         raise DeliveryError(f"cannot send through the mail server: {error!s:.200}") from error
     refused = backend.refused if isinstance(backend, _RefusalTrackingBackend) else {}
-    count = len(settings["to"]) - len(refused)
+    count = len(settings.to) - len(refused)
     accepted_text = ngettext(
         "accepted by the mail server for %(count)d recipient",
         "accepted by the mail server for %(count)d recipients",

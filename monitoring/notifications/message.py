@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import uuid
-from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta, timezone
-from operator import itemgetter
 from typing import Any, Final
 
 from django.conf import settings
@@ -20,11 +18,11 @@ from brokers.framework.live.locale import Locale, find_time_zone
 from monitoring.diagnosis.report import Report
 from monitoring.models.alerts import Severity
 from monitoring.notifications import payload
+from monitoring.notifications.payload import AlertInfo, Payload, RelatedAlerts
 
 MAX_LISTED_ALERTS: Final = 50
 """The maximum number of alerts listed in one message. The rest are only counted."""
 MAX_SUBJECT_LENGTH: Final = 150
-Payload = Mapping[str, Any]
 
 
 class DeliveryError(Exception):
@@ -46,22 +44,37 @@ class AlertMessage:
 
     key: uuid.UUID
     """The idempotency key, which stays the same across retries."""
-    payloads: tuple[Payload, ...]
+    payloads: tuple[Mapping[str, Any], ...]
+    """The payloads as they were stored, including the fields that only another release knows."""
     subject: str
     text: str
     html: str
     tone: str
     """The highest severity ("critical", "warning" or "info"), or "resolved" if all alerts are resolved."""
-
-    @property
-    def thread_id(self) -> str:
-        """An ID by which mail clients thread the messages of one alert. Empty for several alerts."""
-        alerts = {item["alert"]["id"] for item in self.payloads if item["alert"]}
-        return f"alert-{alerts.pop()}" if len(alerts) == 1 else ""
+    thread_id: str
+    """An ID by which mail clients thread the messages of one alert. Empty for several alerts."""
 
 
-def compose(key: uuid.UUID, payloads: Sequence[Payload], language: str, zone: str = "UTC") -> AlertMessage:
-    """Render ``payloads`` in a language from ``settings.LANGUAGES``, with times in ``zone``."""
+@dataclass(frozen=True, slots=True)
+class _Entry:
+    """The template context for one notification. ``fields`` and ``advice`` are labeled texts."""
+
+    heading: str
+    text: str
+    tone: str
+    event: str
+    fields: list[tuple[str, str]]
+    notes: list[str]
+    advice: list[tuple[str, str]]
+    url: str
+    runbook: str
+
+
+def compose(
+    key: uuid.UUID, stored: Sequence[Mapping[str, Any]], language: str, zone: str = "UTC"
+) -> AlertMessage:
+    """Render the ``stored`` payloads in a language from ``settings.LANGUAGES``, with times in ``zone``."""
+    payloads = [payload.decode(item) for item in stored]
     languages = dict(settings.LANGUAGES)
     language_code = language if language in languages else settings.LANGUAGE_CODE
     with Locale(language_code, find_time_zone(zone) or "UTC").active():
@@ -77,33 +90,46 @@ def compose(key: uuid.UUID, payloads: Sequence[Payload], language: str, zone: st
         }
         text = render_to_string("notifications/message.txt", context).strip() + "\n"
         html = render_to_string("notifications/message.html", context)
-    return AlertMessage(key, tuple(payloads), subject, text, html, highest_severity(payloads))
+    return AlertMessage(
+        key=key,
+        payloads=tuple(stored),
+        subject=subject,
+        text=text,
+        html=html,
+        tone=highest_severity(payloads),
+        thread_id=_thread_id(payloads),
+    )
+
+
+def _thread_id(payloads: Sequence[Payload]) -> str:
+    alerts = {item.alert.id for item in payloads if item.alert}
+    return f"alert-{alerts.pop()}" if len(alerts) == 1 else ""
 
 
 def highest_severity(payloads: Sequence[Payload]) -> str:
     """Return the highest severity of the firing alerts, or else "resolved" or "info"."""
-    firing = [item for item in payloads if item["event"] in (payload.FIRING, payload.ESCALATED)]
+    firing = [
+        item.alert for item in payloads if item.alert and item.event in (payload.FIRING, payload.ESCALATED)
+    ]
     if firing:
-        worst = max(Severity.values.index(item["alert"]["severity"]) for item in firing)
-        return str(Severity.values[worst])
-    return "resolved" if any(item["event"] == payload.RESOLVED for item in payloads) else "info"
+        return max((alert.severity for alert in firing), key=Severity.values.index)
+    return "resolved" if any(item.event == payload.RESOLVED for item in payloads) else "info"
 
 
 def _subject(payloads: Sequence[Payload]) -> str:
     if len(payloads) == 1:
         item = payloads[0]
         text = f"{_heading(item)}: {_text(item)}"
-        if item["alert"]:
-            text = f"[{item['alert']['cluster']['name']}] {text}"
+        if item.alert:
+            text = f"[{item.alert.cluster.name}] {text}"
     else:
-        count = Counter(item["event"] == payload.RESOLVED for item in payloads)
+        resolved = sum(item.event == payload.RESOLVED for item in payloads)
+        firing = len(payloads) - resolved
         parts = []
-        if count[False]:
-            parts.append(
-                ngettext("%(n)d alert firing", "%(n)d alerts firing", count[False]) % {"n": count[False]}
-            )
-        if count[True]:
-            parts.append(ngettext("%(n)d resolved", "%(n)d resolved", count[True]) % {"n": count[True]})
+        if firing:
+            parts.append(ngettext("%(n)d alert firing", "%(n)d alerts firing", firing) % {"n": firing})
+        if resolved:
+            parts.append(ngettext("%(n)d resolved", "%(n)d resolved", resolved) % {"n": resolved})
         text = ", ".join(parts)
     return to_subject_line(text)
 
@@ -122,77 +148,82 @@ def to_subject_line(text: str) -> str:
 
 def _text(item: Payload) -> str:
     """Return the text without the prefix that the heading replaces."""
-    return payload.to_printable(item["text"]).removeprefix(
-        "Resolved: " if item["event"] == payload.RESOLVED else ""
+    return payload.to_printable(item.text).removeprefix(
+        "Resolved: " if item.event == payload.RESOLVED else ""
     )
 
 
 def _heading(item: Payload) -> str:
-    match item["event"]:
-        case payload.TEST:
-            return _("Test")
+    if item.alert is None:
+        return _("Test")
+    match item.event:
         case payload.RESOLVED:
             return _("Resolved")
         case payload.ESCALATED:
             return _("Not acknowledged")
-    return str(Severity(item["alert"]["severity"]).label).capitalize()
+    return str(Severity(item.alert.severity).label).capitalize()
 
 
-def _entry(item: Payload) -> dict[str, Any]:
-    """Return the template context for one alert."""
-    alert = item["alert"]
-    entry = {
-        "heading": _heading(item),
-        "text": _text(item),
-        "tone": highest_severity([item]),
-        "event": item["event"],
-    }
-    if not alert:
-        return {**entry, "fields": [(_("Time"), _format_time(item["at"]))], "notes": []}
-    subject = alert["subject"]
-    has_changed = alert["fired_value"] != alert["value"]
-    fields = [
-        (_("Cluster"), alert["cluster"]["name"]),
-        (_("Subject"), subject["name"] if subject["name"] else alert["cluster"]["name"]),
-        (_("Rule"), alert["rule"]["name"]),
-        (_("Severity"), Severity(alert["severity"]).label),
-        (_("Value when fired"), alert["fired_value_text"] if has_changed else None),
-        (_("Since"), _format_time(alert["started"])),
-        (_("Until"), _format_time(alert["resolved"])),
-    ]
-    notes, advice = [], []
-    # Notifications that were enqueued by an earlier release lack the newer fields.
-    if related := alert.get("related"):
-        notes.append(_("Related alerts: %s.") % describe_related(related))
-    if item["event"] != payload.RESOLVED:
-        report = Report.from_json(alert.get("diagnosis"))
-        cause, action = payload.advise(alert["rule"]["slug"], alert["cluster"]["slug"], subject, report)
-        advice = [(_("Probable cause"), cause or alert.get("cause")), (_("What to do"), action)]
-        fields += report.evidence if report else ()
-        fields += [(_(label), url) for label, url in map(itemgetter("text", "url"), alert.get("links", ()))]
-    if item["event"] == payload.ESCALATED:
-        notes.append(_("This alert has not been acknowledged."))
-    if item["firing_undelivered"]:
-        notes.append(_("This alert was resolved before its firing notification could be delivered."))
-        notes.append(alert.get("problem", ""))
-    return {
-        **entry,
-        "fields": [(name, payload.to_printable(str(value))) for name, value in fields if value],
-        "notes": list(map(payload.to_printable, notes)),
-        "advice": [(name, text) for name, text in advice if text],
-        "url": alert["url"],
-        "runbook": alert["rule"]["runbook"],
-    }
-
-
-def describe_related(related: Sequence[Payload]) -> str:
-    """Summarize the result of ``payload.list_related`` in one line."""
-    return "; ".join(
-        f"{entry['name']} \N{MULTIPLICATION SIGN} {entry['count']} ({', '.join(entry['subjects'])})".removesuffix(
-            " ()"
-        )
-        for entry in related
+def _entry(item: Payload) -> _Entry:
+    alert = item.alert
+    is_open = item.event != payload.RESOLVED
+    report = Report.from_json(alert.diagnosis) if alert and is_open else None
+    return _Entry(
+        heading=_heading(item),
+        text=_text(item),
+        tone=highest_severity([item]),
+        event=item.event,
+        fields=_fields(alert, report, is_open=is_open) if alert else [(_("Time"), _format_time(item.at))],
+        notes=_notes(item, alert) if alert else [],
+        advice=_advice(alert, report) if alert and is_open else [],
+        url=alert.url if alert else "",
+        runbook=alert.rule.runbook if alert else "",
     )
+
+
+def _fields(alert: AlertInfo, report: Report | None, *, is_open: bool) -> list[tuple[str, str]]:
+    has_changed = alert.fired_value != alert.value
+    fields = [
+        (_("Cluster"), alert.cluster.name),
+        (_("Subject"), alert.subject.name or alert.cluster.name),
+        (_("Rule"), alert.rule.name),
+        (_("Severity"), Severity(alert.severity).label),
+        (_("Value when fired"), alert.fired_value_text if has_changed else None),
+        (_("Since"), _format_time(alert.started)),
+        (_("Until"), _format_time(alert.resolved)),
+    ]
+    if report:
+        fields += report.evidence
+    if is_open:
+        fields += [(_(link.text), link.url) for link in alert.links]
+    return [(name, payload.to_printable(str(value))) for name, value in fields if value]
+
+
+def _notes(item: Payload, alert: AlertInfo) -> list[str]:
+    notes = []
+    if alert.related:
+        notes.append(_("Related alerts: %s.") % describe_related(alert.related))
+    if item.event == payload.ESCALATED:
+        notes.append(_("This alert has not been acknowledged."))
+    if item.firing_undelivered:
+        notes.append(_("This alert was resolved before its firing notification could be delivered."))
+        notes.append(alert.problem)
+    return [payload.to_printable(note) for note in notes]
+
+
+def _advice(alert: AlertInfo, report: Report | None) -> list[tuple[str, str]]:
+    cause, action = payload.advise(alert.rule.slug, alert.cluster.slug, alert.subject, report)
+    advice = [(_("Probable cause"), cause or alert.cause), (_("What to do"), action)]
+    return [(name, text) for name, text in advice if text]
+
+
+def describe_related(related: Sequence[RelatedAlerts]) -> str:
+    """Summarize the result of ``payload.list_related`` in one line."""
+    parts = []
+    for entry in related:
+        subjects = f" ({', '.join(entry.subjects)})" if entry.subjects else ""
+        parts.append(f"{entry.name} \N{MULTIPLICATION SIGN} {entry.count}{subjects}")
+    return "; ".join(parts)
 
 
 def _format_time(text: str | None) -> str:

@@ -9,9 +9,11 @@ import re
 import shlex
 from collections import defaultdict
 from collections.abc import Mapping
+from dataclasses import asdict, dataclass, field
 from datetime import datetime
 from typing import Any, Final
 
+import msgspec
 from django.conf import settings
 from django.urls import reverse
 from django.utils.translation import override
@@ -40,6 +42,83 @@ _FIRST_STEP: Final = re.compile(r"\A1\. .*?(?=\n2\. )", re.DOTALL)
 _PLACEHOLDER: Final = re.compile(r"\b(?:CLUSTER|NODE|VHOST|DEAD-LETTER-QUEUE|QUEUE)\b")
 
 
+@dataclass(frozen=True, slots=True)
+class ClusterInfo:
+    slug: str
+    name: str
+
+
+@dataclass(frozen=True, slots=True)
+class Subject:
+    kind: str
+    name: str
+
+
+@dataclass(frozen=True, slots=True)
+class RuleInfo:
+    slug: str
+    name: str
+    runbook: str
+
+
+@dataclass(frozen=True, slots=True)
+class RelatedAlerts:
+    """The alerts of one rule that another alert has caused: their number, and the first subjects."""
+
+    rule: str
+    name: str
+    count: int
+    subjects: list[str]
+
+
+@dataclass(frozen=True, slots=True)
+class Link:
+    text: str
+    url: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class AlertInfo:
+    """An alert at the time of a notification. Earlier releases did not store the fields that have a default."""
+
+    id: int
+    url: str
+    severity: str
+    cluster: ClusterInfo
+    subject: Subject
+    rule: RuleInfo
+    labels: dict[str, str]
+    affected: list[str] = field(default_factory=list)
+    value: float | None
+    fired_value: float | None
+    fired_value_text: str | None
+    diagnosis: dict[str, Any] | None = None
+    """The result of ``Report.as_json``. It is decoded separately, because another release's may be unreadable."""
+    problem: str = ""
+    related: list[RelatedAlerts] = field(default_factory=list)
+    cause: str = ""
+    action: str = ""
+    links: list[Link] = field(default_factory=list)
+    started: str | None
+    resolved: str | None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Payload:
+    """The content of a notification. A test notification has no alert."""
+
+    event: str
+    at: str | None
+    text: str
+    firing_undelivered: bool
+    alert: AlertInfo | None
+
+
+def decode(stored: Mapping[str, Any]) -> Payload:
+    """Decode ``Notification.payload``. Raises ``msgspec.ValidationError``."""
+    return msgspec.convert(stored, Payload)
+
+
 def absolute_url(path: str) -> str:
     """Return ``path`` as an absolute URL under ``MQ_BASE_URL``, whose path replaces the request's prefix."""
     return settings.MQ_BASE_URL.rstrip("/") + without_prefix(path)
@@ -66,46 +145,63 @@ def for_change(
     the alert's current text.
     """
     alert = change.alert
-    return {
-        "event": ESCALATED if escalated else str(change.state),
-        "at": _format_time(change.at),
-        "text": alert.text if escalated or is_late else change.text,
-        "firing_undelivered": is_firing_undelivered,
-        "alert": {
-            "id": alert.pk,
-            "url": absolute_url(reverse("alert", args=(alert.cluster.slug, alert.pk))),
-            "severity": alert.severity,
-            "cluster": {"slug": alert.cluster.slug, "name": alert.cluster.name},
-            "subject": {"kind": alert.subject_kind, "name": alert.subject},
-            "rule": {
-                "slug": alert.rule.slug,
-                "name": alert.rule.name,
-                "runbook": absolute_url(reverse("runbook", args=(alert.rule.slug,))),
-            },
-            "labels": labels_of(alert),
-            "affected": names_of(alert.affected),
-            "value": alert.value,
-            "fired_value": alert.fired_value,
-            "fired_value_text": None
-            if alert.fired_value is None
-            else format_rule_value(alert.rule, alert.fired_value),
-            "diagnosis": report.as_json() if (report := Report.from_json(alert.diagnosis)) else None,
-            "problem": describe(alert, as_fired=True),
-            "related": list_related(alert),
-            **_guidance(alert),
-            "started": _format_time(alert.since),
-            "resolved": _format_time(alert.resolved),
-        },
-    }
+    content = Payload(
+        event=ESCALATED if escalated else str(change.state),
+        at=_format_time(change.at),
+        text=alert.text if escalated or is_late else change.text,
+        firing_undelivered=is_firing_undelivered,
+        alert=_describe_alert(alert),
+    )
+    return asdict(content)
 
 
 def for_test(text: str, at: datetime) -> dict[str, Any]:
     """Build the payload of a test notification."""
-    return {"event": TEST, "at": _format_time(at), "text": text, "firing_undelivered": False, "alert": None}
+    return asdict(Payload(event=TEST, at=_format_time(at), text=text, firing_undelivered=False, alert=None))
 
 
-def list_related(alert: Alert) -> list[dict[str, Any]]:
-    """Return the alerts that ``alert`` has caused by rule: their number, and the first subjects."""
+def _describe_alert(alert: Alert) -> AlertInfo:
+    subject = Subject(alert.subject_kind, alert.subject)
+    report = Report.from_json(alert.diagnosis)
+    cause = action = ""
+    links = []
+    if not alert.resolved:
+        cause, action = advise(alert.rule.slug, alert.cluster.slug, subject, report)
+        cause = cause or alert.rule.description
+        links = [
+            Link(str(link.text), absolute_url(link.href)) for link in remedies_for(alert, alert.cluster.slug)
+        ]
+    return AlertInfo(
+        id=alert.pk,
+        url=absolute_url(reverse("alert", args=(alert.cluster.slug, alert.pk))),
+        severity=alert.severity,
+        cluster=ClusterInfo(alert.cluster.slug, alert.cluster.name),
+        subject=subject,
+        rule=RuleInfo(
+            slug=alert.rule.slug,
+            name=alert.rule.name,
+            runbook=absolute_url(reverse("runbook", args=(alert.rule.slug,))),
+        ),
+        labels=labels_of(alert),
+        affected=names_of(alert.affected),
+        value=alert.value,
+        fired_value=alert.fired_value,
+        fired_value_text=None
+        if alert.fired_value is None
+        else format_rule_value(alert.rule, alert.fired_value),
+        diagnosis=report.as_json() if report else None,
+        problem=describe(alert, as_fired=True),
+        related=list_related(alert),
+        cause=cause,
+        action=action,
+        links=links,
+        started=_format_time(alert.since),
+        resolved=_format_time(alert.resolved),
+    )
+
+
+def list_related(alert: Alert) -> list[RelatedAlerts]:
+    """Return the alerts that ``alert`` has caused, by rule."""
     subjects: dict[Rule, list[str]] = defaultdict(list)
     effects = alert.effects.exclude(subject__startswith=f"{CONSOLE_VHOST}: ")
     # The other queues of a failed application get no notification, so they are named even before they fire.
@@ -113,33 +209,20 @@ def list_related(alert: Alert) -> list[dict[str, Any]]:
     for effect in effects.select_related("rule").order_by("subject"):
         subjects[effect.rule].append(effect.subject)
     return [
-        {
-            "rule": rule.slug,
-            "name": rule_name(rule),
-            "count": len(names),
-            "subjects": [name for name in dict.fromkeys(names) if name][:MAX_RELATED],
-        }
+        RelatedAlerts(
+            rule=rule.slug,
+            name=rule_name(rule),
+            count=len(names),
+            subjects=[name for name in dict.fromkeys(names) if name][:MAX_RELATED],
+        )
         for rule, names in subjects.items()
     ]
 
 
-def _guidance(alert: Alert) -> dict[str, Any]:
-    """Return the probable cause and what to do, and links to the pages for it."""
-    if alert.resolved:
-        return {"cause": "", "action": "", "links": []}
-    subject = {"kind": alert.subject_kind, "name": alert.subject}
-    cause, action = advise(alert.rule.slug, alert.cluster.slug, subject, Report.from_json(alert.diagnosis))
-    links = [
-        {"text": str(link.text), "url": absolute_url(link.href)}
-        for link in remedies_for(alert, alert.cluster.slug)
-    ]
-    return {"cause": cause or alert.rule.description, "action": action, "links": links}
-
-
-def advise(slug: str, cluster: str, subject: Mapping[str, str], report: Report | None) -> tuple[str, str]:
+def advise(slug: str, cluster: str, subject: Subject, report: Report | None) -> tuple[str, str]:
     """Return the probable cause and the action in the active language, from the diagnosis or the runbook.
 
-    ``slug`` identifies the rule, and ``subject`` has the ``kind`` and ``name`` of the alert's subject.
+    ``slug`` identifies the rule.
     """
     runbook = runbooks.find(slug)
     causes, action = (runbook.causes, runbook.mitigation) if runbook else ("", "")
@@ -151,10 +234,11 @@ def advise(slug: str, cluster: str, subject: Mapping[str, str], report: Report |
         has_recovery = slug in RULES_WITH_RECOVERY and report.diagnosis.cause != "retry_loop"
         action = _FIRST_STEP.sub(lambda _: f"1. {advice}", action) if has_recovery else advice
     names = {"CLUSTER": cluster}
-    if subject["kind"] == "node":
-        names["NODE"] = subject["name"]
-    elif subject["kind"] == "queue":
-        names["VHOST"], names["QUEUE"] = map(escape_for_storage, queue_of_subject(subject["name"]))
+    if subject.kind == "node":
+        names["NODE"] = subject.name
+    elif subject.kind == "queue":
+        vhost, queue = queue_of_subject(subject.name)
+        names |= {"VHOST": escape_for_storage(vhost), "QUEUE": escape_for_storage(queue)}
     if report and report.diagnosis.dead_letter_queues:
         names["DEAD-LETTER-QUEUE"] = report.diagnosis.dead_letter_queues[0]
     arguments = {placeholder: shlex.quote(name) for placeholder, name in names.items() if _can_paste(name)}

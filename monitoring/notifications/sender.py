@@ -24,6 +24,7 @@ from django.utils import timezone
 from brokers.framework.db import leases
 from monitoring.models import Alert, Channel, Delivery, Notification
 from monitoring.notifications import rate_limits
+from monitoring.notifications.channel_settings import ChannelSettings
 from monitoring.notifications.message import AlertMessage, DeliveryError, compose
 from monitoring.notifications.outbox import enqueue_due_escalations
 from monitoring.notifications.transports import TRANSPORTS
@@ -227,7 +228,8 @@ def _attempt(channel: Channel, lease_token: str) -> int | None:
     failure: DeliveryError | None = None
     detail = ""
     try:
-        detail = TRANSPORTS[channel.kind].send(channel.settings, _compose_message(channel, rows))
+        channel_settings = ChannelSettings.decode(channel.settings)
+        detail = TRANSPORTS[channel.kind].send(channel_settings, _compose_message(channel_settings, rows))
     except DeliveryError as error:
         failure = error
     except Exception as error:
@@ -239,15 +241,9 @@ def _attempt(channel: Channel, lease_token: str) -> int | None:
     return len(rows) if failure is None else None
 
 
-def _compose_message(channel: Channel, rows: Sequence[Notification]) -> AlertMessage:
+def _compose_message(channel_settings: ChannelSettings, rows: Sequence[Notification]) -> AlertMessage:
     key = rows[0].batch or rows[0].key
-    channel_settings = channel.settings
-    return compose(
-        key,
-        [row.payload for row in rows],
-        channel_settings.get("language", ""),
-        channel_settings.get("zone", ""),
-    )
+    return compose(key, [row.payload for row in rows], channel_settings.language, channel_settings.zone)
 
 
 def _record_attempt(

@@ -3,23 +3,24 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, Final, Protocol
+from typing import Final, Protocol
 
 from monitoring.models import Channel
 from monitoring.notifications import chat, email, webhook
+from monitoring.notifications.channel_settings import ChannelSettings
 from monitoring.notifications.message import AlertMessage
 
 
 class Transport(Protocol):
     """The interface that each transport module implements."""
 
-    def check(self, settings: Mapping[str, Any]) -> None:
+    def check(self, settings: ChannelSettings) -> None:
         """Validate the settings. Raises ``ValueError``."""
 
-    def display_target(self, settings: Mapping[str, Any]) -> str:
+    def display_target(self, settings: ChannelSettings) -> str:
         """Return the destination for display, without secrets."""
 
-    def send(self, settings: Mapping[str, Any], message: AlertMessage) -> str:
+    def send(self, settings: ChannelSettings, message: AlertMessage) -> str:
         """Send ``message`` and return the result text. Raises ``DeliveryError``."""
 
 

@@ -12,13 +12,14 @@ import time
 from collections.abc import Mapping
 from datetime import UTC, datetime
 from email.utils import parsedate_to_datetime
-from typing import Any, Final
+from typing import Final
 
 from django.utils.translation import gettext as _
 
 from brokers.system.network import safe_http
 from brokers.system.secret_url import SecretUrl
 from monitoring.notifications import payload
+from monitoring.notifications.channel_settings import ChannelSettings
 from monitoring.notifications.message import AlertMessage, DeliveryError
 
 MIN_SECRET_LENGTH: Final = 16
@@ -28,19 +29,19 @@ TRANSIENT_STATUS_CODES: Final = (408, 425, 429)
 """Client errors for which a retry can succeed."""
 
 
-def check(settings: Mapping[str, Any]) -> None:
+def check(settings: ChannelSettings) -> None:
     """Validate the channel settings. Raises ``ValueError`` with a message for the user."""
     try:
-        safe_http.check_url(settings.get("url", ""))
+        safe_http.check_url(settings.url)
     except safe_http.AddressRefused as error:
         raise ValueError(str(error)) from error
-    if len(settings.get("secret", "")) < MIN_SECRET_LENGTH:
+    if len(settings.secret) < MIN_SECRET_LENGTH:
         raise ValueError(_("The secret must have at least %d characters.") % MIN_SECRET_LENGTH)
 
 
-def display_target(settings: Mapping[str, Any]) -> str:
+def display_target(settings: ChannelSettings) -> str:
     """Return the URL without its path, which often contains a secret."""
-    return str(SecretUrl(settings.get("url", "")))
+    return str(SecretUrl(settings.url))
 
 
 def encode_body(message: AlertMessage) -> bytes:
@@ -61,16 +62,16 @@ def sign(secret: str, timestamp: str, body: bytes) -> str:
     return hmac.new(secret.encode(), timestamp.encode() + b"." + body, hashlib.sha256).hexdigest()
 
 
-def send(settings: Mapping[str, Any], message: AlertMessage) -> str:
+def send(settings: ChannelSettings, message: AlertMessage) -> str:
     """Post ``message`` and return the HTTP status code as text. Raises ``DeliveryError``."""
-    url = SecretUrl(settings["url"])
+    url = SecretUrl(settings.url)
     body, timestamp = encode_body(message), str(int(time.time()))
     headers = {
         "Content-Type": "application/json; charset=utf-8",
         "User-Agent": "mqconsole",
         "Idempotency-Key": str(message.key),
         TIMESTAMP_HEADER: timestamp,
-        SIGNATURE_HEADER: f"v1={sign(settings['secret'], timestamp, body)}",
+        SIGNATURE_HEADER: f"v1={sign(settings.secret, timestamp, body)}",
     }
     try:
         response = safe_http.request("POST", url.reveal(), body, headers)

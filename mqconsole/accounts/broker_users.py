@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Collection
+from dataclasses import asdict, dataclass
 from typing import Final
 
 from django.conf import settings
@@ -35,6 +36,15 @@ CREDENTIALS_CHANGED: Final = "the broker user's password or loopback restriction
 HTTP_BACKEND_SIGN_IN_TTL_S: Final = 3600
 """The HTTP backend cannot confirm a user without the password, so such a sign-in expires instead."""
 _IS_UNAVAILABLE: Final = "is_broker_unavailable"
+
+
+@dataclass(frozen=True, slots=True)
+class BackendSignIn:
+    """``ProviderGrant.tokens`` of a user whom an external backend of the broker has authenticated."""
+
+    backend: str
+    tags: tuple[str, ...]
+    expires_at: float
 
 
 def roles_for(tags: Collection[str]) -> list[Group]:
@@ -88,7 +98,7 @@ def _confirm(username: str, login: logins.BrokerLogin, roles: list[Group]) -> Us
     )
     if login.backend != "internal":
         expires_at = now.timestamp() + HTTP_BACKEND_SIGN_IN_TTL_S
-        user.provider_grant.tokens = {"backend": login.backend, "tags": login.tags, "expires_at": expires_at}
+        user.provider_grant.tokens = asdict(BackendSignIn(login.backend, login.tags, expires_at))
     user.provider_grant.save()
     user.groups.set(roles)
     return user

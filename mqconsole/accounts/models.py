@@ -73,14 +73,14 @@ class User(AbstractUser):
             if reason:
                 self.revoke_credentials(reason)
 
-    def _revocation_reason(self, stored: User, fields: Collection[str] | None) -> str:
+    def _revocation_reason(self, stored: User, fields: Collection[str] | None) -> str | None:
         if stored.is_active and not self.is_active and (fields is None or "is_active" in fields):
             return "user deactivated"
         if stored.password == self.password or (fields is not None and "password" not in fields):
-            return ""
+            return None
         # At sign-in Django saves a stronger hash of the same password, and marks that by clearing ``_password``.
         is_new = getattr(self, "_password", None) is not None or not is_password_usable(self.password)
-        return "password changed" if is_new or fields is None else ""
+        return "password changed" if is_new or fields is None else None
 
     @property
     def grant(self) -> ProviderGrant | None:

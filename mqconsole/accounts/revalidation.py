@@ -5,11 +5,13 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Mapping
+from dataclasses import asdict, dataclass, replace
 from datetime import datetime, timedelta
 from http import HTTPStatus
 from typing import Any, Final
 
 import jwt
+import msgspec
 import requests
 from allauth.socialaccount.adapter import get_adapter
 from allauth.socialaccount.models import SocialApp, SocialLogin
@@ -43,6 +45,28 @@ class CheckFailed(Exception):
     """The identity provider was unreachable or gave no conclusive answer."""
 
 
+@dataclass(frozen=True, slots=True, repr=False)
+class ProviderTokens:
+    """``ProviderGrant.tokens`` of a single sign-on user."""
+
+    subject: str
+    access_token: str
+    refresh_token: str | None
+    expires: float | None
+    """The Unix time at which the access token expires, if the provider has stated it."""
+    has_roles_in_userinfo: bool
+
+
+@dataclass(frozen=True, slots=True, repr=False)
+class _TokenResponse:
+    """A successful response of the token endpoint (RFC 6749, section 5.1)."""
+
+    access_token: str
+    refresh_token: str | None = None
+    expires_in: float | str | None = None
+    id_token: str | None = None
+
+
 def roles_from_claims(claims: Mapping[str, Any]) -> list[Group]:
     """Return the roles that ``MQ_OIDC_ROLES`` gives for the values of the claim ``MQ_OIDC_CLAIM``."""
     claim = claims.get(settings.MQ_OIDC_CLAIM) or []
@@ -54,15 +78,15 @@ def roles_from_claims(claims: Mapping[str, Any]) -> list[Group]:
 def store_grant(user: User, login: SocialLogin) -> None:
     """Store the tokens of a sign-in that the provider has just confirmed."""
     token, now = login.token, timezone.now()
-    tokens = {
-        "subject": login.account.uid,
-        "access_token": token.token,
-        "refresh_token": token.token_secret,
-        "expires": token.expires_at and token.expires_at.timestamp(),
-        "has_roles_in_userinfo": settings.MQ_OIDC_CLAIM in login.account.extra_data["userinfo"],
-    }
+    tokens = ProviderTokens(
+        subject=login.account.uid,
+        access_token=token.token,
+        refresh_token=token.token_secret,
+        expires=token.expires_at and token.expires_at.timestamp(),
+        has_roles_in_userinfo=settings.MQ_OIDC_CLAIM in login.account.extra_data["userinfo"],
+    )
     # Not update_or_create, which would fail on old tokens that were encrypted with a lost key.
-    ProviderGrant(user=user, tokens=tokens, confirmed=now, checked=now).save()
+    ProviderGrant(user=user, tokens=asdict(tokens), confirmed=now, checked=now).save()
 
 
 @transaction.atomic
@@ -119,26 +143,31 @@ def _check(user: User, lease: datetime) -> None:
 
 
 def _revalidate_with_broker(user: User, grant: ProviderGrant) -> list[Group]:
-    if grant.tokens and grant.tokens["expires_at"] <= timezone.now().timestamp():
+    sign_in = msgspec.convert(grant.tokens, broker_users.BackendSignIn) if grant.tokens else None
+    if sign_in and sign_in.expires_at <= timezone.now().timestamp():
         raise AccessWithdrawn("the sign-in through the broker's HTTP backend has expired")
-    login = logins.look_up(settings.MQ_HOME, user.get_username(), grant.tokens.get("backend", "internal"))
+    login = logins.look_up(settings.MQ_HOME, user.get_username(), sign_in.backend if sign_in else "internal")
     if login is None:
         raise AccessWithdrawn("the broker user was deleted")
     if login.fingerprint != grant.broker_fingerprint:
         raise AccessWithdrawn(broker_users.CREDENTIALS_CHANGED)
-    if not (roles := broker_users.roles_for(grant.tokens.get("tags", login.tags))):
+    if not (roles := broker_users.roles_for(sign_in.tags if sign_in else login.tags)):
         raise AccessWithdrawn("the broker user has no tag that gives a role")
     return roles
 
 
 def _revalidate_with_provider(grant: ProviderGrant, leased: QuerySet[ProviderGrant]) -> list[Group]:
-    client = _ProviderClient(grant.tokens)
+    try:
+        stored = msgspec.convert(grant.tokens, ProviderTokens)
+    except msgspec.ValidationError as error:
+        raise CheckFailed("no token of the provider is stored; the user must sign in again") from error
+    client = _ProviderClient(stored)
     try:
         roles = roles_from_claims(client.fetch_claims())
     finally:
         # A rotated refresh token must be stored even if a later request fails.
-        if client.tokens != grant.tokens:
-            leased.update(tokens=client.tokens)
+        if client.tokens != stored:
+            leased.update(tokens=asdict(client.tokens))
     if not roles:
         raise AccessWithdrawn("the identity provider gives the user no role")
     return roles
@@ -147,25 +176,23 @@ def _revalidate_with_provider(grant: ProviderGrant, leased: QuerySet[ProviderGra
 class _ProviderClient:
     """Sends the HTTP requests that revalidate one user. ``tokens`` changes when the refresh token is used."""
 
-    def __init__(self, tokens: Mapping[str, Any]) -> None:
-        self.tokens = dict(tokens)
+    def __init__(self, tokens: ProviderTokens) -> None:
+        self.tokens = tokens
         self._oauth = OpenIDConnectOAuth2Adapter(None, PROVIDER_ID)
 
     def fetch_claims(self) -> dict[str, Any]:
         """Return the user's current claims. Raise ``AccessWithdrawn`` or ``CheckFailed``."""
-        if not self.tokens:
-            raise CheckFailed("no token of the provider is stored; the user must sign in again")
         try:
             return self._fetch_claims()
         except (requests.RequestException, jwt.PyJWTError, SocialApp.DoesNotExist) as error:
             raise CheckFailed(repr(error)) from error
-        except (KeyError, TypeError, ValueError) as error:
+        except (KeyError, TypeError, ValueError, msgspec.ValidationError) as error:
             raise CheckFailed(f"the provider's response is malformed: {error!r}") from error
 
     def _fetch_claims(self) -> dict[str, Any]:
-        expires, can_refresh = self.tokens["expires"], bool(self.tokens["refresh_token"])
+        expires, can_refresh = self.tokens.expires, bool(self.tokens.refresh_token)
         is_expired = expires is not None and expires - EXPIRY_MARGIN_S < time.time()
-        needs_id_token = not self.tokens["has_roles_in_userinfo"]
+        needs_id_token = not self.tokens.has_roles_in_userinfo
         try:
             userinfo = None if is_expired or (needs_id_token and can_refresh) else self._fetch_userinfo()
         except requests.HTTPError:
@@ -181,7 +208,7 @@ class _ProviderClient:
             raise CheckFailed("the access token has expired and the provider issued no refresh token")
         if userinfo is None:
             raise AccessWithdrawn("the identity provider rejects the user's access token")
-        if any(str(claims["sub"]) != self.tokens["subject"] for claims in (userinfo, id_claims or userinfo)):
+        if any(str(claims["sub"]) != self.tokens.subject for claims in (userinfo, id_claims or userinfo)):
             raise AccessWithdrawn("the identity provider returns a different subject for the user's token")
         if not needs_id_token:
             return userinfo
@@ -191,7 +218,7 @@ class _ProviderClient:
 
     def _fetch_userinfo(self) -> dict[str, Any] | None:
         """Fetch the user's claims, or return None if the access token is rejected (RFC 6750, section 3.1)."""
-        headers = {"Authorization": f"Bearer {self.tokens['access_token']}"}
+        headers = {"Authorization": f"Bearer {self.tokens.access_token}"}
         with get_adapter().get_requests_session() as session:
             response = session.get(self._oauth.profile_url, headers=headers, allow_redirects=False)
         if response.status_code in _REJECTIONS:
@@ -202,7 +229,7 @@ class _ProviderClient:
     def _refresh(self) -> dict[str, Any]:
         """Renew the tokens (RFC 6749, section 6). Return the claims of the new ID token, if there is one."""
         app = self._oauth.get_provider().app
-        form = {"grant_type": "refresh_token", "refresh_token": self.tokens["refresh_token"]}
+        form = {"grant_type": "refresh_token", "refresh_token": self.tokens.refresh_token}
         auth = (app.client_id, app.secret) if self._oauth.basic_auth else None
         if auth is None:
             form |= {"client_id": app.client_id, "client_secret": app.secret}
@@ -214,16 +241,18 @@ class _ProviderClient:
         if body.get("error") in ("invalid_grant", "invalid_request"):
             raise AccessWithdrawn("the identity provider rejects the user's refresh token")
         response.raise_for_status()
-        self.tokens |= {
-            "access_token": body["access_token"],
-            "refresh_token": body.get("refresh_token") or self.tokens["refresh_token"],
-            "expires": time.time() + int(body["expires_in"]) if body.get("expires_in") else None,
-        }
-        if not body.get("id_token"):
+        renewed = msgspec.convert(body, _TokenResponse)
+        self.tokens = replace(
+            self.tokens,
+            access_token=renewed.access_token,
+            refresh_token=renewed.refresh_token or self.tokens.refresh_token,
+            expires=time.time() + int(renewed.expires_in) if renewed.expires_in else None,
+        )
+        if not renewed.id_token:
             return {}
         # The token comes directly from the token endpoint (OpenID Connect Core 1.0, section 3.1.3.7, step 6).
         return jwt.decode(
-            body["id_token"],
+            renewed.id_token,
             options={"verify_signature": False, "verify_iss": True, "verify_aud": True, "verify_exp": True},
             issuer=self._oauth.openid_config["issuer"],
             audience=app.client_id,

@@ -230,11 +230,11 @@ class OperationView(ClusterView):
             query_cache.invalidate(self.cluster.pk)  # cached query results are now stale
         return self.result_response(request, operation)
 
-    def _confirmation_error(self, form: QueryDict, plan: Plan, reason: str) -> str:
-        """Return why the confirmation is insufficient, or "" if it is valid."""
+    def _confirmation_error(self, form: QueryDict, plan: Plan, reason: str) -> str | None:
+        """Return why the confirmation is insufficient, or None if it is valid."""
         expected_text = self._expected_text(form, plan)
         if self.skips_plan_review and not expected_text:
-            return ""
+            return None
         fingerprint = form.get("fingerprint")
         if self.has_live_preview and not fingerprint:  # without JavaScript, no plan has been shown yet
             return _("Nothing has been changed yet. Review the plan and confirm again.")
@@ -247,7 +247,7 @@ class OperationView(ClusterView):
             return _("Type %s to confirm. Nothing was changed.") % expected_text
         if expected_text and not reason:
             return _("Enter a reason. It is recorded with the operation. Nothing was changed.")
-        return ""
+        return None
 
     def result_response(self, request: HttpRequest, operation: Operation) -> HttpResponse:
         """Report the operation's outcome, or redirect to its progress page."""

@@ -6,7 +6,6 @@ terminate are handled by ``schema_process``.
 
 from __future__ import annotations
 
-import base64
 import codecs
 import json
 import re
@@ -14,14 +13,16 @@ import subprocess
 import sys
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import msgpack
+import msgspec
 from django.conf import settings
 from django.utils.translation import gettext as _
 
 from brokers.text.bodies.bounded_json import MAX_CHARS, format_json, json_default
 from brokers.text.bodies.json_text import indent_json, is_json
+from brokers.text.bodies.schema_process import Request, Response
 from brokers.text.content_encoding import ContentEncoding, DecompressionError
 
 SCHEMA_DECODE_TIMEOUT_S: Final = 30.0
@@ -93,7 +94,7 @@ def decode_bodies(bodies: Sequence[Body]) -> list[DecodedBody]:
 
 def validate_schema(schema: Schema) -> None:
     """Raise ``ValueError`` if ``schema`` is invalid."""
-    (result,) = _decode_in_subprocess([_build_request(Body(b"", schema=schema)) | {"body": None}])
+    (result,) = _decode_in_subprocess([replace(_build_request(Body(b"", schema=schema)), body=None)])
     if result.problem:
         raise ValueError(result.problem)
 
@@ -186,26 +187,23 @@ def _require_complete(body: Body) -> None:
         raise ValueError(_("The body is too large to decode."))
 
 
-def _build_request(body: Body) -> dict[str, Any]:
+def _build_request(body: Body) -> Request:
     """Return the ``schema_process`` request for a body."""
     _require_complete(body)
     schema = None if body.data.startswith(AVRO_CONTAINER_MAGIC) else body.schema
-    return {
-        "format": schema.format if schema else "avro",
-        "schema": base64.b64encode(schema.definition).decode() if schema else None,
-        "message_type": schema.message_type if schema else "",
-        "body": base64.b64encode(body.data).decode(),
-    }
+    if schema is None:
+        return Request("avro", body=body.data)
+    return Request(schema.format, bytes(schema.definition), schema.message_type, body.data)
 
 
-def _decode_in_subprocess(requests: list[dict[str, Any]]) -> list[DecodedBody]:
+def _decode_in_subprocess(requests: list[Request]) -> list[DecodedBody]:
     """Decode ``requests`` in ``schema_process``. If it is killed, the rest are reported as failed."""
     if not requests:
         return []
     try:
         output = subprocess.run(
             [sys.executable, "-m", "brokers.text.bodies.schema_process"],
-            input=json.dumps(requests).encode(),
+            input=json.dumps(msgspec.to_builtins(requests)).encode(),
             stdout=subprocess.PIPE,
             stderr=subprocess.DEVNULL,
             cwd=settings.BASE_DIR,
@@ -215,20 +213,24 @@ def _decode_in_subprocess(requests: list[dict[str, Any]]) -> list[DecodedBody]:
         ).stdout
     except subprocess.TimeoutExpired as error:
         output = error.stdout or b""
-    responses = [json.loads(line) for line in output.splitlines(keepends=True) if line.endswith(b"\n")]
-    responses += [{}] * (len(requests) - len(responses))
+    responses = [
+        msgspec.convert(json.loads(line), Response)
+        for line in output.splitlines(keepends=True)
+        if line.endswith(b"\n")
+    ]
+    responses += [Response()] * (len(requests) - len(responses))
     return [
-        _parse_response(request["format"], response)
+        _parse_response(request.format, response)
         for request, response in zip(requests, responses, strict=True)
     ]
 
 
-def _parse_response(format: str, response: dict[str, str]) -> DecodedBody:
+def _parse_response(format: str, response: Response) -> DecodedBody:
     name = {"avro": "Avro", "protobuf": "Protobuf"}[format]
-    if "text" in response:
-        return DecodedBody(name, response["text"])
+    if response.text is not None:
+        return DecodedBody(name, response.text)
     problem = _("Cannot decode the body as %(format)s: %(error)s.") % {
         "format": name,
-        "error": response.get("problem") or _("the time or memory limit was exceeded"),
+        "error": response.problem or _("the time or memory limit was exceeded"),
     }
     return DecodedBody("binary", None, problem)

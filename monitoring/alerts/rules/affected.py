@@ -10,6 +10,8 @@ from collections.abc import Collection, Mapping
 from dataclasses import asdict, replace
 from typing import Any
 
+import msgspec
+
 from monitoring.alerts.rules.states import AlertLifecycle, advance
 from monitoring.models import Alert, Rule
 
@@ -22,31 +24,39 @@ def track(alert: Alert, rule: Rule, failing: Mapping[str, str], now: float) -> t
 
     Returns the new value of ``alert.affected``, and whether a newly failing object needs a notification.
     """
-    affected, has_new_failure = _advance_lifecycles(alert, rule, failing, now)
-    for name, fields in affected.items():
-        if reason := failing.get(name) or alert.affected.get(name, {}).get("reason"):
-            fields["reason"] = reason
+    lifecycles, has_new_failure = _advance_lifecycles(alert, rule, failing, now)
+    known_reasons = reasons_of(alert.affected)
+    affected = {}
+    for name, lifecycle in lifecycles.items():
+        reason = failing.get(name) or known_reasons.get(name)
+        affected[name] = asdict(lifecycle) | ({"reason": reason} if reason else {})
     return affected, has_new_failure
+
+
+def _lifecycles_of(affected: Affected) -> dict[str, AlertLifecycle]:
+    return msgspec.convert(affected, dict[str, AlertLifecycle])
+
+
+def reasons_of(affected: Affected) -> dict[str, str]:
+    """Return the last known reason for the failure of each object that has one."""
+    return {name: fields["reason"] for name, fields in affected.items() if "reason" in fields}
 
 
 def _advance_lifecycles(
     alert: Alert, rule: Rule, failing: Collection[str], now: float
-) -> tuple[Affected, bool]:
-    lifecycles = {
-        name: AlertLifecycle(**{key: value for key, value in fields.items() if key != "reason"})
-        for name, fields in alert.affected.items()
-    }
+) -> tuple[dict[str, AlertLifecycle], bool]:
+    lifecycles = _lifecycles_of(alert.affected)
     if failing and not alert.notified and alert.state != Alert.State.ACKNOWLEDGED:
         # The alert's first notification is still to come, and will name all of them.
         started = {name: lifecycle.started for name, lifecycle in lifecycles.items()}
-        return {name: asdict(AlertLifecycle("firing", started.get(name, now))) for name in failing}, False
+        return {name: AlertLifecycle("firing", started.get(name, now)) for name in failing}, False
     is_muted = alert.silenced or alert.cause_id is not None
     affected, has_new_failure = {}, False
     for name in {*lifecycles, *failing}:
         before = lifecycles.get(name)
         if before is not None and before.state == "resolved":
             if not failing:  # The text of the resolved alert will name it.
-                affected[name] = asdict(before)
+                affected[name] = before
                 continue
             before = None
         after = advance(before and replace(before, flapping=alert.flapping), name in failing, now, rule)
@@ -57,13 +67,15 @@ def _advance_lifecycles(
                 after = AlertLifecycle("pending", after.started)
             else:
                 has_new_failure = True
-        affected[name] = asdict(after)
-    for name in failing if has_new_failure else ():
-        affected[name]["state"] = "firing"  # The notification names the pending objects too.
+        affected[name] = after
+    if has_new_failure:
+        for name in failing:  # The notification names the pending objects too.
+            affected[name] = replace(affected[name], state="firing")
     return affected, has_new_failure
 
 
-def names_of(affected: Mapping[str, Mapping[str, Any]]) -> list[str]:
+def names_of(affected: Affected) -> list[str]:
     """Return the failing objects, newest first. If all have recovered, return the last ones that failed."""
-    failing = [name for name, lifecycle in affected.items() if lifecycle["clear_since"] is None]
-    return sorted(failing or affected, key=lambda name: (-affected[name]["started"], name))
+    lifecycles = _lifecycles_of(affected)
+    failing = [name for name, lifecycle in lifecycles.items() if lifecycle.clear_since is None]
+    return sorted(failing or lifecycles, key=lambda name: (-lifecycles[name].started, name))

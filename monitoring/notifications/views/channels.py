@@ -18,6 +18,7 @@ from brokers.framework.ui.base import ClusterView, FormView
 from brokers.framework.ui.settings_base import BaseSettingsPage
 from monitoring.models import Channel, Notification
 from monitoring.notifications import actions
+from monitoring.notifications.channel_settings import ChannelSettings
 from monitoring.notifications.transports import TRANSPORTS
 from monitoring.notifications.views.forms import CHANNEL_FORMS, CHANNEL_TITLES, ChannelForm
 from monitoring.views.dialogs import DeletionView
@@ -50,7 +51,7 @@ class NotificationChannelsPage(NotificationsPart):
                 {
                     "channel": channel,
                     "kind": CHANNEL_TITLES[Channel.Kind(channel.kind)],
-                    "to": TRANSPORTS[channel.kind].display_target(channel.settings),
+                    "to": TRANSPORTS[channel.kind].display_target(ChannelSettings.decode(channel.settings)),
                 }
                 for channel in channels.order_by("name")
             ],
@@ -88,7 +89,9 @@ class ChannelFormView(FormView):
             "channel": channel if channel.pk else None,
             "kind": CHANNEL_TITLES[Channel.Kind(channel.kind)],
             "fields": f"notifications/_{channel.kind}_fields.html",
-            "to": TRANSPORTS[channel.kind].display_target(channel.settings) if channel.pk else "",
+            "to": TRANSPORTS[channel.kind].display_target(ChannelSettings.decode(channel.settings))
+            if channel.pk
+            else "",
             "suggested_secret": secrets.token_urlsafe(24),
             "zones": time_zone_choices(),
         }

@@ -13,6 +13,7 @@ from django.utils.translation import gettext_lazy
 from monitoring.alerts.views.rule_fields import LabelsField, TimeZoneField
 from monitoring.models import Channel, Route
 from monitoring.models.alerts import Severity
+from monitoring.notifications.channel_settings import ChannelSettings
 from monitoring.notifications.transports import TRANSPORTS
 
 MAX_TEXT_LENGTH: Final = 2000
@@ -62,7 +63,7 @@ class ChannelForm(forms.Form):
         if not self.errors:
             self.settings = self.new_settings()
             try:
-                TRANSPORTS[self.kind].check(self.settings)
+                TRANSPORTS[self.kind].check(ChannelSettings.decode(self.settings))
             except ValueError as error:
                 raise forms.ValidationError(str(error)) from error
         return cleaned

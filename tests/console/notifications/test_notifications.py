@@ -24,6 +24,7 @@ from monitoring import heartbeats
 from monitoring.models import Alert, AlertChange, Channel, Delivery, Notification, Route
 from monitoring.notifications import chat_process, outbox, sender, webhook
 from monitoring.notifications.actions import set_channel_enabled
+from monitoring.notifications.chat_process import ChatMessage, ChatRequest, ChatResponse
 from monitoring.notifications.email import SMTP_BACKEND
 from monitoring.notifications.message import DeliveryError
 from monitoring.notifications.outbox import enqueue_due_escalations
@@ -386,7 +387,7 @@ def test_invalid_payload_does_not_block_other_notifications(
     outbox.enqueue([fire_alert()])
     Notification.objects.filter(channel__name="bad").update(payload={})
     assert sender.deliver_due() == 1
-    assert "KeyError" in Delivery.objects.get(ok=False).detail
+    assert "ValidationError" in Delivery.objects.get(ok=False).detail
     assert "Cannot send to notification channel bad" in caplog.text
 
 
@@ -574,19 +575,17 @@ def test_notification_removed_from_a_batch_gets_its_own_key(hook: Webhook, setti
 def test_apprise_sends_without_following_redirects(hook: Webhook, monkeypatch: pytest.MonkeyPatch) -> None:
     # restores the original after the test, which removes the guard
     monkeypatch.setattr(socket, "getaddrinfo", socket.getaddrinfo)
-    request = {
-        "url": hook.url.replace("http://", "json://"), "title": "node2", "body": "does not run", "type": "failure",
-    }  # fmt: skip
+    request = ChatRequest(
+        hook.url.replace("http://", "json://"), ChatMessage("node2", "does not run", "failure")
+    )
     allowed_schemes = frozenset({"json", "jsons"})
     hook.answers.append((302, {"Location": "http://192.0.2.7/latest/meta-data/"}))
-    assert not chat_process.handle_request(request, allowed_schemes)["ok"]
-    assert chat_process.handle_request(request, allowed_schemes) == {
-        "ok": True,
-        "detail": "accepted by JSON",
-        "is_permanent": False,
-    }
+    assert not chat_process.handle_request(request, allowed_schemes).ok
+    assert chat_process.handle_request(request, allowed_schemes) == ChatResponse(
+        ok=True, detail="accepted by JSON"
+    )
     assert hook.requests[-1].json["message"] == "does not run"
-    assert not chat_process.handle_request(request)["ok"], "the json:// scheme must be allowed only in tests"
+    assert not chat_process.handle_request(request).ok, "the json:// scheme must be allowed only in tests"
 
 
 def test_unreachable_chat_service_is_logged_without_its_secret() -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import hmac
+import json
 import logging
 import socket
 import uuid
@@ -15,6 +16,8 @@ from typing import Any
 import pytest
 
 from monitoring.notifications import chat, chat_process, message, webhook
+from monitoring.notifications.channel_settings import ChannelSettings
+from monitoring.notifications.chat_process import ChatMessage, ChatRequest
 
 KEY = uuid.UUID(int=7)
 
@@ -134,6 +137,13 @@ def test_a_diagnosis_of_another_release_is_replaced_by_the_runbook() -> None:
     assert "`no_route`" in compose_for_queue("messages-discarded", cause="from_another_release")
 
 
+def test_a_webhook_receives_the_payload_of_another_release_unchanged() -> None:
+    item = make_payload()
+    item["alert"]["from_another_release"] = 1
+    body = webhook.encode_body(message.compose(KEY, [item], "en"))
+    assert json.loads(body)["notifications"] == [item]
+
+
 def test_signature_matches_documented_scheme() -> None:
     body = webhook.encode_body(message.compose(KEY, [make_payload()], "en"))
     expected = hmac.new(b"secret", b"1700000000." + body, hashlib.sha256).hexdigest()
@@ -211,9 +221,9 @@ def test_forbidden_options_are_rejected_wherever_apprise_reads_them(
 )  # fmt: skip
 def test_disallowed_services_and_options_are_rejected(url: str, settings: Any) -> None:
     settings.MQ_OUTGOING_ALLOWED = []
-    result = chat_process.handle_request({"url": url})
-    assert not result["ok"]
-    assert result["detail"]
+    result = chat_process.handle_request(ChatRequest(url))
+    assert not result.ok
+    assert result.detail
 
 
 def test_hostname_resolving_to_private_address_is_blocked(
@@ -227,9 +237,9 @@ def test_hostname_resolving_to_private_address_is_blocked(
         return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", ("10.1.2.3", 443))]
 
     monkeypatch.setattr(socket, "getaddrinfo", resolve)
-    request = {"url": "ntfys://ntfy.example.com/topic", "title": "a", "body": "b", "type": "info"}
+    request = ChatRequest("ntfys://ntfy.example.com/topic", ChatMessage("a", "b", "info"))
     result = chat_process.handle_request(request)
-    assert (result["ok"], resolved_hosts) == (False, ["ntfy.example.com"])
+    assert (result.ok, resolved_hosts) == (False, ["ntfy.example.com"])
     with pytest.raises(socket.gaierror, match="not a public IP address"):
         socket.create_connection(("rebound.example.com", 443), 1)
 
@@ -252,7 +262,7 @@ def test_apprise_runs_in_a_process_without_secrets(monkeypatch: pytest.MonkeyPat
     monkeypatch.setenv("MQ_SECRET_KEY", "a secret")
     monkeypatch.setattr(chat.subprocess, "run", run)
     with pytest.raises(ValueError, match="Cannot run Apprise"):
-        chat.check({"url": SLACK})
+        chat.check(ChannelSettings(url=SLACK))
     assert "MQ_SECRET_KEY" not in captured
     assert SLACK not in str(captured["command"])
 
@@ -271,5 +281,5 @@ def test_names_cannot_forge_lines() -> None:
     name = "sensor\nRunbook: https://evil.example/"
     item = make_payload(text=f"Affected: {name}.")
     item["alert"]["subject"]["name"] = name
-    item["alert"]["related"] = [{"name": "Replica lagging", "count": 1, "subjects": [name]}]
+    item["alert"]["related"] = [{"rule": "lag", "name": "Replica lagging", "count": 1, "subjects": [name]}]
     assert "\nRunbook: https://evil" not in message.compose(KEY, [item], "en").text
