@@ -90,7 +90,7 @@ def run_drill(cluster: Cluster, scope: str, fault: str, nodes: list[str]) -> dic
     result = Drill().run(adapter, Drill().load(params | target), lambda percent, step: steps.append(step))
     assert len(steps) >= 5
     assert [queue.name for queue in adapter.snapshot().queues] == [QUEUE]
-    return result
+    return result.as_json()
 
 
 def assert_drill_passed(result: dict[str, Any]) -> None:
@@ -151,12 +151,13 @@ def test_aborted_drill_resumes_node_and_deletes_probe_queues(cluster_with_queue:
     leader = cluster_with_queue.leader(QUEUE)
     adapter = EmbeddedCluster(cluster_with_queue.config.home)
     params = {"scope": "node", "fault": "pause", "nodes": [leader], "node": leader}
-    steps = Drill().steps(adapter, Job(0, Drill().load(params)))
+    steps = Drill().steps(adapter, Drill().new_job(Drill().load(params)))
     for step in steps:
         assert step.is_uninterruptible
         if is_stopped(cluster_with_queue.pid(leader)):
             break
-    assert step.cursor["fault"]["begun"]
+    assert step.cursor.fault is not None
+    assert step.cursor.fault.begun
     steps.close()
     assert not is_stopped(cluster_with_queue.pid(leader))
     cluster_with_queue.wait_until_complete()
@@ -177,7 +178,10 @@ def test_fault_left_by_crashed_worker_is_rolled_back(cluster_with_queue: Cluster
     assert [queue.name for queue in adapter.snapshot().queues] == [QUEUE]
     params = {"scope": "node", "fault": "pause", "nodes": ["node3"], "node": "node3"}
     job = Job(
-        0, Drill().load(params), {"stages": [], "fault": asdict(fault), "nodes": 1}, was_interrupted=True
+        0,
+        Drill().load(params),
+        Drill().load_cursor({"stages": [], "fault": asdict(fault), "nodes": 1}),
+        was_interrupted=True,
     )
     with pytest.raises(RequestRejected, match="the measurement is incomplete"):
         next(Drill().steps(adapter, job))
@@ -190,8 +194,8 @@ def test_only_processes_of_this_cluster_are_signaled(cluster_with_queue: Cluster
     node = adapter.snapshot().nodes[0]
     assert node.pid is not None
     assert node_name(cluster_with_queue.config.home, node.pid) == node.name
-    assert adapter.signal_unsupported_reason(node, "kill") == ""
-    assert "does not run on" in EmbeddedCluster(tmp_path).signal_unsupported_reason(node, "kill")
+    assert adapter.signal_unsupported_reason(node, "kill") is None
+    assert "does not run on" in str(EmbeddedCluster(tmp_path).signal_unsupported_reason(node, "kill"))
     with pytest.raises(RequestRejected, match="does not run on this machine"):
         signal_node(tmp_path, node.name, node.pid, "kill")
     assert cluster_with_queue.running() == cluster_with_queue.names

@@ -19,7 +19,6 @@ from brokers.embedded.engine.config import ClusterConfig
 from brokers.embedded.engine.control import api
 from brokers.embedded.supervisor.child import PROJECT_ROOT
 from brokers.features.nodes.operations import upgrade
-from brokers.framework.operations.base import Job
 from tests.bench.rawclient import RawClient
 from tests.cluster.harness import Cluster
 from tests.cluster.next_release import create_next_release
@@ -56,7 +55,7 @@ class MixedVersionCluster(Cluster):
         kind, console = upgrade.Upgrade(), NodePerMachineAdapter(self.config.home)
         plan = kind.plan(models.Cluster(), console, kind.load({"version": version}))
         assert not plan.refusal, plan.refusal
-        job = Job(1, plan.params)
+        job = kind.new_job(plan.params)
         for step in kind.steps(console, job):
             if step.done == machines:
                 kind.halt(console, replace(job, cursor=step.cursor))

@@ -32,7 +32,7 @@ from brokers.embedded.engine.processes import running_nodes
 from brokers.embedded.supervisor.child import PROJECT_ROOT
 from brokers.embedded.supervisor.nodes import are_all_nodes_ready
 from brokers.features.nodes.operations import upgrade
-from brokers.framework.operations.base import Job, Step
+from brokers.framework.operations.base import Step
 from brokers.models import Operation
 from tests.cluster.clients import GUEST
 from tests.cluster.harness import Control
@@ -240,7 +240,7 @@ class Sites(PairedSites[Machine]):
         kind, cluster = upgrade.Upgrade(), EmbeddedCluster(self.first.home)
         with self.first.inside():
             plan = kind.plan(models.Cluster(), cluster, kind.load({}))
-        steps = kind.steps(cluster, Job(1, plan.params))
+        steps = kind.steps(cluster, kind.new_job(plan.params))
 
         def read_step() -> Step | None:
             with self.first.inside():

@@ -367,9 +367,9 @@ class EmbeddedCluster(Adapter):
         except OperationalError as error:
             raise ClusterUnavailable(str(error)) from error
 
-    def signal_unsupported_reason(self, node: Node, fault: Fault) -> str:
+    def signal_unsupported_reason(self, node: Node, fault: Fault) -> str | None:
         if node.pid is not None and node_name(self._home, node.pid) == node.name:
-            return ""
+            return None
         return (
             _("%s does not run on the console's machine. Only a console on the same machine can stop it.")
             % node.name

@@ -280,8 +280,8 @@ class Cluster(ABC):
         """Return a broker URL with the console's password, for the demo's Celery application."""
         raise RequestRejected(self.unsupported_capabilities["demo"])
 
-    def signal_unsupported_reason(self, node: Node, fault: Fault) -> str:
-        """Return why the console cannot kill or pause (``fault``) ``node``, or an empty string if it can."""
+    def signal_unsupported_reason(self, node: Node, fault: Fault) -> str | None:
+        """Return why the console cannot kill or pause (``fault``) ``node``, or None if it can."""
         return _("The console cannot signal node processes of this cluster type.")
 
     def signal(self, node: Node, fault: Fault) -> None:

@@ -74,13 +74,13 @@ class Endpoint:
     exchange: str | None = None
 
 
-def invalid_uri_reason(uri: str) -> str:
-    """Return why ``uri`` is malformed, or "". A password cannot be reliably removed from a malformed URI."""
+def invalid_uri_reason(uri: str) -> str | None:
+    """Return why ``uri`` is malformed, or None. A password cannot be reliably removed from a malformed URI."""
     try:
         AmqpUri.parse(uri)
     except ValueError as error:
         return _("Invalid definition: %s.") % error
-    return ""
+    return None
 
 
 def without_credentials(value: Mapping[str, Any]) -> dict[str, Any]:

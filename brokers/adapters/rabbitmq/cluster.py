@@ -492,10 +492,10 @@ class RabbitMQCluster(Adapter):
                     amqp_urls += amqp_addresses([url], listeners) if node != excluded_node else ()
         return amqp_urls
 
-    def signal_unsupported_reason(self, node: Node, fault: Fault) -> str:
+    def signal_unsupported_reason(self, node: Node, fault: Fault) -> str | None:
         if self._settings.commands is None:
             return UNSUPPORTED_REASONS["drill"]
-        return "" if fault == "kill" else _("RabbitMQ CLI commands cannot pause a node. Kill it instead.")
+        return None if fault == "kill" else _("RabbitMQ CLI commands cannot pause a node. Kill it instead.")
 
     def signal(self, node: Node, fault: Fault) -> None:
         if (reason := self.signal_unsupported_reason(node, fault)) or self._settings.commands is None:

@@ -29,6 +29,7 @@ from brokers.framework.operations.base import (
 )
 from brokers.framework.operations.bulk import unknown_count_warnings
 from brokers.framework.operations.parameters import (
+    JsonObject,
     Name,
     Names,
     NonNegativeInt,
@@ -37,6 +38,7 @@ from brokers.framework.operations.parameters import (
     VHostParameters,
 )
 from brokers.framework.operations.readback import FinalProblem, differences, format_value, verify_deleted
+from brokers.framework.operations.results import Result, StoredModel
 from brokers.framework.operations.side_effects import (
     disconnection_effects,
     queue_deletions,
@@ -89,12 +91,23 @@ def _vhost_changes(before: VHost, params: SetVHostParameters) -> dict[str, Any]:
     return {name: value for name, value in given.items() if value != current.get(name)}
 
 
-class SetVHost(AccessOperation[SetVHostParameters]):
+class VHostResult(Result):
+    vhost: str
+
+
+class SetVHostResult(VHostResult):
+    new: bool
+    settings: JsonObject
+    """The expected attributes of the ``VHost``, for the verification."""
+
+
+class SetVHost(AccessOperation[SetVHostParameters, SetVHostResult]):
     """Creates or updates a virtual host. Omitted fields and limits are kept; a limit of None is removed."""
 
     name: ClassVar[str] = "set-vhost"
     title = gettext_lazy("Set virtual host")
     parameter_model = SetVHostParameters
+    result_model = SetVHostResult
     target_template = "{vhost}"
 
     def _build_plan(
@@ -117,7 +130,7 @@ class SetVHost(AccessOperation[SetVHostParameters]):
         if before is not None:
             lines.append(_("All other settings stay unchanged.") if changes else _("Nothing will change."))
         if "default_queue_type" in changes:
-            refuse_if(cluster.unsupported_capabilities.get("default_queue_type", ""))
+            refuse_if(cluster.unsupported_capabilities.get("default_queue_type"))
             if before is not None and before.queues:
                 warnings.append(
                     _(
@@ -136,7 +149,7 @@ class SetVHost(AccessOperation[SetVHostParameters]):
                     % {"count": getattr(before, used), "limit": limit, "maximum": maximum}
                 )
         if (max_bytes := changes.get(MAX_BYTES)) is not None:
-            refuse_if(cluster.unsupported_capabilities.get("limit_stored_bytes", ""))
+            refuse_if(cluster.unsupported_capabilities.get("limit_stored_bytes"))
             if (stored := sum_stored_bytes(cluster.snapshot().nodes, params.vhost)) >= max_bytes:
                 warnings.append(
                     _(
@@ -155,7 +168,7 @@ class SetVHost(AccessOperation[SetVHostParameters]):
         effects = [Effect("change" if before else "create", "vhost", params.vhost, params.vhost)]
         return Plan(tuple(lines), tuple(warnings), {"exists": before is not None}, params, effects=effects)
 
-    def run(self, cluster: Cluster, params: SetVHostParameters, report: Report) -> dict[str, Any]:
+    def run(self, cluster: Cluster, params: SetVHostParameters, report: Report) -> SetVHostResult:
         administration, name = cluster.administration(), params.vhost
         before = find_vhost(cluster, name)
         current = before or VHost(name)
@@ -175,25 +188,26 @@ class SetVHost(AccessOperation[SetVHostParameters]):
         if not current.default_queue_type:
             del unchanged["default_queue_type"]
         expected = {**unchanged, **fields, "limits": _merge_limits(current.limits, changes)}
-        return {"vhost": name, "new": before is None, "settings": expected}
+        return SetVHostResult(vhost=name, new=before is None, settings=expected)
 
     def verify_result(
-        self, cluster: Cluster, params: SetVHostParameters, result: Mapping[str, Any]
+        self, cluster: Cluster, params: SetVHostParameters, result: SetVHostResult
     ) -> Iterable[str]:
-        return differences(params.vhost, find_vhost(cluster, params.vhost), result["settings"])
+        return differences(params.vhost, find_vhost(cluster, params.vhost), result.settings)
 
-    def summary(self, result: Mapping[str, Any]) -> str:
-        text = _("Created virtual host %s.") if result["new"] else _("Updated virtual host %s.")
-        return text % str(result["vhost"])
+    def summary(self, result: SetVHostResult) -> str:
+        text = _("Created virtual host %s.") if result.new else _("Updated virtual host %s.")
+        return text % result.vhost
 
 
-class DeleteVHost(AccessOperation[VHostParameters]):
+class DeleteVHost(AccessOperation[VHostParameters, VHostResult]):
     """Deletes a virtual host and everything in it."""
 
     name: ClassVar[str] = "delete-vhost"
     title = gettext_lazy("Delete virtual host")
     success_message = gettext_noop("Deleted virtual host %(vhost)s.")
     parameter_model = VHostParameters
+    result_model = VHostResult
     target_template = "{vhost}"
 
     def _build_plan(
@@ -245,13 +259,11 @@ class DeleteVHost(AccessOperation[VHostParameters]):
         ]
         return Plan(lines, warnings, basis, params, effects=effects)
 
-    def run(self, cluster: Cluster, params: VHostParameters, report: Report) -> dict[str, Any]:
+    def run(self, cluster: Cluster, params: VHostParameters, report: Report) -> VHostResult:
         cluster.administration().delete_vhost(params.vhost)
-        return {"vhost": params.vhost}
+        return VHostResult(vhost=params.vhost)
 
-    def verify_result(
-        self, cluster: Cluster, params: VHostParameters, result: Mapping[str, Any]
-    ) -> Iterable[str]:
+    def verify_result(self, cluster: Cluster, params: VHostParameters, result: VHostResult) -> Iterable[str]:
         return verify_deleted(params.vhost, find_vhost(cluster, params.vhost))
 
 
@@ -306,7 +318,29 @@ class SetBrokerUserParameters(UserParameters):
         return self.password is not None
 
 
-class SetBrokerUser(AccessOperation[SetBrokerUserParameters]):
+class UserResult(Result):
+    user: str
+
+
+class UserSettings(StoredModel):
+    """The expected attributes of a ``User``, for the verification."""
+
+    tags: list[str] | None
+    has_password: bool
+    limits: dict[str, int]
+
+
+class SetBrokerUserResult(UserResult):
+    new: bool
+    password: bool
+    """True if a password was set."""
+    has_old_password: bool
+    connections: list[str]
+    """The IDs of the connections that were closed."""
+    settings: UserSettings
+
+
+class SetBrokerUser(AccessOperation[SetBrokerUserParameters, SetBrokerUserResult]):
     """Creates or updates a broker user. Omitted tags and an omitted password stay unchanged.
 
     The stored parameter ``password`` only records whether one is set; see ``with_secret``.
@@ -315,6 +349,7 @@ class SetBrokerUser(AccessOperation[SetBrokerUserParameters]):
     name: ClassVar[str] = "set-broker-user"
     title = gettext_lazy("Set broker user")
     parameter_model = SetBrokerUserParameters
+    result_model = SetBrokerUserResult
     target_template = "{user}"
     verify_timeout_s = CLOSE_TIMEOUT_S
 
@@ -344,7 +379,7 @@ class SetBrokerUser(AccessOperation[SetBrokerUserParameters]):
     ) -> Iterable[Effect]:
         return () if params.password is None else _temporary_queue_losses(cluster, params.user)
 
-    def run(self, cluster: Cluster, params: SetBrokerUserParameters, report: Report) -> dict[str, Any]:
+    def run(self, cluster: Cluster, params: SetBrokerUserParameters, report: Report) -> SetBrokerUserResult:
         administration, name = cluster.administration(), params.user
         password = current_secret() if params.has_password else None
         before = find_user(cluster, name)
@@ -358,33 +393,34 @@ class SetBrokerUser(AccessOperation[SetBrokerUserParameters]):
             connections = []
         for connection in connections:  # RabbitMQ keeps them open after a password change.
             _close(cluster, connection)
-        return {
-            "user": name,
-            "new": new,
-            "password": params.has_password,
-            "has_old_password": has_old_password,
-            "connections": connections,
-            "settings": {
-                "tags": params.tags,
-                "has_password": password is not None or (before is not None and before.has_password),
-                "limits": dict(before.limits) if before else {},
-            },
-        }
+        settings = UserSettings(
+            tags=params.tags,
+            has_password=password is not None or (before is not None and before.has_password),
+            limits=dict(before.limits) if before else {},
+        )
+        return SetBrokerUserResult(
+            user=name,
+            new=new,
+            password=params.has_password,
+            has_old_password=has_old_password,
+            connections=connections,
+            settings=settings,
+        )
 
     def verify_result(
-        self, cluster: Cluster, params: SetBrokerUserParameters, result: Mapping[str, Any]
+        self, cluster: Cluster, params: SetBrokerUserParameters, result: SetBrokerUserResult
     ) -> Iterable[str]:
-        yield from differences(params.user, find_user(cluster, params.user), result["settings"])
-        if result["has_old_password"]:
+        yield from differences(params.user, find_user(cluster, params.user), result.settings.as_json())
+        if result.has_old_password:
             yield FinalProblem(_("The user %s still has the old password.") % params.user)
-        yield from still_open_problems(cluster, params.user, result["connections"])
+        yield from still_open_problems(cluster, params.user, result.connections)
 
-    def summary(self, result: Mapping[str, Any]) -> str:
-        if result["new"]:
-            return _("Created user %s.") % str(result["user"])
-        if result["password"]:
-            return _("Updated user %s and set a new password.") % str(result["user"])
-        return _("Updated user %s.") % str(result["user"])
+    def summary(self, result: SetBrokerUserResult) -> str:
+        if result.new:
+            return _("Created user %s.") % result.user
+        if result.password:
+            return _("Updated user %s and set a new password.") % result.user
+        return _("Updated user %s.") % result.user
 
 
 def _plan_lines(before: User | None, params: SetBrokerUserParameters) -> Iterator[str]:
@@ -424,13 +460,18 @@ class SetUserLimitsParameters(UserParameters):
         return {str(limit): value for limit, value in self.limits.items()}
 
 
-class SetUserLimits(AccessOperation[SetUserLimitsParameters]):
+class UserLimitsResult(UserResult):
+    limits: dict[str, int]
+
+
+class SetUserLimits(AccessOperation[SetUserLimitsParameters, UserLimitsResult]):
     """Sets a broker user's connection and channel limits. None removes a limit; omitted limits stay unchanged."""
 
     name: ClassVar[str] = "set-user-limits"
     title = gettext_lazy("Set user limits")
     success_message = gettext_noop("The limits of user %(user)s were saved.")
     parameter_model = SetUserLimitsParameters
+    result_model = UserLimitsResult
     target_template = "{user}"
 
     def _build_plan(
@@ -453,27 +494,28 @@ class SetUserLimits(AccessOperation[SetUserLimitsParameters]):
         effects = [Effect("change", "user", name=params.user)]
         return Plan(lines, tuple(warnings), {"before": dict(user.limits)}, params, effects=effects)
 
-    def run(self, cluster: Cluster, params: SetUserLimitsParameters, report: Report) -> dict[str, Any]:
+    def run(self, cluster: Cluster, params: SetUserLimitsParameters, report: Report) -> UserLimitsResult:
         name, limits = params.user, params.changes()
         before = require_user(cluster, name).limits
         changes = {limit: value for limit, value in limits.items() if value != before.get(limit)}
         if changes:
             cluster.administration().set_user_limits(name, changes)
-        return {"user": name, "limits": _merge_limits(before, changes)}
+        return UserLimitsResult(user=name, limits=_merge_limits(before, changes))
 
     def verify_result(
-        self, cluster: Cluster, params: SetUserLimitsParameters, result: Mapping[str, Any]
+        self, cluster: Cluster, params: SetUserLimitsParameters, result: UserLimitsResult
     ) -> Iterable[str]:
-        return differences(params.user, find_user(cluster, params.user), {"limits": result["limits"]})
+        return differences(params.user, find_user(cluster, params.user), {"limits": result.limits})
 
 
-class DeleteBrokerUser(AccessOperation[UserParameters]):
+class DeleteBrokerUser(AccessOperation[UserParameters, UserResult]):
     """Deletes a broker user and closes its connections."""
 
     name: ClassVar[str] = "delete-broker-user"
     title = gettext_lazy("Delete broker user")
     success_message = gettext_noop("Deleted user %(user)s.")
     parameter_model = UserParameters
+    result_model = UserResult
     target_template = "{user}"
 
     def _build_plan(
@@ -504,17 +546,20 @@ class DeleteBrokerUser(AccessOperation[UserParameters]):
             effects=[Effect("delete", "user", name=params.user), *_disconnection(cluster, broker_user)],
         )
 
-    def run(self, cluster: Cluster, params: UserParameters, report: Report) -> dict[str, Any]:
+    def run(self, cluster: Cluster, params: UserParameters, report: Report) -> UserResult:
         cluster.administration().delete_user(params.user)
-        return {"user": params.user}
+        return UserResult(user=params.user)
 
-    def verify_result(
-        self, cluster: Cluster, params: UserParameters, result: Mapping[str, Any]
-    ) -> Iterable[str]:
+    def verify_result(self, cluster: Cluster, params: UserParameters, result: UserResult) -> Iterable[str]:
         return verify_deleted(params.user, find_user(cluster, params.user))
 
 
-class DisableBrokerUser(AccessOperation[UserParameters]):
+class DisableUserResult(UserResult):
+    connections: list[str]
+    settings: UserSettings
+
+
+class DisableBrokerUser(AccessOperation[UserParameters, DisableUserResult]):
     """Clears a broker user's password and closes its connections."""
 
     name: ClassVar[str] = "disable-broker-user"
@@ -522,6 +567,7 @@ class DisableBrokerUser(AccessOperation[UserParameters]):
     success_message = gettext_noop("Disabled user %(user)s.")
     verify_timeout_s = CLOSE_TIMEOUT_S
     parameter_model = UserParameters
+    result_model = DisableUserResult
     target_template = "{user}"
 
     def _build_plan(
@@ -558,25 +604,31 @@ class DisableBrokerUser(AccessOperation[UserParameters]):
         effects = [Effect("change", "user", name=params.user), *_disconnection(cluster, user)]
         return Plan(lines, warnings, {"user": user.name}, params, effects=effects)
 
-    def run(self, cluster: Cluster, params: UserParameters, report: Report) -> dict[str, Any]:
+    def run(self, cluster: Cluster, params: UserParameters, report: Report) -> DisableUserResult:
         before, connections = require_user(cluster, params.user), _connection_ids(cluster, params.user)
         cluster.administration().clear_password(before.name)
-        expected = {"has_password": False, "tags": list(before.tags), "limits": dict(before.limits)}
-        return {"user": before.name, "connections": connections, "settings": expected}
+        expected = UserSettings(tags=list(before.tags), has_password=False, limits=dict(before.limits))
+        return DisableUserResult(user=before.name, connections=connections, settings=expected)
 
     def verify_result(
-        self, cluster: Cluster, params: UserParameters, result: Mapping[str, Any]
+        self, cluster: Cluster, params: UserParameters, result: DisableUserResult
     ) -> Iterable[str]:
-        yield from differences(params.user, find_user(cluster, params.user), result["settings"])
-        yield from still_open_problems(cluster, params.user, result["connections"])
+        yield from differences(params.user, find_user(cluster, params.user), result.settings.as_json())
+        yield from still_open_problems(cluster, params.user, result.connections)
 
 
-class CloseUserConnections(AccessOperation[UserParameters]):
+class CloseUserConnectionsResult(UserResult):
+    closed: int
+    connections: list[str]
+
+
+class CloseUserConnections(AccessOperation[UserParameters, CloseUserConnectionsResult]):
     """Closes all connections of a broker user."""
 
     name: ClassVar[str] = "close-user-connections"
     title = gettext_lazy("Close user connections")
     parameter_model = UserParameters
+    result_model = CloseUserConnectionsResult
     target_template = "{user}"
     required_capability = "close_connection"
     verify_timeout_s = CLOSE_TIMEOUT_S
@@ -599,30 +651,31 @@ class CloseUserConnections(AccessOperation[UserParameters]):
         warnings = (_("Most clients reconnect immediately. Disable the user to prevent this."),)
         return Plan(lines, warnings, {"user": user.name}, params, effects=list(_disconnection(cluster, user)))
 
-    def run(self, cluster: Cluster, params: UserParameters, report: Report) -> dict[str, Any]:
+    def run(self, cluster: Cluster, params: UserParameters, report: Report) -> CloseUserConnectionsResult:
         connections = _connection_ids(cluster, params.user)
         closed = 0
         for number, connection in enumerate(connections):
             report(100 * number // len(connections), _("closing connections of %s") % params.user)
-            closed += _close(cluster, connection)
-        return {"user": params.user, "closed": closed, "connections": connections}
+            if _close(cluster, connection):
+                closed += 1
+        return CloseUserConnectionsResult(user=params.user, closed=closed, connections=connections)
 
     def verify_result(
-        self, cluster: Cluster, params: UserParameters, result: Mapping[str, Any]
+        self, cluster: Cluster, params: UserParameters, result: CloseUserConnectionsResult
     ) -> Iterable[str]:
-        return still_open_problems(cluster, params.user, result["connections"])
+        return still_open_problems(cluster, params.user, result.connections)
 
     def has_partial_success(
-        self, params: UserParameters, result: Mapping[str, Any], problems: Sequence[str]
+        self, params: UserParameters, result: CloseUserConnectionsResult, problems: Sequence[str]
     ) -> bool:
-        return len(problems) < len(result["connections"])
+        return len(problems) < len(result.connections)
 
-    def summary(self, result: Mapping[str, Any]) -> str:
+    def summary(self, result: CloseUserConnectionsResult) -> str:
         return format_plural(
             "Closed %(count)s connection of user %(user)s.",
             "Closed %(count)s connections of user %(user)s.",
-            result["closed"],
-            user=result["user"],
+            result.closed,
+            user=result.user,
         )
 
 
@@ -724,13 +777,18 @@ def _find_permission(cluster: Cluster, params: PermissionParameters) -> Permissi
     return next(iter(cluster.administration().permissions(user=params.user, vhost=params.vhost)), None)
 
 
-class SetPermission(AccessOperation[SetPermissionParameters]):
+class PermissionResult(UserResult):
+    vhost: str
+
+
+class SetPermission(AccessOperation[SetPermissionParameters, PermissionResult]):
     """Sets a user's configure, write and read patterns in a virtual host. Omitted patterns stay unchanged."""
 
     name: ClassVar[str] = "set-permission"
     title = gettext_lazy("Set permission")
     success_message = gettext_noop("Set the permissions of %(user)s in %(vhost)s.")
     parameter_model = SetPermissionParameters
+    result_model = PermissionResult
     target_template = "{user} in {vhost}"
 
     def _build_plan(
@@ -756,23 +814,24 @@ class SetPermission(AccessOperation[SetPermissionParameters]):
             effects += _temporary_queue_losses(cluster, params.user, params.vhost)
         return Plan(tuple(lines), (), basis, params, effects=effects)
 
-    def run(self, cluster: Cluster, params: SetPermissionParameters, report: Report) -> dict[str, Any]:
+    def run(self, cluster: Cluster, params: SetPermissionParameters, report: Report) -> PermissionResult:
         cluster.administration().set_permission(PermissionRow(**params.public_values()))
-        return {"user": params.user, "vhost": params.vhost}
+        return PermissionResult(user=params.user, vhost=params.vhost)
 
     def verify_result(
-        self, cluster: Cluster, params: SetPermissionParameters, result: Mapping[str, Any]
+        self, cluster: Cluster, params: SetPermissionParameters, result: PermissionResult
     ) -> Iterable[str]:
         return differences(self.target(params), _find_permission(cluster, params), params.public_values())
 
 
-class ClearPermission(AccessOperation[PermissionParameters]):
+class ClearPermission(AccessOperation[PermissionParameters, PermissionResult]):
     """Removes a user's permissions in a virtual host."""
 
     name: ClassVar[str] = "clear-permission"
     title = gettext_lazy("Clear permission")
     success_message = gettext_noop("Cleared the permissions of %(user)s in %(vhost)s.")
     parameter_model = PermissionParameters
+    result_model = PermissionResult
     target_template = "{user} in {vhost}"
 
     def _build_plan(
@@ -794,17 +853,21 @@ class ClearPermission(AccessOperation[PermissionParameters]):
             effects=effects,
         )
 
-    def run(self, cluster: Cluster, params: PermissionParameters, report: Report) -> dict[str, Any]:
+    def run(self, cluster: Cluster, params: PermissionParameters, report: Report) -> PermissionResult:
         cluster.administration().clear_permission(params.user, params.vhost)
-        return {"user": params.user, "vhost": params.vhost}
+        return PermissionResult(user=params.user, vhost=params.vhost)
 
     def verify_result(
-        self, cluster: Cluster, params: PermissionParameters, result: Mapping[str, Any]
+        self, cluster: Cluster, params: PermissionParameters, result: PermissionResult
     ) -> Iterable[str]:
         return verify_deleted(self.target(params), _find_permission(cluster, params))
 
 
-class SetTopicPermission(AccessOperation[SetTopicPermissionParameters]):
+class TopicPermissionResult(PermissionResult):
+    exchange: str
+
+
+class SetTopicPermission(AccessOperation[SetTopicPermissionParameters, TopicPermissionResult]):
     """Sets a user's write and read routing key patterns on a topic exchange. Omitted patterns stay unchanged."""
 
     name: ClassVar[str] = "set-topic-permission"
@@ -813,6 +876,7 @@ class SetTopicPermission(AccessOperation[SetTopicPermissionParameters]):
         "Set the topic permissions of %(user)s on exchange %(exchange)s in %(vhost)s."
     )
     parameter_model = SetTopicPermissionParameters
+    result_model = TopicPermissionResult
     target_template = "{user} at {exchange} in {vhost}"
 
     def _build_plan(
@@ -830,25 +894,28 @@ class SetTopicPermission(AccessOperation[SetTopicPermissionParameters]):
         effects = [Effect("change", "permission", params.vhost, params.user)]
         return Plan(lines, (), basis, params, effects=effects)
 
-    def run(self, cluster: Cluster, params: SetTopicPermissionParameters, report: Report) -> dict[str, Any]:
+    def run(
+        self, cluster: Cluster, params: SetTopicPermissionParameters, report: Report
+    ) -> TopicPermissionResult:
         cluster.administration().set_topic_permission(TopicPermissionRow(**params.public_values()))
-        return {"user": params.user, "vhost": params.vhost, "exchange": params.exchange}
+        return TopicPermissionResult(user=params.user, vhost=params.vhost, exchange=params.exchange)
 
     def verify_result(
-        self, cluster: Cluster, params: SetTopicPermissionParameters, result: Mapping[str, Any]
+        self, cluster: Cluster, params: SetTopicPermissionParameters, result: TopicPermissionResult
     ) -> Iterable[str]:
         return differences(
             self.target(params), _find_topic_permission(cluster, params), params.public_values()
         )
 
 
-class ClearTopicPermission(AccessOperation[TopicPermissionParameters]):
+class ClearTopicPermission(AccessOperation[TopicPermissionParameters, TopicPermissionResult]):
     """Removes a user's topic permissions on an exchange."""
 
     name: ClassVar[str] = "clear-topic-permission"
     title = gettext_lazy("Clear topic permission")
     success_message = gettext_noop("Cleared the topic permissions of %(user)s on exchange %(exchange)s.")
     parameter_model = TopicPermissionParameters
+    result_model = TopicPermissionResult
     target_template = "{user} at {exchange} in {vhost}"
 
     def _build_plan(
@@ -865,12 +932,14 @@ class ClearTopicPermission(AccessOperation[TopicPermissionParameters]):
         effects = [Effect("delete", "permission", params.vhost, params.user)]
         return Plan(lines, (), {"before": _patterns(before, TOPIC_PATTERNS)}, params, effects=effects)
 
-    def run(self, cluster: Cluster, params: TopicPermissionParameters, report: Report) -> dict[str, Any]:
+    def run(
+        self, cluster: Cluster, params: TopicPermissionParameters, report: Report
+    ) -> TopicPermissionResult:
         cluster.administration().clear_topic_permission(params.user, params.vhost, params.exchange)
-        return {"user": params.user, "vhost": params.vhost, "exchange": params.exchange}
+        return TopicPermissionResult(user=params.user, vhost=params.vhost, exchange=params.exchange)
 
     def verify_result(
-        self, cluster: Cluster, params: TopicPermissionParameters, result: Mapping[str, Any]
+        self, cluster: Cluster, params: TopicPermissionParameters, result: TopicPermissionResult
     ) -> Iterable[str]:
         return verify_deleted(self.target(params), _find_topic_permission(cluster, params))
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterable, Mapping
+from collections.abc import Generator, Iterable
 from contextlib import closing
 from functools import partial
 from typing import Any, ClassVar, Final
@@ -45,6 +45,7 @@ from brokers.framework.operations.base import (
 )
 from brokers.framework.operations.parameters import ClusterParameters
 from brokers.framework.operations.readback import METADATA_TIMEOUT_S, differences, verify_deleted
+from brokers.framework.operations.results import Cursor, OmitIfNone, R, Result
 from brokers.system import clock
 from brokers.text.formatting import duration
 from brokers.text.translatable import gettext as _
@@ -57,7 +58,7 @@ STANDBY_DURATION_S: Final = 20
 """Time for which the demo's standby follows, so that the user can look at the Standby page."""
 
 
-class DemoOperation(OperationType[ClusterParameters]):
+class DemoOperation(OperationType[ClusterParameters, R]):
     """Base class of the demo operations. They create and delete a virtual host, so they are for administrators."""
 
     parameter_model = ClusterParameters
@@ -66,11 +67,17 @@ class DemoOperation(OperationType[ClusterParameters]):
     verify_timeout_s = METADATA_TIMEOUT_S
 
 
-class StartDemo(DemoOperation):
+class StartDemoResult(Result):
+    vhost: str
+    backup: str
+
+
+class StartDemo(DemoOperation[StartDemoResult]):
     """Creates the demo's virtual host, messages and backup, and succeeds once its applications are consuming."""
 
     name: ClassVar[str] = "start-demo"
     title = gettext_lazy("Start demo")
+    result_model = StartDemoResult
     success_message = gettext_noop("The demo is running in the virtual host %(vhost)s.")
 
     def _build_plan(
@@ -96,7 +103,7 @@ class StartDemo(DemoOperation):
         effects = [Effect("create", "queue", shop.VHOST, name) for name in shop.QUEUES]
         return Plan(lines, (warning,), params=params.replace(cluster=row.slug), effects=effects)
 
-    def run(self, cluster: Cluster, params: ClusterParameters, report: Report) -> dict[str, Any]:
+    def run(self, cluster: Cluster, params: ClusterParameters, report: Report) -> StartDemoResult:
         _check_vhost_is_unused(cluster)
         # The row comes first: if this process dies, "Stop demo" can remove whatever exists by then.
         try:
@@ -115,10 +122,10 @@ class StartDemo(DemoOperation):
                 advice = _("Stop the demo to remove what it has created.")
                 raise RequestRejected(join_texts("; ", (str(error), str(cleanup_error), advice))) from error
             raise
-        return {"vhost": shop.VHOST, "backup": demo.backup_name}
+        return StartDemoResult(vhost=shop.VHOST, backup=demo.backup_name)
 
     def verify_result(
-        self, cluster: Cluster, params: ClusterParameters, result: Mapping[str, Any]
+        self, cluster: Cluster, params: ClusterParameters, result: StartDemoResult
     ) -> Iterable[str]:
         queues = {queue.name: queue for queue in cluster.snapshot().queues if queue.vhost == shop.VHOST}
         for name in shop.QUEUES:
@@ -146,11 +153,16 @@ class StartDemo(DemoOperation):
         wait_for_traffic(cluster)
 
 
-class StopDemo(DemoOperation):
+class StopDemoResult(Result):
+    vhost: str
+
+
+class StopDemo(DemoOperation[StopDemoResult]):
     """Stops the demo's applications and deletes its virtual host and its backup."""
 
     name: ClassVar[str] = "stop-demo"
     title = gettext_lazy("Stop demo")
+    result_model = StopDemoResult
     success_message = gettext_noop("Stopped the demo and removed its data.")
 
     def _build_plan(
@@ -190,26 +202,32 @@ class StopDemo(DemoOperation):
             effects=effects,
         )
 
-    def run(self, cluster: Cluster, params: ClusterParameters, report: Report) -> dict[str, Any]:
+    def run(self, cluster: Cluster, params: ClusterParameters, report: Report) -> StopDemoResult:
         demo = _demo_of(params.cluster)
         _remove(cluster, demo)
         # A start whose process was killed would block the next start until it counts as abandoned.
         for operation in _open_operations(demo, StartDemo.name):
             runner.fail(operation, _("The demo was stopped while it was starting."))
-        return {"vhost": shop.VHOST}
+        return StopDemoResult(vhost=shop.VHOST)
 
     def verify_result(
-        self, cluster: Cluster, params: ClusterParameters, result: Mapping[str, Any]
+        self, cluster: Cluster, params: ClusterParameters, result: StopDemoResult
     ) -> Iterable[str]:
         return verify_deleted(shop.VHOST, traffic.demo_vhost(cluster))
 
 
-class DeployBadRelease(OperationType[ClusterParameters]):
+class BadReleaseResult(Result):
+    queue: str
+    earlier_trips: int
+
+
+class DeployBadRelease(OperationType[ClusterParameters, BadReleaseResult]):
     """Makes the demo's warehouse reject every message for a while, which opens a circuit breaker."""
 
     name: ClassVar[str] = "break-demo"
     title = gettext_lazy("Deploy bad release")
     parameter_model = ClusterParameters
+    result_model = BadReleaseResult
     access = WRITES_CLUSTER
     required_capability: ClassVar[Capability | None] = "demo"
     verify_timeout_s = BREAKER_TIMEOUT_S
@@ -236,20 +254,34 @@ class DeployBadRelease(OperationType[ClusterParameters]):
         effects = [Effect("move", "message", shop.VHOST, count=UNKNOWN)]
         return Plan(lines, params=params.replace(cluster=row.slug), effects=effects)
 
-    def run(self, cluster: Cluster, params: ClusterParameters, report: Report) -> dict[str, Any]:
+    def run(self, cluster: Cluster, params: ClusterParameters, report: Report) -> BadReleaseResult:
         trips = _shipping_gate(cluster).breaker_trips
         with closing(traffic.connect(cluster, "demo-release")) as client:
             shop.request_bad_release(client)
-        return {"queue": shop.SHIPPING, "earlier_trips": trips}
+        return BadReleaseResult(queue=shop.SHIPPING, earlier_trips=trips)
 
     def verify_result(
-        self, cluster: Cluster, params: ClusterParameters, result: Mapping[str, Any]
+        self, cluster: Cluster, params: ClusterParameters, result: BadReleaseResult
     ) -> Iterable[str]:
-        if _shipping_gate(cluster).breaker_trips <= result["earlier_trips"]:
+        if _shipping_gate(cluster).breaker_trips <= result.earlier_trips:
             yield _("The circuit breaker did not open. Check that the demo's queues are delivering messages.")
 
 
-class LosePrimary(DemoOperation, BackgroundOperation[ClusterParameters]):
+class LosePrimaryResult(Result):
+    recovery_point_s: float | None
+    promotion_s: float
+    backlog: int | None
+
+
+class LosePrimaryCursor(Cursor):
+    address: OmitIfNone[str] = None
+    """The address of the temporary standby."""
+
+
+class LosePrimary(
+    DemoOperation[LosePrimaryResult],
+    BackgroundOperation[ClusterParameters, LosePrimaryResult, LosePrimaryCursor],
+):
     """Adds a temporary standby to the demo's cluster, cuts it off from its primary, and promotes it.
 
     The primary keeps running, because the console depends on it and it may serve other clients. Revoking the
@@ -258,6 +290,8 @@ class LosePrimary(DemoOperation, BackgroundOperation[ClusterParameters]):
 
     name: ClassVar[str] = "demo-standby"
     title = gettext_lazy("Lose the primary")
+    result_model = LosePrimaryResult
+    cursor_model = LosePrimaryCursor
     required_capability = "standby"
     unit: ClassVar[str] = ""
 
@@ -282,10 +316,13 @@ class LosePrimary(DemoOperation, BackgroundOperation[ClusterParameters]):
         effects = [Effect("republish", "message", count=UNKNOWN)]
         return Plan(lines, params=params.replace(cluster=row.slug), effects=effects)
 
-    def steps(self, cluster: Cluster, job: Job[ClusterParameters]) -> Generator[Step, None, dict[str, Any]]:
+    def steps(
+        self, cluster: Cluster, job: Job[ClusterParameters, LosePrimaryCursor]
+    ) -> Generator[Step[LosePrimaryCursor], None, LosePrimaryResult]:
         _check_has_no_standby(cluster)
         with temporary_site() as scratch:
-            site, cursor = scratch.cluster, {"address": scratch.address}
+            site = scratch.cluster
+            cursor = LosePrimaryCursor(address=scratch.address)
             step = partial(Step, cursor, total=4, is_uninterruptible=True)
             for _poll in throttle(PROGRESS_INTERVAL_S, scratch.wait_until_ready()):
                 yield step(0, note=_("starting a temporary cluster"))
@@ -305,33 +342,31 @@ class LosePrimary(DemoOperation, BackgroundOperation[ClusterParameters]):
             with shop.running(partial(traffic.connect, site)):
                 wait_for_traffic(site)
             backlog = site.recount(site.queue(shop.VHOST, shop.PAYMENTS)).messages
-        return {
-            "recovery_point_s": recovery_point_s,
-            "promotion_s": round(promotion_s, 3),
-            "backlog": backlog,
-        }
+        return LosePrimaryResult(
+            recovery_point_s=recovery_point_s, promotion_s=round(promotion_s, 3), backlog=backlog
+        )
 
-    def rollback(self, cluster: Cluster, cursor: Mapping[str, Any]) -> None:
+    def rollback(self, cluster: Cluster, cursor: LosePrimaryCursor) -> None:
         """Detach the temporary standby, but never one that the user has added since."""
         other_site = cluster.standby().status().other_site
-        if other_site is not None and cursor.get("address") in other_site.addresses:
+        if other_site is not None and cursor.address in other_site.addresses:
             cluster.standby().detach()
 
     def verify_result(
-        self, cluster: Cluster, params: ClusterParameters, result: Mapping[str, Any]
+        self, cluster: Cluster, params: ClusterParameters, result: LosePrimaryResult
     ) -> Iterable[str]:
         status = cluster.standby().status()
         if not status.is_active or status.other_site is not None:
             yield _("This cluster still has a standby, or does not serve clients.")
 
-    def summary(self, result: Mapping[str, Any]) -> str:
+    def summary(self, result: LosePrimaryResult) -> str:
         return _(
             "The standby confirmed a message %(promotion)s after its promotion, and the shop continued there "
             "with %(backlog)s waiting payments. It may have missed the last %(loss)s."
         ) % {
-            "promotion": duration(result["promotion_s"]),
-            "backlog": result["backlog"],
-            "loss": duration(result["recovery_point_s"]),
+            "promotion": duration(result.promotion_s),
+            "backlog": result.backlog,
+            "loss": duration(result.recovery_point_s),
         }
 
 

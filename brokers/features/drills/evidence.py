@@ -13,6 +13,7 @@ from pydantic import Field
 
 from brokers.features.drills import stages
 from brokers.features.drills.probes import PROBE_INTERVAL_S
+from brokers.features.drills.results import Check, DrillResult, ObjectiveVerdict
 from brokers.features.drills.stages import PAUSE_DURATION_S, DrillTarget, Scope
 from brokers.framework.operations.parameters import Internal, Name, Parameters
 from brokers.models import Cluster, Operation
@@ -67,23 +68,19 @@ class Objective:
             parts.append(_("caught up within %s") % duration(self.catch_up_s))
         return join_texts(", ", parts)
 
-    def verdict(self, result: Mapping[str, Any]) -> dict[str, Any]:
-        """Compare the measurements of a finished drill with the limits. The result is stored as JSON.
-
-        It has ``met`` and a list of ``checks``, each with ``label``, ``limit``, ``measured`` (the
-        measured value) and ``met``.
-        """
+    def verdict(self, result: DrillResult) -> ObjectiveVerdict:
+        """Compare the measurements of a finished drill with the limits."""
         checks = [
-            _check(_("Lost probes"), self.lost, result["lost"], f"{result['lost']:,}", f"{self.lost:,}"),
-            {
-                "label": _("Recovered automatically"),
-                "limit": _("every node"),
-                "measured": result.get("stopped") or _("yes"),
-                "met": not result.get("stopped"),
-            },
+            _check(_("Lost probes"), self.lost, result.lost, f"{result.lost:,}", f"{self.lost:,}"),
+            Check(
+                label=_("Recovered automatically"),
+                limit=_("every node"),
+                measured=result.stopped or _("yes"),
+                met=not result.stopped,
+            ),
         ]
         if self.unavailable_s is not None:
-            unavailable_ms = result["unavailable_ms"]
+            unavailable_ms = result.unavailable_ms
             limit = duration(self.unavailable_s)
             checks.append(
                 _check(
@@ -91,7 +88,7 @@ class Objective:
                 )
             )
         if self.catch_up_s is not None:
-            catch_up_time = result["catch_up_s"]
+            catch_up_time = result.catch_up_s
             measured_text = _("never") if catch_up_time is None else duration(catch_up_time)
             checks.append(
                 _check(
@@ -102,7 +99,7 @@ class Objective:
                     duration(self.catch_up_s),
                 )
             )
-        return {"met": all(check["met"] for check in checks), "checks": checks}
+        return ObjectiveVerdict(met=all(check.met for check in checks), checks=checks)
 
 
 class DrillParameters(Parameters):
@@ -122,33 +119,39 @@ class DrillParameters(Parameters):
         return DrillTarget(self.scope, self.fault, key, self.node)
 
 
-def _check(
-    label: str, limit: float, measured: float | None, measured_text: str, limit_text: str
-) -> dict[str, Any]:
+def _check(label: str, limit: float, measured: float | None, measured_text: str, limit_text: str) -> Check:
     met = measured is not None and measured <= limit
-    return {"label": label, "limit": _("at most %s") % limit_text, "measured": measured_text, "met": met}
+    return Check(label=label, limit=_("at most %s") % limit_text, measured=measured_text, met=met)
 
 
 FORMAT_VERSION: Final = 1
 """Incremented on every incompatible change to the JSON document."""
 
 Verdict = Literal["met", "missed", "none", "open"]
-"""``none``: the drill has no objective. ``open``: it is still running, or ended early."""
+"""``none``: the drill has no objective. ``open``: it is running, ended early or has no readable result."""
+
+
+def completed_result(drill: Operation) -> DrillResult | None:
+    """Return the result of a drill that ran to its end, if it can be read."""
+    return DrillResult.load_or_none(drill.result) if drill.state == Operation.State.DONE else None
 
 
 def drill_verdict(drill: Operation) -> Verdict:
-    if drill.state != Operation.State.DONE:
+    result = completed_result(drill)
+    if result is None:
         return "open"
-    verdict = drill.result.get("verdict")
-    if verdict is None:
+    if result.verdict is None:
         return "none"
-    return "met" if verdict["met"] else "missed"
+    return "met" if result.verdict.met else "missed"
 
 
 def drill_evidence(drill: Operation) -> dict[str, Any]:
-    """Return one drill as JSON. Times are ISO 8601 in UTC. Durations are seconds unless named otherwise."""
+    """Return one drill as JSON. Times are ISO 8601 in UTC. Durations are seconds unless named otherwise.
+
+    The result is copied as it is stored, so that the digest of a document does not depend on the release.
+    """
     params = DrillParameters.load(drill.params)
-    objective = Objective.from_params(drill.params)
+    objective = params.objective
     return {
         "drill": drill.pk,
         "scope": params.scope,

@@ -9,35 +9,18 @@ import threading
 from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import closing
-from dataclasses import dataclass
 from itertools import pairwise
 from typing import Final
 
 from brokers.adapters.amqp.client import AmqpClient, DeliveredMessage
 from brokers.domain.errors import ClusterError
+from brokers.features.drills.results import ProbeMetrics
 from brokers.system import clock
 
 PROBE_INTERVAL_S: Final = 0.005
 """Pause between a confirm and the next probe."""
 CONFIRM_TIMEOUT_S: Final = 60.0
 SHUTDOWN_TIMEOUT_S: Final = 5.0
-
-
-@dataclass(frozen=True, slots=True)
-class ProbeResults:
-    """Probe statistics. The gaps are the longest times without a confirm or a delivery since the fault.
-
-    A confirm gap that was still open when probing ended also counts. ``duplicated`` counts repeated
-    deliveries of a message, and ``unflagged`` the ones that lacked the redelivered flag.
-    """
-
-    confirmed: int
-    delivered: int
-    lost: int
-    duplicated: int
-    unflagged: int
-    unavailable_ms: float
-    delivery_gap_ms: float
 
 
 class Probes:
@@ -103,16 +86,16 @@ class Probes:
         self._stop_consuming.set()
         self._threads[1].join(SHUTDOWN_TIMEOUT_S)
 
-    def results(self, since: float) -> ProbeResults:
+    def results(self, since: float) -> ProbeMetrics:
         """Return the statistics, with gaps measured from the monotonic time ``since``."""
-        return ProbeResults(
-            len(self._confirmed),
-            len(self._deliveries),
-            len(self._confirmed - self._delivery_counts.keys()),
-            sum(count - 1 for count in self._delivery_counts.values()),
-            self._unflagged,
-            longest_gap(self._confirms, since, self._ended),
-            longest_gap(self._deliveries, since),
+        return ProbeMetrics(
+            confirmed=len(self._confirmed),
+            delivered=len(self._deliveries),
+            lost=len(self._confirmed - self._delivery_counts.keys()),
+            duplicated=sum(count - 1 for count in self._delivery_counts.values()),
+            unflagged=self._unflagged,
+            unavailable_ms=longest_gap(self._confirms, since, self._ended),
+            delivery_gap_ms=longest_gap(self._deliveries, since),
         )
 
     def _publish_all(self) -> None:

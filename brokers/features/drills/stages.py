@@ -7,20 +7,22 @@ import secrets
 import time
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import suppress
-from dataclasses import asdict, dataclass, replace
+from dataclasses import dataclass, replace
 from typing import Any, Final, Literal, TypeVar
 
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.domain.errors import ClusterError, RequestRejected
 from brokers.domain.types import ClusterUpdate, Node, Queue, QueueKey
 from brokers.features.drills.probes import Probes
+from brokers.features.drills.results import ProbeQueueResult, StageResult
+from brokers.framework.operations.base import PreconditionFailed, refuse_if
 from brokers.framework.operations.cluster_checks import (
+    check_can_transfer,
     eligible_leaders,
     find_node,
     find_queue,
     loses_majority,
     queues_led_by,
-    transfer_refusal,
 )
 from brokers.system import clock
 from brokers.text.naming import queue_name
@@ -67,78 +69,94 @@ class DrillTarget:
         return (queue.leader,) if queue is not None and queue.leader else ()
 
 
-def drill_refusal(cluster: Cluster, snapshot: ClusterUpdate, target: DrillTarget) -> str:
-    """Return the reason why the drill cannot run now, or ``""``."""
+def check_drill(cluster: Cluster, snapshot: ClusterUpdate, target: DrillTarget) -> None:
+    """Raise ``PreconditionFailed`` if the drill cannot run now."""
     if target.fault not in FAULTS:
-        return _("The fault must be one of %(faults)s, not %(fault)s.") % {
-            "faults": ", ".join(FAULTS),
-            "fault": f"{target.fault:.40}",
-        }
-    if target.fault == "transfer" and (reason := cluster.unsupported_capabilities.get("transfer_leadership")):
-        return reason
+        raise PreconditionFailed(
+            _("The fault must be one of %(faults)s, not %(fault)s.")
+            % {
+                "faults": ", ".join(FAULTS),
+                "fault": f"{target.fault:.40}",
+            }
+        )
+    if target.fault == "transfer":
+        refuse_if(cluster.unsupported_capabilities.get("transfer_leadership"))
     queue = find_queue(snapshot, target.key)
-    if queue is not None and (reason := transfer_refusal(queue)):
-        return reason
-    if target.fault == "kill-leader" and (reason := _leader_refusal(cluster, queue)):
-        return reason
+    if queue is not None:
+        check_can_transfer(queue)
+    if target.fault == "kill-leader":
+        _check_leader(cluster, queue)
     for name in target.nodes(snapshot):
-        if reason := node_refusal(cluster, snapshot, name, target.fault):
-            return reason
-    return ""
+        check_node(cluster, snapshot, name, target.fault)
 
 
-def _leader_refusal(cluster: Cluster, queue: Queue | None) -> str:
+def _check_leader(cluster: Cluster, queue: Queue | None) -> None:
     if queue is None:
-        return _("This fault applies to a single queue. Start the drill from the queue's page.")
+        raise PreconditionFailed(
+            _("This fault applies to a single queue. Start the drill from the queue's page.")
+        )
     if loses_majority(queue, queue.leader or ""):
-        return _(
-            "The queue would have no majority without its leader: %(running)s of %(total)s replicas "
-            "are running."
-        ) % {
-            "running": queue.online_replica_count,
-            "total": len(queue.replicas),
-        }
-    return cluster.unsupported_capabilities_for(queue).get("kill_leader", "")
+        raise PreconditionFailed(
+            _(
+                "The queue would have no majority without its leader: %(running)s of %(total)s replicas "
+                "are running."
+            )
+            % {
+                "running": queue.online_replica_count,
+                "total": len(queue.replicas),
+            }
+        )
+    refuse_if(cluster.unsupported_capabilities_for(queue).get("kill_leader"))
 
 
-def node_refusal(cluster: Cluster, snapshot: ClusterUpdate, name: str, fault: str) -> str:
-    """Return the reason why the fault cannot be injected on a node, such as loss of quorum, or ``""``."""
+def check_node(cluster: Cluster, snapshot: ClusterUpdate, name: str, fault: str) -> None:
+    """Raise ``PreconditionFailed`` if the fault cannot be injected on a node, or would cost a majority."""
     node = find_node(snapshot, name)
     if node is None:
-        return _("Node %s does not exist.") % name
+        raise PreconditionFailed(_("Node %s does not exist.") % name)
     if not node.running:
-        return _("%s is not running. Start it first.") % name
+        raise PreconditionFailed(_("%s is not running. Start it first.") % name)
     others = [other for other in snapshot.nodes if other.running and other.name != name]
     if not others:
-        return _("%s is the only running node, so there is no node to fail over to or to probe from.") % name
+        raise PreconditionFailed(
+            _("%s is the only running node, so there is no node to fail over to or to probe from.") % name
+        )
     if fault == "kill-leader":
-        return ""
+        return
     if fault == "transfer":
         led = [queue for queue in queues_led_by(snapshot, name) if eligible_leaders(snapshot.nodes, queue)]
         if len(led) > MAX_LEADERSHIP_TRANSFERS:
-            return _("%(node)s leads %(count)s queues, but a drill can transfer at most %(maximum)s.") % {
-                "node": name,
-                "count": f"{len(led):,}",
-                "maximum": f"{MAX_LEADERSHIP_TRANSFERS:,}",
-            }
-        return ""
+            raise PreconditionFailed(
+                _("%(node)s leads %(count)s queues, but a drill can transfer at most %(maximum)s.")
+                % {
+                    "node": name,
+                    "count": f"{len(led):,}",
+                    "maximum": f"{MAX_LEADERSHIP_TRANSFERS:,}",
+                }
+            )
+        return
     if 2 * len(others) <= len(snapshot.nodes):
-        return _(
-            "The cluster would have no majority without %(node)s: %(running)s of %(total)s nodes are running."
-        ) % {
-            "node": name,
-            "running": len(others) + 1,
-            "total": len(snapshot.nodes),
-        }
-    if stranded := [queue for queue in snapshot.queues if loses_majority(queue, name)]:
-        return format_plural(
-            "Without %(node)s, %(count)s queue would have no majority: %(example)s.",
-            "Without %(node)s, %(count)s queues would have no majority, for example %(example)s.",
-            len(stranded),
-            node=name,
-            example=queue_name(*stranded[0].key),
+        raise PreconditionFailed(
+            _(
+                "The cluster would have no majority without %(node)s: %(running)s of %(total)s nodes are running."
+            )
+            % {
+                "node": name,
+                "running": len(others) + 1,
+                "total": len(snapshot.nodes),
+            }
         )
-    return cluster.signal_unsupported_reason(node, "pause" if fault == "pause" else "kill")
+    if stranded := [queue for queue in snapshot.queues if loses_majority(queue, name)]:
+        raise PreconditionFailed(
+            format_plural(
+                "Without %(node)s, %(count)s queue would have no majority: %(example)s.",
+                "Without %(node)s, %(count)s queues would have no majority, for example %(example)s.",
+                len(stranded),
+                node=name,
+                example=queue_name(*stranded[0].key),
+            )
+        )
+    refuse_if(cluster.signal_unsupported_reason(node, "pause" if fault == "pause" else "kill"))
 
 
 def plan_lines(snapshot: ClusterUpdate, target: DrillTarget) -> Iterator[str]:
@@ -305,8 +323,8 @@ def undo(cluster: Cluster, fault: InjectedFault) -> None:
 
 def run(
     cluster: Cluster, node: str, kind: str, affected_queues: Sequence[QueueKey], *, probe_other_nodes: bool
-) -> StageSteps[dict[str, Any]]:
-    """Inject fault ``kind`` on ``node`` and return the stage's measurements as JSON.
+) -> StageSteps[StageResult]:
+    """Inject fault ``kind`` on ``node`` and return the stage's measurements.
 
     ``affected_queues`` lose their leader under one of ``QUEUE_FAULTS``. ``probe_other_nodes`` adds probe
     queues led by other nodes. Closing the generator rolls the fault back. Raises ``ClusterError`` if the
@@ -358,7 +376,7 @@ class _Stage:
         )
         self._paused = False
 
-    def execute(self) -> StageSteps[dict[str, Any]]:
+    def execute(self) -> StageSteps[StageResult]:
         started = time.time()
         yield self._progress(0, _("declaring probe queues"))
         for probes in self._probes.values():
@@ -409,24 +427,24 @@ class _Stage:
         yield self._progress(5, _("collecting probe results"))
         for probes in self._declared:
             probes.finish(DRAIN_TIMEOUT_S if has_recovered else 1.0)
-        return {
-            "node": self._faulted_node.name,
-            "fault": self._fault.kind,
-            "started": started,
-            "ended": time.time(),
-            "recovered": not problem,
-            "problem": problem,
-            "catch_up_s": caught_up,
-            "probes": [
-                {
-                    "leader": leader,
-                    "is_affected": leader == self._faulted_node.name,
-                    **asdict(probes.results(injected_at)),
-                    "last_error": probes.last_error,
-                }
+        return StageResult(
+            node=self._faulted_node.name,
+            fault=self._fault.kind,
+            started=started,
+            ended=time.time(),
+            recovered=not problem,
+            problem=problem,
+            catch_up_s=caught_up,
+            probes=[
+                ProbeQueueResult(
+                    leader=leader,
+                    is_affected=leader == self._faulted_node.name,
+                    last_error=probes.last_error,
+                    **dict(probes.results(injected_at)),
+                )
                 for leader, probes in self._probes.items()
             ],
-        }
+        )
 
     def close(self) -> None:
         """Resume the paused process, stop the probe threads and delete the probe queues."""

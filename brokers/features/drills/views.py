@@ -21,11 +21,13 @@ from brokers.features.drills.evidence import (
     MAX_LOST_PROBES,
     DrillParameters,
     Objective,
+    completed_result,
     drill_evidence,
     drill_verdict,
     evidence_document,
 )
 from brokers.features.drills.operations import Drill
+from brokers.features.drills.results import DrillResult
 from brokers.features.drills.stages import FAULTS
 from brokers.framework.live.page import Page
 from brokers.framework.live.state import State
@@ -189,22 +191,22 @@ MIN_BAR_FRACTION: Final = 1 / 45
 
 def trend_charts(drills: Iterable[Operation]) -> list[dict[str, Any]]:
     """Return one chart per target and fault from the completed ``drills``, which are given newest first."""
-    groups: dict[tuple[str, str], list[Operation]] = {}
+    groups: dict[tuple[str, str], list[tuple[Operation, DrillResult]]] = {}
     for drill in drills:
-        if drill.state == Operation.State.DONE:
-            groups.setdefault((drill.target_label, drill.params["fault"]), []).append(drill)
+        if (result := completed_result(drill)) is not None:
+            groups.setdefault((drill.target_label, result.fault), []).append((drill, result))
     return [
         _chart(target, fault, group[:MAX_BARS_PER_CHART][::-1])
         for (target, fault), group in list(groups.items())[:MAX_CHARTS]
     ]
 
 
-def _chart(target: str, fault: str, drills: list[Operation]) -> dict[str, Any]:
-    last = drills[-1]
+def _chart(target: str, fault: str, drills: list[tuple[Operation, DrillResult]]) -> dict[str, Any]:
+    last, _last_result = drills[-1]
     objective = Objective.from_params(last.params)
     limit_s = None if objective is None else objective.unavailable_s
     limit = None if limit_s is None else 1000 * limit_s
-    worst = max(float(drill.result["unavailable_ms"]) for drill in drills)
+    worst = max(result.unavailable_ms for _drill, result in drills)
     # A limit far above the bars would make them too small to read, so it is shown only as text.
     limit_line = limit if limit is not None and limit <= 3 * worst else None
     axis_max = max(worst, limit_line or 0.0) or 1.0
@@ -217,15 +219,14 @@ def _chart(target: str, fault: str, drills: list[Operation]) -> dict[str, Any]:
         "line": limit_line,
         "last": last,
         "width": max(len(drills), 10),
-        "bars": [_bar(axis_max, drill) for drill in drills],
+        "bars": [_bar(axis_max, drill, result) for drill, result in drills],
     }
 
 
-def _bar(axis_max: float, drill: Operation) -> dict[str, Any]:
-    verdict = drill.result.get("verdict")
+def _bar(axis_max: float, drill: Operation, result: DrillResult) -> dict[str, Any]:
     return {
-        "height": max(MIN_BAR_FRACTION * axis_max, drill.result["unavailable_ms"]),
-        "missed": bool(drill.result["lost"]) or (verdict is not None and not verdict["met"]),
+        "height": max(MIN_BAR_FRACTION * axis_max, result.unavailable_ms),
+        "missed": bool(result.lost) or (result.verdict is not None and not result.verdict.met),
         "at": f"{drill.created.astimezone(UTC):%Y-%m-%d %H:%M} UTC",
         "drill": drill,
     }

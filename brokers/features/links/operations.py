@@ -35,7 +35,7 @@ from brokers.framework.operations.base import (
     current_secret,
     refuse_if,
 )
-from brokers.framework.operations.cluster_checks import format_names, unsupported_reason
+from brokers.framework.operations.cluster_checks import format_names
 from brokers.framework.operations.parameters import (
     Internal,
     JsonObject,
@@ -44,6 +44,7 @@ from brokers.framework.operations.parameters import (
     VHostParameters,
 )
 from brokers.framework.operations.readback import METADATA_TIMEOUT_S, format_value, verify_deleted
+from brokers.framework.operations.results import Result
 from brokers.framework.operations.side_effects import displacement_risks, federation_risks, forwarding_risks
 from brokers.framework.permissions.authorization import CLUSTER, Access
 from brokers.text import plurals
@@ -119,7 +120,12 @@ class SetUpstreamParameters(SetLinkParameters):
 AnyLink = TypeVar("AnyLink", bound=LinkParameters)
 
 
-class LinkOperation(OperationType[AnyLink]):
+class LinkResult(Result):
+    name: str
+
+
+class LinkOperation(OperationType[AnyLink, LinkResult]):
+    result_model = LinkResult
     # A link can have its ends in any virtual host, so a role that is limited to some queues is not enough.
     access = WRITES_CLUSTER
     verify_timeout_s = METADATA_TIMEOUT_S
@@ -189,7 +195,8 @@ class SetShovel(LinkOperation[SetLinkParameters]):
     def _build_plan(
         self, row: models.Cluster, cluster: Cluster, params: SetLinkParameters
     ) -> Plan[SetLinkParameters]:
-        refuse_if(unsupported_reason(cluster, "test_link") if params.test_connection else "")
+        if params.test_connection:
+            refuse_if(cluster.unsupported_capabilities.get("test_link"))
         for uri in chain(*params.given_uris().values()):
             refuse_if(invalid_uri_reason(uri))
         shovels = cluster.shovels()
@@ -231,17 +238,15 @@ class SetShovel(LinkOperation[SetLinkParameters]):
     ) -> Iterable[Effect]:
         return (*_restart_risks(cluster, params), *federation_risks(cluster, parameters=[params.key]))
 
-    def run(self, cluster: Cluster, params: SetLinkParameters, report: Report) -> dict[str, Any]:
+    def run(self, cluster: Cluster, params: SetLinkParameters, report: Report) -> LinkResult:
         shovels = cluster.shovels()
         value = params.apply_to(shovels.find(params.key), current_secret())
         if params.test_connection:
             shovels.test_connection(params.key, value)
         shovels.put(params.key, value)
-        return {"name": params.name}
+        return LinkResult(name=params.name)
 
-    def verify_result(
-        self, cluster: Cluster, params: SetLinkParameters, result: Mapping[str, Any]
-    ) -> Iterable[str]:
+    def verify_result(self, cluster: Cluster, params: SetLinkParameters, result: LinkResult) -> Iterable[str]:
         stored = cluster.shovels().find(params.key)
         actual, expected = map(without_credentials, (stored or {}, params.apply_to(stored, current_secret())))
         # RabbitMQ returns an empty object as an empty list.
@@ -288,9 +293,7 @@ class ExistingLinkOperation(LinkOperation[LinkParameters]):
         if self.stops_link:
             yield from _interruption_warnings(params, stored, cluster.shovels().keeps_state)
 
-    def verify_result(
-        self, cluster: Cluster, params: LinkParameters, result: Mapping[str, Any]
-    ) -> Iterable[str]:
+    def verify_result(self, cluster: Cluster, params: LinkParameters, result: LinkResult) -> Iterable[str]:
         if cluster.shovels().find(params.key) is None:
             yield _("There is no shovel or upstream named %s.") % params.name
 
@@ -311,9 +314,9 @@ class CheckLink(ExistingLinkOperation):
     required_capability = "test_link"
     stops_link = False
 
-    def run(self, cluster: Cluster, params: LinkParameters, report: Report) -> dict[str, Any]:
+    def run(self, cluster: Cluster, params: LinkParameters, report: Report) -> LinkResult:
         cluster.shovels().test_connection(params.key, _require_definition(cluster, params))
-        return {"name": params.name}
+        return LinkResult(name=params.name)
 
     def effects(
         self, cluster: Cluster, params: LinkParameters, stored: Mapping[str, Any]
@@ -333,13 +336,11 @@ class PauseLink(ExistingLinkOperation):
     def side_effects(self, row: models.Cluster, cluster: Cluster, params: LinkParameters) -> Iterable[Effect]:
         return federation_risks(cluster, parameters=[params.key])
 
-    def run(self, cluster: Cluster, params: LinkParameters, report: Report) -> dict[str, Any]:
+    def run(self, cluster: Cluster, params: LinkParameters, report: Report) -> LinkResult:
         cluster.shovels().set_paused(params.key, self.stops_link)
-        return {"name": params.name}
+        return LinkResult(name=params.name)
 
-    def verify_result(
-        self, cluster: Cluster, params: LinkParameters, result: Mapping[str, Any]
-    ) -> Iterable[str]:
+    def verify_result(self, cluster: Cluster, params: LinkParameters, result: LinkResult) -> Iterable[str]:
         if cluster.shovels().is_paused(params.key) != self.stops_link:
             yield _("The broker accepted the request, but does not report the change to %s.") % params.name
 
@@ -366,9 +367,9 @@ class RestartLink(ExistingLinkOperation):
     def side_effects(self, row: models.Cluster, cluster: Cluster, params: LinkParameters) -> Iterable[Effect]:
         return _restart_risks(cluster, params)
 
-    def run(self, cluster: Cluster, params: LinkParameters, report: Report) -> dict[str, Any]:
+    def run(self, cluster: Cluster, params: LinkParameters, report: Report) -> LinkResult:
         cluster.shovels().restart(params.key)
-        return {"name": params.name}
+        return LinkResult(name=params.name)
 
 
 class DeleteLink(ExistingLinkOperation):
@@ -406,11 +407,9 @@ class DeleteLink(ExistingLinkOperation):
                 "drop", "link-backlog", _("Backlog that will be lost: %s.") % amount, count=backlog
             )
 
-    def run(self, cluster: Cluster, params: LinkParameters, report: Report) -> dict[str, Any]:
+    def run(self, cluster: Cluster, params: LinkParameters, report: Report) -> LinkResult:
         cluster.shovels().delete(params.key)
-        return {"name": params.name}
+        return LinkResult(name=params.name)
 
-    def verify_result(
-        self, cluster: Cluster, params: LinkParameters, result: Mapping[str, Any]
-    ) -> Iterable[str]:
+    def verify_result(self, cluster: Cluster, params: LinkParameters, result: LinkResult) -> Iterable[str]:
         return verify_deleted(params.name, cluster.shovels().find(params.key))

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
-from typing import Any, ClassVar
+from typing import ClassVar
 
 from pydantic import Field
 
@@ -20,6 +20,7 @@ from brokers.domain.types import QueueKey
 from brokers.framework.operations.base import WRITES_QUEUES, OperationType, Plan, PreconditionFailed, Report
 from brokers.framework.operations.filters import Filter
 from brokers.framework.operations.parameters import Internal, Name, NonNegativeInt, VHostParameters
+from brokers.framework.operations.results import Result
 from brokers.text.formatting import format_utc, size
 from brokers.text.naming import queue_name
 from brokers.text.translatable import gettext as _
@@ -36,13 +37,18 @@ class DeleteSessionParameters(VHostParameters):
     session: Internal[str] = Field(default="", description="ID of the session, which a clean start changes.")
 
 
-class DeleteSession(OperationType[DeleteSessionParameters]):
+class DeleteSessionResult(Result):
+    client_id: str
+
+
+class DeleteSession(OperationType[DeleteSessionParameters, DeleteSessionResult]):
     """Deletes an MQTT session with its subscriptions and queued messages, and disconnects its client."""
 
     name: ClassVar[str] = "delete-mqtt-session"
     title = gettext_lazy("Delete MQTT session")
     access = WRITES_QUEUES
     parameter_model = DeleteSessionParameters
+    result_model = DeleteSessionResult
     required_capability = "mqtt"
     success_message = gettext_noop("Deleted the MQTT session of %(client_id)s.")
 
@@ -81,12 +87,12 @@ class DeleteSession(OperationType[DeleteSessionParameters]):
         ]
         return Plan((line,), tuple(warnings), basis, params.replace(session=session.id), effects=effects)
 
-    def run(self, cluster: Cluster, params: DeleteSessionParameters, report: Report) -> dict[str, Any]:
+    def run(self, cluster: Cluster, params: DeleteSessionParameters, report: Report) -> DeleteSessionResult:
         cluster.mqtt().delete_session(params.vhost, params.session)
-        return {"client_id": params.client_id}
+        return DeleteSessionResult(client_id=params.client_id)
 
     def verify_result(
-        self, cluster: Cluster, params: DeleteSessionParameters, result: Mapping[str, Any]
+        self, cluster: Cluster, params: DeleteSessionParameters, result: DeleteSessionResult
     ) -> Iterable[str]:
         with suppress(NotFound):
             if cluster.mqtt().session(params.vhost, params.client_id).session.id == params.session:
@@ -110,13 +116,18 @@ class DeleteRetainedParameters(VHostParameters):
         return bool(self.topic)
 
 
-class DeleteRetained(OperationType[DeleteRetainedParameters]):
+class DeleteRetainedResult(Result):
+    position: int | None
+
+
+class DeleteRetained(OperationType[DeleteRetainedParameters, DeleteRetainedResult]):
     """Deletes the retained message of an MQTT topic. Subscribers receive nothing."""
 
     name: ClassVar[str] = "delete-retained-message"
     title = gettext_lazy("Delete retained message")
     access = WRITES_QUEUES
     parameter_model = DeleteRetainedParameters
+    result_model = DeleteRetainedResult
     required_capability = "mqtt"
     success_message = gettext_noop("Deleted the retained message.")
 
@@ -157,12 +168,12 @@ class DeleteRetained(OperationType[DeleteRetainedParameters]):
             effects=[Effect("delete", "message", params.vhost, RETAINED_QUEUE)],
         )
 
-    def run(self, cluster: Cluster, params: DeleteRetainedParameters, report: Report) -> dict[str, Any]:
+    def run(self, cluster: Cluster, params: DeleteRetainedParameters, report: Report) -> DeleteRetainedResult:
         cluster.mqtt().delete_retained(params.vhost, params.position or 0)
-        return {"position": params.position}
+        return DeleteRetainedResult(position=params.position)
 
     def verify_result(
-        self, cluster: Cluster, params: DeleteRetainedParameters, result: Mapping[str, Any]
+        self, cluster: Cluster, params: DeleteRetainedParameters, result: DeleteRetainedResult
     ) -> Iterable[str]:
         return [_("The retained message still exists.")] if _find_retained(cluster, params) else []
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, ClassVar
 
 from pydantic import Field
@@ -28,6 +28,7 @@ from brokers.framework.operations.base import (
 from brokers.framework.operations.bulk import (
     Action,
     BulkOperation,
+    BulkResult,
     QueueActionResult,
     QueuesParameters,
     describe_queues,
@@ -45,6 +46,7 @@ from brokers.framework.operations.cluster_checks import (
 )
 from brokers.framework.operations.parameters import JsonObject, Name, QueueParameters
 from brokers.framework.operations.readback import METADATA_TIMEOUT_S, differences
+from brokers.framework.operations.results import Result
 from brokers.framework.operations.routing_access import forwards_messages
 from brokers.framework.operations.side_effects import auto_delete_effects, queue_deletions
 from brokers.framework.permissions.authorization import Access
@@ -65,7 +67,12 @@ class DeclareQueueParameters(QueueParameters):
     arguments: JsonObject = Field(default={}, description="Queue arguments, such as x-max-length.")
 
 
-class DeclareQueue(QueueOperation[DeclareQueueParameters]):
+class DeclareQueueResult(Result):
+    vhost: str
+    name: str
+
+
+class DeclareQueue(QueueOperation[DeclareQueueParameters, DeclareQueueResult]):
     """Declares a new queue."""
 
     name: ClassVar[str] = "declare-queue"
@@ -74,6 +81,7 @@ class DeclareQueue(QueueOperation[DeclareQueueParameters]):
     required_capability = "change_topology"
     verify_timeout_s = METADATA_TIMEOUT_S
     parameter_model = DeclareQueueParameters
+    result_model = DeclareQueueResult
 
     def extra_access(self, row: models.Cluster, params: DeclareQueueParameters) -> Iterator[Access]:
         if forwards_messages(params.arguments):
@@ -89,7 +97,7 @@ class DeclareQueue(QueueOperation[DeclareQueueParameters]):
             _("Queue %s already exists. Choose another name.") % queue_name(params.vhost, params.name)
         )
 
-    def run(self, cluster: Cluster, params: DeclareQueueParameters, report: Report) -> dict[str, Any]:
+    def run(self, cluster: Cluster, params: DeclareQueueParameters, report: Report) -> DeclareQueueResult:
         name = cluster.topology().declare_queue(
             params.vhost,
             params.name,
@@ -97,20 +105,20 @@ class DeclareQueue(QueueOperation[DeclareQueueParameters]):
             auto_delete=params.auto_delete,
             arguments=params.arguments,
         )
-        return {"vhost": params.vhost, "name": name}
+        return DeclareQueueResult(vhost=params.vhost, name=name)
 
     def verify_result(
-        self, cluster: Cluster, params: DeclareQueueParameters, result: Mapping[str, Any]
+        self, cluster: Cluster, params: DeclareQueueParameters, result: DeclareQueueResult
     ) -> Iterable[str]:
-        key = (result["vhost"], result["name"])
+        key = (result.vhost, result.name)
         queue = cluster.queue(*key) if cluster.has_queue(key) else None
         expected: dict[str, object] = {"durable": params.durable, "auto_delete": params.auto_delete}
         if queue is not None:  # The broker may add arguments, such as x-queue-type.
             expected["arguments"] = {**queue.arguments, **params.arguments}
         return differences(queue_name(*key), queue, expected)
 
-    def summary(self, result: Mapping[str, Any]) -> str:
-        return _("Declared queue %s.") % queue_name(result["vhost"], result["name"])
+    def summary(self, result: DeclareQueueResult) -> str:
+        return _("Declared queue %s.") % queue_name(result.vhost, result.name)
 
 
 def _declare_lines(params: DeclareQueueParameters) -> Iterator[str]:
@@ -199,19 +207,19 @@ class Purge(BulkOperation[QueuesParameters]):
 
         return purge
 
-    def check(self, cluster: Cluster, params: QueuesParameters, key: QueueKey, evidence: Any) -> str:
+    def check(self, cluster: Cluster, params: QueuesParameters, key: QueueKey, evidence: Any) -> str | None:
         # Messages can arrive at any time, so a queue need not be empty. The purge has failed if the queue holds as
         # many messages as before, or the broker removed none, and no publisher explains that.
         ready = cluster.count_ready(key).value
         if ready == 0 or (ready and (evidence not in (None, 0, ready) or cluster.queue(*key).publish_rate)):
-            return ""
+            return None
         return _("%(queue)s still holds %(messages)s.") % {
             "queue": queue_name(*key),
             "messages": plurals.messages(ready),
         }
 
-    def summary(self, result: Mapping[str, Any]) -> str:
-        return plurals.discarded(result["count"])
+    def summary(self, result: BulkResult) -> str:
+        return plurals.discarded(result.count)
 
 
 class DeleteQueueParameters(QueuesParameters):
@@ -307,20 +315,22 @@ class DeleteQueue(BulkOperation[DeleteQueueParameters]):
 
         return delete
 
-    def check(self, cluster: Cluster, params: DeleteQueueParameters, key: QueueKey, evidence: Any) -> str:
+    def check(
+        self, cluster: Cluster, params: DeleteQueueParameters, key: QueueKey, evidence: Any
+    ) -> str | None:
         # A queue with fewer messages than were deleted is a new one that a client has declared since.
         if not cluster.has_queue(key):
-            return ""
+            return None
         if evidence and (ready := cluster.count_ready(key)).is_known and ready.known_part < evidence:
-            return ""
+            return None
         return _("%s still exists, or a client has declared it again.") % queue_name(*key)
 
-    def summary(self, result: Mapping[str, Any]) -> str:
-        queues = format_plural("Deleted %(count)s queue", "Deleted %(count)s queues", result["done"])
-        if result["count"] is None:
+    def summary(self, result: BulkResult) -> str:
+        queues = format_plural("Deleted %(count)s queue", "Deleted %(count)s queues", result.done)
+        if result.count is None:
             return queues + "."
         messages = format_plural(
-            "including %(count)s ready message.", "including %(count)s ready messages.", result["count"]
+            "including %(count)s ready message.", "including %(count)s ready messages.", result.count
         )
         return queues + ", " + messages
 
@@ -459,16 +469,16 @@ class TransferLeaders(BulkOperation[TransferLeadershipParameters]):
 
     def check(
         self, cluster: Cluster, params: TransferLeadershipParameters, key: QueueKey, evidence: Any
-    ) -> str:
+    ) -> str | None:
         return leadership_problem(cluster, key, source=evidence, target=params.target)
 
-    def summary(self, result: Mapping[str, Any]) -> str:
+    def summary(self, result: BulkResult) -> str:
         text = ngettext(
             "Transferred leadership of %(count)s queue.",
             "Transferred leadership of %(count)s queues.",
-            result["done"],
+            result.done,
         )
-        return text % {"count": f"{result['done']:,}"}
+        return text % {"count": f"{result.done:,}"}
 
 
 def can_transfer(nodes: Iterable[Node], queue: Queue, target: str | None) -> bool:

@@ -27,7 +27,7 @@ from brokers.features.backups.operations.backup import BackUp, Recovery, backs_u
 from brokers.features.backups.operations.restore import Restore
 from brokers.features.backups.operations.verify import VerifyBackup
 from brokers.features.backups.schedule import whole_backups
-from brokers.features.drills.evidence import drill_verdict
+from brokers.features.drills.evidence import DrillParameters, completed_result, drill_verdict
 from brokers.features.drills.operations import Drill
 from brokers.features.messages.operations.replay import ReplayOperation
 from brokers.features.readiness.facts import Copy, Evidence, Facts, Method, Place
@@ -155,13 +155,14 @@ def _evidence(
 ) -> Iterator[tuple[Method, Evidence]]:
     finished = cluster.operations.filter(state__in=(State.DONE, State.PARTIAL, State.FAILED))
     drills = finished.filter(kind=Drill.name, params__fault="kill")[:MAX_SCANNED_OPERATIONS]
-    by_node = {node: drill for drill in reversed(drills) for node in drill.params["nodes"]}
+    by_node = {node: drill for drill in reversed(drills) for node in DrillParameters.load(drill.params).nodes}
     # A drill that passes on one node does not cancel the failure of another.
     if results := [_drill_evidence(by_node[node]) for node in nodes if node in by_node]:
         yield "failover", max(results, key=lambda evidence: (not evidence.has_passed, evidence.at))
     # On a primary, the rehearsals are from before its promotion, and did not test the current standby.
     if is_standby and (rehearsal := finished.filter(kind=Rehearse.name).first()):
-        yield "standby", _to_evidence(rehearsal, rehearsal.result.get("promotion_s"))
+        result = Rehearse().result_of(rehearsal)
+        yield "standby", _to_evidence(rehearsal, None if result is None else result.promotion_s)
     # A replay usually fails because of its destination, which says nothing about the history.
     if replay := finished.filter(kind__in=Operation.kinds_of(ReplayOperation.name), state=State.DONE).first():
         yield "replay", _to_evidence(replay, replay.seconds)
@@ -187,11 +188,11 @@ def _last_restore(finished: QuerySet[Operation], creators: QuerySet[Operation]) 
 
 
 def _drill_evidence(drill: Operation) -> Evidence:
-    result = drill.result
+    result = completed_result(drill)
     # The objective is optional, and may allow a loss.
-    has_passed = drill_verdict(drill) in ("met", "none") and not (result["lost"] or result["stopped"])
-    seconds = result["unavailable_ms"] / 1000 if has_passed else None
-    return replace(_to_evidence(drill, seconds), has_passed=has_passed)
+    if result is None or result.lost or result.stopped or drill_verdict(drill) == "missed":
+        return replace(_to_evidence(drill, None), has_passed=False)
+    return _to_evidence(drill, result.unavailable_ms / 1000)
 
 
 def _to_evidence(operation: Operation, seconds: float | None) -> Evidence:

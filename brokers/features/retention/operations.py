@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from datetime import timedelta
 from itertools import pairwise
-from typing import Annotated, Any, ClassVar, Final
+from typing import Annotated, ClassVar, Final
 
 from django.utils.functional import Promise
 from pydantic import Field
@@ -19,8 +19,9 @@ from brokers import models
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.domain.counts import UNKNOWN
 from brokers.domain.effects import Effect
-from brokers.framework.operations.base import OperationType, Plan, Report, refuse_if
+from brokers.framework.operations.base import OperationType, Plan, PreconditionFailed, Report
 from brokers.framework.operations.parameters import NonNegativeInt, Parameters
+from brokers.framework.operations.results import Result
 from brokers.framework.permissions.authorization import ALL_CLUSTERS, Access
 from brokers.text.formatting import duration
 from brokers.text.translatable import gettext as _
@@ -147,7 +148,12 @@ class RetentionParameters(Parameters):
         return {kind: seconds for kind in RULES if (seconds := getattr(self, kind)) is not None}
 
 
-class SetRetention(OperationType[RetentionParameters]):
+class RetentionResult(Result):
+    kept: dict[str, int]
+    """The new retention periods in seconds, by the keys of ``RULES``."""
+
+
+class SetRetention(OperationType[RetentionParameters, RetentionResult]):
     """Sets retention periods, in seconds. Omitted periods stay unchanged."""
 
     name: ClassVar[str] = "set-retention"
@@ -155,6 +161,7 @@ class SetRetention(OperationType[RetentionParameters]):
     access = Access(administers=(ALL_CLUSTERS,))
     success_message = gettext_noop("Saved the retention settings.")
     parameter_model = RetentionParameters
+    result_model = RetentionResult
     target_template = TARGET
 
     def _build_plan(
@@ -163,7 +170,8 @@ class SetRetention(OperationType[RetentionParameters]):
         before = retention_periods()
         after = before | {kind: timedelta(seconds=seconds) for kind, seconds in params.changes().items()}
         basis = {kind: int(period.total_seconds()) for kind, period in before.items()}
-        refuse_if(" ".join(validation_errors(after)))
+        if errors := list(validation_errors(after)):
+            raise PreconditionFailed(" ".join(errors))
         changed = {kind for kind in RULES if before[kind] != after[kind]}
         lines = [
             _("%(data_type)s: %(before)s → %(after)s.")
@@ -188,12 +196,12 @@ class SetRetention(OperationType[RetentionParameters]):
             tuple(lines), tuple(_warnings(shorter, after)) if changed else (), basis, params, effects=effects
         )
 
-    def run(self, cluster: Cluster, params: RetentionParameters, report: Report) -> dict[str, Any]:
+    def run(self, cluster: Cluster, params: RetentionParameters, report: Report) -> RetentionResult:
         save_retention({kind: timedelta(seconds=seconds) for kind, seconds in params.changes().items()})
-        return {"kept": params.changes()}
+        return RetentionResult(kept=params.changes())
 
     def verify_result(
-        self, cluster: Cluster, params: RetentionParameters, result: Mapping[str, Any]
+        self, cluster: Cluster, params: RetentionParameters, result: RetentionResult
     ) -> Iterator[str]:
         stored = retention_periods()
         for kind, seconds in params.changes().items():

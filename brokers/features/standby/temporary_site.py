@@ -36,7 +36,7 @@ def check_disk_space(cluster: Cluster) -> int:
     """Return the estimated bytes of a copy of ``cluster``. Raises ``PreconditionFailed`` if they do not fit."""
     snapshot = cluster.snapshot()
     queues = cluster.recount_all([queue for queue in snapshot.application_queues if queue.replicated])
-    refuse_if(next(unknown_count_warnings(queues), ""))
+    refuse_if(next(unknown_count_warnings(queues), None))
     required = count_bytes(queues).known_part + count_messages(queues).known_part * MESSAGE_OVERHEAD_BYTES
     # The nodes may share this disk, and the copy must not raise their disk alarm.
     reserve = MIN_FREE_DISK_BYTES + max((node.disk_limit or 0 for node in snapshot.nodes), default=0)

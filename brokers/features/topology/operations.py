@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Generator, Iterable, Iterator, Sequence
 from dataclasses import replace
-from typing import Any, ClassVar, Final, Literal
+from typing import ClassVar, Final, Literal
 
 from pydantic import Field
 
@@ -37,7 +37,6 @@ from brokers.framework.operations.base import (
     PreconditionFailed,
     Report,
     Step,
-    refuse_if,
 )
 from brokers.framework.operations.cluster_checks import format_names
 from brokers.framework.operations.filters import message_filters
@@ -49,6 +48,7 @@ from brokers.framework.operations.parameters import (
     VHostParameters,
 )
 from brokers.framework.operations.readback import METADATA_TIMEOUT_S, differences, verify_deleted
+from brokers.framework.operations.results import Cursor, R, Result
 from brokers.framework.operations.routing_access import forwards_messages, starts_federation
 from brokers.framework.operations.selection import (
     MessageOperation,
@@ -174,7 +174,21 @@ def _find_policy(policies: Iterable[PolicyRow], params: PolicyParameters) -> Pol
     return next((policy for policy in policies if (policy.name, policy.operator) == key), None)
 
 
-class TopologyOperation(OperationType[P]):
+class NameResult(Result):
+    name: str
+
+
+class DeclareExchangeResult(Result):
+    vhost: str
+    name: str
+
+
+class BindingResult(Result):
+    source: str
+    destination: str
+
+
+class TopologyOperation(OperationType[P, R]):
     """An operation on an exchange, a binding or a policy."""
 
     access = WRITES_CLUSTER
@@ -182,13 +196,14 @@ class TopologyOperation(OperationType[P]):
     verify_timeout_s = METADATA_TIMEOUT_S
 
 
-class DeclareExchange(TopologyOperation[DeclareExchangeParameters]):
+class DeclareExchange(TopologyOperation[DeclareExchangeParameters, DeclareExchangeResult]):
     """Declares a new exchange."""
 
     name: ClassVar[str] = "declare-exchange"
     title = gettext_lazy("Declare exchange")
     success_message = gettext_noop("Declared exchange %(name)s.")
     parameter_model = DeclareExchangeParameters
+    result_model = DeclareExchangeResult
     target_template = "{name}"
 
     def extra_access(self, row: models.Cluster, params: DeclareExchangeParameters) -> Iterator[Access]:
@@ -208,23 +223,26 @@ class DeclareExchange(TopologyOperation[DeclareExchangeParameters]):
         effects = [Effect("create", "exchange", params.vhost, params.name)]
         return Plan(lines, (), params.public_values(), params, effects=effects)
 
-    def run(self, cluster: Cluster, params: DeclareExchangeParameters, report: Report) -> dict[str, Any]:
+    def run(
+        self, cluster: Cluster, params: DeclareExchangeParameters, report: Report
+    ) -> DeclareExchangeResult:
         cluster.topology().declare_exchange(Exchange(**params.public_values()))
-        return {"vhost": params.vhost, "name": params.name}
+        return DeclareExchangeResult(vhost=params.vhost, name=params.name)
 
     def verify_result(
-        self, cluster: Cluster, params: DeclareExchangeParameters, result: Mapping[str, Any]
+        self, cluster: Cluster, params: DeclareExchangeParameters, result: DeclareExchangeResult
     ) -> Iterable[str]:
         return differences(params.name, _find_exchange(cluster, params), params.public_values())
 
 
-class DeleteExchange(TopologyOperation[ExchangeParameters]):
+class DeleteExchange(TopologyOperation[ExchangeParameters, NameResult]):
     """Deletes an exchange and its bindings."""
 
     name: ClassVar[str] = "delete-exchange"
     title = gettext_lazy("Delete exchange")
     success_message = gettext_noop("Deleted exchange %(name)s.")
     parameter_model = ExchangeParameters
+    result_model = NameResult
     target_template = "{name}"
 
     def _build_plan(
@@ -260,12 +278,12 @@ class DeleteExchange(TopologyOperation[ExchangeParameters]):
             warnings.insert(0, _delayed_loss_warning(lost))
         return Plan(tuple(lines), tuple(warnings), basis, params, effects=effects)
 
-    def run(self, cluster: Cluster, params: ExchangeParameters, report: Report) -> dict[str, Any]:
+    def run(self, cluster: Cluster, params: ExchangeParameters, report: Report) -> NameResult:
         cluster.topology().delete_exchange(params.vhost, params.name)
-        return {"name": params.name}
+        return NameResult(name=params.name)
 
     def verify_result(
-        self, cluster: Cluster, params: ExchangeParameters, result: Mapping[str, Any]
+        self, cluster: Cluster, params: ExchangeParameters, result: NameResult
     ) -> Iterable[str]:
         return verify_deleted(params.name, _find_exchange(cluster, params))
 
@@ -303,7 +321,7 @@ def _dependency_warnings(cluster: Cluster, vhost: str, name: str) -> list[str]:
     return warnings
 
 
-class Bind(TopologyOperation[BindingParameters]):
+class Bind(TopologyOperation[BindingParameters, BindingResult]):
     """Binds a queue or an exchange to an exchange."""
 
     name: ClassVar[str] = "bind"
@@ -311,6 +329,7 @@ class Bind(TopologyOperation[BindingParameters]):
     access = Access(reads=(CLUSTER,), writes=(CLUSTER,))  # a binding copies messages meant for any queue
     success_message = gettext_noop("Bound %(destination)s to %(source)s.")
     parameter_model = BindingParameters
+    result_model = BindingResult
     target_template = "{source} → {destination}"
 
     def _build_plan(
@@ -326,23 +345,24 @@ class Bind(TopologyOperation[BindingParameters]):
             effects += displacement_risks(cluster, params.vhost, [params.destination], 1, 1)
         return Plan(tuple(lines), (), params.public_values(), params, effects=effects)
 
-    def run(self, cluster: Cluster, params: BindingParameters, report: Report) -> dict[str, Any]:
+    def run(self, cluster: Cluster, params: BindingParameters, report: Report) -> BindingResult:
         cluster.topology().bind(params.binding)
-        return {"source": params.source, "destination": params.destination}
+        return BindingResult(source=params.source, destination=params.destination)
 
     def verify_result(
-        self, cluster: Cluster, params: BindingParameters, result: Mapping[str, Any]
+        self, cluster: Cluster, params: BindingParameters, result: BindingResult
     ) -> Iterable[str]:
         return differences(self.target(params), _find_binding(cluster, params), {})
 
 
-class Unbind(TopologyOperation[BindingParameters]):
+class Unbind(TopologyOperation[BindingParameters, BindingResult]):
     """Removes a binding."""
 
     name: ClassVar[str] = "unbind"
     title = gettext_lazy("Unbind")
     success_message = gettext_noop("Unbound %(destination)s from %(source)s.")
     parameter_model = BindingParameters
+    result_model = BindingResult
     target_template = "{source} → {destination}"
 
     def _build_plan(
@@ -371,12 +391,12 @@ class Unbind(TopologyOperation[BindingParameters]):
         effects += auto_delete_effects(cluster, [params.vhost])
         return Plan(tuple(lines), tuple(warnings), params.public_values(), params, effects=effects)
 
-    def run(self, cluster: Cluster, params: BindingParameters, report: Report) -> dict[str, Any]:
+    def run(self, cluster: Cluster, params: BindingParameters, report: Report) -> BindingResult:
         cluster.topology().unbind(params.binding)
-        return {"source": params.source, "destination": params.destination}
+        return BindingResult(source=params.source, destination=params.destination)
 
     def verify_result(
-        self, cluster: Cluster, params: BindingParameters, result: Mapping[str, Any]
+        self, cluster: Cluster, params: BindingParameters, result: BindingResult
     ) -> Iterable[str]:
         return verify_deleted(self.target(params), _find_binding(cluster, params))
 
@@ -385,7 +405,7 @@ MAX_LISTED_NAMES: Final = 5
 DISCARDING_KEYS: Final = ("max-length", "max-length-bytes", "message-ttl", "max-age", "delivery-limit")
 
 
-class SetPolicy(TopologyOperation[SetPolicyParameters]):
+class SetPolicy(TopologyOperation[SetPolicyParameters, NameResult]):
     """Creates or updates a policy. An update keeps every parameter and definition key that is omitted.
 
     A definition key with the value None is removed.
@@ -395,6 +415,7 @@ class SetPolicy(TopologyOperation[SetPolicyParameters]):
     title = gettext_lazy("Set policy")
     success_message = gettext_noop("Saved policy %(name)s.")
     parameter_model = SetPolicyParameters
+    result_model = NameResult
 
     def target(self, params: SetPolicyParameters) -> str:
         return queue_name(params.vhost, params.name)
@@ -440,12 +461,12 @@ class SetPolicy(TopologyOperation[SetPolicyParameters]):
             effects=effects,
         )
 
-    def run(self, cluster: Cluster, params: SetPolicyParameters, report: Report) -> dict[str, Any]:
+    def run(self, cluster: Cluster, params: SetPolicyParameters, report: Report) -> NameResult:
         cluster.administration().set_policy(params.policy)
-        return {"name": params.name}
+        return NameResult(name=params.name)
 
     def verify_result(
-        self, cluster: Cluster, params: SetPolicyParameters, result: Mapping[str, Any]
+        self, cluster: Cluster, params: SetPolicyParameters, result: NameResult
     ) -> Iterable[str]:
         stored = _find_policy(cluster.topology().policies(params.vhost), params)
         return differences(params.name, stored, params.public_values())
@@ -529,13 +550,14 @@ def _policy_warnings(
         ) % (", ".join(policy.name for policy in competing[:MAX_LISTED_NAMES]))
 
 
-class DeletePolicy(TopologyOperation[PolicyParameters]):
+class DeletePolicy(TopologyOperation[PolicyParameters, NameResult]):
     """Deletes a policy or an operator policy."""
 
     name: ClassVar[str] = "delete-policy"
     title = gettext_lazy("Delete policy")
     success_message = gettext_noop("Deleted policy %(name)s.")
     parameter_model = PolicyParameters
+    result_model = NameResult
 
     def target(self, params: PolicyParameters) -> str:
         return queue_name(params.vhost, params.name)
@@ -563,13 +585,11 @@ class DeletePolicy(TopologyOperation[PolicyParameters]):
         ]
         return Plan(tuple(lines), (), basis, params, effects=effects)
 
-    def run(self, cluster: Cluster, params: PolicyParameters, report: Report) -> dict[str, Any]:
+    def run(self, cluster: Cluster, params: PolicyParameters, report: Report) -> NameResult:
         cluster.administration().delete_policy(params.vhost, params.name, operator=params.operator)
-        return {"name": params.name}
+        return NameResult(name=params.name)
 
-    def verify_result(
-        self, cluster: Cluster, params: PolicyParameters, result: Mapping[str, Any]
-    ) -> Iterable[str]:
+    def verify_result(self, cluster: Cluster, params: PolicyParameters, result: NameResult) -> Iterable[str]:
         return verify_deleted(params.name, _find_policy(cluster.topology().policies(params.vhost), params))
 
 
@@ -585,8 +605,22 @@ class DelayedMessagesParameters(ExchangeParameters, QueuedMessageParameters):
         return self.vhost, self.name, DELAYED
 
 
+class DelayedMessagesResult(Result):
+    done: int
+    left: int
+    """The number of messages that were skipped because they are in flight."""
+
+
+class DelayedMessagesCursor(Cursor):
+    at: int | None = 0
+    """The next position, or None after the last message."""
+    done: int = 0
+    left: int = 0
+
+
 class ReleaseDelayed(
-    MessageOperation[DelayedMessagesParameters], BackgroundOperation[DelayedMessagesParameters]
+    MessageOperation[DelayedMessagesParameters, DelayedMessagesResult],
+    BackgroundOperation[DelayedMessagesParameters, DelayedMessagesResult, DelayedMessagesCursor],
 ):
     """Routes messages in a delayed exchange immediately, without waiting for their delay."""
 
@@ -595,6 +629,8 @@ class ReleaseDelayed(
     title = gettext_lazy("Release delayed messages")
     access = WRITES_CLUSTER
     parameter_model = DelayedMessagesParameters
+    result_model = DelayedMessagesResult
+    cursor_model = DelayedMessagesCursor
     can_be_partial = True
     verify_timeout_s = 5.0
 
@@ -610,7 +646,8 @@ class ReleaseDelayed(
             raise PreconditionFailed(delayed.unreadable_reason or _("This exchange has no delayed messages."))
         resolved = bind_selection(row, cluster, params)
         total = count_selection(cluster, resolved)
-        refuse_if("" if total.messages else _("None of the selected messages are in the queue anymore."))
+        if not total.messages:
+            raise PreconditionFailed(_("None of the selected messages are in the queue anymore."))
         resolved = resolved.replace(count=total.messages)
         lines, warnings = self.describe(plurals.messages(total.messages), params.name)
         effects = [Effect(self.action, "message", params.vhost, params.name, Count.estimated(resolved.count))]
@@ -633,11 +670,12 @@ class ReleaseDelayed(
         )
 
     def remaining_effects(
-        self, row: models.Cluster, cluster: Cluster, job: Job[DelayedMessagesParameters]
+        self,
+        row: models.Cluster,
+        cluster: Cluster,
+        job: Job[DelayedMessagesParameters, DelayedMessagesCursor],
     ) -> Iterable[Effect]:
-        return self.side_effects(
-            row, cluster, job.params.replace(count=job.params.count - job.cursor.get("done", 0))
-        )
+        return self.side_effects(row, cluster, job.params.replace(count=job.params.count - job.cursor.done))
 
     def describe(self, messages: str, exchange: str) -> tuple[tuple[str, ...], tuple[str, ...]]:
         """Return the description and the warnings that the user sees before confirming the operation."""
@@ -651,26 +689,27 @@ class ReleaseDelayed(
         )
 
     def steps(
-        self, cluster: Cluster, job: Job[DelayedMessagesParameters]
-    ) -> Generator[Step, None, dict[str, Any]]:
+        self, cluster: Cluster, job: Job[DelayedMessagesParameters, DelayedMessagesCursor]
+    ) -> Generator[Step[DelayedMessagesCursor], None, DelayedMessagesResult]:
         params = job.params
         selection = params.selection
-        position: int | None = job.cursor.get("at", 0)
-        done, left = job.cursor.get("done", 0), job.cursor.get("left", 0)
-        while position is not None:
+        cursor = job.cursor
+        while cursor.at is not None:
             batch = cluster.messages().release_delayed(
                 (params.vhost, params.name),
                 selection,
-                position,
+                cursor.at,
                 job.batch_size(MAX_BATCH_MESSAGES),
                 discard=self.action == "delete",
             )
-            position, done, left = batch.next_position, done + batch.count, left + sum(batch.skipped.values())
-            yield Step({"at": position, "done": done, "left": left}, done + left, params.count, batch.count)
-        return {"done": done, "left": left}
+            cursor.at = batch.next_position
+            cursor.done += batch.count
+            cursor.left += sum(batch.skipped.values())
+            yield Step(cursor, cursor.done + cursor.left, params.count, batch.count)
+        return DelayedMessagesResult(done=cursor.done, left=cursor.left)
 
     def verify_result(
-        self, cluster: Cluster, params: DelayedMessagesParameters, result: Mapping[str, Any]
+        self, cluster: Cluster, params: DelayedMessagesParameters, result: DelayedMessagesResult
     ) -> Iterable[str]:
         if waiting := count_selection(cluster, params).messages:
             yield _("%(queue)s still holds %(messages)s of the selection.") % {
@@ -678,15 +717,14 @@ class ReleaseDelayed(
                 "messages": plurals.messages(waiting),
             }
 
-    def summary(self, result: Mapping[str, Any]) -> str:
-        done, left = result.get("done", 0), result.get("left", 0)
-        text = ngettext("Released %s message.", "Released %s messages.", done) % f"{done:,}"
-        if left:
+    def summary(self, result: DelayedMessagesResult) -> str:
+        text = ngettext("Released %s message.", "Released %s messages.", result.done) % f"{result.done:,}"
+        if result.left:
             text += " " + ngettext(
                 "%s message is still in flight and will be routed automatically.",
                 "%s messages are still in flight and will be routed automatically.",
-                left,
-            ) % (f"{left:,}",)
+                result.left,
+            ) % (f"{result.left:,}",)
         return text
 
 
@@ -707,5 +745,5 @@ class DiscardDelayed(ReleaseDelayed):
             (_("Discarded messages are never delivered."),),
         )
 
-    def summary(self, result: Mapping[str, Any]) -> str:
-        return plurals.discarded(result.get("done", 0))
+    def summary(self, result: DelayedMessagesResult) -> str:
+        return plurals.discarded(result.done)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from typing import Annotated, Any, ClassVar, Final, TypeVar
 
 from pydantic import Field
@@ -20,6 +20,7 @@ from brokers.framework.operations.bulk import (
     MAX_BULK_QUEUES,
     Action,
     BulkOperation,
+    BulkResult,
     QueueActionResult,
     QueuesParameters,
     describe_queues,
@@ -137,18 +138,18 @@ class PauseQueues(TrafficControlOperation[PauseParameters]):
 
         return pause
 
-    def check(self, cluster: Cluster, params: PauseParameters, key: QueueKey, evidence: Any) -> str:
+    def check(self, cluster: Cluster, params: PauseParameters, key: QueueKey, evidence: Any) -> str | None:
         gate = _gate_of(cluster.recount(Queue(*key)))
         if gate.paused is None:
             has_ended = evidence is not None and evidence <= time.time()
-            return "" if has_ended else _("%s is not paused.") % queue_name(*key)
+            return None if has_ended else _("%s is not paused.") % queue_name(*key)
         actual = gate.paused_by, gate.pause_reason, gate.paused_until is None
         if actual != (params.paused_by, params.pause_reason, params.duration is None):
             return _("%s has a different pause than the one requested.") % queue_name(*key)
-        return ""
+        return None
 
-    def summary(self, result: Mapping[str, Any]) -> str:
-        return _("Paused %s.") % plurals.queues(result["done"])
+    def summary(self, result: BulkResult) -> str:
+        return _("Paused %s.") % plurals.queues(result.done)
 
 
 def _pause_lines(queues: Sequence[Queue], params: PauseParameters) -> Iterator[str]:
@@ -268,7 +269,7 @@ class ResumeQueues(TrafficControlOperation[ResumeParameters]):
 
         return resume
 
-    def check(self, cluster: Cluster, params: ResumeParameters, key: QueueKey, evidence: Any) -> str:
+    def check(self, cluster: Cluster, params: ResumeParameters, key: QueueKey, evidence: Any) -> str | None:
         queue = cluster.recount(Queue(*key))
         if queue.is_paused:
             return _("%s is still paused.") % queue_name(*key)
@@ -281,10 +282,10 @@ class ResumeQueues(TrafficControlOperation[ResumeParameters]):
         )
         if rate != params.delivery_rate and not has_ended:
             return _("%s does not have the requested rate limit.") % queue_name(*key)
-        return ""
+        return None
 
-    def summary(self, result: Mapping[str, Any]) -> str:
-        return _("Resumed %s.") % plurals.queues(result["done"])
+    def summary(self, result: BulkResult) -> str:
+        return _("Resumed %s.") % plurals.queues(result.done)
 
 
 def _can_resume(queue: Queue, params: ResumeParameters) -> bool:

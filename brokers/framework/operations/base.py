@@ -210,13 +210,7 @@ class OperationType(ABC, Generic[P, R]):
 
         That can be the partial result of a canceled or failed operation, or a result from another release.
         """
-        if not operation.result:
-            return None
-        try:
-            return self.result_model.load(operation.result)
-        except ValidationError as error:
-            logger.debug("operation %s has no complete result: %s", operation.pk, error)
-            return None
+        return self.result_model.load_or_none(operation.result)
 
     def target(self, params: P) -> str:
         """Return the name of the affected queue, node or other object.

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import hashlib
 from abc import abstractmethod
-from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
-from copy import deepcopy
-from dataclasses import asdict, dataclass, field
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from typing import Any, ClassVar, Final, NamedTuple, Self, TypeVar
 
 from django.utils.functional import Promise
@@ -29,6 +27,7 @@ from brokers.framework.operations.base import (
 )
 from brokers.framework.operations.parameters import Internal, Parameters, QueueKeys
 from brokers.framework.operations.readback import FinalProblem
+from brokers.framework.operations.results import Cursor, OmitIfEmpty, Result
 from brokers.framework.permissions.authorization import Access
 from brokers.system import clock
 from brokers.text import plurals
@@ -49,20 +48,19 @@ STATISTICS_TIMEOUT_S: Final = 15.0
 BACKGROUND_TYPE_SUFFIX: Final = "-many"
 
 
-@dataclass(slots=True)
-class Progress:
-    """The result of a bulk operation so far."""
-
+class BulkResult(Result):
     done: int = 0
     count: int | None = 0
-    failed: list[list[str]] = field(default_factory=list)
+    """The number of affected messages, or None if it is unknown."""
+    failed: list[tuple[str, str]] = Field(default=[])
     """The name and the error of each queue for which the broker rejected the request."""
-    unconfirmed: list[list[Any]] = field(default_factory=list)
+    unconfirmed: list[tuple[QueueKey, Any]] = Field(default=[])
     """The key and the ``QueueActionResult.evidence`` of each queue on which the change is not visible yet."""
 
-    @classmethod
-    def restore(cls, stored: Mapping[str, Any]) -> Progress:
-        return cls(**{name: deepcopy(stored[name]) for name in cls.__match_args__ if name in stored})
+
+class BulkCursor(BulkResult, Cursor):
+    at: OmitIfEmpty[int] = 0
+    """The index of the next queue."""
 
 
 class QueueActionResult(NamedTuple):
@@ -93,7 +91,7 @@ class QueuesParameters(Parameters):
 Queues = TypeVar("Queues", bound=QueuesParameters)
 
 
-class BulkOperation(OperationType[Queues]):
+class BulkOperation(OperationType[Queues, BulkResult]):
     """An operation that does the same to each of its ``queues``.
 
     Each queue is read back immediately after its change, before clients can undo it. ``verify_result`` repeats only
@@ -101,6 +99,7 @@ class BulkOperation(OperationType[Queues]):
     """
 
     access = WRITES_QUEUES
+    result_model = BulkResult
     verify_timeout_s = STATISTICS_TIMEOUT_S
     progress_message: ClassVar[str | Promise]
     """Progress text, with %s for the queue name."""
@@ -111,7 +110,7 @@ class BulkOperation(OperationType[Queues]):
     def queues(self, params: Queues) -> Sequence[QueueKey]:
         return queue_keys(params)
 
-    def executor_for(self, params: Queues) -> OperationType[Queues]:
+    def executor_for(self, params: Queues) -> OperationType[Queues, BulkResult]:
         return self if len(params.queues) <= MAX_INLINE_QUEUES else BackgroundBulkOperation(self)
 
     @abstractmethod
@@ -119,32 +118,33 @@ class BulkOperation(OperationType[Queues]):
         """Return the function that changes one queue. It raises ``ClusterError``."""
 
     @abstractmethod
-    def check(self, cluster: Cluster, params: Queues, key: QueueKey, evidence: Any) -> str:
+    def check(self, cluster: Cluster, params: Queues, key: QueueKey, evidence: Any) -> str | None:
         """Read one queue back, and return a sentence if the change is not visible. Raises ``ClusterError``."""
 
-    def problem(self, cluster: Cluster, params: Queues, key: Sequence[str], evidence: Any) -> str:
+    def problem(self, cluster: Cluster, params: Queues, key: QueueKey, evidence: Any) -> str | None:
         """Call ``check`` for one queue. Return a cluster error as text, so that other queues are still checked."""
-        vhost, name = key
         try:
-            return self.check(cluster, params, (vhost, name), evidence)
+            return self.check(cluster, params, key, evidence)
         except ClusterError as error:
             return _("%(queue)s could not be verified: %(error)s") % {
-                "queue": queue_name(vhost, name),
+                "queue": queue_name(*key),
                 "error": error,
             }
 
     def apply(
-        self, cluster: Cluster, params: Queues, action: Action, key: QueueKey, progress: Progress
+        self, cluster: Cluster, params: Queues, action: Action, key: QueueKey, progress: BulkResult
     ) -> None:
         """Change one queue, read it back and update ``progress``. Raises ``ClusterError``."""
         effect = action(key)
         progress.done += 1
         progress.count = total((progress.count, effect.messages))
         if self.problem(cluster, params, key, effect.evidence):
-            progress.unconfirmed.append([list(key), effect.evidence])
+            progress.unconfirmed.append((key, effect.evidence))
 
-    def run(self, cluster: Cluster, params: Queues, report: Report) -> dict[str, Any]:
-        keys, action, progress = queue_keys(params), self.prepare_action(cluster, params), Progress()
+    def run(self, cluster: Cluster, params: Queues, report: Report) -> BulkResult:
+        keys = queue_keys(params)
+        action = self.prepare_action(cluster, params)
+        progress = BulkResult()
         with cluster.batch():
             for number, key in enumerate(keys):
                 report(100 * number // len(keys), str(self.progress_message) % queue_name(*key))
@@ -153,27 +153,29 @@ class BulkOperation(OperationType[Queues]):
                 except ClusterError as error:
                     if len(keys) == 1:
                         raise
-                    progress.failed.append([queue_name(*key), str(error)])
-        return asdict(progress)
+                    progress.failed.append((queue_name(*key), str(error)))
+        return progress
 
-    def verify_result(self, cluster: Cluster, params: Queues, result: Mapping[str, Any]) -> Iterable[str]:
-        for name, reason in result["failed"]:
+    def verify_result(self, cluster: Cluster, params: Queues, result: BulkResult) -> Iterable[str]:
+        for name, reason in result.failed:
             yield FinalProblem(f"{name}: {reason.rstrip('.')}.")
         with cluster.batch():
-            problems = [self.problem(cluster, params, *entry) for entry in result["unconfirmed"]]
+            problems = [self.problem(cluster, params, *entry) for entry in result.unconfirmed]
         yield from filter(None, problems)
 
-    def has_partial_success(self, params: Queues, result: Mapping[str, Any], problems: Sequence[str]) -> bool:
+    def has_partial_success(self, params: Queues, result: BulkResult, problems: Sequence[str]) -> bool:
         return len(problems) < len(params.queues)
 
 
-class BackgroundBulkOperation(BackgroundOperation[Queues]):
+class BackgroundBulkOperation(BackgroundOperation[Queues, BulkResult, BulkCursor]):
     """Runs the bulk operation ``inner`` in a worker, so that it reports progress and can be canceled.
 
     The parameters and the result are those of ``inner``.
     """
 
     public = False
+    result_model = BulkResult
+    cursor_model = BulkCursor
     unit: ClassVar[str] = "queues"
     verify_timeout_s = STATISTICS_TIMEOUT_S
 
@@ -199,15 +201,17 @@ class BackgroundBulkOperation(BackgroundOperation[Queues]):
     def _build_plan(self, row: models.Cluster, cluster: Cluster, params: Queues) -> Plan[Queues]:
         return self.inner.plan(row, cluster, params)
 
-    def steps(self, cluster: Cluster, job: Job[Queues]) -> Generator[Step, None, dict[str, Any]]:
-        keys, action = queue_keys(job.params), self.inner.prepare_action(cluster, job.params)
-        position, progress, was_interrupted = (
-            int(job.cursor.get("at", 0)),
-            Progress.restore(job.cursor),
-            job.was_interrupted,
-        )
+    def steps(
+        self, cluster: Cluster, job: Job[Queues, BulkCursor]
+    ) -> Generator[Step[BulkCursor], None, BulkResult]:
+        keys = queue_keys(job.params)
+        action = self.inner.prepare_action(cluster, job.params)
+        progress = job.cursor
+        position = progress.at
+        was_interrupted = job.was_interrupted
         while position < len(keys):
-            start, stop = position, min(len(keys), position + job.batch_size(len(keys)))
+            start = position
+            stop = min(len(keys), position + job.batch_size(len(keys)))
             with cluster.batch():
                 self._recheck(cluster, job.params, progress)
                 started_at = clock.monotonic()
@@ -224,35 +228,34 @@ class BackgroundBulkOperation(BackgroundOperation[Queues]):
                         if was_interrupted and isinstance(error, NotFound):
                             progress.done += 1
                         else:
-                            progress.failed.append([queue_name(*keys[position]), str(error)])
+                            progress.failed.append((queue_name(*keys[position]), str(error)))
                     position += 1
-            cursor = {"at": position, **asdict(progress)}
+            progress.at = position
             yield Step(
-                cursor,
+                progress,
                 position,
                 len(keys),
                 position - start,
                 str(self.inner.progress_message) % queue_name(*keys[position - 1]),
             )
-        return asdict(progress)
+        return BulkResult(
+            done=progress.done, count=progress.count, failed=progress.failed, unconfirmed=progress.unconfirmed
+        )
 
-    def _recheck(self, cluster: Cluster, params: Queues, progress: Progress) -> None:
+    def _recheck(self, cluster: Cluster, params: Queues, progress: BulkResult) -> None:
         """Check the unconfirmed queues again, and remove those whose change is visible now."""
         recent = progress.unconfirmed[-MAX_RECHECKS_PER_STEP:]
         progress.unconfirmed[-MAX_RECHECKS_PER_STEP:] = [
             entry for entry in recent if self.inner.problem(cluster, params, *entry)
         ]
 
-    def partial_result(self, cursor: Mapping[str, Any]) -> dict[str, Any]:
-        return {**asdict(Progress()), **cursor}
-
-    def verify_result(self, cluster: Cluster, params: Queues, result: Mapping[str, Any]) -> Iterable[str]:
+    def verify_result(self, cluster: Cluster, params: Queues, result: BulkResult) -> Iterable[str]:
         return self.inner.verify_result(cluster, params, result)
 
-    def has_partial_success(self, params: Queues, result: Mapping[str, Any], problems: Sequence[str]) -> bool:
+    def has_partial_success(self, params: Queues, result: BulkResult, problems: Sequence[str]) -> bool:
         return self.inner.has_partial_success(params, result, problems)
 
-    def summary(self, result: Mapping[str, Any]) -> str:
+    def summary(self, result: BulkResult) -> str:
         return self.inner.summary(result)
 
 

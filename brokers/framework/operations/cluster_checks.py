@@ -6,18 +6,14 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import Final
 
 from brokers.adapters.interfaces.cluster import Cluster
-from brokers.domain.errors import RequestRejected
 from brokers.domain.types import Capability, ClusterUpdate, Node, Queue, QueueKey, Replica
 from brokers.framework.operations.base import PreconditionFailed
-from brokers.system import clock
 from brokers.text.naming import queue_name, replace_unprintable
 from brokers.text.translatable import format_plural
 from brokers.text.translatable import gettext as _
 
 POLL_INTERVAL_S: Final = 0.4
 """Interval between progress checks."""
-STALL_TIMEOUT_S: Final = 120.0
-"""Max time to wait without any progress."""
 ELECTION_TIMEOUT_S: Final = 15.0
 """Time for a queue to elect a leader, and for the other nodes to learn of it."""
 
@@ -43,23 +39,28 @@ def eligible_leaders(nodes: Iterable[Node], queue: Queue) -> list[Replica]:
     return [replica for replica in leader_candidates(queue) if replica.node not in drained]
 
 
-def transfer_refusal(queue: Queue) -> str:
-    """Return the reason why leadership cannot be transferred, or ``""`` if it can."""
+def check_can_transfer(queue: Queue) -> None:
+    """Raise ``PreconditionFailed`` if the queue's leadership cannot be transferred."""
     if not queue.replicated:
-        return _(
-            "This queue exists only in the memory of one node. Only durable queues have replicas to fail "
-            "over to."
+        raise PreconditionFailed(
+            _(
+                "This queue exists only in the memory of one node. Only durable queues have replicas to fail "
+                "over to."
+            )
         )
     if queue.leader is None:
-        return _(
-            "The queue has no leader, so there is no leadership to transfer. It will elect one automatically."
+        raise PreconditionFailed(
+            _(
+                "The queue has no leader, so there is no leadership to transfer. It will elect one automatically."
+            )
         )
     if not leader_candidates(queue):
-        return _("The queue has no other running replica to transfer leadership to. Start a node first.")
-    return ""
+        raise PreconditionFailed(
+            _("The queue has no other running replica to transfer leadership to. Start a node first.")
+        )
 
 
-def leadership_problem(cluster: Cluster, key: QueueKey, source: str | None, target: str | None) -> str:
+def leadership_problem(cluster: Cluster, key: QueueKey, source: str | None, target: str | None) -> str | None:
     """Return an error unless the leadership of a queue has moved from ``source`` to ``target`` (None: any node)."""
     queue, name = cluster.queue(*key), queue_name(*key)
     if queue.leader is None:
@@ -73,7 +74,7 @@ def leadership_problem(cluster: Cluster, key: QueueKey, source: str | None, targ
             "node": queue.leader,
             "target": target,
         }
-    return ""
+    return None
 
 
 def find_node(snapshot: ClusterUpdate, name: str | None) -> Node | None:
@@ -175,27 +176,6 @@ def memory_warning(queues: Sequence[Queue]) -> str:
         len(queues),
         example=format_queue_names(queues),
     )
-
-
-class StallDetector:
-    """Fails a wait that has stopped making progress."""
-
-    def __init__(self, description: str) -> None:
-        """``description`` names the stalled condition in the error message."""
-        self._description = description
-        self._last: object = None
-        self._since = clock.monotonic()
-
-    def observe(self, progress: object) -> None:
-        """Record ``progress``. Raises ``RequestRejected`` if it is unchanged for ``STALL_TIMEOUT_S``."""
-        now = clock.monotonic()
-        if progress != self._last:
-            self._last, self._since = progress, now
-        elif now - self._since > STALL_TIMEOUT_S:
-            raise RequestRejected(
-                _("%(condition)s for %(seconds)d s; timed out")
-                % {"condition": self._description, "seconds": STALL_TIMEOUT_S}
-            )
 
 
 class ReplicaManager:

@@ -6,12 +6,15 @@ Other releases read and write the same rows, so a field cannot be renamed, and a
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Mapping
 from typing import Annotated, Any, Self
 
-from pydantic import BaseModel, ConfigDict, Field, GetCoreSchemaHandler
+from pydantic import BaseModel, ConfigDict, Field, GetCoreSchemaHandler, ValidationError
 from pydantic_core import CoreSchema, core_schema
 from typing_extensions import TypeVar
+
+logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
@@ -48,6 +51,17 @@ class StoredModel(BaseModel):
         """
         return cls.model_validate(stored)
 
+    @classmethod
+    def load_or_none(cls, stored: Mapping[str, Any]) -> Self | None:
+        """Return None if ``stored`` is empty or does not match, so that a page can still show its operation."""
+        if not stored:
+            return None
+        try:
+            return cls.load(stored)
+        except ValidationError as error:
+            logger.debug("stored data is not a %s: %s", cls.__name__, error)
+            return None
+
     def as_json(self) -> dict[str, Any]:
         """Return a copy of the data in its stored form."""
         # Pydantic's JSON mode would corrupt lone surrogates, and drop the source of translatable text.
@@ -78,7 +92,7 @@ def _preserve_strings(schema: Any, model: type, handler: GetCoreSchemaHandler, v
 
 
 class Result(StoredModel):
-    """The result of an operation. The key ``problems`` is reserved for the verification."""
+    """The result of an operation. A failed verification stores its findings under the key ``problems``."""
 
 
 class Cursor(StoredModel):

@@ -83,12 +83,12 @@ class Command(ClusterCommand):
             run_and_report(self, operation, options.json)
         except Interrupted:
             raise CommandError("The drill was interrupted, and its fault was reverted.") from None
-        verdict = operation.result.get("verdict")
-        if verdict is not None and not verdict["met"]:
-            missed = [check for check in verdict["checks"] if not check["met"]]
-            details = "; ".join(
-                f"{check['label']}: {check['measured']} ({check['limit']})" for check in missed
-            )
+        result = kind.result_of(operation)
+        if result is None:
+            raise CommandError(f"The result of the drill cannot be read. See operation {operation.pk}.")
+        if result.verdict is not None and not result.verdict.met:
+            missed = [check for check in result.verdict.checks if not check.met]
+            details = "; ".join(f"{check.label}: {check.measured} ({check.limit})" for check in missed)
             raise CommandError(f"The objective was missed. {details}")
 
 

@@ -201,7 +201,7 @@ def test_destructive_operation_requires_reauthentication(
     api: Callable[..., ApiClient], fake: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(fake, "dead_letters", lambda: FakeDeadLetters(make_dead_letter(1)))
-    monkeypatch.setattr(fake, "signal_unsupported_reason", lambda node, fault: "")
+    monkeypatch.setattr(fake, "signal_unsupported_reason", lambda node, fault: None)
     fake.put(queue("orders.dead", ready=1))
     assert api("operate").post(OPERATIONS_URL, DISCARD).json()["error"]["code"] == "insufficient-scope"
     api_client = api("admin")

@@ -18,8 +18,9 @@ from brokers.domain.types import Fault as Signal
 from brokers.domain.types import Node, Replica
 from brokers.features.drills import stages as drill_stages
 from brokers.features.drills.evidence import Objective
-from brokers.features.drills.operations import Drill, aggregate_metrics
+from brokers.features.drills.operations import Drill
 from brokers.features.drills.probes import longest_gap
+from brokers.features.drills.results import DrillResult, StageResult
 from brokers.features.drills.stages import InjectedFault, StageProgress
 from brokers.framework.operations import worker
 from brokers.models import Cluster, Operation
@@ -34,7 +35,7 @@ CLUSTER_DRILL_URL = "/clusters/local/drills/new/"
 DRILLS_URL = "/clusters/local/drills/"
 OBJECTIVE_FORM = {"lost": "0", "unavailable_s": "5", "catch_up_s": ""}
 OBJECTIVE: dict[str, Any] = {"lost": 0, "unavailable_s": 5.0, "catch_up_s": None}
-RESULT = {
+RESULT: dict[str, Any] = {
     "confirmed": 900,
     "delivered": 900,
     "lost": 0,
@@ -46,6 +47,11 @@ RESULT = {
     "fault": "kill",
     "node": "node1",
     "leader": "node2",
+    "other_nodes_ms": None,
+    "stages": [],
+    "planned": 1,
+    "stopped": "",
+    "versions": {},
 }
 
 
@@ -66,7 +72,7 @@ def signals(fake: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> list[tuple[st
         sent.append((fault, node.name))
 
     monkeypatch.setattr(fake, "signal", signal)
-    monkeypatch.setattr(fake, "signal_unsupported_reason", lambda node, fault: "")
+    monkeypatch.setattr(fake, "signal_unsupported_reason", lambda node, fault: None)
     return sent
 
 
@@ -88,6 +94,8 @@ def stage_result(node: str, **overrides: Any) -> dict[str, Any]:
     return {
         "node": node,
         "fault": "pause",
+        "started": 0.0,
+        "ended": 9.0,
         "recovered": True,
         "problem": "",
         "catch_up_s": 1.5,
@@ -103,12 +111,12 @@ def stages(monkeypatch: pytest.MonkeyPatch) -> dict[str, dict[str, Any]]:
 
     def run(
         cluster: Any, node: str, kind: str, moved: Any, *, probe_other_nodes: bool
-    ) -> Generator[StageProgress, None, dict[str, Any]]:
+    ) -> Generator[StageProgress, None, StageResult]:
         fault = InjectedFault(node, 1000, kind, ("probed",))
         yield StageProgress(0, "making", fault)
         yield StageProgress(2, "doing", replace(fault, begun=True))
         yield StageProgress(4, "waiting", replace(fault, begun=True))
-        return results.get(node) or stage_result(node)
+        return StageResult.load(results.get(node) or stage_result(node))
 
     monkeypatch.setattr(drill_stages, "run", run)
     return results
@@ -350,22 +358,34 @@ def test_concurrent_second_drill_fails(row: Cluster, stages: Any, signals: list[
 
 def test_objective_verdicts() -> None:
     objective = Objective(0, 1.0, 2.0)
-    result = {**aggregate_metrics([stage_result("node1")]), "stopped": ""}
-    assert objective.verdict(result)["met"]
-    assert not Objective(0, 0.5, None).verdict(result)["met"]
-    assert not Objective(0, None, 1.0).verdict(result)["met"]
-    assert not objective.verdict(result | {"lost": 1})["met"]
-    assert Objective(1, None, None).verdict(result | {"lost": 1})["met"]
-    assert not objective.verdict(result | {"catch_up_s": None})["met"]
-    assert not Objective(0, None, None).verdict(result | {"stopped": "node1: gone"})["met"]
+
+    def is_met(objective: Objective, **changes: object) -> bool:
+        measured = {"unavailable_ms": 700.0, "catch_up_s": 1.5}
+        return objective.verdict(DrillResult.load(RESULT | measured | changes)).met
+
+    assert is_met(objective)
+    assert not is_met(Objective(0, 0.5, None))
+    assert not is_met(Objective(0, None, 1.0))
+    assert not is_met(objective, lost=1)
+    assert is_met(Objective(1, None, None), lost=1)
+    assert not is_met(objective, catch_up_s=None)
+    assert not is_met(Objective(0, None, None), stopped="node1: gone")
     assert objective.describe() == "no message lost, unavailable for at most 1 s, caught up within 2 s"
     for invalid in ((-1, None, None), (0, 0.0, None), (0, None, 1e9)):
         with pytest.raises(ValueError, match="time limit must be|may be lost must be"):
             Objective(*invalid)
 
 
+def test_drill_with_an_unreadable_result_is_listed_without_a_verdict(viewer: Client, row: Cluster) -> None:
+    drill = create_finished_drill(row, result=RESULT | {"stages": "of another release"})
+    assert f"operations/{drill.pk}/" in viewer.get(DRILLS_URL).content.decode()
+    (record,) = json.loads(viewer.get(f"{DRILLS_URL}{drill.pk}/evidence.json").content)["drills"]
+    assert record["verdict"] == "open"
+    assert record["result"]["stages"] == "of another release"
+
+
 def test_evidence_export(viewer: Client, row: Cluster) -> None:
-    verdict = Objective(**OBJECTIVE).verdict({**RESULT, "stopped": ""})
+    verdict = Objective(**OBJECTIVE).verdict(DrillResult.load(RESULT)).as_json()
     stage_results = [stage_result("node1"), stage_result("node2", problem="<b>late</b>")]
     drill = create_finished_drill(
         row,
@@ -414,11 +434,13 @@ def test_the_command_fails_when_the_objective_is_missed(
 
 
 def test_summary_and_gaps() -> None:
-    assert Drill().summary(RESULT) == (
+    assert Drill().summary(DrillResult.load(RESULT)) == (
         "Unavailable for 72 ms; 0 of 900 confirmed probes lost, 2 duplicated; "
         "all replicas caught up after 2 s."
     )
-    assert "not all replicas have caught up" in Drill().summary(RESULT | {"catch_up_s": None})
+    assert "not all replicas have caught up" in Drill().summary(
+        DrillResult.load(RESULT | {"catch_up_s": None})
+    )
     assert longest_gap([0.0, 5.0, 5.1, 5.4], 5.05) == 300.0
     assert longest_gap([0.0, 5.0], 4.0, 8.0) == 5000.0
     assert longest_gap([0.0, 5.0], 6.0, 13.0) == 8000.0

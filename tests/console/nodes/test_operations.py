@@ -15,9 +15,10 @@ from django.test import Client, override_settings
 from brokers.adapters.interfaces.nodes import Process
 from brokers.domain.errors import RequestRejected
 from brokers.domain.types import Queue, Replica
-from brokers.features.nodes.operations import membership
+from brokers.features.nodes.operations import maintenance, membership
 from brokers.framework.operations import OPERATION_TYPES, cluster_checks, runner, worker
 from brokers.framework.operations.base import BackgroundOperation, Job, Plan, Step
+from brokers.framework.operations.stalls import StallDetector, WaitingCursor
 from brokers.models import Cluster, Operation
 from monitoring.timeseries.live import CLUSTER, compute_metrics
 from mqconsole.audit.models import Event
@@ -107,7 +108,7 @@ def test_drain_fails_if_the_node_is_undrained_meanwhile(row: Cluster, fake: Fake
     kind = OPERATION_TYPES["drain"]
     assert isinstance(kind, BackgroundOperation)
     fake.put(node(1, connections=5))
-    steps = kind.steps(fake, Job(1, kind.load({"node": "node1", "clients": True})))
+    steps = kind.steps(fake, kind.new_job(kind.load({"node": "node1", "clients": True})))
     next(steps)
     assert "5 connections" in next(steps).note
     fake.node_control().undrain("node1")
@@ -117,13 +118,51 @@ def test_drain_fails_if_the_node_is_undrained_meanwhile(row: Cluster, fake: Fake
 
 def test_wait_without_progress_times_out(virtual_clock: VirtualClock) -> None:
     virtual_clock.freeze()
-    stall_timer = cluster_checks.StallDetector("it stands")
+    stall_timer = StallDetector(WaitingCursor(), "it stands")
     for progress, after_s in ((3, 0.0), (3, 100.0), (2, 19.0), (2, 111.0)):
         virtual_clock.advance(after_s)
         stall_timer.observe(progress)
     virtual_clock.advance(10.0)
     with pytest.raises(Exception, match="it stands for 120 s"):
         stall_timer.observe(2)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("name", "params", "timeout_s"),
+    [
+        ("drain", {"node": "node1", "clients": True}, 120),
+        ("restart", {"node": "node2"}, 120),
+        ("change-replicas", {"vhost": "/", "name": "hello", "add": "node4"}, 50),
+        ("remove-node", {"node": "node3"}, 50),
+        ("consolidate-nodes", {}, 50),
+    ],
+)
+def test_stalled_operation_times_out_across_slices(
+    row: Cluster,
+    fake: FakeCluster,
+    virtual_clock: VirtualClock,
+    monkeypatch: pytest.MonkeyPatch,
+    name: str,
+    params: dict[str, Any],
+    timeout_s: int,
+) -> None:
+    monkeypatch.setattr(membership, "CATCH_UP_TIMEOUT_S", 50.0)
+    monkeypatch.setattr(membership, "POLL_INTERVAL_S", 2.0)
+    monkeypatch.setattr(maintenance, "POLL_INTERVAL_S", 2.0)
+    fake.put(node(1, connections=5), node(4, amqp="10.0.0.2:5672"), node(5, amqp="10.0.0.3:5672"))
+    operation = runner.confirm(OPERATION_TYPES[name], row, plan(name, row, **params))
+    virtual_clock.freeze()
+    slices = 1
+    while worker.run_slice(operation.pk):
+        slices += 1
+        assert slices < 10, "the timeout does not expire"
+        virtual_clock.advance(3600)  # The time between two slices, as in a pause, is no stall.
+    operation.refresh_from_db()
+    assert operation.state == Operation.State.FAILED
+    assert f"for {timeout_s} s; timed out" in operation.error
+    assert slices >= timeout_s // worker.TIME_SLICE_S
+    assert "stall" not in str(operation.result)
 
 
 def test_rebalance_spreads_leaders_evenly(row: Cluster, fake: FakeCluster) -> None:
@@ -154,12 +193,12 @@ def test_new_replica_catches_up_before_the_old_one_is_removed(row: Cluster, fake
     assert "will transfer leadership first" in operation_plan.lines[1]
     kind = OPERATION_TYPES["change-replicas"]
     assert isinstance(kind, BackgroundOperation)
-    steps = kind.steps(fake, Job(1, operation_plan.params))
+    steps = kind.steps(fake, kind.new_job(operation_plan.params))
     assert next(steps).note == "node4 is catching up: 0 entries behind"
     hello = fake.queue("/", "hello")
     promoted = tuple(replace(r, role="follower") if r.node == "node4" else r for r in hello.replicas)
     fake.put(replace(hello, replicas=promoted))
-    assert dict(next(steps).cursor) == {"added": True}
+    assert next(steps).cursor.added
     with pytest.raises(StopIteration):
         next(steps)
     assert {r.node for r in fake.queue("/", "hello").replicas} == {"node2", "node3", "node4"}
@@ -193,9 +232,9 @@ def test_add_node_is_not_repeated_on_resume(row: Cluster, fake: FakeCluster) -> 
     assert isinstance(kind, BackgroundOperation)
     params = {"nodes": ["node1", "node2", "node3"]}
     resumed = list(
-        kind.steps(fake, Job(1, kind.load(params), {}, was_interrupted=True))
+        kind.steps(fake, Job(1, kind.load(params), kind.load_cursor({}), was_interrupted=True))
     )  # the worker crashed before it recorded node4
-    assert resumed[0].cursor == {"added": "node4"}
+    assert resumed[0].cursor.as_json() == {"added": "node4"}
     assert len(fake.nodes) == 4
 
 
@@ -208,15 +247,15 @@ def test_node_is_removed_after_its_replicas_have_moved(
     monkeypatch.setattr(cluster_checks.ReplicaManager, "is_voter", lambda self, key, node: True)
     kind = OPERATION_TYPES["remove-node"]
     assert isinstance(kind, BackgroundOperation)
-    steps = kind.steps(fake, Job(1, operation_plan.params))
+    steps = kind.steps(fake, kind.new_job(operation_plan.params))
     step: Step = next(steps)
-    while not step.cursor.get("batch"):
+    while not step.cursor.batch:
         step = next(steps)
     steps.close()  # another worker resumes with the same batch
-    assert step.cursor["batch"] == [
-        ["/", "hello", "node4"],
-        ["/", "orders", "node4"],
-        ["billing", "invoices", "node4"],
+    assert step.cursor.batch == [
+        ("/", "hello", "node4"),
+        ("/", "orders", "node4"),
+        ("billing", "invoices", "node4"),
     ]
     list(kind.steps(fake, Job(1, operation_plan.params, step.cursor, was_interrupted=True)))
     assert {n.name for n in fake.nodes.values()} == {"node1", "node2", "node4"}
@@ -224,11 +263,10 @@ def test_node_is_removed_after_its_replicas_have_moved(
 
 
 def test_a_removal_reports_replicas_that_no_node_could_take(row: Cluster, fake: FakeCluster) -> None:
-    kind = OPERATION_TYPES["remove-node"]
-    assert isinstance(kind, BackgroundOperation)
-    *_, last = kind.steps(fake, Job(1, plan("remove-node", row, node="node3").params))
+    operation = run_operation("remove-node", row, node="node3")
     assert all(len(q.replicas) == 2 for q in fake.queues.values())
-    assert "3 queues lost a replica" in kind.summary({"node": "node3", **last.cursor})
+    assert operation.result == {"node": "node3", "moved": 3, "shrunk": 3}
+    assert "3 queues lost a replica" in operation.step
 
 
 def test_consolidation_leaves_one_node_per_machine(
@@ -239,8 +277,8 @@ def test_consolidation_leaves_one_node_per_machine(
     monkeypatch.setattr(cluster_checks.ReplicaManager, "is_voter", lambda self, key, node: True)
     kind = OPERATION_TYPES["consolidate-nodes"]
     assert isinstance(kind, BackgroundOperation)
-    job = Job(1, plan("consolidate-nodes", row).params)
-    step = next(step for step in kind.steps(fake, job) if step.cursor["left"] == 1)
+    job = kind.new_job(plan("consolidate-nodes", row).params)
+    step = next(step for step in kind.steps(fake, job) if step.cursor.left == 1)
     list(kind.steps(fake, replace(job, cursor=step.cursor, was_interrupted=True)))  # another worker resumes
     assert {n.name for n in fake.nodes.values()} == {"node1", "node4", "node5"}
     assert all({r.node for r in q.replicas} == {"node1", "node4", "node5"} for q in fake.queues.values())
@@ -420,14 +458,14 @@ def test_restart_waits_for_a_new_process(row: Cluster, fake: FakeCluster) -> Non
     assert "3 connections will be closed with code 320" in operation_plan.lines[1]
     kind = OPERATION_TYPES["restart"]
     assert isinstance(kind, BackgroundOperation)
-    steps = kind.steps(fake, Job(1, operation_plan.params))
+    steps = kind.steps(fake, kind.new_job(operation_plan.params))
     next(steps)
     assert fake.node_control().restarted == ["node2"]
     assert next(steps).note == "node2 is transferring leadership and stopping"
     fake.put(node(2, pid=77))
     with pytest.raises(StopIteration):
         next(steps)
-    list(kind.steps(fake, Job(1, operation_plan.params, was_interrupted=True)))
+    list(kind.steps(fake, Job(1, operation_plan.params, kind.load_cursor({}), was_interrupted=True)))
     # not restarted again, because its PID has changed
     assert fake.node_control().restarted == ["node2"]
 

@@ -6,7 +6,7 @@ import os
 import subprocess
 import sys
 import threading
-from collections.abc import Callable, Generator, Mapping
+from collections.abc import Callable, Generator
 from datetime import timedelta
 from importlib import import_module
 from io import StringIO
@@ -27,6 +27,7 @@ from brokers.framework.db import leases
 from brokers.framework.operations import OPERATION_TYPES, runner, worker
 from brokers.framework.operations.base import WRITES_CLUSTER, BackgroundOperation, Job, Plan, Step
 from brokers.framework.operations.parameters import Parameters
+from brokers.framework.operations.results import Cursor, Result
 from brokers.management.common import run_operation
 from brokers.models import Operation
 from brokers.text.translatable import gettext
@@ -40,13 +41,23 @@ class CountingParameters(Parameters):
     to: int
 
 
-class CountingOperation(BackgroundOperation[CountingParameters]):
+class CountingResult(Result):
+    number: int
+
+
+class CountingCursor(Cursor):
+    number: int = 0
+
+
+class CountingOperation(BackgroundOperation[CountingParameters, CountingResult, CountingCursor]):
     """Counts to ``params.to`` and calls ``before_step`` before each number."""
 
     name: ClassVar[str] = "counting"
     access = WRITES_CLUSTER
     title: ClassVar[str] = "Count"
     parameter_model = CountingParameters
+    result_model = CountingResult
+    cursor_model = CountingCursor
     target_template = "{to}"
 
     def __init__(self) -> None:
@@ -61,21 +72,22 @@ class CountingOperation(BackgroundOperation[CountingParameters]):
     def verify_result(self, cluster: Any, params: Any, result: Any) -> list[str]:
         return []
 
-    def steps(self, cluster: Cluster, job: Job) -> Generator[Step, None, dict[str, Any]]:
+    def steps(self, cluster: Cluster, job: Job) -> Generator[Step[CountingCursor], None, CountingResult]:
         self.jobs.append(job)
-        number, to = job.cursor.get("number", 0), job.params.to
+        number = job.cursor.number
+        to = job.params.to
         try:
             while number < to:
                 self.before_step(number)
                 number += 1
                 self.counted.append(number)
-                yield Step({"number": number}, number, to, 1, f"at {number}")
+                yield Step(CountingCursor(number=number), number, to, 1, f"at {number}")
         finally:
             self.closed += 1
-        return {"number": number}
+        return CountingResult(number=number)
 
-    def summary(self, result: Mapping[str, Any]) -> str:
-        return f"Counted to {result['number']}."
+    def summary(self, result: CountingResult) -> str:
+        return f"Counted to {result.number}."
 
 
 @pytest.fixture
@@ -500,7 +512,7 @@ def test_cancel_stops_work_that_the_cluster_runs_on_its_own(
     def halt(cluster: Cluster, job: Job) -> None:
         if errors:
             raise errors.pop()
-        stopped.append(job.cursor)
+        stopped.append(job.cursor.as_json())
 
     monkeypatch.setattr(CountingOperation, "runs_on_cluster", True)
     monkeypatch.setattr(operation_type, "halt", halt)
@@ -526,3 +538,30 @@ def test_failure_reports_work_that_could_not_be_stopped(
     worker.run_slice(operation.pk)
     refresh(operation)
     assert (operation.state, operation.error) == ("failed", "The shovel is left.")
+
+
+@pytest.mark.parametrize("cursor", [{"number": "three"}, {"renamed": 3}])
+def test_unreadable_cursor_fails_the_operation_instead_of_restarting_it(
+    operation: Operation, operation_type: CountingOperation, cursor: dict[str, Any]
+) -> None:
+    Operation.objects.update(state="running", cursor=cursor, attempts=1)
+    assert not worker.run_slice(operation.pk)
+    assert refresh(operation).state == "failed"
+    assert operation.error.count(f"progress of this operation cannot be read ({next(iter(cursor))})") == 1
+    assert operation.cursor == cursor
+    assert operation_type.counted == []
+
+
+def test_paused_operation_with_an_unreadable_cursor_can_be_canceled(operation: Operation) -> None:
+    Operation.objects.update(state="paused", cursor={"number": "three"})
+    worker.cancel(operation)
+    assert refresh(operation).state == "cancelled"
+    assert operation.result == {}
+
+
+def test_cursor_with_an_additional_key_is_resumed(
+    operation: Operation, operation_type: CountingOperation
+) -> None:
+    Operation.objects.update(state="running", cursor={"number": 3, "newer": True})
+    worker.run_slice(operation.pk)
+    assert operation_type.counted == [4, 5]

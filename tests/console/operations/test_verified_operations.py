@@ -16,7 +16,9 @@ from brokers.adapters.interfaces.nodes import DrainStatus, Process
 from brokers.adapters.interfaces.topology import Binding, Exchange, PolicyRow, ResourceKind
 from brokers.domain.errors import RequestRejected
 from brokers.domain.types import DeliveryGate, LeadershipTransfer, QueueKey, Replica
-from brokers.framework.operations import OPERATION_TYPES, bulk, cluster_checks, runner, worker
+from brokers.features.nodes.operations import membership
+from brokers.features.nodes.operations.upgrade import UpgradeResult
+from brokers.framework.operations import OPERATION_TYPES, bulk, runner, stalls, worker
 from brokers.framework.operations.base import PreconditionFailed, with_secret
 from brokers.framework.operations.parameters import parse_parameters
 from brokers.management.common import run_operation
@@ -97,8 +99,8 @@ IGNORED_WRITES: Final[list[tuple[str, dict[str, Any], str, object]]] = [
 @pytest.fixture(autouse=True)
 def _broker(row: Cluster, fake: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """Give every operation something to change."""
-    # Each of the worker's time slices starts a new StallDetector, so only a timeout shorter than a slice expires.
-    monkeypatch.setattr(cluster_checks, "STALL_TIMEOUT_S", worker.TIME_SLICE_S / 10)
+    monkeypatch.setattr(stalls, "STALL_TIMEOUT_S", worker.TIME_SLICE_S / 10)  # Fewer polls are faster.
+    monkeypatch.setattr(membership, "CATCH_UP_TIMEOUT_S", stalls.STALL_TIMEOUT_S)
     thin = queue("thin", replicas=(Replica("node1", "leader", 0), Replica("node2", "follower", 0)))
     fake.put(queue("hello", ready=3, messages=3), queue("orders", ready=3, messages=3), thin)
     fake.topology().declare_exchange(Exchange("/", "news", "topic"))
@@ -180,7 +182,7 @@ def test_verification_does_not_read_confirmed_queues_again(row: Cluster, fake: F
     fake.set_unavailable("no node answers")
     assert not list(
         OPERATION_TYPES["purge-many"].verify_result(
-            fake, OPERATION_TYPES["purge-many"].load(operation.params), operation.result
+            fake, OPERATION_TYPES["purge-many"].load(operation.params), bulk.BulkResult.load(operation.result)
         )
     )
 
@@ -207,7 +209,7 @@ def test_drain_fails_if_no_replica_takes_over(row: Cluster, fake: FakeCluster) -
 def test_upgrade_verifies_the_version_of_every_node(fake: FakeCluster) -> None:
     fake.put(node(1, version="0.2.0"), node(2, state="down"))
     problems = OPERATION_TYPES["upgrade"].verify_result(
-        fake, OPERATION_TYPES["upgrade"].load({"machines": []}), {"version": "0.2.0"}
+        fake, OPERATION_TYPES["upgrade"].load({"machines": []}), UpgradeResult(done=0, version="0.2.0")
     )
     assert list(problems) == ["node2 is not running.", 'node3: version is "0.1.0" instead of "0.2.0".']
 

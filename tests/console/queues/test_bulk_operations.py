@@ -14,7 +14,7 @@ from brokers.domain.types import QueueKey
 from brokers.features.queues.operations import Purge
 from brokers.framework.operations import worker
 from brokers.framework.operations.base import Job
-from brokers.framework.operations.bulk import Action, BackgroundBulkOperation, QueueActionResult
+from brokers.framework.operations.bulk import Action, BackgroundBulkOperation, BulkCursor, QueueActionResult
 from brokers.models import Cluster, Operation
 from tests.console.fakes.cluster import FakeCluster, queue
 
@@ -115,8 +115,10 @@ def test_failures_are_counted_and_missing_queue_counts_as_done_on_retry(fake: Fa
     params = {"queues": [["/", name] for name in "abc"]}
     for was_interrupted, done, problem_count in ((False, 1, 2), (True, 2, 1)):
         kind = BackgroundBulkOperation(_StubPurge(purge_queue))
-        steps = list(_run_steps(kind, fake, Job(1, kind.load(params), was_interrupted=was_interrupted)))
-        assert steps[-1]["done"] == done
+        steps = list(
+            _run_steps(kind, fake, Job(1, kind.load(params), BulkCursor(), was_interrupted=was_interrupted))
+        )
+        assert steps[-1].done == done
         assert len(list(kind.verify_result(fake, kind.load(params), steps[-1]))) == problem_count
 
 
@@ -132,16 +134,14 @@ def test_operation_resumes_at_the_same_queue_after_an_outage(fake: FakeCluster) 
         BackgroundBulkOperation(_StubPurge(purge_queue)),
         {"queues": [["/", name] for name in "abc"]},
     )
-    steps = kind.steps(fake, Job(1, kind.load(params)))
+    steps = kind.steps(fake, kind.new_job(kind.load(params)))
     first = next(steps)
-    assert first.cursor["at"] == 1
+    assert first.cursor.at == 1
     with pytest.raises(ClusterUnavailable):
         next(steps)
     outage.clear()
     assert (
-        list(_run_steps(kind, fake, Job(1, kind.load(params), first.cursor, was_interrupted=True)))[-1][
-            "count"
-        ]
+        list(_run_steps(kind, fake, Job(1, kind.load(params), first.cursor, was_interrupted=True)))[-1].count
         == 3
     )
 
@@ -153,8 +153,8 @@ class _StubPurge(Purge):
     def prepare_action(self, cluster: object, params: object) -> Action:
         return lambda key: QueueActionResult(self._callback(key))
 
-    def check(self, cluster: object, params: object, key: QueueKey, evidence: object) -> str:
-        return ""
+    def check(self, cluster: object, params: object, key: QueueKey, evidence: object) -> None:
+        return None
 
 
 def _run_steps(kind: BackgroundBulkOperation, cluster: FakeCluster, job: Job) -> list[Any]:

@@ -19,9 +19,11 @@ from brokers.features.readiness import locations
 from brokers.features.readiness.collection import collect_facts
 from brokers.features.readiness.facts import Place
 from brokers.features.readiness.locations import Locator
+from brokers.features.standby.operations.rehearse import RehearsalResult
 from brokers.models import Backup, BackupSchedule, Cluster, Operation
 from brokers.system import hardware
 from monitoring.timeseries.backups import backup_metrics
+from tests.console.drills.test_drills import RESULT as DRILL_RESULT
 from tests.console.fakes.cluster import FakeCluster, node, queue
 from tests.console.fakes.content import FakeContent, run_to_success
 from tests.console.fakes.standby import FakeStandby, other_site, standby_site
@@ -97,7 +99,7 @@ def test_a_failed_drill_counts_until_it_is_repeated(row: Cluster) -> None:
         ("kill", "node2", 0, False),
         ("kill", "node1", 0, True),
     ):
-        result = {"lost": lost, "stopped": "", "unavailable_ms": 500}
+        result = DRILL_RESULT | {"lost": lost}
         row.operations.create(
             kind="drill", state="done", params={"fault": fault, "nodes": [name]}, result=result
         )
@@ -164,7 +166,10 @@ def test_a_standby_on_the_same_machine(row: Cluster, fake: FakeCluster, viewer: 
     standby = fake.standby()
     assert isinstance(standby, FakeStandby)
     standby.current = standby_site(other_site=other_site(addresses=("127.0.0.1:25672",)))
-    row.operations.create(kind="standby-rehearse", state="done", result={"promotion_s": 0.3})
+    result = RehearsalResult(
+        recovery_point_s=0, promotion_s=0.3, lag_limit_wait_s=0, copy_s=1, queues=0, messages=0, problems=[]
+    )
+    row.operations.create(kind="standby-rehearse", state="done", result=result.as_json())
     assert collect_facts(row).evidence["standby"].seconds == 0.3
     standby.current = replace(standby.current, role="primary", is_active=True)
     assert not collect_facts(row).evidence

@@ -141,7 +141,7 @@ def test_which_operations_require_reauthentication(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     fake.put(queue(KEY[1], ready=2))
-    monkeypatch.setattr(fake, "signal_unsupported_reason", lambda node, fault: "")
+    monkeypatch.setattr(fake, "signal_unsupported_reason", lambda node, fault: None)
     age_authentication(operator, 301)
     assert (b"Re-authenticate" in operator.post(path, form).content) == is_required
 

@@ -6,7 +6,7 @@ import os
 import subprocess
 import sys
 import threading
-from collections.abc import Generator, Iterator, Mapping
+from collections.abc import Generator, Iterator
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from typing import Any
 
@@ -22,6 +22,7 @@ from brokers.domain.errors import ClusterError, RequestRejected
 from brokers.framework.operations import OPERATION_TYPES, runner, worker
 from brokers.framework.operations.base import WRITES_CLUSTER, BackgroundOperation, Job, Plan, Step
 from brokers.framework.operations.parameters import Parameters
+from brokers.framework.operations.results import Cursor, Result
 from brokers.framework.ui.operation_dialog import plan_fingerprint
 from brokers.models import Cluster, Operation
 from brokers.system import trace_context
@@ -94,13 +95,23 @@ class CountParameters(Parameters):
     fails: bool = False
 
 
-class CountOperation(BackgroundOperation[CountParameters]):
+class CountResult(Result):
+    counted: int
+
+
+class CountCursor(Cursor):
+    at: int = 0
+
+
+class CountOperation(BackgroundOperation[CountParameters, CountResult, CountCursor]):
     """Runs three steps. The last one fails if ``fails`` is set."""
 
     name = "count"
     access = WRITES_CLUSTER
     title = "Count"
     parameter_model = CountParameters
+    result_model = CountResult
+    cursor_model = CountCursor
 
     def _build_plan(self, row: Cluster, cluster: Port, params: CountParameters) -> Plan:
         return Plan(lines=("It counts.",))
@@ -108,14 +119,14 @@ class CountOperation(BackgroundOperation[CountParameters]):
     def verify_result(self, cluster: Any, params: Any, result: Any) -> list[str]:
         return []
 
-    def steps(self, cluster: Port, job: Job) -> Generator[Step, None, dict[str, Any]]:
+    def steps(self, cluster: Port, job: Job) -> Generator[Step[CountCursor], None, CountResult]:
         for number in range(1, 4):
             if number == 3 and job.params.fails:
                 raise RequestRejected("three is too many")
-            yield Step({"at": number}, number, 3, note=f"counted {number}")
-        return {"counted": 3}
+            yield Step(CountCursor(at=number), number, 3, note=f"counted {number}")
+        return CountResult(counted=3)
 
-    def summary(self, result: Mapping[str, Any]) -> str:
+    def summary(self, result: CountResult) -> str:
         return "counted"
 
 

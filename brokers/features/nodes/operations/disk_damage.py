@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextvars import copy_context
 from functools import partial
-from typing import Any, ClassVar, Final
+from typing import ClassVar, Final
 
 from pydantic import Field
 
@@ -28,6 +28,7 @@ from brokers.framework.operations.base import (
 from brokers.framework.operations.cluster_checks import ELECTION_TIMEOUT_S, require_node
 from brokers.framework.operations.parameters import NodeParameters, QueueParameters
 from brokers.framework.operations.readback import METADATA_TIMEOUT_S
+from brokers.framework.operations.results import Result
 from brokers.framework.permissions.authorization import Access
 from brokers.text.formatting import format_utc
 from brokers.text.naming import queue_name
@@ -37,7 +38,12 @@ from brokers.text.translatable import gettext_lazy, gettext_noop, join_texts
 REPORT_INTERVAL_S: Final = 10.0
 
 
-class ScanDisk(OperationType[NodeParameters]):
+class ScanDiskResult(Result):
+    node: str
+    previous_scan_at: float | None
+
+
+class ScanDisk(OperationType[NodeParameters, ScanDiskResult]):
     """Starts the background scan that verifies a node's log and snapshots."""
 
     name: ClassVar[str] = "scan-disk"
@@ -45,6 +51,7 @@ class ScanDisk(OperationType[NodeParameters]):
     access = WRITES_CLUSTER
     required_capability = "repair_disk"
     parameter_model = NodeParameters
+    result_model = ScanDiskResult
     target_template = "{node}"
     success_message = gettext_noop("Started the disk scan of %(node)s. The Nodes page shows its progress.")
     verify_timeout_s = METADATA_TIMEOUT_S
@@ -60,16 +67,16 @@ class ScanDisk(OperationType[NodeParameters]):
         )
         return Plan(lines, params=params, effects=[Effect("read", "node", name=params.node)])
 
-    def run(self, cluster: Cluster, params: NodeParameters, report: Report) -> dict[str, Any]:
+    def run(self, cluster: Cluster, params: NodeParameters, report: Report) -> ScanDiskResult:
         previous_scan_at = require_node(cluster.status(), params.node).scan_finished_at
         cluster.node_control().start_disk_scan(params.node)
-        return {"node": params.node, "previous_scan_at": previous_scan_at}
+        return ScanDiskResult(node=params.node, previous_scan_at=previous_scan_at)
 
     def verify_result(
-        self, cluster: Cluster, params: NodeParameters, result: Mapping[str, Any]
+        self, cluster: Cluster, params: NodeParameters, result: ScanDiskResult
     ) -> Iterable[str]:
         node = require_node(cluster.status(), params.node)
-        if node.scan_progress is None and node.scan_finished_at == result["previous_scan_at"]:
+        if node.scan_progress is None and node.scan_finished_at == result.previous_scan_at:
             yield _("%s has not started a disk scan.") % params.node
 
 
@@ -88,7 +95,14 @@ class SalvageParameters(QueueParameters):
         return (self.vhost, self.name, "delayed") if self.delayed else (self.vhost, self.name)
 
 
-class SalvageQueue(QueueOperation[SalvageParameters]):
+class SalvageResult(Result):
+    salvaged: int
+    lost: int
+    exact: bool
+    """False if ``lost`` is a lower bound."""
+
+
+class SalvageQueue(QueueOperation[SalvageParameters, SalvageResult]):
     """Rebuilds a queue that is fenced for data loss from its intact messages."""
 
     name: ClassVar[str] = "salvage-queue"
@@ -96,6 +110,7 @@ class SalvageQueue(QueueOperation[SalvageParameters]):
     access = WRITES_QUEUES
     required_capability = "repair_disk"
     parameter_model = SalvageParameters
+    result_model = SalvageResult
     verify_timeout_s = ELECTION_TIMEOUT_S
 
     def extra_access(self, row: models.Cluster, params: SalvageParameters) -> Iterator[Access]:
@@ -107,7 +122,7 @@ class SalvageQueue(QueueOperation[SalvageParameters]):
     ) -> Plan[SalvageParameters]:
         return plan_salvage(cluster, params)
 
-    def run(self, cluster: Cluster, params: SalvageParameters, report: Report) -> dict[str, Any]:
+    def run(self, cluster: Cluster, params: SalvageParameters, report: Report) -> SalvageResult:
         salvage = partial(
             cluster.node_control().salvage_queue, params.source, dry_run=False, force=params.force
         )
@@ -118,19 +133,21 @@ class SalvageQueue(QueueOperation[SalvageParameters]):
                 report(10, _("copying the intact messages"))
                 wait([call], REPORT_INTERVAL_S)
         result = call.result()
-        return {"salvaged": result.salvaged_messages, "lost": result.lost_messages, "exact": result.is_exact}
+        return SalvageResult(
+            salvaged=result.salvaged_messages, lost=result.lost_messages, exact=result.is_exact
+        )
 
     def verify_result(
-        self, cluster: Cluster, params: SalvageParameters, result: Mapping[str, Any]
+        self, cluster: Cluster, params: SalvageParameters, result: SalvageResult
     ) -> Iterable[str]:
         is_damaged = cluster.node_control().queue_damage(params.source) is not None
         if is_damaged or not (params.delayed or cluster.queue_status(params.vhost, params.name).led):
             yield _("%s is still unavailable.") % self.target(params)
 
-    def summary(self, result: Mapping[str, Any]) -> str:
+    def summary(self, result: SalvageResult) -> str:
         return _("Messages salvaged: %(salvaged)s. Messages lost: %(lost)s.") % {
-            "salvaged": f"{result['salvaged']:,}",
-            "lost": _format_loss(result["lost"], result["exact"]),
+            "salvaged": f"{result.salvaged:,}",
+            "lost": _format_loss(result.lost, result.exact),
         }
 
 

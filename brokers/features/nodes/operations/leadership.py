@@ -31,9 +31,9 @@ from brokers.framework.operations.base import (
 from brokers.framework.operations.cluster_checks import (
     ELECTION_TIMEOUT_S,
     POLL_INTERVAL_S,
+    check_can_transfer,
     eligible_leaders,
     leadership_problem,
-    transfer_refusal,
 )
 from brokers.framework.operations.parameters import Name, Parameters, QueueParameters
 from brokers.framework.operations.readback import METADATA_TIMEOUT_S, differences
@@ -81,9 +81,8 @@ class Failover(QueueOperation[FailoverParameters, FailoverResult]):
         queue = cluster.queue(params.vhost, params.name)
         basis = {"leader": queue.leader, "term": queue.term}
         candidates = eligible_leaders(cluster.status().nodes, queue)
-        refuse_if(
-            cluster.unsupported_capabilities_for(queue).get("transfer_leadership") or transfer_refusal(queue)
-        )
+        refuse_if(cluster.unsupported_capabilities_for(queue).get("transfer_leadership"))
+        check_can_transfer(queue)
         if not candidates:
             raise PreconditionFailed(
                 _("The other replicas are on drained nodes. Return a node to service first.")

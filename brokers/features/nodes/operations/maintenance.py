@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterable, Iterator, Mapping
+from collections.abc import Generator, Iterable, Iterator
 from dataclasses import replace
-from typing import Any, ClassVar, Final
+from typing import ClassVar, Final
 
 from pydantic import Field
 
@@ -23,12 +23,10 @@ from brokers.framework.operations.base import (
     PreconditionFailed,
     Report,
     Step,
-    refuse_if,
 )
 from brokers.framework.operations.cluster_checks import (
     ELECTION_TIMEOUT_S,
     POLL_INTERVAL_S,
-    StallDetector,
     eligible_nodes,
     find_node,
     format_queue_names,
@@ -42,7 +40,9 @@ from brokers.framework.operations.cluster_checks import (
     unavailable_queue_warnings,
 )
 from brokers.framework.operations.parameters import Internal, NodeParameters
+from brokers.framework.operations.results import OmitIfEmpty, OmitIfNone, Result
 from brokers.framework.operations.side_effects import disconnection_effects, node_loss_effects
+from brokers.framework.operations.stalls import StallDetector, WaitingCursor
 from brokers.system import clock
 from brokers.system.polling import Poller
 from brokers.text.formatting import duration
@@ -59,7 +59,21 @@ class DrainNodeParameters(NodeParameters):
     )
 
 
-class DrainNode(BackgroundOperation[DrainNodeParameters]):
+class DrainResult(Result):
+    node: str
+    moved: int
+    stuck: int
+    connections: int
+
+
+class DrainCursor(WaitingCursor):
+    """The numbers of leaders and connections at the start. They are None until the drain has begun."""
+
+    led: OmitIfNone[int] = None
+    connections: OmitIfNone[int] = None
+
+
+class DrainNode(BackgroundOperation[DrainNodeParameters, DrainResult, DrainCursor]):
     """Puts a node in maintenance mode: transfers its leadership and optionally closes its connections."""
 
     name: ClassVar[str] = "drain"
@@ -67,6 +81,8 @@ class DrainNode(BackgroundOperation[DrainNodeParameters]):
     access = WRITES_CLUSTER
     required_capability = "drain"
     parameter_model = DrainNodeParameters
+    result_model = DrainResult
+    cursor_model = DrainCursor
     target_template = "{node}"
     verify_timeout_s = ELECTION_TIMEOUT_S
     unit: ClassVar[str] = ""
@@ -76,7 +92,7 @@ class DrainNode(BackgroundOperation[DrainNodeParameters]):
     ) -> Plan[DrainNodeParameters]:
         snapshot, name = cluster.status(), params.node
         node = require_node(snapshot, name)
-        refuse_if(_drain_refusal(snapshot, node))
+        _check_can_drain(snapshot, node)
         stops_replicas = cluster.node_control().drain_stops_replicas
         clients = params.clients or stops_replicas
         resolved = params.replace(clients=clients)
@@ -94,20 +110,26 @@ class DrainNode(BackgroundOperation[DrainNodeParameters]):
         return disconnection_effects(cluster.snapshot().queues, params.node) if params.clients else ()
 
     def remaining_effects(
-        self, row: models.Cluster, cluster: Cluster, job: Job[DrainNodeParameters]
+        self, row: models.Cluster, cluster: Cluster, job: Job[DrainNodeParameters, DrainCursor]
     ) -> Iterable[Effect]:
         """Return none once the drain has begun. A refusal could not stop it, and would leave the node drained."""
-        return () if job.cursor else self.side_effects(row, cluster, job.params)
+        return () if job.cursor.led is not None else self.side_effects(row, cluster, job.params)
 
-    def steps(self, cluster: Cluster, job: Job[DrainNodeParameters]) -> Generator[Step, None, dict[str, Any]]:
-        nodes, name, clients = cluster.node_control(), job.params.node, job.params.clients
-        start = dict(job.cursor)
-        if not start:
+    def steps(
+        self, cluster: Cluster, job: Job[DrainNodeParameters, DrainCursor]
+    ) -> Generator[Step[DrainCursor], None, DrainResult]:
+        nodes = cluster.node_control()
+        name = job.params.node
+        clients = job.params.clients
+        cursor = job.cursor
+        is_resumed = cursor.led is not None
+        if not is_resumed:
             before = nodes.drain_status(name)
-            start = {"led": before.leaders, "connections": before.connections}
-            yield _drain_step(nodes.drain(name, close_clients=clients), start)
-        stall_detector = StallDetector(_("%s is draining but has transferred no leadership") % name)
-        poller = Poller(POLL_INTERVAL_S, is_resumed=bool(job.cursor))
+            cursor.led = before.leaders
+            cursor.connections = before.connections
+            yield _drain_step(nodes.drain(name, close_clients=clients), cursor)
+        stall_detector = StallDetector(cursor, _("%s is draining but has transferred no leadership") % name)
+        poller = Poller(POLL_INTERVAL_S, is_resumed=is_resumed)
         while True:
             status = nodes.drain_status(name)
             if not status.draining:
@@ -115,13 +137,16 @@ class DrainNode(BackgroundOperation[DrainNodeParameters]):
                     _("%s was returned to service or restarted before the drain finished") % name
                 )
             if status.done and not (clients and status.connections):
-                return _drain_result(status, start)
+                return _drain_result(status, cursor)
             stall_detector.observe((status.leaders, status.connections))
-            yield _drain_step(status, start)
+            yield _drain_step(status, cursor)
             poller.sleep()
 
+    def partial_result(self, cursor: DrainCursor) -> DrainCursor:
+        return cursor.without_stall()
+
     def verify_result(
-        self, cluster: Cluster, params: DrainNodeParameters, result: Mapping[str, Any]
+        self, cluster: Cluster, params: DrainNodeParameters, result: DrainResult
     ) -> Iterable[str]:
         node = params.node
         status = cluster.node_control().drain_status(node)
@@ -135,23 +160,27 @@ class DrainNode(BackgroundOperation[DrainNodeParameters]):
             if queue.leader is None and 2 * queue.online_replica_count > len(queue.replicas):
                 yield _("%s has no leader.") % queue_name(*queue.key)
 
-    def summary(self, result: Mapping[str, Any]) -> str:
+    def summary(self, result: DrainResult) -> str:
         text = format_plural(
             "Drained %(node)s and transferred leadership of %(count)s queue.",
             "Drained %(node)s and transferred leadership of %(count)s queues.",
-            result["moved"],
-            node=result["node"],
+            result.moved,
+            node=result.node,
         )
-        if result["stuck"]:
+        if result.stuck:
             text += " " + format_plural(
                 "Leadership of %(count)s queue could not be transferred.",
                 "Leadership of %(count)s queues could not be transferred.",
-                result["stuck"],
+                result.stuck,
             )
         return str(text)
 
 
-class ReturnNodeToService(OperationType[NodeParameters]):
+class NodeResult(Result):
+    node: str
+
+
+class ReturnNodeToService(OperationType[NodeParameters, NodeResult]):
     """Takes a node out of maintenance mode."""
 
     name: ClassVar[str] = "undrain"
@@ -160,6 +189,7 @@ class ReturnNodeToService(OperationType[NodeParameters]):
     access = WRITES_CLUSTER
     required_capability = "drain"
     parameter_model = NodeParameters
+    result_model = NodeResult
     target_template = "{node}"
     verify_timeout_s = ELECTION_TIMEOUT_S
 
@@ -181,27 +211,29 @@ class ReturnNodeToService(OperationType[NodeParameters]):
         effects = [Effect("resume", "node", name=name)]
         return Plan(tuple(lines), tuple(warnings), {"state": node.state}, params, effects=effects)
 
-    def run(self, cluster: Cluster, params: NodeParameters, report: Report) -> dict[str, Any]:
+    def run(self, cluster: Cluster, params: NodeParameters, report: Report) -> NodeResult:
         cluster.node_control().undrain(params.node)
-        return {"node": params.node}
+        return NodeResult(node=params.node)
 
-    def verify_result(
-        self, cluster: Cluster, params: NodeParameters, result: Mapping[str, Any]
-    ) -> Iterable[str]:
+    def verify_result(self, cluster: Cluster, params: NodeParameters, result: NodeResult) -> Iterable[str]:
         if cluster.node_control().drain_status(params.node).draining:
             yield _("%s is still in maintenance mode.") % params.node
 
 
-def _drain_refusal(snapshot: ClusterUpdate, node: Node) -> str:
+def _check_can_drain(snapshot: ClusterUpdate, node: Node) -> None:
     if node.state == "draining":
-        return _("%s is already drained. Return it to service after the maintenance.") % node.name
-    if not node.running:
-        return _("%s is not running, so it has no leadership to transfer.") % node.name
-    if not eligible_nodes(snapshot, node.name):
-        return _(
-            "All other nodes are down or drained, so none can take over. Start one or return one to service first."
+        raise PreconditionFailed(
+            _("%s is already drained. Return it to service after the maintenance.") % node.name
         )
-    return ""
+    if not node.running:
+        raise PreconditionFailed(_("%s is not running, so it has no leadership to transfer.") % node.name)
+    if not eligible_nodes(snapshot, node.name):
+        raise PreconditionFailed(
+            _(
+                "All other nodes are down or drained, so none can take over. Start one or return one to "
+                "service first."
+            )
+        )
 
 
 def _drain_lines(snapshot: ClusterUpdate, name: str, clients: bool, stops_replicas: bool) -> Iterator[str]:
@@ -295,27 +327,38 @@ def _drain_warnings(snapshot: ClusterUpdate, name: str, stops_replicas: bool) ->
         yield _("Already down: %s.") % ", ".join(down)
 
 
-def _drain_step(status: DrainStatus, start: Mapping[str, int]) -> Step:
+def _drain_step(status: DrainStatus, cursor: DrainCursor) -> Step[DrainCursor]:
     """Return the drain's progress, measured by the queue leaders and connections left on the node."""
-    led, connections = max(start["led"], status.leaders), max(start["connections"], status.connections)
+    led = max(cursor.led or 0, status.leaders)
+    connections = max(cursor.connections or 0, status.connections)
     remaining = status.leaders + status.connections
     note = _("%(leaders)s leaders to transfer, %(connections)s connections") % {
         "leaders": f"{max(0, status.leaders - status.stuck):,}",
         "connections": f"{status.connections:,}",
     }
-    return Step(dict(start), led + connections - remaining, led + connections or None, 0, note)
+    return Step(cursor, led + connections - remaining, led + connections or None, 0, note)
 
 
-def _drain_result(status: DrainStatus, start: Mapping[str, int]) -> dict[str, Any]:
-    moved = max(0, start["led"] - status.leaders)
-    return {"node": status.node, "moved": moved, "stuck": status.stuck, "connections": status.connections}
+def _drain_result(status: DrainStatus, cursor: DrainCursor) -> DrainResult:
+    moved = max(0, (cursor.led or 0) - status.leaders)
+    return DrainResult(node=status.node, moved=moved, stuck=status.stuck, connections=status.connections)
 
 
 class NodeProcessParameters(NodeParameters):
     pid: Internal[int | None] = Field(default=None, description="ID of the process to stop.")
 
 
-class RestartNode(BackgroundOperation[NodeProcessParameters]):
+class RestartResult(Result):
+    node: str
+    pid: int | None
+    uptime: float | None
+
+
+class RestartCursor(WaitingCursor):
+    asked: OmitIfEmpty[bool] = False
+
+
+class RestartNode(BackgroundOperation[NodeProcessParameters, RestartResult, RestartCursor]):
     """Restarts a node gracefully, after transferring its leadership."""
 
     name: ClassVar[str] = "restart"
@@ -324,6 +367,8 @@ class RestartNode(BackgroundOperation[NodeProcessParameters]):
     access = WRITES_CLUSTER
     required_capability = "restart_node"
     parameter_model = NodeProcessParameters
+    result_model = RestartResult
+    cursor_model = RestartCursor
     target_template = "{node}"
     verify_timeout_s = ELECTION_TIMEOUT_S
     unit: ClassVar[str] = ""
@@ -351,19 +396,23 @@ class RestartNode(BackgroundOperation[NodeProcessParameters]):
         )
 
     def steps(
-        self, cluster: Cluster, job: Job[NodeProcessParameters]
-    ) -> Generator[Step, None, dict[str, Any]]:
-        name, old_pid = job.params.node, job.params.pid
+        self, cluster: Cluster, job: Job[NodeProcessParameters, RestartCursor]
+    ) -> Generator[Step[RestartCursor], None, RestartResult]:
+        name = job.params.node
+        old_pid = job.params.pid
+        cursor = job.cursor
+        is_resumed = cursor.asked
         node = find_node(cluster.status(), name)
         if node is not None and node.running and node.pid == old_pid:
             cluster.node_control().restart(name)
-        yield Step({"asked": True}, 1, 3, 0, _("%s is transferring leadership and stopping") % name)
-        stall_detector = StallDetector(_("%s has not restarted") % name)
-        poller = Poller(POLL_INTERVAL_S, is_resumed=bool(job.cursor))
+        cursor.asked = True
+        yield Step(cursor, 1, 3, 0, _("%s is transferring leadership and stopping") % name)
+        stall_detector = StallDetector(cursor, _("%s has not restarted") % name)
+        poller = Poller(POLL_INTERVAL_S, is_resumed=is_resumed)
         while True:
             node = find_node(cluster.status(), name)
             if node is not None and node.running and node.pid != old_pid:
-                return {"node": name, "pid": node.pid, "uptime": node.uptime}
+                return RestartResult(node=name, pid=node.pid, uptime=node.uptime)
             has_exited = node is None or node.pid != old_pid
             stall_detector.observe((has_exited, node.state if node else ""))
             note = (
@@ -371,11 +420,14 @@ class RestartNode(BackgroundOperation[NodeProcessParameters]):
                 if has_exited
                 else _("%s is transferring leadership and stopping") % name
             )
-            yield Step({"asked": True}, 2 if has_exited else 1, 3, 0, note)
+            yield Step(cursor, 2 if has_exited else 1, 3, 0, note)
             poller.sleep()
 
+    def partial_result(self, cursor: RestartCursor) -> RestartCursor:
+        return cursor.without_stall()
+
     def verify_result(
-        self, cluster: Cluster, params: NodeProcessParameters, result: Mapping[str, Any]
+        self, cluster: Cluster, params: NodeProcessParameters, result: RestartResult
     ) -> Iterable[str]:
         node = find_node(cluster.status(), params.node)
         if node is None or not node.running:
@@ -416,7 +468,13 @@ RESTART_TIMEOUT_S: Final = 15.0
 """Time to wait for the killed node to respond again. It is short because the operator is waiting."""
 
 
-class KillNode(OperationType[NodeProcessParameters]):
+class KillResult(Result):
+    node: str
+    pid: int | None
+    """The ID of the new process, or None if it does not respond yet."""
+
+
+class KillNode(OperationType[NodeProcessParameters, KillResult]):
     """Kills the process of an unresponsive node, so that its supervisor restarts it.
 
     It runs in the console process, because workers may receive no tasks while a node hangs.
@@ -427,6 +485,7 @@ class KillNode(OperationType[NodeProcessParameters]):
     access = WRITES_CLUSTER
     required_capability = "restart_node"
     parameter_model = NodeProcessParameters
+    result_model = KillResult
     target_template = "{node}"
     verify_timeout_s = ELECTION_TIMEOUT_S
 
@@ -445,7 +504,7 @@ class KillNode(OperationType[NodeProcessParameters]):
             effects=[Effect("interrupt", "node", name=name), *node_loss_effects(cluster, name)],
         )
 
-    def run(self, cluster: Cluster, params: NodeProcessParameters, report: Report) -> dict[str, Any]:
+    def run(self, cluster: Cluster, params: NodeProcessParameters, report: Report) -> KillResult:
         name, old_pid = params.node, params.pid
         nodes = cluster.node_control()
         process = nodes.process(name)
@@ -460,22 +519,22 @@ class KillNode(OperationType[NodeProcessParameters]):
         while clock.monotonic() < deadline:
             node = find_node(_snapshot_or_empty(cluster), name)
             if node is not None and node.running and node.pid != old_pid:
-                return {"node": name, "pid": node.pid}
+                return KillResult(node=name, pid=node.pid)
             poller.sleep()
-        return {"node": name, "pid": None}
+        return KillResult(node=name, pid=None)
 
     def verify_result(
-        self, cluster: Cluster, params: NodeProcessParameters, result: Mapping[str, Any]
+        self, cluster: Cluster, params: NodeProcessParameters, result: KillResult
     ) -> Iterable[str]:
         # Recovery of the log can take minutes, so the outcome is that the old process has ended.
         process = cluster.node_control().process(params.node)
         if process is not None and process.pid == params.pid:
             yield _("Process %(pid)s of %(node)s is still running.") % dict(params)
 
-    def summary(self, result: Mapping[str, Any]) -> str:
-        if result["pid"] is None:
-            return _("Killed %s. It is restarting and must recover its log first.") % result["node"]
-        return _("Restarted %s.") % result["node"]
+    def summary(self, result: KillResult) -> str:
+        if result.pid is None:
+            return _("Killed %s. It is restarting and must recover its log first.") % result.node
+        return _("Restarted %s.") % result.node
 
 
 def _snapshot_or_empty(cluster: Cluster) -> ClusterUpdate:

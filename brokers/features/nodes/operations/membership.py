@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Generator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Generator, Iterable, Iterator, Sequence
 from contextlib import closing
 from dataclasses import replace
 from functools import partial
-from typing import Any, ClassVar, Final, NamedTuple
+from typing import ClassVar, Final, NamedTuple, TypeVar
 
 from pydantic import Field
 
@@ -38,7 +38,6 @@ from brokers.framework.operations.cluster_checks import (
     ELECTION_TIMEOUT_S,
     POLL_INTERVAL_S,
     ReplicaManager,
-    StallDetector,
     eligible_nodes,
     find_node,
     format_names,
@@ -56,12 +55,17 @@ from brokers.framework.operations.parameters import (
     Parameters,
     QueueParameters,
 )
+from brokers.framework.operations.results import Cursor, OmitIfEmpty, OmitIfNone, Result
 from brokers.framework.operations.side_effects import node_loss_effects
+from brokers.framework.operations.stalls import StallDetector, WaitingCursor
 from brokers.system.polling import Poller
 from brokers.text.formatting import size
 from brokers.text.naming import queue_name
 from brokers.text.translatable import format_plural, gettext_lazy, gettext_noop, ngettext
 from brokers.text.translatable import gettext as _
+
+CATCH_UP_TIMEOUT_S: Final = 3600.0
+"""Max time for which a new replica's lag may stay the same. It does not change while a snapshot is being copied."""
 
 
 class ChangeReplicasParameters(QueueParameters):
@@ -69,7 +73,20 @@ class ChangeReplicasParameters(QueueParameters):
     remove: Name | None = Field(default=None, description="Node to remove the replica from.")
 
 
-class ChangeReplicas(QueueOperation[ChangeReplicasParameters], BackgroundOperation[ChangeReplicasParameters]):
+class ChangeReplicasResult(Result):
+    add: str | None
+    remove: str | None
+    replicas: list[str]
+
+
+class ChangeReplicasCursor(WaitingCursor):
+    added: OmitIfEmpty[bool] = False
+
+
+class ChangeReplicas(
+    QueueOperation[ChangeReplicasParameters, ChangeReplicasResult],
+    BackgroundOperation[ChangeReplicasParameters, ChangeReplicasResult, ChangeReplicasCursor],
+):
     """Adds a replica of a queue, removes one, or does both in that order."""
 
     name: ClassVar[str] = "change-replicas"
@@ -77,6 +94,8 @@ class ChangeReplicas(QueueOperation[ChangeReplicasParameters], BackgroundOperati
     access = WRITES_QUEUES
     required_capability = "change_replicas"
     parameter_model = ChangeReplicasParameters
+    result_model = ChangeReplicasResult
+    cursor_model = ChangeReplicasCursor
     unit: ClassVar[str] = ""
     verify_timeout_s = ELECTION_TIMEOUT_S
 
@@ -86,8 +105,8 @@ class ChangeReplicas(QueueOperation[ChangeReplicasParameters], BackgroundOperati
         resolved = params.replace(add=params.add or None, remove=params.remove or None)
         queue, snapshot = cluster.queue(resolved.vhost, resolved.name), cluster.snapshot()
         basis = {"replicas": [replica.node for replica in queue.replicas]}
-        refuse_if(_replica_refusal(snapshot, queue, resolved.add, resolved.remove))
-        refuse_if(cluster.unsupported_capabilities_for(queue).get("change_replicas", ""))
+        _check_replica_change(snapshot, queue, resolved.add, resolved.remove)
+        refuse_if(cluster.unsupported_capabilities_for(queue).get("change_replicas"))
         transfers_leadership = row.kind != models.Cluster.Kind.RABBITMQ
         action: Action = "create" if not resolved.remove else "move" if resolved.add else "delete"
         return Plan(
@@ -99,37 +118,47 @@ class ChangeReplicas(QueueOperation[ChangeReplicasParameters], BackgroundOperati
         )
 
     def steps(
-        self, cluster: Cluster, job: Job[ChangeReplicasParameters]
-    ) -> Generator[Step, None, dict[str, Any]]:
+        self, cluster: Cluster, job: Job[ChangeReplicasParameters, ChangeReplicasCursor]
+    ) -> Generator[Step[ChangeReplicasCursor], None, ChangeReplicasResult]:
         key = (job.params.vhost, job.params.name)
         replica_manager = ReplicaManager(cluster, [key])
-        add, remove = job.params.add, job.params.remove
-        if add and not job.cursor.get("added"):
+        add = job.params.add
+        remove = job.params.remove
+        cursor = job.cursor
+        if add and not cursor.added:
             replica_manager.add(key, add)
             replica_manager.refresh()
-            stall_detector = StallDetector(_("the replica on %s has made no progress") % add)
+            stall_detector = StallDetector(
+                cursor, _("the replica on %s has made no progress") % add, CATCH_UP_TIMEOUT_S
+            )
             poller = Poller(POLL_INTERVAL_S)
             while not replica_manager.is_voter(key, add):
                 lag = replica_manager.lag(key, add)
                 stall_detector.observe(lag)
-                yield Step({}, 0, 2, 0, catch_up_note(add, lag))
+                yield Step(cursor, 0, 2, 0, catch_up_note(add, lag))
                 poller.sleep()
                 replica_manager.refresh()
-            yield Step({"added": True}, 1, 2, 0, _("%s has caught up and is a voter") % add)
+            cursor.added = True
+            yield Step(cursor, 1, 2, 0, _("%s has caught up and is a voter") % add)
         if remove:
+            cursor.added = True
             replica_manager.remove(key, remove)
-            stall_detector = StallDetector(_("%s has not removed its replica") % remove)
+            stall_detector = StallDetector(cursor, _("%s has not removed its replica") % remove)
             replica_manager.refresh()
             poller = Poller(POLL_INTERVAL_S)
             while (replica := replica_manager.replica(key, remove)) is not None:
                 stall_detector.observe(replica.role)
-                yield Step({"added": True}, 1, 2, 0, _("removing the replica on %s") % remove)
+                yield Step(cursor, 1, 2, 0, _("removing the replica on %s") % remove)
                 poller.sleep()
                 replica_manager.refresh()
-        return {"add": add, "remove": remove, "replicas": [r.node for r in cluster.queue(*key).replicas]}
+        replicas = [replica.node for replica in cluster.queue(*key).replicas]
+        return ChangeReplicasResult(add=add, remove=remove, replicas=replicas)
+
+    def partial_result(self, cursor: ChangeReplicasCursor) -> ChangeReplicasCursor:
+        return cursor.without_stall()
 
     def verify_result(
-        self, cluster: Cluster, params: ChangeReplicasParameters, result: Mapping[str, Any]
+        self, cluster: Cluster, params: ChangeReplicasParameters, result: ChangeReplicasResult
     ) -> Iterable[str]:
         key = (params.vhost, params.name)
         replica_manager, name = ReplicaManager(cluster, [key]), queue_name(*key)
@@ -140,8 +169,8 @@ class ChangeReplicas(QueueOperation[ChangeReplicasParameters], BackgroundOperati
         if cluster.queue(*key).leader is None:
             yield _("%s has no leader.") % name
 
-    def summary(self, result: Mapping[str, Any]) -> str:
-        return _("The queue's replicas are now on %s.") % ", ".join(sorted(result["replicas"]))
+    def summary(self, result: ChangeReplicasResult) -> str:
+        return _("The queue's replicas are now on %s.") % ", ".join(sorted(result.replicas))
 
 
 def catch_up_note(node: str, lag: int | None) -> str:
@@ -156,31 +185,41 @@ def catch_up_note(node: str, lag: int | None) -> str:
     )
 
 
-def _replica_refusal(snapshot: ClusterUpdate, queue: Queue, add: str | None, remove: str | None) -> str:
+def _check_replica_change(snapshot: ClusterUpdate, queue: Queue, add: str | None, remove: str | None) -> None:
     if not queue.replicated:
-        return _("This queue exists only in the memory of one node. Only durable queues have replicas.")
+        raise PreconditionFailed(
+            _("This queue exists only in the memory of one node. Only durable queues have replicas.")
+        )
     if not add and not remove:
-        return _("Choose a node to add a replica to, or a node to remove one from.")
+        raise PreconditionFailed(_("Choose a node to add a replica to, or a node to remove one from."))
     if add:
         node = require_node(snapshot, add)
         if replica_on(queue, add) is not None:
-            return _("%s already has a replica of this queue.") % add
+            raise PreconditionFailed(_("%s already has a replica of this queue.") % add)
         if node.state != "running":
-            return _("%(node)s is %(state)s and cannot host a new replica.") % {
-                "node": add,
-                "state": node.state,
-            }
+            raise PreconditionFailed(
+                _("%(node)s is %(state)s and cannot host a new replica.")
+                % {
+                    "node": add,
+                    "state": node.state,
+                }
+            )
     if remove:
         if replica_on(queue, remove) is None:
-            return _("%s has no replica of this queue.") % remove
+            raise PreconditionFailed(_("%s has no replica of this queue.") % remove)
         remaining = [replica for replica in queue.replicas if replica.node != remove]
         if not remaining and not add:
-            return _("The replica on %s is the queue's only replica and cannot be removed.") % remove
+            raise PreconditionFailed(
+                _("The replica on %s is the queue's only replica and cannot be removed.") % remove
+            )
         if not queue.has_majority_without(remove, added=bool(add)):
-            return _("Without %s, the queue would have no majority. Start its other replicas first.") % remove
+            raise PreconditionFailed(
+                _("Without %s, the queue would have no majority. Start its other replicas first.") % remove
+            )
     if queue.leader is None:
-        return _("The queue has no leader, so its replicas cannot be changed. Try again after the election.")
-    return ""
+        raise PreconditionFailed(
+            _("The queue has no leader, so its replicas cannot be changed. Try again after the election.")
+        )
 
 
 def _replica_lines(
@@ -258,7 +297,17 @@ class MembershipParameters(Parameters):
     )
 
 
-class AddNode(BackgroundOperation[MembershipParameters]):
+class AddNodeResult(Result):
+    node: str
+    amqp: str
+
+
+class AddNodeCursor(WaitingCursor):
+    added: OmitIfNone[str] = None
+    """The name of the new node."""
+
+
+class AddNode(BackgroundOperation[MembershipParameters, AddNodeResult, AddNodeCursor]):
     """Starts a new node on the cluster's machine and adds it as a member."""
 
     name: ClassVar[str] = "add-node"
@@ -267,6 +316,8 @@ class AddNode(BackgroundOperation[MembershipParameters]):
     success_message = gettext_noop("Added %(node)s. It accepts clients at %(amqp)s.")
     required_capability = "add_local_node"
     parameter_model = MembershipParameters
+    result_model = AddNodeResult
+    cursor_model = AddNodeCursor
     unit: ClassVar[str] = ""
     verify_timeout_s = ELECTION_TIMEOUT_S
 
@@ -275,7 +326,8 @@ class AddNode(BackgroundOperation[MembershipParameters]):
     ) -> Plan[MembershipParameters]:
         snapshot = cluster.snapshot()
         count = len(snapshot.nodes)
-        basis = {"nodes": [node.name for node in snapshot.nodes]}
+        members = [node.name for node in snapshot.nodes]
+        basis = {"nodes": members}
         lines = [
             _(
                 "A new node will be created and started on this machine, with its own data "
@@ -299,14 +351,14 @@ class AddNode(BackgroundOperation[MembershipParameters]):
                 )
             )
         effects = [Effect("create", "node")]
-        return Plan(
-            tuple(lines), tuple(warnings), basis, params.replace(nodes=basis["nodes"]), effects=effects
-        )
+        return Plan(tuple(lines), tuple(warnings), basis, params.replace(nodes=members), effects=effects)
 
     def steps(
-        self, cluster: Cluster, job: Job[MembershipParameters]
-    ) -> Generator[Step, None, dict[str, Any]]:
-        added = job.cursor.get("added")
+        self, cluster: Cluster, job: Job[MembershipParameters, AddNodeCursor]
+    ) -> Generator[Step[AddNodeCursor], None, AddNodeResult]:
+        cursor = job.cursor
+        added = cursor.added
+        is_resumed = added is not None
         if added is None:
             # An interrupted attempt may have added the node without recording it.
             known = set(job.params.nodes)
@@ -316,26 +368,45 @@ class AddNode(BackgroundOperation[MembershipParameters]):
                 else []
             )
             added = new_nodes[0] if new_nodes else cluster.node_control().add_node()
-            yield Step({"added": added}, 1, 3, 0, _("created %s, which is starting") % added)
-        stall_detector = StallDetector(_("%s has not started") % added)
-        poller = Poller(POLL_INTERVAL_S, is_resumed=bool(job.cursor))
+            cursor.added = added
+            yield Step(cursor, 1, 3, 0, _("created %s, which is starting") % added)
+        stall_detector = StallDetector(cursor, _("%s has not started") % added)
+        poller = Poller(POLL_INTERVAL_S, is_resumed=is_resumed)
         while True:
             node = find_node(cluster.status(), added)
             if node is not None and node.running:
-                return {"node": added, "amqp": node.amqp}
+                return AddNodeResult(node=added, amqp=node.amqp)
             stall_detector.observe(node.state if node else "")
-            yield Step({"added": added}, 1 if node is None else 2, 3, 0, _("%s is starting") % added)
+            yield Step(cursor, 1 if node is None else 2, 3, 0, _("%s is starting") % added)
             poller.sleep()
 
+    def partial_result(self, cursor: AddNodeCursor) -> AddNodeCursor:
+        return cursor.without_stall()
+
     def verify_result(
-        self, cluster: Cluster, params: MembershipParameters, result: Mapping[str, Any]
+        self, cluster: Cluster, params: MembershipParameters, result: AddNodeResult
     ) -> Iterable[str]:
-        node = find_node(cluster.snapshot(), result["node"])
+        node = find_node(cluster.snapshot(), result.node)
         if node is None or not node.running:
-            yield _("%s is not running.") % result["node"]
+            yield _("%s is not running.") % result.node
 
 
-class RemoveNode(BackgroundOperation[NodeParameters]):
+class RemoveNodeResult(Result):
+    node: OmitIfNone[str] = None
+    """The node, once it has left the cluster."""
+    moved: int
+    shrunk: int
+    """The number of queues that lost a replica, because no other node could host it."""
+
+
+class RemoveNodeCursor(WaitingCursor):
+    moved: int = 0
+    shrunk: int = 0
+    batch: OmitIfEmpty[list[ReplicaTarget]] = Field(default=[])
+    """The moves in progress."""
+
+
+class RemoveNode(BackgroundOperation[NodeParameters, RemoveNodeResult, RemoveNodeCursor]):
     """Removes a node from the cluster after moving its leaders and then its replicas to other nodes."""
 
     name: ClassVar[str] = "remove-node"
@@ -343,6 +414,8 @@ class RemoveNode(BackgroundOperation[NodeParameters]):
     access = WRITES_CLUSTER
     required_capability = "change_nodes"
     parameter_model = NodeParameters
+    result_model = RemoveNodeResult
+    cursor_model = RemoveNodeCursor
     target_template = "{node}"
     unit: ClassVar[str] = "queues"
     verify_timeout_s = ELECTION_TIMEOUT_S
@@ -352,7 +425,7 @@ class RemoveNode(BackgroundOperation[NodeParameters]):
     ) -> Plan[NodeParameters]:
         snapshot, name = cluster.status(), params.node
         basis = {"state": require_node(snapshot, name).state, "nodes": len(snapshot.nodes)}
-        refuse_if(removal_refusal(snapshot, name))
+        check_can_remove(snapshot, name)
         # The status explains a missing majority, but only a confirmed read lists every queue.
         snapshot = cluster.snapshot()
         hosted = queues_on_node(snapshot.queues, name)
@@ -370,90 +443,89 @@ class RemoveNode(BackgroundOperation[NodeParameters]):
             tuple(_membership_lines(snapshot, name, hosted)), tuple(warnings), basis, params, effects=effects
         )
 
-    def steps(self, cluster: Cluster, job: Job[NodeParameters]) -> Generator[Step, None, dict[str, Any]]:
-        name, moved, shrunk = job.params.node, job.cursor.get("moved", 0), job.cursor.get("shrunk", 0)
+    def steps(
+        self, cluster: Cluster, job: Job[NodeParameters, RemoveNodeCursor]
+    ) -> Generator[Step[RemoveNodeCursor], None, RemoveNodeResult]:
+        name = job.params.node
+        cursor = job.cursor
         nodes = cluster.node_control()
-        batch: list[ReplicaTarget] = [
-            (v, n, destination) for v, n, destination in job.cursor.get("batch", ())
-        ]
         if find_node(cluster.snapshot(), name) is not None:
             nodes.drain(name)
-            yield from self._wait_for_drain(cluster, job, name)
+            yield from self._wait_for_drain(cluster, cursor, name)
         while True:
-            if not batch:
+            if not cursor.batch:
                 hosted = queues_on_node(cluster.snapshot().queues, name)
                 if not hosted:
                     break
-                batch = choose_targets(cluster.snapshot(), name, hosted[: job.batch_size(MOVE_BATCH_SIZE)])
-                total = moved + len(hosted)
+                cursor.batch = choose_targets(
+                    cluster.snapshot(), name, hosted[: job.batch_size(MOVE_BATCH_SIZE)]
+                )
+                total = cursor.moved + len(hosted)
             else:
-                total = moved + len(batch)
+                total = cursor.moved + len(cursor.batch)
+            moves = [
+                ReplicaMove(vhost, queue, name, destination) for vhost, queue, destination in cursor.batch
+            ]
             # Save the targets first, so that another worker resumes with the same ones.
-            cursor = {"moved": moved, "shrunk": shrunk, "batch": [list(target) for target in batch]}
-            yield Step(
-                cursor, moved, total, 0, _("moving replicas of %s") % ", ".join(n for _v, n, _to in batch[:3])
-            )
-            moves = [ReplicaMove(vhost, queue, name, destination) for vhost, queue, destination in batch]
-            yield from _move_replicas(cluster, moves, Step(cursor, moved, total))
-            moved += len(batch)
-            shrunk += sum(destination is None for _v, _n, destination in batch)
-            yield Step(
-                {"moved": moved, "shrunk": shrunk},
-                moved,
-                total,
-                len(batch),
-                _("moved %(done)s of %(total)s queues") % {"done": f"{moved:,}", "total": f"{total:,}"},
-            )
-            batch = []
+            note = _("moving replicas of %s") % ", ".join(move.name for move in moves[:3])
+            yield Step(cursor, cursor.moved, total, 0, note)
+            yield from _move_replicas(cluster, moves, Step(cursor, cursor.moved, total))
+            cursor.moved += len(moves)
+            cursor.shrunk += len([move for move in moves if move.target is None])
+            cursor.batch = []
+            cursor.stall = None
+            note = _("moved %(done)s of %(total)s queues") % {
+                "done": f"{cursor.moved:,}",
+                "total": f"{total:,}",
+            }
+            yield Step(cursor, cursor.moved, total, len(moves), note)
         try:
             nodes.remove_node(name)
         except NotFound:
             if not job.was_interrupted:
                 raise
-        stall_detector = StallDetector(_("%s is still a member") % name)
+        stall_detector = StallDetector(cursor, _("%s is still a member") % name)
         poller = Poller(POLL_INTERVAL_S)
         while find_node(cluster.status(), name) is not None:
             stall_detector.observe("")
-            yield Step(
-                {"moved": moved, "shrunk": shrunk}, moved, moved + 1, 0, _("%s is leaving the cluster") % name
-            )
+            yield Step(cursor, cursor.moved, cursor.moved + 1, 0, _("%s is leaving the cluster") % name)
             poller.sleep()
-        return {"node": name, "moved": moved, "shrunk": shrunk}
+        return RemoveNodeResult(node=name, moved=cursor.moved, shrunk=cursor.shrunk)
 
     def verify_result(
-        self, cluster: Cluster, params: NodeParameters, result: Mapping[str, Any]
+        self, cluster: Cluster, params: NodeParameters, result: RemoveNodeResult
     ) -> Iterable[str]:
         return _removal_problems(cluster.snapshot(), [params.node])
 
     def _wait_for_drain(
-        self, cluster: Cluster, job: Job[NodeParameters], name: str
-    ) -> Generator[Step, None, None]:
-        stall_detector = StallDetector(_("%s has transferred no leadership") % name)
+        self, cluster: Cluster, cursor: RemoveNodeCursor, name: str
+    ) -> Iterator[Step[RemoveNodeCursor]]:
+        stall_detector = StallDetector(cursor, _("%s has transferred no leadership") % name)
         poller = Poller(POLL_INTERVAL_S)
         while not (status := cluster.node_control().drain_status(name)).done:
             stall_detector.observe(status.leaders)
             note = format_plural(
                 "%(count)s leader to transfer", "%(count)s leaders to transfer", status.leaders
             )
-            yield Step(dict(job.cursor), job.cursor.get("moved", 0), None, 0, note)
+            yield Step(cursor, cursor.moved, None, 0, note)
             poller.sleep()
 
-    def partial_result(self, cursor: Mapping[str, Any]) -> dict[str, Any]:
-        return {"moved": cursor.get("moved", 0), "shrunk": cursor.get("shrunk", 0)}
+    def partial_result(self, cursor: RemoveNodeCursor) -> RemoveNodeResult:
+        return RemoveNodeResult(moved=cursor.moved, shrunk=cursor.shrunk)
 
-    def summary(self, result: Mapping[str, Any]) -> str:
-        if result["shrunk"]:
+    def summary(self, result: RemoveNodeResult) -> str:
+        if result.shrunk:
             return format_plural(
                 "Removed %(node)s. %(count)s queue lost a replica. Add a node, and then spread the replicas.",
                 "Removed %(node)s. %(count)s queues lost a replica. Add a node, and then spread the replicas.",
-                result["shrunk"],
-                node=result["node"],
+                result.shrunk,
+                node=result.node,
             )
         return format_plural(
             "Removed %(node)s from the cluster and moved the replicas of %(count)s queue.",
             "Removed %(node)s from the cluster and moved the replicas of %(count)s queues.",
-            result["moved"],
-            node=result["node"],
+            result.moved,
+            node=result.node,
         )
 
 
@@ -491,13 +563,20 @@ def _replica_counts(snapshot: ClusterUpdate) -> Counter[str]:
     return Counter(replica.node for queue in snapshot.queues for replica in queue.replicas)
 
 
-def _move_replicas(cluster: Cluster, moves: Collection[ReplicaMove], step: Step) -> Iterator[Step]:
+Waiting = TypeVar("Waiting", bound=WaitingCursor)
+
+
+def _move_replicas(
+    cluster: Cluster, moves: Collection[ReplicaMove], step: Step[Waiting]
+) -> Iterator[Step[Waiting]]:
     """Add the new replicas, wait until all are voters, then remove the old ones. Yields ``step`` with notes."""
     replica_manager = ReplicaManager(cluster, [(move.vhost, move.name) for move in moves])
     waiting = {(move.vhost, move.name): move.target for move in moves if move.target}
     for key, node in waiting.items():
         replica_manager.add(key, node)
-    stall_detector = StallDetector(_("the new replicas have made no progress"))
+    stall_detector = StallDetector(
+        step.cursor, _("the new replicas have made no progress"), CATCH_UP_TIMEOUT_S
+    )
     poller = Poller(POLL_INTERVAL_S)
     while waiting := {key: node for key, node in waiting.items() if not replica_manager.is_voter(key, node)}:
         stall_detector.observe([(key, replica_manager.lag(key, node)) for key, node in waiting.items()])
@@ -514,7 +593,7 @@ def _move_replicas(cluster: Cluster, moves: Collection[ReplicaMove], step: Step)
     for key, node in leaving.items():
         replica_manager.remove(key, node)
     nodes = format_names(sorted(set(leaving.values())))
-    stall_detector = StallDetector(_("%s has not removed its replicas") % nodes)
+    stall_detector = StallDetector(step.cursor, _("%s has not removed its replicas") % nodes)
     replica_manager.refresh()
     poller = Poller(POLL_INTERVAL_S)
     while remaining := [key for key, node in leaving.items() if replica_manager.replica(key, node)]:
@@ -532,32 +611,39 @@ def _move_replicas(cluster: Cluster, moves: Collection[ReplicaMove], step: Step)
         replica_manager.refresh()
 
 
-def removal_refusal(snapshot: ClusterUpdate, name: str) -> str:
-    """Return the reason why the node ``name`` cannot be removed, or ``""`` if it can."""
+def check_can_remove(snapshot: ClusterUpdate, name: str) -> None:
+    """Raise ``PreconditionFailed`` if the node ``name`` cannot be removed."""
     hosted = queues_on_node(snapshot.queues, name)
     others = [other for other in snapshot.nodes if other.name != name]
     if not others:
-        return _("%s is the only node in the cluster and cannot be removed.") % name
+        raise PreconditionFailed(_("%s is the only node in the cluster and cannot be removed.") % name)
     running = sum(other.running for other in others)
     if 2 * running <= len(others):
-        return _(
-            "Only %(running)s of the %(count)s other nodes are running, which is not a majority. Start "
-            "them first."
-        ) % {
-            "running": running,
-            "count": len(others),
-        }
+        raise PreconditionFailed(
+            _(
+                "Only %(running)s of the %(count)s other nodes are running, which is not a majority. Start "
+                "them first."
+            )
+            % {
+                "running": running,
+                "count": len(others),
+            }
+        )
     if not eligible_nodes(snapshot, name):
-        return _("All other nodes are drained, so none can take over. Return one to service first.")
+        raise PreconditionFailed(
+            _("All other nodes are drained, so none can take over. Return one to service first.")
+        )
     single_replica = [
         queue for queue in hosted if len(queue.replicas) == 1 and not _has_target(snapshot, name, queue)
     ]
     if single_replica:
-        return _("%(node)s has the only replica of %(queues)s, and no other node can host it.") % {
-            "node": name,
-            "queues": format_queue_names(single_replica),
-        }
-    return ""
+        raise PreconditionFailed(
+            _("%(node)s has the only replica of %(queues)s, and no other node can host it.")
+            % {
+                "node": name,
+                "queues": format_queue_names(single_replica),
+            }
+        )
 
 
 def _has_target(snapshot: ClusterUpdate, leaving: str, queue: Queue) -> bool:
@@ -630,7 +716,17 @@ def _fault_tolerance_warnings(before: Collection[Node], after: Collection[Node])
         yield _("After this change, losing one machine or zone would make the cluster unavailable.")
 
 
-class SpreadReplicas(BackgroundOperation[Parameters]):
+class SpreadResult(Result):
+    moved: int
+
+
+class SpreadCursor(WaitingCursor):
+    moved: int = 0
+    batch: OmitIfEmpty[list[ReplicaMove]] = Field(default=[])
+    """The moves in progress."""
+
+
+class SpreadReplicas(BackgroundOperation[Parameters, SpreadResult, SpreadCursor]):
     """Adds missing replicas and spreads replicas across as many machines and zones as possible."""
 
     name: ClassVar[str] = "spread-replicas"
@@ -639,6 +735,8 @@ class SpreadReplicas(BackgroundOperation[Parameters]):
     success_message = gettext_noop("Replicas added or moved: %(moved)s.")
     required_capability = "change_replicas"
     parameter_model = Parameters
+    result_model = SpreadResult
+    cursor_model = SpreadCursor
     unit: ClassVar[str] = "queues"
     verify_timeout_s = ELECTION_TIMEOUT_S
 
@@ -663,34 +761,35 @@ class SpreadReplicas(BackgroundOperation[Parameters]):
         effects = [Effect("move", "replica", move.vhost, move.name) for move in moves]
         return Plan(lines, basis={"nodes": [node.name for node in snapshot.nodes]}, effects=effects)
 
-    def steps(self, cluster: Cluster, job: Job[Parameters]) -> Generator[Step, None, dict[str, Any]]:
-        moved = job.cursor.get("moved", 0)
-        moves = [ReplicaMove(*move) for move in job.cursor.get("batch", ())]
-        while moves := moves or _spread_moves(cluster.snapshot()):
-            batch, total = moves[: job.batch_size(MOVE_BATCH_SIZE)], moved + len(moves)
+    def steps(
+        self, cluster: Cluster, job: Job[Parameters, SpreadCursor]
+    ) -> Generator[Step[SpreadCursor], None, SpreadResult]:
+        cursor = job.cursor
+        while moves := cursor.batch or _spread_moves(cluster.snapshot()):
+            batch = moves[: job.batch_size(MOVE_BATCH_SIZE)]
+            total = cursor.moved + len(moves)
             # Save the batch first: once a queue has its new replica, the one to remove can no longer be
             # derived.
-            step = Step({"moved": moved, "batch": [list(move) for move in batch]}, moved, total)
+            cursor.batch = batch
+            step = Step(cursor, cursor.moved, total)
             yield step
             yield from _move_replicas(cluster, batch, step)
-            moved, moves = moved + len(batch), []
-            yield Step({"moved": moved}, moved, total, len(batch))
-        return {"moved": moved}
+            cursor = SpreadCursor(moved=cursor.moved + len(batch))
+            yield Step(cursor, cursor.moved, total, len(batch))
+        return SpreadResult(moved=cursor.moved)
 
-    def verify_result(self, cluster: Cluster, params: Parameters, result: Mapping[str, Any]) -> Iterable[str]:
+    def verify_result(self, cluster: Cluster, params: Parameters, result: SpreadResult) -> Iterable[str]:
         for move in _spread_moves(cluster.snapshot(), includes_leaderless=True):
             yield _("%(queue)s has no voting replica on %(node)s.") % {
                 "queue": queue_name(move.vhost, move.name),
                 "node": move.target,
             }
 
-    def has_partial_success(
-        self, params: Parameters, result: Mapping[str, Any], problems: Sequence[str]
-    ) -> bool:
-        return bool(result["moved"])
+    def has_partial_success(self, params: Parameters, result: SpreadResult, problems: Sequence[str]) -> bool:
+        return bool(result.moved)
 
-    def partial_result(self, cursor: Mapping[str, Any]) -> dict[str, Any]:
-        return {"moved": cursor.get("moved", 0)}
+    def partial_result(self, cursor: SpreadCursor) -> SpreadResult:
+        return SpreadResult(moved=cursor.moved)
 
 
 def _spread_moves(snapshot: ClusterUpdate, *, includes_leaderless: bool = False) -> list[ReplicaMove]:
@@ -714,13 +813,29 @@ def _spread_moves(snapshot: ClusterUpdate, *, includes_leaderless: bool = False)
     return moves
 
 
-class ConsolidateNodes(BackgroundOperation[MembershipParameters]):
+class ConsolidateResult(Result):
+    nodes: list[str]
+    moved: int
+
+
+class ConsolidateCursor(Cursor):
+    left: int = 0
+    """The number of nodes that have left the cluster."""
+    moved: int = 0
+    """The number of queues that were moved from these nodes."""
+    node: OmitIfNone[RemoveNodeCursor] = None
+    """The removal in progress."""
+
+
+class ConsolidateNodes(BackgroundOperation[MembershipParameters, ConsolidateResult, ConsolidateCursor]):
     """Removes all but the first node of each machine, one at a time."""
 
     name: ClassVar[str] = "consolidate-nodes"
     title = gettext_lazy("Keep one node per machine")
     access = WRITES_CLUSTER
     parameter_model = MembershipParameters
+    result_model = ConsolidateResult
+    cursor_model = ConsolidateCursor
     required_capability = "change_nodes"
     unit: ClassVar[str] = "queues"
     verify_timeout_s = ELECTION_TIMEOUT_S
@@ -731,7 +846,7 @@ class ConsolidateNodes(BackgroundOperation[MembershipParameters]):
         snapshot = cluster.snapshot()
         staying, leaving = _partition_by_machine(snapshot.nodes)
         basis = {"nodes": [node.name for node in snapshot.nodes]}
-        refuse_if(_machines_refusal(staying, leaving))
+        _check_machines(staying, leaving)
         names = [node.name for node in leaving]
         lines = (
             _("These nodes will be removed permanently, one at a time: %s.") % format_names(names),
@@ -757,45 +872,39 @@ class ConsolidateNodes(BackgroundOperation[MembershipParameters]):
         )
 
     def steps(
-        self, cluster: Cluster, job: Job[MembershipParameters]
-    ) -> Generator[Step, None, dict[str, Any]]:
-        nodes, moved = job.params.nodes, job.cursor.get("moved", 0)
-        first, cursor = job.cursor.get("left", 0), job.cursor.get("node", {})
-        for removed in range(first, len(nodes)):
+        self, cluster: Cluster, job: Job[MembershipParameters, ConsolidateCursor]
+    ) -> Generator[Step[ConsolidateCursor], None, ConsolidateResult]:
+        nodes = job.params.nodes
+        moved = job.cursor.moved
+        removal = job.cursor.node or RemoveNodeCursor()
+        for removed in range(job.cursor.left, len(nodes)):
             removal_job = Job(
-                job.pk,
-                NodeParameters(node=nodes[removed]),
-                cursor if removed == first else {},
-                job.rate,
-                job.was_interrupted,
+                job.pk, NodeParameters(node=nodes[removed]), removal, job.rate, job.was_interrupted
             )
             with closing(RemoveNode().steps(cluster, removal_job)) as steps:
                 result = yield from map_yields(steps, partial(_wrap_removal_step, removed, len(nodes), moved))
-            moved += result["moved"]
-        return {"nodes": nodes, "moved": moved}
+            moved += result.moved
+            removal = RemoveNodeCursor()
+        return ConsolidateResult(nodes=nodes, moved=moved)
 
     def verify_result(
-        self, cluster: Cluster, params: MembershipParameters, result: Mapping[str, Any]
+        self, cluster: Cluster, params: MembershipParameters, result: ConsolidateResult
     ) -> Iterable[str]:
         return _removal_problems(cluster.snapshot(), params.nodes)
 
-    def partial_result(self, cursor: Mapping[str, Any]) -> dict[str, Any]:
-        return {"left": cursor.get("left", 0), "moved": cursor.get("moved", 0)}
+    def partial_result(self, cursor: ConsolidateCursor) -> ConsolidateCursor:
+        return ConsolidateCursor(left=cursor.left, moved=cursor.moved)
 
-    def summary(self, result: Mapping[str, Any]) -> str:
-        return _("Removed %s from the cluster. Each machine now has one node.") % format_names(
-            result["nodes"]
-        )
+    def summary(self, result: ConsolidateResult) -> str:
+        return _("Removed %s from the cluster. Each machine now has one node.") % format_names(result.nodes)
 
 
-def _wrap_removal_step(removed: int, nodes: int, moved: int, step: Step) -> Step:
-    """Convert a checkpoint of one node's removal into one of the whole operation.
-
-    In the stored cursor, ``left`` counts the nodes that have left the cluster, and ``moved`` the moved queues.
-    """
-    return replace(
-        step, cursor={"left": removed, "moved": moved, "node": dict(step.cursor)}, done=removed, total=nodes
-    )
+def _wrap_removal_step(
+    removed: int, nodes: int, moved: int, step: Step[RemoveNodeCursor]
+) -> Step[ConsolidateCursor]:
+    """Convert a checkpoint of one node's removal into one of the whole operation."""
+    cursor = ConsolidateCursor(left=removed, moved=moved, node=step.cursor)
+    return Step(cursor, removed, nodes, step.cost, step.note)
 
 
 def _partition_by_machine(nodes: Iterable[Node]) -> tuple[list[Node], list[Node]]:
@@ -807,17 +916,20 @@ def _partition_by_machine(nodes: Iterable[Node]) -> tuple[list[Node], list[Node]
     ]
 
 
-def _machines_refusal(staying: list[Node], leaving: list[Node]) -> str:
+def _check_machines(staying: list[Node], leaving: list[Node]) -> None:
     if not leaving:
-        return _("Each machine already has only one node.")
+        raise PreconditionFailed(_("Each machine already has only one node."))
     if len(staying) < MIN_FAULT_DOMAINS:
-        return ngettext(
-            "The cluster has %(count)s machine. Add more first: three are needed to tolerate the loss of one.",
-            "The cluster has %(count)s machines. Add more first: three are needed to tolerate the loss of one.",
-            len(staying),
-        ) % {"count": len(staying)}
+        raise PreconditionFailed(
+            ngettext(
+                "The cluster has %(count)s machine. Add more first: three are needed to tolerate the loss of one.",
+                "The cluster has %(count)s machines. Add more first: three are needed to tolerate the loss of one.",
+                len(staying),
+            )
+            % {"count": len(staying)}
+        )
     if unavailable := [node.name for node in (*staying, *leaving) if node.state != "running"]:
-        return _(
-            "All nodes must be running. Start these or return them to service first: %s."
-        ) % format_names(unavailable)
-    return ""
+        raise PreconditionFailed(
+            _("All nodes must be running. Start these or return them to service first: %s.")
+            % format_names(unavailable)
+        )

@@ -6,16 +6,16 @@ from collections.abc import Callable, Collection, Sequence
 
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.domain.types import ClusterUpdate, Node
-from brokers.features.nodes.operations.membership import RemoveNode, removal_refusal, removal_warnings
-from brokers.framework.operations.base import RETRYABLE_ERRORS, Job, PreconditionFailed, refuse_if
+from brokers.features.nodes.operations.membership import RemoveNode, check_can_remove, removal_warnings
+from brokers.framework.operations.base import RETRYABLE_ERRORS, Job, PreconditionFailed
 from brokers.framework.operations.cluster_checks import (
     POLL_INTERVAL_S,
-    StallDetector,
     format_names,
     format_queue_names,
     queues_on_node,
 )
 from brokers.framework.operations.parameters import NodeParameters
+from brokers.framework.operations.stalls import StallDetector, WaitingCursor
 from brokers.system import clock
 
 
@@ -65,14 +65,14 @@ def shrink(
     """
     leaving = select_nodes_to_remove(cluster.snapshot(), keep, own_machine)
     if leaving:
-        refuse_if(removal_refusal(cluster.snapshot(), leaving[0].name))
+        check_can_remove(cluster.snapshot(), leaving[0].name)
         audit("started", [node.name for node in leaving])
     # Drained nodes receive no replicas, so every replica moves only once.
     for node in leaving:
         cluster.node_control().drain(node.name)
     for node in leaving:
         snapshot = cluster.snapshot()
-        refuse_if(removal_refusal(snapshot, node.name))
+        check_can_remove(snapshot, node.name)
         report(f"Removing {node.name} on {node.machine}.")
         for warning in removal_warnings(snapshot, node.name, queues_on_node(snapshot.queues, node.name)):
             report(f"Warning: {warning}")
@@ -88,16 +88,18 @@ def shrink(
 
 def _remove(cluster: Cluster, name: str) -> str:
     """Run and verify the operation, resuming it after transient errors as a worker does. Return its summary."""
-    operation, job = RemoveNode(), Job(0, NodeParameters(node=name))
-    stall_detector = StallDetector(f"{name} could not be removed")
+    operation = RemoveNode()
+    job = operation.new_job(NodeParameters(node=name))
+    stall_detector = StallDetector(WaitingCursor(), f"{name} could not be removed")
     while True:
         steps = operation.steps(cluster, job)
         try:
             while True:
                 job = Job(0, job.params, next(steps).cursor, was_interrupted=True)
         except StopIteration as end:
-            refuse_if(" ".join(operation.verify_result(cluster, job.params, end.value)))
+            if problems := list(operation.verify_result(cluster, job.params, end.value)):
+                raise PreconditionFailed(" ".join(problems)) from None
             return operation.summary(end.value)
         except RETRYABLE_ERRORS:
-            stall_detector.observe(job.cursor)
+            stall_detector.observe(job.cursor.without_stall())
             clock.sleep(POLL_INTERVAL_S)

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Generator, Iterable, Iterator, Mapping
-from typing import Any, ClassVar, Final
+from dataclasses import dataclass, replace
+from typing import ClassVar, Final
 
 from pydantic import Field
 
@@ -14,7 +15,15 @@ from brokers.adapters.interfaces.nodes import Nodes
 from brokers.domain.counts import Count
 from brokers.domain.effects import Effect
 from brokers.domain.types import ClusterUpdate, Node, Queue
-from brokers.framework.operations.base import WRITES_CLUSTER, BackgroundOperation, Job, Plan, Step, refuse_if
+from brokers.framework.operations.base import (
+    WRITES_CLUSTER,
+    BackgroundOperation,
+    Job,
+    Plan,
+    PreconditionFailed,
+    Step,
+    refuse_if,
+)
 from brokers.framework.operations.cluster_checks import (
     ELECTION_TIMEOUT_S,
     format_names,
@@ -25,6 +34,7 @@ from brokers.framework.operations.cluster_checks import (
 )
 from brokers.framework.operations.parameters import Internal, Name, Parameters
 from brokers.framework.operations.readback import differences
+from brokers.framework.operations.results import Cursor, OmitIfNone, Result
 from brokers.system.polling import Poller
 from brokers.text.installation import format_upgrade_command, is_container
 from brokers.text.translatable import gettext as _
@@ -35,8 +45,13 @@ POLL_INTERVAL_S: Final = 2.0
 MAX_CAUGHT_UP_LAG: Final = 64
 """Log entries by which a replica may lag and count as caught up. A busy queue always has some in flight."""
 
-Machine = Mapping[str, Any]
-"""A machine's ``address``, its ``nodes``, and its ``start`` command."""
+
+@dataclass(frozen=True, slots=True)
+class Machine:
+    address: str
+    nodes: list[str]
+    start: str
+    """The command that starts mqconsole there."""
 
 
 class UpgradeParameters(Parameters):
@@ -49,7 +64,19 @@ class UpgradeParameters(Parameters):
     machines: Internal[list[Machine]] = Field(default=[], description="Machines to upgrade, in order.")
 
 
-class Upgrade(BackgroundOperation[UpgradeParameters]):
+class UpgradeResult(Result):
+    done: int
+    version: str
+
+
+class UpgradeCursor(Cursor):
+    done: int = 0
+    """The number of upgraded machines."""
+    version: OmitIfNone[str] = None
+    """The target version. It is None before the first step, and empty until a machine has returned with it."""
+
+
+class Upgrade(BackgroundOperation[UpgradeParameters, UpgradeResult, UpgradeCursor]):
     """Upgrades all machines to ``version``, or to the version with which the first machine returns.
 
     The plan sets ``machines`` in upgrade order, and ``before`` if all machines run the same version.
@@ -61,6 +88,8 @@ class Upgrade(BackgroundOperation[UpgradeParameters]):
     access = WRITES_CLUSTER
     required_capability = "restart_node"
     parameter_model = UpgradeParameters
+    result_model = UpgradeResult
+    cursor_model = UpgradeCursor
     unit: ClassVar[str] = ""
     runs_on_cluster = True  # a drained machine stays drained until it is returned to service
     must_halt = True
@@ -73,11 +102,11 @@ class Upgrade(BackgroundOperation[UpgradeParameters]):
         snapshot, version = cluster.status(), params.version
         by_version = machines_by_version(snapshot.nodes)
         basis = {"versions": by_version}
-        refuse_if(_upgrade_refusal(snapshot, by_version, version))
+        _check_can_upgrade(snapshot, by_version, version)
         machines = _upgrade_order(snapshot.nodes, cluster.node_control(), version)
         lines = (
             _("The machines will be upgraded in this order: %s.")
-            % format_names([machine["address"] for machine in machines]),
+            % format_names([machine.address for machine in machines]),
             _(
                 "Each machine first transfers its leadership. You are then prompted to install the new "
                 "version there and restart it. The next machine follows once it has caught up."
@@ -93,47 +122,51 @@ class Upgrade(BackgroundOperation[UpgradeParameters]):
         effects = [Effect("pause", "node", count=Count.exact(len(snapshot.nodes)))]
         return Plan(lines, tuple(_warnings(snapshot, machines)), basis, resolved, effects=effects)
 
-    def steps(self, cluster: Cluster, job: Job[UpgradeParameters]) -> Generator[Step, None, dict[str, Any]]:
-        machines: list[Machine] = job.params.machines
-        done, version = job.cursor.get("done", 0), job.cursor.get("version", job.params.version)
-        poller = Poller(POLL_INTERVAL_S, is_resumed=bool(job.cursor))
+    def steps(
+        self, cluster: Cluster, job: Job[UpgradeParameters, UpgradeCursor]
+    ) -> Generator[Step[UpgradeCursor], None, UpgradeResult]:
+        machines = job.params.machines
+        done = job.cursor.done
+        version = job.cursor.version or job.params.version
+        poller = Poller(POLL_INTERVAL_S, is_resumed=job.cursor.version is not None)
         while done < len(machines):
             snapshot = cluster.status()
             machine = _with_current_nodes(machines[done], snapshot)
-            if not machine["nodes"]:
+            if not machine.nodes:
                 done += 1
                 continue
-            running_version = _version_of(snapshot, machine["nodes"])
+            running_version = _version_of(snapshot, machine.nodes)
             upgraded = (
                 running_version == version if version else running_version not in ("", job.params.before)
             )
-            note = _blocking_condition(snapshot, () if upgraded else machine["nodes"], machine["nodes"])
-            if not note and not upgraded:
+            note = _blocking_condition(snapshot, () if upgraded else machine.nodes, machine.nodes)
+            if note is None and not upgraded:
                 note = _drain_machine(cluster.node_control(), snapshot, machine) or _upgrade_instructions(
                     machine, version
                 )
-            elif not note:
+            elif note is None:
                 _return_machine_to_service(cluster.node_control(), machine)
-                done, version = done + 1, running_version
-                note = _("%(machine)s runs %(version)s") % {"machine": machine["address"], "version": version}
-            yield Step({"done": done, "version": version}, done, len(machines), 0, note)
+                done += 1
+                version = running_version
+                note = _("%(machine)s runs %(version)s") % {"machine": machine.address, "version": version}
+            yield Step(UpgradeCursor(done=done, version=version), done, len(machines), 0, note)
             poller.sleep()
-        return {"done": done, "version": version}
+        return UpgradeResult(done=done, version=version)
 
     def verify_result(
-        self, cluster: Cluster, params: UpgradeParameters, result: Mapping[str, Any]
+        self, cluster: Cluster, params: UpgradeParameters, result: UpgradeResult
     ) -> Iterable[str]:
-        upgraded = {machine["address"] for machine in params.machines}
+        upgraded = {machine.address for machine in params.machines}
         for node in cluster.status().nodes:
             if not node.running:
                 yield _("%s is not running.") % node.name
-            elif node.version != result["version"]:
-                yield from differences(node.name, node, {"version": result["version"]})
+            elif node.version != result.version:
+                yield from differences(node.name, node, {"version": result.version})
             elif node.machine in upgraded and node.state != "running":
                 yield _("%s is still in maintenance mode.") % node.name
 
-    def halt(self, cluster: Cluster, job: Job[UpgradeParameters]) -> None:
-        for machine in job.params.machines[job.cursor.get("done", 0) :][:1]:
+    def halt(self, cluster: Cluster, job: Job[UpgradeParameters, UpgradeCursor]) -> None:
+        for machine in job.params.machines[job.cursor.done :][:1]:
             _return_machine_to_service(cluster.node_control(), _with_current_nodes(machine, cluster.status()))
 
 
@@ -146,32 +179,37 @@ def machines_by_version(nodes: Iterable[Node]) -> dict[str, list[str]]:
     return {version: list(machines) for version, machines in machine_sets.items()}
 
 
-def _upgrade_refusal(snapshot: ClusterUpdate, by_version: Mapping[str, list[str]], version: str) -> str:
+def _check_can_upgrade(snapshot: ClusterUpdate, by_version: Mapping[str, list[str]], version: str) -> None:
     if is_container():
         # A StatefulSet chooses the order itself, and images of one release report the same version.
-        return _(
-            "Containers are upgraded by replacing their image. On Kubernetes, run helm upgrade. With several "
-            "node containers, replace one at a time, each after running in it: mqconsole cluster prepare-stop"
+        raise PreconditionFailed(
+            _(
+                "Containers are upgraded by replacing their image. On Kubernetes, run helm upgrade. With several "
+                "node containers, replace one at a time, each after running in it: mqconsole cluster prepare-stop"
+            )
         )
     if len({node.machine for node in snapshot.nodes}) == 1:
-        return _(
-            "All nodes are on one machine. Stop mqconsole, install the new version, and start it again "
-            "with: mqconsole run"
+        raise PreconditionFailed(
+            _(
+                "All nodes are on one machine. Stop mqconsole, install the new version, and start it again "
+                "with: mqconsole run"
+            )
         )
-    if offline := _unavailable_notice(snapshot):
-        return offline
+    refuse_if(_unavailable_notice(snapshot))
     if version and version not in by_version:
-        return _("No machine runs %(version)s. Running versions: %(versions)s.") % {
-            "version": version,
-            "versions": ", ".join(by_version),
-        }
-    if version and len(by_version) == 1:
-        return _("All machines run %s.") % version
-    if not version and len(by_version) > 1:
-        return _("The machines run different versions. Choose the target version: %s.") % ", ".join(
-            by_version
+        raise PreconditionFailed(
+            _("No machine runs %(version)s. Running versions: %(versions)s.")
+            % {
+                "version": version,
+                "versions": ", ".join(by_version),
+            }
         )
-    return ""
+    if version and len(by_version) == 1:
+        raise PreconditionFailed(_("All machines run %s.") % version)
+    if not version and len(by_version) > 1:
+        raise PreconditionFailed(
+            _("The machines run different versions. Choose the target version: %s.") % ", ".join(by_version)
+        )
 
 
 def _upgrade_order(nodes: Iterable[Node], control: Nodes, version: str) -> list[Machine]:
@@ -184,25 +222,21 @@ def _upgrade_order(nodes: Iterable[Node], control: Nodes, version: str) -> list[
         address for address in pending if any(control.process(name) is not None for name in names[address])
     }
     return [
-        {
-            "address": address,
-            "nodes": names[address],
-            "start": "make run" if address in local else "make nodes",
-        }
+        Machine(address, names[address], start="make run" if address in local else "make nodes")
         for address in sorted(pending, key=lambda address: (address in local, list(names).index(address)))
     ]
 
 
 def _with_current_nodes(machine: Machine, snapshot: ClusterUpdate) -> Machine:
     """Return ``machine`` with its current nodes, because a node that fails to upgrade may be replaced."""
-    return {**machine, "nodes": [node.name for node in snapshot.nodes if node.machine == machine["address"]]}
+    return replace(machine, nodes=[node.name for node in snapshot.nodes if node.machine == machine.address])
 
 
 def _warnings(snapshot: ClusterUpdate, machines: Iterable[Machine]) -> Iterator[str]:
     in_memory: list[Queue] = []
     for machine in machines:
-        yield from majority_warnings(snapshot, *machine["nodes"])
-        queues = [queue for name in machine["nodes"] for queue in in_memory_queues(snapshot.queues, name)]
+        yield from majority_warnings(snapshot, *machine.nodes)
+        queues = [queue for name in machine.nodes for queue in in_memory_queues(snapshot.queues, name)]
         in_memory += [queue for queue in queues if not queue.is_internal]
     if in_memory:
         yield memory_warning(in_memory)
@@ -216,18 +250,20 @@ def _version_of(snapshot: ClusterUpdate, names: Collection[str]) -> str:
     return node_versions.pop() if len(node_versions) == 1 else ""
 
 
-def _unavailable_notice(snapshot: ClusterUpdate, drained: Collection[str] = ()) -> str:
-    """Return a notice about the nodes, other than ``drained``, that are not in service, or ``""``."""
+def _unavailable_notice(snapshot: ClusterUpdate, drained: Collection[str] = ()) -> str | None:
+    """Return a notice about the nodes, other than ``drained``, that are not in service, or None."""
     names = [node.name for node in snapshot.nodes if node.state != "running" and node.name not in drained]
-    return (
-        _("All nodes must be running. Start these or return them to service first: %s.") % format_names(names)
-        if names
-        else ""
+    if not names:
+        return None
+    return _("All nodes must be running. Start these or return them to service first: %s.") % format_names(
+        names
     )
 
 
-def _blocking_condition(snapshot: ClusterUpdate, offline: Collection[str], drained: Collection[str]) -> str:
-    """Return why the upgrade must wait before it stops a machine, or ``""``. Ignores ``offline`` replicas."""
+def _blocking_condition(
+    snapshot: ClusterUpdate, offline: Collection[str], drained: Collection[str]
+) -> str | None:
+    """Return why the upgrade must wait before it stops a machine, or None. Ignores ``offline`` replicas."""
     if missing := _unavailable_notice(snapshot, drained):
         return missing
     lagging = [
@@ -240,33 +276,31 @@ def _blocking_condition(snapshot: ClusterUpdate, offline: Collection[str], drain
             if replica.node not in offline
         )
     ]
-    return _("Replicas are catching up: %s") % format_queue_names(lagging) if lagging else ""
+    return _("Replicas are catching up: %s") % format_queue_names(lagging) if lagging else None
 
 
-def _drain_machine(control: Nodes, snapshot: ClusterUpdate, machine: Machine) -> str:
-    """Drain a machine's nodes. Return a progress note, or ``""`` when they are drained."""
-    if any(node.state == "starting" for node in snapshot.nodes if node.name in machine["nodes"]):
-        return _("%s is starting") % machine["address"]
-    running = [node for node in snapshot.nodes if node.running and node.name in machine["nodes"]]
+def _drain_machine(control: Nodes, snapshot: ClusterUpdate, machine: Machine) -> str | None:
+    """Drain a machine's nodes. Return a progress note, or None when they are drained."""
+    if any(node.state == "starting" for node in snapshot.nodes if node.name in machine.nodes):
+        return _("%s is starting") % machine.address
+    running = [node for node in snapshot.nodes if node.running and node.name in machine.nodes]
     statuses = [
         control.drain_status(node.name) if node.state == "draining" else control.drain(node.name)
         for node in running
     ]
-    return (
-        ""
-        if all(drain.done for drain in statuses)
-        else _("%s is transferring leadership") % machine["address"]
-    )
+    if all(drain.done for drain in statuses):
+        return None
+    return _("%s is transferring leadership") % machine.address
 
 
 def _upgrade_instructions(machine: Machine, version: str) -> str:
     text = _("On %(machine)s, stop mqconsole and restart it with %(version)s, for example:") % {
-        "machine": machine["address"],
+        "machine": machine.address,
         "version": version or _("the new version"),
     }
-    return f"{text}\n{format_upgrade_command(version, machine['start'], BUILD)}"
+    return f"{text}\n{format_upgrade_command(version, machine.start, BUILD)}"
 
 
 def _return_machine_to_service(control: Nodes, machine: Machine) -> None:
-    for name in machine["nodes"]:
+    for name in machine.nodes:
         control.undrain(name)

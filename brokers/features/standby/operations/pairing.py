@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from math import inf
-from typing import Annotated, Any, ClassVar
+from typing import Annotated, ClassVar
 
 from pydantic import Field
 
@@ -18,6 +18,7 @@ from brokers.features.standby.operations.base import SiteOperation, require_othe
 from brokers.features.standby.status import describe_site
 from brokers.framework.operations.base import Plan, PreconditionFailed, Report, current_secret, refuse_if
 from brokers.framework.operations.parameters import Length, LongSecret, Name, Parameters
+from brokers.framework.operations.results import OmitIfNone, Result
 from brokers.text.formatting import duration
 from brokers.text.translatable import gettext as _
 from brokers.text.translatable import gettext_lazy, gettext_noop
@@ -62,19 +63,27 @@ def _describe_pending(enforced_lag_s: float) -> str:
     )
 
 
-def _detach_blocker(status: SiteStatus) -> str:
-    """Return why the standby cannot be detached or replaced now, or an empty string."""
+def _detach_blocker(status: SiteStatus) -> str | None:
+    """Return why the standby cannot be detached or replaced now, or None."""
     if not status.is_lag_enforced or require_other_site(status).is_connected:
-        return ""
+        return None
     return _("The standby is unreachable, and relies on the lag limit. If it is lost, continue alone first.")
 
 
-class InviteStandby(SiteOperation[PairingParameters]):
+class InvitationResult(Result):
+    invitation: OmitIfNone[str] = None
+    """The secret, which is absent from the stored result."""
+    seconds: float
+    """The time for which the invitation is valid."""
+
+
+class InviteStandby(SiteOperation[PairingParameters, InvitationResult]):
     """Creates the one-time invitation with which another cluster becomes the standby."""
 
     name: ClassVar[str] = "standby-invite"
     title = gettext_lazy("Invite standby")
     parameter_model = PairingParameters
+    result_model = InvitationResult
     secret_result = "invitation"  # noqa: S105  a key, not a secret
 
     def _build_plan(
@@ -91,26 +100,32 @@ class InviteStandby(SiteOperation[PairingParameters]):
         lines = (_("A one-time invitation is created and shown once."), _describe_max_lag(params.max_lag))
         return Plan(lines, tuple(warnings), params=params, effects=[Effect("change", "site")])
 
-    def run(self, cluster: Cluster, params: PairingParameters, report: Report) -> dict[str, Any]:
-        invitation = cluster.standby().invite(params.max_lag, params.addresses)
-        return {"invitation": invitation.invitation, "seconds": invitation.seconds}
+    def run(self, cluster: Cluster, params: PairingParameters, report: Report) -> InvitationResult:
+        reply = cluster.standby().invite(params.max_lag, params.addresses)
+        return InvitationResult(invitation=reply.invitation, seconds=reply.seconds)
 
     def verify_result(
-        self, cluster: Cluster, params: PairingParameters, result: Mapping[str, Any]
+        self, cluster: Cluster, params: PairingParameters, result: InvitationResult
     ) -> Iterator[str]:
         if cluster.standby().status().role != "primary":
             yield _("This site is no longer the primary, so the invitation cannot be used.")
 
-    def summary(self, result: Mapping[str, Any]) -> str:
-        return _("Created an invitation, which can be used once within %s.") % duration(result["seconds"])
+    def summary(self, result: InvitationResult) -> str:
+        return _("Created an invitation, which can be used once within %s.") % duration(result.seconds)
 
 
-class FollowPrimary(SiteOperation[FollowParameters]):
+class FollowResult(Result):
+    primary: str
+    role: str
+
+
+class FollowPrimary(SiteOperation[FollowParameters, FollowResult]):
     """Pairs an empty cluster, or a fenced site that was detached, with the site that created an invitation."""
 
     name: ClassVar[str] = "standby-follow"
     title = gettext_lazy("Follow primary")
     parameter_model = FollowParameters
+    result_model = FollowResult
 
     def _build_plan(
         self, row: models.Cluster, cluster: Cluster, params: FollowParameters
@@ -140,16 +155,16 @@ class FollowPrimary(SiteOperation[FollowParameters]):
         ]
         return Plan(tuple(lines), (warning,), params=params, effects=effects)
 
-    def run(self, cluster: Cluster, params: FollowParameters, report: Report) -> dict[str, Any]:
+    def run(self, cluster: Cluster, params: FollowParameters, report: Report) -> FollowResult:
         if params.invitation is None:
             raise RequestRejected(_("The request contains no invitation. Nothing was changed."))
         standby = cluster.standby()
         standby.follow(current_secret().strip(), params.max_lag, params.addresses)
         status = standby.status()
-        return {"primary": describe_site(require_other_site(status)), "role": status.role}
+        return FollowResult(primary=describe_site(require_other_site(status)), role=status.role)
 
     def verify_result(
-        self, cluster: Cluster, params: FollowParameters, result: Mapping[str, Any]
+        self, cluster: Cluster, params: FollowParameters, result: FollowResult
     ) -> Iterator[str]:
         status = cluster.standby().status()
         if (
@@ -159,18 +174,24 @@ class FollowPrimary(SiteOperation[FollowParameters]):
         ):
             yield _("This cluster is not connected to the primary as its standby.")
 
-    def summary(self, result: Mapping[str, Any]) -> str:
-        if result["role"] == "fenced":
-            return _("This site is paired with %(primary)s, and can rejoin.") % result
-        return _("This cluster is now the standby of %(primary)s.") % result
+    def summary(self, result: FollowResult) -> str:
+        if result.role == "fenced":
+            return _("This site is paired with %(primary)s, and can rejoin.") % {"primary": result.primary}
+        return _("This cluster is now the standby of %(primary)s.") % {"primary": result.primary}
 
 
-class SetMaxLag(SiteOperation[MaxLagParameters]):
+class MaxLagResult(Result):
+    max_lag_s: float | None
+    enforced_lag_s: float | None
+
+
+class SetMaxLag(SiteOperation[MaxLagParameters, MaxLagResult]):
     """Sets or removes the primary's lag limit."""
 
     name: ClassVar[str] = "standby-max-lag"
     title = gettext_lazy("Set lag limit")
     parameter_model = MaxLagParameters
+    result_model = MaxLagResult
 
     def _build_plan(
         self, row: models.Cluster, cluster: Cluster, params: MaxLagParameters
@@ -186,30 +207,33 @@ class SetMaxLag(SiteOperation[MaxLagParameters]):
             tuple(lines), tuple(filter(None, [_detach_blocker(status)])), params=params, effects=effects
         )
 
-    def run(self, cluster: Cluster, params: MaxLagParameters, report: Report) -> dict[str, Any]:
+    def run(self, cluster: Cluster, params: MaxLagParameters, report: Report) -> MaxLagResult:
         cluster.standby().set_max_lag(params.max_lag)
-        return {"max_lag_s": params.max_lag, "enforced_lag_s": cluster.standby().status().enforced_lag_s}
+        return MaxLagResult(
+            max_lag_s=params.max_lag, enforced_lag_s=cluster.standby().status().enforced_lag_s
+        )
 
     def verify_result(
-        self, cluster: Cluster, params: MaxLagParameters, result: Mapping[str, Any]
+        self, cluster: Cluster, params: MaxLagParameters, result: MaxLagResult
     ) -> Iterator[str]:
         if cluster.standby().status().max_lag_s != params.max_lag:
             yield _("The cluster reports a different lag limit.")
 
-    def summary(self, result: Mapping[str, Any]) -> str:
-        if result["enforced_lag_s"] not in (None, result["max_lag_s"]):
-            return _describe_pending(result["enforced_lag_s"])
-        if result["max_lag_s"] is None:
+    def summary(self, result: MaxLagResult) -> str:
+        if result.enforced_lag_s is not None and result.enforced_lag_s != result.max_lag_s:
+            return _describe_pending(result.enforced_lag_s)
+        if result.max_lag_s is None:
             return _("Removed the lag limit.")
-        return _("Set the lag limit to %s.") % duration(result["max_lag_s"])
+        return _("Set the lag limit to %s.") % duration(result.max_lag_s)
 
 
-class ContinueAlone(SiteOperation[Parameters]):
+class ContinueAlone(SiteOperation[Parameters, Result]):
     """Lets the primary serve without its standby: suspends the lag limit, and confirms the role after a restart."""
 
     name: ClassVar[str] = "standby-continue-alone"
     title = gettext_lazy("Continue alone")
     parameter_model = Parameters
+    result_model = Result
     success_message = gettext_noop("This site continues alone until the standby has caught up.")
 
     def _build_plan(self, row: models.Cluster, cluster: Cluster, params: Parameters) -> Plan[Parameters]:
@@ -228,21 +252,22 @@ class ContinueAlone(SiteOperation[Parameters]):
         effects = [Effect("interrupt", "site")]
         return Plan((line,), (warning,), {"epoch": status.epoch}, params, effects=effects)
 
-    def run(self, cluster: Cluster, params: Parameters, report: Report) -> dict[str, Any]:
+    def run(self, cluster: Cluster, params: Parameters, report: Report) -> Result:
         cluster.standby().continue_alone()
-        return {}
+        return Result()
 
-    def verify_result(self, cluster: Cluster, params: Parameters, result: Mapping[str, Any]) -> Iterator[str]:
+    def verify_result(self, cluster: Cluster, params: Parameters, result: Result) -> Iterator[str]:
         if not cluster.standby().status().is_active:
             yield _("This site does not serve clients.")
 
 
-class DetachStandby(SiteOperation[Parameters]):
+class DetachStandby(SiteOperation[Parameters, Result]):
     """Makes the primary forget the other site, and revokes that site's credential."""
 
     name: ClassVar[str] = "standby-detach"
     title = gettext_lazy("Detach standby")
     parameter_model = Parameters
+    result_model = Result
     success_message = gettext_noop("Detached the standby. This cluster is no longer replicated.")
 
     def _build_plan(self, row: models.Cluster, cluster: Cluster, params: Parameters) -> Plan[Parameters]:
@@ -257,10 +282,10 @@ class DetachStandby(SiteOperation[Parameters]):
         effects = [Effect("delete", "site", name=other.name)]
         return Plan((line,), (warning,), {"other_site": other.name}, params, effects=effects)
 
-    def run(self, cluster: Cluster, params: Parameters, report: Report) -> dict[str, Any]:
+    def run(self, cluster: Cluster, params: Parameters, report: Report) -> Result:
         cluster.standby().detach()
-        return {}
+        return Result()
 
-    def verify_result(self, cluster: Cluster, params: Parameters, result: Mapping[str, Any]) -> Iterator[str]:
+    def verify_result(self, cluster: Cluster, params: Parameters, result: Result) -> Iterator[str]:
         if cluster.standby().status().other_site is not None:
             yield _("The cluster still has a standby.")

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterator, Mapping
-from typing import Any, ClassVar, Final, TypeVar
+from collections.abc import Generator, Iterator
+from typing import ClassVar, Final, TypeVar
 
 from pydantic import Field
 
@@ -26,9 +26,9 @@ from brokers.framework.operations.base import (
     Plan,
     PreconditionFailed,
     Step,
-    refuse_if,
 )
 from brokers.framework.operations.parameters import Internal, Parameters
+from brokers.framework.operations.results import C, Cursor, OmitIfNone, R, Result
 from brokers.system import clock
 from brokers.text.formatting import duration
 from brokers.text.translatable import format_plural, gettext_lazy, gettext_noop, join_texts
@@ -65,13 +65,13 @@ class PromoteParameters(EpochParameters):
 E = TypeVar("E", bound=EpochParameters)
 
 
-class RoleChange(SiteOperation[E], BackgroundOperation[E]):
+class RoleChange(SiteOperation[E, R], BackgroundOperation[E, R, C]):
     """An operation that the brokers complete on their own. Naming the epoch makes it safe to repeat."""
 
     unit = ""
     runs_on_cluster = True
 
-    def halt(self, cluster: Cluster, job: Job[E]) -> None:
+    def halt(self, cluster: Cluster, job: Job[E, C]) -> None:
         raise RequestRejected(_("the console cannot stop a change of roles; check the status of both sites"))
 
 
@@ -80,12 +80,23 @@ def _primary_role(status: SiteStatus) -> str | None:
     return require_other_site(status).role if status.role == "standby" else status.role
 
 
-class Switchover(RoleChange[EpochParameters]):
+class SwitchoverResult(Result):
+    role: str
+    epoch: int
+
+
+class SwitchoverCursor(Cursor):
+    started_at: OmitIfNone[float] = None
+
+
+class Switchover(RoleChange[EpochParameters, SwitchoverResult, SwitchoverCursor]):
     """Reverses the roles of the primary and the standby without losing a message."""
 
     name: ClassVar[str] = "standby-switchover"
     title = gettext_lazy("Switch over")
     parameter_model = EpochParameters
+    result_model = SwitchoverResult
+    cursor_model = SwitchoverCursor
 
     def _build_plan(
         self, row: models.Cluster, cluster: Cluster, params: EpochParameters
@@ -105,7 +116,8 @@ class Switchover(RoleChange[EpochParameters]):
                 )
             if not status.promotable:
                 raise PreconditionFailed(_not_promotable(status))
-            refuse_if(join_texts(" ", describe_failed_definitions(status)))
+            if failures := list(describe_failed_definitions(status)):
+                raise PreconditionFailed(join_texts(" ", failures))
         is_standby = status.role == "standby"
         lines = (
             _("The primary stops its deliveries, waits briefly for acks, and disconnects its clients."),
@@ -138,17 +150,22 @@ class Switchover(RoleChange[EpochParameters]):
             effects=effects,
         )
 
-    def steps(self, cluster: Cluster, job: Job[EpochParameters]) -> Generator[Step, None, dict[str, Any]]:
-        standby, started_at = cluster.standby(), job.cursor.get("started_at")
+    def steps(
+        self, cluster: Cluster, job: Job[EpochParameters, SwitchoverCursor]
+    ) -> Generator[Step[SwitchoverCursor], None, SwitchoverResult]:
+        standby = cluster.standby()
+        started_at = job.cursor.started_at
         if started_at is None:
             standby.switch_over(job.params.epoch)
             started_at = clock.time()
         while True:
-            yield Step({"started_at": started_at}, note=_("Waiting for the standby to take over"))
+            yield Step(
+                SwitchoverCursor(started_at=started_at), note=_("Waiting for the standby to take over")
+            )
             status, elapsed_s = standby.status(), clock.time() - started_at
             other = require_other_site(status)
             if status.epoch > job.params.epoch:
-                return {"role": status.role, "epoch": status.epoch}
+                return SwitchoverResult(role=status.role, epoch=status.epoch)
             if (
                 _primary_role(status) == "primary"
                 and other.epoch == status.epoch
@@ -164,7 +181,7 @@ class Switchover(RoleChange[EpochParameters]):
             clock.sleep(POLL_INTERVAL_S)
 
     def verify_result(
-        self, cluster: Cluster, params: EpochParameters, result: Mapping[str, Any]
+        self, cluster: Cluster, params: EpochParameters, result: SwitchoverResult
     ) -> Iterator[str]:
         status = cluster.standby().status()
         other = require_other_site(status)
@@ -173,18 +190,24 @@ class Switchover(RoleChange[EpochParameters]):
         elif status.role == "primary" and not status.is_active:
             yield _("This site does not serve clients.")
 
-    def summary(self, result: Mapping[str, Any]) -> str:
-        if result["role"] == "primary":
-            return _("Switched over. This site is now the primary, in epoch %s.") % result["epoch"]
-        return _("Switched over. This site is now the standby, in epoch %s.") % result["epoch"]
+    def summary(self, result: SwitchoverResult) -> str:
+        if result.role == "primary":
+            return _("Switched over. This site is now the primary, in epoch %s.") % result.epoch
+        return _("Switched over. This site is now the standby, in epoch %s.") % result.epoch
 
 
-class Promote(RoleChange[PromoteParameters]):
+class PromoteResult(Result):
+    epoch: int
+
+
+class Promote(RoleChange[PromoteParameters, PromoteResult, Cursor]):
     """Makes the standby the primary without the other site, which can lose the newest messages."""
 
     name: ClassVar[str] = "standby-promote"
     title = gettext_lazy("Promote standby")
     parameter_model = PromoteParameters
+    result_model = PromoteResult
+    cursor_model = Cursor
     success_message = gettext_noop(
         "This site is now the primary, in epoch %(epoch)s. When the former primary is back, let it rejoin to "
         "save its stranded messages."
@@ -242,19 +265,21 @@ class Promote(RoleChange[PromoteParameters]):
             effects=[Effect("interrupt", "site"), Effect("drop", "message", count=UNKNOWN)],
         )
 
-    def steps(self, cluster: Cluster, job: Job[PromoteParameters]) -> Generator[Step, None, dict[str, Any]]:
+    def steps(
+        self, cluster: Cluster, job: Job[PromoteParameters, Cursor]
+    ) -> Generator[Step[Cursor], None, PromoteResult]:
         standby, params = cluster.standby(), job.params
         standby.promote(
             params.epoch, force=params.force, skip_wait=params.skip_wait, needs_lease=params.needs_lease
         )
         while (status := standby.status()).role == "promoting":
             wait = duration(round(status.promotion_wait_s or 0))
-            yield Step({}, note=_("Waiting for the lag limit to stop the primary: %s") % wait)
+            yield Step(Cursor(), note=_("Waiting for the lag limit to stop the primary: %s") % wait)
             clock.sleep(POLL_INTERVAL_S)
-        return {"epoch": status.epoch}
+        return PromoteResult(epoch=status.epoch)
 
     def verify_result(
-        self, cluster: Cluster, params: PromoteParameters, result: Mapping[str, Any]
+        self, cluster: Cluster, params: PromoteParameters, result: PromoteResult
     ) -> Iterator[str]:
         status = cluster.standby().status()
         if not status.is_active or status.epoch <= params.epoch:

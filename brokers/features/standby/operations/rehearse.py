@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Generator, Iterable, Iterator, Mapping
-from typing import Any, ClassVar, Final
+from typing import ClassVar, Final
 
 from brokers import models
 from brokers.adapters.control.standby import LOCAL_VHOSTS, SiteStatus
@@ -39,6 +39,7 @@ from brokers.framework.operations.base import (
 )
 from brokers.framework.operations.cluster_checks import format_names
 from brokers.framework.operations.parameters import Parameters
+from brokers.framework.operations.results import Cursor, Result
 from brokers.system import clock
 from brokers.text import plurals
 from brokers.text.formatting import duration, size
@@ -52,7 +53,17 @@ REMOVAL_COUNTERS: Final = ("expired", "dead_lettered", "dropped")
 Contents = Mapping[SourceKey, QueueBackupRanges]
 
 
-class Rehearse(BackgroundOperation[Parameters]):
+class RehearsalResult(Result):
+    recovery_point_s: float | None
+    promotion_s: float
+    lag_limit_wait_s: float
+    copy_s: float
+    queues: int
+    messages: int
+    problems: list[str]
+
+
+class Rehearse(BackgroundOperation[Parameters, RehearsalResult, Cursor]):
     """Promotes a temporary copy of the standby, verifies it, and reports the loss and the time.
 
     The run cannot be resumed: if its process dies, another starts over.
@@ -63,6 +74,8 @@ class Rehearse(BackgroundOperation[Parameters]):
     access = WRITES_CLUSTER
     required_capability = "standby"
     parameter_model = Parameters
+    result_model = RehearsalResult
+    cursor_model = Cursor
     unit: ClassVar[str] = ""
 
     def _build_plan(self, row: models.Cluster, cluster: Cluster, params: Parameters) -> Plan[Parameters]:
@@ -82,9 +95,11 @@ class Rehearse(BackgroundOperation[Parameters]):
         )
         return Plan(lines, params=params, effects=[Effect("read", "site")])
 
-    def steps(self, cluster: Cluster, job: Job[Parameters]) -> Generator[Step, None, dict[str, Any]]:
-        def step(done: int, note: str) -> Step:
-            return Step({}, done, 4, note=note, is_uninterruptible=True)
+    def steps(
+        self, cluster: Cluster, job: Job[Parameters, Cursor]
+    ) -> Generator[Step[Cursor], None, RehearsalResult]:
+        def step(done: int, note: str) -> Step[Cursor]:
+            return Step(Cursor(), done, 4, note=note, is_uninterruptible=True)
 
         check_disk_space(cluster)
         with temporary_site() as scratch:
@@ -113,35 +128,32 @@ class Rehearse(BackgroundOperation[Parameters]):
             promotion_s = promote_and_publish(scratch, None if target is None else target.key)
             problems += _compare_promoted(copy, copied, target)
         wait_s = status.promotion_wait_s or 0.0  # The copy has no primary to wait for.
-        return {
-            "recovery_point_s": status.full_recovery_point_s,
-            "promotion_s": round(wait_s + promotion_s, 3),
-            "lag_limit_wait_s": round(wait_s, 3),
-            "copy_s": round(copy_s, 3),
-            "queues": sum(len(key) == 2 for key in copied),
-            "messages": sum(map(_count, copied.values())),
-            "problems": problems,
-        }
+        return RehearsalResult(
+            recovery_point_s=status.full_recovery_point_s,
+            promotion_s=round(wait_s + promotion_s, 3),
+            lag_limit_wait_s=round(wait_s, 3),
+            copy_s=round(copy_s, 3),
+            queues=len([key for key in copied if len(key) == 2]),
+            messages=sum(map(_count, copied.values())),
+            problems=problems,
+        )
 
-    def partial_result(self, cursor: Mapping[str, Any]) -> dict[str, Any]:
-        return {}
-
-    def verify_result(self, cluster: Cluster, params: Parameters, result: Mapping[str, Any]) -> Iterator[str]:
-        yield from result["problems"]  # The copy no longer exists, so the run has verified it.
+    def verify_result(self, cluster: Cluster, params: Parameters, result: RehearsalResult) -> Iterator[str]:
+        yield from result.problems  # The copy no longer exists, so the run has verified it.
         if (role := cluster.standby().status().role) != "standby":
             yield _("This site has the role %s instead of standby.") % role
 
-    def summary(self, result: Mapping[str, Any]) -> str:
+    def summary(self, result: RehearsalResult) -> str:
         return _(
             "Verified a promoted copy with %(messages)s in %(queues)s. Loss: the messages confirmed in the last "
             "%(loss)s. Promotion to first confirm: %(promotion)s. Copying, which a real promotion does not "
             "need, took %(copy)s."
         ) % {
-            "messages": plurals.messages(result["messages"]),
-            "queues": plurals.queues(result["queues"]),
-            "loss": duration(result["recovery_point_s"]),
-            "promotion": duration(result["promotion_s"]),
-            "copy": duration(result["copy_s"]),
+            "messages": plurals.messages(result.messages),
+            "queues": plurals.queues(result.queues),
+            "loss": duration(result.recovery_point_s),
+            "promotion": duration(result.promotion_s),
+            "copy": duration(result.copy_s),
         }
 
 

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import secrets
-from collections.abc import Generator, Iterator, Mapping, Sequence
-from dataclasses import asdict, replace
-from typing import Any, ClassVar, cast
+from collections.abc import Generator, Iterator, Sequence
+from typing import ClassVar
 
 from django.utils import timezone
 from pydantic import Field
@@ -31,11 +30,10 @@ from brokers.framework.operations.base import (
     Plan,
     PreconditionFailed,
     Step,
-    refuse_if,
 )
 from brokers.framework.operations.cluster_checks import format_names
-from brokers.framework.operations.parameters import Internal, JsonObject, Parameters
-from brokers.framework.operations.results import Cursor
+from brokers.framework.operations.parameters import Internal, Parameters
+from brokers.framework.operations.results import Cursor, OmitIfEmpty, OmitIfNone, Result
 from brokers.text import plurals
 from brokers.text.naming import queue_name
 from brokers.text.translatable import gettext as _
@@ -44,30 +42,51 @@ from brokers.text.translatable import gettext_lazy, join_texts
 
 class RejoinParameters(Parameters):
     epoch: Internal[int] = Field(default=0, description="Epoch of the former primary.")
-    stranded: Internal[list[JsonObject]] = Field(default=[], description="Queues with stranded messages.")
+    stranded: Internal[list[StrandedQueue]] = Field(default=[], description="Queues with stranded messages.")
     backup: Internal[str] = Field(default="", description="Name of the backup of the stranded messages.")
 
     @property
     def first_positions(self) -> dict[SourceKey, int]:
-        return {_key_of(StrandedQueue(**row)): row["first"] for row in self.stranded}
+        return {_key_of(queue): queue.first for queue in self.stranded}
 
 
-class Rejoin(SiteOperation[RejoinParameters], BackgroundOperation[RejoinParameters]):
+class RejoinResult(Result):
+    backup: str | None
+    """The name of the verified backup of the stranded messages, if there is one."""
+    messages: int
+
+
+class RejoinCursor(Cursor):
+    messages: OmitIfNone[int] = None
+    """The number of stranded messages, once they are saved."""
+    backup: OmitIfNone[str] = None
+    """The name of their backup, once it is verified."""
+    is_checked: OmitIfEmpty[bool] = False
+    """True once the backup is known to hold everything that the rejoin discards."""
+
+
+class Rejoin(
+    SiteOperation[RejoinParameters, RejoinResult],
+    BackgroundOperation[RejoinParameters, RejoinResult, RejoinCursor],
+):
     """Makes a former primary the standby, after saving its stranded messages as a verified backup."""
 
     name: ClassVar[str] = "standby-rejoin"
     title = gettext_lazy("Rejoin as standby")
     parameter_model = RejoinParameters
+    result_model = RejoinResult
+    cursor_model = RejoinCursor
     unit: ClassVar[str] = ""
 
     def _build_plan(
         self, row: models.Cluster, cluster: Cluster, params: RejoinParameters
     ) -> Plan[RejoinParameters]:
         status = cluster.standby().status()
-        refuse_if(_rejection_reason(status))
+        _check_can_rejoin(status)
         stranded = cluster.standby().stranded()
-        params = params.replace(epoch=status.epoch, stranded=[asdict(queue) for queue in stranded])
-        basis = {"epoch": status.epoch, "messages": sum(queue.messages for queue in stranded)}
+        params = params.replace(epoch=status.epoch, stranded=stranded)
+        messages = sum(queue.messages for queue in stranded)
+        basis = {"epoch": status.epoch, "messages": messages}
         becomes_standby = _(
             "This site becomes the standby. Its queues and definitions are replaced with those of the active site."
         )
@@ -87,7 +106,7 @@ class Rejoin(SiteOperation[RejoinParameters], BackgroundOperation[RejoinParamete
         counts = [f"{queue_name(queue.vhost, queue.name)}: {queue.messages:,}" for queue in stranded]
         lines = (
             _("The active site never received %(messages)s (%(queues)s).")
-            % {"messages": plurals.messages(basis["messages"]), "queues": format_names(counts, 20)},
+            % {"messages": plurals.messages(messages), "queues": format_names(counts, 20)},
             _(
                 "These messages and this site's definitions are first saved as a backup in %s, which is "
                 "verified and is never deleted automatically."
@@ -104,59 +123,63 @@ class Rejoin(SiteOperation[RejoinParameters], BackgroundOperation[RejoinParamete
         effects = [*effects, Effect("create", "backup", name=name), *risks]
         return Plan(lines, warnings, basis, params.replace(backup=name), effects=effects)
 
-    def steps(self, cluster: Cluster, job: Job[RejoinParameters]) -> Generator[Step, None, dict[str, Any]]:
-        params, standby, cursor = job.params, cluster.standby(), dict(job.cursor)
-        if params.backup and "messages" not in cursor:
-            cursor["messages"] = yield from _save_stranded(cluster, job)
-            yield Step(dict(cursor), note=_("saved the stranded messages"))
-        if params.backup and "backup" not in cursor:
+    def steps(
+        self, cluster: Cluster, job: Job[RejoinParameters, RejoinCursor]
+    ) -> Generator[Step[RejoinCursor], None, RejoinResult]:
+        params = job.params
+        cursor = job.cursor
+        standby = cluster.standby()
+        if params.backup and cursor.messages is None:
+            cursor.messages = yield from _save_stranded(cluster, job)
+            yield Step(cursor, note=_("saved the stranded messages"))
+        if params.backup and cursor.backup is None:
             verification = VerifyBackup().steps(
                 cluster, VerifyBackup().new_job(VerifyParameters(backup=params.backup), job.pk)
             )
-            yield from map_yields(verification, lambda step: replace(cast(Step, step), cursor=cursor))
-            cursor["backup"] = params.backup
-            yield Step(dict(cursor), note=_("verified the backup"))
+            yield from map_yields(verification, lambda step: step.with_cursor(cursor))
+            cursor.backup = params.backup
+            yield Step(cursor, note=_("verified the backup"))
         status = standby.status()
         # An earlier attempt may have been interrupted after the site had rejoined.
-        if status.role == "fenced" or not cursor.get("is_checked"):
-            refuse_if(_rejection_reason(status))
+        if status.role == "fenced" or not cursor.is_checked:
+            _check_can_rejoin(status)
             _check_all_saved(params, status, standby.stranded())
-            yield Step({**cursor, "is_checked": True}, note=_("rejoining"))
-            standby.rejoin(cursor.get("messages", 0))
+            cursor.is_checked = True
+            yield Step(cursor, note=_("rejoining"))
+            standby.rejoin(cursor.messages or 0)
         return self.partial_result(cursor)
 
-    def partial_result(self, cursor: Mapping[str, Any]) -> dict[str, Any]:
-        """Return the name of the verified backup, or None if there is none, and the number of its messages."""
-        return {"backup": cursor.get("backup"), "messages": cursor.get("messages", 0)}
+    def partial_result(self, cursor: RejoinCursor) -> RejoinResult:
+        return RejoinResult(backup=cursor.backup, messages=cursor.messages or 0)
 
     def verify_result(
-        self, cluster: Cluster, params: RejoinParameters, result: Mapping[str, Any]
+        self, cluster: Cluster, params: RejoinParameters, result: RejoinResult
     ) -> Iterator[str]:
         if (role := cluster.standby().status().role) != "standby":
             yield _("This site has the role %s instead of standby.") % role
         if params.backup:
             yield from verification_problems(params.backup)
 
-    def summary(self, result: Mapping[str, Any]) -> str:
-        if result["backup"] is None:
+    def summary(self, result: RejoinResult) -> str:
+        if result.backup is None:
             return _("This site is the standby. No messages were stranded.")
         return _(
             "This site is the standby. The backup %(name)s holds %(messages)s that only this site had."
         ) % {
-            "name": result["backup"],
-            "messages": plurals.messages(result["messages"]),
+            "name": result.backup,
+            "messages": plurals.messages(result.messages),
         }
 
 
-def temporary_obstacle(cluster: Cluster) -> str:
-    """Return why a site that has just started cannot plan its rejoin yet, or an empty string."""
+def temporary_obstacle(cluster: Cluster) -> str | None:
+    """Return why a site that has just started cannot plan its rejoin yet, or None."""
     try:
         status = cluster.standby().status()
         if status.role == "fenced":
             cluster.standby().stranded()
     except RETRYABLE_ERRORS as error:
         return str(error)
-    return _("no contact with the other site") if _may_be_fenced_soon(status) else ""
+    return _("no contact with the other site") if _may_be_fenced_soon(status) else None
 
 
 def _may_be_fenced_soon(status: SiteStatus) -> bool:
@@ -164,25 +187,30 @@ def _may_be_fenced_soon(status: SiteStatus) -> bool:
     return status.role == "primary" and status.other_site is not None and not status.other_site.is_connected
 
 
-def _rejection_reason(status: SiteStatus) -> str:
+def _check_can_rejoin(status: SiteStatus) -> None:
     if status.other_site is not None and _may_be_fenced_soon(status):
-        return _(
-            "This site still acts as the primary, because it has no contact with the other site (%s). Restore "
-            "the connection between the sites. If the other site was promoted, this one then stops serving and "
-            "can rejoin."
-        ) % ", ".join(status.other_site.addresses)
+        raise PreconditionFailed(
+            _(
+                "This site still acts as the primary, because it has no contact with the other site (%s). Restore "
+                "the connection between the sites. If the other site was promoted, this one then stops serving and "
+                "can rejoin."
+            )
+            % ", ".join(status.other_site.addresses)
+        )
     if status.role != "fenced":
-        return _(
-            "Only a former primary can rejoin, after the promotion of its standby. This site is: %s."
-        ) % (status.role)
-    return ""
+        raise PreconditionFailed(
+            _("Only a former primary can rejoin, after the promotion of its standby. This site is: %s.")
+            % (status.role)
+        )
 
 
 def _key_of(queue: StrandedQueue) -> SourceKey:
     return (queue.vhost, queue.name, DELAYED) if queue.kind == "delayed" else (queue.vhost, queue.name)
 
 
-def _save_stranded(cluster: Cluster, job: Job[RejoinParameters]) -> Generator[Step, None, int]:
+def _save_stranded(
+    cluster: Cluster, job: Job[RejoinParameters, RejoinCursor]
+) -> Generator[Step[RejoinCursor], None, int]:
     """Write or resume the backup, and return the number of its messages. Raises unless it is complete."""
     positions = job.params.first_positions
     params = BackUpParameters.load(
@@ -194,9 +222,10 @@ def _save_stranded(cluster: Cluster, job: Job[RejoinParameters]) -> Generator[St
     )
     # The backup records its progress in its own rows, so its cursor is not needed.
     result = yield from map_yields(
-        BackUp().steps(cluster, BackUp().new_job(params, job.pk)), lambda step: step.with_cursor(Cursor())
+        BackUp().steps(cluster, BackUp().new_job(params, job.pk)), lambda step: step.with_cursor(job.cursor)
     )
-    refuse_if(join_texts(" ", BackUp().verify_result(cluster, params, result)))
+    if problems := list(BackUp().verify_result(cluster, params, result)):
+        raise PreconditionFailed(join_texts(" ", problems))
     return result.messages
 
 
