@@ -22,6 +22,8 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import IO, Any, Final
 
+from msgspec import Struct, convert, structs
+
 from brokers.embedded.supervisor.child import Child, Process, ProcessSpec, execute, terminate_with_parent
 from brokers.embedded.supervisor.supervisor import StartFailed, Supervisor, last_lines
 
@@ -33,6 +35,24 @@ _MAX_MESSAGE_BYTES: Final = 65_536
 _POLL_INTERVAL_S: Final = 0.02
 _PR_SET_NAME: Final = 15
 _PR_SET_CHILD_SUBREAPER: Final = 36
+
+
+class _Greeting(Struct):
+    """The server's report that it is ready."""
+
+    pid: int
+    details: Mapping[str, Any]
+
+
+class _ForkRequest(Struct):
+    name: str
+    argv: list[str]
+    env: Mapping[str, str | None]
+
+
+def _encode(message: _Greeting | _ForkRequest) -> bytes:
+    # msgspec's JSON rejects the surrogates in arguments and variables that are not UTF-8.
+    return json.dumps(structs.asdict(message)).encode()
 
 
 @dataclass(slots=True)
@@ -57,14 +77,14 @@ class ForkServer:
         self._socket, self._server_socket = socket.socketpair(type=socket.SOCK_SEQPACKET)
         self._socket.setblocking(False)
         self._child: Child | None = None
-        self._greeting: dict[str, Any] = {}
+        self._greeting: _Greeting | None = None
 
     async def start(self) -> dict[str, Any]:
         """Start the server and return the ``details`` that it passed to ``serve``. Raises StartFailed."""
         spawn = partial(execute, stdin=self._server_socket.fileno())
         child = self._child = await self._supervisor.start(replace(self._spec, spawn=spawn))
         deadline = time.monotonic() + LOAD_TIMEOUT_S
-        while not self._is_ready():
+        while (greeting := self._read_greeting()) is None:
             if child.crash_count:
                 raise StartFailed(f"{self._spec.name} exited during startup:{last_lines(child)}")
             if time.monotonic() > deadline:
@@ -72,7 +92,7 @@ class ForkServer:
                     f"{self._spec.name} did not start within {LOAD_TIMEOUT_S:g} s:{last_lines(child)}"
                 )
             await asyncio.sleep(_POLL_INTERVAL_S)
-        return dict(self._greeting["details"])
+        return dict(greeting.details)
 
     async def stop(self) -> None:
         """Stop the server. The processes that it forked keep running."""
@@ -88,9 +108,9 @@ class ForkServer:
         _, option, *argv = spec.argv
         if option != "-m":
             raise ValueError(f"only 'python -m' can be forked, not {spec.argv}")
-        if not self._is_ready():
+        if self._read_greeting() is None:
             raise OSError(f"{self._spec.name} is not running")
-        request = json.dumps({"name": spec.name, "argv": argv, "env": dict(spec.env)}).encode()
+        request = _encode(_ForkRequest(spec.name, argv, dict(spec.env)))
         output, child_output = os.pipe()
         try:
             pid = self._request_fork(request, child_output)
@@ -111,13 +131,13 @@ class ForkServer:
                 return int(pid)
         raise OSError(f"{self._spec.name} could not fork; see its log")
 
-    def _is_ready(self) -> bool:
-        """Return whether the fork server has reported that it is ready. After a restart, it must report again."""
+    def _read_greeting(self) -> _Greeting | None:
+        """Return the server's greeting, or None if it is not ready. After a restart, it must send another one."""
         with suppress(BlockingIOError):
             while True:
-                self._greeting = json.loads(self._socket.recv(_MAX_MESSAGE_BYTES))
+                self._greeting = convert(json.loads(self._socket.recv(_MAX_MESSAGE_BYTES)), _Greeting)
         pid = None if self._child is None else self._child.pid
-        return pid is not None and pid == self._greeting.get("pid")
+        return self._greeting if self._greeting is not None and self._greeting.pid == pid else None
 
 
 @contextmanager
@@ -147,7 +167,7 @@ def serve(details: Mapping[str, object], after_fork: Callable[[], None] = lambda
     signal.signal(signal.SIGTERM, lambda *_: os._exit(0))
     with socket.socket(fileno=os.dup(0)) as requests, open(os.devnull, "rb") as devnull:
         os.dup2(devnull.fileno(), 0)
-        requests.send(json.dumps({"pid": os.getpid(), "details": details}).encode())
+        requests.send(_encode(_Greeting(os.getpid(), details)))
         while True:
             message, descriptors, _, _ = socket.recv_fds(requests, _MAX_MESSAGE_BYTES, 2)
             if not message:
@@ -156,10 +176,10 @@ def serve(details: Mapping[str, object], after_fork: Callable[[], None] = lambda
                 break
             for descriptor in descriptors:
                 os.close(descriptor)
-    request = json.loads(message)
-    _become_child(supervisor, request["name"], request["env"], *descriptors)
+    request = convert(json.loads(message), _ForkRequest)
+    _become_child(supervisor, request.name, request.env, *descriptors)
     after_fork()
-    sys.argv = request["argv"]
+    sys.argv = request.argv
     runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
 
 

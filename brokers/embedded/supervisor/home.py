@@ -11,10 +11,12 @@ import signal
 import socket
 import time
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final, Self
+
+import msgspec
 
 from brokers.embedded.engine.config import ClusterConfig, check_home_format, cluster_bind_addresses
 from brokers.embedded.engine.node.listeners import addresses
@@ -97,7 +99,7 @@ class HomeLock:
 
     def claim(self, command: str) -> None:
         """Record this process as the lock holder. It may have inherited the lock from its parent."""
-        text = json.dumps({"pid": os.getpid(), "command": command}) + "\n"
+        text = json.dumps(asdict(LockHolder(os.getpid(), command))) + "\n"
         os.ftruncate(self.descriptor, 0)
         os.pwrite(self.descriptor, text.encode(), 0)
 
@@ -127,9 +129,8 @@ def _lock_path(home: Path) -> Path:
 
 def _read_holder(descriptor: int) -> LockHolder:
     try:
-        data = json.loads(os.pread(descriptor, 4096, 0))
-        return LockHolder(int(data["pid"]), str(data["command"]))
-    except (ValueError, KeyError, TypeError):
+        return msgspec.json.decode(os.pread(descriptor, 4096, 0), type=LockHolder)
+    except msgspec.DecodeError:
         # The holder has acquired the lock but not yet recorded itself.
         return LockHolder(0, "unknown")
 

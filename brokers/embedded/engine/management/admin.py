@@ -17,7 +17,6 @@ from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control import definition_rows as rows
 from brokers.embedded.engine.control.message_codec import parse_table
 from brokers.embedded.engine.control.protocol import as_bad_params, bad_params
-from brokers.embedded.engine.control.rows import Row
 from brokers.embedded.engine.core.amqp import methods as m
 from brokers.embedded.engine.core.links.admission import assign_imported_owner, check_upstream_use
 from brokers.embedded.engine.core.links.uri import mask_value
@@ -37,7 +36,7 @@ class DefinitionsApi(Api, ABC):
     """The methods that validate and change definitions. A subclass decides how a change takes effect."""
 
     @abstractmethod
-    async def _commit(self, command: commands.Command) -> Row:
+    async def _commit(self, command: commands.Command) -> dict[str, Any]:
         """Apply ``command`` and return its result value. Raise ControlError if it is rejected."""
 
     @abstractmethod
@@ -75,7 +74,8 @@ class DefinitionsApi(Api, ABC):
         await self._commit(commands.DeleteUser(command.name))
 
     async def do_list_permissions(self, command: api.ListPermissions) -> list[rows.PermissionRow]:
-        return [rows.PermissionRow(**row) for row in permission_rows(self._state) if _matches(row, command)]
+        permissions = (rows.PermissionRow(**row) for row in permission_rows(self._state))
+        return [permission for permission in permissions if _matches(permission, command)]
 
     async def do_set_permissions(self, command: api.SetPermissions) -> api.Created:
         user, vhost, granted = command.user, command.vhost, command.permission
@@ -93,11 +93,8 @@ class DefinitionsApi(Api, ABC):
     async def do_list_topic_permissions(
         self, command: api.ListTopicPermissions
     ) -> list[rows.TopicPermissionRow]:
-        return [
-            rows.TopicPermissionRow(**row)
-            for row in topic_permission_rows(self._state)
-            if _matches(row, command)
-        ]
+        permissions = (rows.TopicPermissionRow(**row) for row in topic_permission_rows(self._state))
+        return [permission for permission in permissions if _matches(permission, command)]
 
     async def do_set_topic_permissions(self, command: api.SetTopicPermissions) -> api.Created:
         user, vhost, granted = command.user, command.vhost, command.permission
@@ -295,7 +292,7 @@ class AdminApi(ManagementApi, DefinitionsApi):
     async def do_check_vhost(self, command: api.CheckVhost) -> None:
         self._vhost(command.vhost)
 
-    async def _commit(self, command: commands.Command) -> Row:
+    async def _commit(self, command: commands.Command) -> dict[str, Any]:
         return await self._committer.commit(command)
 
     async def _execute(self, command: api.Command[Any], vhost: str, method: m.Method) -> m.Method | None:
@@ -318,8 +315,10 @@ def _check_encodable(method: m.Method) -> m.Method:
     return method
 
 
-def _matches(permission: Row, query: api.PermissionsQuery[Any]) -> bool:
-    return query.user in (None, permission["user"]) and query.vhost in (None, permission["vhost"])
+def _matches(
+    permission: rows.PermissionRow | rows.TopicPermissionRow, query: api.PermissionsQuery[Any]
+) -> bool:
+    return query.user in (None, permission.user) and query.vhost in (None, permission.vhost)
 
 
 def _binding_method(

@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any, cast
 
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.listing import MAX_PAGE_SIZE
-from brokers.embedded.engine.control.rows import Row
 from brokers.embedded.engine.control.traffic_rows import (
     EXCHANGE_STATISTICS,
     ExchangeTraffic,
@@ -58,7 +57,7 @@ class ClusterTraffic:
     def value(self, vhost: str, name: str, statistic: str) -> float:
         return self._sums.get((vhost, name), _NO_TRAFFIC)[EXCHANGE_STATISTICS.index(statistic)]
 
-    def fields(self, vhost: str, name: str) -> Row:
+    def fields(self, vhost: str, name: str) -> dict[str, Any]:
         """Return the ``EXCHANGE_STATISTICS`` of an exchange by name."""
         values = self._sums.get((vhost, name), _NO_TRAFFIC)
         return exchange_statistics(round(value, 2) for value in values)

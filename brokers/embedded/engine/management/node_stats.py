@@ -6,6 +6,7 @@ import os
 import resource
 import time
 from collections.abc import Iterable, Mapping
+from dataclasses import asdict
 from heapq import nlargest
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any
@@ -219,7 +220,7 @@ class Statistics(Component):
             scan_progress=self._disk_scan.progress,
             scan_finished_at=self._disk_scan.finished_at,
             damaged_records=log.fault_count,
-            damage_totals={**log.damage_totals, "scanned_bytes": self._disk_scan.scanned_bytes},
+            damage_totals={**asdict(log.damage_totals), "scanned_bytes": self._disk_scan.scanned_bytes},
             data_loss=self._repairs.data_loss,
             catching_up=self._is_catching_up(),
             isolated=self._isolation.is_isolated,

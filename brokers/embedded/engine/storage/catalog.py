@@ -81,6 +81,15 @@ class LogSettings:
         return replace(self, segment_bytes=min(self.segment_bytes, max_segment_bytes))
 
 
+@dataclass(slots=True)
+class DamageTotals:
+    """The numbers of damaged records since the log was opened."""
+
+    found: int = 0
+    repaired: int = 0
+    discarded: int = 0
+
+
 class Catalog:
     """Raft groups, segments and the tail cache. The caller of every method must hold ``lock``."""
 
@@ -103,8 +112,7 @@ class Catalog:
         """Segments about to be deleted. The segment list on disk may already omit them."""
         self.faults: dict[Fault, None] = {}
         """The damaged records that reads have found. Some may no longer be needed (see ``segment_of``)."""
-        self.damage_totals = dict.fromkeys(("found", "repaired", "discarded"), 0)
-        """The number of damaged records since the log was opened, by outcome."""
+        self.damage_totals = DamageTotals()
         self.suspects = {int(path.stem) for path in folder.glob("*" + SUSPECT_SUFFIX)}
         """The segments in which damage was found."""
 
@@ -123,7 +131,7 @@ class Catalog:
                 and (fault := Fault(group, index, term, snapshot_term is not None)) not in self.faults
             ):
                 self.faults[fault] = None
-                self.damage_totals["found"] += 1
+                self.damage_totals.found += 1
         self.mark_suspect(path)
         return DamagedRecord(group, index, path, offset)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import shutil
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from fcntl import LOCK_EX, LOCK_NB, flock
 from pathlib import Path
@@ -14,7 +14,7 @@ from typing import NamedTuple
 from brokers.embedded.engine.core.raft.records import Entry, GroupImage, Record, Snapshot
 from brokers.embedded.engine.storage import format as fmt
 from brokers.embedded.engine.storage.batch import Item, control_record, item_size
-from brokers.embedded.engine.storage.catalog import Catalog, LogSettings
+from brokers.embedded.engine.storage.catalog import Catalog, DamageTotals, LogSettings
 from brokers.embedded.engine.storage.compact import Compactor
 from brokers.embedded.engine.storage.deleted_files import MAX_DELETED_FILES
 from brokers.embedded.engine.storage.disk import DISK_FULL_ERRNOS, Disk
@@ -290,8 +290,7 @@ class Log:
         return len(self._catalog.faults)
 
     @property
-    def damage_totals(self) -> Mapping[str, int]:
-        """The numbers of damaged records that were ``found``, ``repaired`` and ``discarded``."""
+    def damage_totals(self) -> DamageTotals:
         return self._catalog.damage_totals
 
     def term_at(self, group: int, index: int) -> int | None:

@@ -116,7 +116,7 @@ class Repairer:
         """Repair records from the cache and the copy files. Return the others, with the start of their payloads."""
         catalog = self._catalog
         heads: dict[Fault, bytes] = {}
-        with _Patches(catalog, self._disk, "repaired") as patches:
+        with _Patches(catalog, self._disk) as patches:
             for fault in faults:
                 if (location := patches.locate(fault)) is None:
                     heads[fault] = b""
@@ -143,12 +143,12 @@ class Repairer:
 
         A copy is ignored unless a damaged entry has its group, index, term and length.
         """
-        with _Patches(self._catalog, self._disk, "repaired") as patches:
+        with _Patches(self._catalog, self._disk) as patches:
             return {Fault(*entry[:3]) for entry in entries if patches.write_entry(entry)}
 
     def discard(self, faults: Iterable[Fault], build: Callable[[int, int, int, int], Entry]) -> int:
         """Replace lost entries with tombstones from ``build(group, index, term, length)``. Return their number."""
-        with _Patches(self._catalog, self._disk, "discarded") as patches:
+        with _Patches(self._catalog, self._disk, is_discard=True) as patches:
             locations = ((fault, patches.locate(fault)) for fault in faults)
             return sum(
                 patches.write_entry(build(*fault[:3], location[2]))
@@ -160,10 +160,10 @@ class Repairer:
 class _Patches:
     """A context manager that overwrites damaged records in place. On exit, it syncs and clears their faults."""
 
-    def __init__(self, catalog: Catalog, disk: Disk, outcome: str) -> None:
+    def __init__(self, catalog: Catalog, disk: Disk, *, is_discard: bool = False) -> None:
         self._catalog = catalog
         self._disk = disk
-        self._outcome = outcome
+        self._is_discard = is_discard
         self._handles: dict[int, SegmentHandle] = {}
         self._copies: tuple[SegmentHandle, dict[int, RecordCopy]] | None = None
         self._writes: dict[SegmentHandle, list[tuple[Fault, int, tuple[bytes, bytes]]]] = {}
@@ -195,7 +195,10 @@ class _Patches:
             for fault, _, _ in writes:
                 self._catalog.faults.pop(fault, None)
             self._catalog.needs_reclaim = True
-            self._catalog.damage_totals[self._outcome] += len(writes)
+            if self._is_discard:
+                self._catalog.damage_totals.discarded += len(writes)
+            else:
+                self._catalog.damage_totals.repaired += len(writes)
 
     def locate(self, fault: Fault) -> RecordLocation | None:
         catalog = self._catalog

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.link_documents import link_document
+from brokers.embedded.engine.control.link_rows import LinkRow
 from brokers.embedded.engine.control.protocol import NOT_FOUND, ControlError
 from brokers.embedded.engine.core.metadata.parameters import SHOVEL, UPSTREAM
 from brokers.embedded.http_api.errors import not_found
@@ -64,13 +65,17 @@ def list_down_federation_links(request: Request, vhost: str | None = None) -> Re
 @routes.add("DELETE", "federation-links/vhost/{vhost}/{id}/{node}/restart", "policymaker")
 def restart_federation_link(request: Request, vhost: str, id: str, node: str) -> Response:
     """Restart a federation link and the other links of its upstream, on any node."""
-    for link in _links(request, vhost, "exchange", "queue"):
-        if link["id"] == id:
-            request.change(api.RestartLink(vhost=vhost, component=UPSTREAM, name=link["upstream"]))
+    for link in _list_links(request, vhost, "exchange", "queue"):
+        if link.id == id:
+            request.change(api.RestartLink(vhost=vhost, component=UPSTREAM, name=link.name))
             return NO_CONTENT
     raise not_found()
 
 
 def _links(request: Request, vhost: str | None, *kinds: str) -> list[Document]:
+    return [link_document(row) for row in _list_links(request, vhost, *kinds)]
+
+
+def _list_links(request: Request, vhost: str | None, *kinds: str) -> list[LinkRow]:
     links = request.cluster.call(api.ListLinks(vhost))
-    return [link_document(row) for row in links if row.kind in kinds and request.user.can_access(row.vhost)]
+    return [row for row in links if row.kind in kinds and request.user.can_access(row.vhost)]

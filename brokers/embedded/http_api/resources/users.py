@@ -42,7 +42,9 @@ class LimitBody(BaseModel):
 
 
 def _is_protected(request: Request, name: str) -> bool:
-    return any("protected" in user["tags"] for user in request.definitions("users", name=name))
+    return any(
+        user.name == name and "protected" in user.tags for user in request.cluster.call(api.ListUsers())
+    )
 
 
 def _refuse_if_protected(request: Request, name: str) -> None:
@@ -81,7 +83,7 @@ def list_users(request: Request) -> Response:
 @routes.add("GET", "users/without-permissions", "administrator")
 def list_users_without_permissions(request: Request) -> Response:
     """List the users who have no permissions in any virtual host."""
-    permitted = {row["user"] for row in request.definitions("permissions")}
+    permitted = {permission.user for permission in request.cluster.call(api.ListPermissions())}
     users = (user for user in request.definitions("users") if user["name"] not in permitted)
     return list_response(request, users)
 

@@ -13,6 +13,7 @@ import pytest
 
 from brokers.embedded.engine.core.queue import entries
 from brokers.embedded.engine.core.raft.records import KIND_DATA, Entry, HardState, Snapshot
+from brokers.embedded.engine.storage.catalog import DamageTotals
 from brokers.embedded.engine.storage.disk import BLOCK_BYTES
 from brokers.embedded.engine.storage.errors import DamagedRecord
 from brokers.embedded.engine.storage.groups import Fault
@@ -70,7 +71,7 @@ def test_a_damaged_message_needs_a_copy_with_the_same_term(tmp_path: Path) -> No
     with pytest.raises(DamagedRecord):
         log.read_entries(1, 20, 20)
     repair_from_replica(log)
-    assert log.log.damage_totals == {"found": 1, "repaired": 1, "discarded": 0}
+    assert log.log.damage_totals == DamageTotals(found=1, repaired=1, discarded=0)
     assert_intact(log)
     log.log.close()
 

@@ -136,14 +136,14 @@ class Repairs(Api):
         }
 
     def _has_new_damage(self) -> bool:
-        return self._log.damage_totals["found"] != self._known_damage_count
+        return self._log.damage_totals.found != self._known_damage_count
 
     def tick(self) -> None:
         """Start a round of repairs at once if a read has found new damage, and otherwise periodically."""
         is_due = self._has_new_damage() or self._scheduler.now() >= self._next_round_at
         if not is_due or (self._task is not None and not self._task.done()):
             return
-        self._known_damage_count = self._log.damage_totals["found"]
+        self._known_damage_count = self._log.damage_totals.found
         self._next_round_at = self._scheduler.now() + RETRY_INTERVAL_S
         has_damage = self._log.fault_count or self.heads or self._replication.multi.damaged_count
         if has_damage or self._losses or self._requested:
@@ -158,7 +158,7 @@ class Repairs(Api):
         """Repair the known damage as far as possible, and fence or release the affected replicas."""
         async with self._round_lock:
             started_at, repairer = self._scheduler.now(), self._log.repairer
-            repaired_before = self._log.damage_totals["repaired"]
+            repaired_before = self._log.damage_totals.repaired
             faults = await asyncio.to_thread(repairer.faults)
             self.heads = await asyncio.to_thread(repairer.repair_locally, faults)
             multi = self._replication.multi
@@ -178,7 +178,7 @@ class Repairs(Api):
                 fault: index for fault, index in self._settled_at.items() if fault in self.heads
             }
             self._replication.resume_stalled()
-            if repaired := self._log.damage_totals["repaired"] - repaired_before:
+            if repaired := self._log.damage_totals.repaired - repaired_before:
                 _log.warning(
                     "repaired %d damaged log records from intact copies; check the disk of %s",
                     repaired,
