@@ -51,7 +51,7 @@ def main() -> None:
     details = ConsoleSettings(
         database=str(settings.DATABASES["default"]["NAME"]),
         tasks_queue=settings.CELERY_TASK_DEFAULT_QUEUE,
-        backup_warning=console_database.exclusion_reason() if connection.vendor == "sqlite" else "",
+        backup_warning=(console_database.exclusion_reason() or "") if connection.vendor == "sqlite" else "",
     )
     connections.close_all()
     tracing.stop()  # Each process needs its own exporter thread and service name.

@@ -8,6 +8,7 @@ from urllib.parse import quote, urlencode
 
 from django import template
 from django.forms import BoundField
+from django.http import HttpRequest
 from django.template.loader import render_to_string
 from django.templatetags.static import static
 from django.urls import reverse
@@ -16,13 +17,12 @@ from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
 
 from brokers.domain.health import Health
-from brokers.domain.types import CONSOLE_VHOST, Queue, ResourceOwner, SiteRole
+from brokers.domain.types import CONSOLE_VHOST, Capability, Queue, ResourceOwner, SiteRole
 from brokers.features.moves.shovels import move_unsupported_reason
 from brokers.framework.live.colors import metric_color
 from brokers.framework.live.state import State
 from brokers.framework.live.watcher import get_state
 from brokers.framework.permissions.authorization import Access, Resource
-from brokers.framework.permissions.permission_scope import Scope
 from brokers.framework.ui import client_snippets, navigation
 from brokers.framework.ui.base import can_open
 from brokers.framework.ui.labels import as_sentence
@@ -36,6 +36,21 @@ SPARKLINE_WIDTH: Final = 88
 SPARKLINE_HEIGHT: Final = 20
 METER_WARNING_FRACTION: Final = 0.75
 METER_CRITICAL_FRACTION: Final = 0.9
+
+
+def current_cluster(context: template.Context) -> Cluster:
+    cluster: Cluster = context["cluster"]
+    return cluster
+
+
+def _current_request(context: template.Context) -> HttpRequest:
+    request: HttpRequest = context["request"]
+    return request
+
+
+def _current_state(context: template.Context) -> State:
+    state: State = context["state"]
+    return state
 
 
 @register.simple_tag
@@ -54,7 +69,7 @@ def icon(name: str) -> SafeString:
 def saved_views(context: template.Context, page: str) -> list[dict[str, Any]]:
     """Return the user's saved views of the list ``page``, marking the active one."""
     current_query = urlencode(context["page"].view_params)
-    views = SavedView.objects.filter(owner=context["request"].user.pk, page=page)
+    views = SavedView.objects.filter(owner=_current_request(context).user.pk, page=page)
     return [
         {"name": view.name, "query": view.query, "current": view.query == current_query} for view in views
     ]
@@ -64,7 +79,7 @@ def saved_views(context: template.Context, page: str) -> list[dict[str, Any]]:
 def sidebar_sections(context: template.Context) -> list[list[tuple[navigation.Section, str, bool]]]:
     """Return the groups of sidebar entries that the user may see, as (section, URL, is current)."""
     active = context.get("active_section") or getattr(context.get("page"), "section", "")
-    return list(navigation.sidebar_groups(context["cluster"], str(active)))
+    return list(navigation.sidebar_groups(current_cluster(context), str(active)))
 
 
 @register.simple_tag
@@ -81,14 +96,14 @@ def tabs(context: template.Context, name: str, label: str) -> dict[str, Any]:
     """Render the tabs ``navigation.TABS[name]``, with ``label`` for screen readers."""
     return {
         "label": label,
-        "tabs": navigation.visible_tabs(name, context["cluster"], context["request"].path),
+        "tabs": navigation.visible_tabs(name, current_cluster(context), _current_request(context).path),
     }
 
 
 @register.simple_tag(takes_context=True)
 def dialog_link(context: template.Context, url_name: str, *args: object, **query: object) -> SafeString:
     """Return the attributes of a link that opens the cluster URL ``url_name`` in a dialog."""
-    url = reverse(url_name, args=(context["cluster"].slug, *args))
+    url = reverse(url_name, args=(current_cluster(context).slug, *args))
     query_string = urlencode({name: value for name, value in query.items() if value not in (None, "")})
     return format_html(
         'href="{0}" hx-get="{0}" hx-target="#dialog" hx-swap="innerHTML"',
@@ -101,7 +116,7 @@ def dialog_submit(context: template.Context, url_name: str) -> SafeString:
     """Return the attributes of a button that opens the dialog ``url_name`` with the values of its form."""
     return format_html(
         'formaction="{0}" hx-get="{0}" hx-include="closest form" hx-target="#dialog" hx-swap="innerHTML"',
-        reverse(url_name, args=(context["cluster"].slug,)),
+        reverse(url_name, args=(current_cluster(context).slug,)),
     )
 
 
@@ -114,11 +129,11 @@ def owner_action(context: template.Context, owner: ResourceOwner) -> dict[str, s
     if owner.connection_id:
         link = dialog_link(context, "connection-close", owner.connection_id)
     elif owner.kind == "queue":
-        if (queue := context["state"].queues.get(key)) is not None and not queue.expects_consumers:
+        if (queue := _current_state(context).queues.get(key)) is not None and not queue.expects_consumers:
             return {}  # A stream or an MQTT queue is limited with a policy.
         label, link = _("Purge…"), dialog_link(context, "queue-purge", *key)
     elif owner.kind == "link":
-        links = (context["state"].health or Health()).links
+        links = (_current_state(context).health or Health()).links
         component = next((link.component for link in links if (link.vhost, link.name) == key), None)
         label, link = _("Pause…"), dialog_link(context, "link-pause", *key, component=component)
     else:
@@ -133,35 +148,35 @@ def submit_in_place(context: template.Context, url: str = "") -> SafeString:
     return format_html(
         'hx-post="{}" hx-target="#main" hx-select="#main &gt; *" hx-select-oob="#toasts" '
         'hx-swap="innerHTML show:window:top" hx-sync="this:drop" hx-disinherit="*"',
-        url or context["request"].get_full_path(),
+        url or _current_request(context).get_full_path(),
     )
 
 
 @register.simple_tag(takes_context=True)
 def may_open(context: template.Context, url_name: str, *args: object) -> bool:
     """Return whether the user may open this page or dialog. Do not use it in live updates, which users share."""
-    cluster = context["cluster"]
+    cluster = current_cluster(context)
     return can_open(cluster, reverse(url_name, args=(cluster.slug, *args)))
 
 
 @register.simple_tag(takes_context=True)
 def can_operate_queue(context: template.Context, vhost: str, name: str) -> bool:
     """Return whether the user may operate on this queue."""
-    allowed: bool = context["cluster"].allows(Access(writes=(Resource((vhost, name)),)))
-    return allowed
+    return current_cluster(context).allows(Access(writes=(Resource((vhost, name)),)))
 
 
 @register.simple_tag(takes_context=True)
 def can_read_queue(context: template.Context, vhost: str, name: str) -> bool:
     """Return whether the user may read this queue's messages."""
-    readable: Scope = context["cluster"].read_scope
-    return readable.includes(vhost, name)
+    return current_cluster(context).read_scope.includes(vhost, name)
 
 
 @register.simple_tag(takes_context=True)
 def can_export_queue(context: template.Context, vhost: str, name: str) -> bool:
     """Return whether the user may read and export this queue's messages."""
-    return can_read_queue(context, vhost, name) and context["cluster"].export_scope.includes(vhost, name)
+    return can_read_queue(context, vhost, name) and current_cluster(context).export_scope.includes(
+        vhost, name
+    )
 
 
 register.simple_tag(client_snippets.publish_snippets)
@@ -295,9 +310,10 @@ def site_role(context: template.Context, cluster: Cluster) -> SiteRole:
 
 
 @register.simple_tag(takes_context=True)
-def unsupported_reason(context: template.Context, capability: str) -> SafeString:
+def unsupported_reason(context: template.Context, capability: Capability) -> SafeString:
     """Return why the current cluster or queue lacks ``capability``, or "" if it is supported."""
-    adapter, queue = context["cluster"].adapter(), context.get("queue")
+    adapter = current_cluster(context).adapter()
+    queue = context.get("queue")
     refusals = (
         adapter.unsupported_capabilities_for(queue)
         if isinstance(queue, Queue)
@@ -309,11 +325,11 @@ def unsupported_reason(context: template.Context, capability: str) -> SafeString
 @register.simple_tag(takes_context=True)
 def unsupported_move_reason(context: template.Context) -> SafeString:
     """Return why queues cannot be moved from the current cluster, or "" if they can."""
-    return as_sentence(move_unsupported_reason(context["cluster"]))
+    return as_sentence(move_unsupported_reason(current_cluster(context)))
 
 
 @register.simple_block_tag(takes_context=True)
-def if_capable(context: template.Context, content: SafeString, capability: str) -> SafeString:
+def if_capable(context: template.Context, content: SafeString, capability: Capability) -> SafeString:
     """Render an action only if the cluster has a capability.
 
     Usage: ``{% if_capable "drain" %}<a ...>Drain…</a>{% endif_capable %}``. Without the capability, this renders a

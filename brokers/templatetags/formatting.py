@@ -21,6 +21,7 @@ from brokers.framework.live.owners import describe_owner, describe_restriction
 from brokers.framework.live.state import Totals
 from brokers.framework.ui.labels import SITE_ROLE_STYLES, STATUS_STYLES, StatusStyle
 from brokers.framework.ui.message_display import decode_table_value, mark_matches
+from brokers.templatetags.components import current_cluster
 from brokers.text import naming, plurals
 from brokers.text.formatting import (
     UNKNOWN,
@@ -228,7 +229,7 @@ def replicas(queue: Queue) -> SafeString:
 @register.simple_tag(takes_context=True)
 def queue_url(context: template.Context, queue: Queue) -> str:
     """Return the URL of a queue's page in the current cluster."""
-    return reverse("queue", args=(context["cluster"].slug, queue.vhost, queue.name))
+    return reverse("queue", args=(current_cluster(context).slug, queue.vhost, queue.name))
 
 
 @register.simple_tag(takes_context=True)

@@ -141,7 +141,7 @@ def test_each_failed_task_is_retried_once(
 
         (tmp_path / "ledger").touch()
         (group,) = records.list_groups()
-        assert trial.run(**queue, group=group["last_id"])["published"] == 3
+        assert trial.run(**queue, group=group.last_id)["published"] == 3
         with pytest.raises(RequestRejected, match="retried already"):
             trial.run(**queue)
         follow_until(lambda: count("succeeded") == 3)

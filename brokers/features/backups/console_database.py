@@ -37,8 +37,8 @@ _SESSIONS_TABLE: Final = "django_session"
 _INVALIDATE_PASSWORD_LINKS: Final = "UPDATE main.accounts_user SET session_salt = lower(hex(randomblob(8)))"  # noqa: S105
 
 
-def exclusion_reason() -> str:
-    """Return why backups cannot contain the console's database, or an empty string if they can."""
+def exclusion_reason() -> str | None:
+    """Return why backups cannot contain the console's database, or None if they can."""
     if connection.vendor != "sqlite":
         return _("The console's database is not SQLite. Back it up with the database's own tools.")
     try:
@@ -50,12 +50,12 @@ def exclusion_reason() -> str:
             "The console's database (users, alert rules, audit log) is not backed up, because backups are not "
             "encrypted. Set MQ_BACKUP_KEY, and store a copy of it on another machine."
         )
-    return ""
+    return None
 
 
 def is_included(cluster: Cluster, selection: Selection) -> bool:
     """Return whether a backup contains the database. Backups of selected queues or of RabbitMQ never do."""
-    return cluster.kind == Cluster.Kind.EMBEDDED and not selection and not exclusion_reason()
+    return cluster.kind == Cluster.Kind.EMBEDDED and not selection and exclusion_reason() is None
 
 
 def save(store: Store, keys: Keys, backup: str, progress: T) -> Generator[T, None, ConsoleDatabase]:

@@ -7,7 +7,13 @@ from typing import Final
 
 from brokers.backup_storage.errors import BackupError, StoreFailed, StoreUnavailable
 from brokers.backup_storage.keys import Keys, current_key_id
-from brokers.backup_storage.manifest import MANIFEST_FILE, MAX_MANIFEST_BYTES, read_key_id, read_manifest
+from brokers.backup_storage.manifest import (
+    MANIFEST_FILE,
+    MAX_MANIFEST_BYTES,
+    File,
+    read_key_id,
+    read_manifest,
+)
 from brokers.backup_storage.parts import fetch_verified
 from brokers.backup_storage.signing import describe_key_mismatch
 from brokers.backup_storage.store import Store
@@ -21,8 +27,8 @@ MAX_VERIFIED_BYTES: Final = 256 << 20
 """Before old backups are deleted, this much of the newest one is verified by checksum, and the rest by size."""
 
 
-def store_mismatch(store: Store) -> str:
-    """Return why ``store`` is not the one that holds this console's backups, or an empty string.
+def store_mismatch(store: Store) -> str | None:
+    """Return why ``store`` is not the one that holds this console's backups, or None.
 
     Backup names are unique, so the backups themselves identify a store.
     """
@@ -33,18 +39,18 @@ def store_mismatch(store: Store) -> str:
     names = set(backups.values_list("name", flat=True))
     try:
         if not names or not names.isdisjoint(store.names()):
-            return ""
+            return None
     except StoreUnavailable as error:
         logger.info("the backup will wait for the store: %s", error)
-        return ""
+        return None
     return _(
         "%(store)s contains none of the backups that this console lists. If its volume is not mounted, a new "
         "backup will be lost. Mount it first."
     ) % {"store": store.url}
 
 
-def key_change(store: Store, keys: Keys, *, is_unattended: bool) -> str:
-    """Return the risk of writing a backup with ``keys`` if the latest one has another key, or an empty string.
+def key_change(store: Store, keys: Keys, *, is_unattended: bool) -> str | None:
+    """Return the risk of writing a backup with ``keys`` if the latest one has another key, or None.
 
     An unattended backup continues with a new key, but never stops encrypting on its own.
     """
@@ -52,7 +58,7 @@ def key_change(store: Store, keys: Keys, *, is_unattended: bool) -> str:
     # Recoveries and imported definitions are written with any key, so they do not show which one is intended.
     latest = completed.filter(operation__kind="backup").first() or completed.filter(operation=None).first()
     if latest is None:
-        return ""
+        return None
     if latest.encrypted and keys.encrypting is None:
         return _(
             "MQ_BACKUP_KEY is not set, but the latest backup is encrypted. The new backup would expose messages "
@@ -64,17 +70,17 @@ def key_change(store: Store, keys: Keys, *, is_unattended: bool) -> str:
     except BackupError as error:
         logger.info("the key of backup %s is unknown: %s", latest.name, error)
     if is_unattended or latest.key_id in ("", keys.id):
-        return ""
+        return None
     return _(
         "The latest backup was signed with another key. Unless you have set or changed the console's key, it "
         "could not restore the new backup. Check MQ_BACKUP_KEY and MQ_SECRET_KEY."
     )
 
 
-def key_problem(backup: Backup) -> str:
-    """Return why the key of this process cannot restore ``backup``, or an empty string."""
+def key_problem(backup: Backup) -> str | None:
+    """Return why the key of this process cannot restore ``backup``, or None."""
     if not backup.has_other_key:
-        return ""
+        return None
     try:
         return describe_key_mismatch(_("backup %(name)s") % {"name": backup.name}, backup.key_id, Keys.load())
     except BackupError as error:
@@ -92,9 +98,9 @@ def check_backup(store: Store, backup: Backup) -> None:
     """Record whether a file of a completed backup is missing or has the wrong size. Raises BackupError."""
     sizes = store.sizes(backup.name)
     parts = [part for queue_parts in backup.queues.values_list("parts", flat=True) for part in queue_parts]
-    files = [file for file in (backup.definitions, *parts) if file]
+    files = [File(**file) for file in (backup.definitions, *parts) if file]
     paths = [] if sizes.get(MANIFEST_FILE) else [MANIFEST_FILE]
-    paths += [file["path"] for file in files if sizes.get(file["path"]) != file["size"]]
+    paths += [file.path for file in files if sizes.get(file.path) != file.size]
     text = _("The file %s is missing from the store or has the wrong size. Create a new backup.")
     damage = text % paths[0] if paths else ""
     if damage and not backup.damage:

@@ -192,7 +192,7 @@ def _resolve_search(row: models.Cluster, params: RetryTasksParameters) -> RetryT
             % f"{MAX_LIST_LENGTH:,}"
         )
     rules = sorted(row.masking.mask_for(params.vhost).rules)
-    return params.replace(search="", positions=[failure["id"] for failure in failures], masking_rules=rules)
+    return params.replace(search="", positions=[failure.id for failure in failures], masking_rules=rules)
 
 
 class TaskReplay(ReplayCursor):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, fields, replace
 from datetime import UTC, datetime
 from itertools import islice
 from typing import Any, Final
@@ -37,6 +37,40 @@ _HEADERS_BY_FIELD: Final = {
     **dict.fromkeys(("exception_type", "exception", "traceback"), (*EXCEPTION_HEADERS, "traceback")),
 }
 """The texts that come from events, and the headers whose masking rules hide each of them entirely."""
+
+
+@dataclass(frozen=True, slots=True)
+class MaskedFailure:
+    """The fields of a ``FailedTask``, as a user may see them."""
+
+    id: int
+    queue: str
+    other_queues: list[str] | None
+    task_id: str
+    name: str
+    exception_type: str
+    state: str
+    failed: datetime
+    worker: str
+    retries: int | None
+    args: str
+    kwargs: str
+    exception: str
+    traceback: str
+
+
+@dataclass(frozen=True, slots=True)
+class FailureGroup:
+    """The failures with the same queue, task name and exception type."""
+
+    queue: str
+    name: str
+    exception_type: str
+    open: int
+    """The number of failures that have not been retried."""
+    retried: int
+    last_id: int
+    newest: datetime
 
 
 def load_statistics(subscription: TaskSubscription) -> TaskStatistics:
@@ -133,7 +167,7 @@ class TaskRecords:
             return None
         return summarize_tasks(self.statistics, queue, self.cluster.masking.mask_for(self.vhost))
 
-    def list_groups(self, queue: str | None = None) -> Iterator[dict[str, Any]]:
+    def list_groups(self, queue: str | None = None) -> Iterator[FailureGroup]:
         """Yield the failures by queue, task name and exception type, the largest groups first."""
         is_open, mask = Q(state=FailedTask.State.FAILED), self.cluster.masking.mask_for(self.vhost)
         groups = (
@@ -146,7 +180,10 @@ class TaskRecords:
                 newest=Max("failed"),
             )
         )
-        return (_mask_fields(mask, dict(group)) for group in groups.order_by("-open", "name")[:MAX_GROUPS])
+        return (
+            FailureGroup(**_mask_fields(mask, dict(group)))
+            for group in groups.order_by("-open", "name")[:MAX_GROUPS]
+        )
 
     def list_failures(
         self,
@@ -155,7 +192,7 @@ class TaskRecords:
         before: int | None,
         count: int,
         selection: MessageSelection | None = None,
-    ) -> list[dict[str, Any]]:
+    ) -> list[MaskedFailure]:
         """Return up to ``count`` failures with IDs below ``before``, newest first. Search the masked texts."""
         selection = selection or MessageSelection()
         check_selection(selection, FAILURE_CRITERIA)
@@ -164,9 +201,10 @@ class TaskRecords:
         if before is not None:
             failures = failures.filter(pk__lt=before)
         search = MessageSearch.parse(selection.search)
-        stored = failures.values().iterator(SEARCH_BATCH_SIZE) if search else failures.values()[:count]
+        columns = failures.values(*(field.name for field in fields(MaskedFailure)))
+        stored = columns.iterator(SEARCH_BATCH_SIZE) if search else columns[:count]
         rows = (_mask_fields(mask, dict(values)) for values in stored)
-        return list(islice((row for row in rows if _matches(search, row)), count))
+        return list(islice((MaskedFailure(**row) for row in rows if _matches(search, row)), count))
 
 
 def _matches(search: MessageSearch, failure: dict[str, Any]) -> bool:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Collection
-from dataclasses import replace
+from dataclasses import asdict, replace
 from functools import cached_property
 from types import MappingProxyType
 from typing import Any, Final
@@ -15,9 +15,9 @@ from django.utils.translation import gettext_lazy
 from brokers.adapters.interfaces.browser import MessageSelection
 from brokers.domain.types import CELERY_CONTROL_SUFFIX, Queue, QueueKey
 from brokers.features.celery_tasks.operations import FollowTasks, RetryTasks
-from brokers.features.celery_tasks.records import FAILURE_CRITERIA, TaskRecords
+from brokers.features.celery_tasks.records import FAILURE_CRITERIA, MaskedFailure, TaskRecords
 from brokers.features.messages.views.browser import Action, MessageBrowserView, Progress, Row
-from brokers.features.messages.views.traces import TraceStyle
+from brokers.features.messages.views.traces import ConsumerLabel, OutcomeSummary, TraceStyle
 from brokers.framework.live.page import Page, Part
 from brokers.framework.live.state import State
 from brokers.framework.ui.form_values import parse_whole_number
@@ -98,45 +98,46 @@ class FailedTasksView(MessageBrowserView):
         return super().list_context() | {
             "records": self.records,
             "groups": groups,
-            "causes": {
-                str(group["last_id"]): f"{group['name']} · {group['exception_type']}" for group in groups
-            },
+            "causes": {str(group.last_id): f"{group.name} · {group.exception_type}" for group in groups},
             "route_heading": _("Exception"),
             "search_examples": "4711, name=shop.*, exception_type=KeyError",
         }
 
-    def _list_failures(self, selection: MessageSelection, before: int | None, count: int) -> list[Row]:
+    def _list_failures(
+        self, selection: MessageSelection, before: int | None, count: int
+    ) -> list[MaskedFailure]:
         return self.records.list_failures(
             self.key[1], self.group, before, count, replace(selection, causes=())
         )
 
     def bound(self, selection: MessageSelection) -> MessageSelection:
         newest = self._list_failures(replace(selection, search=""), self.group and self.group + 1, 1)
-        return replace(selection, end=newest[0]["id"] + 1 if newest else 0)
+        return replace(selection, end=newest[0].id + 1 if newest else 0)
 
     def find_rows(self, selection: MessageSelection, progress: Progress) -> list[Row]:
         failures = self._list_failures(selection, progress.resume_at, FAILURES_PER_PAGE + 1)
         progress.is_page_full = len(failures) > FAILURES_PER_PAGE
-        progress.resume_at = failures.pop()["id"] + 1 if progress.is_page_full else None
+        progress.resume_at = failures.pop().id + 1 if progress.is_page_full else None
         progress.listed += len(failures)
-        return [
-            failure
-            | {
-                "id": f"failure-{failure['id']}",
-                "position": failure["id"],
-                "at": failure["failed"],
-                "routing_key": failure["exception_type"],
-                "summary": {"style": _STATE_STYLES[failure["state"]], "by": {"name": failure["worker"]}},
-                "task": {
-                    "name": failure["name"],
-                    "id": failure["task_id"],
-                    "arguments": f"{failure['args']} {failure['kwargs']}",
-                },
-                "cells": [str(failure.get(name, "\N{EN DASH}")) for name in self.columns],
-                "detail_template": "celery_tasks/_failure.html",
-            }
-            for failure in failures
-        ]
+        return [self._build_row(failure) for failure in failures]
+
+    def _build_row(self, failure: MaskedFailure) -> Row:
+        """Return the context of ``messages/browser/_row.html``, which shows the failure like a message."""
+        values = asdict(failure)
+        return values | {
+            "id": f"failure-{failure.id}",
+            "position": failure.id,
+            "at": failure.failed,
+            "routing_key": failure.exception_type,
+            "summary": OutcomeSummary(_STATE_STYLES[failure.state], by=ConsumerLabel(failure.worker)),
+            "task": {
+                "name": failure.name,
+                "id": failure.task_id,
+                "arguments": f"{failure.args} {failure.kwargs}",
+            },
+            "cells": [str(values.get(name, "\N{EN DASH}")) for name in self.columns],
+            "detail_template": "celery_tasks/_failure.html",
+        }
 
 
 class FollowTasksView(OperationView):

@@ -6,6 +6,7 @@ import base64
 import json
 import logging
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
 
@@ -67,6 +68,20 @@ REFRESH_INTERVAL_S: Final = 2.0
 """The interval at which a live page requests new counts from a node."""
 
 
+@dataclass(frozen=True, slots=True)
+class DeadLetterQueueRow:
+    """A row of the list of dead-letter queues. Its statistics are None until the live state has the queue."""
+
+    vhost: str
+    name: str
+    sources: list[str]
+    unlisted_source_count: int
+    holds_dead: bool
+    messages: int | None
+    consumers: int | None
+    oldest_age: float | None
+
+
 class DeadLettersPage(PollingPage):
     permission = VIEW
     template = "dead_letters/page.html"
@@ -78,8 +93,9 @@ class DeadLettersPage(PollingPage):
     changes_with = ()  # depths and ages come from the change stream
 
     def records(self, state: State) -> Iterator[Queue]:
-        for row in self.context(state)["rows"]:
-            if queue := state.queues.get((row["vhost"], row["name"])):
+        rows: list[DeadLetterQueueRow] = self.context(state)["rows"]
+        for row in rows:
+            if queue := state.queues.get((row.vhost, row.name)):
                 yield queue
 
     def context(self, state: State) -> dict[str, Any]:
@@ -94,7 +110,7 @@ class DeadLettersPage(PollingPage):
             for row in result["query_result"] or ()
             if scope.includes(*row.key)
         ]
-        rows.sort(key=lambda row: (-Count.estimated(row["messages"]).known_part, row["name"]))
+        rows.sort(key=lambda row: (-Count.estimated(row.messages).known_part, row.name))
         return {**result, "rows": rows, "task_sections": partial(task_sections, self.cluster, state)}
 
     def parts(self, context: Context) -> Iterator[Part | Rows]:
@@ -102,17 +118,17 @@ class DeadLettersPage(PollingPage):
         yield task_part(self)
 
     @staticmethod
-    def _row(row: DeadLetterQueue, queue: Queue | None, sources: list[str]) -> dict[str, Any]:
-        return {
-            "vhost": row.vhost,
-            "name": row.name,
-            "sources": sources,
-            "unlisted_source_count": row.source_count - len(row.sources),
-            "holds_dead": row.holds_dead,
-            "messages": queue.messages if queue else 0,
-            "consumers": queue.consumers if queue else 0,
-            "oldest_age": queue.oldest_age if queue else None,
-        }
+    def _row(row: DeadLetterQueue, queue: Queue | None, sources: list[str]) -> DeadLetterQueueRow:
+        return DeadLetterQueueRow(
+            vhost=row.vhost,
+            name=row.name,
+            sources=sources,
+            unlisted_source_count=row.source_count - len(row.sources),
+            holds_dead=row.holds_dead,
+            messages=queue.messages if queue else None,
+            consumers=queue.consumers if queue else None,
+            oldest_age=queue.oldest_age if queue else None,
+        )
 
 
 class DeadLetterQueuePage(PollingPage):

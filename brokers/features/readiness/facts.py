@@ -65,7 +65,7 @@ class Facts:
     key_copy: Place = Place()
     database: Place = Place()
     database_backup: Copy | None = None
-    database_exclusion: str = ""
+    database_exclusion: str | None = None
     """The reason why backups do not contain the console's database."""
     is_backup_current: bool = False
     """True if backups are scheduled, and the latest one is at most two intervals old."""

@@ -67,6 +67,16 @@ class AdoptOptions(Options):
     json: bool
 
 
+@dataclass(frozen=True, slots=True)
+class VHostStatus:
+    """The progress of a virtual host, and its remaining use on RabbitMQ. The fields are keys of the JSON."""
+
+    vhost: str
+    state: str
+    messages: int | None
+    clients: list[str]
+
+
 class Command(BaseCommand):
     help = (
         "Migrate a live RabbitMQ cluster: assess it, copy its definitions, and migrate each virtual host. Each "
@@ -224,10 +234,11 @@ class Command(BaseCommand):
             status, text = {"finished": True, "report": report}, "\n".join((*report, state.finished.step))
         else:
             rows = [
-                {"vhost": vhost, "state": state.describe(vhost), **asdict(usage)}
+                VHostStatus(vhost, state.describe(vhost), usage.messages, usage.clients)
                 for vhost, usage in read_usage(self._row.adapter()).items()
             ]
-            status, text = {"finished": False, "vhosts": rows}, format_status(rows)
+            status = {"finished": False, "vhosts": [asdict(row) for row in rows]}
+            text = format_status(rows)
         self.stdout.write(json.dumps(status) if self._options.json else replace_unprintable(f"\n{text}"))
 
     def _migrate(self) -> None:
@@ -333,15 +344,13 @@ def format_assessment(assessment: Assessment) -> str:
     return "\n".join(lines)
 
 
-def format_status(rows: Sequence[Mapping[str, Any]]) -> str:
+def format_status(rows: Sequence[VHostStatus]) -> str:
     lines = [
-        f"{row['vhost']}: {row['state']}. On RabbitMQ: {plurals.messages(row['messages'])}, clients: "
-        f"{format_names(row['clients']) or 'none'}"
+        f"{row.vhost}: {row.state}. On RabbitMQ: {plurals.messages(row.messages)}, clients: "
+        f"{format_names(row.clients) or 'none'}"
         for row in rows
     ]
-    is_complete = all(
-        row["state"] == "migrated" and row["messages"] == 0 and not row["clients"] for row in rows
-    )
+    is_complete = all(row.state == "migrated" and row.messages == 0 and not row.clients for row in rows)
     hint = (
         "--finish. Until then, --roll-back returns to RabbitMQ."
         if is_complete

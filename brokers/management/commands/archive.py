@@ -6,14 +6,12 @@ import json
 from argparse import ArgumentParser
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from typing import Final
 
-import msgspec
 from django.core.management.base import CommandError
 from django.utils import timezone
 
-from brokers.backup_storage.archive.coverage import Gap
 from brokers.features.backups import deletion
 from brokers.features.backups.archive import runner as archiver
 from brokers.features.backups.operations.backup import Recovery, RecoveryResult, gap_scope
@@ -122,24 +120,26 @@ class Command(ClusterCommand):
         archives = list(cluster.archives.all())
         rows = [archiver.describe(archive) for archive in archives]
         if options.json:
-            self.stdout.write(json.dumps({"cluster": cluster.slug, "archives": rows}))
+            self.stdout.write(
+                json.dumps({"cluster": cluster.slug, "archives": [asdict(row) for row in rows]})
+            )
             return
         for archive, row in zip(archives, rows, strict=True):
-            state = "on" if row["enabled"] else "off"
-            lag_s = row["recovery_point_seconds"]
+            state = "on" if row.enabled else "off"
+            lag_s = row.recovery_point_seconds
             recovery_point = "no recovery point yet" if lag_s is None else f"recovery point {lag_s} s"
             self.stdout.write(
-                f"{row['name']}  {state}  {recovery_point}  {size(row['written'])} written  {row['problem']}"
+                f"{row.name}  {state}  {recovery_point}  {size(row.written)} written  {row.problem}"
             )
-            if row["location_warning"]:
-                self.stdout.write(f"  warning: {row['location_warning']}")
+            if row.location_warning:
+                self.stdout.write(f"  warning: {row.location_warning}")
             if archive.rounded_earliest and archive.complete:
                 start, end = format_utc(archive.rounded_earliest), format_utc(archive.complete.timestamp())
                 self.stdout.write(f"  covers {start} to {end}, timeline {archive.timeline}")
-            for item in archive.archivers if archive.enabled else ():
-                role = item["problem"] or ("writing" if item["is_writer"] else "ready to take over")
-                self.stdout.write(f"  archiver on {item['host']}: {role}")
-            for gap in msgspec.convert(archive.gaps, list[Gap]):
+            for item in row.archivers if archive.enabled else ():
+                role = item.problem or ("writing" if item.is_writer else "ready to take over")
+                self.stdout.write(f"  archiver on {item.host}: {role}")
+            for gap in row.gaps:
                 end = "now" if gap.rounded_end is None else format_utc(gap.rounded_end)
                 self.stdout.write(f"  gap {format_utc(gap.start)} to {end}, {gap_scope(gap)}: {gap.label}")
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from argparse import ArgumentParser
 from collections import Counter
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final
@@ -89,6 +89,35 @@ class ScheduleOptions(ClusterOptions):
 @dataclass(frozen=True, kw_only=True)
 class DefinitionsOptions(ClusterOptions):
     file: Path | None
+
+
+@dataclass(frozen=True, slots=True)
+class ListedBackup:
+    """A row of ``backup list``. The fields are the keys of its JSON."""
+
+    name: str
+    cut: str | None
+    complete: bool
+    partial: bool
+    messages: int
+    bytes: int
+    stored: int
+    verified: str | None
+    problem: str
+    needs_other_key: bool
+    has_earlier_cluster_id: bool
+
+
+@dataclass(frozen=True, slots=True)
+class ScannedBackup:
+    """A row of ``backup scan``. The fields are the keys of its JSON."""
+
+    name: str
+    cluster: str | None
+    cut: str | None
+    messages: int | None
+    partial: bool | None
+    problem: str
 
 
 class Command(ClusterCommand):
@@ -202,37 +231,37 @@ class Command(ClusterCommand):
         earlier_uids = cluster.earlier_uids()
         backups = list(cluster.backups.all())
         rows = [
-            {
-                "name": backup.name,
-                "cut": backup.cut and backup.cut.isoformat(),
-                "complete": backup.completed is not None
+            ListedBackup(
+                name=backup.name,
+                cut=None if backup.cut is None else backup.cut.isoformat(),
+                complete=backup.completed is not None
                 and not (backup.partial or backup.damage or backup.has_other_key),
-                "partial": backup.partial,
-                "messages": backup.messages,
-                "bytes": backup.size,
-                "stored": backup.stored,
-                "verified": backup.verified and backup.verified.isoformat(),
-                "problem": backup.damage or key_problem(backup) or backup.problem,
-                "needs_other_key": backup.has_other_key,
-                "has_earlier_cluster_id": backup.cluster_uid in earlier_uids,
-            }
+                partial=backup.partial,
+                messages=backup.messages,
+                bytes=backup.size,
+                stored=backup.stored,
+                verified=None if backup.verified is None else backup.verified.isoformat(),
+                problem=backup.damage or key_problem(backup) or backup.problem,
+                needs_other_key=backup.has_other_key,
+                has_earlier_cluster_id=backup.cluster_uid in earlier_uids,
+            )
             for backup in backups
         ]
         if options.json:
-            self.stdout.write(json.dumps(rows))
+            self.stdout.write(json.dumps([asdict(row) for row in rows]))
             return
         explained_keys: set[str] = set()
         for backup, row in zip(backups, rows, strict=True):
-            state = "complete" if row["complete"] else "partial" if row["partial"] else "incomplete"
-            if row["needs_other_key"] and not backup.damage and backup.key_id in explained_keys:
+            state = "complete" if row.complete else "partial" if row.partial else "incomplete"
+            if row.needs_other_key and not backup.damage and backup.key_id in explained_keys:
                 state = f"needs another key ({backup.key_id})"
-            elif row["problem"]:
-                state = f"{'needs another key' if row['needs_other_key'] else 'damaged'} ({row['problem']})"
+            elif row.problem:
+                state = f"{'needs another key' if row.needs_other_key else 'damaged'} ({row.problem})"
                 explained_keys.add(backup.key_id)
-            state += ", earlier cluster ID" if row["has_earlier_cluster_id"] else ""
-            verification = f"verified {row['verified']}" if row["verified"] else "never verified"
+            state += ", earlier cluster ID" if row.has_earlier_cluster_id else ""
+            verification = f"verified {row.verified}" if row.verified else "never verified"
             self.stdout.write(
-                f"{row['name']}  {state}  {plurals.messages(backup.messages)}  {row['cut']}  {verification}"
+                f"{row.name}  {state}  {plurals.messages(backup.messages)}  {row.cut}  {verification}"
             )
 
     def _search(self, cluster: Cluster, options: SearchOptions) -> None:
@@ -241,13 +270,19 @@ class Command(ClusterCommand):
         record_message_access(cluster, "searched", None, backup=backup.manifest.name)
         gaps: Counter[str] = Counter()
         count = 0
-        for row in search_backup(backup, options.selection, search, gaps):
+        for queue, message in search_backup(backup, options.selection, search, gaps):
             count += 1
             if options.json:
-                self.stdout.write(json.dumps(row))
+                self.stdout.write(
+                    json.dumps(
+                        {"vhost": queue.vhost, "queue": queue.name, "delayed": queue.delayed, **message}
+                    )
+                )
             else:  # repr() escapes the control characters that a publisher could send to this terminal.
-                source = f"{queue_name(row['vhost'], row['queue'])!r}  {row['position']}"
-                self.stdout.write(f"{source}  {row['routing_key']!r}  {row['payload'][:PREVIEW_CHARS]!r}")
+                source = f"{queue_name(queue.vhost, queue.name)!r}  {message['position']}"
+                self.stdout.write(
+                    f"{source}  {message['routing_key']!r}  {message['payload'][:PREVIEW_CHARS]!r}"
+                )
         notes = (*partial_warnings(backup.manifest.read_failures), *describe_search_gaps(gaps))
         self.stderr.write("\n".join((f"Found {plurals.messages(count)}.", *notes)), str)
 
@@ -272,24 +307,24 @@ class Command(ClusterCommand):
     def _scan(self, cluster: Cluster, options: ClusterOptions) -> None:
         """List unregistered backups, such as those of another console or of an earlier installation."""
         rows = [
-            {
-                "name": candidate.name,
-                "cluster": candidate.manifest and candidate.manifest.cluster_name,
-                "cut": candidate.cut_time and candidate.cut_time.isoformat(),
-                "messages": candidate.manifest and candidate.manifest.messages,
-                "partial": candidate.manifest and candidate.manifest.partial,
-                "problem": candidate.error,
-            }
+            ScannedBackup(
+                name=candidate.name,
+                cluster=None if candidate.manifest is None else candidate.manifest.cluster_name,
+                cut=None if candidate.cut_time is None else candidate.cut_time.isoformat(),
+                messages=None if candidate.manifest is None else candidate.manifest.messages,
+                partial=None if candidate.manifest is None else candidate.manifest.partial,
+                problem=candidate.error,
+            )
             for candidate in read_manifests(list_unregistered())
         ]
         if options.json:
-            self.stdout.write(json.dumps(rows))
+            self.stdout.write(json.dumps([asdict(row) for row in rows]))
             return
         if not rows:
             self.stderr.write(f"{Store().url} has no unregistered backups. See 'mqconsole backup list'.", str)
         for row in rows:
-            details = row["problem"] or f"{row['cluster']}  {row['messages']} messages  {row['cut']}"
-            self.stdout.write(f"{row['name']}  {details}{'  partial' if row['partial'] else ''}")
+            details = row.problem or f"{row.cluster}  {row.messages} messages  {row.cut}"
+            self.stdout.write(f"{row.name}  {details}{'  partial' if row.partial else ''}")
 
 
 def _update_schedule(cluster: Cluster, options: ScheduleOptions) -> str:

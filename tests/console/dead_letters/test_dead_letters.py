@@ -104,6 +104,15 @@ def test_viewer_cannot_redrive_discard_or_export(viewer: Client, dead_letters: F
     assert not Operation.objects.exists()
 
 
+def test_a_queue_without_statistics_is_not_listed_as_empty(
+    viewer: Client, dead_letters: FakeDeadLetters, fake: FakeCluster
+) -> None:
+    del fake.queues["/", "orders.dead"]
+    html = viewer.get(DEAD_LETTERS_URL).content.decode()
+    assert f'href="{QUEUE_URL}"' in html
+    assert 'zero">0</td>' not in html
+
+
 def test_queue_with_unknown_message_count_is_listed(
     viewer: Client, dead_letters: FakeDeadLetters, fake: FakeCluster
 ) -> None:

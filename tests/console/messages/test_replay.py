@@ -403,7 +403,7 @@ def test_a_generated_tag_does_not_name_a_consumer(tag: str, name: str) -> None:
         {**RECIPIENT, "tag": tag, "connection": "", "user": "shop", "peer": "10.0.0.7:4000"}
     )
     assert consumer is not None
-    assert consumer["name"] == name
+    assert consumer.name == name
 
 
 @pytest.mark.parametrize(("removed", "status"), [(20, 302), (60, 409)])

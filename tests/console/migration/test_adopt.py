@@ -51,7 +51,13 @@ from brokers.features.moves.planning import compressed_batch_risks, move_refusal
 from brokers.framework.db.encrypted_fields import mask_secrets
 from brokers.framework.operations import OPERATION_TYPES, runner, worker
 from brokers.framework.operations.base import Job, Plan
-from brokers.management.commands.adopt import BLOCKED_EXIT_STATUS, Command, NotConfirmed, format_status
+from brokers.management.commands.adopt import (
+    BLOCKED_EXIT_STATUS,
+    Command,
+    NotConfirmed,
+    VHostStatus,
+    format_status,
+)
 from brokers.models import Cluster, Operation
 from brokers.system import clock
 from brokers.system.secret_url import MASK
@@ -427,7 +433,7 @@ def test_the_answer_to_the_prompt_confirms_a_step(
 
 @pytest.mark.parametrize("usage", [{}, {"messages": 1}, {"messages": None}, {"clients": ["cron@10.0.0.1"]}])
 def test_the_finish_is_suggested_only_if_rabbitmq_is_unused(usage: dict[str, Any]) -> None:
-    row = {"vhost": "/", "state": "migrated", "messages": 0, "clients": [], **usage}
+    row = replace(VHostStatus("/", "migrated", messages=0, clients=[]), **usage)
     assert ("Next step: --finish" in format_status([row])) == (not usage)
 
 

@@ -19,6 +19,7 @@ from brokers.backup_storage.keys import Keys
 from brokers.backup_storage.manifest import DEFINITIONS_FILE
 from brokers.backup_storage.parts import part_path, put_blocks, put_file, split_into_parts
 from brokers.backup_storage.store import Store
+from brokers.domain.definition_items import items_of
 from brokers.domain.entries import EXPORTED_PAUSE_FIELD, MessageBlock
 from brokers.features.backups.writer import finish
 from brokers.framework.generators import map_yields
@@ -133,10 +134,10 @@ def _finish_backup(
     definitions = archive.definitions(point)
     if pauses := {row.key: row.pause for row in backup.queues.filter(pause__isnull=False)}:
         queues = [
-            {**row, EXPORTED_PAUSE_FIELD: pause}
-            if (pause := pauses.get((row["vhost"], row["name"])))
-            else row
-            for row in definitions["queues"]
+            {**item.row, EXPORTED_PAUSE_FIELD: pause}
+            if (pause := pauses.get((item.vhost, item.name)))
+            else item.row
+            for item in items_of(definitions, "queues")
         ]
         definitions = {**definitions, "queues": queues}
     raw = json.dumps(definitions).encode()

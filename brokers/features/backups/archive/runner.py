@@ -12,15 +12,17 @@ import secrets
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import asdict, replace
+from dataclasses import asdict, dataclass, replace
 from datetime import UTC, datetime
 from typing import Any, Final
 
+import msgspec
 from django.db import DatabaseError, connection, transaction
 from django.utils import timezone
 
 from brokers.adapters import EMBEDDED
 from brokers.adapters.control.logs import ArchiveConfig, ArchiveState
+from brokers.backup_storage.archive.coverage import Gap
 from brokers.backup_storage.archive.manifest import create_archive
 from brokers.backup_storage.archive.manifest_writer import load_segment, verify_archive_identity
 from brokers.backup_storage.archive.recovery import ArchiveReader
@@ -71,9 +73,19 @@ def _refresh_periodically(stop: threading.Event) -> None:
             connection.close()
 
 
+@dataclass(frozen=True, slots=True)
+class ArchiverStatus:
+    """An item of ``Archive.archivers``."""
+
+    host: str
+    is_writer: bool
+    problem: str
+
+
 def refresh(cluster: Cluster) -> None:
     """Update the row of the cluster's current archive. Errors are stored as its ``problem``."""
-    state, problem = None, ""
+    state = None
+    problem = None
     try:
         state = _exchange_settings(cluster)
     except ClusterError as error:
@@ -87,7 +99,7 @@ def refresh(cluster: Cluster) -> None:
         problem = problem or str(error)
     if state is not None:
         changes["archivers"] = [
-            {"host": item.host, "is_writer": item.token == state.writer, "problem": deserialize(item.problem)}
+            asdict(ArchiverStatus(item.host, item.token == state.writer, deserialize(item.problem)))
             for item in state.archivers
         ]
         if not state.is_writable:
@@ -166,7 +178,7 @@ def _read_status(row: Archive, state: ArchiveState | None) -> dict[str, Any]:
     }
 
 
-def _find_problem(row: Archive, state: ArchiveState, last_round_at: float) -> str:
+def _find_problem(row: Archive, state: ArchiveState, last_round_at: float) -> str | None:
     if not state.is_writable:
         return _("This site is not the primary. Archiving continues when it is promoted.")
     # The writer's problem counts, or else the reasons why no machine can write.
@@ -175,7 +187,7 @@ def _find_problem(row: Archive, state: ArchiveState, last_round_at: float) -> st
         return join_texts("; ", (f"{item.host}: " + deserialize(item.problem) for item in reports))
     if clock.time() - max(last_round_at, row.since.timestamp()) > STALLED_AFTER_S:
         return _("No archiver writes to the console's copy of the store. Check archiver.log on each machine.")
-    return ""
+    return None
 
 
 def archive_keys(row: Archive) -> Keys:
@@ -194,26 +206,46 @@ def _to_datetime(timestamp: float | None) -> datetime | None:
     return None if timestamp is None else datetime.fromtimestamp(timestamp, UTC)
 
 
-def describe(archive: Archive) -> dict[str, Any]:
-    """Return the status of an archive for the command line."""
+@dataclass(frozen=True, slots=True)
+class ArchiveStatus:
+    """The status of an archive, as the command line prints it."""
+
+    name: str
+    store: str
+    enabled: bool
+    encrypted: bool
+    recovery_point_seconds: float | None
+    location_warning: str
+    complete: str | None
+    earliest: str | None
+    queues: int
+    behind: int
+    written: int
+    problem: str
+    timeline: int
+    gaps: list[Gap]
+    archivers: list[ArchiverStatus]
+
+
+def describe(archive: Archive) -> ArchiveStatus:
     lag = archive.lag
-    return {
-        "name": archive.name,
-        "store": str(SecretUrl(archive.store, "path")),
-        "enabled": archive.enabled,
-        "encrypted": archive.encrypted,
-        "recovery_point_seconds": None if lag is None else round(lag, 1),
-        "location_warning": store_warning(archive.store),
-        "complete": archive.complete and archive.complete.isoformat(),
-        "earliest": archive.earliest and archive.earliest.isoformat(),
-        "queues": archive.queues,
-        "behind": archive.behind,
-        "written": archive.written,
-        "problem": archive.problem,
-        "timeline": archive.timeline,
-        "gaps": archive.gaps,
-        "archivers": archive.archivers,
-    }
+    return ArchiveStatus(
+        name=archive.name,
+        store=str(SecretUrl(archive.store, "path")),
+        enabled=archive.enabled,
+        encrypted=archive.encrypted,
+        recovery_point_seconds=None if lag is None else round(lag, 1),
+        location_warning=store_warning(archive.store),
+        complete=archive.complete.isoformat() if archive.complete else None,
+        earliest=archive.earliest.isoformat() if archive.earliest else None,
+        queues=archive.queues,
+        behind=archive.behind,
+        written=archive.written,
+        problem=archive.problem,
+        timeline=archive.timeline,
+        gaps=msgspec.convert(archive.gaps, list[Gap]),
+        archivers=[ArchiverStatus(**item) for item in archive.archivers],
+    )
 
 
 def enable(

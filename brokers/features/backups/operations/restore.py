@@ -20,7 +20,7 @@ from brokers.backup_storage.reader import BackupReader, select_queues
 from brokers.backup_storage.store import Store
 from brokers.domain.content import Definitions, SourceKey
 from brokers.domain.counts import Count
-from brokers.domain.definition_items import SESSION_QUEUE, Item, is_own_cluster_id
+from brokers.domain.definition_items import SESSION_QUEUE, Item, is_own_cluster_id, items_of
 from brokers.domain.effects import Effect
 from brokers.domain.types import DELETED_PREFIX, Queue, QueueKey, count_messages
 from brokers.features.backups.message_loader import (
@@ -567,29 +567,34 @@ def _name_conflicts(
     renamed = renaming.apply(saved)
     if with_definitions:
         for section, table in (("exchanges", renaming.exchanges), ("queues", renaming.queues)):
-            existing = {(row["vhost"], row["name"]): row for row in present.get(section, ())}
+            existing = _items_by_key(present, section)
+            wanted = _items_by_key(renamed, section)
             for (vhost, _), new in table.items():
                 key = (renaming.vhost(vhost), new)
-                wanted = next(r for r in renamed[section] if (r["vhost"], r["name"]) == key)
-                if key in existing and any(
-                    wanted.get(p) != existing[key].get(p) for p in ("type", "arguments")
+                item = existing.get(key)
+                if item is not None and (
+                    item.type != wanted[key].type or item.arguments != wanted[key].arguments
                 ):
                     yield _conflict_message(section, new)
-    existing = {(row["vhost"], row["name"]): row for row in present.get("queues", ())}
-    exchanges = {(row["vhost"], row["name"]): row for row in present.get("exchanges", ())}
+    existing = _items_by_key(present, "queues")
+    exchanges = _items_by_key(present, "exchanges")
     declared = saved_arguments(saved, queues)
     for queue in queues:
         vhost, name, *_ = renaming.target(queue.key)
         if queue.delayed:
             exchange = exchanges.get((vhost, name))
-            if exchange is not None and exchange["type"] != "x-delayed-message":
+            if exchange is not None and exchange.type != "x-delayed-message":
                 yield gettext(
                     "Exchange %(name)r already exists and is not a delayed exchange. Choose another name."
                 ) % {"name": name}
         elif (vhost, name) in existing and (vhost, queue.name) != (queue.vhost, name):
             arguments = renaming.arguments(queue.vhost, declared[queue.vhost, queue.name])
-            if existing[vhost, name]["arguments"] != arguments:
+            if existing[vhost, name].arguments != arguments:
                 yield _conflict_message("queues", name)
+
+
+def _items_by_key(definitions: Definitions, section: str) -> dict[tuple[str, str], Item]:
+    return {(item.vhost, item.name): item for item in items_of(definitions, section)}
 
 
 def _conflict_message(section: str, name: str) -> str:

@@ -118,7 +118,7 @@ class BackupPage(Page):
         return {
             "backup": backup,
             "missing": backup is None,
-            "key_problem": key_problem(backup) if backup else "",
+            "key_problem": key_problem(backup) if backup else None,
             "queues": queues[:MAX_QUEUES_SHOWN],
             "has_more_queues": len(queues) > MAX_QUEUES_SHOWN,
             "unavailable": backup.unavailable[:MAX_QUEUES_SHOWN] if backup else [],

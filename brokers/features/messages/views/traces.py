@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, Final, NamedTuple
+from dataclasses import dataclass
+from typing import Final, NamedTuple
 
 from django.utils.functional import Promise
 from django.utils.html import format_html
@@ -22,6 +23,14 @@ from brokers.adapters.interfaces.retained import (
 Label = str | Promise
 
 
+@dataclass(frozen=True, slots=True)
+class ConsumerLabel:
+    """A consumer's most descriptive name, and its other details."""
+
+    name: str
+    details: str = ""
+
+
 class TraceStyle(NamedTuple):
     """The display style of a message outcome or trace event: a CSS color class (``tone``), a symbol and a label."""
 
@@ -31,14 +40,40 @@ class TraceStyle(NamedTuple):
     label_with_consumer: Label = ""
     """The label to use if the consumer is known. ``{consumer}`` is its name."""
 
-    def text(self, consumer: Mapping[str, str] | None) -> str:
+    def text(self, consumer: ConsumerLabel | None) -> str:
         """Return the label as HTML."""
         if consumer is None:
             return format_html("{}", self.label)
-        name = format_html("<b>{}</b>", consumer["name"])
+        name = format_html("<b>{}</b>", consumer.name)
         if self.label_with_consumer:
             return format_html(str(self.label_with_consumer), consumer=name)
         return format_html("{} {}", self.label, name)
+
+
+@dataclass(frozen=True, slots=True)
+class OutcomeSummary:
+    """The outcome of a message, as a list shows it."""
+
+    style: TraceStyle
+    reason: Label = ""
+    """The reason for dead-lettering the message."""
+    by: ConsumerLabel | None = None
+    delivery_count: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class TraceLine:
+    style: TraceStyle
+    consumer: ConsumerLabel | None = None
+    at: float | None = None
+    elapsed_ms: float | None = None
+    """The time since the message was published."""
+    before: bool = False
+    """True if the event happened at an unknown time before ``at``."""
+
+    @property
+    def text(self) -> str:
+        return self.style.text(self.consumer)
 
 
 OUTCOME_STYLES: Final[Mapping[str, TraceStyle]] = {
@@ -112,12 +147,11 @@ def outcome_choices(is_history: bool) -> list[tuple[str, Label]]:
     ]
 
 
-def describe_consumer(receiver: Receiver | None) -> dict[str, str] | None:
-    """Return a consumer's most descriptive ``name``, and its other details as ``details``."""
+def describe_consumer(receiver: Receiver | None) -> ConsumerLabel | None:
     if receiver is None:
         return None
     if not any(receiver.get(part) for part in ("tag", "connection", "peer")):
-        return {"name": _("a client of %(node)s") % {"node": receiver["node"]}, "details": ""}
+        return ConsumerLabel(_("a client of %(node)s") % {"node": receiver["node"]})
     tag = _("basic.get") if receiver.get("get") else receiver["tag"]
     name = name_consumer(tag, receiver["connection"], receiver["user"], receiver["peer"])
     details = [
@@ -128,48 +162,35 @@ def describe_consumer(receiver: Receiver | None) -> dict[str, str] | None:
     ]
     if receiver["auto_ack"]:
         details.append(_("auto-ack"))
-    return {"name": name, "details": " · ".join(part for part in details if part)}
+    return ConsumerLabel(name, " · ".join(part for part in details if part))
 
 
-def outcome_summary(row: Message) -> dict[str, Any]:
-    """Return the template context for a message's outcome: its style, reason, consumer and delivery count."""
+def outcome_summary(row: Message) -> OutcomeSummary:
     outcome = row.get("outcome") or row.get("state", "ready")
-    reason, steps = row.get("reason"), row.get("steps", ())
+    reason = row.get("reason")
+    steps = row.get("steps", ())
     receivers = [step["by"] for step in steps if step["by"] is not None]
-    return {
-        "style": OUTCOME_STYLES.get(outcome, OUTCOME_STYLES["unknown"]),
-        "reason": OUTCOME_STYLES[reason].label if reason and reason in OUTCOME_STYLES else "",
-        "by": describe_consumer(
+    return OutcomeSummary(
+        style=OUTCOME_STYLES.get(outcome, OUTCOME_STYLES["unknown"]),
+        reason=OUTCOME_STYLES[reason].label if reason and reason in OUTCOME_STYLES else "",
+        by=describe_consumer(
             row.get("held_by") or row.get("settled_by") or (receivers[-1] if receivers else None)
         ),
-        "delivery_count": sum(1 for step in steps if step["event"] in ("delivered", "redelivered")),
-    }
+        delivery_count=sum(1 for step in steps if step["event"] in ("delivered", "redelivered")),
+    )
 
 
-def trace_lines(row: Message) -> list[dict[str, Any]]:
+def trace_lines(row: Message) -> list[TraceLine]:
     """Return a message's trace, from its publication to its outcome or its current state."""
     if row.get("outcome", UNREPORTED_OUTCOME) == UNREPORTED_OUTCOME:
         return []
     published_at = row["at"]
-    lines = [_line(EVENT_STYLES["published"], None, published_at)]
+    lines = [TraceLine(EVENT_STYLES["published"], at=published_at)]
     for step in row["steps"]:
-        line = _line(
-            EVENT_STYLES.get(step["event"], TraceStyle("plain", "○", step["event"])), step["by"], step["at"]
-        )
+        style = EVENT_STYLES.get(step["event"], TraceStyle("plain", "○", step["event"]))
         elapsed_ms = None if published_at is None else max(0.0, step["at"] - published_at) * 1000
-        lines.append({**line, "elapsed_ms": elapsed_ms, "before": step["before"]})
+        lines.append(TraceLine(style, describe_consumer(step["by"]), step["at"], elapsed_ms, step["before"]))
     current_state = row["state"] if row["state"] != "settled" else row["outcome"]
     if current_state in CURRENT_STATE_STYLES:
-        lines.append(_line(CURRENT_STATE_STYLES[current_state], row["held_by"], None))
+        lines.append(TraceLine(CURRENT_STATE_STYLES[current_state], describe_consumer(row["held_by"])))
     return lines
-
-
-def _line(style: TraceStyle, by: Receiver | None, at: float | None) -> dict[str, Any]:
-    receiver = describe_consumer(by)
-    return {
-        "style": style,
-        "text": style.text(receiver),
-        "details": receiver and receiver["details"],
-        "at": at,
-        "elapsed_ms": None,
-    }
