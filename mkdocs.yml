@@ -143,6 +143,7 @@ nav:
       - internals/soak-test.md
       - internals/developing-operations.md
       - internals/developing-pages.md
+      - internals/developing-statistics.md
       - internals/broker.md
       - internals/control-api.md
       - internals/formats.md

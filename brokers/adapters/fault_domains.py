@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Container, Iterable, Sequence
 from typing import Final
 
 from brokers.domain.types import Node, Queue
@@ -70,6 +70,17 @@ def target_replica_count(queue: Queue, nodes: int) -> int:
     return placement.group_size(placement.requested_group_size(queue.arguments), nodes)
 
 
+def count_missing_replicas(queue: Queue, node_count: int, draining: Container[str] = ()) -> int | None:
+    """Return how many running replicas a queue lacks, or None if it is not replicated.
+
+    The replicas on the ``draining`` nodes are stopped on purpose, and are not missing.
+    """
+    if not queue.replicated:
+        return None
+    present = sum(replica.present or replica.node in draining for replica in queue.replicas)
+    return max(0, max(len(queue.replicas), target_replica_count(queue, node_count)) - present)
+
+
 def replica_nodes(queue: Queue) -> tuple[str, ...]:
     """Return the nodes that host a queue's replicas, or nothing if it is not replicated."""
     return tuple(replica.node for replica in queue.replicas) if queue.replicated else ()
@@ -77,8 +88,4 @@ def replica_nodes(queue: Queue) -> tuple[str, ...]:
 
 def voting_nodes(queue: Queue) -> tuple[str, ...]:
     """Return the nodes of a queue's voters. Learners are still catching up and add no fault tolerance."""
-    return (
-        tuple(replica.node for replica in queue.replicas if replica.role != "learner")
-        if queue.replicated
-        else ()
-    )
+    return tuple(replica.node for replica in queue.voters) if queue.replicated else ()

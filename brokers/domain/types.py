@@ -14,9 +14,11 @@ from brokers.embedded.engine.control.frameworks import CELERY_CONTROL_SUFFIX as 
 from brokers.embedded.engine.control.frameworks import DEAD_LETTER_NAME, FRAMEWORKS, is_helper_name
 from brokers.embedded.engine.control.frameworks import error_queue_stem as error_queue_stem
 from brokers.embedded.engine.control.gate_rows import DeliveryGate as DeliveryGate
+from brokers.embedded.engine.control.quorum import is_majority
 from brokers.embedded.engine.control.rows import DiscardReason as DiscardReason
 from brokers.embedded.engine.control.rows import LeaderChange as LeaderChange
 from brokers.embedded.engine.control.rows import Node as Node
+from brokers.embedded.engine.control.rows import QueueKey as QueueKey
 from brokers.embedded.engine.control.rows import Replica as Replica
 from brokers.embedded.engine.control.rows import ResourceOwner as ResourceOwner
 from brokers.embedded.engine.control.rows import Restriction as Restriction
@@ -71,9 +73,6 @@ TASK_EVENT_QUEUE_PREFIX = "celeryev.mqconsole-"
 MAX_INSPECTED_MESSAGES = 20
 """A queue still counts as unconsumed after users have fetched and requeued up to this many messages."""
 
-QueueKey = tuple[str, str]
-"""A queue's vhost and name."""
-
 
 @dataclass(frozen=True, slots=True)
 class Queue(rows.Queue):
@@ -88,6 +87,11 @@ class Queue(rows.Queue):
 
     With "probably-empty", RabbitMQ has promptly reported an ambiguous zero, and no statistics contradict it.
     """
+
+    @classmethod
+    def from_status(cls, status: rows.Queue) -> Self:
+        """Convert a queue that the embedded cluster has reported."""
+        return rows.extend_row(status, cls)
 
     @property
     def message_count(self) -> Count:
@@ -122,16 +126,6 @@ class Queue(rows.Queue):
         count = Count.exact(value) if is_exact or self.exact_counts == "all" else Count.estimated(value)
         # A queue without a leader may have received messages after its last report.
         return count if self.state == "running" else count + UNKNOWN
-
-    @property
-    def key(self) -> QueueKey:
-        """The virtual host and name, which identify the queue within its cluster."""
-        return self.vhost, self.name
-
-    @property
-    def is_internal(self) -> bool:
-        """True if the queue is in the console's reserved virtual host, and therefore hidden from lists."""
-        return self.vhost == CONSOLE_VHOST
 
     @property
     def is_task_event_queue(self) -> bool:
@@ -221,11 +215,6 @@ class Queue(rows.Queue):
         return {reason: count for reason, count in by_count if not is_intended.get(reason)}
 
     @property
-    def led(self) -> bool:
-        """True if the queue has a running leader. Without one, it accepts and delivers no messages."""
-        return self.leader is not None and self.state == "running"
-
-    @property
     def is_paused(self) -> bool:
         return self.gate is not None and self.gate.paused is not None
 
@@ -252,11 +241,6 @@ class Queue(rows.Queue):
         return self.state if self.gate.rate is None else "rate-limited"
 
     @property
-    def replicated(self) -> bool:
-        """True for quorum queues and streams. Other queues exist on a single node."""
-        return self.type in ("quorum", "stream")
-
-    @property
     def in_memory(self) -> bool:
         """True if the queue is lost when its node stops."""
         return not self.replicated and not self.on_disk
@@ -266,15 +250,11 @@ class Queue(rows.Queue):
         """True if the message counts are unknown. Temporary queues are exempt: many never report any."""
         return self.messages is None and not (self.exclusive or self.auto_delete)
 
-    @property
-    def online_replica_count(self) -> int:
-        return sum(replica.present for replica in self.replicas)
-
     def has_majority_without(self, node: str, added: int = 0) -> bool:
         """Return whether a majority is online after ``added`` new voters replace the replica on ``node``."""
         remaining = [replica for replica in self.replicas if replica.node != node]
-        online = sum(replica.role in ("leader", "follower") for replica in remaining)
-        return 2 * (online + added) > len(remaining) + added
+        online = sum(replica.is_online_voter for replica in remaining)
+        return is_majority(online + added, len(remaining) + added)
 
     @property
     def max_replica_lag(self) -> int | None:
@@ -330,6 +310,10 @@ class ClusterUpdate:
         Node and replica maintenance must use ``queues`` instead.
         """
         return [queue for queue in self.queues if not queue.is_internal]
+
+    @property
+    def node_names(self) -> list[str]:
+        return [node.name for node in self.nodes]
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
+from brokers.adapters.fault_domains import count_missing_replicas
 from brokers.domain.types import Queue
 from brokers.embedded.http_api.prometheus.exposition import ExportedMetric
 from brokers.framework.live.placement import fault_tolerance
 from brokers.framework.live.state import State
-from monitoring.prometheus.queues import missing_replicas, oldest_age
+from monitoring.prometheus.queues import oldest_age
 
 ClusterMetric = ExportedMetric[State]
 
@@ -75,7 +76,7 @@ CLUSTER_METRICS: Final = (
     _queue_count(
         "queues_below_target",
         "Queues with fewer running replicas than their target",
-        lambda queue, state: bool(missing_replicas(queue, len(state.nodes))),
+        lambda queue, state: bool(count_missing_replicas(queue, len(state.nodes))),
     ),
     _queue_count(
         "queues_without_consumers",

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Final
 
-from brokers.adapters.fault_domains import target_replica_count
+from brokers.adapters.fault_domains import count_missing_replicas
 from brokers.domain.types import Queue, Replica
 from brokers.embedded.http_api.prometheus.exposition import COUNTER, ExportedMetric, aggregate
 from monitoring.timeseries import live
@@ -55,7 +55,7 @@ EXTRA_METRICS: Final = (
     QueueMetric(
         "queue_has_leader",
         "1 if the queue has a leader",
-        lambda queue: queue.leader is not None and queue.state == "running",
+        lambda queue: queue.led,
     ),
     QueueMetric("queue_replicas", "Replicas of the queue", lambda queue: len(queue.replicas) or None),
     QueueMetric(
@@ -117,14 +117,6 @@ EXTRA_METRICS: Final = (
 """Metrics that have no RabbitMQ equivalent."""
 
 
-def missing_replicas(queue: Queue, node_count: int) -> int | None:
-    """Return how many running replicas a replicated queue lacks in a cluster of ``node_count`` nodes."""
-    if not queue.replicated:
-        return None
-    target = max(len(queue.replicas), target_replica_count(queue, node_count))
-    return max(0, target - queue.online_replica_count)
-
-
 def extra_queue_metrics(
     node_count: int, is_dead_letter_target: Callable[[Queue], bool]
 ) -> tuple[QueueMetric, ...]:
@@ -137,7 +129,7 @@ def extra_queue_metrics(
     missing = QueueMetric(
         "queue_replicas_missing",
         "Running replicas missing from the target count",
-        lambda queue: missing_replicas(queue, node_count),
+        lambda queue: count_missing_replicas(queue, node_count),
     )
     return (*EXTRA_METRICS, missing, parked)
 

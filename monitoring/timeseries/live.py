@@ -11,25 +11,27 @@ from collections.abc import Callable, Collection, Container, Iterable, Mapping, 
 from dataclasses import asdict, replace
 from typing import Final, NamedTuple
 
-from brokers.adapters.fault_domains import FaultDomains, target_replica_count, voting_nodes
+from brokers.adapters.fault_domains import FaultDomains, count_missing_replicas, voting_nodes
 from brokers.adapters.interfaces.clients import STUCK_AFTER_S
 from brokers.domain.health import AffectedObjects, Health
 from brokers.domain.refusals import is_recurring, label_target, list_refusals
 from brokers.domain.types import Node, Queue, SiteRole, error_queue_stem, list_restrictions
 from brokers.text.naming import escape_for_storage, queue_name
-from monitoring.timeseries.metric import PERCENTILE_METRICS
+from monitoring.timeseries.metric import DECLARED_METRICS, PERCENTILE_METRICS
 from monitoring.timeseries.subject import Subject, subject_of_queue
 
 Values = dict[str, float]
 
+
+def _list_totaled(total: str) -> list[str]:
+    return [name for name, declared in DECLARED_METRICS.items() if declared.total == total]
+
+
 CLUSTER: Final = Subject("cluster", "")
-SUMMED_METRICS: Final = (
-    "ready", "unacked", "depth", "publish_rate", "confirm_rate", "deliver_rate", "ack_rate", "redeliver_rate",
-    "dead_letter_rate", "expire_rate", "drop_rate", "consumers", "replicas_missing",
-)  # fmt: skip
+SUMMED_METRICS: Final = (*_list_totaled("sum"), "replicas_missing")
 """Queue metrics whose cluster value is the sum over all queues."""
 METRICS_AGGREGATED_BY_MAX: Final = (
-    "oldest_age",
+    *_list_totaled("max"),
     "lag",
     "replica_lag",
     "replica_lag_bytes",
@@ -54,11 +56,8 @@ MIN_ENDLESS_RETRIES: Final = 10
 MIN_DUPLICATE_TAKEOVERS: Final = 10
 """The number of consecutive session takeovers that indicates two MQTT clients with the same ID."""
 _QUEUE_METRICS: Final = {
-    **{name: name for name in SUMMED_METRICS if name != "replicas_missing"},
-    "depth": "messages",
-    "oldest_age": "oldest_age",
     "lag": "lag",
-    "utilisation": "consumer_utilisation",
+    **{name: declared.field for name, declared in DECLARED_METRICS.items()},
 }
 """The attribute of ``Queue`` that holds each metric."""
 
@@ -281,9 +280,7 @@ def limit_ratio_of(queue: Queue) -> float | None:
 
 def _replica_values(queue: Queue, node_count: int, draining: Container[str]) -> Values:
     followers = [replica for replica in queue.replicas if replica.role != "leader"]
-    present = sum(replica.present or replica.node in draining for replica in queue.replicas)
-    missing = max(0, max(len(queue.replicas), target_replica_count(queue, node_count)) - present)
-    metrics = {"replicas_missing": float(missing)}
+    metrics = {"replicas_missing": float(count_missing_replicas(queue, node_count, draining) or 0)}
     if queue.max_replica_lag is None and any(replica.role != "down" for replica in followers):
         return metrics  # This kind of cluster does not report replica lag.
     metrics |= {

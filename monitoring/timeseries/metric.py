@@ -4,22 +4,20 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
-from typing import Final, Literal
+from typing import Final, Literal, NamedTuple
 
+from django.core.exceptions import ImproperlyConfigured
 from django.utils.functional import Promise
 from django.utils.text import format_lazy
 from django.utils.translation import gettext_lazy as _
 
-from brokers.domain.types import MEASURES
+from brokers.domain.types import MEASURES, Queue
+from brokers.embedded.engine.control.statistics import Series, list_statistics
+from brokers.embedded.engine.control.statistics import Unit as Unit
+from brokers.embedded.engine.control.statistics import Worst as Worst
 
 Kind = Literal["cluster", "node", "queue", "console"]
 """The values of ``monitoring.models.SubjectKind``."""
-Unit = Literal[
-    "messages", "messages/s", "bytes", "bytes/s", "seconds", "ms", "share", "count", "count/s", "flag", "entries",
-    "days",
-]  # fmt: skip
-"""``flag`` is 0 or 1. ``share`` is a ratio, usually from 0.0 to 1.0."""
-Worst = Literal["max", "min"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,22 +61,36 @@ def _percentiles(first_code: int, measure: str, title: str | Promise, unit: Unit
         yield Metric(code, name, format_lazy("{} {}", title, name.rpartition("_")[2]), unit, _QUEUE)
 
 
+class DeclaredMetric(NamedTuple):
+    """The stored history of a ``Statistic`` of queues."""
+
+    field: str
+    series: Series
+    total: str | None
+
+    def define(self) -> Metric:
+        series = self.series
+        return Metric(
+            code=series.code,
+            name=series.name or self.field,
+            title=_(series.title),
+            unit=series.unit,
+            kinds=_QUEUE if self.total is None else _CLUSTER_AND_QUEUE,
+            worst=series.worst,
+            is_age=series.is_age,
+        )
+
+
+DECLARED_METRICS: Final[Mapping[str, DeclaredMetric]] = {
+    statistic.series.name or field: DeclaredMetric(field, statistic.series, statistic.total)
+    for field, statistic in list_statistics(Queue).items()
+    if statistic.series is not None
+}
+"""The metrics that the fields of ``Queue`` declare, by name. The console computes the others."""
+
 _METRICS: Final = (
-    Metric(1, "ready", _("Ready"), "messages", _CLUSTER_AND_QUEUE),
-    Metric(2, "unacked", _("Unacked"), "messages", _CLUSTER_AND_QUEUE),
-    Metric(3, "depth", _("Messages"), "messages", _CLUSTER_AND_QUEUE),
-    Metric(4, "oldest_age", _("Oldest message age"), "seconds", _CLUSTER_AND_QUEUE, is_age=True),
-    Metric(5, "publish_rate", _("Published"), "messages/s", _CLUSTER_AND_QUEUE),
-    Metric(6, "confirm_rate", _("Confirmed"), "messages/s", _CLUSTER_AND_QUEUE),
-    Metric(7, "deliver_rate", _("Delivered"), "messages/s", _CLUSTER_AND_QUEUE),
-    Metric(8, "ack_rate", _("Acknowledged"), "messages/s", _CLUSTER_AND_QUEUE),
-    Metric(9, "redeliver_rate", _("Redelivered"), "messages/s", _CLUSTER_AND_QUEUE),
-    Metric(10, "dead_letter_rate", _("Dead-lettered"), "messages/s", _CLUSTER_AND_QUEUE),
-    Metric(11, "expire_rate", _("Expired"), "messages/s", _CLUSTER_AND_QUEUE),
-    Metric(12, "drop_rate", _("Dropped or rejected"), "messages/s", _CLUSTER_AND_QUEUE),
+    *sorted((declared.define() for declared in DECLARED_METRICS.values()), key=lambda metric: metric.code),
     Metric(130, "discarded", _("Recently discarded messages"), "messages", _QUEUE),
-    Metric(13, "consumers", _("Consumers"), "count", _CLUSTER_AND_QUEUE, worst="min"),
-    Metric(14, "utilisation", _("Consumer utilization"), "share", _QUEUE, worst="min"),
     Metric(15, "has_leader", _("Has a leader"), "flag", _QUEUE, worst="min"),
     Metric(16, "quorum", _("Has a quorum"), "flag", _CLUSTER_AND_QUEUE, worst="min"),
     Metric(17, "replicas_missing", _("Missing replicas"), "count", _CLUSTER_AND_QUEUE),
@@ -169,6 +181,11 @@ _METRICS: Final = (
 METRICS: Final[Mapping[str, Metric]] = {metric.name: metric for metric in _METRICS}
 """Name -> metric, in display order."""
 BY_CODE: Final[Mapping[int, Metric]] = {metric.code: metric for metric in _METRICS}
+if not len(METRICS) == len(BY_CODE) == len(_METRICS):
+    # Two metrics would overwrite each other's history.
+    raise ImproperlyConfigured(
+        f"Two stored metrics have the same name or code. Give the new one the code {max(BY_CODE) + 1}."
+    )
 
 
 def metrics_for_kind(kind: str) -> tuple[Metric, ...]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from dataclasses import asdict
 from datetime import datetime
-from typing import Any, Final
+from typing import Final
 
 from ninja import Query, Router
 from pydantic import BaseModel, Field
@@ -13,8 +13,8 @@ from pydantic import BaseModel, Field
 from brokers.adapters.control.standby import LaggingQueue, OtherSite
 from brokers.adapters.listing import search_matcher
 from brokers.adapters.statistics import total
-from brokers.domain.refusals import Refusal
-from brokers.domain.types import DiscardReason, Queue, ResourceOwner, Restriction, SiteRole
+from brokers.domain.types import DeliveryGate, DiscardReason, LeaderChange, Node, Queue, Replica, SiteRole
+from brokers.embedded.engine.control.rows import Percentiles
 from brokers.features.readiness.assessment import Answer, assess
 from brokers.features.readiness.collection import collect_facts
 from brokers.features.readiness.locations import store_warning
@@ -27,6 +27,7 @@ from monitoring.diagnosis.report import Report
 from monitoring.diagnosis.sources import diagnose_queue, list_consumers
 from mqconsole.accounts.models import ApiToken
 from mqconsole.api.base import DEFAULT_PAGE_SIZE, ApiRequest, BearerToken, PageSize, ResponseSchema
+from mqconsole.api.row_schemas import with_fields_of
 
 MAX_OFFSET: Final = 10_000_000
 READ_CLUSTER: Final = BearerToken(ApiToken.Scope.READ)
@@ -53,80 +54,13 @@ class ClusterDetail(ClusterSummary):
     unacked: int | None = Field(description="Unacknowledged messages in all queues.")
 
 
+@with_fields_of(Node, hidden=("clock", "disk_waits", "histograms", "shutdown_phase"))
 class NodeDetail(ResponseSchema):
     """A broker node. A statistic is null if it is unknown."""
 
-    id: int
-    name: str
-    amqp: str = Field(description="Host and port of the AMQP listener.")
-    host: str = Field(description="Address of the machine, as the other nodes know it.")
-    zone: str
-    boot_id: str = Field(description="Shared by all nodes and containers on a machine. Empty if unknown.")
-    disk: str = Field(description="Name of the disk that holds the node's log. Empty if unknown.")
-    state: str = Field(description="`running`, `down`, `starting` or `draining`.")
     status: str = Field(
         description="Refines `state`: `drained` after a drain, `stopping` or `stopped` for a graceful shutdown."
     )
-    version: str | None
-    pid: int | None
-    uptime: float | None = Field(description="Seconds.")
-    leaders: int | None = Field(description="Queues that this node leads.")
-    replicas: int | None
-    connections: int | None
-    channels: int | None
-    consumers: int | None
-    publishers: int | None = Field(description="Channels that have published a message.")
-    memory: int | None = Field(description="Bytes.")
-    memory_limit: int | None = Field(description="Memory use in bytes at which publishers are blocked.")
-    disk_used: int | None = Field(description="Bytes.")
-    disk_free: int | None = Field(description="Bytes.")
-    disk_limit: int | None = Field(description="Free disk space in bytes at which publishers are blocked.")
-    files: int | None = Field(description="Open file descriptors.")
-    files_limit: int | None
-    cpu: float | None = Field(description="CPU use, where 1.0 is one core.")
-    fsync_ms: float | None
-    loop_delay_ms: float | None
-    clock_skew: float | None = Field(description="Seconds by which the clock is ahead of the reporting node.")
-    certificate_days: float | None = Field(description="Days until the TLS certificate expires.")
-    elections: int | None = Field(description="Elections that this node has started since its start.")
-    alarms: list[str] = Field(description="Active resource alarms: `memory`, `disk`.")
-    restrictions: list[Restriction] = Field(description="Blocked publishers without an alarm, up to 20.")
-    memory_owners: list[ResourceOwner] = Field(description="The five largest owners of memory.")
-    disk_owners: list[ResourceOwner] = Field(description="The five largest replicas on disk.")
-    memory_by_vhost: dict[str, int] = Field(description="Bytes. An empty name is for clients before login.")
-    stored_by_vhost: dict[str, int] = Field(description="Message bytes in the queues that this node leads.")
-    fenced: dict[str, str] = Field(description="The reason for each fenced replica, by Raft group.")
-    repairing: int | None = Field(description="Replicas that are being rebuilt from their leaders.")
-    scan_progress: float | None = Field(description="Progress of the running disk scan, from 0 to 1.")
-    scan_finished_at: float | None = Field(description="Unix time at which the last disk scan finished.")
-    damaged_records: int | None = Field(description="Damaged log records that are not repaired yet.")
-    damage_totals: dict[str, int] = Field(description="Disk scan and repair counters since the node started.")
-    data_loss: dict[str, str] = Field(
-        description="The loss of each replica without an intact copy, by group."
-    )
-    learning: int | None = Field(description="New replicas that are catching up and do not vote yet.")
-    catching_up: bool = Field(description="The node has started, but some of its replicas do not vote yet.")
-    joining: bool = Field(description="The node was added to the cluster but has not started yet.")
-    isolated: bool = Field(description="The node cannot reach a majority and rejects clients.")
-    relayed: dict[str, str] = Field(
-        description="The relay node for each peer that is not directly reachable."
-    )
-    is_drain_pending: bool = Field(description="The node is draining and still leads queues that can move.")
-    announced_shutdown: bool | None = Field(description="The node announced a graceful shutdown.")
-    stop_requested_at: float | None = Field(description="Unix time since which the node prepares to stop.")
-    totals: dict[str, int] = Field(description="Client activity counters since the node started.")
-    queue_totals: dict[str, dict[str, int]] = Field(description="Message counters by queue type.")
-    unroutable_rate: float | None = Field(description="Messages per second that unexpectedly match no queue.")
-    unroutable_exchanges: list[str] = Field(description="The exchanges that receive most of these messages.")
-    expired_queues: dict[str, int] = Field(description="Messages lost with queues that have just expired.")
-    session_takeovers: dict[str, int] = Field(description="Recent MQTT session takeovers, by client ID.")
-    refusals: list[Refusal] | None = Field(description="Recent refusals, by user, reason and target.")
-    allows_remote_guest: bool | None = Field(
-        description="Other machines can log in with the default guest user."
-    )
-    has_weak_cookie: bool | None = Field(description="The Erlang cookie is easy to guess.")
-    awaits_standby: bool | None = Field(description="It holds messages until the standby responds.")
-    waiting_leaders: dict[str, str] = Field(description="The other waits of its leaders, by Raft group.")
 
 
 class NodeList(ResponseSchema):
@@ -187,120 +121,34 @@ class Readiness(ResponseSchema):
     scenarios: list[Answer] = Field(description="A null loss has no known limit. A null time is unmeasured.")
 
 
+@with_fields_of(Replica)
 class ReplicaDetail(ResponseSchema):
-    node: str
-    role: str = Field(description="`leader`, `follower`, `learner`, `fenced` or `down`.")
-    lag: int | None = Field(description="Log entries behind the leader.")
-    lag_bytes: int | None
-    lag_seconds: float | None = Field(description="Time since the replica was last up to date.")
+    """A replica of a queue."""
 
 
+@with_fields_of(LeaderChange)
 class FailoverDetail(ResponseSchema):
-    at: float = Field(description="Unix time.")
-    source: str | None = Field(description="The previous leader.")
-    target: str = Field(description="The new leader.")
-    unavailable_ms: float | None
-    reason: str
+    """A completed leader change."""
 
 
+@with_fields_of(DeliveryGate)
 class DeliveryGateDetail(ResponseSchema):
     """The restrictions on a queue's deliveries. Times are Unix times, and rates are messages per second."""
 
-    paused: str | None = Field(description="The source of the pause: `operator`, `argument` or `policy`.")
-    paused_by: str
-    pause_reason: str
-    paused_at: float | None
-    paused_until: float | None = Field(description="Null if the pause has no end time.")
-    rate: float | None = Field(description="The rate limit in force.")
-    configured_rate: float | None = Field(description="The rate limit set by argument or policy.")
-    resume_rate: float | None = Field(description="The temporary rate limit for the backlog after a pause.")
-    resume_rate_until: float | None
-    breaker: str | None = Field(
-        description="`closed`, `open` or `half-open`. Null without a circuit breaker."
-    )
-    breaker_threshold: int | None = Field(
-        description="Percentage of failed deliveries that opens the breaker."
-    )
-    failure_percent: int | None
-    breaker_opened_at: float | None
-    next_probe_at: float | None
-    failed_probes: int
-    breaker_trips: int = Field(description="Number of times that the breaker has opened.")
 
-
+@with_fields_of(Percentiles)
 class PercentilesDetail(ResponseSchema):
     """A summary of the messages of about the last minute. The percentiles are accurate to 15 %."""
 
-    count: int = Field(description="Number of measured messages.")
-    mean: float
-    p50: float
-    p95: float
-    p99: float
 
-
+@with_fields_of(
+    Queue, hidden=("declaration", "evidence", "exact_counts", "histograms", "leader_stays", "storage")
+)
 class QueueDetail(ResponseSchema):
     """A queue. Rates are in messages per second. A statistic is null if it is unknown."""
 
-    vhost: str
-    name: str
-    type: str
-    durable: bool
-    exclusive: bool
-    auto_delete: bool
-    arguments: dict[str, Any]
-    state: str = Field(description="`running`, `electing`, `no-quorum` or `fenced`.")
-    fault: str | None = Field(description="The reason why a replica is fenced.")
-    group: int | None = Field(description="ID of the Raft group.")
-    term: int = Field(description="Current Raft term.")
-    leader: str | None
     leader_pinned: bool = Field(description="The leader cannot be transferred to another node.")
-    on_disk: bool = Field(description="The queue is not replicated, but survives a restart of its node.")
-    replicas: list[ReplicaDetail]
-    last_failover: FailoverDetail | None
-    messages: int | None
-    ready: int | None
-    unacked: int | None
-    bytes: int | None
-    oldest_age: float | None = Field(description="Age of the oldest message in seconds.")
     lag: float | None = Field(description="Seconds for which the most overdue message has been due.")
-    consumers: int | None
-    consumer_utilisation: float | None = Field(
-        description="Fraction of the time in which a consumer could accept a message immediately."
-    )
-    publish_rate: float | None
-    confirm_rate: float | None
-    deliver_rate: float | None
-    ack_rate: float | None
-    redeliver_rate: float | None
-    expire_rate: float | None
-    dead_letter_rate: float | None
-    drop_rate: float | None = Field(description="Messages dropped or rejected because the queue was full.")
-    time_in_queue: PercentilesDetail | None = Field(description="Seconds from publish to first delivery.")
-    processing_time: PercentilesDetail | None = Field(description="Seconds from delivery to settlement.")
-    confirm_latency: PercentilesDetail | None = Field(description="Seconds from publish to confirm.")
-    message_size: PercentilesDetail | None = Field(description="Body size in bytes.")
-    counts: dict[str, int] = Field(description="Message counters since the current leader was elected.")
-    dead_letter_reason: DiscardReason | None = Field(
-        description="The main reason for the latest dead letters."
-    )
-    discarded: dict[str, int] = Field(
-        description="Messages lost by reason, until a minute after the last loss."
-    )
-    policy: str | None
-    operator_policy: str | None
-    dead_letter_exchange: str | None
-    dead_letter_key: str | None
-    waiting_for: str | None = Field(description="Why the leader waits: standby, metadata, log or consumers.")
-    blocked_targets: list[str] = Field(description="The full or fenced queues for which dead letters wait.")
-    holds_unroutable: bool = Field(description="Whether the queue retains dead letters that match no queue.")
-    message_ttl: int | None = Field(description="Milliseconds, set by argument or policy.")
-    max_length: int | None
-    max_bytes: int | None
-    gets: int | None = Field(description="Calls of `basic.get`, also on an empty queue. Null if not counted.")
-    group_header: str | None = Field(description="The header that assigns messages to message groups.")
-    gate: DeliveryGateDetail | None = Field(
-        description="Null without a pause, rate limit or circuit breaker."
-    )
 
 
 class StuckConsumerDetail(ResponseSchema):

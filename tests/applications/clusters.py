@@ -240,11 +240,11 @@ class Embedded(Cluster):
     def read_placement(self) -> Placement:
         snapshot = self._send(api.GetSnapshot())
         numbers: dict[str | None, int] = {self._name(number): number for number in range(len(self.machines))}
-        queues = [row for row in snapshot["queues"] if row["vhost"] == "/"]
+        queues = [row for row in snapshot.queues if row.vhost == "/"]
         return Placement(
-            metadata_leader=numbers.get(snapshot["metadata"].get("leader")),
-            leaders={row["name"]: numbers.get(row["leader"]) for row in queues if row["durable"]},
-            transient_homes={numbers.get(row["leader"]) for row in queues if not row["durable"]},
+            metadata_leader=numbers.get(snapshot.metadata.leader),
+            leaders={row.name: numbers.get(row.leader) for row in queues if row.durable},
+            transient_homes={numbers.get(row.leader) for row in queues if not row.durable},
         )
 
     def request_leadership(self, number: int, queues: list[str]) -> None:

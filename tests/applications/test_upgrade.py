@@ -124,8 +124,8 @@ def follow_instructions(cluster: UpgradingCluster, fleet: Fleet) -> None:
     assert outcome.period.void_reason is None
     row = cluster.wait_for_operation()
     assert row["state"] == Operation.State.DONE, row["error"]
-    nodes = send(cluster.console, api.GetSnapshot())["nodes"]
-    assert [(node["state"], node["version"]) for node in nodes] == [("running", NEW_VERSION)] * 3
+    nodes = send(cluster.console, api.GetSnapshot()).nodes
+    assert [(node.state, node.version) for node in nodes] == [("running", NEW_VERSION)] * 3
     until(lambda: ClusterConfig.load(cluster.console.home).format == NEWEST_FORMAT, "the format is raised")
     logs = (path for machine in cluster.machines for path in machine.home.glob("logs/*.log"))
     faults = [fault for path in logs for fault in LOGGED_FAULT.findall(path.read_text(errors="replace"))]

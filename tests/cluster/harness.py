@@ -22,7 +22,7 @@ from types import TracebackType
 from typing import Any, ClassVar, Final, Self, TypeVar
 
 from brokers.embedded.engine.config import ClusterConfig, NodeConfig
-from brokers.embedded.engine.control.api import READ_TIMEOUT_S
+from brokers.embedded.engine.control.api import READ_TIMEOUT_S, GetSnapshot, Snapshot
 from brokers.embedded.engine.control.client import ControlClient
 from brokers.embedded.engine.control.protocol import ControlError
 from brokers.embedded.supervisor.child import PROJECT_ROOT, terminate_with_parent
@@ -313,7 +313,7 @@ class Cluster:
         return "\n".join(parts)
 
     def _sees_all_running(self, observer: str) -> bool:
-        return are_all_nodes_ready(self.snapshot(observer))
+        return are_all_nodes_ready(GetSnapshot().parse_result(self.snapshot(observer)))
 
     def _sees_running(self, observer: str, name: str) -> bool:
         return any(
@@ -382,7 +382,5 @@ def _is_free(port: int) -> bool:
     return True
 
 
-def _snapshot_if(
-    condition: Callable[[dict[str, Any]], bool], snapshot: dict[str, Any]
-) -> dict[str, Any] | None:
-    return snapshot if condition(snapshot) else None
+def _snapshot_if(condition: Callable[[Snapshot], bool], snapshot: dict[str, Any]) -> dict[str, Any] | None:
+    return snapshot if condition(GetSnapshot().parse_result(snapshot)) else None

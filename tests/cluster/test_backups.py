@@ -169,7 +169,7 @@ def test_backup_waits_for_a_majority_after_a_power_cut(
         cluster.kill(name)
     cluster.start_node("node1")
     # Without a majority, the node has not applied its log, and knows no queue.
-    cluster.wait_for(lambda: not cluster.control.send(api.GetSnapshot())["queues"], "node1 answers")
+    cluster.wait_for(lambda: not cluster.control.send(api.GetSnapshot()).queues, "node1 answers")
     with pytest.raises(TemporarilyUnavailable):
         row.adapter().content().definitions()
     with pytest.raises(TemporarilyUnavailable):

@@ -19,7 +19,7 @@ FAILED = {"x-exception-message": "Timeout", "x-original-exchange": "", "x-origin
 def test_evidence(cluster: Cluster) -> None:
     def wait_for(name: str, condition: Callable[[Queue], object]) -> Queue:
         def read() -> Queue | None:
-            queue = Queue.from_row(cluster.control.send(api.GetQueue(vhost="/", name=name), node="node2"))
+            queue = Queue.from_status(cluster.control.send(api.GetQueue(vhost="/", name=name), node="node2"))
             return queue if condition(queue) else None
 
         return cluster.wait_for(read, f"{name} has its evidence")

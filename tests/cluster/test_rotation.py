@@ -19,7 +19,7 @@ import pytest
 from brokers.adapters.embedded.cluster import EmbeddedCluster
 from brokers.embedded.engine.config import ClusterConfig
 from brokers.embedded.engine.control import api
-from brokers.embedded.engine.control.client import ControlClient, endpoints_of, watch
+from brokers.embedded.engine.control.client import ControlClient, Disconnected, endpoints_of, watch
 from brokers.embedded.engine.control.protocol import ControlError
 from brokers.embedded.engine.core.metadata.authorization import CONSOLE_USER
 from brokers.embedded.engine.credentials import Credential
@@ -101,10 +101,10 @@ def test_the_old_secret_and_password_stop_working_and_traffic_continues(
             aclosing(watch(endpoints_of(config), old_secret)) as stolen,
             aclosing(EmbeddedCluster(config.home).watch()) as console,
         ):
-            assert (await anext(stolen))["full"]
+            assert not isinstance(await anext(stolen), Disconnected)
             assert (await anext(console)).full
             assert "Verified" in await asyncio.to_thread(manage, config.home, "cluster", "rotate", "secret")
-            while "disconnected" not in await anext(stolen):
+            while not isinstance(await anext(stolen), Disconnected):
                 pass
             while not (change := await anext(console)).full:
                 assert not change.lost

@@ -20,7 +20,7 @@ from tests.timeouts import WAIT_TIMEOUT_S
 
 def call(cluster: Cluster, method: str, name: str, **params: object) -> Any:
     """Call a method for a queue, and return the queue's ``DeliveryGate``."""
-    return Queue.from_row(cluster.control.call(method, {"vhost": "/", "name": name, **params})).gate
+    return Queue.from_wire(cluster.control.call(method, {"vhost": "/", "name": name, **params})).gate
 
 
 def run_example(cluster: Cluster, index: int) -> str:

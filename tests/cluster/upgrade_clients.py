@@ -140,7 +140,7 @@ class Clients:
 
     def wait_until_forwarded(self) -> None:
         wait_for(
-            lambda: send(self._machines[0], api.GetQueue(name="outgoing"))["messages"] == 0,
+            lambda: send(self._machines[0], api.GetQueue(name="outgoing")).messages == 0,
             "the shovel has emptied its source",
         )
 

@@ -100,10 +100,8 @@ class PairedSites(Generic[H]):
         def sees_all_replicas(machine: Host) -> bool:
             (node,) = ClusterConfig.load(machine.home).local_nodes
             snapshot = send(machine, api.GetSnapshot(), node.name)
-            return all(node["state"] in ("running", "draining") for node in snapshot["nodes"]) and all(
-                replica["role"] in ("leader", "follower")
-                for queue in snapshot["queues"]
-                for replica in queue["replicas"]
+            return all(node.running for node in snapshot.nodes) and all(
+                replica.is_online_voter for queue in snapshot.queues for replica in queue.replicas
             )
 
         wait_for(lambda: all(map(sees_all_replicas, self.primary)), "all replicas are running")
@@ -111,13 +109,13 @@ class PairedSites(Generic[H]):
     def wait_until_complete(self) -> None:
         def is_complete() -> bool:
             snapshot = send(self.first, api.GetSnapshot())
-            return len(snapshot["nodes"]) == len(self.primary) and are_all_nodes_ready(snapshot)
+            return len(snapshot.nodes) == len(self.primary) and are_all_nodes_ready(snapshot)
 
         wait_for(is_complete, "all nodes of the primary site are in service")
 
     def read_versions(self) -> set[str]:
         """Return the versions that the nodes of the primary site report."""
-        return {node["version"] for node in send(self.first, api.GetSnapshot())["nodes"]}
+        return {str(node.version) for node in send(self.first, api.GetSnapshot()).nodes}
 
     def read_formats(self) -> set[int]:
         """Return the cluster formats that the machines of both sites have recorded."""

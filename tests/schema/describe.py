@@ -201,6 +201,7 @@ class TypeDescriber:
         self.schema[owner, ""] = Item(", ".join(traits), since, is_informational=is_informational)
         fields = _list_fields(cls)
         names = getattr(cls, "__struct_encode_fields__", [field.name for field in fields])
+        has_rows = is_result or cls in sources.ROW_CARRIERS
         can_omit = bool(config and config.omit_defaults and not is_positional)
         for position, (name, field) in enumerate(zip(names, fields, strict=True)):
             if (
@@ -211,7 +212,7 @@ class TypeDescriber:
                 continue
             key, field_since = (owner, name), max(since, field.since_format)
             self.schema[key] = Item("")  # The field precedes its values.
-            shape = self._describe(field.annotation, key, field_since, is_informational or is_result)
+            shape = self._describe(field.annotation, key, field_since, is_informational or has_rows)
             self.schema[key] = Item(
                 (f"#{position} " if is_positional else "") + shape + _describe_default(field),
                 field_since,

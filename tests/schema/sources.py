@@ -20,6 +20,7 @@ from brokers.embedded.engine.core.queue.source_entries import Cursor, Promotion
 from brokers.embedded.engine.core.queue.term_history import TermStart
 from brokers.embedded.engine.credentials import Rotation
 from brokers.embedded.engine.log_files import RunRecord
+from brokers.embedded.engine.node.cluster.notices import StatisticsReport
 from brokers.embedded.engine.node.cluster.rpc import Call, Reply
 
 RELEASED_FORMAT: Final = 18
@@ -64,6 +65,9 @@ ROOT_TYPES: Final[tuple[object, ...]] = (
 
 Classes with ``SINCE_FORMAT``, the results of control commands and the rows in ``control`` need no entry.
 """
+
+ROW_CARRIERS: Final = (ClusterStatus, StatisticsReport)
+"""The types whose rows are as informational as those in the result of a command."""
 
 RENAMED: Final[dict[str, str]] = {}
 """The new name of each released module or type that has moved. Remove an entry after regenerating the schema."""

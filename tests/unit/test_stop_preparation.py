@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
@@ -12,11 +11,12 @@ from brokers.domain.types import ClusterUpdate
 from brokers.embedded.engine.config import ClusterConfig
 from brokers.embedded.engine.control.client import CallTimeoutError, ControlClient
 from brokers.embedded.engine.control.protocol import UNAVAILABLE
-from brokers.embedded.engine.control.rows import Node, Replica
+from brokers.embedded.engine.control.rows import Node, Queue, QueueState, Replica
 from brokers.embedded.engine.core.catch_up import LEADER_WAIT_S, CatchUp
 from brokers.embedded.supervisor.stop_preparation import Assessment, StillNeeded, assess_stop, prepare_stop
 from brokers.features.nodes.operations.shrink import select_nodes_to_remove
 from brokers.framework.operations.base import PreconditionFailed
+from tests.unit.snapshots import build_snapshot
 
 METADATA, ORDERS = "the cluster metadata", "queue 'orders' in vhost '/'"
 LEADER, FOLLOWER = Replica("a", "leader", 0), Replica("b", "follower", 0)
@@ -29,14 +29,11 @@ def nodes(**changes: dict[str, Any]) -> tuple[Node, ...]:
     )
 
 
-def assess(*replicas: Replica, state: str = "running", **changes: dict[str, Any]) -> Assessment:
+def assess(*replicas: Replica, state: QueueState = "running", **changes: dict[str, Any]) -> Assessment:
     """Assess stopping node a."""
-    queue = {"vhost": "/", "name": "orders", "state": state, "replicas": list(map(asdict, replicas))}
-    snapshot = {
-        "metadata": {"state": state, "voters": list("abc")},
-        "nodes": list(map(asdict, nodes(**changes))),
-        "queues": [queue],
-    }
+    leader = "a" if state == "running" else None
+    queue = Queue("/", "orders", leader=leader, state=state, replicas=replicas)
+    snapshot = build_snapshot(nodes(**changes), [queue], state)
     return assess_stop(snapshot, {"a"})
 
 

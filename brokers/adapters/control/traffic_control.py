@@ -22,15 +22,15 @@ class TrafficControl(ControlCalls):
     ) -> Queue:
         """Pause deliveries, replacing any earlier pause. ``resume_rate`` applies once the duration has passed."""
         command = api.PauseQueue(by, reason, duration_s, resume_rate=resume_rate, **queue_params(queue))
-        return Queue.from_row(self._call(command))
+        return Queue.from_status(self._call(command))
 
     def resume(self, queue: QueueKey, rate: float | None) -> Queue:
         """End a pause, and limit deliveries to ``rate`` until no message is ready. None removes such a limit."""
-        return Queue.from_row(self._call(api.ResumeQueue(rate, **queue_params(queue))))
+        return Queue.from_status(self._call(api.ResumeQueue(rate, **queue_params(queue))))
 
     def reset_breaker(self, queue: QueueKey) -> Queue:
         """Close the circuit breaker without waiting for successful probes."""
-        return Queue.from_row(self._call(api.ResetBreaker(**queue_params(queue))))
+        return Queue.from_status(self._call(api.ResetBreaker(**queue_params(queue))))
 
     def message_groups(self, queue: QueueKey) -> MessageGroups:
         """Return statistics of a queue's message groups. Protect the group names like message contents."""

@@ -6,12 +6,12 @@ import asyncio
 import random
 import socket
 import time
-from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from brokers.adapters.amqp.client import AmqpClient, connect_to_first
 from brokers.adapters.control.logs import Logs
@@ -67,6 +67,7 @@ from brokers.embedded.engine.config import LOOPBACK, ClusterConfig, ConfigError,
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.client import (
     CONNECT_TIMEOUT_S,
+    Disconnected,
     cached_client,
     client_tls,
     connection_settings,
@@ -88,7 +89,7 @@ from brokers.embedded.engine.control.protocol import (
     VERSION_MISMATCH,
     ControlError,
 )
-from brokers.embedded.engine.control.rows import Row, parse_row
+from brokers.embedded.engine.control.rows import Queue as QueueStatus
 from brokers.embedded.engine.core.metadata.authorization import CONSOLE_USER
 from brokers.embedded.engine.plugins import active_plugins
 from brokers.embedded.engine.processes import node_name
@@ -165,27 +166,27 @@ class EmbeddedCluster(Adapter):
         )
 
     def _latest_snapshot(self) -> ClusterUpdate:
-        return parse_change(self._call(api.GetSnapshot()), ClockSkews(), full=True)
+        return convert_snapshot(self._call(api.GetSnapshot()))
 
     def snapshot(self) -> ClusterUpdate:
         node = self._find_current_node()
         self._call(api.SyncQueues(), node)
-        return parse_change(self._call(api.GetSnapshot(), node), ClockSkews(), full=True)
+        return convert_snapshot(self._call(api.GetSnapshot(), node))
 
     def _find_current_node(self) -> str:
         """Return a node with current metadata. One that restarted without a majority may know no queue."""
         first = self._call(api.GetSnapshot(queues=False))
         errors: list[ClusterError] = []
         # The node that answers first can be in a minority.
-        for node in dict.fromkeys([first["answered_by"], *(row["name"] for row in first["nodes"])]):
+        for node in dict.fromkeys([first.answered_by, *(row.name for row in first.nodes)]):
             try:
                 # This call only serves to wait until a majority has confirmed the node's metadata.
                 with suppress(NotFound):
                     self._call(api.CheckVhost(vhost="/"), node)
-                return str(node)
+                return node
             except (TemporarilyUnavailable, ClusterUnavailable) as error:
                 errors.append(error)
-        if first["metadata"].get("state") == "no-quorum":
+        if first.metadata.state == "no-quorum":
             text = _("The cluster has no quorum: no messages are confirmed or delivered.")
             raise TemporarilyUnavailable(text) from errors[0]
         raise errors[0]
@@ -193,7 +194,7 @@ class EmbeddedCluster(Adapter):
     def _latest_queue(self, vhost: str, name: str) -> Queue:
         # Even a page takes a missing queue as deleted, so a miss is confirmed.
         with suppress(NotFound):
-            return Queue.from_row(self._call(api.GetQueue(vhost=vhost, name=name)))
+            return Queue.from_status(self._call(api.GetQueue(vhost=vhost, name=name)))
         return self.queue(vhost, name)
 
     def queue(self, vhost: str, name: str) -> Queue:
@@ -201,7 +202,7 @@ class EmbeddedCluster(Adapter):
         if vhost != CONSOLE_VHOST:  # Nodes refuse this command for the console's own queues.
             with suppress(TemporarilyUnavailable, ClusterUnavailable):  # The queue has no reachable leader.
                 return _parse_counted_queue(self._call(api.GetQueueAtLeader(vhost=vhost, name=name), node))
-        return Queue.from_row(self._call(api.GetQueue(vhost=vhost, name=name), node)).without_counts()
+        return Queue.from_status(self._call(api.GetQueue(vhost=vhost, name=name), node)).without_counts()
 
     def recount_all(self, queues: Sequence[Queue]) -> list[Queue]:
         if len(queues) <= _MAX_SINGLE_COUNTS:
@@ -209,7 +210,7 @@ class EmbeddedCluster(Adapter):
         keys, snapshot = {queue.key for queue in queues}, self.snapshot()
         listed = {queue.key: queue for queue in snapshot.queues if queue.key in keys}
         led = [queue for queue in listed.values() if queue.led]
-        rows: list[Row] = []
+        rows: list[QueueStatus] = []
         for leader in (node.name for node in snapshot.nodes if node.running):
             # A new leader may not have reported its queue yet.
             groups = [
@@ -274,8 +275,10 @@ class EmbeddedCluster(Adapter):
                 async with aclosing(stream) as changes:
                     async for change in changes:
                         retry_delay = _INITIAL_RETRY_DELAY_S
-                        update = parse_change(change, skews, full=change.get("full", False))
-                        yield update, change.get("has_links", True)
+                        if isinstance(change, Disconnected):
+                            yield ClusterUpdate(lost=change.reason), True
+                        else:
+                            yield convert_change(change, skews), change.has_links
                         if is_displayed() != was_displayed:
                             break
                 continue  # Nodes have joined, a credential was rotated, or the watch needs another pace.
@@ -306,7 +309,7 @@ class EmbeddedCluster(Adapter):
         return TrafficControl(self._call)
 
     def site_role(self) -> SiteRole:
-        return self._call(api.GetSnapshot(queues=False)).get("site_role", "primary")
+        return self._call(api.GetSnapshot(queues=False)).site_role
 
     def shovels(self) -> EmbeddedShovels:
         return EmbeddedShovels(self._call)
@@ -393,8 +396,8 @@ class EmbeddedCluster(Adapter):
             raise error_class(translatable(error.text)) from error
 
 
-def _parse_counted_queue(row: Row) -> Queue:
-    queue = Queue.from_row(row)
+def _parse_counted_queue(row: QueueStatus) -> Queue:
+    queue = Queue.from_status(row)
     return replace(queue, exact_counts="all") if queue.led else queue.without_counts()
 
 
@@ -426,50 +429,44 @@ class ClockSkews:
         self._responder_skew_s = 0.0
         """The seconds by which the responding node's clock is ahead of the console's."""
 
-    def update(self, rows: Iterable[Mapping[str, Any]]) -> None:
-        """Measure the responding node's clock offset.
+    def correct(self, nodes: Sequence[Node]) -> tuple[Node, ...]:
+        """Return ``nodes`` with the offsets from the console's clock. Call this as soon as they have arrived."""
+        for node in nodes:
+            if node.clock is not None:
+                skew = self._clocks.skew(node.id, node.clock, time.time())
+                self._responder_skew_s = 0.0 if node.boot_id == self._boot_id else skew
+        return tuple(
+            replace(node, clock=None, disk_waits=None, clock_skew=self._skew_of(node)) for node in nodes
+        )
 
-        Call this immediately after receiving the node statuses ``rows``.
-        """
-        for row in rows:
-            if (node_time := row.get("clock")) is not None:
-                skew = self._clocks.skew(row["id"], node_time, time.time())
-                self._responder_skew_s = 0.0 if row.get("boot_id") == self._boot_id else skew
-
-    def skew_of(self, row: Mapping[str, Any]) -> float | None:
+    def _skew_of(self, node: Node) -> float | None:
         """Return the seconds by which a node's clock is ahead of the console's, or None if unknown."""
-        skew = row.get("clock_skew")
-        if skew is not None and row.get("boot_id") == self._boot_id:
+        if node.clock_skew is None:
+            return None
+        if node.boot_id == self._boot_id:
             return 0.0  # One kernel has one clock, so the estimate is only the delay of the reports.
-        return None if skew is None else round(skew + self._responder_skew_s, 1)
+        return round(node.clock_skew + self._responder_skew_s, 1)
 
 
-def parse_change(data: Mapping[str, Any], skews: ClockSkews, *, full: bool) -> ClusterUpdate:
-    """Convert a node's full or incremental report of the nodes and queues to a ``ClusterUpdate``.
-
-    docs/internals/control-api.md describes the format (``snapshot`` and ``watch``).
-    """
-    if "disconnected" in data:
-        return ClusterUpdate(lost=str(data["disconnected"]))
-    removed: Mapping[str, Any] = data.get("removed", {})
-    nodes = data.get("nodes", ())
-    skews.update(nodes)
+def convert_snapshot(snapshot: api.Snapshot) -> ClusterUpdate:
     return ClusterUpdate(
-        full=full,
-        nodes=tuple(_parse_node(row, skews) for row in nodes),
-        queues=tuple(Queue.from_row(row) for row in data.get("queues", ())),
-        removed_queues=tuple((vhost, name) for vhost, name in removed.get("queues", ())),
-        removed_nodes=tuple(removed.get("nodes", ())),
-        cluster_name=data["cluster"]["name"] if "cluster" in data else None,
-        answered_by=data.get("answered_by"),
-        site_role=data.get("site_role", "primary"),
+        full=True,
+        nodes=ClockSkews().correct(snapshot.nodes),
+        queues=tuple(map(Queue.from_status, snapshot.queues)),
+        cluster_name=snapshot.cluster["name"],
+        answered_by=snapshot.answered_by,
+        site_role=snapshot.site_role,
     )
 
 
-def _parse_node(row: Row, skews: ClockSkews) -> Node:
-    """Parse a node's status from the control API.
-
-    For a node that is down, the values that only the node itself knows are null.
-    """
-    reported = {name: value for name, value in row.items() if value is not None}
-    return parse_row(Node, {**reported, "clock_skew": skews.skew_of(row)})
+def convert_change(change: api.StatusChange, skews: ClockSkews) -> ClusterUpdate:
+    return ClusterUpdate(
+        full=change.full,
+        nodes=skews.correct(change.nodes),
+        queues=tuple(map(Queue.from_status, change.queues)),
+        removed_queues=change.removed.queues,
+        removed_nodes=change.removed.nodes,
+        cluster_name=None if change.cluster is None else change.cluster["name"],
+        answered_by=change.answered_by,
+        site_role=change.site_role,
+    )

@@ -164,7 +164,7 @@ class EmbeddedContent(ControlCalls, Content):
             rows = [row for row in self.delayed_exchanges() if row.key == queue]
             leader = rows[0].leader if rows else None
         else:
-            leader = self._call(api.GetQueue(**queue_params(queue)))["leader"]
+            leader = self._call(api.GetQueue(**queue_params(queue))).leader
         if leader is None:
             raise TemporarilyUnavailable(f"queue {queue[1]!r} in vhost {queue[0]!r} has no leader")
         return str(leader)

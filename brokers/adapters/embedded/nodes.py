@@ -31,7 +31,6 @@ from brokers.embedded.supervisor.home import HomeLock
 from brokers.text.translatable import gettext as _
 from brokers.text.translatable import gettext_noop
 
-SERVING_STATES: Final = ("running", "draining")
 NO_LOCAL_NODES: Final = gettext_noop(
     "This console runs on a machine without nodes. To add a node, start another container or machine."
 )
@@ -109,15 +108,13 @@ class EmbeddedNodes(ControlCalls, Nodes):
                     "the node was not removed, because its process would keep running after it left the cluster"
                 )
             )
-        rows = self._call(api.GetSnapshot(queues=False))["nodes"]
-        other_node = next(
-            (r["name"] for r in rows if r["name"] != node and r["state"] in SERVING_STATES), None
-        )
+        rows = self._call(api.GetSnapshot(queues=False)).nodes
+        other_node = next((row.name for row in rows if row.name != node and row.running), None)
         if other_node is None:
             raise RequestRejected(
                 _("%s is the only serving node; removing it would destroy the cluster") % node
             )
-        is_member = any(row["name"] == node for row in rows)
+        is_member = any(row.name == node for row in rows)
         if is_member:
             self._call(api.RemoveNode(node), other_node)
         if is_attached(self._home):  # The nodes update their own configuration, and this home follows them.
@@ -145,9 +142,9 @@ class EmbeddedNodes(ControlCalls, Nodes):
     def _reload_members(self) -> None:
         """Make all running nodes reload the member list. Stopped nodes read it at startup."""
         members = {node.name for node in ClusterConfig.load(self._home).nodes}
-        for row in self._call(api.GetSnapshot(queues=False))["nodes"]:
-            if row["pid"] is not None and row["name"] in members:
-                self._call(api.ReloadMembers(), row["name"])
+        for row in self._call(api.GetSnapshot(queues=False)).nodes:
+            if row.pid is not None and row.name in members:
+                self._call(api.ReloadMembers(), row.name)
 
     def restart(self, node: str) -> None:
         self.drain_status(node)  # Raises NotFound for an unknown node.
@@ -171,9 +168,9 @@ class EmbeddedNodes(ControlCalls, Nodes):
     def queue_damage(self, queue: SourceKey) -> QueueDamage | None:
         reports = [
             report
-            for node in self._call(api.GetSnapshot(queues=False))["nodes"]
-            if node.get("data_loss") and node["state"] != "down"
-            for report in self._call(api.GetDamageReport(), node["name"]).queues
+            for node in self._call(api.GetSnapshot(queues=False)).nodes
+            if node.data_loss and node.state != "down"
+            for report in self._call(api.GetDamageReport(), node.name).queues
             if report.is_fenced and (report.vhost, report.name, report.kind) == (*queue, "queue")[:3]
         ]
         return min(reports, key=lambda report: (not report.is_exact, report.lost_messages), default=None)

@@ -35,7 +35,7 @@ class EmbeddedShovels(ControlCalls, Shovels):
     @property
     def keeps_routes(self) -> bool:
         """False during an upgrade from a release without that option, and while the format is unknown."""
-        return self._call(api.GetSnapshot(queues=False))["metadata"].get("format", 0) >= KEEP_ROUTE_FORMAT
+        return self._call(api.GetSnapshot(queues=False)).metadata.format >= KEEP_ROUTE_FORMAT
 
     def check(self) -> None:
         """Do nothing: shovels are built in."""
@@ -86,7 +86,7 @@ class EmbeddedShovels(ControlCalls, Shovels):
     def health(self) -> Health:
         links: tuple[Link, ...] = ()
         if parameters := self._call(api.ListParameters()):  # Otherwise, save a request to every node.
-            is_primary = self._call(api.GetSnapshot(queues=False)).get("site_role", "primary") == "primary"
+            is_primary = self._call(api.GetSnapshot(queues=False)).site_role == "primary"
             links = sort_links(_link(row, is_primary) for row in self._call(api.ListLinks()))
         federation = tuple(link for link in links if link.component != "shovel")
         counts = Counter((link.vhost, link.name) for link in federation)

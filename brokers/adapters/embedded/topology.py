@@ -54,7 +54,7 @@ class EmbeddedTopology(ControlCalls, Topology):
         return self._call(api.GetQueueSettings(**queue_params(queue)))
 
     def has_fixed_ttl(self) -> bool:
-        return self._call(api.GetSnapshot(queues=False))["metadata"].get("format", 0) >= 18
+        return self._call(api.GetSnapshot(queues=False)).metadata.format >= 18
 
     def route(
         self, vhost: str, exchange: str, routing_key: str, headers: Mapping[str, object] | None = None

@@ -63,7 +63,7 @@ def read_listeners(cli: Invocation) -> list[Listener]:
 
     The HTTP ports belong to another process, and are known only for the nodes of this machine.
     """
-    node, rows = cli.node, cli.call(api.GetOverview())["local"].listeners
+    node, rows = cli.node, cli.call(api.GetOverview()).local.listeners
     sockets = [(row.protocol, row.ip_address, row.port) for row in rows]
     is_local = node in cli.config.local_nodes
     if is_local:
@@ -95,7 +95,7 @@ def read_certificate_expiry(cli: Invocation) -> dict[str, float]:
     )
     from brokers.embedded.http_api.server.settings import Service
 
-    rows = cli.call(api.GetOverview())["local"].listeners
+    rows = cli.call(api.GetOverview()).local.listeners
     expiry = {row.protocol: row.certificate_expires_at for row in rows}
     if cli.node in cli.config.local_nodes:
         try:

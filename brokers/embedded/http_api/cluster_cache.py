@@ -11,11 +11,14 @@ import threading
 import time
 from collections import deque
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
+from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.client import NodeUnreachable
 from brokers.embedded.engine.control.protocol import ControlError, timed_out, unavailable
-from brokers.embedded.engine.control.rows import Row
+from brokers.embedded.engine.control.rows import Node, Queue, QueueKey
+from brokers.embedded.engine.control.site_rows import SiteRole
+from brokers.embedded.http_api.projection import count_ready
 from brokers.system.network.change_stream import Follower, update_records
 
 IDLE_TIMEOUT_S: Final = 300.0
@@ -24,9 +27,7 @@ SAMPLE_INTERVAL_S: Final = 5
 MAX_SAMPLES: Final = 13
 """One minute of samples, the range that RabbitMQ retains at this resolution."""
 
-QueueKey = tuple[str, str]
-"""The virtual host and the name of a queue."""
-OpenStream = Callable[[], AsyncGenerator[Row, None]]
+OpenStream = Callable[[], AsyncGenerator[api.StatusChange, None]]
 
 _log = logging.getLogger(__name__)
 
@@ -43,16 +44,15 @@ class QueueSample(NamedTuple):
     redeliver: int = 0
 
     @classmethod
-    def from_row(cls, row: Row) -> QueueSample:
-        messages, counts = row["messages"] or 0, row["counts"]
+    def from_queue(cls, queue: Queue) -> QueueSample:
         return cls(
-            messages,
-            messages if row["ready"] is None else row["ready"],  # All messages of a stream are ready.
-            row["unacked"] or 0,
-            counts.get("published", 0),
-            counts.get("delivered", 0),
-            counts.get("acked", 0),
-            counts.get("redelivered", 0),
+            messages=queue.messages or 0,
+            messages_ready=count_ready(queue) or 0,
+            messages_unacknowledged=queue.unacked or 0,
+            publish=queue.counts.get("published", 0),
+            deliver_get=queue.counts.get("delivered", 0),
+            ack=queue.counts.get("acked", 0),
+            redeliver=queue.counts.get("redelivered", 0),
         )
 
 
@@ -66,35 +66,41 @@ class ClusterState:
     def __init__(self) -> None:
         self.sequence = -1
         self.history: deque[tuple[float, Mapping[QueueKey, QueueSample]]] = deque(maxlen=MAX_SAMPLES)
-        self._header: Row = {}
-        self._nodes: dict[str, Row] = {}
-        self._queues: dict[QueueKey, Row] = {}
+        self._cluster = api.ClusterName(id="", name="")
+        self._answered_by = ""
+        self._metadata = api.MetadataStatus()
+        self._site_role: SiteRole = "primary"
+        self._nodes: dict[str, Node] = {}
+        self._queues: dict[QueueKey, Queue] = {}
         self._samples: dict[QueueKey, QueueSample] = {}
 
-    def apply(self, change: Row, now: float) -> None:
+    def apply(self, change: api.StatusChange, now: float) -> None:
         """Apply the initial snapshot or a later change, which was received at the Unix time ``now``."""
-        self._header |= {
-            key: change[key]
-            for key in ("version", "cluster", "answered_by", "metadata", "site_role")
-            if key in change
-        }
-        removed = change.get("removed", {})
-        update_records(self._nodes, {row["name"]: row for row in change["nodes"]}, removed.get("nodes", ()))
-        rows = {(row["vhost"], row["name"]): row for row in change["queues"]}
-        removed_keys = [(vhost, name) for vhost, name in removed.get("queues", ())]
-        update_records(self._queues, rows, removed_keys)
-        update_records(
-            self._samples, {key: QueueSample.from_row(row) for key, row in rows.items()}, removed_keys
-        )
-        self.sequence = change["sequence"]
+        self._cluster = change.cluster or self._cluster
+        self._answered_by = change.answered_by or self._answered_by
+        self._metadata = change.metadata
+        self._site_role = change.site_role
+        update_records(self._nodes, {node.name: node for node in change.nodes}, change.removed.nodes)
+        update_records(self._queues, {queue.key: queue for queue in change.queues}, change.removed.queues)
+        samples = {queue.key: QueueSample.from_queue(queue) for queue in change.queues}
+        update_records(self._samples, samples, change.removed.queues)
+        self.sequence = change.sequence
         if not self.history or now // SAMPLE_INTERVAL_S != self.history[-1][0] // SAMPLE_INTERVAL_S:
             self.history.append((now, self._samples.copy()))
 
-    def snapshot(self) -> Row:
-        return {**self._header, "nodes": list(self._nodes.values()), "queues": list(self._queues.values())}
+    def snapshot(self) -> api.Snapshot:
+        return api.Snapshot(
+            version=api.STATUS_VERSION,
+            cluster=self._cluster,
+            answered_by=self._answered_by,
+            metadata=self._metadata,
+            site_role=self._site_role,
+            nodes=list(self._nodes.values()),
+            queues=list(self._queues.values()),
+        )
 
 
-class _Subscription(Follower[Row]):
+class _Subscription(Follower[api.StatusChange]):
     """One connection to the change stream. ``changed`` guards all attributes."""
 
     def __init__(self, open_stream: OpenStream, changed: threading.Condition, idle_timeout_s: float) -> None:
@@ -112,7 +118,7 @@ class _Subscription(Follower[Row]):
             self._changed.notify_all()
         self.stop()
 
-    def _apply(self, change: Row) -> None:
+    def _apply(self, change: api.StatusChange) -> None:
         with self._changed:
             self.state.apply(change, time.time())
             self._changed.notify_all()
@@ -137,7 +143,7 @@ class ClusterCache:
         self._changed = threading.Condition()
         self._subscription: _Subscription | None = None
 
-    def snapshot(self, sequence: int, timeout_s: float) -> dict[str, Any]:
+    def snapshot(self, sequence: int, timeout_s: float) -> api.Snapshot:
         """Wait for change number ``sequence``, then return the cached cluster state. Raises ``ControlError``."""
         with self._changed:
             current = self._subscribe()

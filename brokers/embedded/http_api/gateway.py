@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any, Final
+from typing import Final
 
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.client import ControlClient
@@ -37,11 +37,10 @@ class Gateway:
         """Run ``command`` on this gateway's node. Raises ``ControlError``."""
         return self._connect().send(command, node=self.node, timeout=CALL_TIMEOUT_S)
 
-    def snapshot(self) -> dict[str, Any]:
+    def snapshot(self) -> api.Snapshot:
         """Return the result of the ``snapshot`` call from the cache. Raises ``ControlError``.
 
-        It reflects every queue creation and deletion that completed before this call. The rows are shared, and
-        must not be modified.
+        It reflects every queue creation and deletion that completed before this call.
         """
         return self._cache.snapshot(self.call(api.SyncQueues()).sequence, CALL_TIMEOUT_S)
 

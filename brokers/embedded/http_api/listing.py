@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from http import HTTPStatus
 from typing import Any, Final, TypeVar
 
@@ -14,7 +14,7 @@ from brokers.text.patterns.regex import PatternError, Regex
 Document = Mapping[str, Any]
 _Columns = dict[str | None, "_Columns"]
 """A tree of field names. The key None selects the whole value."""
-Item = TypeVar("Item", bound=Document)
+Item = TypeVar("Item")
 
 DEFAULT_PAGE_SIZE: Final = 100
 MAX_PAGE_SIZE: Final = 500
@@ -90,11 +90,13 @@ def _filter_by_name(request: Request, items: list[Document]) -> list[Document]:
         raise bad_request(
             f"The regular expression has {len(name)} characters; use at most {MAX_PATTERN_CHARS}"
         )
-    return filter_by_pattern(items, f"(?i){name}", invalid_reason=_INVALID_PAGINATION)
+    return filter_by_pattern(
+        items, f"(?i){name}", lambda item: item.get("name", ""), invalid_reason=_INVALID_PAGINATION
+    )
 
 
 def filter_by_pattern(
-    items: Sequence[Item], pattern: str, key: str = "name", *, invalid_reason: str = ""
+    items: Sequence[Item], pattern: str, key: Callable[[Item], str], *, invalid_reason: str = ""
 ) -> list[Item]:
     """Return the items whose ``key`` matches a client's regular expression, with bounded work.
 
@@ -105,11 +107,11 @@ def filter_by_pattern(
         regex = Regex(pattern)
     except PatternError as error:
         raise bad_request(invalid_reason or f"invalid regular expression '{pattern:.100}': {error}") from None
-    names = {item.get(key, "") for item in items}
+    names = {key(item) for item in items}
     if sum(regex.max_steps(len(name.encode(errors="replace"))) for name in names) > MAX_FILTER_STEPS:
         raise bad_request(f"The regular expression {pattern!r} takes too long to match; simplify it")
     matching = set(filter(regex.search, names))
-    return [item for item in items if item.get(key, "") in matching]
+    return [item for item in items if key(item) in matching]
 
 
 def _columns(request: Request) -> _Columns:

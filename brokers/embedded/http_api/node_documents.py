@@ -9,7 +9,7 @@ from typing import Any, Final
 from brokers.embedded.engine import RABBITMQ_VERSION, __version__
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.overview_rows import Listener, NodeDetails
-from brokers.embedded.engine.control.rows import Row
+from brokers.embedded.engine.control.rows import Node
 from brokers.embedded.engine.core.routing.federation import FEDERATION_UPSTREAM
 from brokers.embedded.engine.core.routing.tables import TABLES
 from brokers.embedded.http_api.errors import not_found
@@ -29,12 +29,11 @@ EXCHANGE_TYPES: Final = [
 _CONTEXT_DESCRIPTIONS: Final = {"http": "RabbitMQ Management", "http/prometheus": "RabbitMQ Prometheus"}
 
 
-def find_node(overview: api.Overview, name: str) -> Row:
+def find_node(overview: api.Overview, name: str) -> Node:
     """Return a node from the result of the ``overview`` call. Raises ``ApiError`` 404."""
-    for node in overview["nodes"]:
-        if node["name"] == name:
-            return node
-    raise not_found()
+    if (node := overview.find_node(name)) is None:
+        raise not_found()
+    return node
 
 
 def listeners_of(cluster: Gateway, details: NodeDetails) -> list[Listener]:

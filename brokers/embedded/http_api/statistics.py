@@ -9,8 +9,8 @@ from typing import Any, Final
 
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.overview_rows import Traffic
-from brokers.embedded.engine.control.rows import Row, application_queues
-from brokers.embedded.http_api.cluster_cache import SAMPLE_INTERVAL_S, LengthHistory, QueueKey, QueueSample
+from brokers.embedded.engine.control.rows import Queue, QueueKey
+from brokers.embedded.http_api.cluster_cache import SAMPLE_INTERVAL_S, LengthHistory, QueueSample
 from brokers.embedded.http_api.errors import bad_request
 from brokers.embedded.http_api.messages import Request
 
@@ -18,8 +18,6 @@ Counters = Mapping[str, Sequence[float]]
 """The total and the rate per second of each counter."""
 
 _LENGTHS: Final = ("messages", "messages_ready", "messages_unacknowledged")
-_QUEUE_RATES: Final = {"publish": "publish", "deliver_get": "deliver", "ack": "ack", "redeliver": "redeliver"}
-"""Maps the counters of a ``QueueSample`` to the rates of a queue row."""
 _CHURN: Final = {
     "connection_created": "connections_opened",
     "connection_closed": "connections_closed",
@@ -46,12 +44,12 @@ _MESSAGE_STATS: Final = {
 _NO_SAMPLE: Final = QueueSample()
 
 
-def with_rates(counters: Counters) -> dict[str, Any]:
-    """Return ``{x: total, x_details: {"rate": rate}}`` for each counter."""
+def with_rates(counters: Mapping[str, Sequence[float | None]]) -> dict[str, Any]:
+    """Return ``{x: total, x_details: {"rate": rate}}`` for each counter. Typed clients reject a null rate."""
     document: dict[str, Any] = {}
     for name, (total, rate) in counters.items():
         document[name] = total
-        document[f"{name}_details"] = {"rate": round(float(rate), 1)}
+        document[f"{name}_details"] = {"rate": round(float(rate or 0), 1)}
     return document
 
 
@@ -69,13 +67,11 @@ class QueueStatistics:
     def for_request(cls, request: Request) -> QueueStatistics:
         return cls(request.query, request.cluster.history(), time.time())
 
-    def lengths(self, rows: Collection[Row]) -> dict[str, Any]:
+    def lengths(self, rows: Collection[Queue]) -> dict[str, Any]:
         """Return the summed lengths of queues. As in RabbitMQ, the rates are 0 until there is an older sample."""
-        current, keys = _sum(map(QueueSample.from_row, rows)), _keys(rows)
+        current, keys = _sum(map(QueueSample.from_queue, rows)), [row.key for row in rows]
         # A new queue is briefly "electing". That alone must not hide a backlog from monitoring.
-        if any(
-            row["messages"] is None and (row["state"] != "electing" or not current.messages) for row in rows
-        ):
+        if any(row.messages is None and (row.state != "electing" or not current.messages) for row in rows):
             return {}
         before, seconds = current, 1.0
         if self._baseline is not None:
@@ -86,23 +82,23 @@ class QueueStatistics:
         _add_samples(document, _LENGTHS, self._length_samples, keys)
         return document
 
-    def message_stats(self, row: Row) -> dict[str, Any]:
+    def message_stats(self, queue: Queue) -> dict[str, Any]:
         """Return the counters of a queue since its leader was elected."""
-        sample, rates = QueueSample.from_row(row), row["rates"]
-        document = with_rates(
-            {name: (getattr(sample, name), rates[rate] or 0) for name, rate in _QUEUE_RATES.items()}
-        )
-        _add_samples(document, _QUEUE_RATES, self._counter_samples, _keys([row]))
+        sample = QueueSample.from_queue(queue)
+        counters = {
+            "publish": (sample.publish, queue.publish_rate),
+            "deliver_get": (sample.deliver_get, queue.deliver_rate),
+            "ack": (sample.ack, queue.ack_rate),
+            "redeliver": (sample.redeliver, queue.redeliver_rate),
+        }
+        document = with_rates(counters)
+        _add_samples(document, counters, self._counter_samples, [queue.key])
         return with_deliver(document)
 
 
 def with_deliver(stats: dict[str, Any]) -> dict[str, Any]:
     """Copy ``deliver_get`` to ``deliver`` in queue or channel statistics: the broker does not count them apart."""
     return stats | {"deliver": stats["deliver_get"], "deliver_details": stats["deliver_get_details"]}
-
-
-def _keys(rows: Iterable[Row]) -> list[QueueKey]:
-    return [(row["vhost"], row["name"]) for row in rows]
 
 
 def _sum(samples: Iterable[QueueSample]) -> QueueSample:
@@ -170,7 +166,7 @@ def _vhost_counters(traffic: Iterable[Traffic], vhosts: Collection[str]) -> Coun
 
 
 def message_stats(
-    traffic: Iterable[Traffic], vhosts: Collection[str], queues: Collection[Row]
+    traffic: Iterable[Traffic], vhosts: Collection[str], queues: Collection[Queue]
 ) -> dict[str, Any]:
     """Return the summed ``message_stats`` of virtual hosts. ``queues`` are the queues in them."""
     totals = _vhost_counters(traffic, vhosts)
@@ -180,8 +176,8 @@ def message_stats(
         for name, (first, *others) in _MESSAGE_STATS.items()
     }
     stats["redeliver"] = [
-        sum(row["counts"].get("redelivered", 0) for row in queues),
-        sum(row["rates"]["redeliver"] or 0 for row in queues),
+        sum(row.counts.get("redelivered", 0) for row in queues),
+        sum(row.redeliver_rate or 0 for row in queues),
     ]
     return with_rates(stats)
 
@@ -190,9 +186,9 @@ def vhost_statistics(request: Request, vhosts: Iterable[str]) -> dict[str, dict[
     """Return the message totals, byte counters and ``message_stats`` to merge into each virtual host's document."""
     if request.flag("disable_stats"):
         return {name: {} for name in vhosts}
-    queues: defaultdict[str, list[Row]] = defaultdict(list)
-    for row in application_queues(request.cluster.snapshot()):
-        queues[row["vhost"]].append(row)
+    queues: defaultdict[str, list[Queue]] = defaultdict(list)
+    for row in request.cluster.snapshot().application_queues:
+        queues[row.vhost].append(row)
     traffic, statistics = request.cluster.call(api.GetTraffic()), QueueStatistics.for_request(request)
     documents = {}
     for name in vhosts:

@@ -40,7 +40,6 @@ from brokers.embedded.engine.control.join_secret import JoinSecret, check_presen
 from brokers.embedded.engine.control.protocol import ControlError, auth_failed, conflict
 from brokers.embedded.engine.control.server import ControlServer
 from brokers.embedded.engine.core.formation import Conflict, Member, Removed, find_strays, review_membership
-from brokers.embedded.engine.core.metadata.topology import CONSOLE_VHOST
 from brokers.embedded.engine.credentials import Keyring
 from brokers.embedded.engine.hosts import canonical_host, is_ip_address
 from brokers.embedded.engine.peer_list import Peer, PeerList, configured_peers
@@ -476,15 +475,11 @@ def _scan_queues(control: ControlClient) -> str:
     delayed_exchanges = control.send(api.BackupDelayed())  # First, because it confirms the node's metadata.
     control.send(api.SyncQueues())
     snapshot = control.send(api.GetSnapshot())
-    if any(node["state"] not in ("running", "draining") for node in snapshot["nodes"]):
+    if not all(node.running for node in snapshot.nodes):
         raise protocol.unavailable("the node is still starting")
-    for queue in snapshot["queues"]:
-        vhost, name = queue["vhost"], queue["name"]
-        if (
-            vhost != CONSOLE_VHOST
-            and control.send(api.GetQueueAtLeader(vhost=vhost, name=name))["messages"] != 0
-        ):
-            return f"holds messages in queue {name!r} of vhost {vhost!r}"
+    for queue in snapshot.application_queues:
+        if control.send(api.GetQueueAtLeader(vhost=queue.vhost, name=queue.name)).messages != 0:
+            return f"holds messages in queue {queue.name!r} of vhost {queue.vhost!r}"
     for exchange in delayed_exchanges:
         if control.send(api.CountWaiting(vhost=exchange.vhost, name=exchange.name)).messages:
             return f"holds messages in delayed exchange {exchange.name!r} of vhost {exchange.vhost!r}"

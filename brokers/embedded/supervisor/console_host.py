@@ -120,7 +120,7 @@ def _call_local_node(
 
 def _has_consumers(control: ControlClient, queue: str) -> bool:
     try:
-        return bool(control.send(api.GetQueue(vhost=CONSOLE_VHOST, name=queue))["consumers"])
+        return bool(control.send(api.GetQueue(vhost=CONSOLE_VHOST, name=queue)).consumers)
     except ControlError as error:
         if error.code == NOT_FOUND:
             return False

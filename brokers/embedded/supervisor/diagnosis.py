@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Collection, Mapping, Sequence
-from typing import Any, Final
+from typing import Final
 
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.api import Survivor
 from brokers.embedded.engine.control.client import ControlClient
 from brokers.embedded.engine.control.protocol import ControlError
+from brokers.embedded.engine.control.rows import Queue
 from brokers.embedded.engine.core.raft.records import METADATA_GROUP
 from brokers.embedded.engine.node.cluster.survivors import (
     has_majority,
@@ -24,42 +25,42 @@ MAX_LISTED_QUEUES: Final = 5
 _log = logging.getLogger(__name__)
 
 
-def diagnose(control: ControlClient, snapshot: Mapping[str, Any]) -> list[str]:
+def diagnose(control: ControlClient, snapshot: api.Snapshot) -> list[str]:
     """Explain why the cluster or its queues lack a majority and how to fix it. Return no lines if none does.
 
-    ``snapshot`` is the result of the control call ``snapshot``. An election in progress does not count as waiting.
+    An election in progress does not count as waiting.
     """
-    if snapshot["metadata"]["state"] == "running" and not _leaderless_queues(snapshot):
+    if snapshot.metadata.state == "running" and not _leaderless_queues(snapshot):
         return []
     responses, unreachable = [], set()
-    for node in snapshot["nodes"]:
-        if node["state"] == "down":
-            unreachable.add(node["id"])
+    for node in snapshot.nodes:
+        if node.state == "down":
+            unreachable.add(node.id)
             continue
         try:
-            responses.append(control.send(api.ListSurvivors(topology=False), node=node["name"]))
+            responses.append(control.send(api.ListSurvivors(topology=False), node=node.name))
         except ControlError as error:
-            _log.warning("%s did not report its replicas: %s", node["name"], error.text)
-            unreachable.add(node["id"])
+            _log.warning("%s did not report its replicas: %s", node.name, error.text)
+            unreachable.add(node.id)
     return explain(snapshot, survivors_by_group(responses), unreachable)
 
 
 def explain(
-    snapshot: Mapping[str, Any], replicas: Mapping[int, Sequence[Survivor]], unreachable: Collection[int]
+    snapshot: api.Snapshot, replicas: Mapping[int, Sequence[Survivor]], unreachable: Collection[int]
 ) -> list[str]:
     """Describe why Raft groups have no majority and how to fix it, given their reachable ``replicas``."""
-    names: dict[int, str] = {node["id"]: node["name"] for node in snapshot["nodes"]}
+    names: dict[int, str] = {node.id: node.name for node in snapshot.nodes}
     down = [name for node, name in names.items() if node in unreachable]
     lines = []
-    if snapshot["metadata"]["state"] != "running" and (
+    if snapshot.metadata.state != "running" and (
         cause := _cause(replicas.get(METADATA_GROUP, ()), names.values(), names, down)
     ):
         lines.append(f"The cluster has no majority: {cause}.")
     queues_by_cause: dict[str, list[str]] = {}
     for queue in _leaderless_queues(snapshot):
-        members = [replica["node"] for replica in queue["replicas"]]
-        if cause := _cause(replicas.get(queue["group"], ()), members, names, down):
-            queues_by_cause.setdefault(cause, []).append(f"{queue['name']!r} in {queue['vhost']!r}")
+        survivors = () if queue.group is None else replicas.get(queue.group, ())
+        if cause := _cause(survivors, queue.members, names, down):
+            queues_by_cause.setdefault(cause, []).append(f"{queue.name!r} in {queue.vhost!r}")
     for cause, queues in queues_by_cause.items():
         listed, unlisted = ", ".join(queues[:MAX_LISTED_QUEUES]), len(queues[MAX_LISTED_QUEUES:])
         subject = f"Queue {listed} has" if len(queues) == 1 else f"Queues {listed}"
@@ -69,17 +70,17 @@ def explain(
     return [*lines, *_remedies(down)] if lines else []
 
 
-def _leaderless_queues(snapshot: Mapping[str, Any]) -> list[Mapping[str, Any]]:
+def _leaderless_queues(snapshot: api.Snapshot) -> list[Queue]:
     """Return the replicated queues without a leader.
 
     Transient queues are lost with their node and need no election.
     """
     return [
         queue
-        for queue in snapshot["queues"]
-        if queue["state"] in ("electing", "no-quorum")
-        and queue["durable"]
-        and not (queue["exclusive"] or queue["auto_delete"])
+        for queue in snapshot.queues
+        if queue.state in ("electing", "no-quorum")
+        and queue.durable
+        and not (queue.exclusive or queue.auto_delete)
     ]
 
 

@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from contextlib import closing
 from http import HTTPStatus
 from http.client import HTTPConnection, HTTPException
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from brokers.embedded.engine.config import LOOPBACK, ClusterConfig, ConfigError
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.client import CallTimeoutError, ControlClient
 from brokers.embedded.engine.control.protocol import ControlError
-from brokers.embedded.engine.control.rows import Node, parse_row
+from brokers.embedded.engine.control.rows import Node
 from brokers.embedded.engine.control.waits import SITE_HELD
 from brokers.embedded.engine.peer_list import FORMATION_STATUS_FILE
 from brokers.embedded.supervisor.home import HomeLock, LockHolder
@@ -67,13 +66,13 @@ def check_ready(home: Path, *, is_serving_enough: bool = False) -> str:
         control = ControlClient.from_config(config)
         for node in config.local_nodes:
             status = control.send(api.GetSnapshot(queues=False), node=node.name, timeout=RESPONSE_TIMEOUT_S)
-            own_row = next((row for row in status["nodes"] if row["name"] == node.name), None)
+            own_row = status.find_node(node.name)
             if own_row is None:
                 raise Unhealthy(f"{node.name} is not a member of the cluster")
             if not is_serving_enough and (losses := describe_data_loss(status)):
                 raise Unhealthy("\n".join(losses))
-            _require_serving(parse_row(Node, own_row))
-            if not is_serving_enough and any(row.get("awaits_standby") for row in status["nodes"]):
+            _require_serving(own_row)
+            if not is_serving_enough and any(row.awaits_standby for row in status.nodes):
                 raise Unhealthy(SITE_HELD)
     except ConfigError as error:
         raise Unhealthy(_read_formation_status(home) or str(error)) from error
@@ -82,12 +81,12 @@ def check_ready(home: Path, *, is_serving_enough: bool = False) -> str:
     return f"serving clients: {', '.join(node.name for node in config.local_nodes)}"
 
 
-def describe_data_loss(snapshot: Mapping[str, Any]) -> list[str]:
+def describe_data_loss(snapshot: api.ClusterStatus) -> list[str]:
     """Return a line of text for each replica that has a damaged log record of which no intact copy exists."""
     return [
-        f"data loss on {node['name']}: {description}"
-        for node in snapshot["nodes"]
-        for description in node.get("data_loss", {}).values()
+        f"data loss on {node.name}: {description}"
+        for node in snapshot.nodes
+        for description in node.data_loss.values()
     ]
 
 

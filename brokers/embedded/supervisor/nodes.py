@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
-from typing import Any, Final
+from typing import Final
 
 from brokers.embedded.engine.config import ClusterConfig, ConfigError
+from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.client import ControlClient, client_tls, endpoints_of
 from brokers.embedded.engine.control.protocol import ControlError
 from brokers.embedded.supervisor import http_api
@@ -43,20 +43,14 @@ def node_process_spec(config: ClusterConfig, name: str) -> ProcessSpec:
     )
 
 
-def has_quorum(snapshot: Mapping[str, Any]) -> bool:
+def has_quorum(snapshot: api.Snapshot) -> bool:
     """Return whether the metadata group has a leader and a majority of the nodes is running."""
-    nodes = snapshot["nodes"]
-    running = sum(is_serving(node) for node in nodes)
-    return snapshot["metadata"]["leader"] is not None and 2 * running > len(nodes)
+    return snapshot.metadata.leader is not None and snapshot.has_running_majority
 
 
-def are_all_nodes_ready(snapshot: Mapping[str, Any]) -> bool:
+def are_all_nodes_ready(snapshot: api.Snapshot) -> bool:
     """Return whether there is a quorum and every node is serving."""
-    return has_quorum(snapshot) and all(is_serving(node) for node in snapshot["nodes"])
-
-
-def is_serving(node: dict[str, Any]) -> bool:
-    return node["state"] in ("running", "draining")
+    return has_quorum(snapshot) and all(node.running for node in snapshot.nodes)
 
 
 def broker_ports(config: ClusterConfig) -> list[Port]:
@@ -99,19 +93,17 @@ async def start_nodes(supervisor: Supervisor, config: ClusterConfig) -> None:
         reasons: list[str] = []
         is_overdue = loop.time() > deadline
         try:
-            snapshot = await asyncio.to_thread(local_control.call, "snapshot", timeout=2.0)
+            snapshot = await asyncio.to_thread(local_control.send, api.GetSnapshot(), timeout=2.0)
         except ControlError as error:
             status = error.text
         else:
             if are_all_nodes_ready(snapshot):
                 return
-            is_serving_locally = any(
-                is_serving(node) and node["name"] in local_names for node in snapshot["nodes"]
-            )
+            is_serving_locally = any(node.running and node.name in local_names for node in snapshot.nodes)
             if straggler_deadline is None and has_quorum(snapshot) and is_serving_locally:
                 straggler_deadline = loop.time() + STRAGGLER_TIMEOUT_S
-            states = ", ".join(f"{node['name']} {node['state']}" for node in snapshot["nodes"])
-            status = f"{states}; the metadata leader is {snapshot['metadata']['leader'] or 'unknown'}"
+            states = ", ".join(f"{node.name} {node.state}" for node in snapshot.nodes)
+            status = f"{states}; the metadata leader is {snapshot.metadata.leader or 'unknown'}"
             if straggler_deadline is None and is_overdue:
                 reasons = await asyncio.to_thread(diagnose, control, snapshot)
         if straggler_deadline is None:
@@ -130,7 +122,7 @@ async def start_nodes(supervisor: Supervisor, config: ClusterConfig) -> None:
                     f"no quorum within {QUORUM_TIMEOUT_S:g} s ({status}).{log_excerpts}{advice}"
                 )
         await asyncio.sleep(_STARTUP_POLL_INTERVAL_S)
-    unready_names = {node["name"] for node in snapshot["nodes"] if not is_serving(node)}
+    unready_names = {node.name for node in snapshot.nodes if not node.running}
     missing = [child for child in children if child.spec.name in unready_names]
     log_excerpts = "".join(f"\n  {child.spec.name}:{last_lines(child, 1)}" for child in missing)
     supervisor.report(f"the cluster has a quorum, but not all nodes are ready: {status}{log_excerpts}")

@@ -26,7 +26,7 @@ from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.client import ControlClient
 from brokers.embedded.engine.control.erlang_cookie import read_cookie
 from brokers.embedded.engine.control.log_rows import LogQuery
-from brokers.embedded.engine.control.protocol import ControlError
+from brokers.embedded.engine.control.protocol import ControlError, to_builtins
 from brokers.embedded.engine.json_log import format_timestamp
 from brokers.embedded.engine.log_files import log_dir, read_node_log
 from brokers.embedded.supervisor.config_check import check_configuration
@@ -185,14 +185,14 @@ def _write_status(home: Path, node: str, write: Write) -> None:
     """Write the view of ``node``. Nodes disagree during a partition, so each local one is asked."""
     control = ControlClient.from_config(ClusterConfig.load(home))
     snapshot = control.send(api.GetSnapshot(), node=node)
-    write(f"metadata: {_format_fields(snapshot['metadata'])}")
-    for row in snapshot["nodes"]:
-        write(f"node: {_format_fields(row)}")
-    write(f"{len(snapshot['queues'])} queues. Unavailable ones are listed first, and then the longest.")
-    queues = sorted(snapshot["queues"], key=lambda row: (row["state"] == "running", -(row["messages"] or 0)))
+    write(f"metadata: {_format_fields(to_builtins(snapshot.metadata))}")
+    for status in snapshot.nodes:
+        write(f"node: {_format_fields(to_builtins(status))}")
+    write(f"{len(snapshot.queues)} queues. Unavailable ones are listed first, and then the longest.")
+    queues = sorted(snapshot.queues, key=lambda row: (row.state == "running", -(row.messages or 0)))
     for row in queues[:MAX_LISTED_QUEUES]:
-        fields = {name: row.get(name) for name in QUEUE_FIELDS}
-        write(f"queue {row['name']!r} in vhost {row['vhost']!r}: {_format_fields(fields)}")
+        fields = {name: to_builtins(getattr(row, name)) for name in QUEUE_FIELDS}
+        write(f"queue {row.name!r} in vhost {row.vhost!r}: {_format_fields(fields)}")
     for line in diagnose(control, snapshot):
         write(line)
 

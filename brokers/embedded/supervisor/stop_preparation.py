@@ -7,17 +7,17 @@ stop, so that machines that are stopped concurrently take turns.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Collection, Mapping, Set
+from collections.abc import Callable, Collection, Set
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from brokers.embedded.engine.config import ClusterConfig, ConfigError
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.client import CallTimeoutError, ControlClient
 from brokers.embedded.engine.control.protocol import ControlError
-from brokers.embedded.engine.control.rows import Node, Replica, parse_row
-from brokers.embedded.engine.node.cluster.membership import MAX_CAUGHT_UP_LAG
+from brokers.embedded.engine.control.quorum import PlannedStop, is_majority
+from brokers.embedded.engine.control.rows import Node
 
 POLL_INTERVAL_S: Final = 0.5
 TRANSFER_TIMEOUT_S: Final = 10.0
@@ -34,41 +34,28 @@ class Assessment:
 
     critical: tuple[str, ...] = ()
     """The Raft groups that would lose their majority, but will not once their other replicas have caught up."""
-    skip_reason: str = ""
+    skip_reason: str | None = None
     """The reason why neither waiting nor transferring leaderships can help."""
 
 
-def assess_stop(snapshot: Mapping[str, Any], stopping: Set[str]) -> Assessment:
-    """Assess stopping the nodes named ``stopping``, from a snapshot of the control API."""
-    nodes = [parse_row(Node, row) for row in snapshot["nodes"]]
-    names, others = {node.name for node in nodes}, [node for node in nodes if node.name not in stopping]
+def assess_stop(snapshot: api.Snapshot, stopping: Set[str]) -> Assessment:
+    """Assess stopping the nodes named ``stopping``."""
+    others = [node for node in snapshot.nodes if node.name not in stopping]
     if not others:
         return Assessment(skip_reason="the cluster has no other machine")
-    if snapshot["metadata"]["state"] == "no-quorum":
+    if snapshot.metadata.state == "no-quorum":
         return Assessment(skip_reason="the cluster has no majority")
     if all(_is_leaving(node) or node.state == "down" for node in others):
         return Assessment(skip_reason="all nodes are stopping")
-    own_turn = (
-        min(_stop_order_key(node) for node in nodes if node.name in stopping) if names & stopping else None
-    )
-    available = {
-        node.name
-        for node in others
-        # ``catching_up`` also covers the replicas of delayed exchanges, which the snapshot does not list.
-        if node.running and not (node.announced_shutdown or node.repairing or node.catching_up)
-        if own_turn is None or node.stop_requested_at is None or _stop_order_key(node) > own_turn
-    }
+    stop = PlannedStop(snapshot.nodes, stopping)
     critical = []
-    if _must_wait(names, snapshot["metadata"]["voters"], available, stopping):
+    if snapshot.metadata.needs(stop) and _can_waiting_help([node.name for node in snapshot.nodes], stopping):
         critical.append("the cluster metadata")
-    for queue in snapshot["queues"]:
-        replicas = [parse_row(Replica, row) for row in queue["replicas"]]
-        voters = [replica.node for replica in replicas if replica.role != "learner"]
-        current = available & {replica.node for replica in replicas if _is_caught_up(replica)}
-        if queue["state"] != "no-quorum" and _must_wait(
-            {r.node for r in replicas}, voters, current, stopping
-        ):
-            critical.append(f"queue {queue['name']!r} in vhost {queue['vhost']!r}")
+    critical += [
+        f"queue {queue.name!r} in vhost {queue.vhost!r}"
+        for queue in filter(stop.is_critical_for_queue, snapshot.queues)
+        if queue.state != "no-quorum" and _can_waiting_help(queue.members, stopping)
+    ]
     return Assessment(tuple(critical))
 
 
@@ -76,21 +63,9 @@ def _is_leaving(node: Node) -> bool:
     return bool(node.announced_shutdown) or node.stop_requested_at is not None
 
 
-def _stop_order_key(node: Node) -> tuple[float, int]:
-    """Return the sort key of a node among those that are about to stop: the earliest request goes first."""
-    return node.stop_requested_at or float("inf"), node.id
-
-
-def _is_caught_up(replica: Replica) -> bool:
-    lag = replica.behind
-    return replica.role in ("leader", "follower") and lag is not None and lag <= MAX_CAUGHT_UP_LAG
-
-
-def _must_wait(members: Set[str], voters: Collection[str], available: Set[str], stopping: Set[str]) -> bool:
-    """Return whether a Raft group needs the ``stopping`` nodes for its majority only until others recover."""
-    can_spare = 2 * len(members - stopping) > len(members)
-    is_spared = 2 * sum(voter in available for voter in voters) > len(voters)
-    return can_spare and not is_spared and not stopping.isdisjoint(voters)
+def _can_waiting_help(members: Collection[str], stopping: Set[str]) -> bool:
+    """Return whether the other members of a Raft group form a majority once they have all recovered."""
+    return is_majority(len(set(members) - stopping), len(members))
 
 
 def prepare_stop(home: Path, timeout_s: float, report: Callable[[str], None]) -> None:
@@ -119,8 +94,8 @@ def prepare_stop(home: Path, timeout_s: float, report: Callable[[str], None]) ->
 
 def _wait_until_safe(
     control: ControlClient, names: Set[str], timeout_s: float, report: Callable[[str], None]
-) -> str:
-    """Wait until no majority depends on the nodes ``names``. Return "", or the reason why waiting cannot help."""
+) -> str | None:
+    """Wait until no majority depends on the nodes ``names``. Return None, or the reason why waiting cannot help."""
     deadline, reported = time.monotonic() + timeout_s, ""
     while True:
         try:

@@ -171,7 +171,7 @@ def _open_queues(
         candidates = [
             (attempts[key, r.node], r.behind != 0, r.role == "leader", load[r.node], r.node)
             for r in source_map[key].replicas
-            if r.role in ("leader", "follower")
+            if r.is_online_voter
         ]
         if candidates:
             best = min(candidates)[-1]

@@ -13,15 +13,16 @@ from typing import Any, Final, Literal, TypeVar
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.domain.errors import ClusterError, RequestRejected
 from brokers.domain.types import ClusterUpdate, Node, Queue, QueueKey
+from brokers.embedded.engine.control.quorum import PlannedStop
 from brokers.features.drills.probes import Probes
 from brokers.features.drills.results import ProbeQueueResult, StageResult
 from brokers.framework.operations.base import PreconditionFailed, refuse_if
 from brokers.framework.operations.cluster_checks import (
     check_can_transfer,
+    critical_queues,
     eligible_leaders,
     find_node,
     find_queue,
-    loses_majority,
     queues_led_by,
 )
 from brokers.system import clock
@@ -85,17 +86,17 @@ def check_drill(cluster: Cluster, snapshot: ClusterUpdate, target: DrillTarget) 
     if queue is not None:
         check_can_transfer(queue)
     if target.fault == "kill-leader":
-        _check_leader(cluster, queue)
+        _check_leader(cluster, snapshot, queue)
     for name in target.nodes(snapshot):
         check_node(cluster, snapshot, name, target.fault)
 
 
-def _check_leader(cluster: Cluster, queue: Queue | None) -> None:
+def _check_leader(cluster: Cluster, snapshot: ClusterUpdate, queue: Queue | None) -> None:
     if queue is None:
         raise PreconditionFailed(
             _("This fault applies to a single queue. Start the drill from the queue's page.")
         )
-    if loses_majority(queue, queue.leader or ""):
+    if PlannedStop(snapshot.nodes, [queue.leader or ""]).is_critical_for_queue(queue):
         raise PreconditionFailed(
             _(
                 "The queue would have no majority without its leader: %(running)s of %(total)s replicas "
@@ -135,18 +136,19 @@ def check_node(cluster: Cluster, snapshot: ClusterUpdate, name: str, fault: str)
                 }
             )
         return
-    if 2 * len(others) <= len(snapshot.nodes):
+    stop = PlannedStop(snapshot.nodes, [name])
+    if stop.is_critical_for_voters(snapshot.node_names):
         raise PreconditionFailed(
             _(
                 "The cluster would have no majority without %(node)s: %(running)s of %(total)s nodes are running."
             )
             % {
                 "node": name,
-                "running": len(others) + 1,
+                "running": len(stop.remaining) + 1,
                 "total": len(snapshot.nodes),
             }
         )
-    if stranded := [queue for queue in snapshot.queues if loses_majority(queue, name)]:
+    if stranded := critical_queues(snapshot, name):
         raise PreconditionFailed(
             format_plural(
                 "Without %(node)s, %(count)s queue would have no majority: %(example)s.",
@@ -559,7 +561,7 @@ class _Stage:
             for queue in snapshot.queues
             if queue.replicated
             for replica in queue.replicas
-            if replica.role in ("leader", "follower")
+            if replica.is_online_voter
             and (
                 replica.role == "leader"
                 or not reports_lag

@@ -152,7 +152,7 @@ def assess(facts: Facts) -> list[Answer]:
     for queue in facts.queues:
         if not (queue.in_memory or queue.exclusive):
             voters = frozenset(voting_nodes(queue) or (replica.node for replica in queue.replicas))
-            healthy = {replica.node for replica in queue.replicas if replica.role in ("leader", "follower")}
+            healthy = {replica.node for replica in queue.replicas if replica.is_online_voter}
             copies = (copy for copy in facts.copies if copy.queues is None or queue.key in copy.queues)
             groups[_Group(voters, online & healthy, tuple(copies), queue.type != "stream")] += 1
     return [_assess_scenario(facts, scenario, groups) for scenario in get_args(Scenario)]

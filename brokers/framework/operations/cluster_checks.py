@@ -7,6 +7,7 @@ from typing import Final
 
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.domain.types import Capability, ClusterUpdate, Node, Queue, QueueKey, Replica
+from brokers.embedded.engine.control.quorum import PlannedStop
 from brokers.framework.operations.base import PreconditionFailed
 from brokers.text.naming import queue_name, replace_unprintable
 from brokers.text.translatable import format_plural
@@ -89,13 +90,9 @@ def require_node(snapshot: ClusterUpdate, name: str) -> Node:
     return node
 
 
-def loses_majority(queue: Queue, *nodes: str) -> bool:
-    """Return whether stopping ``nodes`` would leave the queue without a majority of its replicas."""
-    lost = sum(replica.node in nodes and replica.role != "down" for replica in queue.replicas)
-    if not queue.replicated or not lost:
-        return False
-    # A queue configured with a single replica is equally unavailable without its node.
-    return 2 * (queue.online_replica_count - lost) <= len(queue.replicas)
+def critical_queues(snapshot: ClusterUpdate, *nodes: str) -> list[Queue]:
+    """Return the queues that would have no majority of their replicas if ``nodes`` stopped."""
+    return list(filter(PlannedStop(snapshot.nodes, nodes).is_critical_for_queue, snapshot.queues))
 
 
 def queues_led_by(snapshot: ClusterUpdate, node: str) -> list[Queue]:
@@ -143,19 +140,19 @@ def format_if_any(text: str, names: Iterable[str]) -> Iterator[str]:
 
 def majority_warnings(snapshot: ClusterUpdate, *nodes: str) -> Iterator[str]:
     """Yield warnings about the cluster or the queues that lose their majority without ``nodes``."""
-    others = sum(other.running for other in snapshot.nodes if other.name not in nodes)
-    if 2 * others <= len(snapshot.nodes):
+    stop = PlannedStop(snapshot.nodes, nodes)
+    if stop.is_critical_for_voters(snapshot.node_names):
         yield _(
             "Without %(node)s, the cluster has no majority (%(running)s of %(total)s nodes running). No "
             "messages will be confirmed or delivered until it returns."
-        ) % {"node": ", ".join(nodes), "running": others, "total": len(snapshot.nodes)}
+        ) % {"node": ", ".join(nodes), "running": len(stop.remaining), "total": len(snapshot.nodes)}
     else:
         yield from unavailable_queue_warnings(snapshot, *nodes)
 
 
 def unavailable_queue_warnings(snapshot: ClusterUpdate, *nodes: str) -> Iterator[str]:
     """Yield a warning about the queues that are unavailable while the replicas on ``nodes`` are stopped."""
-    if stranded := [queue for queue in snapshot.queues if loses_majority(queue, *nodes)]:
+    if stranded := critical_queues(snapshot, *nodes):
         yield format_plural(
             "Without %(node)s, %(count)s queue has no majority and will be unavailable until the node "
             "returns: %(example)s.",
@@ -215,7 +212,7 @@ class ReplicaManager:
         if queue is None:
             return True
         replica = replica_on(queue, node)
-        return replica is not None and replica.role in ("leader", "follower")
+        return replica is not None and replica.is_online_voter
 
     def lag(self, key: QueueKey, node: str) -> int | None:
         """Return the number of log entries that the replica lacks, or None if unknown."""

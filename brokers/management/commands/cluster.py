@@ -13,9 +13,8 @@ from typing import Any
 from brokers.embedded.engine.config import ClusterConfig, ConfigError, normalize_host
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.client import ControlClient
-from brokers.embedded.engine.control.protocol import ControlError
-from brokers.embedded.engine.control.rows import Node, application_queues, parse_row
-from brokers.embedded.engine.control.waits import SITE_HELD, WAIT_ADVICE
+from brokers.embedded.engine.control.protocol import ControlError, to_builtins
+from brokers.embedded.engine.control.waits import SITE_HELD
 from brokers.embedded.engine.credentials import Credential
 from brokers.embedded.engine.log_files import log_dir
 from brokers.embedded.supervisor import http_api
@@ -24,10 +23,9 @@ from brokers.embedded.supervisor.background import start_in_background, stop_in_
 from brokers.embedded.supervisor.daemon import run_nodes
 from brokers.embedded.supervisor.diagnosis import diagnose
 from brokers.embedded.supervisor.forced_recovery import RecoveryFailed, new_report, recover
-from brokers.embedded.supervisor.health import describe_data_loss
-from brokers.embedded.supervisor.nodes import is_serving
 from brokers.embedded.supervisor.rotation import CREDENTIALS, RotationFailed, rotate
 from brokers.management import lifecycle
+from brokers.management.cluster_status import StatusReport
 from brokers.management.handlers import run_handler, set_handler
 from brokers.management.lifecycle import DataOptions
 from brokers.management.standalone import CommandError, StandaloneCommand
@@ -266,7 +264,7 @@ class Command(StandaloneCommand):
                 f"The cluster has started. Check it with 'mqconsole cluster status': {error.text}"
             )
             return
-        serving = {node["name"] for node in snapshot["nodes"] if is_serving(node)}
+        serving = {node.name for node in snapshot.nodes if node.running}
         listeners = []
         for node in config.local_nodes:
             if node.name in serving:
@@ -281,31 +279,32 @@ class Command(StandaloneCommand):
 
     def _status(self, options: StatusOptions) -> None:
         failure = None
-        waiting: list[str] = []
         try:
             config = ClusterConfig.load(options.home)
             try:
                 control = ControlClient.from_config(config)
                 snapshot = control.send(api.GetSnapshot())
-                state, waiting = _status_from_snapshot(snapshot), diagnose(control, snapshot)
+                report = StatusReport.from_snapshot(snapshot, waiting=diagnose(control, snapshot))
             except ControlError as error:
-                failure, state = error.text, _status_when_down(config)
+                failure = error.text
+                report = StatusReport.when_down(config)
         except ConfigError as error:
-            failure, state = str(error), {"nodes": [], "queues": []}
-        if waiting:
-            state["waiting"] = waiting
-        self.stdout.write(json.dumps(state) if options.json else "\n".join(_format_status(state)))
+            failure = str(error)
+            report = StatusReport(nodes=[], queues=[])
+        self.stdout.write(
+            json.dumps(to_builtins(report)) if options.json else "\n".join(report.format_lines())
+        )
         if failure is not None:
             raise CommandError(failure, returncode=EXIT_NOT_RUNNING)
-        if "data_loss" in state:
+        if report.data_loss:
             raise CommandError(
                 "Data is lost. To see what can be recovered, run 'mqconsole cluster salvage QUEUE' for a queue, "
                 "or 'mqconsole cluster recover' for the metadata.",
                 returncode=EXIT_DATA_LOSS,
             )
-        if waiting:
+        if report.waiting:
             raise CommandError("The cluster is waiting for a majority.", returncode=EXIT_NO_MAJORITY)
-        if "awaits_standby" in state:
+        if report.awaits_standby:
             raise CommandError(SITE_HELD, returncode=EXIT_AWAITING_STANDBY)
 
 
@@ -342,82 +341,3 @@ def _layout(options: LayoutOptions) -> tuple[int | None, int | None, str | None]
         env.MQ_AMQP_PORT if options.amqp_port is None else options.amqp_port,
         env.MQ_HOST,
     )
-
-
-def _status_from_snapshot(snapshot: api.Snapshot) -> dict[str, Any]:
-    def select(rows: list[dict[str, Any]], *names: str) -> list[dict[str, Any]]:
-        return [{name: row[name] for name in names} for row in rows]
-
-    user_queues = application_queues(snapshot)
-    queues = select(user_queues, "vhost", "name", "leader", "replicas", "messages")
-    for queue, row in zip(queues, user_queues, strict=True):
-        queue["replicas"] = select(queue["replicas"], "node", "role", "lag")
-        if reason := row.get("waiting_for"):
-            queue["waiting_for"] = reason
-    nodes = [{**row, "state": parse_row(Node, row).status} for row in snapshot["nodes"]]
-    state: dict[str, Any] = {"nodes": select(nodes, "name", "pid", "amqp", "state"), "queues": queues}
-    if alarms := {row["name"]: row["alarms"] for row in snapshot["nodes"] if row.get("alarms")}:
-        state["alarms"] = alarms
-    if any(row.get("awaits_standby") for row in snapshot["nodes"]):
-        state["awaits_standby"] = True
-    if snapshot["site_role"] != "primary":
-        state["site_role"] = snapshot["site_role"]
-    state["format"] = snapshot["metadata"].get("format")
-    if pending_format := snapshot["metadata"].get("pending_format"):
-        state["pending_format"] = pending_format
-    if losses := describe_data_loss(snapshot):
-        state["data_loss"] = losses
-    broken_links = [
-        {"node": row["name"], "peer": peer, "relay": relay}
-        for row in snapshot["nodes"]
-        for peer, relay in row.get("relayed", {}).items()
-        if row["name"] < peer
-    ]
-    return {**state, "broken_links": broken_links} if broken_links else state
-
-
-def _status_when_down(config: ClusterConfig) -> dict[str, Any]:
-    nodes = [
-        {"name": node.name, "pid": None, "amqp": f"{node.host}:{node.amqp}", "state": "down"}
-        for node in config.nodes
-    ]
-    return {"nodes": nodes, "queues": []}
-
-
-def _format_status(state: dict[str, Any]) -> list[str]:
-    lines = []
-    for node in state["nodes"]:
-        pid = f"pid {node['pid']}" if node["pid"] else ""
-        lines.append(f"{node['name']:<10} {node['state']:<9} {node['amqp']:<21} {pid}")
-    for queue in state["queues"]:
-        replicas = ", ".join(
-            f"{replica['node']} {replica['role']}" + (f" (lag {replica['lag']})" if replica["lag"] else "")
-            for replica in queue["replicas"]
-        )
-        count = "unknown number of" if queue["messages"] is None else queue["messages"]
-        lines.append(
-            f"queue {queue['name']!r} in {queue['vhost']!r}: {count} messages, "
-            f"leader {queue['leader'] or 'none'}; {replicas}"
-        )
-        if reason := queue.get("waiting_for"):
-            lines.append(f"  Waiting for {reason}. {WAIT_ADVICE.get(reason, '')}")
-    lines += [
-        f"{link['node']} cannot reach {link['peer']} directly; {link['relay']} relays their traffic. "
-        "Check the network between them."
-        for link in state.get("broken_links", ())
-    ]
-    lines += [
-        f"{node} has a {resource} alarm, which blocks all publishers."
-        for node, resources in state.get("alarms", {}).items()
-        for resource in resources
-    ]
-    if "site_role" in state:
-        lines.append(
-            f"This site is not the primary (role: {state['site_role']}). See 'mqconsole standby status'."
-        )
-    if "pending_format" in state:
-        lines.append(f"{state['pending_format']} It uses format {state['format']}.")
-    lines += state.get("data_loss", ())
-    if "waiting" in state:
-        lines += ["", *state["waiting"]]
-    return [line.rstrip() for line in lines]

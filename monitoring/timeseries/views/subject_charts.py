@@ -14,12 +14,12 @@ from brokers.features.nodes.views.nodes import NodePage
 from brokers.features.queues.views.pages import BaseQueuePage
 from brokers.framework.live.page import Page
 from brokers.framework.ui.base import PageView, build_page
-from monitoring.timeseries.metric import PERCENTILE_METRICS
+from monitoring.timeseries.metric import DECLARED_METRICS, PERCENTILE_METRICS
 from monitoring.timeseries.subject import subject_of_queue
 from monitoring.timeseries.views.explore import UnitChart, build_charts, time_range_context
 from monitoring.timeseries.views.selection import COMPARISON_PERIODS, RANGES, parse_series_query, parse_time
 
-QUEUE_CHARTS: Final = (
+_ARRANGED_QUEUE_CHARTS: Final = (
     ("ready", "unacked"),
     ("publish_rate", "confirm_rate", "deliver_rate", "ack_rate"),
     ("redeliver_rate", "dead_letter_rate", "expire_rate", "drop_rate"),
@@ -29,6 +29,13 @@ QUEUE_CHARTS: Final = (
     ("utilisation",),
     ("replica_lag",),
     ("replicas_missing",),
+)
+_UNCHARTED: Final = {"depth"}
+"""The sum of the ready and unacked messages, which share a chart."""
+QUEUE_CHARTS: Final = (
+    *_ARRANGED_QUEUE_CHARTS,
+    # Any other declared statistic gets a chart of its own.
+    *((name,) for name in DECLARED_METRICS if name not in _UNCHARTED.union(*_ARRANGED_QUEUE_CHARTS)),
 )
 NODE_CHARTS: Final = (
     ("fsync_ms", "loop_delay_ms"),

@@ -12,6 +12,7 @@ from urllib.parse import quote
 import httpx
 import pika
 
+from brokers.embedded.engine.control.rows import Queue
 from brokers.embedded.engine.management.client_details import BATCH_SIZE
 from brokers.embedded.http_api.gateway import Gateway
 from brokers.embedded.http_api.queue_documents import queue_document
@@ -128,7 +129,8 @@ def test_totals_include_closed_connections_and_only_visible_vhosts(
     assert [(row["messages"], row["message_stats"]["confirm"]) for row in vhosts] == [(2, 3), (0, 0)]
 
     gateway = Gateway(lambda: cluster.control, "node1")
-    assert gateway.snapshot().keys() == cluster.snapshot().keys()
+    assert gateway.snapshot().cluster == cluster.snapshot()["cluster"]
+    assert gateway.snapshot().answered_by == "node1"
     gateway.close()
 
 
@@ -217,7 +219,7 @@ def test_health_checks_fail_as_the_cluster_degrades(api: httpx.Client, cluster: 
         wait_for_failure(cluster, api, check)
     # The HTTP API refuses logins from the end of the node's lease, which may have passed by now.
     row = cluster.control.call("queue", {"name": "orders"}, node="node1")
-    assert queue_document(row, None)["state"] == "minority"
+    assert queue_document(Queue.from_wire(row), None)["state"] == "minority"
 
 
 def test_health_checks_report_alarms_limits_and_certificates(

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Callable
-from dataclasses import fields
 from datetime import timedelta
 from typing import Any
 
@@ -16,7 +15,6 @@ from django.test import Client
 from django.utils import timezone
 from jsonschema import Draft202012Validator
 
-from brokers.domain.types import Node, Queue
 from brokers.models import Cluster
 from mqconsole.accounts.models import ApiToken, User
 from mqconsole.api.operations import PUBLIC_OPERATIONS
@@ -80,16 +78,14 @@ def test_get_responses_match_the_document(api: Client, row: Cluster, document: d
     validator_for(document, document["components"]["responses"]["Error"]).validate(error)
 
 
-def test_node_and_queue_schemas_have_every_field_of_the_adapter_records() -> None:
-    # The raw histograms are exported only to Prometheus, and the storage also to RabbitMQ's API.
-    # Only other nodes use ``shutdown_phase``.
-    assert len(NodeDetail.model_fields.keys() - {"status"} | {"histograms", "shutdown_phase"}) == len(
-        fields(Node)
-    )
-    # Only plans use ``exact_counts``, and only the diagnosis uses ``evidence``.
-    assert len(
-        QueueDetail.model_fields.keys() - {"lag"} | {"evidence", "histograms", "storage", "exact_counts"}
-    ) == len(fields(Queue))
+def test_node_and_queue_schemas_derive_from_the_declarations() -> None:
+    queue_fields = QueueDetail.model_json_schema()["properties"]
+    assert queue_fields["oldest_age"]["description"] == "The age of the oldest message in seconds."
+    assert "restart" in queue_fields["on_disk"]["description"]  # The console's subclass adds this field.
+    assert queue_fields["replicas"]["items"] == {"$ref": "#/$defs/ReplicaDetail"}
+    assert "evidence" not in queue_fields
+    node_schema = NodeDetail.model_json_schema()
+    assert set(node_schema["required"]) == node_schema["properties"].keys()
 
 
 def test_names_that_are_not_utf8_are_returned(api: Client, fake: FakeCluster) -> None:

@@ -12,6 +12,7 @@ from django.test import Client
 from brokers.adapters.embedded.shovels import EmbeddedShovels
 from brokers.adapters.interfaces.shovels import LinkKey
 from brokers.domain.health import Endpoint, Health, Link, find_local_vhost
+from brokers.domain.types import SiteRole
 from brokers.embedded.engine.control.definition_rows import PolicyRow
 from brokers.embedded.engine.control.link_rows import LinkEnd, LinkRow, LinkState
 from brokers.embedded.engine.core.links.definitions import parse_uris
@@ -24,6 +25,7 @@ from brokers.framework.operations.side_effects import federation_risks
 from brokers.models import Cluster, Operation
 from mqconsole.audit.models import Event
 from tests.console.fakes.cluster import FakeCluster, queue
+from tests.unit.snapshots import build_snapshot
 
 PAGE: Final = "/clusters/local/shovels/"
 KEY: Final = LinkKey("shovel", "/", "out")
@@ -129,12 +131,14 @@ def test_the_graph_connects_only_local_ends(uri: str, vhosts: list[str]) -> None
         ("stopped", "standby", 0),
     ],
 )
-def test_embedded_links_are_down_unless_stopped_on_purpose(state: LinkState, role: str, down: int) -> None:
+def test_embedded_links_are_down_unless_stopped_on_purpose(
+    state: LinkState, role: SiteRole, down: int
+) -> None:
     answers = {
         "list_parameters": [Parameter("/", "shovel", "out", STORED)],
         "list_links": [LinkRow("/", "shovel", "out", state, LinkEnd(), LinkEnd(), backlog=1, unacked=2)],
         "policies": [],
-        "snapshot": {"site_role": role},
+        "snapshot": build_snapshot(site_role=role),
     }
 
     def call(command: Any, /, node: str | None = None) -> Any:
@@ -170,7 +174,7 @@ def test_a_policy_with_a_missing_upstream_is_a_failed_link(vhosts: list[str], do
         "list_parameters": [Parameter(vhost, "federation-upstream", "up", {"uri": URI}) for vhost in vhosts],
         "list_links": [],
         "policies": [PolicyRow("events", "", vhost="/", definition={"federation-upstream": "up"})],
-        "snapshot": {},
+        "snapshot": build_snapshot(),
     }
 
     def call(command: Any, /, node: str | None = None) -> Any:

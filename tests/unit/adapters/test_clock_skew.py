@@ -7,6 +7,7 @@ import time
 import pytest
 
 from brokers.adapters.embedded.cluster import ClockSkews
+from brokers.embedded.engine.control.rows import Node
 
 
 @pytest.mark.parametrize(
@@ -22,16 +23,18 @@ def test_skew_is_relative_to_console_clock(
     reported_clock: float, peer_skew: float, expected: list[float], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(time, "time", lambda: 1000.0)
-    rows = [{"id": 1, "clock": reported_clock, "clock_skew": 0.0}, {"id": 2, "clock_skew": peer_skew}]
-    skews = ClockSkews()
-    skews.update(rows)
-    assert [skews.skew_of(row) for row in rows] == expected
-    assert skews.skew_of({"id": 3, "clock": None, "clock_skew": None}) is None
+    nodes = [
+        Node(1, "node1", "", "running", clock=reported_clock, clock_skew=0.0),
+        Node(2, "node2", "", "running", clock_skew=peer_skew),
+        Node(3, "node3", "", "down"),
+    ]
+    assert [node.clock_skew for node in ClockSkews().correct(nodes)] == [*expected, None]
 
 
 def test_delayed_reports_from_the_same_machine_are_no_skew(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(time, "time", lambda: 1000.0)
     monkeypatch.setattr("brokers.adapters.embedded.cluster.machine_boot_id", lambda: 7)
     skews = ClockSkews()
-    skews.update([{"id": 1, "clock": 997.0, "boot_id": "7"}])
-    assert [skews.skew_of({"clock_skew": -2.0, "boot_id": boot}) for boot in ("7", "8")] == [0.0, -2.0]
+    skews.correct([Node(1, "node1", "", "running", clock=997.0, boot_id="7")])
+    peers = [Node(2, "node2", "", "running", clock_skew=-2.0, boot_id=boot) for boot in ("7", "8")]
+    assert [node.clock_skew for node in skews.correct(peers)] == [0.0, -2.0]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import tracemalloc
+from dataclasses import asdict
 
 import pytest
 from hypothesis import given
@@ -30,7 +31,7 @@ def test_percentiles_are_within_15_percent_and_exported_buckets_are_exact(values
         assert summary[f"p{percent}"] == pytest.approx(exact, rel=0.15)
     for measure, bounds in EXPORTED_BOUNDS.items():
         assert set(bounds) <= set(BUCKET_BOUNDS)
-        counts = add_to_totals({}, measure, histogram.items())[measure]["counts"]
+        counts = add_to_totals({}, measure, histogram.items())[measure].counts
         for end, bound in enumerate((*bounds, math.inf), 1):
             assert sum(counts[:end]) == sum(value <= bound for value in values)
 
@@ -55,18 +56,19 @@ def test_long_processing_time_is_retained_until_the_next_message_is_overdue() ->
     histograms = QueueHistograms()
     histograms.add("processing_time", histogram_of(300).items(), 1000)
     histograms.add("time_in_queue", histogram_of(300).items(), 1000)
-    histograms.row_fields(1001)
-    row = histograms.row_fields(1400)
-    assert (row["processing_time"]["p99"], row["time_in_queue"]) == (300, None)
-    row = histograms.row_fields(1601)
-    assert (row["processing_time"], row["histograms"]["processing_time"]["sum"]) == (None, 300)
+    histograms.summarize(1001)
+    row = histograms.summarize(1400)
+    assert row["processing_time"].p99 == 300
+    assert "time_in_queue" not in row
+    assert not histograms.summarize(1601)
+    assert histograms.totals["processing_time"].sum == 300
 
 
 def test_values_are_reported_once_even_if_the_statistics_are_late() -> None:
     histograms = QueueHistograms()
     histograms.add("processing_time", histogram_of(5).items(), 1000)
-    assert histograms.row_fields(1100)["processing_time"]["p99"] == 5
-    assert histograms.row_fields(1102)["processing_time"] is None
+    assert histograms.summarize(1100)["processing_time"].p99 == 5
+    assert not histograms.summarize(1102)
 
 
 def test_a_busy_queue_merges_its_values_in_little_memory() -> None:
@@ -82,4 +84,4 @@ def test_a_busy_queue_merges_its_values_in_little_memory() -> None:
     finally:
         tracemalloc.stop()
     expected = histogram_of(*values, *values, *values[::2]).summarize()
-    assert queues[0].row_fields(133)["processing_time"] == pytest.approx(expected, rel=0.001)
+    assert asdict(queues[0].summarize(133)["processing_time"]) == pytest.approx(expected, rel=0.001)

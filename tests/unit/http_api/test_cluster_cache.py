@@ -8,38 +8,39 @@ from collections.abc import AsyncGenerator
 
 import pytest
 
+from brokers.embedded.engine.control.api import Removals, StatusChange
 from brokers.embedded.engine.control.overview_rows import Traffic
 from brokers.embedded.engine.control.protocol import UNAVAILABLE, ControlError
-from brokers.embedded.engine.control.rows import Row
-from brokers.embedded.engine.management.queue_stats import EMPTY_ROW
-from brokers.embedded.http_api.client_documents import address_of, connection_details
+from brokers.embedded.engine.control.rows import ChannelDetails, Queue
 from brokers.embedded.http_api.cluster_cache import ClusterCache, ClusterState
 from brokers.embedded.http_api.errors import ApiError
 from brokers.embedded.http_api.field_tables import table_from_control
+from brokers.embedded.http_api.projection import address_of, connection_details
 from brokers.embedded.http_api.statistics import QueueStatistics, message_stats
 from tests.timeouts import WAIT_TIMEOUT_S
 
 
-def queue(name: str, messages: int = 0) -> Row:
-    return EMPTY_ROW | {"vhost": "/", "name": name, "messages": messages, "ready": messages}
+def queue(name: str, messages: int = 0) -> Queue:
+    return Queue("/", name, messages=messages, ready=messages)
 
 
-def change(sequence: int, *queues: Row, removed: tuple[str, ...] = ()) -> Row:
-    keys = [["/", name] for name in removed]
-    return {"sequence": sequence, "nodes": [], "queues": queues, "removed": {"queues": keys}}
+def change(sequence: int, *queues: Queue, removed: tuple[str, ...] = ()) -> StatusChange:
+    return StatusChange(
+        sequence=sequence, queues=queues, removed=Removals(tuple(("/", name) for name in removed))
+    )
 
 
 def test_queue_that_is_deleted_and_declared_in_one_change_stays_listed() -> None:
     state = ClusterState()
     state.apply(change(1, queue("a", 5), queue("b")), 0.0)
     state.apply(change(2, queue("a"), removed=("a", "b")), 1.0)
-    assert state.snapshot()["queues"] == [queue("a")]
+    assert state.snapshot().queues == [queue("a")]
 
 
 def test_snapshot_waits_for_the_sequence_and_a_lost_stream_is_reopened() -> None:
     streams = [[change(1, queue("a"))], [change(1, queue("a")), change(3, queue("b"))]]
 
-    async def open_stream() -> AsyncGenerator[Row, None]:
+    async def open_stream() -> AsyncGenerator[StatusChange, None]:
         for item in streams.pop(0):
             yield item
 
@@ -47,13 +48,13 @@ def test_snapshot_waits_for_the_sequence_and_a_lost_stream_is_reopened() -> None
     with pytest.raises(ControlError) as raised:
         cache.snapshot(2, WAIT_TIMEOUT_S)
     assert raised.value.code == UNAVAILABLE
-    assert [row["name"] for row in cache.snapshot(2, WAIT_TIMEOUT_S)["queues"]] == ["a", "b"]
+    assert [row.name for row in cache.snapshot(2, WAIT_TIMEOUT_S).queues] == ["a", "b"]
 
 
 def test_stream_is_opened_on_first_use_and_closed_when_idle() -> None:
     opened, closed = threading.Event(), threading.Event()
 
-    async def open_stream() -> AsyncGenerator[Row, None]:
+    async def open_stream() -> AsyncGenerator[StatusChange, None]:
         opened.set()
         try:
             while True:
@@ -97,7 +98,10 @@ def test_kinds_of_delivery_add_up_to_deliver_get() -> None:
 
 def test_ipv6_connection_name_has_brackets() -> None:
     address = "::1:4000 -> ::1:5672"
-    details = connection_details({"address": address})
+    channel = ChannelDetails(
+        "", 1, "", "", "", "", address=address, uncommitted_messages=0, uncommitted_acks=0
+    )
+    details = connection_details(channel)
     assert details == {"name": "[::1]:4000 -> [::1]:5672", "peer_host": "::1", "peer_port": 4000}
     assert address_of(details["name"]) == address
 

@@ -13,6 +13,7 @@ import httpx
 import pytest
 from uvicorn.server import ServerState
 
+from brokers.embedded.engine.control.api import Login
 from brokers.embedded.engine.control.connection_limiter import ConnectionLimiter
 from brokers.embedded.engine.control.protocol import access_refused
 from brokers.embedded.http_api import dispatch, login_queue
@@ -36,7 +37,7 @@ class StubNode(Gateway):
 
     def call(self, command: Any) -> Any:
         if command.user == "guest":
-            return {"tags": ["administrator"], "vhosts": ["/"], "fingerprint": "", "backend": "internal"}
+            return Login(["administrator"], ["/"], fingerprint="", is_current=True, backend="internal")
         assert self.throttle_ended.wait(WAIT_TIMEOUT_S)
         raise access_refused("refused")
 
@@ -166,4 +167,4 @@ def test_name_filter_does_bounded_work() -> None:
     with pytest.raises(ApiError, match="Pagination parameters are invalid"):
         count_matches("(a*)*" * 100 + "b", "a" * 255)
     with pytest.raises(ApiError, match="takes too long"):
-        filter_by_pattern([{"name": str(number)} for number in range(1000)], "(){8000}")
+        filter_by_pattern(range(1000), "(){8000}", str)

@@ -2,19 +2,20 @@
 
 from __future__ import annotations
 
-from brokers.management.commands.cluster import _format_status
+from brokers.embedded.engine.control.protocol import to_builtins
+from brokers.management.cluster_status import QueueSummary, StatusReport
+from tests.unit.snapshots import build_snapshot
 
 
 def test_status_shows_why_a_running_cluster_does_not_serve() -> None:
-    queue: dict[str, object] = {
-        "vhost": "/",
-        "name": "jobs",
-        "leader": None,
-        "replicas": [],
-        "messages": None,
-    }
-    state = {"nodes": [], "queues": [queue], "alarms": {"node2": ["disk"]}, "site_role": "fenced"}
-    queue_line, alarm_line, site_line = _format_status(state)
+    queue = QueueSummary("/", "jobs", leader=None, replicas=[], messages=None)
+    report = StatusReport(nodes=[], queues=[queue], alarms={"node2": ("disk",)}, site_role="fenced")
+    queue_line, alarm_line, site_line = report.format_lines()
     assert "unknown number of messages" in queue_line
     assert alarm_line.startswith("node2 has a disk alarm")
     assert "role: fenced" in site_line
+
+
+def test_json_has_only_the_keys_that_apply() -> None:
+    report = StatusReport.from_snapshot(build_snapshot(), waiting=[])
+    assert to_builtins(report) == {"nodes": [], "queues": [], "format": None}

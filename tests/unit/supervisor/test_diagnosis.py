@@ -3,28 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
 
-from brokers.embedded.engine.control.api import Survivor
+from brokers.embedded.engine.control.api import Snapshot, Survivor
+from brokers.embedded.engine.control.rows import Node, Queue, QueueState, Replica
 from brokers.embedded.supervisor.diagnosis import explain
+from tests.unit.snapshots import build_snapshot
 
 
-def snapshot(metadata: str, queues: Sequence[dict[str, Any]] = (), nodes: int = 3) -> dict[str, Any]:
-    rows = [{"id": node, "name": f"node{node}"} for node in range(1, nodes + 1)]
-    return {"metadata": {"state": metadata}, "nodes": rows, "queues": queues}
+def snapshot(metadata: QueueState, queues: Sequence[Queue] = (), nodes: int = 3) -> Snapshot:
+    rows = [Node(node, f"node{node}", "", "running") for node in range(1, nodes + 1)]
+    return build_snapshot(rows, queues, metadata)
 
 
-def queue(group: int, durable: bool = True) -> dict[str, Any]:
-    return {
-        "vhost": "/",
-        "name": f"q{group}",
-        "group": group,
-        "state": "no-quorum",
-        "durable": durable,
-        "exclusive": False,
-        "auto_delete": False,
-        "replicas": [{"node": f"node{node}"} for node in (1, 2, 3)],
-    }
+def queue(group: int, durable: bool = True) -> Queue:
+    replicas = tuple(Replica(f"node{node}", "follower") for node in (1, 2, 3))
+    return Queue("/", f"q{group}", group=group, state="no-quorum", durable=durable, replicas=replicas)
 
 
 def replica(node: int, damaged: bool = False, required_index: int = 0) -> Survivor:

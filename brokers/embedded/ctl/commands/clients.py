@@ -2,25 +2,40 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict, replace
+from dataclasses import replace
 from typing import Final
 
 from brokers.embedded.ctl.errors import ExitCode, failure
-from brokers.embedded.ctl.invocation import Invocation, Row
+from brokers.embedded.ctl.invocation import Invocation
 from brokers.embedded.ctl.output import FieldTable, Message, Table
 from brokers.embedded.ctl.registry import commands
 from brokers.embedded.engine.control import api, protocol
 from brokers.embedded.engine.control.listing import ALL, Listing, Query, all_rows
 from brokers.embedded.engine.control.protocol import ControlError
-from brokers.embedded.engine.control.rows import AMQP_0_9_1, Channel, Connection, protocol_term
+from brokers.embedded.engine.control.rows import (
+    AMQP_0_9_1,
+    ChannelDetails,
+    Connection,
+    ConnectionDetails,
+    ConsumerDetails,
+    protocol_term,
+)
+from brokers.embedded.http_api.projection import (
+    Details,
+    Document,
+    channel_fields,
+    connection_fields,
+    consumer_fields,
+    list_client_details,
+)
 
 _CONNECTION_COLUMNS: Final = (
     "pid name node ssl channels protocol auth_mechanism vhost timeout client_properties recv_oct send_oct "
-    "connected_at"
+    "connected_at port host ssl_protocol ssl_cipher frame_max channel_max send_pend"
 )
 _UNREPORTED_CONNECTION_COLUMNS: Final = (
-    "port host ssl_protocol ssl_key_exchange ssl_cipher ssl_hash peer_cert_subject peer_cert_issuer "
-    "peer_cert_serial_number peer_cert_validity container_id frame_max channel_max recv_cnt send_cnt send_pend"
+    "ssl_key_exchange ssl_hash peer_cert_subject peer_cert_issuer peer_cert_serial_number peer_cert_validity "
+    "container_id recv_cnt send_cnt"
 )
 
 
@@ -36,6 +51,11 @@ def _read_connections(cli: Invocation, query: Query) -> list[Connection]:
     return all_rows(lambda page: _read_page(cli, api.ListConnections(page)), query)
 
 
+def _read_details(cli: Invocation, kind: type[Details], **filters: str) -> list[Details]:
+    cli.require_majority()
+    return list_client_details(cli.call, kind, silence_error=protocol.timed_out, **filters)
+
+
 def _connection_pid(connection_id: str) -> str:
     # Scripts pick out pids by their angle brackets.
     return f"<{connection_id}>"
@@ -45,11 +65,6 @@ def _channel_pid(connection_id: str, number: int) -> str:
     return f"<{connection_id}.{number}>"
 
 
-def _connection_name(cli: Invocation, client: Connection | Channel) -> str:
-    addresses = {node.name: f"{node.host}:{node.amqp}" for node in cli.config.nodes}
-    return f"{client.peer} -> {addresses.get(client.node, client.node)}"
-
-
 @commands.add("list_connections", "[<column> ...]")
 def list_connections(cli: Invocation) -> Table:
     """List the connections of all nodes."""
@@ -57,27 +72,15 @@ def list_connections(cli: Invocation) -> Table:
         "user peer_host peer_port state", f"{_CONNECTION_COLUMNS} {_UNREPORTED_CONNECTION_COLUMNS}"
     )
     cli.announce("Listing connections ...")
-    return Table(columns, [_connection_row(cli, connection) for connection in _read_connections(cli, ALL)])
+    return Table(columns, map(_connection_row, _read_details(cli, ConnectionDetails)))
 
 
-def _connection_row(cli: Invocation, connection: Connection) -> Row:
-    host, _, port = connection.peer.rpartition(":")
-    properties = {key: getattr(connection, key) for key in ("product", "version", "platform")}
-    properties["connection_name"] = connection.name
+def _connection_row(connection: ConnectionDetails) -> Document:
     return {
-        **asdict(connection),
+        **connection_fields(connection),
         "pid": _connection_pid(connection.id),
-        "name": _connection_name(cli, connection),
-        "peer_host": host.strip("[]"),
-        "peer_port": int(port),
-        "ssl": connection.tls,
         "protocol": (0, 9, 1) if connection.protocol == AMQP_0_9_1 else protocol_term(connection.protocol),
-        "auth_mechanism": connection.mechanism,
-        "timeout": connection.heartbeat,
-        "client_properties": FieldTable({key: value for key, value in properties.items() if value}),
-        "recv_oct": connection.received_bytes,
-        "send_oct": connection.sent_bytes,
-        "connected_at": round((connection.connected_at or 0) * 1000),
+        "client_properties": FieldTable(connection.client_properties),
     }
 
 
@@ -90,25 +93,15 @@ def list_channels(cli: Invocation) -> Table:
         "global_prefetch_count messages_uncommitted acks_uncommitted",
     )
     cli.announce("Listing channels ...")
-    cli.require_majority()
-    return Table(
-        columns,
-        [
-            {
-                **asdict(channel),
-                "pid": _channel_pid(channel.connection, channel.number),
-                "connection": _connection_pid(channel.connection),
-                "name": f"{_connection_name(cli, channel)} ({channel.number})",
-                "confirm": channel.confirms,
-                "consumer_count": channel.consumers,
-                "messages_unacknowledged": channel.unacked,
-                "messages_unconfirmed": channel.unconfirmed,
-                "prefetch_count": channel.prefetch,
-                "global_prefetch_count": channel.shared_prefetch,
-            }
-            for channel in all_rows(lambda page: _read_page(cli, api.ListChannels(page)))
-        ],
-    )
+    return Table(columns, map(_channel_row, _read_details(cli, ChannelDetails)))
+
+
+def _channel_row(channel: ChannelDetails) -> Document:
+    return {
+        **channel_fields(channel),
+        "pid": _channel_pid(channel.connection, channel.number),
+        "connection": _connection_pid(channel.connection),
+    }
 
 
 @commands.add("list_consumers", "[--vhost <vhost>] [<column> ...]")
@@ -118,23 +111,22 @@ def list_consumers(cli: Invocation) -> Table:
         "queue_name channel_pid consumer_tag ack_required prefetch_count active arguments", "activity_status"
     )
     cli.announce(f"Listing consumers in vhost {cli.vhost} ...")
-    query = replace(ALL, vhost=cli.require_vhost().name)
-    return Table(
-        columns,
-        [
-            {
-                "queue_name": consumer.queue,
-                "channel_pid": _channel_pid(consumer.connection, consumer.channel),
-                "consumer_tag": consumer.tag,
-                "ack_required": not consumer.no_ack,
-                "prefetch_count": consumer.prefetch,
-                "active": consumer.active,
-                "activity_status": "up" if consumer.active else "waiting",
-                "arguments": FieldTable({"x-priority": consumer.priority} if consumer.priority else {}),
-            }
-            for consumer in all_rows(lambda page: _read_page(cli, api.ListConsumers(page)), query)
-        ],
-    )
+    vhost = cli.require_vhost().name
+    consumers = _read_details(cli, ConsumerDetails, vhost=vhost)
+    connections = _read_details(cli, ConnectionDetails, vhost=vhost)
+    connection_ids = {(connection.node, connection.address): connection.id for connection in connections}
+    rows = [
+        {
+            **consumer_fields(consumer),
+            "queue_name": consumer.queue,
+            "channel_pid": _channel_pid(connection_id, consumer.channel),
+            "arguments": FieldTable(consumer.arguments),
+        }
+        for consumer in consumers
+        # A connection that has closed between the two listings has no consumers any more.
+        if (connection_id := connection_ids.get((consumer.node, consumer.address))) is not None
+    ]
+    return Table(columns, rows)
 
 
 def _close(cli: Invocation, connection_id: str, reason: str) -> bool:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 
-from brokers.embedded.ctl.commands.health import await_startup, has_booted, require_running
+from brokers.embedded.ctl.commands.health import await_startup, require_running
 from brokers.embedded.ctl.errors import CommandError, ExitCode, NodeDownError, failure, invalid_arguments
 from brokers.embedded.ctl.invocation import STARTUP_TIMEOUT_S, Invocation
 from brokers.embedded.ctl.registry import commands
@@ -96,20 +96,19 @@ def forget_cluster_node(cli: Invocation) -> None:
     if (leaving := cli.find_member(name)) is None:
         raise failure(ExitCode.UNAVAILABLE, f"not_a_cluster_node: {name} is not a member of the cluster.")
     snapshot = cli.call(api.GetSnapshot())
-    running = [node["name"] for node in snapshot["nodes"] if has_booted(node)]
+    running = [node.name for node in snapshot.nodes if node.running]
     if leaving.name in running:
         raise failure(ExitCode.UNAVAILABLE, f"{name} is running. Stop it first, for example with stop_app.")
-    if 2 * len(running) <= len(snapshot["nodes"]):
+    if not snapshot.has_running_majority:
         raise failure(
             ExitCode.UNAVAILABLE,
             "The running nodes have no majority. Start the others, and remove the node on the Nodes page. If they "
             "are lost, run 'mqconsole cluster recover'.",
         )
-    for queue in snapshot["queues"]:
-        holders, key = [replica["node"] for replica in queue["replicas"]], (queue["vhost"], queue["name"])
-        if leaving.name in holders:
-            if spare := next((node for node in running if node not in holders), None):
-                cli.change(api.AddReplica(spare, idempotent=True, vhost=key[0], name=key[1]))
+    for queue in snapshot.queues:
+        if leaving.name in queue.members:
+            if spare := next((node for node in running if node not in queue.members), None):
+                cli.change(api.AddReplica(spare, idempotent=True, vhost=queue.vhost, name=queue.name))
                 running.append(running.pop(running.index(spare)))  # The nodes take turns.
-            cli.change(api.RemoveReplica(leaving.name, idempotent=True, vhost=key[0], name=key[1]))
+            cli.change(api.RemoveReplica(leaving.name, idempotent=True, vhost=queue.vhost, name=queue.name))
     cli.change(api.RemoveNode(leaving.name))

@@ -17,6 +17,7 @@ from brokers.embedded.ctl.registry import commands
 from brokers.embedded.engine.config import ClusterConfig
 from brokers.embedded.engine.control import api, app_requests
 from brokers.embedded.engine.control.protocol import ControlError
+from brokers.embedded.engine.control.rows import Node
 from brokers.embedded.engine.peer_list import FORMATION_STATUS_FILE
 from brokers.embedded.http_api.rabbitmq_terms import DAYS_PER_UNIT, PROTOCOL_ALIASES
 
@@ -26,27 +27,19 @@ PEER_WAIT_GRACE_PERIOD_S: Final = 10.0
 _ALARM_LABELS: Final = {"memory": "Memory", "disk": "Free disk space"}
 
 
-def own_row(status: api.Snapshot) -> Row:
-    """Return the responding node's own entry from the list of nodes in the cluster ``status``."""
-    return next(row for row in status["nodes"] if row["name"] == status["answered_by"])
-
-
-def has_booted(node: Row) -> bool:
-    return node["state"] in ("running", "draining")
-
-
-def alarms_of(cli: Invocation, nodes: Iterable[Row]) -> list[Row]:
+def alarms_of(cli: Invocation, nodes: Iterable[Node]) -> list[Row]:
     return [
-        {"type": "resource_limit", "resource": resource, "node": cli.names.public(node["name"])}
+        {"type": "resource_limit", "resource": resource, "node": cli.names.public(node.name)}
         for node in nodes
-        for resource in node.get("alarms", ())
+        for resource in node.alarms
     ]
 
 
-def alarm_lines(cli: Invocation, nodes: Iterable[Row]) -> list[str]:
+def alarm_lines(cli: Invocation, nodes: Iterable[Node]) -> list[str]:
     return [
-        f"{_ALARM_LABELS.get(alarm['resource'], alarm['resource'])} alarm on node {alarm['node']}"
-        for alarm in alarms_of(cli, nodes)
+        f"{_ALARM_LABELS.get(resource, resource)} alarm on node {cli.names.public(node.name)}"
+        for node in nodes
+        for resource in node.alarms
     ]
 
 
@@ -58,13 +51,8 @@ def check_failed(cli: Invocation, text: str, **details: object) -> CommandError:
     return CommandError(ExitCode.UNAVAILABLE, "" if cli.is_silent else text, {"result": "error", **details})
 
 
-def _is_serving(node: Row) -> bool:
-    # An isolated node refuses clients, like a RabbitMQ node that has paused in a minority.
-    return has_booted(node) and not node.get("isolated")
-
-
 def _running_message(cli: Invocation) -> tuple[bool, str]:
-    if _is_serving(own_row(cli.cluster_status())):
+    if cli.cluster_status().own_node.is_serving:
         return True, f"RabbitMQ on node {cli.node_name} is fully booted and running"
     return (
         False,
@@ -126,7 +114,7 @@ def is_running(cli: Invocation) -> Message:
 def is_booting(cli: Invocation) -> Message:
     """Report whether the node is still starting."""
     cli.announce(f"Asking node {cli.node_name} for its boot status ...")
-    is_starting = own_row(cli.cluster_status())["state"] == "starting"
+    is_starting = cli.cluster_status().own_node.state == "starting"
     state = (
         "booting"
         if is_starting
@@ -163,7 +151,7 @@ def check_virtual_hosts(cli: Invocation) -> Message:
 def check_local_alarms(cli: Invocation) -> Message:
     """Fail if the node has a resource alarm."""
     cli.announce(f"Asking node {cli.node_name} to report any local resource alarms ...")
-    if lines := alarm_lines(cli, [own_row(cli.cluster_status())]):
+    if lines := alarm_lines(cli, [cli.cluster_status().own_node]):
         message = f"Node {cli.node_name} reported local alarms"
         raise check_failed(cli, "\n".join(["Error:", *lines]), local=lines, message=message)
     return check_passed(cli, f"Node {cli.node_name} reported no local alarms")
@@ -172,8 +160,8 @@ def check_local_alarms(cli: Invocation) -> Message:
 def _read_alarms(cli: Invocation) -> tuple[str, Row]:
     """Return the alarms of all nodes as text, which is empty if there are none, and as JSON fields."""
     status = cli.cluster_status()
-    local = alarm_lines(cli, [own_row(status)])
-    remote = alarm_lines(cli, (node for node in status["nodes"] if node["name"] != cli.node.name))
+    local = alarm_lines(cli, [status.own_node])
+    remote = alarm_lines(cli, (node for node in status.nodes if node.name != cli.node.name))
     if not (local or remote):
         cli.require_majority()
     details = {"local": local, "global": remote, "message": f"Node {cli.node_name} reported alarms"}
@@ -318,7 +306,7 @@ def _startup_timeout(cli: Invocation) -> CommandError:
 def _accepts_changes(cli: Invocation) -> bool:
     # Scripts create users right after waiting, which needs a metadata leader.
     status = cli.cluster_status()
-    return _is_serving(own_row(status)) and status["metadata"]["state"] == "running"
+    return status.own_node.is_serving and status.metadata.state == "running"
 
 
 @commands.add("await_startup", timeout_s=STARTUP_TIMEOUT_S)
@@ -335,7 +323,7 @@ def await_online_nodes(cli: Invocation) -> None:
         f"Will wait for at least {count} nodes to join the cluster of {name}. Timeout: {cli.timeout_s} seconds."
     )
     cli.wait_until(
-        lambda: sum(map(has_booted, cli.cluster_status()["nodes"])) >= count,
+        lambda: sum(node.running for node in cli.cluster_status().nodes) >= count,
         failure(
             ExitCode.SOFTWARE, f"Error: timed out while waiting. Not enough nodes joined {name}'s cluster."
         ),

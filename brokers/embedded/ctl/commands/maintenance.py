@@ -11,8 +11,8 @@ from brokers.embedded.ctl.output import Message, Table
 from brokers.embedded.ctl.registry import commands
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.protocol import NO_QUORUM, ControlError
-from brokers.embedded.engine.control.rows import application_queues
-from brokers.embedded.http_api.rabbitmq_terms import REPLICA_COLUMNS, replica_status
+from brokers.embedded.engine.control.quorum import PlannedStop
+from brokers.embedded.http_api.projection import REPLICA_COLUMNS, replica_status
 
 _SINGLE_NODE_MESSAGE: Final = "seems to be the only one in a single node cluster"
 
@@ -20,30 +20,19 @@ _SINGLE_NODE_MESSAGE: Final = "seems to be the only one in a single node cluster
 def _find_critical_groups(cli: Invocation) -> list[str]:
     """Describe the queues, and the metadata, that would lose their quorum if the node stopped."""
     try:
-        snapshot, name = cli.current_snapshot(), cli.node.name
+        snapshot = cli.current_snapshot()
     except ControlError as error:
         if error.code != NO_QUORUM:
             raise
         return ["the cluster metadata"]
-    up = {node["name"] for node in snapshot["nodes"] if node["state"] != "down"}
-    groups = {"the cluster metadata": {voter: voter in up for voter in snapshot["metadata"]["voters"]}}
-    for queue in application_queues(snapshot):
-        if queue["type"] == "quorum":
-            groups[f"queue '{queue['name']}' in vhost '{queue['vhost']}'"] = {
-                replica["node"]: replica["node"] in up and replica["role"] in ("leader", "follower")
-                for replica in queue["replicas"]
-                # Only a leader knows whether the other replicas work.
-                if replica["role"] != "learner" and (queue["leader"] or replica["node"] == name)
-            }
-    return [
-        label
-        for label, is_online in groups.items()
-        if is_online.get(name) and 2 * (sum(is_online.values()) - 1) <= len(is_online)
-    ]
+    stop = PlannedStop(snapshot.nodes, [cli.node.name])
+    groups = ["the cluster metadata"] if snapshot.metadata.needs(stop) else []
+    queues = filter(stop.is_critical_for_queue, snapshot.application_queues)
+    return groups + [f"queue '{queue.name}' in vhost '{queue.vhost}'" for queue in queues]
 
 
 def _is_single_node(cli: Invocation) -> bool:
-    return len(cli.cluster_status()["nodes"]) == 1
+    return len(cli.cluster_status().nodes) == 1
 
 
 @commands.add("check_if_node_is_quorum_critical")
@@ -88,7 +77,7 @@ def quorum_status(cli: Invocation) -> Table:
     name = cli.arguments[0]
     cli.announce(f"Status of quorum queue {name} on node {cli.node_name} ...")
     queue = cli.call(api.GetQueue(vhost=cli.vhost, name=name))
-    if queue["type"] == "classic":
+    if not queue.replicated:
         raise failure(ExitCode.UNAVAILABLE, "Cannot get quorum status of a classic queue")
     if "formatter" not in cli.options:
         cli.formatter = "pretty_table"

@@ -9,17 +9,16 @@ from typing import Final
 from brokers.embedded.ctl.commands.health import (
     alarm_lines,
     alarms_of,
-    has_booted,
-    own_row,
     report_wait_for_peers,
 )
 from brokers.embedded.ctl.errors import invalid_arguments
-from brokers.embedded.ctl.invocation import Invocation, Row
+from brokers.embedded.ctl.invocation import Invocation
 from brokers.embedded.ctl.listeners import read_listeners
 from brokers.embedded.ctl.output import Message, to_json
 from brokers.embedded.ctl.registry import commands
 from brokers.embedded.engine import PRODUCT_NAME, RABBITMQ_VERSION, __version__
 from brokers.embedded.engine.control import api, protocol
+from brokers.embedded.engine.control.rows import Node
 from brokers.embedded.engine.plugins import active_plugins
 from brokers.embedded.http_api.rabbitmq_terms import MEMORY_CATEGORIES
 
@@ -50,7 +49,7 @@ def _size_formatter(cli: Invocation) -> Callable[[int | None], str]:
     return size
 
 
-def _describe_product(product_version: str) -> str:
+def _describe_product(product_version: str | None) -> str:
     return f"{PRODUCT_NAME} {product_version}, compatible with RabbitMQ {RABBITMQ_VERSION}"
 
 
@@ -75,9 +74,9 @@ def server_version(cli: Invocation) -> Message:
     return Message(RABBITMQ_VERSION, {"result": "ok", "value": RABBITMQ_VERSION})
 
 
-def _count_objects(cli: Invocation, node: Row) -> tuple[int | None, int | None]:
+def _count_objects(cli: Invocation, node: Node) -> tuple[int | None, int | None]:
     """Return the numbers of queues and virtual hosts, which are unknown without a majority."""
-    if node["state"] == "starting" or node.get("isolated"):
+    if node.state == "starting" or node.isolated:
         return None, None  # A liveness probe must not wait for the majority.
     try:
         vhosts = cli.call(api.ListVhosts())
@@ -95,19 +94,19 @@ def status(cli: Invocation) -> Message:
         return waiting
     size = _size_formatter(cli)
     cli.announce(f"Status of node {cli.node_name} ...")
-    node, listeners = own_row(cli.cluster_status()), read_listeners(cli)
-    is_drained, (queue_count, vhost_count) = node["state"] == "draining", _count_objects(cli, node)
+    node, listeners = cli.cluster_status().own_node, read_listeners(cli)
+    is_drained, (queue_count, vhost_count) = node.state == "draining", _count_objects(cli, node)
     plugins = active_plugins(listener.protocol for listener in listeners)
-    watermark = size(node["memory_limit"])
-    data_directory = str(cli.config.data_dir(node["name"]))
+    watermark = size(node.memory_limit)
+    data_directory = str(cli.config.data_dir(node.name))
     sections = {
         "Runtime": [
-            f"OS PID: {node['pid']}",
+            f"OS PID: {node.pid}",
             "OS: Linux",
-            f"Uptime (seconds): {node['uptime']}",
+            f"Uptime (seconds): {node.uptime}",
             f"Is under maintenance?: {to_json(is_drained)}",
             f"Product name: {PRODUCT_NAME}",
-            f"Product version: {node['version']}",
+            f"Product version: {node.version}",
             f"RabbitMQ version: {RABBITMQ_VERSION}",
             f"Node name: {cli.node_name}",
         ],
@@ -115,17 +114,17 @@ def status(cli: Invocation) -> Message:
         "Data directory": [f"Node data directory: {data_directory}"],
         "Alarms": alarm_lines(cli, [node]),
         "Memory": [
-            f"Total memory used: {size(node['memory'])}",
+            f"Total memory used: {size(node.memory)}",
             "Calculation strategy: rss",
             f"Memory high watermark setting: {watermark}, computed to: {watermark}",
         ],
-        "File Descriptors": [f"Total: {node['files']}, limit: {node['files_limit']}"],
+        "File Descriptors": [f"Total: {node.files}, limit: {node.files_limit}"],
         "Free Disk Space": [
-            f"Low free disk space watermark: {size(node['disk_limit'])}",
-            f"Free disk space: {size(node['disk_free'])}",
+            f"Low free disk space watermark: {size(node.disk_limit)}",
+            f"Free disk space: {size(node.disk_free)}",
         ],
         "Totals": [
-            f"Connection count: {node['connections']}",
+            f"Connection count: {node.connections}",
             f"Queue count: {'unknown' if queue_count is None else queue_count}",
             f"Virtual host count: {'unknown' if vhost_count is None else vhost_count}",
         ],
@@ -133,23 +132,23 @@ def status(cli: Invocation) -> Message:
     }
     document = {
         "os": "Linux",
-        "pid": node["pid"],
+        "pid": node.pid,
         "product_name": PRODUCT_NAME,
-        "product_version": node["version"],
+        "product_version": node.version,
         "rabbitmq_version": RABBITMQ_VERSION,
-        "uptime": node["uptime"],
+        "uptime": node.uptime,
         "is_under_maintenance": is_drained,
         "active_plugins": plugins,
         "data_directory": data_directory,
         "alarms": alarms_of(cli, [node]),
-        "memory": {"strategy": "rss", "total": {"rss": node["memory"]}},
+        "memory": {"strategy": "rss", "total": {"rss": node.memory}},
         "vm_memory_calculation_strategy": "rss",
-        "vm_memory_high_watermark_limit": node["memory_limit"],
-        "file_descriptors": {"total_used": node["files"], "total_limit": node["files_limit"]},
-        "disk_free": node["disk_free"],
-        "disk_free_limit": node["disk_limit"],
+        "vm_memory_high_watermark_limit": node.memory_limit,
+        "file_descriptors": {"total_used": node.files, "total_limit": node.files_limit},
+        "disk_free": node.disk_free,
+        "disk_free_limit": node.disk_limit,
         "totals": {
-            "connection_count": node["connections"],
+            "connection_count": node.connections,
             "queue_count": queue_count,
             "virtual_host_count": vhost_count,
         },
@@ -179,22 +178,20 @@ def cluster_status(cli: Invocation) -> Message:
     cli.announce(f"Cluster status of node {cli.node_name} ...")
     cluster, listeners = cli.cluster_status(), read_listeners(cli)
     public = cli.names.public
-    name, members = cluster["cluster"]["name"], [public(node["name"]) for node in cluster["nodes"]]
-    running = {public(node["name"]): node for node in cluster["nodes"] if has_booted(node)}
+    name, members = cluster.cluster["name"], [public(node.name) for node in cluster.nodes]
+    running = {public(node.name): node for node in cluster.nodes if node.running}
     maintenance = {
-        member: "marked for maintenance" if node["state"] == "draining" else "not under maintenance"
+        member: "marked for maintenance" if node.state == "draining" else "not under maintenance"
         for member, node in running.items()
     }
     partitions = {
-        member: sorted(map(public, node["relayed"]))
-        for member, node in running.items()
-        if node.get("relayed")
+        member: sorted(map(public, node.relayed)) for member, node in running.items() if node.relayed
     }
     sections = {
         "Basics": [f"Cluster name: {name}"],
         "Disk Nodes": members,
         "Running Nodes": list(running),
-        "Versions": [f"{member}: {_describe_product(node['version'])}" for member, node in running.items()],
+        "Versions": [f"{member}: {_describe_product(node.version)}" for member, node in running.items()],
         "Maintenance status": [f"Node: {member}, status: {state}" for member, state in maintenance.items()],
         "Alarms": alarm_lines(cli, running.values()),
         "Network Partitions": [
@@ -212,7 +209,7 @@ def cluster_status(cli: Invocation) -> Message:
             member: {
                 "rabbitmq_name": PRODUCT_NAME,
                 "rabbitmq_version": RABBITMQ_VERSION,
-                "product_version": node["version"],
+                "product_version": node.version,
             }
             for member, node in running.items()
         },

@@ -6,32 +6,40 @@ from dataclasses import asdict
 from typing import Final
 
 from brokers.embedded.ctl.errors import CommandError, ExitCode, failure
-from brokers.embedded.ctl.invocation import Invocation, Row
+from brokers.embedded.ctl.invocation import Invocation
 from brokers.embedded.ctl.output import FieldTable, Message, Table
 from brokers.embedded.ctl.registry import commands
 from brokers.embedded.engine.control import api, protocol
 from brokers.embedded.engine.control.protocol import ControlError
-from brokers.embedded.http_api.rabbitmq_terms import storage_fields
+from brokers.embedded.engine.control.rows import Queue
+from brokers.embedded.http_api.projection import (
+    QUEUE_STATISTICS,
+    Document,
+    queue_properties,
+    queue_state,
+    queue_statistics,
+)
 
-_QUEUE_COLUMNS: Final = (
-    "durable auto_delete arguments policy operator_policy effective_policy_definition exclusive messages_ready "
-    "messages_unacknowledged message_bytes consumers consumer_utilisation consumer_capacity state type leader "
-    "members online messages_ready_ram messages_unacknowledged_ram messages_ram messages_persistent memory "
-    "message_bytes_ready message_bytes_unacknowledged message_bytes_ram message_bytes_persistent "
-    "head_message_timestamp"
+_QUEUE_COLUMNS: Final = " ".join(
+    (
+        "durable auto_delete arguments policy operator_policy effective_policy_definition exclusive state type",
+        "leader members online messages_ready_ram messages_unacknowledged_ram messages_ram messages_persistent",
+        "memory message_bytes_ready message_bytes_unacknowledged message_bytes_ram message_bytes_persistent",
+        "head_message_timestamp",
+        *QUEUE_STATISTICS,
+    )
 )
 _UNREPORTED_QUEUE_COLUMNS: Final = (
     "pid owner_pid exclusive_consumer_pid exclusive_consumer_tag disk_reads disk_writes"
 )
 """These are printed as empty cells, as RabbitMQ does for columns that a queue type lacks."""
-_QUEUE_STATES: Final = {"running": "running", "no-quorum": "minority"}
 
 
-def _read_queues(cli: Invocation) -> list[Row]:
+def _read_queues(cli: Invocation) -> list[Queue]:
     # The snapshot also has the queues of the console's own virtual host, which list_vhosts omits.
     if cli.find_vhost(cli.vhost) is None:
         return []
-    return [queue for queue in cli.current_snapshot()["queues"] if queue["vhost"] == cli.vhost]
+    return [queue for queue in cli.current_snapshot().queues if queue.vhost == cli.vhost]
 
 
 @commands.add("list_queues", "[--vhost <vhost>] [--online] [--offline] [--local] [<column> ...]")
@@ -41,32 +49,21 @@ def list_queues(cli: Invocation) -> Table:
     cli.announce(f"Timeout: {cli.timeout_s:.1f} seconds ...\nListing queues for vhost {cli.vhost} ...")
     queues = _read_queues(cli)
     if "local" in cli.options:
-        queues = [queue for queue in queues if queue["leader"] == cli.node.name]
+        queues = [queue for queue in queues if queue.leader == cli.node.name]
     if ("online" in cli.options) != ("offline" in cli.options):
-        queues = [queue for queue in queues if (queue["state"] == "running") == ("online" in cli.options)]
+        queues = [queue for queue in queues if (queue_state(queue) == "running") == ("online" in cli.options)]
     return Table(columns, map(_queue_row, queues))
 
 
-def _queue_row(queue: Row) -> Row:
-    # The declaration is missing until a leader has reported it.
-    declared = queue.get("declaration") or {"type": queue["arguments"].get("x-queue-type", "classic")}
-    row = {
-        **queue,
-        **storage_fields(queue),
-        "type": declared["type"],
-        "effective_policy_definition": dict(sorted(declared.get("policy_definition", {}).items())),
-        "arguments": FieldTable(queue["arguments"]),
-        "messages_ready": queue["ready"],
-        "messages_unacknowledged": queue["unacked"],
-        "message_bytes": queue["bytes"],
-        "consumers": queue["consumers"] if queue["leader"] else None,
-        "consumer_capacity": queue["consumer_utilisation"],
-        "state": _QUEUE_STATES.get(queue["state"], "down"),
+def _queue_row(queue: Queue) -> Document:
+    definition = {} if queue.declaration is None else queue.declaration.policy_definition
+    return {
+        **queue_properties(queue),
+        **queue_statistics(queue),
+        "leader": queue.leader,  # Also that of a durable classic queue, which is replicated here.
+        "arguments": FieldTable(queue.arguments),
+        "effective_policy_definition": dict(sorted(definition.items())),
     }
-    if declared["type"] != "classic":
-        row["members"] = [replica["node"] for replica in queue["replicas"]]
-        row["online"] = [replica["node"] for replica in queue["replicas"] if replica["role"] != "down"]
-    return row
 
 
 @commands.add("list_exchanges", "[--vhost <vhost>] [<column> ...]")

@@ -18,7 +18,14 @@ from typing import Any, Final, NamedTuple, Self
 from brokers.embedded.engine import machine_keys, resolver
 from brokers.embedded.engine.config import ClusterConfig
 from brokers.embedded.engine.control import auth
-from brokers.embedded.engine.control.api import COMMANDS, READ_TIMEOUT_S, Command, Result, is_retryable
+from brokers.embedded.engine.control.api import (
+    COMMANDS,
+    READ_TIMEOUT_S,
+    Command,
+    Result,
+    StatusChange,
+    is_retryable,
+)
 from brokers.embedded.engine.control.protocol import (
     JOIN_SECRET,
     NO_QUORUM,
@@ -228,7 +235,7 @@ class ControlClient:
                 return result
         raise refusal or no_response_error(method, failures)
 
-    def watch_node(self, node: str, params: dict[str, Any]) -> AsyncGenerator[dict[str, Any], None]:
+    def watch_node(self, node: str, params: dict[str, Any]) -> AsyncGenerator[StatusChange, None]:
         """Yield the snapshot and the changes of ``node`` until it shuts down, without failover.
 
         The generator raises ``NodeUnreachable`` if the connection fails.
@@ -370,6 +377,12 @@ _MIN_BACKOFF_S: Final = 0.05
 _MAX_BACKOFF_S: Final = 2.0
 
 
+class Disconnected(NamedTuple):
+    """No node can be watched at the moment."""
+
+    reason: str
+
+
 async def watch(
     endpoints: Sequence[Endpoint],
     secret: bytes,
@@ -377,11 +390,11 @@ async def watch(
     is_outdated: Callable[[], bool] = lambda: False,
     *,
     is_periodic: bool = False,
-) -> AsyncGenerator[dict[str, Any], None]:
-    """Yield a full snapshot (``"full": true``), and then changes indefinitely.
+) -> AsyncGenerator[StatusChange | Disconnected, None]:
+    """Yield a full snapshot, and then changes indefinitely.
 
     If the watched node is lost, continue with a full snapshot from the next node that responds. If none does,
-    yield ``{"disconnected": reason}`` once, and retry with a backoff of up to 2 s. The generator ends when a
+    yield ``Disconnected`` once, and retry with a backoff of up to 2 s. The generator ends when a
     connection fails and ``is_outdated()`` reports that the other arguments have changed. Use ``aclosing`` if
     you stop early.
 
@@ -409,7 +422,7 @@ async def watch(
             continue
         if not is_reported:
             is_reported = True
-            yield {"disconnected": "; ".join(str(failure) for failure in failures)}
+            yield Disconnected("; ".join(str(failure) for failure in failures))
         await asyncio.sleep(backoff * random.uniform(0.5, 1.0))  # noqa: S311  jitter, not a secret
         backoff, failures = min(2 * backoff, _MAX_BACKOFF_S), []
 
@@ -468,7 +481,7 @@ async def send_once(
 
 async def _watch_node(
     endpoint: Endpoint, secret: bytes, tls: SSLContext | None, params: dict[str, Any]
-) -> AsyncGenerator[dict[str, Any], None]:
+) -> AsyncGenerator[StatusChange, None]:
     """Yield one node's changes until it shuts down. Raise ``NodeUnreachable`` if the connection fails."""
     stream = await _open_connection(endpoint, secret, tls)
     try:
@@ -481,7 +494,7 @@ async def _watch_node(
             if message.get("end"):
                 return
             if "change" in message:
-                yield message["change"]
+                yield StatusChange.from_wire(message["change"])
     except TimeoutError:
         raise NodeUnreachable(
             endpoint,

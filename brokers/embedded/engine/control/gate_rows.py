@@ -22,7 +22,7 @@ class DeliveryGate:
     """The restrictions on a queue's deliveries. Times are Unix seconds, and rates are messages per second."""
 
     paused: PauseSource | None = None
-    """The source of the pause, or None. An open circuit breaker is reported in ``breaker`` instead."""
+    """``operator``, ``argument``, ``policy``, or None. An open circuit breaker is reported in ``breaker``."""
     paused_by: str = ""
     pause_reason: str = ""
     paused_at: float | None = None
@@ -36,7 +36,7 @@ class DeliveryGate:
     """An operator's temporary limit. It ends when no message is ready, or at ``resume_rate_until``."""
     resume_rate_until: float | None = None
     breaker: BreakerState | None = None
-    """None if the queue has no circuit breaker."""
+    """``closed``, ``open`` or ``half-open``. None if the queue has no circuit breaker."""
     breaker_threshold: int | None = None
     """The percentage of failed deliveries above which the breaker opens."""
     failure_percent: int | None = None

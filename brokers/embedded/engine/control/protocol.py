@@ -174,6 +174,16 @@ def _to_str(value: object) -> str:
     return str.__str__(value)
 
 
+def _to_wire(value: object) -> object:
+    """Convert a row that a long list has left unconverted, so that it is converted in its slice of the list."""
+    if (to_wire := getattr(value, "to_wire", None)) is None:
+        raise TypeError(f"a control message cannot contain {type(value).__name__} objects")
+    return to_wire()
+
+
+_ENCODER: Final = json.JSONEncoder(separators=(",", ":"), allow_nan=False, default=_to_wire)
+
+
 def build_request(method: str, params: object) -> dict[str, Any]:
     """Return a request for a connection that has no other request in flight, so that the ID is constant."""
     return {"v": VERSION, "id": 1, "method": method, "params": params}
@@ -187,7 +197,7 @@ def encode(message: dict[str, Any]) -> bytes:
     """
     message, data = split_data(message)
     try:
-        line = json.dumps(message, separators=(",", ":"), allow_nan=False).encode() + b"\n"
+        line = _ENCODER.encode(message).encode() + b"\n"
     except (TypeError, ValueError) as error:
         raise ControlError(INTERNAL, f"a control message cannot be written as JSON: {error}") from error
     check_line_length(line)
@@ -203,7 +213,7 @@ def encode(message: dict[str, Any]) -> bytes:
 def encode_rows(rows: list[Any]) -> bytes:
     """Encode ``rows`` as a JSON array without its brackets. Raise ``ControlError`` if that fails."""
     try:
-        return json.dumps(rows, separators=(",", ":"), allow_nan=False).encode()[1:-1]
+        return _ENCODER.encode(rows).encode()[1:-1]
     except (TypeError, ValueError) as error:
         raise ControlError(INTERNAL, f"a control message cannot be written as JSON: {error}") from error
 

@@ -1,24 +1,31 @@
-"""The result types ("rows") of the control API for nodes, queues and clients.
+"""The status of nodes, queues and clients: the result types ("rows") of the control API, and the rules on them.
 
-On the wire, a row is a JSON object with the field names of its dataclass. The cluster view compares and forwards
-thousands of nodes and queues, so it keeps them in that form (``Row``). Nodes build them with ``row_of``, which mypy
-checks against the dataclass, and clients convert those that they need with ``parse_row``.
+A node builds these objects, and every reader decodes them once, where they enter its process. On the wire, a row is
+a JSON object with the field names of its dataclass; only ``Queue`` differs. The docstring of a field is also its
+description in the REST API. See docs/internals/developing-statistics.md.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
-from typing import Any, Final, Literal, ParamSpec, Self, TypeVar
+from dataclasses import dataclass, field, fields
+from functools import cache
+from operator import attrgetter
+from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, ParamSpec, Self, TypeVar
 
 import msgspec
 
 from brokers.embedded.engine.control.frameworks import GENERATED_TAG
 from brokers.embedded.engine.control.gate_rows import DeliveryGate
 from brokers.embedded.engine.control.open_literal import OpenLiteral
+from brokers.embedded.engine.control.protocol import to_builtins
+from brokers.embedded.engine.control.statistics import PrometheusMetric, Series, Statistic, gettext_noop
 from brokers.embedded.engine.control.waits import WaitReason
 from brokers.embedded.engine.core.histograms import Measure
 from brokers.embedded.engine.core.metadata.topology import CONSOLE_VHOST
+
+if TYPE_CHECKING:
+    from _typeshed import DataclassInstance
 
 ConsumerActivity = Literal["idle", "working", "slow", "stuck", "waiting", "unknown"]
 
@@ -64,6 +71,8 @@ DiscardReason = OpenLiteral[
 RestrictedResource = OpenLiteral["memory", "disk", "max-bytes"]
 ConnectionState = OpenLiteral["running", "blocked", "flow", "closing"]
 """``blocked``: an alarm or a restriction has paused publishing. ``flow``: it is briefly throttled."""
+ActivityStatus = OpenLiteral["up", "single_active", "waiting"]
+"""A consumer's role in a queue with a single active consumer, in RabbitMQ's terms. ``up`` in other queues."""
 QueueAction = OpenLiteral["declared", "deleted", "purged", "consumes", "left"]
 """The actions of a client on a queue. ``left`` means that the client stopped consuming."""
 ChangeAction = OpenLiteral[
@@ -92,16 +101,16 @@ ChangedResource = OpenLiteral[
 
 AMQP_0_9_1: Final = "AMQP 0-9-1"
 
-RATES: Final = {
+_WIRE_RATES: Final = {
     name: f"{name}_rate"
     for name in ("publish", "deliver", "ack", "redeliver", "expire", "dead_letter", "drop", "confirm")
 }
-"""Maps each key of ``rates`` in a queue row to the corresponding field of ``Queue``."""
+"""The fields of ``Queue`` that the wire format groups under ``rates``, by their key there."""
 
 
-def row_of(kind: Callable[P, object], /, *args: P.args, **fields: P.kwargs) -> Row:
-    """Return ``fields`` as a dict. The type checker verifies them against the dataclass ``kind``."""
-    return fields
+def row_of(kind: Callable[P, object], /, *args: P.args, **values: P.kwargs) -> Row:
+    """Return ``values`` as a dict. The type checker verifies them against the dataclass ``kind``."""
+    return values
 
 
 def parse_row(kind: type[Record], row: Mapping[str, Any]) -> Record:
@@ -180,17 +189,22 @@ class Node:
     id: int
     name: str
     amqp: str
+    """The host and port of the AMQP listener."""
     state: NodeState
+    """``running``, ``down``, ``starting`` or ``draining``."""
     pid: int | None = None
     uptime: float | None = None
     """The seconds since the node started."""
     leaders: int | None = None
+    """The number of queues that the node leads."""
     replicas: int | None = None
     connections: int | None = None
     memory: int | None = None
-    """The memory in use. It is in bytes, like the disk fields."""
+    """The memory in use, in bytes."""
     disk_used: int | None = None
+    """The size of the log, in bytes."""
     disk_free: int | None = None
+    """The free disk space, in bytes."""
     fsync_ms: float | None = None
     loop_delay_ms: float | None = None
     version: str | None = None
@@ -219,8 +233,9 @@ class Node:
     The replica is fenced until a copy is found or the queue is salvaged. Group 0 is the metadata.
     """
     memory_limit: int | None = None
-    """Memory use in bytes above which publishing is blocked. ``disk_limit`` is the minimum free disk space."""
+    """Memory use in bytes above which publishing is blocked."""
     disk_limit: int | None = None
+    """Free disk space in bytes below which publishing is blocked."""
     files: int | None = None
     """Open file descriptors. The maximum is ``files_limit``."""
     files_limit: int | None = None
@@ -288,12 +303,13 @@ class Node:
     session_takeovers: Mapping[str, int] = field(default_factory=dict)
     """The number of session takeovers on this node, by MQTT client ID. It is reset after a minute without one."""
     boot_id: str = ""
-    """Identifies the running kernel, which all containers on a machine share. Empty if unknown, like ``disk``."""
+    """Identifies the running kernel, which all containers on a machine share. Empty if unknown."""
     disk: str = ""
-    """The kernel's name of the disk that holds the node's log."""
+    """The kernel's name of the disk that holds the node's log. Empty if unknown."""
     memory_owners: tuple[ResourceOwner, ...] = ()
-    """The five largest owners of memory, largest first. ``disk_owners`` has the five largest replicas."""
+    """The five largest owners of memory, largest first."""
     disk_owners: tuple[ResourceOwner, ...] = ()
+    """The five largest replicas on disk, largest first."""
     memory_by_vhost: Mapping[str, int] = field(default_factory=dict)
     """The bytes of memory of all owners. The key is empty for clients that have not logged in."""
     stored_by_vhost: Mapping[str, int] = field(default_factory=dict)
@@ -310,6 +326,10 @@ class Node:
     """The other waits of its leaders, by Raft group. A leader that cannot start has no row to report them in."""
     refusals: tuple[Refusal, ...] | None = None
     """Up to 40 kinds of refusal of the last 15 minutes, or None if the broker does not report them."""
+    clock: float | None = None
+    """The node's Unix time when it built this row. The receiver replaces it with ``clock_skew``."""
+    disk_waits: tuple[float, float] | None = None
+    """The median and the maximum of its recent write latencies, in seconds, by which peers detect a slow disk."""
 
     @property
     def status(self) -> NodeStatus:
@@ -320,8 +340,21 @@ class Node:
 
     @property
     def running(self) -> bool:
-        """True if the node serves clients."""
+        """True if the node has finished starting."""
         return self.state in ("running", "draining")
+
+    @property
+    def is_serving(self) -> bool:
+        """True if the node accepts clients. An isolated one refuses them, as RabbitMQ does in a minority."""
+        return self.running and not self.isolated
+
+    @property
+    def is_dependable(self) -> bool:
+        """True if the node will keep running, and all of its replicas vote.
+
+        That includes the replicas of delayed exchanges, which no snapshot lists.
+        """
+        return self.running and not (self.announced_shutdown or self.repairing or self.catching_up)
 
     def has_alarm(self, resource: str) -> bool | None:
         """Return whether the alarm is raised, or None if the node reports no statistics."""
@@ -335,21 +368,23 @@ class Node:
 
 IN_FLIGHT_GRACE_S: Final = 1.0
 """Entries younger than this count as in flight to a follower, not as lag."""
+MAX_CAUGHT_UP_LAG: Final = 64
+"""The max lag, in entries, at which a replica counts as caught up, and a learner is promoted to a voter."""
 
 
 @dataclass(frozen=True, slots=True)
 class Replica:
-    """One replica of a queue. The lag fields are None if unknown.
-
-    ``lag`` is the number of log entries behind the leader, ``lag_bytes`` is their size, and ``lag_seconds``
-    is the time since the replica was last up to date.
-    """
+    """One replica of a queue. The lag fields are None if unknown."""
 
     node: str
     role: ReplicaRole
+    """``leader``, ``follower``, ``learner``, ``fenced`` or ``down``."""
     lag: int | None = None
+    """The number of log entries behind the leader."""
     lag_bytes: int | None = None
+    """The size of those entries."""
     lag_seconds: float | None = None
+    """The time since the replica was last up to date."""
 
     @property
     def behind(self) -> int | None:
@@ -361,14 +396,22 @@ class Replica:
         """True if the replica is running and readable."""
         return self.role not in ("down", "fenced")
 
+    @property
+    def is_online_voter(self) -> bool:
+        """True if the replica is ``present`` and votes, so that it can become the leader."""
+        return self.role in ("leader", "follower")
+
 
 @dataclass(frozen=True, slots=True)
 class LeaderChange:
-    """A completed leader change. ``at`` is in Unix seconds."""
+    """A completed leader change."""
 
     at: float
+    """Unix time."""
     source: str | None
+    """The previous leader."""
     target: str
+    """The new leader."""
     unavailable_ms: float | None
     reason: str
 
@@ -378,10 +421,16 @@ class Percentiles:
     """A summary of the ``count`` values that a histogram recorded recently, in seconds or bytes."""
 
     count: int
+    """The number of measured messages."""
     mean: float
     p50: float
     p95: float
     p99: float
+
+    @classmethod
+    def from_summary(cls, summary: Mapping[str, float] | None) -> Self | None:
+        """Convert the result of ``Histogram.summarize``."""
+        return None if summary is None else msgspec.convert(summary, cls)
 
     @property
     def by_name(self) -> dict[str, float]:
@@ -445,6 +494,32 @@ def name_consumer(tag: str, connection_name: str, user: str, peer: str) -> str:
 
 
 @dataclass(frozen=True, slots=True)
+class QueueDeclaration:
+    """The properties that AMQP clients have declared for a queue, and those that the policies add."""
+
+    type: str
+    """The type in AMQP terms. ``Queue.type`` is ``quorum`` for every replicated queue that is not a stream."""
+    owner: str | None = None
+    """The ID of the connection that owns an exclusive queue."""
+    policy_definition: Mapping[str, object] = field(default_factory=dict)
+    """The merged definitions of the policy and the operator policy."""
+    delivery_limit: int | None = None
+
+
+QueueKey = tuple[str, str]
+"""A queue's vhost and name."""
+WireQueue = dict[str, Any]
+"""A ``Queue`` as it is sent. Only ``Queue.from_wire`` looks into it."""
+
+_NO_EVIDENCE: Final = to_builtins(Evidence())
+_COARSE: Final = ("queue_coarse_metrics",)
+
+
+def _rate(code: int, title: str) -> Statistic:
+    return Statistic(series=Series(code, title, "messages/s"), total="sum")
+
+
+@dataclass(frozen=True, slots=True)
 class Queue:
     """A queue with its message counts and replicas. Rates are messages per second, or None if not reported."""
 
@@ -456,30 +531,89 @@ class Queue:
     auto_delete: bool = False
     arguments: Mapping[str, object] = field(default_factory=dict)
     group: int | None = None
+    """The ID of the Raft group."""
     leader: str | None = None
     term: int = 0
+    """The current Raft term."""
     state: QueueState = "running"
+    """``running``, ``electing``, ``no-quorum`` or ``fenced``."""
     replicas: tuple[Replica, ...] = ()
-    messages: int | None = 0
-    """None if not reported, for example while the queue's only node is down. So are the next three fields."""
-    ready: int | None = 0
+    messages: Annotated[
+        int | None,
+        Statistic(
+            rabbitmq_names=("messages",),
+            prometheus=(
+                PrometheusMetric("rabbitmq_queue_messages", "Ready and unacknowledged messages", _COARSE),
+            ),
+            series=Series(3, gettext_noop("Messages"), "messages", name="depth"),
+            total="sum",
+        ),
+    ] = 0
+    """All messages. Each count is None if it is not reported, for example while the only node is down."""
+    ready: Annotated[
+        int | None,
+        Statistic(
+            rabbitmq_names=("messages_ready",),
+            prometheus=(
+                PrometheusMetric("rabbitmq_queue_messages_ready", "Messages ready to be delivered", _COARSE),
+            ),
+            series=Series(1, gettext_noop("Ready"), "messages"),
+            total="sum",
+        ),
+    ] = 0
     """None for a stream, whose messages are not consumed destructively."""
-    unacked: int | None = 0
-    bytes: int | None = 0
-    consumers: int | None = 0
-    publish_rate: float | None = 0.0
-    deliver_rate: float | None = 0.0
-    ack_rate: float | None = 0.0
-    confirm_rate: float | None = 0.0
-    oldest_age: float | None = None
+    unacked: Annotated[
+        int | None,
+        Statistic(
+            rabbitmq_names=("messages_unacknowledged",),
+            prometheus=(
+                PrometheusMetric(
+                    "rabbitmq_queue_messages_unacked", "Messages delivered but not yet acknowledged", _COARSE
+                ),
+            ),
+            series=Series(2, gettext_noop("Unacked"), "messages"),
+            total="sum",
+        ),
+    ] = 0
+    bytes: Annotated[
+        int | None,
+        Statistic(
+            rabbitmq_names=("message_bytes",),
+            prometheus=(PrometheusMetric("rabbitmq_queue_messages_bytes", "Total size of message bodies"),),
+            total="sum",
+        ),
+    ] = 0
+    consumers: Annotated[
+        int | None,
+        Statistic(
+            rabbitmq_names=("consumers",),
+            prometheus=(
+                PrometheusMetric(
+                    "rabbitmq_queue_consumers",
+                    "Consumers of the queue",
+                    ("queue_consumer_count", "queue_metrics"),
+                ),
+            ),
+            series=Series(13, gettext_noop("Consumers"), "count", worst="min"),
+            total="sum",
+        ),
+    ] = 0
+    publish_rate: Annotated[float | None, _rate(5, gettext_noop("Published"))] = 0.0
+    deliver_rate: Annotated[float | None, _rate(7, gettext_noop("Delivered"))] = 0.0
+    ack_rate: Annotated[float | None, _rate(8, gettext_noop("Acknowledged"))] = 0.0
+    confirm_rate: Annotated[float | None, _rate(6, gettext_noop("Confirmed"))] = 0.0
+    oldest_age: Annotated[
+        float | None,
+        Statistic(series=Series(4, gettext_noop("Oldest message age"), "seconds", is_age=True), total="max"),
+    ] = None
     """The age of the oldest message in seconds."""
     last_failover: LeaderChange | None = None
-    redeliver_rate: float | None = 0.0
-    expire_rate: float | None = 0.0
+    redeliver_rate: Annotated[float | None, _rate(9, gettext_noop("Redelivered"))] = 0.0
+    expire_rate: Annotated[float | None, _rate(11, gettext_noop("Expired"))] = 0.0
     """Messages per second whose TTL expired."""
-    dead_letter_rate: float | None = 0.0
+    dead_letter_rate: Annotated[float | None, _rate(10, gettext_noop("Dead-lettered"))] = 0.0
     """Messages per second that were dead-lettered."""
-    drop_rate: float | None = 0.0
+    drop_rate: Annotated[float | None, _rate(12, gettext_noop("Dropped or rejected"))] = 0.0
     """Messages per second dropped or refused because the queue was full."""
     counts: Mapping[str, int] = field(default_factory=dict)
     """Message counters since the last leader change. A key is absent if the broker does not count it.
@@ -491,7 +625,20 @@ class Queue:
     """The most frequent ``x-death`` reason at the last time that ``dead_letter_rate`` was above zero."""
     discarded: Mapping[DiscardReason, int] = field(default_factory=dict)
     """The messages lost for each reason. A reason is removed after a minute without such a loss."""
-    consumer_utilisation: float | None = None
+    consumer_utilisation: Annotated[
+        float | None,
+        Statistic(
+            rabbitmq_names=("consumer_utilisation", "consumer_capacity"),
+            prometheus=(
+                PrometheusMetric(
+                    "rabbitmq_queue_consumer_utilisation",
+                    "Fraction of time in which the queue can deliver to consumers immediately",
+                ),
+                PrometheusMetric("rabbitmq_queue_consumer_capacity", "Same as consumer utilization"),
+            ),
+            series=Series(14, gettext_noop("Consumer utilization"), "share", name="utilisation", worst="min"),
+        ),
+    ] = None
     """Fraction of recent time (0.0 to 1.0) in which a consumer could take a message immediately.
 
     None without consumers. A low value together with a backlog means that the consumers are the bottleneck.
@@ -517,7 +664,7 @@ class Queue:
     gate: DeliveryGate | None = None
     """None unless the queue is paused, or has a delivery rate limit or a circuit breaker."""
     time_in_queue: Percentiles | None = None
-    """Seconds from publish to first delivery. Like the next three, None if no recent message was measured."""
+    """Seconds from publish to first delivery. Percentiles are None if no recent message was measured."""
     processing_time: Percentiles | None = None
     """Seconds from delivery to settlement, including the wait in the client's prefetch buffer."""
     confirm_latency: Percentiles | None = None
@@ -532,42 +679,81 @@ class Queue:
     evidence: Evidence = Evidence()
     gets: int | None = None
     """The calls of ``basic.get``, even those that returned no message. None if they are not counted."""
+    declaration: QueueDeclaration | None = None
+    """None on RabbitMQ."""
+
+    @property
+    def key(self) -> QueueKey:
+        """The virtual host and name, which identify the queue within its cluster."""
+        return self.vhost, self.name
+
+    @property
+    def is_internal(self) -> bool:
+        """True if the queue is in the console's reserved virtual host, and therefore hidden from lists."""
+        return self.vhost == CONSOLE_VHOST
+
+    @property
+    def declared_type(self) -> str:
+        """The type in AMQP terms. A durable classic queue is replicated, so its ``type`` is ``quorum``."""
+        return self.type if self.declaration is None else self.declaration.type
+
+    @property
+    def replicated(self) -> bool:
+        """True for quorum queues and streams. Other queues exist on a single node."""
+        return self.type in ("quorum", "stream")
+
+    @property
+    def led(self) -> bool:
+        """True if the queue has a running leader. Without one, it accepts and delivers no messages."""
+        return self.leader is not None and self.state == "running"
+
+    @property
+    def members(self) -> list[str]:
+        """The nodes that have a replica."""
+        return [replica.node for replica in self.replicas]
+
+    @property
+    def voters(self) -> list[Replica]:
+        """The replicas that count toward the majority. A learner is still catching up."""
+        return [replica for replica in self.replicas if replica.role != "learner"]
+
+    @property
+    def online_replica_count(self) -> int:
+        return sum(replica.present for replica in self.replicas)
+
+    def is_caught_up(self, replica: Replica) -> bool:
+        """Return whether one of the queue's replicas is an online voter with little or no lag."""
+        if not replica.is_online_voter:
+            return False
+        if replica.behind is None:
+            return all(other.lag is None for other in self.replicas)  # RabbitMQ reports no lag at all.
+        return replica.behind <= MAX_CAUGHT_UP_LAG
+
+    def to_wire(self) -> WireQueue:
+        """Return the JSON object that nodes send. Its shape predates this class, and older releases need it."""
+        row: WireQueue = to_builtins(self)
+        row["rates"] = {name: row.pop(field_name) for name, field_name in _WIRE_RATES.items()}
+        if change := row["last_failover"]:
+            change["from"] = change.pop("source")
+            change["to"] = change.pop("target")
+        # Most queues have no findings, and thousands of them are sent at once.
+        row["evidence"] = {
+            name: value for name, value in row["evidence"].items() if value != _NO_EVIDENCE[name]
+        }
+        return row
 
     @classmethod
-    def from_row(cls, row: Row) -> Self:
-        """Build a ``Queue`` from its control API representation (see ``queue_row``)."""
-        rates = {RATES[name]: rate for name, rate in row["rates"].items() if name in RATES}
-        if last := row["last_failover"]:
-            last = {**last, "source": last["from"], "target": last["to"]}
-        return parse_row(cls, {**row, **rates, "last_failover": last})
-
-
-@dataclass(frozen=True, slots=True)
-class QueueDeclaration:
-    """The ``declaration`` of a queue row: what AMQP clients declared, and what the policies add to it."""
-
-    type: str
-    """The type in AMQP terms. ``Queue.type`` is ``quorum`` for every replicated queue that is not a stream."""
-    owner: str | None = None
-    """The ID of the connection that owns an exclusive queue."""
-    policy_definition: Mapping[str, object] = field(default_factory=dict)
-    """The merged definitions of the policy and the operator policy."""
-    delivery_limit: int | None = None
-
-
-def queue_row(row: Row) -> Row:
-    """Convert a ``Queue`` row to its wire format in place, grouping the rates under ``rates``."""
-    row["rates"] = {name: row.pop(field) for name, field in RATES.items()}
-    last: LeaderChange | None = row["last_failover"]
-    if last is not None:
-        row["last_failover"] = {
-            "at": last.at,
-            "from": last.source,
-            "to": last.target,
-            "unavailable_ms": last.unavailable_ms,
-            "reason": last.reason,
-        }
-    return row
+    def from_wire(cls, row: WireQueue) -> Self:
+        """Decode the result of ``to_wire``, which may come from another release. Raises ``ValueError``."""
+        try:
+            values = row | {
+                _WIRE_RATES[name]: rate for name, rate in row["rates"].items() if name in _WIRE_RATES
+            }
+            if change := row.get("last_failover"):
+                values["last_failover"] = change | {"source": change["from"], "target": change["to"]}
+        except (AttributeError, KeyError, TypeError) as error:
+            raise ValueError(f"a queue's status has the wrong shape: {error!r}") from error
+        return msgspec.convert(values, cls)
 
 
 @dataclass(frozen=True, slots=True)
@@ -707,6 +893,63 @@ class Consumer:
             deliver_rate=self.deliver_rate,
             busy=self.oldest_age,
         )
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ConnectionDetails(Connection):
+    """A connection with the fields that RabbitMQ's management API and tools show."""
+
+    address: str
+    """``peer:port -> local:port``, or the name of a shovel or federation link, whose local end has no socket."""
+    client_properties: Mapping[str, object]
+    channel_max: int
+    frame_max: int
+    tls_session: tuple[str, str] | None
+    """The negotiated protocol version and cipher suite, or None without TLS."""
+    unsent_bytes: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ChannelDetails(Channel):
+    """A channel with the fields that RabbitMQ's management API and tools show."""
+
+    address: str
+    """See ``ConnectionDetails``."""
+    uncommitted_messages: int
+    uncommitted_acks: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ConsumerDetails:
+    """A consumer with the fields that RabbitMQ's management API and tools show."""
+
+    address: str
+    """See ``ConnectionDetails``."""
+    node: str
+    user: str
+    vhost: str
+    channel: int
+    tag: str
+    queue: str
+    no_ack: bool
+    exclusive: bool
+    prefetch: int
+    arguments: Mapping[str, object]
+    timeout_ms: int | None
+    activity: ActivityStatus
+
+
+ClientDetails = ConnectionDetails | ChannelDetails | ConsumerDetails
+
+
+def extend_row(row: DataclassInstance, subclass: type[Record], **added: object) -> Record:
+    """Return ``row`` as an instance of its dataclass ``subclass``, which has the ``added`` fields."""
+    return subclass(*_get_values(type(row))(row), **added)
+
+
+@cache
+def _get_values(row_type: type[DataclassInstance]) -> Callable[[object], tuple[object, ...]]:
+    return attrgetter(*(item.name for item in fields(row_type)))
 
 
 @dataclass(frozen=True, slots=True)
@@ -855,8 +1098,3 @@ class Balance:
     def even(self) -> bool:
         """True if no transfer is needed."""
         return not self.moves
-
-
-def application_queues(snapshot: Mapping[str, Any]) -> list[Row]:
-    """Return the snapshot's queues, except those of the console."""
-    return [row for row in snapshot["queues"] if row["vhost"] != CONSOLE_VHOST]

@@ -13,7 +13,7 @@ from brokers.embedded.engine import __version__
 from brokers.embedded.engine.build_info import BUILD
 from brokers.embedded.engine.control import api, protocol
 from brokers.embedded.engine.control.protocol import ControlError, Params, conflict, not_found, validate
-from brokers.embedded.engine.control.rows import Row
+from brokers.embedded.engine.control.rows import MAX_CAUGHT_UP_LAG, Queue, extend_row
 from brokers.embedded.engine.control.text_codes import TextCode, coded_text
 from brokers.embedded.engine.core.amqp.properties import EXPIRATION
 from brokers.embedded.engine.core.raft.types import ChangeRefused
@@ -25,7 +25,6 @@ from brokers.embedded.engine.management.exchange_traffic import TrafficApi
 from brokers.embedded.engine.management.nodes import NodesApi
 from brokers.embedded.engine.node.cluster.draining import Draining
 from brokers.embedded.engine.node.cluster.machines import Machines
-from brokers.embedded.engine.node.cluster.membership import MAX_CAUGHT_UP_LAG
 from brokers.embedded.engine.node.cluster.notices import Notice, send_notice
 from brokers.embedded.engine.node.cluster.rpc import queue_of
 from brokers.embedded.engine.node.layers import ClusterComponents, MessagingComponents
@@ -115,24 +114,28 @@ class NodeApi(ManagementApi):
 
     async def do_snapshot(self, command: api.GetSnapshot) -> api.Snapshot:
         self.view.refresh()
-        return self.view.snapshot() if command.queues else {**self.view.status(), "queues": []}
+        return (
+            self.view.snapshot()
+            if command.queues
+            else extend_row(self.view.status(), api.Snapshot, queues=[])
+        )
 
-    async def do_queue(self, command: api.GetQueue) -> Row:
+    async def do_queue(self, command: api.GetQueue) -> Queue:
         info = queue_of(self._state, command)
         # A diagnosis reads many queues at once, and must not refresh all the others each time.
         self.view.refresh_queues([info.group])
         return self.view.row_of_queue(info)
 
-    async def do_queue_at_leader(self, command: api.GetQueueAtLeader, queue: LeaderQueue) -> Row:
+    async def do_queue_at_leader(self, command: api.GetQueueAtLeader, queue: LeaderQueue) -> Queue:
         self.view.refresh_queues([queue.info.group])
         return self.view.row_of_queue(queue.info)
 
-    async def do_count_queues(self, command: api.CountQueues) -> list[Row]:
+    async def do_count_queues(self, command: api.CountQueues) -> list[Queue]:
         by_group = self._state.by_group
         groups = [group for group in command.groups if group in by_group]
         self.view.refresh_queues(groups)
         rows = (self.view.row_of_queue(by_group[group]) for group in groups)
-        return [row for row in rows if row["leader"] == self._local.me.name]
+        return [row for row in rows if row.leader == self._local.me.name]
 
     async def do_sync_queues(self, command: api.SyncQueues) -> api.Synced:
         return api.Synced(sequence=await self.view.sync_queues())

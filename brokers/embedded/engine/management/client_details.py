@@ -11,8 +11,13 @@ from itertools import islice
 from typing import TYPE_CHECKING
 
 from brokers.embedded.engine.control import api
-from brokers.embedded.engine.control.protocol import to_builtins
-from brokers.embedded.engine.control.rows import Row
+from brokers.embedded.engine.control.rows import (
+    ChannelDetails,
+    ClientDetails,
+    ConnectionDetails,
+    ConsumerDetails,
+    extend_row,
+)
 from brokers.embedded.engine.core.amqp.errors import AmqpError
 from brokers.embedded.engine.core.messages.table_values import Arguments, arguments_to_json
 from brokers.embedded.engine.core.metadata.table_limits import check_table_size
@@ -60,16 +65,16 @@ class ClientDetailsApi(ManagementApi):
 
     async def do_client_details(self, command: api.ListClientDetails) -> api.ClientBatch:
         answers, unresponsive = await self._calls.call_all(api.ClientDetailsHere.from_row(command))
-        return {
-            "rows": [row for answer in answers.values() for row in answer["rows"]],
-            "next": {str(node): last for node, answer in answers.items() if (last := answer["last"])},
-            "silent": unresponsive,
-        }
+        return api.ClientBatch(
+            rows=[row for answer in answers.values() for row in answer.rows],
+            next={str(node): answer.last for node, answer in answers.items() if answer.last},
+            silent=unresponsive,
+        )
 
     async def do_client_details_here(self, command: api.ClientDetailsHere) -> api.LocalClientBatch:
         kind, cursor, me = command.kind, command.after, str(self._local.me.id)
         if cursor and me not in cursor:
-            return {"rows": [], "last": None}
+            return api.LocalClientBatch([], None)
         if kind == "consumers":
             return await self._consumer_batch(command, cursor.get(me, 0))
         batch, size, last = [], 0, None
@@ -80,7 +85,7 @@ class ClientDetailsApi(ManagementApi):
             if size >= BATCH_SIZE:
                 last = _get_socket_number(socket)
                 break
-        rows = []
+        rows: list[ClientDetails] = []
         async for socket, meter in self._client_rows.measure(lambda: filter(_is_open, batch)):
             if kind == "connections":
                 rows.append(self._connection_row(socket, meter))
@@ -89,7 +94,7 @@ class ClientDetailsApi(ManagementApi):
                     self._channel_row(socket, channel, meter)
                     for channel in socket.connection.channels.values()
                 ]
-        return {"rows": rows, "last": last}
+        return api.LocalClientBatch(rows, last)
 
     async def _consumer_batch(self, command: api.ClientDetailsHere, cursor: int) -> api.LocalClientBatch:
         serial, listed = divmod(cursor, CURSOR_STRIDE)
@@ -102,7 +107,7 @@ class ClientDetailsApi(ManagementApi):
             if len(batch) == BATCH_SIZE:
                 last = _get_socket_number(socket) * CURSOR_STRIDE + end
                 break
-        return {"rows": await self._consumer_rows(batch), "last": last}
+        return api.LocalClientBatch(await self._consumer_rows(batch), last)
 
     async def _iter_matching_sockets(
         self, command: api.ClientDetailsHere, after: int
@@ -122,28 +127,30 @@ class ClientDetailsApi(ManagementApi):
             ):
                 yield socket
 
-    def _connection_row(self, socket: AmqpSocket, meter: ConnectionRates) -> Row:
+    def _connection_row(self, socket: AmqpSocket, meter: ConnectionRates) -> ConnectionDetails:
         connection = socket.connection
-        return {
-            **to_builtins(connection_row(self._local.me.name, socket, meter)),
-            "address": connection.peer,
-            "client_properties": _listed_table(connection.client_properties),
-            "channel_max": connection.channel_max,
-            "frame_max": connection.frame_max,
-            "tls_session": socket.tls_session,
-            "unsent_bytes": socket.unsent_bytes,
-        }
+        return extend_row(
+            connection_row(self._local.me.name, socket, meter),
+            ConnectionDetails,
+            address=connection.peer,
+            client_properties=_listed_table(connection.client_properties),
+            channel_max=connection.channel_max,
+            frame_max=connection.frame_max,
+            tls_session=socket.tls_session,
+            unsent_bytes=socket.unsent_bytes,
+        )
 
-    def _channel_row(self, socket: AmqpSocket, channel: Channel, meter: ConnectionRates) -> Row:
+    def _channel_row(self, socket: AmqpSocket, channel: Channel, meter: ConnectionRates) -> ChannelDetails:
         tx = channel.tx
-        return {
-            **to_builtins(channel_row(self._local.me.name, socket, channel, meter)),
-            "address": socket.connection.peer,
-            "uncommitted_messages": 0 if tx is None else len(tx.publishes),
-            "uncommitted_acks": 0 if tx is None else tx.settlement_count,
-        }
+        return extend_row(
+            channel_row(self._local.me.name, socket, channel, meter),
+            ChannelDetails,
+            address=socket.connection.peer,
+            uncommitted_messages=0 if tx is None else len(tx.publishes),
+            uncommitted_acks=0 if tx is None else tx.settlement_count,
+        )
 
-    async def _consumer_rows(self, consumers: list[Consumer]) -> list[Row]:
+    async def _consumer_rows(self, consumers: list[Consumer]) -> list[ConsumerDetails]:
         settings = (self._queues.settings(group_of(consumer)) for consumer in consumers)
         active = {}
         if any(queue_settings is not None and queue_settings.single_active for queue_settings in settings):
@@ -151,24 +158,24 @@ class ClientDetailsApi(ManagementApi):
             active = {group: (node, handle) for answer in answers.values() for group, node, handle in answer}
         return [self._consumer_row(consumer, active.get(group_of(consumer))) for consumer in consumers]
 
-    def _consumer_row(self, consumer: Consumer, single_active: tuple[int, int] | None) -> Row:
+    def _consumer_row(self, consumer: Consumer, single_active: tuple[int, int] | None) -> ConsumerDetails:
         connection = consumer.channel.connection
         is_active = single_active == (self._local.me.id, consumer.handle)
-        return {
-            "address": connection.peer,
-            "node": self._local.me.name,
-            "user": connection.user,
-            "vhost": connection.vhost,
-            "channel": consumer.channel.number,
-            "tag": consumer.tag,
-            "queue": consumer.queue.name,
-            "no_ack": consumer.no_ack,
-            "exclusive": consumer.exclusive,
-            "prefetch": consumer.own_prefetch,
-            "arguments": _listed_table(consumer.arguments),
-            "timeout_ms": self._ack_timeouts.timeout_of(consumer),
-            "activity": "up" if single_active is None else "single_active" if is_active else "waiting",
-        }
+        return ConsumerDetails(
+            address=connection.peer,
+            node=self._local.me.name,
+            user=connection.user,
+            vhost=connection.vhost,
+            channel=consumer.channel.number,
+            tag=consumer.tag,
+            queue=consumer.queue.name,
+            no_ack=consumer.no_ack,
+            exclusive=consumer.exclusive,
+            prefetch=consumer.own_prefetch,
+            arguments=_listed_table(consumer.arguments),
+            timeout_ms=self._ack_timeouts.timeout_of(consumer),
+            activity="up" if single_active is None else "single_active" if is_active else "waiting",
+        )
 
 
 def _is_open(socket: AmqpSocket) -> bool:

@@ -15,7 +15,7 @@ from weakref import WeakKeyDictionary
 from brokers.embedded.engine.control import api, rows
 from brokers.embedded.engine.control.listing import MAX_PAGE_SIZE, Listing, Query, select
 from brokers.embedded.engine.control.protocol import ControlError, not_found
-from brokers.embedded.engine.control.rows import Record, Row
+from brokers.embedded.engine.control.rows import Record
 from brokers.embedded.engine.control.text_codes import TextCode, coded_text
 from brokers.embedded.engine.core.amqp.channel import Channel
 from brokers.embedded.engine.core.amqp.connection import Connection
@@ -96,7 +96,7 @@ class ClientRows(Component):
         self,
         cluster: ClusterComponents,
         messaging: MessagingComponents,
-        row_of_queue: Callable[[QueueInfo], rows.Row],
+        row_of_queue: Callable[[QueueInfo], rows.Queue],
     ) -> None:
         super().__init__(cluster, messaging)
         self._row_of_queue = row_of_queue
@@ -200,15 +200,14 @@ class ClientRows(Component):
         delivered, acked = meter.rates_of((channel.number, consumer.tag), 2)
         now = self._scheduler.running_time()
         busy = round(max(0.0, now - consumer.busy_since), 1) if consumer.unsettled else None
-        if (
-            busy
-            and info is not None
-            and self._row_of_queue(info).get("evidence", {}).get("holds_only_scheduled")
-        ):
+        if busy and info is not None and self._row_of_queue(info).evidence.holds_only_scheduled:
             busy = None
         settled = consumer.last_settled
         return rows.Consumer(
-            **_common_fields(self._local.me.name, connection),
+            node=self._local.me.name,
+            user=connection.user,
+            vhost=connection.vhost,
+            peer=_client_address(connection),
             connection=socket.id,
             channel=channel.number,
             tag=consumer.tag,
@@ -234,8 +233,7 @@ class ClientRows(Component):
         proxy = self._queues.proxies.get(group_of(consumer))
         if proxy is None or (proxied := proxy.consumers.by_number.get(consumer_number(consumer))) is None:
             return None
-        summary = proxied.processing_times.summarize(proxy.measurements.clock())
-        return None if summary is None else rows.parse_row(rows.Percentiles, summary)
+        return rows.Percentiles.from_summary(proxied.processing_times.summarize(proxy.measurements.clock()))
 
 
 def group_of(consumer: Consumer) -> int:
@@ -256,13 +254,8 @@ def _counts(connection: Connection) -> tuple[int, ...]:
     return counts.received, counts.sent, counts.publish, counts.deliver, counts.ack
 
 
-def _common_fields(node_name: str, connection: Connection) -> Row:
-    return {
-        "node": node_name,
-        "user": connection.user,
-        "vhost": connection.vhost,
-        "peer": connection.peer.partition(" -> ")[0],
-    }
+def _client_address(connection: Connection) -> str:
+    return connection.peer.partition(" -> ")[0]
 
 
 def connection_row(node_name: str, socket: AmqpSocket, meter: ConnectionRates) -> rows.Connection:
@@ -272,7 +265,10 @@ def connection_row(node_name: str, socket: AmqpSocket, meter: ConnectionRates) -
     received, sent, published, delivered, acked = meter.rates.now()
     return rows.Connection(
         id=socket.id,
-        **_common_fields(node_name, connection),
+        node=node_name,
+        user=connection.user,
+        vhost=connection.vhost,
+        peer=_client_address(connection),
         state=_state(connection),
         name=connection_name(connection),
         product=_text(client.get("product")),
@@ -301,7 +297,10 @@ def channel_row(node_name: str, socket: AmqpSocket, channel: Channel, meter: Con
     return rows.Channel(
         connection=socket.id,
         number=channel.number,
-        **_common_fields(node_name, socket.connection),
+        node=node_name,
+        user=socket.connection.user,
+        vhost=socket.connection.vhost,
+        peer=_client_address(socket.connection),
         prefetch=channel.prefetch,
         shared_prefetch=channel.shared_prefetch.limit,
         consumers=len(channel.consumers),

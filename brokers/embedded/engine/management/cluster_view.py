@@ -1,4 +1,4 @@
-"""The cluster view: the current statistics of all nodes and queues, one versioned row (JSON object) for each.
+"""The cluster view: the current statistics of all nodes and queues, one versioned row for each.
 
 It is built from this node's statistics and its peers' reports. Nodes send each other only the rows that changed,
 and watchers (clients of the ``watch`` method) receive only the changes since their last update.
@@ -11,24 +11,28 @@ import time
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator, Reversible
 from contextlib import contextmanager
-from dataclasses import asdict, replace
-from itertools import islice, takewhile
+from dataclasses import replace
+from itertools import filterfalse, islice, takewhile
 from math import ceil
-from typing import Any
+from typing import Any, TypeVar
 
-from brokers.embedded.engine.control import api, rows
+from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.protocol import Params, validate
-from brokers.embedded.engine.control.rows import QueueState, ReplicaRole, Row
+from brokers.embedded.engine.control.quorum import is_majority
+from brokers.embedded.engine.control.rows import Node, Queue, QueueKey, QueueState, ReplicaRole, extend_row
+from brokers.embedded.engine.control.waits import WaitReason
 from brokers.embedded.engine.core.metadata.topology import DELAY_QUEUE, QueueInfo
 from brokers.embedded.engine.core.raft.records import METADATA_GROUP
 from brokers.embedded.engine.management.base import Component
 from brokers.embedded.engine.management.node_stats import Statistics
 from brokers.embedded.engine.management.peer_reports import Reports
-from brokers.embedded.engine.management.queue_stats import ROWS_PER_STEP, QueueRows, leaderless_row
+from brokers.embedded.engine.management.queue_stats import ROWS_PER_STEP, QueueRows
 from brokers.embedded.engine.node.cluster.notices import Notice, StatisticsReport
 from brokers.embedded.engine.node.layers import ClusterComponents, MessagingComponents
 from brokers.embedded.engine.node.listeners.addresses import client_address
 from brokers.embedded.engine.node.scheduler import TIMER_SLACK_S, Sweep
+
+Row = TypeVar("Row", Node, Queue)
 
 
 class TimeBudget:
@@ -103,19 +107,19 @@ class ClusterRows(Component):
         self.budget = TimeBudget(MAX_CPU_FRACTION, self._scheduler.now)
         self.usage = statistics.usage
         self.version = 1
-        self._nodes: dict[int, tuple[int, Row]] = {}
-        self._listed_queues: dict[int, tuple[int, Row]] = {}
+        self._nodes: dict[int, tuple[int, Node]] = {}
+        self._listed_queues: dict[int, tuple[int, Queue]] = {}
         self._changed_at: dict[int, int] = {}
         """The version of each listed queue, oldest first, so that a watcher's update visits only the changes."""
         self._queues_version = 0
         """The version at which a queue was last added, changed or removed."""
-        self._removed: list[tuple[int, list[str]]] = []
+        self._removed: list[tuple[int, QueueKey]] = []
         self._removed_nodes: list[tuple[int, str]] = []
         self._joining: dict[int, float] = {}
         """The time until which each new node counts as joining."""
-        self._reported: dict[int, Row] = {}
+        self._reported: dict[int, Queue] = {}
         """The latest statistics that each queue's leader reported, by Raft group ID."""
-        self._node_reports: dict[int, Row] = {}
+        self._node_reports: dict[int, Node] = {}
         self._clients: dict[int, dict[str, dict[str, int]]] = {}
         self._dirty_groups: set[int] = set()
         """The queues whose rows may have changed."""
@@ -124,11 +128,11 @@ class ClusterRows(Component):
         self._quick_refreshed_at = 0.0
         self._sweep = Sweep(FULL_SCAN_PASSES, SCANNED_QUEUES_PER_PASS)
         self._fenced: set[int] = set()
-        self._waits: dict[int, str] = {}
+        self._waits: dict[int, WaitReason] = {}
         """The ``waiting_leaders`` of all reachable nodes."""
         self._live_nodes: set[int] = set()
         """The reachable nodes at the time of the last comparison of all queues."""
-        self._metadata_status: api.MetadataStatus = {}
+        self._metadata_status = api.MetadataStatus()
         self._site_role = self._metadata.state.site.role
         self._status_version = 0
         """The last version that watchers must receive even if no node or queue has changed."""
@@ -181,13 +185,13 @@ class ClusterRows(Component):
         self._is_watched = self._watchers > 0 or any(watched)
         changed, gone = self._queue_rows.build_rows(groups)
         self._statistics.count_replicas(self._queues.changed_groups)
-        row = self._statistics.node_row() | {"histograms": self._queue_rows.node_histograms()}
-        report = StatisticsReport(row, self._broker.counters.clients(), self._watchers > 0, changed)
+        row = self._statistics.node_row(self._queue_rows.node_histograms())
+        report = StatisticsReport(row, self._broker.counters.clients(), self._watchers > 0)
         is_due = self._reports.check_due(report, self._scheduler.now()) or bool(changed)
         if is_due or not is_periodic:
             self._node_reports[self._local.me.id], self._clients[self._local.me.id] = row, report.clients
         if is_due:
-            self._reports.send(report)
+            self._reports.send(report, changed)
         self._record_rows(changed)
         self._dirty_groups.update(gone)
         self._detect_changes(required)
@@ -229,17 +233,18 @@ class ClusterRows(Component):
         self._dirty_groups.update(gone)
         self._schedule_change_detection()
 
-    def _record_rows(self, rows: Iterable[Row]) -> None:
+    def _record_rows(self, rows: Iterable[Queue]) -> None:
         """Store the queue statistics that the queues' leaders reported."""
         for row in rows:
-            self._reported[row["group"]] = row
-            self._dirty_groups.add(row["group"])
+            if row.group is not None:
+                self._reported[row.group] = row
+                self._dirty_groups.add(row.group)
 
-    def _send_report(self, changed: list[Row]) -> None:
+    def _send_report(self, changed: list[Queue]) -> None:
         me = self._local.me.id
         # An outdated fence would make the peers cancel the consumers of a queue that has just recovered.
-        row = self._node_reports[me] | {"fenced": self._queues.fences.report(), "clock": time.time()}
-        self._reports.send(StatisticsReport(row, self._clients[me], self._watchers > 0, changed))
+        row = replace(self._node_reports[me], fenced=self._queues.fences.report(), clock=time.time())
+        self._reports.send(StatisticsReport(row, self._clients[me], self._watchers > 0), changed)
 
     def on_notice(self, node: int, notice: Notice) -> None:
         """Handle a peer's statistics, its shares, or its measurements of latencies or of a leadership transfer."""
@@ -258,23 +263,22 @@ class ClusterRows(Component):
             self._on_statistics(node, notice.statistics)
 
     def _on_statistics(self, node: int, report: StatisticsReport) -> None:
-        self._statistics.on_peer_report(report.node)
-        self._reports.on_clock_offset(node, report.node.get("clock_skew") or 0.0)
-        self._node_reports[node] = report.node
-        if report.node.get("announced_shutdown"):
-            self._directory.stopping_nodes[node] = report.node.get("shutdown_phase", 0)
-        self._alarms.on_peer_report(node, report.node)
-        self._queues.fences.on_peer_report(node, report.node.get("fenced", {}))
+        status = self._statistics.on_peer_report(report.node)
+        self._reports.on_clock_offset(node, status.clock_skew or 0.0)
+        self._node_reports[node] = status
+        if status.announced_shutdown:
+            self._directory.stopping_nodes[node] = status.shutdown_phase
+        self._alarms.on_peer_report(node, status)
+        self._queues.fences.on_peer_report(node, status.fenced)
         self._clients[node] = report.clients
         self._peer_has_watchers[node] = report.is_watched
         self._broker.registry.peer_counts[node] = report.clients
-        reported = self._reported
-        self._record_rows(
-            row
-            for row in report.queues
-            if (known := reported.get(row["group"])) is None or known["term"] <= row["term"]
-        )
+        self._record_rows(filterfalse(self._is_from_earlier_term, map(Queue.from_wire, report.queues)))
         self._schedule_change_detection()
+
+    def _is_from_earlier_term(self, row: Queue) -> bool:
+        known = None if row.group is None else self._reported.get(row.group)
+        return known is not None and row.term < known.term
 
     # -- change detection -----------------------------------------------------------------------------
 
@@ -309,11 +313,11 @@ class ClusterRows(Component):
     def _detect_changes(self, required: Collection[int]) -> None:
         self.version += 1
         live = set(self._directory.live_nodes())
-        nodes = {n: self._add_join_status(n, self._node_row(n, n in live)) for n in self._known_nodes()}
+        nodes = {n: self._node_row(n, n in live) for n in self._known_nodes()}
         has_changed = bool(self._store_changed_rows(self._nodes, nodes))
         for gone in [node for node in self._nodes if node not in nodes]:
             _, row = self._nodes.pop(gone)
-            self._removed_nodes.append((self.version, row["name"]))
+            self._removed_nodes.append((self.version, row.name))
             has_changed = True
         has_changed = self._detect_queue_changes(live, required) or has_changed
         status = self._metadata_row(live), self._metadata.state.site.role
@@ -354,7 +358,7 @@ class ClusterRows(Component):
         previously_fenced, self._fenced = self._fenced, queues.fences.groups
         dirty |= queues.changed_groups | previously_fenced | self._fenced
         queues.changed_groups.clear()
-        reports = (row.get("waiting_leaders", {}) for _, row in self._nodes.values())
+        reports = (row.waiting_leaders for _, row in self._nodes.values())
         waits = {int(group): reason for report in reports for group, reason in report.items()}
         dirty.update(group for group, _ in waits.items() ^ self._waits.items())
         self._waits = waits
@@ -384,7 +388,7 @@ class ClusterRows(Component):
                 _, row = self._listed_queues.pop(group)
                 del self._changed_at[group]
                 if not self._has_listed_successor(row):
-                    self._removed.append((self.version, [row["vhost"], row["name"]]))
+                    self._removed.append((self.version, row.key))
                     has_removed = True
         del self._removed[:-10_000]
         changed = self._store_changed_rows(self._listed_queues, self._rows_of(groups, live))
@@ -396,13 +400,13 @@ class ClusterRows(Component):
         self._queues_version = self.version
         return True
 
-    def _has_listed_successor(self, row: Row) -> bool:
+    def _has_listed_successor(self, row: Queue) -> bool:
         """Return whether a new queue has replaced a deleted one. Watchers identify both by the same name."""
-        vhost = self._metadata.state.vhosts.get(row["vhost"])
-        successor = None if vhost is None else vhost.queues.get(row["name"])
+        vhost = self._metadata.state.vhosts.get(row.vhost)
+        successor = None if vhost is None else vhost.queues.get(row.name)
         return successor is not None and successor.group in self._listed_queues
 
-    def _rows_of(self, groups: Iterable[int], live: set[int]) -> dict[int, Row]:
+    def _rows_of(self, groups: Iterable[int], live: set[int]) -> dict[int, Queue]:
         by_group = self._metadata.state.by_group
         names = {self._directory.node_name(node) for node in live}
         return {
@@ -425,94 +429,105 @@ class ClusterRows(Component):
         known = {node.id for node in self._local.config.nodes}
         return sorted(known | (set(self._node_reports) & set(self._metadata.state.nodes)))
 
-    def _node_row(self, node: int, live: bool) -> Row:
+    def _node_row(self, node: int, live: bool) -> Node:
         config = next((c for c in self._local.config.nodes if c.id == node), None)
         info = self._metadata.state.nodes.get(node)
-        location = {"host": config.host if config else "", "zone": info.zone if info else ""}
         report = self._node_reports.get(node)
         if live and report is not None:
-            return report | location
-        row = rows.Node(
-            node,
-            config.name if config else self._directory.node_name(node),
-            client_address(self._local.config, config) if config else "",
-            "starting" if live else "down",
-            announced_shutdown=None if report is None else report.get("announced_shutdown"),
-            boot_id="" if report is None else report.get("boot_id", ""),
+            row = report
+        else:
+            row = Node(
+                id=node,
+                name=config.name if config else self._directory.node_name(node),
+                amqp=client_address(self._local.config, config) if config else "",
+                state="starting" if live else "down",
+                announced_shutdown=None if report is None else report.announced_shutdown,
+                boot_id="" if report is None else report.boot_id,
+            )
+        return replace(
+            row,
+            host=config.host if config else "",
+            zone=info.zone if info else "",
+            joining=self._is_joining(row),
         )
-        return asdict(row) | location
 
-    def _add_join_status(self, node: int, row: Row) -> Row:
+    def _is_joining(self, node: Node) -> bool:
         now = self._scheduler.now()
-        if self._nodes and node not in self._nodes:
-            self._joining[node] = now + JOIN_TIMEOUT_S
-        if row["state"] not in ("down", "starting") or self._joining.get(node, now) <= now:
-            self._joining.pop(node, None)
-        return row | {"joining": node in self._joining}
+        if self._nodes and node.id not in self._nodes:
+            self._joining[node.id] = now + JOIN_TIMEOUT_S
+        if node.state not in ("down", "starting") or self._joining.get(node.id, now) <= now:
+            self._joining.pop(node.id, None)
+        return node.id in self._joining
 
-    def _queue_row(self, info: QueueInfo, live: set[int], names: set[str]) -> Row:
+    def _queue_row(self, info: QueueInfo, live: set[int], names: set[str]) -> Queue:
         row = self._reported.get(info.group)
-        name, fences = self._directory.node_name, self._queues.fences
-        fenced = fences.fenced_nodes(info.group)
-        serving = names.difference(map(name, fenced))
-        wait = {"waiting_for": self._waits[info.group]} if info.group in self._waits else {}
-        if (
+        fenced = self._queues.fences.fenced_nodes(info.group)
+        serving = names.difference(map(self._directory.node_name, fenced))
+        if not (
             row is not None
             and _is_row_of(info, row)
-            and row["leader"] in serving
+            and row.leader in serving
             and self._still_leads(info.group, row)
         ):
-            return row | wait if wait else row
-        live_members = [node for node in info.members if node in live]
-        state: QueueState = "electing" if len(live_members) > len(info.members) // 2 else "no-quorum"
-        if fences.is_unavailable(info, live):
+            row = self._leaderless_row(info, live, fenced, last=row)
+        return replace(row, waiting_for=self._waits[info.group]) if info.group in self._waits else row
+
+    def _leaderless_row(
+        self, info: QueueInfo, live: set[int], fenced: dict[int, str], last: Queue | None
+    ) -> Queue:
+        has_majority = is_majority(len(live.intersection(info.members)), len(info.members))
+        state: QueueState = "electing" if has_majority else "no-quorum"
+        if self._queues.fences.is_unavailable(info, live):
             state = "fenced"
+        name = self._directory.node_name
         roles: dict[str, ReplicaRole] = {
             name(node): "down" if node not in live else "fenced" if node in fenced else "follower"
             for node in sorted(info.members)
         }
         fault = next(iter(fenced.values()), None)
-        return leaderless_row(info, state, roles, fault, row) | self._queue_rows.policy_fields(info) | wait
+        return self._queue_rows.leaderless_row(info, state, roles, fault, last)
 
-    def _still_leads(self, group: int, row: Row) -> bool:
-        if row["leader"] == self._local.me.name:
+    def _still_leads(self, group: int, row: Queue) -> bool:
+        if row.leader == self._local.me.name:
             replica = self._queues.replicas.get(group)
             return replica is not None and replica.leader is not None
         term = self._queues.term_of(group)
-        return not term or term <= row["term"]
+        return not term or term <= row.term
 
     def _metadata_row(self, live: set[int]) -> api.MetadataStatus:
         status = self._replication.multi.status(METADATA_GROUP)
         leader = status.leader if status.leader in live else 0
         has_quorum = len([n for n in status.membership.voters if n in live]) >= status.membership.quorum
-        return {
-            "leader": self._directory.node_name(leader) if leader else None,
-            "term": status.term,
-            "voters": [self._directory.node_name(n) for n in status.membership.voters],
-            "state": "running" if leader and has_quorum else "electing" if has_quorum else "no-quorum",
-            "format": self._peers.format,
-            "pending_format": self._directory.describe_pending_format(),
-        }
+        return api.MetadataStatus(
+            leader=self._directory.node_name(leader) if leader else None,
+            term=status.term,
+            voters=tuple(self._directory.node_name(n) for n in status.membership.voters),
+            state="running" if leader and has_quorum else "electing" if has_quorum else "no-quorum",
+            format=self._peers.format,
+            pending_format=self._directory.describe_pending_format(),
+        )
 
     # -- for the control API --------------------------------------------------------------------------
 
     def snapshot(self) -> api.Snapshot:
         """Return the status of the whole cluster: the metadata Raft group, all nodes and all queues."""
-        return {**self.status(), "queues": [row for _, row in self._listed_queues.values()]}
+        return extend_row(
+            self.status(), api.Snapshot, queues=[row for _, row in self._listed_queues.values()]
+        )
 
     def status(self) -> api.ClusterStatus:
         """Return the snapshot without its queues."""
-        return {
-            "version": 1,
-            "cluster": {
-                "id": self._local.config.cluster_id,
-                "name": self._metadata.state.cluster_name(self._local.cluster_name),
-            },
-            "answered_by": self._local.me.name,
-            "metadata": self._metadata_status,
-            "site_role": self._metadata.state.site.role,
-            "nodes": [row for _, row in self._nodes.values()],
-        }
+        return api.ClusterStatus(
+            version=api.STATUS_VERSION,
+            cluster=api.ClusterName(
+                id=self._local.config.cluster_id,
+                name=self._metadata.state.cluster_name(self._local.cluster_name),
+            ),
+            answered_by=self._local.me.name,
+            metadata=self._metadata_status,
+            site_role=self._metadata.state.site.role,
+            nodes=[row for _, row in self._nodes.values()],
+        )
 
     async def sync_queues(self) -> int:
         """Send pending queue creations and deletions to watchers. Return the ``sequence`` that includes them."""
@@ -538,7 +553,7 @@ class ClusterRows(Component):
     def connections_of(self, node: int) -> int:
         """Return the number of connections that a node last reported, or 0 if it is unreachable."""
         row = self._node_reports.get(node)
-        return row["connections"] if row is not None and node in self._directory.live_nodes() else 0
+        return (row.connections or 0) if row is not None and node in self._directory.live_nodes() else 0
 
     def connections(self, kind: str) -> Counter[str]:
         """Return the connection counts of all reachable nodes. ``kind`` is ``vhosts`` or ``users``."""
@@ -549,20 +564,20 @@ class ClusterRows(Component):
                 total.update(counts[kind])
         return total
 
-    def queue(self, vhost: str, name: str) -> Row | None:
+    def queue(self, vhost: str, name: str) -> Queue | None:
         """Return the statistics of a queue, or None if the queue does not exist."""
         virtual_host = self._metadata.state.vhosts.get(vhost)
         info = virtual_host.queues.get(name) if virtual_host is not None else None
         return None if info is None else self.row_of_queue(info)
 
-    def row_of_queue(self, info: QueueInfo) -> Row:
+    def row_of_queue(self, info: QueueInfo) -> Queue:
         known = self._listed_queues.get(info.group)
         if known is not None:
             return known[1]
         live = set(self._directory.live_nodes())
         return self._queue_row(info, live, {self._directory.node_name(node) for node in live})
 
-    async def watch(self, params: Params) -> AsyncIterator[Row]:
+    async def watch(self, params: Params) -> AsyncIterator[Params]:
         """Yield the cluster's full status, and then its changes. See ``control.server.ControlApi.watch``."""
         # Only watchers that are counted make all nodes refresh their changed queues early.
         weight = 0 if validate(params.get("periodic", False), bool, "periodic") else 1
@@ -572,46 +587,58 @@ class ClusterRows(Component):
             if self._is_running:
                 self._refresh_node(())  # The watcher compares the clock in the first update with its own.
             async for change in self._stream_changes():
-                yield change
+                yield change.to_wire()
         finally:
             self._watchers -= weight
 
-    async def _stream_changes(self) -> AsyncIterator[Row]:
+    async def _stream_changes(self) -> AsyncIterator[api.StatusChange]:
         sent_version = self.version
-        yield {**self.snapshot(), "full": True, "sequence": sent_version}
+        yield self._full_change()
         while True:
             changed = self._changed
             if self.version == sent_version:
                 await changed.wait()
-            before, sent_version = sent_version, self.version
-            change: Row = {
-                "nodes": [row for version, row in self._nodes.values() if version > before],
-                "queues": [
-                    self._listed_queues[group][1]
-                    for group, _ in _entries_after(self._changed_at.items(), before, 1)
-                ],
-                "sequence": sent_version,
-                "has_links": self._scheduler.now() < self._poll_links_until,
-                "metadata": self._metadata_status,
-                "site_role": self._metadata.state.site.role,
-            }
-            removed = [key for _, key in _entries_after(self._removed, before, 0)]
-            gone = [name for version, name in self._removed_nodes if version > before]
-            if removed or gone:
-                change["removed"] = {"queues": removed, "nodes": gone}
-            if change["nodes"] or change["queues"] or removed or gone or self._status_version > before:
+            before = sent_version
+            sent_version = self.version
+            change = self._change_since(before)
+            has_removals = change.removed.queues or change.removed.nodes
+            if change.nodes or change.queues or has_removals or self._status_version > before:
                 yield change
             else:
                 await changed.wait()
 
+    def _full_change(self) -> api.StatusChange:
+        snapshot = self.snapshot()
+        return api.StatusChange(
+            sequence=self.version,
+            metadata=snapshot.metadata,
+            site_role=snapshot.site_role,
+            nodes=tuple(snapshot.nodes),
+            queues=tuple(snapshot.queues),
+            full=True,
+            cluster=snapshot.cluster,
+            answered_by=snapshot.answered_by,
+        )
 
-def _is_row_of(info: QueueInfo | None, row: Row) -> bool:
+    def _change_since(self, before: int) -> api.StatusChange:
+        changed_groups = _entries_after(self._changed_at.items(), before, 1)
+        return api.StatusChange(
+            sequence=self.version,
+            metadata=self._metadata_status,
+            site_role=self._metadata.state.site.role,
+            nodes=tuple(row for version, row in self._nodes.values() if version > before),
+            queues=tuple(self._listed_queues[group][1] for group, _ in changed_groups),
+            removed=api.Removals(
+                queues=tuple(key for _, key in _entries_after(self._removed, before, 0)),
+                nodes=tuple(name for version, name in self._removed_nodes if version > before),
+            ),
+            has_links=self._scheduler.now() < self._poll_links_until,
+        )
+
+
+def _is_row_of(info: QueueInfo | None, row: Queue) -> bool:
     """Return whether ``row`` is still that of a queue: it exists, and a standby has not renamed it."""
-    return (
-        info is not None
-        and info.type != DELAY_QUEUE
-        and (row["vhost"], row["name"]) == (info.vhost, info.name)
-    )
+    return info is not None and info.type != DELAY_QUEUE and row.key == (info.vhost, info.name)
 
 
 def _entries_after(entries: Reversible[tuple[Any, Any]], version: int, index: int) -> list[tuple[Any, Any]]:

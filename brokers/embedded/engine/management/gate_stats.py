@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from brokers.embedded.engine.control.gate_rows import BreakerState, DeliveryGate
-from brokers.embedded.engine.control.rows import row_of
 from brokers.embedded.engine.core.queue.breaker import FailureWindow
 from brokers.embedded.engine.core.queue.gate import Gate
 
 
-def gate_row(gate: Gate) -> Any:
+def gate_row(gate: Gate) -> DeliveryGate | None:
     """Return the status of a queue's pause, rate limit and circuit breaker, or None if it has none of them."""
     if not gate.is_restricting and gate.breaker is None:
         return None
@@ -22,8 +19,7 @@ def gate_row(gate: Gate) -> Any:
         breaker, failure_percent = "closed", gate.breaker.failure_percent
     elif probes is not None:
         breaker, failure_percent = "half-open" if probes.in_flight else "open", record.failure_percent
-    return row_of(
-        DeliveryGate,
+    return DeliveryGate(
         paused=gate.paused,
         paused_by=record.paused_by if is_by_operator else "",
         pause_reason=record.pause_reason if is_by_operator else "",

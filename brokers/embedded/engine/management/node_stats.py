@@ -6,18 +6,15 @@ import os
 import resource
 import time
 from collections.abc import Iterable, Mapping
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from heapq import nlargest
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any
-
-import msgspec
+from typing import TYPE_CHECKING, NamedTuple
 
 from brokers.embedded.engine import __version__
 from brokers.embedded.engine.control import rows
 from brokers.embedded.engine.control.join_secret import JoinSecret
-from brokers.embedded.engine.control.protocol import to_builtins
-from brokers.embedded.engine.control.rows import NodeState, Row, row_of
+from brokers.embedded.engine.control.rows import BucketCounts, NodeState
 from brokers.embedded.engine.core.accounting import Owner, ResourceAccount
 from brokers.embedded.engine.core.catch_up import CatchUp
 from brokers.embedded.engine.core.metadata.authorization import DEFAULT_EXCHANGE_NAME
@@ -45,6 +42,13 @@ FILE_COUNT_INTERVAL_S = 10.0
 """Interval between counts of the open files, which are slow with many clients."""
 
 
+class ProcessUsage(NamedTuple):
+    files: int
+    files_limit: int
+    cpu: float
+    """Recent CPU usage, where 1.0 is one full core."""
+
+
 class UsageMeter(Component):
     """Measures the resource usage of this process, and keeps the samples needed for CPU usage."""
 
@@ -56,8 +60,7 @@ class UsageMeter(Component):
         self._cpu_time = time.process_time()
         self._sampled_at = self._scheduler.now()
 
-    def metrics(self) -> dict[str, Any]:
-        """Return the node's resource limits, open files, election count and CPU usage."""
+    def measure_process(self) -> ProcessUsage:
         now, cpu_time = self._scheduler.now(), time.process_time()
         if now - self._sampled_at >= FILE_COUNT_INTERVAL_S / 10:
             self._cpu += 0.5 * ((cpu_time - self._cpu_time) / (now - self._sampled_at) - self._cpu)
@@ -66,15 +69,7 @@ class UsageMeter(Component):
             self._files_counted_at = now
             # Since Linux 6.2, the size of this directory is the number of its entries.
             self._files = os.stat("/proc/self/fd").st_size or len(os.listdir("/proc/self/fd"))
-        alarms = self._alarms
-        return {
-            "memory_limit": alarms.memory_limit,
-            "disk_limit": alarms.disk_limit,
-            "files": self._files,
-            "files_limit": resource.getrlimit(resource.RLIMIT_NOFILE)[0],
-            "elections": self._replication.elections,
-            "cpu": round(self._cpu, 2),
-        }
+        return ProcessUsage(self._files, resource.getrlimit(resource.RLIMIT_NOFILE)[0], round(self._cpu, 2))
 
     def report(self) -> rows.NodeUsage:
         """Return the node's detailed resource usage, and reset the longest event loop stall."""
@@ -94,8 +89,14 @@ class UsageMeter(Component):
         parts["other"] = max(0, memory - sum(parts.values()))
         now = self._scheduler.now()
         longest, self._scheduler.longest_turn = self._scheduler.longest_turn, 0.0
+        process = self.measure_process()
         return rows.NodeUsage(
-            **self.metrics(),
+            memory_limit=self._alarms.memory_limit,
+            disk_limit=self._alarms.disk_limit,
+            files=process.files,
+            files_limit=process.files_limit,
+            cpu=process.cpu,
+            elections=self._replication.elections,
             node=self._local.me.name,
             memory=memory,
             memory_parts=dict(sorted(parts.items(), key=lambda part: -part[1])),
@@ -150,7 +151,7 @@ class Statistics(Component):
         self._replicated_groups: set[int] = set()
         """The applications' replicated queues that have a replica on this node. It leads the ``_led_groups``."""
         self._led_groups: set[int] = set()
-        self._largest_owners: list[tuple[Any, ...]] = []
+        self._largest_owners: list[tuple[rows.ResourceOwner, ...]] = []
         self._skipped_searches = 0
 
     def count_replicas(self, groups: Iterable[int]) -> None:
@@ -166,7 +167,7 @@ class Statistics(Component):
                 if replica.leader is not None:
                     self._led_groups.add(group)
 
-    def node_row(self) -> Row:
+    def node_row(self, histograms: Mapping[str, BucketCounts]) -> rows.Node:
         """Return this node's statistics, plus its clock and disk latency for comparison with its peers."""
         log = self._replication.log
         stats = log.stats()
@@ -184,8 +185,8 @@ class Statistics(Component):
             else round((self._listener_config.tls.valid_until - time.time()) / 86_400, 2)
         )
         guest_check = self._broker.logins.check_remote_guest(self._local.config.host)
-        row = row_of(
-            rows.Node,
+        process = self.usage.measure_process()
+        return rows.Node(
             id=self._local.me.id,
             name=self._local.me.name,
             amqp=client_address(self._local.config, self._local.me),
@@ -238,7 +239,7 @@ class Statistics(Component):
             ),
             expired_queues=self._broker.counters.expired_queues.report(self._scheduler.now()),
             session_takeovers=self._broker.counters.session_takeovers.report(self._scheduler.now()),
-            refusals=to_builtins(self._broker.refusals.report()),
+            refusals=tuple(self._broker.refusals.report()),
             totals=self._totals(stats.syncs),
             queue_totals=self._broker.counters.queue_totals(),
             memory_owners=memory_owners,
@@ -251,12 +252,19 @@ class Statistics(Component):
             stored_by_vhost={
                 name: size for name, size in shares.stored.items() if size and name != CONSOLE_VHOST
             },
-            restrictions=msgspec.to_builtins(tuple(shares.list_restrictions(MAX_LISTED_RESTRICTIONS))),
-            **self.usage.metrics(),
+            restrictions=tuple(shares.list_restrictions(MAX_LISTED_RESTRICTIONS)),
+            memory_limit=self._alarms.memory_limit,
+            disk_limit=self._alarms.disk_limit,
+            files=process.files,
+            files_limit=process.files_limit,
+            cpu=process.cpu,
+            elections=self._replication.elections,
+            histograms=histograms,
+            clock=time.time(),
+            disk_waits=self._disks.local_latency,
         )
-        return {**row, "clock": time.time(), "disk_waits": self._disks.local_latency}
 
-    def _find_largest_owners(self, *accounts: ResourceAccount) -> list[tuple[Any, ...]]:
+    def _find_largest_owners(self, *accounts: ResourceAccount) -> list[tuple[rows.ResourceOwner, ...]]:
         self._skipped_searches += 1
         owner_count = sum(usage.count_owners() for account in accounts for usage in account.vhosts.values())
         if self._skipped_searches * OWNERS_PER_REPORT >= owner_count or not self._largest_owners:
@@ -276,12 +284,14 @@ class Statistics(Component):
             "evictions": broker.memory.eviction_count,
         }
 
-    def on_peer_report(self, row: Row) -> None:
-        """Record the clock and disk latency in a peer's statistics report, and add its clock skew to the report."""
-        if (waits := row.pop("disk_waits", None)) is not None:
-            self._disks.record_peer(row["id"], waits)
-        if (peer_time := row.pop("clock", None)) is not None:
-            row["clock_skew"] = self._clock.peer_clocks.skew(row["id"], peer_time, time.time())
+    def on_peer_report(self, node: rows.Node) -> rows.Node:
+        """Record the clock and disk latency in a peer's report. Return its row with the clock skew instead."""
+        if node.disk_waits is not None:
+            self._disks.record_peer(node.id, node.disk_waits)
+        skew = node.clock_skew
+        if node.clock is not None:
+            skew = self._clock.peer_clocks.skew(node.id, node.clock, time.time())
+        return replace(node, clock=None, disk_waits=None, clock_skew=skew)
 
     def _state(self) -> NodeState:
         if self._local.is_stopping or self._local.me.id in self._metadata.state.draining:
@@ -309,7 +319,9 @@ class Statistics(Component):
         return self._draining.is_requested and not self._draining.progress(self._local.me.id, 0).done
 
 
-def _list_largest_owners(account: ResourceAccount, queues: Mapping[int, QueueInfo]) -> tuple[Any, ...]:
+def _list_largest_owners(
+    account: ResourceAccount, queues: Mapping[int, QueueInfo]
+) -> tuple[rows.ResourceOwner, ...]:
     def get_connection_id(owner: Owner) -> str:
         if isinstance(owner.id, str):
             return owner.id
@@ -318,8 +330,7 @@ def _list_largest_owners(account: ResourceAccount, queues: Mapping[int, QueueInf
     usages = nlargest(MAX_LISTED_OWNERS, account.vhosts.values(), key=attrgetter("size"))
     owners = (owner for usage in usages if usage.name != CONSOLE_VHOST for owner in usage.list_owners())
     return tuple(
-        row_of(
-            rows.ResourceOwner,
+        rows.ResourceOwner(
             kind=owner.kind,
             vhost=owner.usage.name,
             name=owner.name,

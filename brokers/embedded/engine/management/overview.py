@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 from brokers.embedded.engine.config import cluster_bind_addresses
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.overview_rows import Listener, NodeDetails, RaftMember, Traffic
+from brokers.embedded.engine.control.rows import extend_row
 from brokers.embedded.engine.core.metadata.topology import CONSOLE_VHOST, DELAY_QUEUE
 from brokers.embedded.engine.core.raft.records import METADATA_GROUP
 from brokers.embedded.engine.management.base import ManagementApi
@@ -70,12 +71,13 @@ class OverviewApi(ManagementApi):
     async def do_overview(self, command: api.GetOverview) -> api.Overview:
         # The default exchange is not stored.
         exchanges = {vhost.name: len(vhost.exchanges) + 1 for vhost in self._state.application_vhosts()}
-        return {
-            **self._view.status(),
-            "exchanges": exchanges,
-            "local": self._details(),
-            "default_queue_type": self._broker.topology.default_queue_type,
-        }
+        return extend_row(
+            self._view.status(),
+            api.Overview,
+            exchanges=exchanges,
+            default_queue_type=self._broker.topology.default_queue_type,
+            local=self._details(),
+        )
 
     async def do_raft_members_here(self, command: api.RaftMembersHere) -> list[RaftMember]:
         members, pacer, multi = [], Pacer(), self._replication.multi

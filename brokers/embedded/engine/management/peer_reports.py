@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections.abc import Iterable
+from dataclasses import replace
 from typing import Final
 
 from msgspec import structs
 
 from brokers.embedded.engine.control.clock_skew import SKEW_SAMPLES
-from brokers.embedded.engine.control.rows import Row
+from brokers.embedded.engine.control.rows import Node, Queue
 from brokers.embedded.engine.core.metadata.placement import BUSY_NODE_WRITE_LATENCY_S
 from brokers.embedded.engine.management.queue_stats import QueueRows
 from brokers.embedded.engine.node.cluster.notices import Notice, StatisticsReport, send_notice
@@ -20,22 +22,38 @@ SYNC_BATCH_SIZE = 250
 POLL_INTERVAL_S = 0.01
 """Interval between checks of whether the connection is ready for the next batch."""
 GAUGE_INTERVAL_S = 3.0
-"""Interval between the reports of a node on which only the ``GAUGES`` change."""
-GAUGES: Final = ("uptime", "clock", "cpu", "memory", "files", "loop_delay_ms", "disk_free", "disk_waits")
+"""Interval between the reports of a node on which only gauges such as the uptime change."""
 DISK_HEADROOM_TOLERANCE: Final = 0.01
 """A change in free disk space is reported at once if it exceeds this fraction of the space above the limit."""
 CLOCK_STEP_S = 0.2
 
 
-def has_significant_change(old: Row, new: Row) -> bool:
+def has_significant_change(old: Node, new: Node) -> bool:
     """Return whether a node's row differs by more than a drift of its gauges, on which no peer acts."""
-    tolerance = DISK_HEADROOM_TOLERANCE * max(0, new["disk_free"] - new["disk_limit"])
-    return bool(
-        old != new | {name: old[name] for name in GAUGES}
-        or abs(new["disk_free"] - old["disk_free"]) > tolerance
-        or max(*old["disk_waits"], *new["disk_waits"]) > BUSY_NODE_WRITE_LATENCY_S
-        or new["fenced"]  # Peers forget a fence when they hear from the queue's leader.
+    without_drift = replace(
+        new,
+        uptime=old.uptime,
+        clock=old.clock,
+        cpu=old.cpu,
+        memory=old.memory,
+        files=old.files,
+        loop_delay_ms=old.loop_delay_ms,
+        disk_free=old.disk_free,
+        disk_waits=old.disk_waits,
     )
+    return (
+        without_drift != old
+        or _has_disk_space_changed(old, new)
+        or any(max(node.disk_waits) > BUSY_NODE_WRITE_LATENCY_S for node in (old, new) if node.disk_waits)
+        or bool(new.fenced)  # Peers forget a fence when they hear from the queue's leader.
+    )
+
+
+def _has_disk_space_changed(old: Node, new: Node) -> bool:
+    if old.disk_free is None or new.disk_free is None or new.disk_limit is None:
+        return old.disk_free != new.disk_free
+    tolerance = DISK_HEADROOM_TOLERANCE * max(0, new.disk_free - new.disk_limit)
+    return abs(new.disk_free - old.disk_free) > tolerance
 
 
 class Reports:
@@ -47,7 +65,7 @@ class Reports:
         self._synced_connections: dict[int, PeerConnection] = {}
         """The connections on which the peer has been sent all queue rows and every change since."""
         self._sync_tasks: set[asyncio.Task[None]] = set()
-        self._last_report = StatisticsReport({}, {}, False, [])
+        self._last_report = StatisticsReport(Node(0, "", "", "starting"), {}, False)
         self._gauge_period = -1.0
         self._clock_offsets: dict[int, float] = {}
         self._owed_clock_samples = 0
@@ -60,7 +78,7 @@ class Reports:
 
     def check_due(self, report: StatisticsReport, now: float) -> bool:
         """Return whether a periodic refresh must send ``report``. No receiver takes silence for a failure."""
-        self.on_clock_offset(report.node["id"], time.time() - now)
+        self.on_clock_offset(report.node.id, time.time() - now)
         previous_period, self._gauge_period = self._gauge_period, now // GAUGE_INTERVAL_S
         last = self._last_report
         return (
@@ -71,8 +89,8 @@ class Reports:
             or has_significant_change(last.node, report.node)
         )
 
-    def send(self, report: StatisticsReport) -> None:
-        """Send ``report``, which has the queues that have changed, to all peers.
+    def send(self, report: StatisticsReport, changed: Iterable[Queue]) -> None:
+        """Send ``report``, with the queues that have ``changed``, to all peers.
 
         A newly connected peer also receives the statistics of all other queues that this node leads.
         """
@@ -84,7 +102,8 @@ class Reports:
             for peer, connection in peers.connections.items()
             if not peers.is_backlogged(peer, JSON)
         }
-        send_notice(peers, connections, Notice(statistics=report))
+        queues = [queue.to_wire() for queue in changed] if connections else []
+        send_notice(peers, connections, Notice(statistics=structs.replace(report, queues=queues)))
         for peer, connection in connections.items():
             if self._synced_connections.get(peer) is not connection:
                 task = asyncio.get_running_loop().create_task(self._send_all_rows(peer, connection))
@@ -110,7 +129,9 @@ class Reports:
             if self._peers.connections.get(peer) is not connection:
                 return
             current = self._rows.all()
-            rows = [current[group] for group in groups[at : at + SYNC_BATCH_SIZE] if group in current]
+            rows = [
+                current[group].to_wire() for group in groups[at : at + SYNC_BATCH_SIZE] if group in current
+            ]
             send_notice(
                 self._peers, [peer], Notice(statistics=structs.replace(self._last_report, queues=rows))
             )

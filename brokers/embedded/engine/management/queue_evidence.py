@@ -8,6 +8,7 @@ from __future__ import annotations
 import re
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
+from dataclasses import replace
 from itertools import chain, islice, starmap
 from operator import attrgetter
 from typing import TYPE_CHECKING, Final, NamedTuple
@@ -19,7 +20,7 @@ from brokers.embedded.engine.control.frameworks import (
     error_queue_stem,
     read_annotations,
 )
-from brokers.embedded.engine.control.rows import SLOW_AFTER_S, Evidence, Row, name_application, row_of
+from brokers.embedded.engine.control.rows import SLOW_AFTER_S, Evidence, name_application
 from brokers.embedded.engine.core.metadata.vhost import VHost
 from brokers.embedded.engine.core.queue.entries import EntryLost, Run
 from brokers.embedded.engine.core.queue_protocol.leader import QueueLeader
@@ -41,6 +42,7 @@ MAX_SEARCHED_QUEUES: Final = 1000
 MAX_NAMES: Final = 4
 MAX_EXPIRY_S: Final = 1e12
 """A later Unix time means that the message does not expire."""
+NO_EVIDENCE: Final = Evidence()
 
 
 class _Message(NamedTuple):
@@ -174,35 +176,33 @@ class EvidenceSampler:
             due_at = max(messages.stamp / 1000, annotations.due_at)
             yield _Message(position, annotations._replace(failure=failure), due_at, expires_at, is_held, now)
 
-    def row(self, round_age: Callable[[float], float]) -> Row:
-        """Return the ``Evidence``, without the fields that have their defaults."""
-        row = row_of(Evidence, framework=self._framework, applications=self._applications)
-        if self._dropped_at:
-            row |= row_of(
-                Evidence, lacks_copies=self._replica.clock() / 1000 - self._dropped_at < ARRIVAL_WINDOW_S
-            )
-        if self._applications:
-            row |= row_of(Evidence, consumers_left_at=self._left_at)
-        if self._arrivals or self._backlog:
-            counts = self._replica.state.counts
-            retries = list(chain(*[arrivals.retries for arrivals in self._arrivals]))
-            waiting = [
-                max(item.annotations.retries, counts.get(item.position, 0))
-                for item in self._backlog
-                if item.due_at <= self._sampled_at
-            ]
-            origins = list(chain(*[arrivals.origins for arrivals in self._arrivals]))
-            row |= row_of(
-                Evidence,
-                arrivals=len(retries),
-                retried=len(retries) - retries.count(0),
-                max_retries=max(retries + waiting, default=0),
-                origins=dict(Counter(origins).most_common(MAX_NAMES)) if origins else {},
-            )
-        row = {name: value for name, value in row.items() if value}
-        return row | self._describe_backlog(round_age) if self._backlog else row
+    def describe(self, round_age: Callable[[float], float]) -> Evidence:
+        """Return the findings of the current samples."""
+        if not (self._framework or self._applications or self._arrivals or self._backlog):
+            return NO_EVIDENCE
+        counts = self._replica.state.counts
+        retries = [count for arrivals in self._arrivals for count in arrivals.retries]
+        waiting = [
+            max(item.annotations.retries, counts.get(item.position, 0))
+            for item in self._backlog
+            if item.due_at <= self._sampled_at
+        ]
+        origins = [origin for arrivals in self._arrivals for origin in arrivals.origins]
+        has_left = bool(self._applications and self._left_at)
+        evidence = Evidence(
+            framework=self._framework,
+            applications=self._applications,
+            consumers_left_at=self._left_at if has_left else None,
+            arrivals=len(retries),
+            retried=len(retries) - retries.count(0),
+            origins=dict(Counter(origins).most_common(MAX_NAMES)) if origins else {},
+            max_retries=max(retries + waiting, default=0),
+            lacks_copies=bool(self._dropped_at)
+            and self._replica.clock() / 1000 - self._dropped_at < ARRIVAL_WINDOW_S,
+        )
+        return self._add_backlog(evidence, round_age) if self._backlog else evidence
 
-    def _describe_backlog(self, round_age: Callable[[float], float]) -> Row:
+    def _add_backlog(self, evidence: Evidence, round_age: Callable[[float], float]) -> Evidence:
         state, now = self._replica.state, self._replica.clock() / 1000
         backlog = [
             message._replace(due_at=retry.due / 1000)
@@ -220,8 +220,8 @@ class EvidenceSampler:
         def age(since: float) -> float:
             return round_age(max(0.0, now - since))
 
-        return row_of(
-            Evidence,
+        return replace(
+            evidence,
             overdue_s=age(first.due_at) if is_scheduled else None,
             holds_only_scheduled=bool(held) and min(held) > now,
             expired_s=age(min(expiries)) if max(expiries) < MAX_EXPIRY_S else None,

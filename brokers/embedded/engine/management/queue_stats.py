@@ -11,22 +11,20 @@ import logging
 from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import asdict
+from dataclasses import replace
 from itertools import islice
-from operator import itemgetter
-from typing import Any, Final
+from operator import attrgetter, itemgetter
+from typing import Final, cast
 
 from brokers.embedded.engine.control.rows import (
-    EXPORTED_BOUNDS,
+    BucketCounts,
+    DiscardReason,
     Queue,
     QueueDeclaration,
     QueueState,
     QueueStorage,
     Replica,
     ReplicaRole,
-    Row,
-    queue_row,
-    row_of,
 )
 from brokers.embedded.engine.core.amqp.properties import TIMESTAMP, property_offset
 from brokers.embedded.engine.core.histograms import Measure
@@ -110,15 +108,13 @@ MAX_MEASURING_S = 0.01
 UTILIZATION_WEIGHT = 0.2
 """Weight of the newest sample in the moving average of consumer utilization."""
 COUNTER_NAMES = ("published", "delivered", "acked", "redelivered", "expired", "dead_lettered", "dropped")
-DEAD_LETTER_REASONS: Final = {
+DEAD_LETTER_REASONS: Final[Mapping[DiscardReason, SettleOutcome]] = {
     "rejected": SettleOutcome.REJECT,
     "expired": SettleOutcome.EXPIRE,
     "maxlen": SettleOutcome.DROP,
     "delivery_limit": SettleOutcome.LIMIT,
 }
 """The dead-letter counters, which follow those in ``COUNTER_NAMES``. Only the fastest-growing is reported."""
-EMPTY_ROW: Final = queue_row(asdict(Queue("", "")) | {"evidence": {}})
-"""The row of a queue for which no statistics are known."""
 
 Measurement = tuple[int, Measure, Buckets]
 """Values that a node has measured, with the Raft group ID of their queue."""
@@ -128,22 +124,20 @@ class _QueueStats:
     """The counters and samples of one queue that persist between refreshes of its statistics."""
 
     __slots__ = (
-        *(
-            "at",
-            "dead_letter_reason",
-            "evidence",
-            "histograms",
-            "log_growth",
-            "losses",
-            "message_counts",
-            "info",
-            "leader",
-            "oldest",
-            "rates",
-            "row",
-            "counted",
-            "utilisation",
-        ),
+        "at",
+        "counted",
+        "dead_letter_reason",
+        "evidence",
+        "histograms",
+        "info",
+        "leader",
+        "log_growth",
+        "losses",
+        "message_counts",
+        "oldest",
+        "rates",
+        "row",
+        "utilisation",
     )
 
     def __init__(self, leader: QueueLeader, replica: QueueReplica, now: float) -> None:
@@ -164,12 +158,12 @@ class _QueueStats:
         self.histograms = QueueHistograms()
         self.log_growth = LogGrowth()
         self.losses = RecentLosses()
-        self.dead_letter_reason: Any = None
+        self.dead_letter_reason: DiscardReason | None = None
         self.utilisation: float | None = None
         self.oldest: tuple[int, float, int | None] | None = None
         """The position, the publish time and the ``timestamp`` property of the oldest message."""
         self.info: QueueInfo | None = None
-        self.row: Row = {}
+        self.row: Queue | None = None
 
 
 class QueueRows(Component):
@@ -190,9 +184,9 @@ class QueueRows(Component):
         self._fenced: set[int] = set()
         self.has_backlog = False
         """True if the last refresh could not handle all queues that were due."""
-        self._histogram_totals: Row = {}
+        self._histogram_totals: Mapping[str, BucketCounts] = {}
 
-    def node_histograms(self) -> Row:
+    def node_histograms(self) -> Mapping[str, BucketCounts]:
         """Return the ``histograms`` of this node's row."""
         sizes = self._broker.counters.body_sizes()
         received = add_to_totals({}, "message_size", sizes.items())["message_size"]
@@ -229,9 +223,9 @@ class QueueRows(Component):
                 self._stats_of(replica, replica.leader, now).histograms.add(measure, buckets, now)
                 self._refresh_at[group] = now
 
-    def all(self) -> dict[int, Row]:
+    def all(self) -> dict[int, Queue]:
         """Return the cached statistics of each queue, by Raft group ID."""
-        return {group: stats.row for group, stats in self._stats.items() if stats.row}
+        return {group: stats.row for group, stats in self._stats.items() if stats.row is not None}
 
     def find_due(self) -> list[int]:
         """Return the queues whose statistics may have changed."""
@@ -255,22 +249,54 @@ class QueueRows(Component):
         """Return a few queues that have just changed."""
         return self._due_for_refresh(self._queues.stale_stats, MIN_QUICK_REFRESH_INTERVAL_S)[:ROWS_PER_STEP]
 
-    def policy_fields(self, info: QueueInfo) -> Row:
-        """Return the fields of a queue that depend on policies. Every node knows them, not only the leader."""
+    def leaderless_row(
+        self,
+        info: QueueInfo,
+        state: QueueState,
+        roles: Mapping[str, ReplicaRole],
+        fault: str | None,
+        last: Queue | None,
+    ) -> Queue:
+        """Return the statistics of a queue without a leader, with the ``last`` reported message counts or None.
+
+        ``roles`` has the role of the replica on each node.
+        """
+        policy, operator_policy = self._queues.policies_of(info.group)
+        row = Queue(
+            vhost=info.vhost,
+            name=info.name,
+            type=_type(info),
+            durable=info.durable,
+            exclusive=info.exclusive is not None,
+            auto_delete=info.auto_delete,
+            arguments=arguments_to_json(info.arguments),
+            group=info.group,
+            state=state,
+            replicas=tuple(Replica(node, role) for node, role in roles.items()),
+            messages=None,
+            ready=None,
+            unacked=None,
+            bytes=None,
+            policy=policy,
+            operator_policy=operator_policy,
+            fault=fault,
+            declaration=self._declaration(info),
+        )
+        return row if last is None else _add_last_report(row, last)
+
+    def _declaration(self, info: QueueInfo) -> QueueDeclaration:
         vhost = self._metadata.state.vhosts[info.vhost]
         policy, operator_policy = self._queues.policies_of(info.group)
         definition = merge_policies(
             vhost.policies.get(policy or ""), vhost.operator_policies.get(operator_policy or "")
         )
         settings = self._queues.settings(info.group)
-        declaration = row_of(
-            QueueDeclaration,
+        return QueueDeclaration(
             type=info.type,
             owner=info.exclusive,
             policy_definition=arguments_to_json(definition),
             delivery_limit=None if settings is None else settings.delivery_limit,
         )
-        return {"policy": policy, "operator_policy": operator_policy, "declaration": declaration}
 
     def _due_for_refresh(self, groups: Iterable[int], min_interval_s: float) -> list[int]:
         """Return the queues among ``groups`` whose statistics are at least ``min_interval_s`` old."""
@@ -288,11 +314,11 @@ class QueueRows(Component):
             return 0.0
         return -1.0 if replica is None or replica.leader is not stats.leader else stats.at
 
-    def build_rows(self, groups: Iterable[int]) -> tuple[list[Row], list[int]]:
+    def build_rows(self, groups: Iterable[int]) -> tuple[list[Queue], list[int]]:
         """Rebuild the statistics of ``groups``. Return the changed rows, and the groups that are no longer led."""
         now = self._scheduler.now()
         by_group, replicas = self._metadata.state.by_group, self._queues.replicas
-        changed: list[Row] = []
+        changed: list[Queue] = []
         gone: list[int] = []
         for group in groups:
             self._queues.stale_stats.discard(group)
@@ -314,7 +340,7 @@ class QueueRows(Component):
                     del self._refresh_at[group]
                 else:
                     self._refresh_at[group] = valid_until
-            if stats.row != before:
+            if stats.row is not None and stats.row != before:
                 changed.append(stats.row)
         return changed, gone
 
@@ -373,7 +399,7 @@ class QueueRows(Component):
             stats.evidence.on_rejections(self._metadata.state.vhosts[info.vhost])
         while leader.limits.discards:
             stats.losses.add(*leader.limits.discards.popitem(), now)
-        discarded: Any = stats.losses.report(now)
+        discarded = cast("dict[DiscardReason, int]", stats.losses.report(now))
         replicas = self._replicas(stats.log_growth, replica, now)
         dispatcher = leader.dispatcher
         stats.utilisation = _utilization(stats.utilisation, leader)
@@ -383,8 +409,7 @@ class QueueRows(Component):
         if unready.unmeasured and not leader.is_read_only and self._scheduler.now() < now + MAX_MEASURING_S:
             unready.measure()
         is_measuring = bool(unready.unmeasured) and not leader.is_read_only
-        storage: Any = row_of(
-            QueueStorage,
+        storage = QueueStorage(
             is_on_disk=isinstance(replica, DurableReplica),
             memory=replica.memory_bytes() + unready.sizes.memory_bytes(),
             ready_bytes=None if is_measuring else dispatcher.ready and dispatcher.ready_bytes,
@@ -398,14 +423,27 @@ class QueueRows(Component):
                 self._scheduler.now() < now + MAX_MEASURING_S,
             )
             next_sample_s = stats.evidence.update(vhost, info.name, oldest, has_time=has_time)
-        evidence: Any = stats.evidence.row(round_age)
+        percentiles = stats.histograms.summarize(now)
+        policy, operator_policy = self._queues.policies_of(info.group)
         # An idle leader does not run, so its state does not show that the lag limit has stopped it.
         is_held = self._is_site_held and self._queues.leaders.is_held(replica.group)
-        row = row_of(
-            Queue,
-            **_static_fields(info),
-            **self.policy_fields(info),
-            **stats.histograms.row_fields(now),
+        stats.row = Queue(
+            vhost=info.vhost,
+            name=info.name,
+            type=_type(info),
+            durable=info.durable,
+            exclusive=info.exclusive is not None,
+            auto_delete=info.auto_delete,
+            arguments=arguments_to_json(info.arguments),
+            group=info.group,
+            policy=policy,
+            operator_policy=operator_policy,
+            declaration=self._declaration(info),
+            time_in_queue=percentiles.get("time_in_queue"),
+            processing_time=percentiles.get("processing_time"),
+            confirm_latency=percentiles.get("confirm_latency"),
+            message_size=percentiles.get("message_size"),
+            histograms=stats.histograms.totals,
             dead_letter_exchange=settings.dead_letter_exchange,
             dead_letter_key=settings.dead_letter_key,
             blocked_targets=leader.limits.forwarding.blocked_names,
@@ -447,19 +485,18 @@ class QueueRows(Component):
             oldest_age=oldest,
             last_failover=replica.failover,
             gate=gate_row(leader.gate),
-            evidence=evidence,
+            evidence=stats.evidence.describe(round_age),
         )
-        stats.row = queue_row(row)
         if (
             is_measuring
             or stats.utilisation not in (None, 0.0, 1.0)
-            or any(replica["lag"] for replica in replicas)
+            or any(replica.lag for replica in replicas)
         ):
             return now
         lifetimes = [seconds for seconds in (stats.rates.valid_for_s, next_sample_s) if seconds is not None]
         if stats.histograms.pending_since is not None or discarded:
             lifetimes.append(SUMMARY_INTERVAL_S)
-        if any(row[measure] for measure in EXPORTED_BOUNDS) or leader.gate.breaker is not None:
+        if percentiles or leader.gate.breaker is not None:
             lifetimes.append(DECAY_INTERVAL_S)
         if stats.oldest is not None:
             age_s = max(0.0, replica.clock() / 1000 - stats.oldest[1])
@@ -472,9 +509,9 @@ class QueueRows(Component):
             lifetimes.append(DECAY_INTERVAL_S)  # The oldest message is being repaired.
         return now + min(lifetimes) if lifetimes else None
 
-    def _replicas(self, log_growth: LogGrowth, replica: QueueReplica, now: float) -> tuple[Any, ...]:
+    def _replicas(self, log_growth: LogGrowth, replica: QueueReplica, now: float) -> tuple[Replica, ...]:
         name = self._directory.node_name
-        rows = [_replica(self._local.me.name, "leader", 0, 0, 0.0)]
+        rows = [Replica(self._local.me.name, "leader", 0, 0, 0.0)]
         if isinstance(replica, DurableReplica):
             status = self._replication.multi.status(replica.group)
             log_growth.record(replica.state.applied, replica.logged_bytes, now)
@@ -485,7 +522,7 @@ class QueueRows(Component):
                     role = "fenced"
                 size, seconds = log_growth.lag(follower.match, now) if follower.lag else (0, 0.0)
                 rows.append(
-                    _replica(
+                    Replica(
                         name(follower.node),
                         role if follower.reachable else "down",
                         follower.lag,
@@ -493,7 +530,7 @@ class QueueRows(Component):
                         None if seconds is None else round_age(seconds),
                     )
                 )
-        return tuple(sorted(rows, key=lambda row: str(row["node"])))
+        return tuple(sorted(rows, key=attrgetter("node")))
 
     def _oldest_age(self, stats: _QueueStats, replica: QueueReplica) -> float | None:
         state = replica.state
@@ -546,57 +583,30 @@ def _utilization(before: float | None, leader: QueueLeader) -> float | None:
     return now if abs(after - now) < 0.01 else after
 
 
-def _replica(
-    node: str,
-    role: ReplicaRole,
-    lag: int | None = None,
-    size: int | None = None,
-    seconds: float | None = None,
-) -> Any:
-    return row_of(Replica, node=node, role=role, lag=lag, lag_bytes=size, lag_seconds=seconds)
-
-
-def _static_fields(info: QueueInfo) -> Row:
-    """Return the fields of a queue that never change."""
-    return row_of(
-        Queue,
-        vhost=info.vhost,
-        name=info.name,
-        group=info.group,
-        durable=info.durable,
-        exclusive=info.exclusive is not None,
-        auto_delete=info.auto_delete,
-        type=_type(info),
-        arguments=arguments_to_json(info.arguments),
-    )
-
-
-def leaderless_row(
-    info: QueueInfo,
-    state: QueueState,
-    replicas: Mapping[str, ReplicaRole],
-    fault: str | None,
-    last: Row | None,
-) -> Row:
-    """Return the statistics of a queue without a leader, with the ``last`` reported message counts or None.
-
-    ``replicas`` maps node names to roles.
-    """
-    current = row_of(
-        Queue,
-        **_static_fields(info),
-        leader=None,
-        state=state,
-        waiting_for=None,
-        fault=fault,
-        replicas=tuple(_replica(node, role) for node, role in replicas.items()),
-        consumers=0,
-        consumer_utilisation=None,
-        oldest_age=None,
-        evidence=EMPTY_ROW["evidence"],
-        **QueueHistograms().row_fields(0.0),
-    )
+def _add_last_report(row: Queue, last: Queue) -> Queue:
+    """Add the fields of the ``last`` leader's report that are still informative. Measurements stay unknown."""
     # Messages may have arrived after the last report, so a count of 0 is no longer known.
-    if last is None or not last["messages"]:
-        current |= dict.fromkeys(("messages", "ready", "unacked", "bytes"))
-    return {**EMPTY_ROW, **(last or {}), **current, "rates": EMPTY_ROW["rates"]}
+    counted = last if last.messages else row
+    return replace(
+        row,
+        messages=counted.messages,
+        ready=counted.ready,
+        unacked=counted.unacked,
+        bytes=counted.bytes,
+        term=last.term,
+        last_failover=last.last_failover,
+        counts=last.counts,
+        gets=last.gets,
+        storage=last.storage,
+        dead_letter_reason=last.dead_letter_reason,
+        discarded=last.discarded,
+        dead_letter_exchange=last.dead_letter_exchange,
+        dead_letter_key=last.dead_letter_key,
+        blocked_targets=last.blocked_targets,
+        holds_unroutable=last.holds_unroutable,
+        max_length=last.max_length,
+        max_bytes=last.max_bytes,
+        message_ttl=last.message_ttl,
+        group_header=last.group_header,
+        gate=last.gate,
+    )

@@ -14,7 +14,7 @@ from brokers.embedded.engine.control.protocol import (
     conflict,
     outcome_unknown,
 )
-from brokers.embedded.engine.control.rows import Row, parse_row
+from brokers.embedded.engine.control.rows import Queue, Row
 from brokers.embedded.engine.core.metadata.state import MetadataState
 from brokers.embedded.engine.core.metadata.topology import DELAY_QUEUE
 from brokers.embedded.engine.core.queue.arguments import STREAM, VALID_RATES_TEXT, parse_rate
@@ -37,12 +37,12 @@ class TrafficControlApi(ManagementApi):
         super().__init__(cluster, messaging)
         self._view = view
 
-    async def do_pause_queue(self, command: api.PauseQueue, queue: LeaderQueue) -> Row:
+    async def do_pause_queue(self, command: api.PauseQueue, queue: LeaderQueue) -> Queue:
         now = self._queues.clock()
         self._require_gate(queue).pause(now, *parse_pause(command, now))
         return await self._commit(queue)
 
-    async def do_resume_queue(self, command: api.ResumeQueue, queue: LeaderQueue) -> Row:
+    async def do_resume_queue(self, command: api.ResumeQueue, queue: LeaderQueue) -> Queue:
         gate, rate = self._require_gate(queue), _validate_rate(command.rate, "rate")
         rate_until = _to_deadline_ms(command.duration, self._queues.clock())
         if rate is None and rate_until is not None:
@@ -55,14 +55,14 @@ class TrafficControlApi(ManagementApi):
         gate.resume(rate, rate_until)
         return await self._commit(queue)
 
-    async def do_reset_breaker(self, command: api.ResetBreaker, queue: LeaderQueue) -> Row:
+    async def do_reset_breaker(self, command: api.ResetBreaker, queue: LeaderQueue) -> Queue:
         gate = self._require_gate(queue)
         if queue.leader.limits.settings.gate.breaker is None:
             raise conflict(f"queue {queue.info.name!r} has no circuit breaker; set 'breaker-threshold' first")
         gate.close_breaker()
         return await self._commit(queue)
 
-    async def do_restore_pause(self, command: api.RestorePause) -> Row:
+    async def do_restore_pause(self, command: api.RestorePause) -> Queue:
         deadline = self._scheduler.now() + COMMIT_TIMEOUT_S
         while True:
             try:
@@ -79,7 +79,7 @@ class TrafficControlApi(ManagementApi):
             )
         return queue.leader.gate
 
-    async def _commit(self, queue: LeaderQueue) -> Row:
+    async def _commit(self, queue: LeaderQueue) -> Queue:
         """Wait until the gate's latest change is committed, after which every later leader honors it."""
         info, replica, leader = queue
         revision, deadline = leader.gate.revision, self._scheduler.now() + COMMIT_TIMEOUT_S
@@ -117,13 +117,13 @@ def add_pauses(
     return definitions
 
 
-def _reported_record(row: Row | None) -> GateRecord:
+def _reported_record(row: Queue | None) -> GateRecord:
     """Rebuild a queue's pause state from its leader's statistics, for a queue with no replica on this node."""
     if row is None:
         return OPEN_GATE
-    gate = parse_row(DeliveryGate, row.get("gate") or {})
+    gate = row.gate or DeliveryGate()
     if gate.paused != "operator":
-        return GateRecord(was_resumed=gate.paused is None and bool(row["leader"]))
+        return GateRecord(was_resumed=gate.paused is None and bool(row.leader))
     return GateRecord(
         paused_at=round(1000 * (gate.paused_at or 0)),
         paused_until=None if gate.paused_until is None else round(1000 * gate.paused_until),

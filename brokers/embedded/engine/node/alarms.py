@@ -12,8 +12,9 @@ import gc
 import logging
 import os
 from collections import deque
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
+from brokers.embedded.engine.control.rows import Node
 from brokers.embedded.engine.node.cluster.peers import REPLY
 from brokers.embedded.engine.node.resource_limits import ResourceLimits
 from brokers.embedded.engine.node.scheduler import Phase
@@ -126,10 +127,11 @@ class Alarms:
     def _record_loop_delay(self) -> None:
         self.delay += 0.05 * (max(0.0, self._scheduler.tick_delay) - self.delay)
 
-    def on_peer_report(self, node: int, row: dict[str, Any]) -> None:
+    def on_peer_report(self, node: int, status: Node) -> None:
         """Record a peer's alarms and free disk space. An alarm on any node blocks publishers on all nodes."""
-        self._peer_alarms[node] = frozenset(row["alarms"])
-        self._disk_headroom[node] = row["disk_free"] - DISK_RESERVE_FRACTION * row["disk_limit"]
+        self._peer_alarms[node] = frozenset(status.alarms)
+        if status.disk_free is not None and status.disk_limit is not None:
+            self._disk_headroom[node] = status.disk_free - DISK_RESERVE_FRACTION * status.disk_limit
         self.tick()
 
     def tick(self) -> None:

@@ -6,6 +6,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from dataclasses import dataclass, field
 from itertools import accumulate
 from math import inf
+from operator import attrgetter
 from typing import ClassVar, Final, Generic, Literal, TypeVar
 
 from prometheus_client.exposition import choose_encoder
@@ -13,6 +14,7 @@ from prometheus_client.metrics_core import Metric
 from prometheus_client.utils import floatToGoString
 
 from brokers.embedded.engine.control.rows import BucketCounts
+from brokers.embedded.engine.control.statistics import PrometheusMetric
 
 T = TypeVar("T")
 T_contra = TypeVar("T_contra", contravariant=True)
@@ -39,6 +41,8 @@ class ExportedMetric(Generic[T_contra]):
     type: Literal["gauge", "counter"] = GAUGE
     labels: Labels = field(default_factory=dict)
     """Constant labels, added to the labels of each object."""
+    prefix: str | None = None
+    """Replaces the prefix that the endpoint gives to RabbitMQ's metrics."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -52,6 +56,22 @@ class ExportedHistogram(Generic[T_contra]):
     bounds: Sequence[float]
 
 
+def export_statistic(field_name: str, declared: PrometheusMetric) -> ExportedMetric[object]:
+    """Return the metric that a ``Statistic`` declares for the field ``field_name`` of a row."""
+    is_own = declared.name.startswith(CONSOLE_PREFIX)
+    if not (is_own or declared.name.startswith(RABBITMQ_PREFIX)):
+        raise ValueError(
+            f"the metric {declared.name!r} must start with {RABBITMQ_PREFIX} or {CONSOLE_PREFIX}"
+        )
+    return ExportedMetric(
+        name=declared.name.removeprefix(CONSOLE_PREFIX if is_own else RABBITMQ_PREFIX),
+        help=declared.help,
+        value=attrgetter(field_name),
+        type=COUNTER if declared.name.endswith("_total") else GAUGE,
+        prefix=CONSOLE_PREFIX if is_own else None,
+    )
+
+
 def aggregate(
     metric: ExportedMetric[T], combine: Callable[[list[float]], float], *, empty: float | None = None
 ) -> ExportedMetric[Collection[T]]:
@@ -61,7 +81,7 @@ def aggregate(
         known = [value for value in map(metric.value, objects) if value is not None]
         return combine(known) if known else None if objects else empty
 
-    return ExportedMetric(metric.name, metric.help, value, metric.type, metric.labels)
+    return ExportedMetric(metric.name, metric.help, value, metric.type, metric.labels, metric.prefix)
 
 
 class Exposition:
@@ -76,7 +96,11 @@ class Exposition:
             for metric in metrics:
                 if (value := metric.value(obj)) is not None:
                     self.add_sample(
-                        prefix + metric.name, metric.help, value, {**labels, **metric.labels}, metric.type
+                        (metric.prefix or prefix) + metric.name,
+                        metric.help,
+                        value,
+                        {**labels, **metric.labels},
+                        metric.type,
                     )
 
     def add_histograms(

@@ -4,16 +4,29 @@ from __future__ import annotations
 
 import time
 from collections.abc import Mapping
-from typing import Final
+from typing import Final, NamedTuple
 
 from brokers.embedded.engine.control.rows import Queue
-from brokers.embedded.http_api.prometheus.exposition import COUNTER, ExportedMetric
+from brokers.embedded.engine.control.statistics import list_statistics
+from brokers.embedded.http_api.prometheus.exposition import COUNTER, ExportedMetric, export_statistic
 
 QueueMetric = ExportedMetric[Queue]
 
+
+class _Declared(NamedTuple):
+    """The metric of a ``Statistic``."""
+
+    metric: QueueMetric
+    families: tuple[str, ...]
+    is_summed: bool
+
+
 QUEUE_COUNT: Final = QueueMetric("queues", "Queues", lambda queue: 1)
-_CONSUMERS: Final = QueueMetric("queue_consumers", "Consumers of the queue", lambda queue: queue.consumers)
-_BYTES: Final = QueueMetric("queue_messages_bytes", "Total size of message bodies", lambda queue: queue.bytes)
+_DECLARED: Final = [
+    _Declared(export_statistic(name, metric), metric.families, is_summed=statistic.total == "sum")
+    for name, statistic in list_statistics(Queue).items()
+    for metric in statistic.prometheus
+]
 
 
 def _head_timestamp(queue: Queue) -> float | None:
@@ -47,46 +60,29 @@ _STORAGE: Final = (
     _location_metric("unacked_ram", "Unacknowledged messages that are only in memory", "unacked"),
 )
 
-QUEUE_FAMILIES: Final[Mapping[str, tuple[QueueMetric, ...]]] = {
-    "queue_coarse_metrics": (
-        QueueMetric("queue_messages_ready", "Messages ready to be delivered", lambda queue: queue.ready),
-        QueueMetric(
-            "queue_messages_unacked",
-            "Messages delivered but not yet acknowledged",
-            lambda queue: queue.unacked,
-        ),
-        QueueMetric("queue_messages", "Ready and unacknowledged messages", lambda queue: queue.messages),
-    ),
-    "queue_consumer_count": (_CONSUMERS,),
+_RAFT_TERM: Final = QueueMetric(
+    "raft_term_total", "Raft term of the queue", lambda queue: queue.term or None, COUNTER
+)
+_COMPUTED_FAMILIES: Final[Mapping[str, tuple[QueueMetric, ...]]] = {
+    "queue_coarse_metrics": (),
+    "queue_consumer_count": (),
     "queue_metrics": (
-        _CONSUMERS,
-        QueueMetric(
-            "queue_consumer_utilisation",
-            "Fraction of time in which the queue can deliver to consumers immediately",
-            lambda queue: queue.consumer_utilisation,
-        ),
-        QueueMetric(
-            "queue_consumer_capacity",
-            "Same as consumer utilization",
-            lambda queue: queue.consumer_utilisation,
-        ),
-        _BYTES,
         *_STORAGE,
         QueueMetric("queue_head_message_timestamp", "Unix timestamp of the oldest message", _head_timestamp),
     ),
-    "ra_metrics": (
-        QueueMetric("raft_term_total", "Raft term of the queue", lambda queue: queue.term or None, COUNTER),
-    ),
+    "ra_metrics": (_RAFT_TERM,),
+}
+
+QUEUE_FAMILIES: Final[Mapping[str, tuple[QueueMetric, ...]]] = {
+    family: (*(declared.metric for declared in _DECLARED if family in declared.families), *computed)
+    for family, computed in _COMPUTED_FAMILIES.items()
 }
 """The queue metrics, by the family name that ``/metrics/detailed?family=`` accepts."""
 
-
 AGGREGATED_METRICS: Final = (
     QUEUE_COUNT,
-    *QUEUE_FAMILIES["queue_coarse_metrics"],
-    _CONSUMERS,
-    *QUEUE_FAMILIES["ra_metrics"],
-    _BYTES,
+    *(declared.metric for declared in _DECLARED if declared.is_summed),
+    _RAFT_TERM,
     *_STORAGE,
 )
 """The metrics that the aggregated endpoint exports as sums per leader node."""

@@ -20,8 +20,6 @@ from brokers.embedded.engine.control.rows import (
     Connection,
     Node,
     Queue,
-    application_queues,
-    parse_row,
 )
 from brokers.embedded.engine.control.traffic_rows import exchange_statistics
 from brokers.embedded.http_api.gateway import Gateway
@@ -82,19 +80,17 @@ class NodeExporter(Exporter):
 
     def __init__(self, exposition: Exposition, gateway: Gateway, vhosts: Collection[str] = ()) -> None:
         snapshot = gateway.snapshot()
-        super().__init__(exposition, snapshot["cluster"]["name"], snapshot["cluster"]["id"])
+        super().__init__(exposition, snapshot.cluster["name"], snapshot.cluster["id"])
         self._gateway = gateway
         self._names = gateway.names
         self._vhosts = vhosts
-        nodes = {row["name"]: parse_row(Node, row) for row in snapshot["nodes"]}
+        nodes = {node.name: node for node in snapshot.nodes}
         self._node = nodes.pop(gateway.node)
         self._peers = [peer for peer in nodes.values() if not peer.joining]
-        self._led_queues = [
-            Queue.from_row(row) for row in application_queues(snapshot) if row["leader"] == gateway.node
-        ]
+        queues = snapshot.application_queues
+        self._led_queues = [queue for queue in queues if queue.leader == gateway.node]
         self._has_uncounted_queues = not self._node.running or any(
-            row["leader"] is None and (row["state"] != "electing" or not self._led_queues)
-            for row in application_queues(snapshot)
+            queue.leader is None and (queue.state != "electing" or not self._led_queues) for queue in queues
         )
 
     def add_aggregated(self) -> None:

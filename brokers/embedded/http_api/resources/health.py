@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import time
+from collections.abc import Sequence
 from datetime import UTC, datetime
 from http import HTTPStatus
 from typing import Any, Final
@@ -11,14 +12,15 @@ from typing import Any, Final
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.overview_rows import Listener
 from brokers.embedded.engine.control.protocol import ControlError
-from brokers.embedded.engine.control.rows import Node, Row, parse_row
+from brokers.embedded.engine.control.quorum import PlannedStop
+from brokers.embedded.engine.control.rows import Node, Queue
 from brokers.embedded.engine.control.waits import SITE_HELD
 from brokers.embedded.http_api.errors import bad_request
 from brokers.embedded.http_api.gateway import Gateway
 from brokers.embedded.http_api.listing import filter_by_pattern
 from brokers.embedded.http_api.messages import Request, Response
 from brokers.embedded.http_api.node_documents import find_node, listeners_of
-from brokers.embedded.http_api.queue_documents import declaration, replicated_queues, voters
+from brokers.embedded.http_api.queue_documents import replicated_queues
 from brokers.embedded.http_api.rabbitmq_terms import DAYS_PER_UNIT, PROTOCOL_ALIASES
 from brokers.embedded.http_api.routing import Routes
 
@@ -42,10 +44,10 @@ def _failed(reason: str, **fields: object) -> Response:
 @routes.add("GET", "health/checks/alarms")
 def check_alarms(request: Request) -> Response:
     """Check that no node has a resource alarm or waits for the standby. Probes use the checks of a single node."""
-    nodes = request.cluster.call(api.GetOverview())["nodes"]
-    if any(node.get("awaits_standby") for node in nodes) and not any(node["alarms"] for node in nodes):
+    nodes = request.cluster.call(api.GetOverview()).nodes
+    if any(node.awaits_standby for node in nodes) and not any(node.alarms for node in nodes):
         return _failed(SITE_HELD, alarms=[])
-    if not any(node["alarms"] for node in nodes):
+    if not any(node.alarms for node in nodes):
         request.cluster.require_majority()
     return _check_alarms(nodes, "in the cluster")
 
@@ -58,8 +60,8 @@ def check_local_alarms(request: Request) -> Response:
     )
 
 
-def _check_alarms(nodes: list[Row], scope: str) -> Response:
-    alarms = [{"node": node["name"], "resource": resource} for node in nodes for resource in node["alarms"]]
+def _check_alarms(nodes: Sequence[Node], scope: str) -> Response:
+    alarms = [{"node": node.name, "resource": resource} for node in nodes for resource in node.alarms]
     return _failed(f"There are alarms in effect {scope}", alarms=alarms) if alarms else _passed()
 
 
@@ -67,7 +69,7 @@ def _check_alarms(nodes: list[Row], scope: str) -> Response:
 
 
 def _listeners(request: Request) -> list[Listener]:
-    return listeners_of(request.cluster, request.cluster.call(api.GetOverview())["local"])
+    return listeners_of(request.cluster, request.cluster.call(api.GetOverview()).local)
 
 
 @routes.add("GET", "health/checks/port-listener/{port}")
@@ -119,16 +121,16 @@ def check_certificates(request: Request, within: str, unit: str) -> Response:
 
 def _unavailable_reason(overview: api.Overview, name: str) -> str | None:
     """Return the reason why a node cannot serve clients, or None if it can."""
-    node = parse_row(Node, find_node(overview, name))
+    node = find_node(overview, name)
     if not node.running:
         return f"{name} is {node.state}"
-    if node.isolated or overview["metadata"]["state"] == "no-quorum":
+    if node.isolated or overview.metadata.state == "no-quorum":
         return f"{name} cannot reach a majority of the cluster's nodes"
     return None
 
 
 def _service_problem(overview: api.Overview, name: str) -> str | None:
-    is_draining = find_node(overview, name)["state"] == "draining"
+    is_draining = find_node(overview, name).state == "draining"
     return _unavailable_reason(overview, name) or (
         f"{name} is in maintenance mode or shutting down" if is_draining else None
     )
@@ -148,7 +150,7 @@ def check_connection_limit(request: Request) -> Response:
 
 
 def _check_connection_limit(overview: api.Overview, name: str) -> Response:
-    connections, limit = find_node(overview, name)["connections"] or 0, overview["local"].connections_limit
+    connections, limit = find_node(overview, name).connections or 0, overview.local.connections_limit
     if connections >= limit:
         return _failed("node connection limit is reached", connections=connections, limit=limit)
     return _passed()
@@ -160,7 +162,7 @@ def check_ready(request: Request) -> Response:
     overview, name = request.cluster.call(api.GetOverview()), request.cluster.node
     if (problem := _service_problem(overview, name)) is not None:
         return _failed(problem)
-    if not any(listener.protocol.startswith("amqp") for listener in overview["local"].listeners):
+    if not any(listener.protocol.startswith("amqp") for listener in overview.local.listeners):
         return _failed(f"{name} has no active AMQP listener")
     return _check_connection_limit(overview, name)
 
@@ -181,7 +183,7 @@ def check_vhosts(request: Request) -> Response:
     overview = request.cluster.call(api.GetOverview())
     if _unavailable_reason(overview, request.cluster.node) is None:
         return _passed()
-    down = sorted(filter(request.user.can_monitor, overview["exchanges"]))
+    down = sorted(filter(request.user.can_monitor, overview.exchanges))
     return _failed("Some virtual hosts are down", **{"virtual-hosts": down})
 
 
@@ -189,9 +191,9 @@ def check_vhosts(request: Request) -> Response:
 def check_metadata_store(request: Request) -> Response:
     """Check that the metadata store is available."""
     overview = request.cluster.call(api.GetOverview())
-    if find_node(overview, request.cluster.node)["state"] == "starting":
+    if find_node(overview, request.cluster.node).state == "starting":
         return _failed("Metadata store has not yet been initialized: the node is starting")
-    if overview["metadata"]["state"] == "no-quorum":
+    if overview.metadata.state == "no-quorum":
         return _failed("Metadata store is unavailable: a majority of its replicas is unreachable")
     return _passed()
 
@@ -199,7 +201,7 @@ def check_metadata_store(request: Request) -> Response:
 @routes.add("GET", "health/checks/metadata-store/initialized/with-data")
 def check_metadata(request: Request) -> Response:
     """Check that the metadata store is available and holds data."""
-    if not request.cluster.call(api.GetOverview())["exchanges"]:
+    if not request.cluster.call(api.GetOverview()).exchanges:
         return _failed("Metadata store has not yet been initialized: it contains no virtual host")
     return check_metadata_store(request)
 
@@ -212,8 +214,8 @@ def check_node(request: Request, name: str | None = None) -> Response:
     name = request.cluster.names.internal(name or request.cluster.node)
     if (problem := _unavailable_reason(overview, name)) is not None:
         return _failed(problem)
-    if groups := find_node(overview, name).get("data_loss"):
-        damaged = [row for row in request.cluster.snapshot()["queues"] if str(row["group"]) in groups]
+    if groups := find_node(overview, name).data_loss:
+        damaged = [row for row in request.cluster.snapshot().queues if str(row.group) in groups]
         return _failed(f"{name} has lost data on a damaged disk", queues=_queue_references(request, damaged))
     return _check_alarms([find_node(overview, name)], "on the node")
 
@@ -221,41 +223,32 @@ def check_node(request: Request, name: str | None = None) -> Response:
 # -- replicated queues --------------------------------------------------------------------------------
 
 
-def _queue_references(request: Request, rows: list[Row]) -> list[dict[str, Any]]:
+def _queue_references(request: Request, rows: list[Queue]) -> list[dict[str, Any]]:
     return [
         {
-            "name": row["name"],
-            "readable_name": f"queue '{row['name']}' in vhost '{row['vhost']}'",
-            "virtual_host": row["vhost"],
-            "type": declaration(row)["type"],
+            "name": row.name,
+            "readable_name": f"queue '{row.name}' in vhost '{row.vhost}'",
+            "virtual_host": row.vhost,
+            "type": row.declared_type,
         }
         for row in rows
-        if request.user.can_monitor(row["vhost"])
+        if request.user.can_monitor(row.vhost)
     ]
-
-
-def _is_critical(node: str, members: list[str], online: list[str], leader: str | None) -> bool:
-    return node in online and (leader is None or len(online) - 1 <= len(members) // 2)
 
 
 @routes.add("GET", "health/checks/node-is-quorum-critical")
 def check_quorum_critical(request: Request) -> Response:
     """Check that no queue would lose its quorum if this node stopped."""
-    snapshot, name = request.cluster.snapshot(), request.cluster.node
-    if len(snapshot["nodes"]) == 1:
+    snapshot = request.cluster.snapshot()
+    if len(snapshot.nodes) == 1:
         return _passed(reason="single node cluster")
-    if critical := [
-        row for row in replicated_queues(snapshot) if _is_critical(name, *voters(row), row["leader"])
-    ]:
+    stop = PlannedStop(snapshot.nodes, [request.cluster.node])
+    if critical := list(filter(stop.is_critical_for_queue, snapshot.application_queues)):
         return _failed(
             "There are quorum queues that would lose their quorum if the target node is shut down",
             queues=_queue_references(request, critical),
         )
-    members = snapshot["metadata"]["voters"]
-    online = [
-        node["name"] for node in snapshot["nodes"] if node["name"] in members and node["state"] != "down"
-    ]
-    if _is_critical(name, members, online, snapshot["metadata"]["leader"]):
+    if snapshot.metadata.needs(stop):
         return _failed("The metadata store would lose its quorum if the target node is shut down", queues=[])
     request.cluster.require_majority()
     return _passed()
@@ -270,10 +263,10 @@ def check_leaders(request: Request, vhost: str | None = None, pattern: str = "")
     leaderless = [
         row
         for row in replicated_queues(request.cluster.snapshot())
-        if row["leader"] is None and vhost in (None, row["vhost"])
+        if row.leader is None and vhost in (None, row.vhost)
     ]
     if pattern:
-        leaderless = filter_by_pattern(leaderless, pattern)
+        leaderless = filter_by_pattern(leaderless, pattern, lambda queue: queue.name)
     if leaderless:
         return _failed(
             "Detected quorum queues without an elected leader", queues=_queue_references(request, leaderless)

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from brokers.embedded.engine import RABBITMQ_VERSION
 from brokers.embedded.engine.control import api
-from brokers.embedded.engine.control.rows import Node, Row, parse_row
+from brokers.embedded.engine.control.rows import Node
 from brokers.embedded.engine.core.amqp.constants import ALL_MECHANISMS
 from brokers.embedded.engine.plugins import BUILT_IN_PLUGINS, active_plugins
 from brokers.embedded.http_api.listing import item_response, list_response
@@ -39,31 +39,25 @@ _PROPERTIES: Final = {
     "sockets_total": 0,
 }
 _UNUSED_MEMORY_CATEGORIES: Final = (
-    *(
-        "allocated_unused",
-        "atom",
-        "binary",
-        "code",
-        "connection_channels",
-        "connection_other",
-        "metadata_store",
-    ),
-    *(
-        "metadata_store_ets",
-        "metrics",
-        "mgmt_db",
-        "mnesia",
-        "msg_index",
-        "other_ets",
-        "other_proc",
-        "plugins",
-    ),
-    *(
-        "quorum_queue_dlx_procs",
-        "reserved_unallocated",
-        "stream_queue_coordinator_procs",
-        "stream_queue_procs",
-    ),
+    "allocated_unused",
+    "atom",
+    "binary",
+    "code",
+    "connection_channels",
+    "connection_other",
+    "metadata_store",
+    "metadata_store_ets",
+    "metrics",
+    "mgmt_db",
+    "mnesia",
+    "msg_index",
+    "other_ets",
+    "other_proc",
+    "plugins",
+    "quorum_queue_dlx_procs",
+    "reserved_unallocated",
+    "stream_queue_coordinator_procs",
+    "stream_queue_procs",
     "stream_queue_replica_reader_procs",
 )
 """Parts of the Erlang runtime, to which no memory is attributed. Typed clients require them."""
@@ -72,7 +66,7 @@ _UNUSED_MEMORY_CATEGORIES: Final = (
 @routes.add("GET", "nodes", "monitoring")
 def list_nodes(request: Request) -> Response:
     """List the nodes."""
-    return list_response(request, _documents(request, request.cluster.call(api.GetOverview())["nodes"]))
+    return list_response(request, _documents(request, request.cluster.call(api.GetOverview()).nodes))
 
 
 @routes.add("GET", "nodes/{name}", "monitoring")
@@ -108,7 +102,7 @@ def get_relative_memory(request: Request, name: str) -> Response:
 
 def _is_up(request: Request, name: str) -> bool:
     name = request.cluster.names.internal(name)
-    return bool(find_node(request.cluster.call(api.GetOverview()), name)["state"] != "down")
+    return find_node(request.cluster.call(api.GetOverview()), name).state != "down"
 
 
 def _memory(request: Request, name: str) -> dict[str, Any]:
@@ -122,13 +116,12 @@ def _memory(request: Request, name: str) -> dict[str, Any]:
     }
 
 
-def _documents(request: Request, rows: list[Row]) -> list[dict[str, Any]]:
+def _documents(request: Request, nodes: Sequence[Node]) -> list[dict[str, Any]]:
     cluster = request.cluster
     details = {row.node: row for row in cluster.call(api.ListNodeDetails())}
     traffic = {row.node: row for row in cluster.call(api.GetTraffic())}
     documents = []
-    for row in rows:
-        node = parse_row(Node, row)
+    for node in nodes:
         document = {
             "name": cluster.names.public(node.name),
             "type": "disc",

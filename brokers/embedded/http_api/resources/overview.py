@@ -8,6 +8,7 @@ from typing import Any, Final
 from brokers.embedded.engine import PRODUCT_FIELDS, RABBITMQ_VERSION
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.overview_rows import Traffic
+from brokers.embedded.engine.control.rows import ConnectionDetails
 from brokers.embedded.http_api.client_documents import fetch_clients
 from brokers.embedded.http_api.cluster_cache import MAX_SAMPLES, SAMPLE_INTERVAL_S
 from brokers.embedded.http_api.listing import item_response
@@ -38,18 +39,18 @@ def get_overview(request: Request) -> Response:
     """Return the versions, totals, message rates and listeners of the cluster."""
     cluster = request.cluster
     overview = cluster.call(api.GetOverview())
-    vhosts = set(filter(request.user.can_monitor, overview["exchanges"]))
-    queues = [row for row in cluster.snapshot()["queues"] if row["vhost"] in vhosts]
+    vhosts = set(filter(request.user.can_monitor, overview.exchanges))
+    queues = [row for row in cluster.snapshot().queues if row.vhost in vhosts]
     traffic = cluster.call(api.GetTraffic())
     document: dict[str, Any] = {
         **_PROPERTIES,
-        "cluster_name": overview["cluster"]["name"],
-        "default_queue_type": overview["default_queue_type"],
+        "cluster_name": overview.cluster["name"],
+        "default_queue_type": overview.default_queue_type,
         "disable_stats": request.flag("disable_stats"),
         "enable_queue_totals": request.flag("enable_queue_totals"),
         "object_totals": {
             **_client_totals(request, traffic, vhosts),
-            "exchanges": sum(overview["exchanges"][name] for name in vhosts),
+            "exchanges": sum(overview.exchanges[name] for name in vhosts),
             "queues": len(queues),
         },
     }
@@ -72,10 +73,11 @@ def _client_totals(request: Request, traffic: list[Traffic], vhosts: Collection[
     if not request.user.has_tag("monitoring"):
         own = fetch_clients(
             request.cluster,
-            api.ListClientDetails("connections", user=request.user.name),
+            ConnectionDetails,
+            user=request.user.name,
             needs_all_nodes=False,
         )
-        totals |= {"connections": len(own), "channels": sum(row["channels"] for row in own)}
+        totals |= {"connections": len(own), "channels": sum(row.channels or 0 for row in own)}
     return totals
 
 

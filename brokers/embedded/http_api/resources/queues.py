@@ -9,13 +9,13 @@ from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.mqtt_rows import MqttSession
 from brokers.embedded.engine.control.protocol import NOT_FOUND, ControlError
 from brokers.embedded.engine.control.rabbitmq_sessions import SESSION_QUEUE
-from brokers.embedded.engine.control.rows import Row, application_queues
-from brokers.embedded.http_api.client_documents import connection_details, consumer_document, fetch_clients
+from brokers.embedded.engine.control.rows import ConnectionDetails, ConsumerDetails, Queue
+from brokers.embedded.http_api.client_documents import consumer_document, fetch_clients
 from brokers.embedded.http_api.errors import bad_request
 from brokers.embedded.http_api.listing import item_response, list_response
 from brokers.embedded.http_api.messages import Request, Response
-from brokers.embedded.http_api.queue_documents import declaration, fetch_queue, queue_document, queue_totals
-from brokers.embedded.http_api.rabbitmq_terms import replica_status
+from brokers.embedded.http_api.projection import connection_details, replica_status
+from brokers.embedded.http_api.queue_documents import fetch_queue, queue_document, queue_totals
 from brokers.embedded.http_api.routing import Routes
 from brokers.embedded.http_api.statistics import QueueStatistics
 
@@ -59,7 +59,7 @@ def get_queue(request: Request, vhost: str, name: str) -> Response:
 def get_replica_status(request: Request, vhost: str, name: str) -> Response:
     """Return the Raft state of each replica of a queue."""
     row = fetch_queue(request.cluster, vhost, name)
-    if row["type"] == "classic":
+    if not row.replicated:
         raise bad_request("classic_queue_not_supported")
     return Response(replica_status(row))
 
@@ -82,47 +82,45 @@ def _statistics(request: Request) -> QueueStatistics | None:
 
 
 def _documents(request: Request, vhost: str | None = None) -> Iterator[dict[str, Any]]:
-    rows, statistics = application_queues(request.cluster.snapshot()), _statistics(request)
+    rows, statistics = request.cluster.snapshot().application_queues, _statistics(request)
     return (
         _document(request, row, statistics)
         for row in rows
-        if vhost in (None, row["vhost"]) and request.user.can_access(row["vhost"])
+        if vhost in (None, row.vhost) and request.user.can_access(row.vhost)
     )
 
 
-def _document(request: Request, row: Row, statistics: QueueStatistics | None) -> dict[str, Any]:
+def _document(request: Request, row: Queue, statistics: QueueStatistics | None) -> dict[str, Any]:
     document = queue_document(row, statistics)
     if statistics is None and request.flag("enable_queue_totals"):
         document |= queue_totals(row)
     return document
 
 
-def _client_details(request: Request, row: Row) -> dict[str, Any]:
+def _client_details(request: Request, row: Queue) -> dict[str, Any]:
     cluster = request.cluster
     consumers = (
         fetch_clients(
             cluster,
-            api.ListClientDetails("consumers", vhost=row["vhost"], queue=row["name"]),
+            ConsumerDetails,
+            vhost=row.vhost,
+            queue=row.name,
             needs_all_nodes=False,
         )
-        if row["consumers"]
+        if row.consumers
         else []
     )
     document: dict[str, Any] = {
         "consumer_details": [consumer_document(consumer) for consumer in consumers],
-        "exclusive_consumer_tag": next(
-            (consumer["tag"] for consumer in consumers if consumer["exclusive"]), None
-        ),
+        "exclusive_consumer_tag": next((consumer.tag for consumer in consumers if consumer.exclusive), None),
         "single_active_consumer_tag": next(
-            (consumer["tag"] for consumer in consumers if consumer["activity"] == "single_active"), None
+            (consumer.tag for consumer in consumers if consumer.activity == "single_active"), None
         ),
         # RabbitMQ fills these lists only in the rates mode "detailed".
         "incoming": [],
         "deliveries": [],
     }
-    if owner := declaration(row).get("owner"):
-        for connection in fetch_clients(
-            cluster, api.ListClientDetails("connections", id=owner), needs_all_nodes=False
-        ):
+    if row.declaration is not None and (owner := row.declaration.owner):
+        for connection in fetch_clients(cluster, ConnectionDetails, id=owner, needs_all_nodes=False):
             document["owner_pid_details"] = connection_details(connection)
     return document

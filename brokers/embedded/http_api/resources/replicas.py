@@ -13,8 +13,9 @@ from pydantic import BaseModel
 
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.protocol import CONFLICT, NOT_FOUND, ControlError, timed_out
+from brokers.embedded.engine.control.rows import Queue
 from brokers.embedded.http_api.errors import bad_request
-from brokers.embedded.http_api.listing import Document, filter_by_pattern
+from brokers.embedded.http_api.listing import filter_by_pattern
 from brokers.embedded.http_api.messages import NO_CONTENT, Request, Response
 from brokers.embedded.http_api.queue_documents import fetch_queue, replicated_queues
 from brokers.embedded.http_api.routing import Routes
@@ -56,8 +57,9 @@ def grow_replicas(request: Request, node: str) -> Response:
     """Add a replica on ``node`` to all matching queues, or to those with an even number of replicas."""
     body = request.parse(_Growth)
     node = _require_node(request, node)
-    queues = filter_by_pattern(replicated_queues(request.cluster.snapshot()), body.vhost_pattern, "vhost")
-    queues = filter_by_pattern(queues, body.queue_pattern)
+    queues = replicated_queues(request.cluster.snapshot())
+    queues = filter_by_pattern(queues, body.vhost_pattern, lambda queue: queue.vhost)
+    queues = filter_by_pattern(queues, body.queue_pattern, lambda queue: queue.name)
 
     def needs_replica(members: list[str]) -> bool:
         return node not in members and (body.strategy == "all" or len(members) % 2 == 0)
@@ -96,7 +98,7 @@ def _change_replicas(
     request: Request,
     command: type[api.AddReplica],
     node: str,
-    queues: Iterable[Document],
+    queues: Iterable[Queue],
     is_needed: Callable[[list[str]], bool],
 ) -> Response:
     """Add or remove a replica on ``node`` for each queue for which ``is_needed(replica_nodes)`` is true.
@@ -105,11 +107,10 @@ def _change_replicas(
     """
     reasons = []
     for queue in queues:
-        vhost, name = queue["vhost"], queue["name"]
+        vhost, name = queue.key
         try:
             # The cache lists every queue, but its replicas can predate the previous request.
-            replicas = fetch_queue(request.cluster, vhost, name)["replicas"]
-            if is_needed([replica["node"] for replica in replicas]):
+            if is_needed(fetch_queue(request.cluster, vhost, name).members):
                 request.change(command(node, idempotent=True, vhost=vhost, name=name))
         except ControlError as error:
             if error.code not in (CONFLICT, NOT_FOUND):

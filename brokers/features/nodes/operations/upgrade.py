@@ -42,8 +42,6 @@ from brokers.text.translatable import gettext_lazy, gettext_noop
 
 POLL_INTERVAL_S: Final = 2.0
 """The interval is long because the operation mostly waits for the operator."""
-MAX_CAUGHT_UP_LAG: Final = 64
-"""Log entries by which a replica may lag and count as caught up. A busy queue always has some in flight."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -270,11 +268,7 @@ def _blocking_condition(
         queue
         for queue in snapshot.queues
         if queue.replicated
-        and any(
-            replica.role not in ("leader", "follower") or (replica.behind or 0) > MAX_CAUGHT_UP_LAG
-            for replica in queue.replicas
-            if replica.node not in offline
-        )
+        and any(not queue.is_caught_up(replica) for replica in queue.replicas if replica.node not in offline)
     ]
     return _("Replicas are catching up: %s") % format_queue_names(lagging) if lagging else None
 

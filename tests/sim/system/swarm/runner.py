@@ -160,7 +160,7 @@ class Run:
             for name in names
             if self._backlogs.get(name) != 0
         ]
-        return is_blocked or all(row is not None and row["state"] == "fenced" for row in rows)
+        return is_blocked or all(row is not None and row.state == "fenced" for row in rows)
 
     def _are_other_groups_done(self) -> bool:
         return all(

@@ -52,7 +52,7 @@ class ScriptedApi:
 
     async def watch(self, params: dict[str, Any]) -> AsyncIterator[dict[str, Any]]:
         try:
-            yield {"full": True, "answered_by": self.name}
+            yield {"sequence": 1, "full": True, "answered_by": self.name}
             while (change := await self.changes.get()) is not None:
                 yield change
         finally:

@@ -14,9 +14,10 @@ import pytest
 
 from brokers.embedded.engine import machine_keys
 from brokers.embedded.engine.control import auth, client, connection_limiter, server
-from brokers.embedded.engine.control.api import is_retryable
-from brokers.embedded.engine.control.client import ControlClient, Endpoint, watch
+from brokers.embedded.engine.control.api import StatusChange, is_retryable
+from brokers.embedded.engine.control.client import ControlClient, Disconnected, Endpoint, watch
 from brokers.embedded.engine.control.protocol import ControlError, LineStream
+from brokers.embedded.engine.control.rows import Queue
 from tests.timeouts import WAIT_TIMEOUT_S
 from tests.unit import virtual_time
 from tests.unit.engine.control.stub_server import SECRET, RunningServer
@@ -241,9 +242,10 @@ def test_watch_starts_with_a_full_snapshot_and_continues_with_changes() -> None:
     async def scenario() -> None:
         async with RunningServer("node1") as node1:
             async with aclosing(watch([node1.endpoint], SECRET)) as changes:
-                assert await anext(changes) == {"full": True, "answered_by": "node1"}
-                node1.api.changes.put_nowait({"queues": [{"vhost": "/", "name": "q"}]})
-                assert await anext(changes) == {"queues": [{"vhost": "/", "name": "q"}]}
+                assert await anext(changes) == StatusChange(sequence=1, full=True, answered_by="node1")
+                change = StatusChange(sequence=2, queues=(Queue("/", "q"),))
+                node1.api.changes.put_nowait(change.to_wire())
+                assert await anext(changes) == change
             while not node1.api.watchers_closed:
                 await asyncio.sleep(0)
 
@@ -254,9 +256,9 @@ def test_watch_fails_over_to_another_node_with_a_full_snapshot() -> None:
     async def scenario() -> None:
         async with RunningServer("node1") as node1, RunningServer("node2") as node2:
             async with aclosing(watch([node1.endpoint, node2.endpoint], SECRET)) as changes:
-                assert (await anext(changes))["answered_by"] == "node1"
+                assert await anext(changes) == StatusChange(sequence=1, full=True, answered_by="node1")
                 await node1.close()
-                assert await anext(changes) == {"full": True, "answered_by": "node2"}
+                assert await anext(changes) == StatusChange(sequence=1, full=True, answered_by="node2")
 
     run(scenario())
 
@@ -267,11 +269,11 @@ def test_watch_reconnects_when_a_node_restarts() -> None:
         async with aclosing(watch([(await node1.__aenter__()).endpoint], SECRET)) as changes:
             await anext(changes)
             await node1.close()
-            assert "disconnected" in await anext(changes)
+            assert isinstance(await anext(changes), Disconnected)
             restarted = RunningServer("node1")
             restarted.endpoint = node1.endpoint
             async with restarted:
-                assert (await anext(changes))["full"]
+                assert await anext(changes) == StatusChange(sequence=1, full=True, answered_by="node1")
 
     run(scenario())
 
@@ -286,14 +288,13 @@ def test_watch_times_out_on_a_silent_node_but_not_on_an_idle_one() -> None:
                 await anext(changes)
                 waiting = asyncio.ensure_future(anext(changes))
                 assert not (await asyncio.wait([waiting], timeout=3 * client.WATCH_TIMEOUT_S))[0]
-                node1.api.changes.put_nowait({"nodes": []})
-                assert await waiting == {"nodes": []}
+                node1.api.changes.put_nowait({"sequence": 2})
+                assert await waiting == StatusChange(sequence=2)
             async with aclosing(watch([node2.endpoint], SECRET)) as changes:
                 await anext(changes)
-                assert (
-                    f"sent no update for {client.WATCH_TIMEOUT_S:g} s"
-                    in (await anext(changes))["disconnected"]
-                )
+                loss = await anext(changes)
+                assert isinstance(loss, Disconnected)
+                assert f"sent no update for {client.WATCH_TIMEOUT_S:g} s" in loss.reason
 
     run(scenario())
 

@@ -597,7 +597,7 @@ def test_deleted_queues_leave_the_view_whichever_update_sees_them_first(run: Run
         for _ in range(2):  # the second report arrives after the row was removed
             view._record_rows([row])
             view._detect_dirty_changes()
-            assert (view.snapshot()["queues"], view._reported) == ([], {})
+            assert (view.snapshot().queues, view._reported) == ([], {})
 
     run(scenario)
 

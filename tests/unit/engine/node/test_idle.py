@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
+from typing import Any
 from unittest.mock import Mock
 
 import pytest
 
-from brokers.embedded.engine.control.rows import Row
+from brokers.embedded.engine.control import rows
 from brokers.embedded.engine.core.amqp import methods as m
 from brokers.embedded.engine.core.amqp.frames import HEARTBEAT, method_frame
 from brokers.embedded.engine.core.amqp.translation import FrontEnd, TranslatedConnection
@@ -85,9 +87,9 @@ class Clock:
             node.view.refresh()
             list(node.api._surplus.check().__await__())
 
-    def node_row(self) -> Row:
+    def node_row(self) -> rows.Node:
         self._node.view.refresh()
-        return self._node.view.status()["nodes"][0]
+        return self._node.view.status().nodes[0]
 
 
 @pytest.mark.slow
@@ -256,7 +258,7 @@ def test_the_node_statistics_follow_idle_clients_and_queues(
             clock.advance(2)
             row = clock.node_row()
             names = ("channels", "consumers", "publishers", "replicas", "leaders")
-            return [*(row[name] for name in names), row["totals"]["publish"]]
+            return [*(getattr(row, name) for name in names), row.totals["publish"]]
 
         assert counts() == [1, 0, 0, 0, 0, 0]
         await client.call(m.QueueDeclare("q", durable=True), m.BasicConsume("q", "tag", no_ack=True))
@@ -287,7 +289,8 @@ def test_rates_and_percentiles_expire_without_the_sweep(run: Run, monkeypatch: p
             clock.advance(seconds)
             row = broker.node.view.queue("/", "q")
             assert row is not None
-            assert (any(row["rates"].values()), row["message_size"] is not None) == (is_recent, is_recent)
+            assert any(row.to_wire()["rates"].values()) == is_recent
+            assert (row.message_size is not None) == is_recent
 
     run(scenario)
 
@@ -343,10 +346,15 @@ def test_statistics_are_sent_only_when_they_change(run: Run, monkeypatch: pytest
         clock.advance(10 * peer_reports.GAUGE_INTERVAL_S)
         assert 10 <= len(reports) <= 20
 
-        row = clock.node_row() | {"disk_free": 2000, "disk_limit": 1000, "disk_waits": (0.0, 0.0)}
-        assert not peer_reports.has_significant_change(row, row | {"disk_free": 1999, "cpu": 9.0})
-        changes = {"disk_free": 1900, "alarms": ("disk",), "connections": 9, "disk_waits": (0.0, 0.6)}
+        row = replace(clock.node_row(), disk_free=2000, disk_limit=1000, disk_waits=(0.0, 0.0))
+        assert not peer_reports.has_significant_change(row, replace(row, disk_free=1999, cpu=9.0))
+        changes: dict[str, Any] = {
+            "disk_free": 1900,
+            "alarms": ("disk",),
+            "connections": 9,
+            "disk_waits": (0.0, 0.6),
+        }
         for name, value in changes.items():
-            assert peer_reports.has_significant_change(row, row | {name: value}), name
+            assert peer_reports.has_significant_change(row, replace(row, **{name: value})), name
 
     run(scenario)

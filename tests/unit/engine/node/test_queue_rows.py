@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from brokers.embedded.engine.control.rows import Node as NodeRow
 from brokers.embedded.engine.control.waits import REPORT_WAIT_AFTER_S
 from brokers.embedded.engine.core.metadata.events import Reason
 from brokers.embedded.engine.management import cluster_view, queue_stats
@@ -96,7 +97,7 @@ def test_leader_of_a_new_queue_is_known_before_the_next_poll(
         await asyncio.sleep(0)
         await declare(node, "new")
         async with asyncio.timeout(WAIT_TIMEOUT_S):
-            while (row := cluster_view.queue("/", "new")) is None or row["leader"] is None:
+            while (row := cluster_view.queue("/", "new")) is None or row.leader is None:
                 await asyncio.sleep(0.01)
         poll_task.cancel()
         await node.stop()
@@ -115,11 +116,17 @@ def test_new_node_is_joining_until_it_runs_or_times_out(
         def joining(at: float) -> list[int]:
             patched.setattr(node.scheduler, "now", lambda: at)
             cluster_view.refresh()
-            return [row["id"] for row in cluster_view.snapshot()["nodes"] if row["joining"]]
+            return [row.id for row in cluster_view.snapshot().nodes if row.joining]
+
+        def report_running_nodes() -> list[int]:
+            running = [number for number, state in states.items() if state == "running"]
+            for number in running:
+                cluster_view._node_reports.setdefault(number, NodeRow(number, f"node{number}", "", "running"))
+            return running
 
         with monkeypatch.context() as patched:
             patched.setattr(cluster_view, "_known_nodes", lambda: list(states))
-            patched.setattr(cluster_view, "_node_row", lambda n, live: {"id": n, "state": states[n]})
+            patched.setattr(node.view._directory, "live_nodes", report_running_nodes)
             assert joining(0) == []
             states[3] = "down"
             assert joining(0) == joining(1) == [3]
@@ -155,8 +162,8 @@ def test_only_a_lasting_wait_is_reported(
                 leaders.schedule(replica)
                 leaders._run(replica, started_at)
             node.view.refresh()
-            [row] = node.view.snapshot()["queues"]
-            return row["state"], row["waiting_for"]
+            [row] = node.view.snapshot().queues
+            return row.state, row.waiting_for
 
         assert report(0) == ("running", None)
         with monkeypatch.context() as fault:

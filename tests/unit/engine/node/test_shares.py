@@ -9,6 +9,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from brokers.embedded.engine.control.rows import Restriction
 from brokers.embedded.engine.core.accounting import MIN_WAITING_BYTES, NO_DELIVERIES
 from brokers.embedded.engine.core.amqp import methods as m
 from brokers.embedded.engine.core.amqp.frames import method_frame
@@ -82,10 +83,11 @@ def test_a_full_transient_queue_blocks_only_its_publishers_until_it_is_purged(ru
             await check_confirmed(client, "durable", is_durable=True)
             await check_confirmed(client, "transient", is_durable=False)
         broker.node.view.refresh()
-        [row] = broker.node.view.status()["nodes"]
-        assert (row["alarms"], row["memory_owners"][0]["name"]) == ((), "q")
-        assert row["restrictions"] == ({"vhost": "/", "queue": "q", "resource": "memory"},)
-        assert row["memory_by_vhost"]["/"] == pytest.approx(count * len(BODY), rel=0.05)
+        [row] = broker.node.view.status().nodes
+        assert row.alarms == ()
+        assert row.memory_owners[0].name == "q"
+        assert row.restrictions == (Restriction("/", "q", "memory"),)
+        assert row.memory_by_vhost["/"] == pytest.approx(count * len(BODY), rel=0.05)
 
         await neighbor.call(m.QueuePurge("q"))
         await filler.expect(m.BasicAck)

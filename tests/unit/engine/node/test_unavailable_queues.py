@@ -181,7 +181,7 @@ def test_a_report_to_the_peers_has_no_fence_that_was_lifted(
         view.refresh()
         queues.leaders.lift_damage_fence(group)
         view._send_report([])
-        assert send.call_args.args[0].node["fenced"] == {}
+        assert send.call_args.args[0].node.fenced == {}
 
     run(scenario)
 

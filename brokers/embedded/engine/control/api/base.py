@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from typing import (
     Annotated,
     Any,
@@ -25,11 +26,12 @@ from brokers.embedded.engine.control.protocol import (
     REQUIRED_FORMAT,
     ControlError,
     Params,
+    as_bad_params,
     bad_params,
     to_builtins,
     validate,
 )
-from brokers.embedded.engine.control.rows import ChangeAction, ChangedResource
+from brokers.embedded.engine.control.rows import ChangeAction, ChangedResource, Queue
 from brokers.embedded.engine.core.formats import get_required_format
 
 Result = TypeVar("Result", covariant=True)
@@ -139,12 +141,27 @@ class Command(Struct, Generic[Result], kw_only=True, omit_defaults=True):
 
     def parse_result(self, data: object) -> Result:
         """Validate a node's result, ignoring unknown fields. Raises ControlError ``internal``."""
-        try:
-            return cast(Result, None if self.result_type is type(None) else validate(data, self.result_type))
-        except ControlError as error:
-            raise ControlError(
-                INTERNAL, f"the result of {self.method!r} is malformed: {error.text}"
-            ) from None
+        with as_malformed_result(self.method):
+            return self.decode_result(data)
+
+    def decode_result(self, data: object) -> Result:
+        """Reverse ``encode_result``. Raises ControlError ``bad-params``."""
+        return cast(Result, None if self.result_type is type(None) else validate(data, self.result_type))
+
+
+@contextmanager
+def as_malformed_result(method: str) -> Iterator[None]:
+    """Convert a failed validation in the block to ControlError ``internal``, because the node is at fault."""
+    try:
+        yield
+    except ControlError as error:
+        raise ControlError(INTERNAL, f"the result of {method!r} is malformed: {error.text}") from None
+
+
+def decode_queues(rows: object) -> list[Queue]:
+    """Decode a list of queues in their wire format. Raises ControlError ``bad-params``."""
+    with as_bad_params():
+        return [Queue.from_wire(row) for row in validate(rows, list[Any], "queues")]
 
 
 def _check_unicode(name: str, value: object, errors: str = "surrogateescape") -> None:

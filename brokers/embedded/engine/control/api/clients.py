@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any, Literal, Self, TypedDict
+from dataclasses import dataclass
+from typing import Any, Literal, Self
 
 from msgspec import Struct
 
@@ -19,7 +20,7 @@ from brokers.embedded.engine.control.api.base import (
 from brokers.embedded.engine.control.listing import Listing, Query
 from brokers.embedded.engine.control.overview_rows import Traffic
 from brokers.embedded.engine.control.protocol import Params
-from brokers.embedded.engine.control.rows import Channel, Client, ClientAction, Connection, Consumer, Row
+from brokers.embedded.engine.control.rows import Channel, Client, ClientAction, Connection, Consumer
 from brokers.embedded.engine.control.traffic_rows import ExchangeTraffic, Publisher
 
 ClientKind = Literal["connections", "channels", "consumers"]
@@ -69,14 +70,17 @@ class ActiveConsumersHere(Command[list[ActiveConsumer]]):
     """Return the single active consumers of the queues that the node leads."""
 
 
-class ClientBatch(TypedDict):
-    rows: list[Row]
+@dataclass(frozen=True, slots=True)
+class ClientBatch:
+    rows: list[Any]
+    """The ``ClientDetails`` of the requested ``kind``. Nodes pass them on without decoding them."""
     next: dict[str, int]
     silent: list[str]
 
 
-class LocalClientBatch(TypedDict):
-    rows: list[Row]
+@dataclass(frozen=True, slots=True)
+class LocalClientBatch:
+    rows: list[Any]
     last: int | None
 
 

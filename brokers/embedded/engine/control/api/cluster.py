@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Annotated, ClassVar, TypedDict
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Annotated, ClassVar, Final, Self, TypedDict, TypeVar, cast
 
 from msgspec import Struct
 
@@ -13,13 +14,28 @@ from brokers.embedded.engine.control.api.base import (
     Positive,
     QueueCommand,
     Result,
+    as_malformed_result,
     declare,
+    decode_queues,
 )
 from brokers.embedded.engine.control.log_rows import LEVELS, MAX_ENTRIES, NodeLog
 from brokers.embedded.engine.control.overview_rows import NodeDetails, RaftMember
-from brokers.embedded.engine.control.rows import Balance, DrainStatus, LeaderMove, NodeUsage, QueueState, Row
+from brokers.embedded.engine.control.protocol import WATCH, Params, to_builtins, validate
+from brokers.embedded.engine.control.quorum import PlannedStop, is_majority
+from brokers.embedded.engine.control.rows import (
+    Balance,
+    DrainStatus,
+    LeaderMove,
+    Node,
+    NodeUsage,
+    Queue,
+    QueueKey,
+    QueueState,
+)
 from brokers.embedded.engine.control.site_rows import SiteRole
 from brokers.embedded.engine.core.formats import Since
+
+STATUS_VERSION: Final = 1
 
 
 class Pong(Struct, frozen=True):
@@ -47,29 +63,54 @@ class GetClusterInfo(Command[ClusterInfo]):
     """Return the cluster's identity, and whether the called node can reach each node."""
 
 
-class MetadataStatus(TypedDict, total=False):
-    """The metadata's Raft group. It is empty until the node has computed its first statistics."""
+@dataclass(frozen=True, slots=True)
+class MetadataStatus:
+    """The metadata's Raft group. It has the defaults until the node has computed its first statistics."""
 
-    leader: str | None
-    term: int
-    voters: list[str]
-    state: QueueState
-    format: int
-    pending_format: str
+    leader: str | None = None
+    term: int = 0
+    voters: tuple[str, ...] = ()
+    state: QueueState = "electing"
+    format: int = 0
+    """The cluster's format, or 0 if it is unknown."""
+    pending_format: str = ""
     """See ``ClusterDirectory.describe_pending_format``."""
 
+    def needs(self, stop: PlannedStop) -> bool:
+        """Return whether the metadata needs the stopping nodes. Without a leader, it can spare none."""
+        return self.leader is None or stop.is_critical_for_voters(self.voters)
 
-class ClusterStatus(TypedDict):
+
+@dataclass(frozen=True, slots=True)
+class ClusterStatus:
     version: int
     cluster: ClusterName
     answered_by: str
     metadata: MetadataStatus
     site_role: SiteRole
-    nodes: list[Row]
+    nodes: Sequence[Node]
+
+    @property
+    def own_node(self) -> Node:
+        """The node that has answered."""
+        return next(node for node in self.nodes if node.name == self.answered_by)
+
+    @property
+    def has_running_majority(self) -> bool:
+        return is_majority(sum(node.running for node in self.nodes), len(self.nodes))
+
+    def find_node(self, name: str) -> Node | None:
+        return next((node for node in self.nodes if node.name == name), None)
 
 
+@dataclass(frozen=True, slots=True)
 class Snapshot(ClusterStatus):
-    queues: list[Row]
+    queues: Sequence[Queue]
+
+    @property
+    def application_queues(self) -> list[Queue]:
+        """The queues other than the console's internal ones."""
+        return [queue for queue in self.queues if not queue.is_internal]
 
 
 @declare("snapshot", "read", works_in_minority=True)
@@ -79,9 +120,65 @@ class GetSnapshot(Command[Snapshot]):
     queues: bool = True
 
     def encode_result(self, result: object) -> object:
-        return result  # Already plain JSON. Copying thousands of queues would stall the node.
+        return _encode_with_queues(cast(Snapshot, result))
+
+    def decode_result(self, data: object) -> Snapshot:
+        return _decode_with_queues(data, Snapshot)
 
 
+@dataclass(frozen=True, slots=True)
+class Removals:
+    queues: tuple[QueueKey, ...] = ()
+    nodes: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StatusChange:
+    """An item of the ``watch`` stream: the nodes and queues that have changed since the previous item."""
+
+    sequence: int
+    """See ``sync_queues``."""
+    metadata: MetadataStatus = MetadataStatus()
+    site_role: SiteRole = "primary"
+    nodes: tuple[Node, ...] = ()
+    queues: tuple[Queue, ...] = ()
+    removed: Removals = Removals()
+    has_links: bool = True
+    """False if the cluster certainly has no shovels or federation, so that a console need not poll them."""
+    full: bool = False
+    """True for the first item. It has all nodes and queues, and all fields of a ``Snapshot``."""
+    version: int = STATUS_VERSION
+    cluster: ClusterName | None = None
+    answered_by: str | None = None
+
+    def to_wire(self) -> Params:
+        """Return the item as JSON, except that its queues are converted when they are encoded."""
+        # Older readers take the presence of these keys for a value.
+        return {name: value for name, value in _encode_with_queues(self).items() if value is not None}
+
+    @classmethod
+    def from_wire(cls, data: object) -> Self:
+        """Validate an item from a node, ignoring unknown fields. Raises ControlError ``internal``."""
+        with as_malformed_result(WATCH):
+            return _decode_with_queues(data, cls)
+
+
+_WithQueues = TypeVar("_WithQueues", bound=Snapshot | StatusChange)
+
+
+def _encode_with_queues(status: Snapshot | StatusChange) -> Params:
+    # Converting thousands of queues at once would stall the node, so ``encode_cooperatively`` does it in slices.
+    return {**to_builtins(replace(status, queues=())), "queues": list(status.queues)}
+
+
+def _decode_with_queues(data: object, kind: type[_WithQueues]) -> _WithQueues:
+    values = validate(data, Params)
+    queues = decode_queues(values.get("queues", ()))
+    # msgspec passes on an object that already has the declared type.
+    return validate(values | {"queues": queues}, kind)
+
+
+@dataclass(frozen=True, slots=True)
 class Overview(ClusterStatus):
     exchanges: Mapping[str, int]
     default_queue_type: str

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, ClassVar, Final, Self
+from typing import Annotated, ClassVar, Final, Self, cast
 
 from msgspec import Meta, Struct
 
@@ -16,12 +16,13 @@ from brokers.embedded.engine.control.api.base import (
     Table,
     VhostCommand,
     declare,
+    decode_queues,
 )
 from brokers.embedded.engine.control.definition_rows import EffectiveSettings, ExchangeRow, RoutingResult
 from brokers.embedded.engine.control.gate_rows import MessageGroups
 from brokers.embedded.engine.control.listing import Listing, Query
 from brokers.embedded.engine.control.protocol import Params
-from brokers.embedded.engine.control.rows import Row
+from brokers.embedded.engine.control.rows import Queue
 from brokers.embedded.engine.core.amqp.properties import MAX_TTL_MS
 from brokers.embedded.engine.core.metadata.topology import Binding, Exchange, ResourceKind
 
@@ -38,13 +39,23 @@ class Removed(Struct, frozen=True):
     messages: int
 
 
+class QueueStatusCommand(QueueCommand[Queue]):
+    """A command that returns the status of its queue."""
+
+    def encode_result(self, result: object) -> object:
+        return cast(Queue, result).to_wire()
+
+    def decode_result(self, data: object) -> Queue:
+        return decode_queues([data])[0]
+
+
 @declare("queue", "read", allows_console_vhost=True, works_in_minority=True)
-class GetQueue(QueueCommand[Row]):
+class GetQueue(QueueStatusCommand):
     """Return one item of the snapshot's ``queues``."""
 
 
 @declare("queue_at_leader", "read", "queue leader")
-class GetQueueAtLeader(QueueCommand[Row]):
+class GetQueueAtLeader(QueueStatusCommand):
     """Return a queue with its leader's current counts."""
 
 
@@ -52,12 +63,18 @@ MAX_COUNTED_QUEUES: Final = 200
 
 
 @declare("count_queues", "read")
-class CountQueues(Command[list[Row]]):
+class CountQueues(Command[list[Queue]]):
     """Return the queues among these Raft groups that the node leads, with their current counts."""
 
     SINCE_FORMAT: ClassVar[int] = 18
 
     groups: Annotated[list[int], Meta(max_length=MAX_COUNTED_QUEUES)]
+
+    def encode_result(self, result: object) -> object:
+        return [queue.to_wire() for queue in cast(list[Queue], result)]
+
+    def decode_result(self, data: object) -> list[Queue]:
+        return decode_queues(data)
 
 
 @declare("queue_settings", "read")
@@ -93,7 +110,7 @@ class PurgeQueue(VhostCommand[Removed]):
 
 
 @declare("pause_queue", "write", "queue leader")
-class PauseQueue(QueueCommand[Row]):
+class PauseQueue(QueueStatusCommand):
     """Stop deliveries indefinitely, for ``duration`` seconds, or ``until`` a time. Return the queue."""
 
     by: _ShortText = ""
@@ -109,7 +126,7 @@ class RestorePause(PauseQueue):
 
 
 @declare("resume_queue", "write", "queue leader")
-class ResumeQueue(QueueCommand[Row]):
+class ResumeQueue(QueueStatusCommand):
     """Resume deliveries and return the queue. Fail with ``conflict`` if a policy pauses it.
 
     ``rate`` applies until no message is ready, or at most for ``duration`` seconds.
@@ -120,7 +137,7 @@ class ResumeQueue(QueueCommand[Row]):
 
 
 @declare("reset_breaker", "write", "queue leader")
-class ResetBreaker(QueueCommand[Row]):
+class ResetBreaker(QueueStatusCommand):
     """Close a queue's circuit breaker, and return the queue."""
 
 

@@ -11,6 +11,7 @@ from itertools import islice
 from typing import TYPE_CHECKING
 
 from brokers.embedded.engine.cluster_format import NEWEST_FORMAT
+from brokers.embedded.engine.control.rows import MAX_CAUGHT_UP_LAG
 from brokers.embedded.engine.core.metadata import commands
 from brokers.embedded.engine.core.metadata.topology import QueueInfo
 from brokers.embedded.engine.core.raft.records import KIND_DATA, METADATA_GROUP, UnreadableRecord
@@ -24,8 +25,6 @@ if TYPE_CHECKING:
     from brokers.embedded.engine.node.queues.manager import Queues
     from brokers.embedded.engine.node.queues.replica_store import ReplicaStore
 
-MAX_CAUGHT_UP_LAG = 64
-"""Maximum lag, in entries, at which a learner is promoted to a voter."""
 CHECK_BATCH_SIZE = 200
 FORMAT_HOLD_S = 10.0
 """The format stays unchanged while a node is drained, and for this long afterward. The process that runs an upgrade

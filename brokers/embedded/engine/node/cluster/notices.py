@@ -11,7 +11,7 @@ import msgspec
 from brokers.embedded.engine.cluster_format import FIRST_FORMAT
 from brokers.embedded.engine.config import NodeConfig
 from brokers.embedded.engine.control.protocol import to_builtins
-from brokers.embedded.engine.control.rows import Row
+from brokers.embedded.engine.control.rows import Node, WireQueue
 from brokers.embedded.engine.core.formats import Since, check_format
 from brokers.embedded.engine.core.histograms import Measure
 from brokers.embedded.engine.node.cluster.peers import JSON, Peers
@@ -38,10 +38,10 @@ class SharesReport(msgspec.Struct):
 class StatisticsReport(msgspec.Struct):
     """A node's row, its client counts, whether a console watches it, and rows of queues that it leads."""
 
-    node: Row
+    node: Node
     clients: dict[str, dict[str, int]]
     is_watched: bool
-    queues: list[Row] = []
+    queues: list[WireQueue] = []
 
 
 class Notice(msgspec.Struct, omit_defaults=True):

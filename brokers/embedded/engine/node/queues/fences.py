@@ -16,7 +16,7 @@ Other faults in the log, in consensus or in the metadata do not belong to one qu
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from types import TracebackType
 
 from brokers.embedded.engine.core.metadata.topology import QueueInfo
@@ -114,7 +114,7 @@ class Fences:
         """Return this node's fences in the form that its peers pass to ``on_peer_report``."""
         return {str(group): fault for group, fault in self.local.items()}
 
-    def on_peer_report(self, node: int, fenced: dict[str, str]) -> None:
+    def on_peer_report(self, node: int, fenced: Mapping[str, str]) -> None:
         self._remote[node] = {int(group): fault for group, fault in fenced.items()}
 
     def on_leader_hello(self, node: int, group: int) -> None:
