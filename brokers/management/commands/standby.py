@@ -26,6 +26,8 @@ from brokers.features.standby.operations.pairing import (
     ContinueAlone,
     DetachStandby,
     FollowPrimary,
+    FollowResult,
+    InvitationResult,
     InviteStandby,
     SetMaxLag,
 )
@@ -165,14 +167,15 @@ class Command(BaseCommand):
             self.print_outcome(outcome, options.json)
             return
         self.stderr.write(f"{outcome.step} On the standby, run: mqconsole standby follow INVITATION", str)
-        self.stdout.write(outcome.result["invitation"])
+        self.stdout.write(InvitationResult.load(outcome.result).invitation or "")
 
     def handle_follow(self, options: FollowOptions) -> None:
         invitation = options.invitation
         outcome = self.run_operation(
             FollowPrimary(), options, invitation=sys.stdin.readline() if invitation == "-" else invitation
         )
-        if outcome is not None and outcome.result["role"] == "standby" and not options.no_wait:
+        is_standby = outcome is not None and FollowResult.load(outcome.result).role == "standby"
+        if is_standby and not options.no_wait:
             self.wait_until_promotable()
         self.print_outcome(outcome, options.json)
 
@@ -183,7 +186,7 @@ class Command(BaseCommand):
         self.print_outcome(self.run_operation(Promote(), options, asks=True), options.json)
 
     def handle_rejoin(self, options: OperationOptions) -> None:
-        from brokers.features.standby.operations.rejoin import Rejoin, temporary_obstacle
+        from brokers.features.standby.operations.rejoin import Rejoin, RejoinResult, temporary_obstacle
 
         deadline = clock.monotonic() + CONTACT_TIMEOUT_S
         while (obstacle := temporary_obstacle(self.cluster)) and clock.monotonic() < deadline:
@@ -192,7 +195,7 @@ class Command(BaseCommand):
         operation = self.run_stored_operation(Rejoin(), options, asks=True)
         if operation is None or options.json:
             return
-        if name := operation.result["backup"]:
+        if name := RejoinResult.load(operation.result).backup:
             self.stdout.write(f"To list or search these messages: mqconsole backup search {name} [QUERY]")
             self.stdout.write(
                 f"To redrive them, on the active site: mqconsole restore {name} --no-definitions"
