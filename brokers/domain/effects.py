@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from enum import IntEnum
-from typing import Any, Final, Literal, get_args
+from typing import Final, Literal, get_args
 
 from brokers.domain.counts import UNKNOWN, Count
 
@@ -65,24 +65,6 @@ class Effect:
         if self.kind in ("vhost", "user", "permission", "link", "site", "retention"):
             return Authority.PASSWORD
         return Authority.ADMIN_TOKEN if self.kind == "schedule" else Authority.OPERATE
-
-    def as_json(self) -> dict[str, Any]:
-        return {
-            "action": self.action,
-            "kind": self.kind,
-            "subject": {"vhost": self.vhost, "name": self.name},
-            "count": self.count.known_part if self.count.is_known else None,
-            "accuracy": self.count.accuracy,
-            "cause": self.cause,
-        }
-
-    @classmethod
-    def from_json(cls, stored: Mapping[str, Any]) -> Effect:
-        count = UNKNOWN if stored["count"] is None else Count(stored["count"], stored["accuracy"])
-        subject = stored["subject"]
-        return cls(
-            stored["action"], stored["kind"], subject["vhost"], subject["name"], count, stored["cause"]
-        )
 
 
 UNDECLARED: Final = (Effect("delete", "cluster", count=UNKNOWN),)

@@ -24,6 +24,7 @@ from brokers.framework.operations.filters import filter_lines
 from brokers.framework.operations.parameters import P, parse_parameters
 from brokers.framework.operations.risks import describe_effects
 from brokers.framework.operations.selection import MessageParameters, parse_headers
+from brokers.framework.operations.stored_plan import StoredPlan
 from brokers.management.handlers import DEST_PREFIX, Options, run_handler, set_handler
 from brokers.management.interruption import (
     DEFAULT_CLUSTER,
@@ -230,7 +231,7 @@ def add_backup_selection_options(parser: ArgumentParser) -> None:
 def format_plan(plan: Plan) -> str:
     """Return an operation's planned steps, warnings and risks as text, one per line."""
     risks = [f"Risk of {risk.type}: {risk.text}" for risk in plan.risks]
-    lines = (*filter_lines(plan.as_json(), with_content=True), *plan.lines, *plan.warnings, *risks)
+    lines = (*filter_lines(plan.filters, with_content=True), *plan.lines, *plan.warnings, *risks)
     return "\n".join((*lines, f"Effects: {'; '.join(describe_effects(plan.effects)) or 'none'}"))
 
 
@@ -309,7 +310,8 @@ def add_risk_option(parser: ArgumentParser, help_text: str) -> None:
 
 def print_notices(command: BaseCommand, operation: Operation) -> None:
     """Print the accepted risks and the warnings of a plan that the user has not seen."""
-    for text in (*(risk["text"] for risk in operation.plan["risks"]), *operation.plan["warnings"]):
+    plan = StoredPlan.load(operation.plan)
+    for text in (*(risk.text for risk in plan.risks), *plan.warnings):
         command.stderr.write(f"Warning: {text}")
 
 

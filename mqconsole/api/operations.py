@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from datetime import datetime
 from typing import Annotated, Any, Final, Literal, Self
 
@@ -29,6 +28,7 @@ from brokers.framework.operations.base import OperationType, Plan
 from brokers.framework.operations.filters import filter_lines
 from brokers.framework.operations.parameters import Parameters, RiskType, parse_parameters
 from brokers.framework.operations.risks import describe_effects
+from brokers.framework.operations.stored_plan import StoredPlan
 from brokers.framework.ui.operation_dialog import MAX_RATE_PER_S, MAX_REASON_LENGTH
 from brokers.models import Cluster, Operation
 from mqconsole.accounts.models import ApiToken
@@ -250,7 +250,7 @@ def start_operation(
         raise _invalid(str(error)) from None
     plan = _plan(kind, target_cluster, params)
     if body.dry_run:
-        return Status(200, DryRunResult(plan=_plan_detail(plan.as_json(), with_content=True)))
+        return Status(200, DryRunResult(plan=_plan_detail(plan.to_stored(), with_content=True)))
     if plan.risks or not plan.refusal:  # Do not ask for an acceptance that this token cannot give.
         try:
             guard.authorize_effects(target_cluster.principal, plan.effects)
@@ -286,7 +286,8 @@ def get_operation(request: ApiRequest, cluster: str, pk: int) -> OperationDetail
         if originals := original_messages(request.auth.cluster, operation):
             detail.result["originals"] = originals
         detail.plan = _plan_detail(
-            operation.plan, with_content=request.auth.cluster.masking.was_applied_to(operation)
+            StoredPlan.load(operation.plan),
+            with_content=request.auth.cluster.masking.was_applied_to(operation),
         )
     return detail
 
@@ -336,15 +337,13 @@ def _get_operation_or_404(cluster: Cluster, pk: int) -> Operation:
     return operation
 
 
-def _plan_detail(plan: Mapping[str, Any], *, with_content: bool = False) -> PlanDetail:
+def _plan_detail(plan: StoredPlan, *, with_content: bool = False) -> PlanDetail:
     return PlanDetail(
-        lines=[
-            str(line) for line in (*filter_lines(plan, with_content=with_content), *plan.get("lines", ()))
-        ],
-        warnings=[str(warning) for warning in plan.get("warnings", ())],
-        effects=[EffectDetail.model_validate(effect) for effect in plan.get("effects", ())],
-        risks=[RiskDetail.model_validate(risk) for risk in plan.get("risks", ())],
-        rejection_reason=str(plan.get("refusal", "")),
+        lines=[*filter_lines(plan.filters, with_content=with_content), *plan.lines],
+        warnings=plan.warnings,
+        effects=[EffectDetail.model_validate(effect.as_json()) for effect in plan.effects or ()],
+        risks=[RiskDetail(type=risk.type, text=risk.text) for risk in plan.risks],
+        rejection_reason=plan.refusal,
     )
 
 
@@ -352,7 +351,7 @@ def _operation_detail(operation: Operation) -> OperationDetail:
     return OperationDetail.from_row(
         operation,
         type=operation.type_name,
-        plan=_plan_detail(operation.plan),
+        plan=_plan_detail(StoredPlan.load(operation.plan)),
         # "originals" holds message content, which needs its own permission check and audit event.
         result={name: value for name, value in operation.result.items() if name != "originals"}
         | dict(operation.secret_result),

@@ -16,6 +16,7 @@ from brokers.features.drills.probes import PROBE_INTERVAL_S
 from brokers.features.drills.results import Check, DrillResult, ObjectiveVerdict
 from brokers.features.drills.stages import PAUSE_DURATION_S, DrillTarget, Scope
 from brokers.framework.operations.parameters import Internal, Name, Parameters
+from brokers.framework.operations.stored_plan import StoredPlan
 from brokers.models import Cluster, Operation
 from brokers.text.formatting import duration, millis
 from brokers.text.translatable import gettext as _
@@ -152,6 +153,7 @@ def drill_evidence(drill: Operation) -> dict[str, Any]:
     """
     params = DrillParameters.load(drill.params)
     objective = params.objective
+    plan = StoredPlan.load(drill.plan)
     return {
         "drill": drill.pk,
         "scope": params.scope,
@@ -166,7 +168,7 @@ def drill_evidence(drill: Operation) -> dict[str, Any]:
         "seconds": drill.seconds,
         "state": drill.state,
         "error": drill.error,
-        "plan": {"lines": drill.plan.get("lines", []), "warnings": drill.plan.get("warnings", [])},
+        "plan": {"lines": plan.lines, "warnings": plan.warnings},
         "versions": drill.result.get("versions", {}),
         "objective": None if objective is None else objective.as_json(),
         "verdict": drill_verdict(drill),

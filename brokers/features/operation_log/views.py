@@ -34,6 +34,7 @@ from brokers.framework.operations import (
 )
 from brokers.framework.operations.base import BackgroundOperation
 from brokers.framework.operations.filters import filter_lines
+from brokers.framework.operations.stored_plan import StoredPlan
 from brokers.framework.permissions.authorization import OPERATE, AccessDenied
 from brokers.framework.ui.base import ClusterView
 from brokers.framework.ui.downloads import lines_download, streaming_download
@@ -129,7 +130,8 @@ class OperationPage(Page):
             "originals": original_messages(self.cluster, operation) if operation and is_readable else (),
             "is_readable": is_readable,
             "filter_lines": filter_lines(
-                operation.plan, with_content=is_readable and self.cluster.masking.was_applied_to(operation)
+                StoredPlan.load(operation.plan).filters,
+                with_content=is_readable and self.cluster.masking.was_applied_to(operation),
             )
             if operation
             else (),
@@ -174,14 +176,15 @@ class OperationsExportView(ClusterView):
 
 def _export_rows(operations: QuerySet[Operation]) -> Iterator[dict[str, Any]]:
     for row in operations.iterator(chunk_size=1000):
+        plan = StoredPlan.load(row.plan)
         yield {
             **{name: getattr(row, name) or "" for name in EXPORT_COLUMNS if name != "user"},
             "user": row.created_by.get_username() if row.created_by else "",
             "plan": " ".join(
                 [
-                    *(f"{line}." for line in filter_lines(row.plan)),
-                    *row.plan.get("lines", ()),
-                    *row.plan.get("warnings", ()),
+                    *(f"{line}." for line in filter_lines(plan.filters)),
+                    *plan.lines,
+                    *plan.warnings,
                 ]
             ),
         }

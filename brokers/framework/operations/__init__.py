@@ -6,7 +6,7 @@
   not possible) cannot be confirmed.
 - Run: the execution of a confirmed plan. Afterward, ``verify_result`` reads the outcome back from the cluster.
 - Step and cursor: a background operation runs in a Celery worker and yields steps (checkpoints). The cursor of a
-  step is the JSON state from which another worker can resume.
+  step is the state from which another worker can resume.
 - Effect: one action of a plan on messages or objects. ``guard`` derives the required authority from the effects.
 - Risk: a side effect that could lose, reorder, alter or duplicate messages. The user must accept it.
 
@@ -28,6 +28,7 @@ from brokers.domain.types import QueueKey
 from brokers.framework.operations.base import BackgroundOperation, OperationType
 from brokers.framework.operations.bulk import BackgroundBulkOperation, BulkOperation
 from brokers.framework.operations.selection import MessageOperation
+from brokers.framework.operations.stored_plan import StoredPlan
 from brokers.framework.permissions.authorization import (
     CLUSTER,
     SELECTED_QUEUES,
@@ -109,8 +110,8 @@ def quoted_queue(cluster: Cluster, operation: Operation) -> QueueKey | None:
 
     Message content is in ``result["originals"]`` (the original of an edited message) and in the plan's filters.
     """
-    filters = operation.plan.get("filters", ())
-    if not (operation.params.get("edit") or any(item.get("content") for item in filters)):
+    filters = StoredPlan.load(operation.plan).filters
+    if not (operation.params.get("edit") or any(item.content for item in filters)):
         return None
     queue = (operation.params["vhost"], operation.params["name"])
     return queue if cluster.allows(Access(reads=(Resource(queue),))) else None

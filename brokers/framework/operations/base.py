@@ -7,7 +7,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import dataclass, field, replace
 from itertools import chain
 from typing import Any, ClassVar, Final, Generic, TypeVar, cast, final, get_args
 
@@ -33,6 +33,7 @@ from brokers.framework.operations.parameters import P, Parameters, QueueParamete
 from brokers.framework.operations.readback import METADATA_TIMEOUT_S
 from brokers.framework.operations.results import C, Cursor, R, StoredModel, as_json
 from brokers.framework.operations.risks import Risk, risk_id, risk_refusal, risks_of, types_of
+from brokers.framework.operations.stored_plan import StoredEffect, StoredPlan, StoredRisk
 from brokers.framework.permissions.authorization import (
     CLUSTER,
     SELECTED_QUEUES,
@@ -88,19 +89,22 @@ class Plan(Generic[P]):
         """The side effects. The framework sets ``refusal`` unless all of them are accepted."""
         return risks_of(self.effects)
 
-    def as_json(self) -> dict[str, Any]:
+    def to_stored(self) -> StoredPlan:
         """Return the plan as it is stored with the operation."""
         effects = self.effects if len(self.effects) <= MAX_STORED_EFFECTS else merge_subjects(self.effects)
-        return {
-            "effects": [effect.as_json() for effect in effects],
-            "filters": self.filters,
-            "lines": self.lines,
-            "warnings": self.warnings,
-            "basis": dict(self.basis),
-            "params": self.params.as_json(),
-            "refusal": self.refusal,
-            "risks": tuple(asdict(risk) for risk in self.risks),
-        }
+        return StoredPlan(
+            effects=[StoredEffect.from_effect(effect) for effect in effects],
+            filters=list(self.filters),
+            lines=list(self.lines),
+            warnings=list(self.warnings),
+            basis=dict(self.basis),
+            params=self.params.as_json(),
+            refusal=self.refusal or "",
+            risks=[StoredRisk(type=risk.type, text=risk.text) for risk in self.risks],
+        )
+
+    def as_json(self) -> dict[str, Any]:
+        return self.to_stored().as_json()
 
 
 class PreconditionFailed(RequestRejected):
@@ -280,12 +284,12 @@ class OperationType(ABC, Generic[P, R]):
                 span.set_attributes(refusal=str(error))
                 return Plan(refusal=str(error), params=params, effects=())
             # A search has been authorized and audited above.
-            if not params.is_search and any(item.get("content") for item in plan.filters):
+            if not params.is_search and any(item.content for item in plan.filters):
                 queue = self.queues(params)[0]
                 if row.allows(Access(reads=(Resource(queue),))):
                     record_message_access(row, "viewed", queue, preview=self.name)
                 else:
-                    plan = replace(plan, filters=tuple(Filter(text=item["text"]) for item in plan.filters))
+                    plan = replace(plan, filters=tuple(Filter(text=item.text) for item in plan.filters))
             if self.confinement_note and not row.allows(WRITES_CLUSTER):
                 plan = replace(plan, lines=(*plan.lines, _(self.confinement_note)))
             warnings = tuple(dict.fromkeys((*plan.warnings, *cluster.release_warnings())))

@@ -91,7 +91,7 @@ def preflight(transfer: Transfer) -> Iterator[Effect]:
     settings = transfer.behavior.settings
     limits = "/".join(str(limit) for limit in (settings.max_length, settings.max_bytes) if limit is not None)
     # A cause includes its limit, so that accepting it does not accept a limit that is set later.
-    checks: tuple[tuple[Action, str, Callable[[Transfer], str]], ...] = (
+    checks: tuple[tuple[Action, str, Callable[[Transfer], str | None]], ...] = (
         ("drop", f"{settings.overflow}={limits}", _length_risk),
         ("drop", f"message-ttl={transfer.behavior.ttl}", _ttl_risk),
         ("drop", f"expires={settings.expires}", _expiry_risk),
@@ -119,14 +119,14 @@ def overflow_risks(transfer: Transfer) -> list[Effect]:
     return [risk for risk in preflight(transfer) if risk.cause.startswith(Overflow.DROP_HEAD)]
 
 
-def _last_value_risk(transfer: Transfer) -> str:
+def _last_value_risk(transfer: Transfer) -> str | None:
     if transfer.destination.mqtt_role != "retained":
-        return ""
+        return None
     return _("it keeps one message per MQTT topic, so each message replaces the retained one or is dropped.")
 
 
-def _conversion_risk(transfer: Transfer) -> str:
-    return conversion_notice(transfer.converted) if transfer.converted else ""
+def _conversion_risk(transfer: Transfer) -> str | None:
+    return conversion_notice(transfer.converted) if transfer.converted else None
 
 
 def conversion_notice(messages: int) -> str:
@@ -268,8 +268,8 @@ def reconcile(comparison: CountComparison) -> Iterator[str]:
             yield _("%(queue)s: %(missing)s of %(expected)s messages are missing.") % values
 
 
-def exceeded_limit(transfer: Transfer) -> str:
-    """Return the length limit that the transfer could exceed, as ``name: value``, or ``""``."""
+def exceeded_limit(transfer: Transfer) -> str | None:
+    """Return the length limit that the transfer could exceed, as ``name: value``, or None."""
     settings, queue = transfer.behavior.settings, transfer.destination
     max_bytes = settings.retention_bytes if settings.stream else settings.max_bytes
     # Unacknowledged messages count, because a consumer can return them at any time.
@@ -284,13 +284,13 @@ def exceeded_limit(transfer: Transfer) -> str:
     ):
         if limit is not None and (present is None or added is None or present + added > limit):
             return f"{name}: {limit:,}"
-    return ""
+    return None
 
 
-def _length_risk(transfer: Transfer) -> str:
+def _length_risk(transfer: Transfer) -> str | None:
     limit = exceeded_limit(transfer)
     if not limit:
-        return ""
+        return None
     if transfer.behavior.settings.overflow is Overflow.DROP_HEAD:
         if limit.startswith("max-length-bytes") and transfer.bytes is None:
             text = _(
@@ -313,43 +313,43 @@ def _length_risk(transfer: Transfer) -> str:
             "it rejects messages over its limit (%(limit)s), and the source drops a message after "
             "%(deliveries)s failed deliveries. Raise either limit first."
         ) % {"limit": limit, "deliveries": f"{transfer.source.settings.delivery_limit:,}"}
-    return ""
+    return None
 
 
-def _ttl_risk(transfer: Transfer) -> str:
+def _ttl_risk(transfer: Transfer) -> str | None:
     ttl = transfer.behavior.ttl
     if not is_stricter(ttl, transfer.source.ttl if transfer.source else None):
-        return ""
+        return None
     return _("its messages expire after %s ms. Raise or remove the TTL first.") % f"{ttl:,}"
 
 
-def _expiry_risk(transfer: Transfer) -> str:
+def _expiry_risk(transfer: Transfer) -> str | None:
     expires = transfer.behavior.settings.expires
     before = transfer.source.settings.expires if transfer.source else None
     if transfer.destination.consumers or not (
         transfer.behavior.needs_consumers or is_stricter(expires, before)
     ):
-        return ""
+        return None
     return _("it is deleted after %s ms without consumers. Remove 'expires' first.") % f"{expires:,}"
 
 
-def _deduplication_risk(transfer: Transfer) -> str:
+def _deduplication_risk(transfer: Transfer) -> str | None:
     if transfer.behavior.settings.deduplication is None:
-        return ""
+        return None
     if transfer.source and transfer.source.settings.deduplication is not None:
-        return ""
+        return None
     return _("it drops messages whose deduplication key it has already seen.")
 
 
-def _delivery_limit_risk(transfer: Transfer) -> str:
+def _delivery_limit_risk(transfer: Transfer) -> str | None:
     settings, source = transfer.behavior.settings, transfer.source
     # RabbitMQ's default limit applies to every quorum queue, so the plans mention it as a warning instead.
     if source is None or not transfer.behavior.has_explicit_delivery_limit:
-        return ""
+        return None
     if settings.dead_letter_exchange is not None:
-        return ""
+        return None
     if not is_stricter(settings.delivery_limit, source.settings.delivery_limit):
-        return ""
+        return None
     return (
         _(
             "it drops a message after %s redeliveries. Raise delivery-limit or set a dead-letter exchange first."
@@ -358,7 +358,7 @@ def _delivery_limit_risk(transfer: Transfer) -> str:
     )
 
 
-def _dead_letter_risk(transfer: Transfer) -> str:
+def _dead_letter_risk(transfer: Transfer) -> str | None:
     exchange = transfer.behavior.settings.dead_letter_exchange
     if transfer.lacks_dead_letter_exchange:
         return (
@@ -370,13 +370,13 @@ def _dead_letter_risk(transfer: Transfer) -> str:
         return _(
             "it drops expired messages, which the source dead-letters. Set a dead-letter exchange first."
         )
-    return ""
+    return None
 
 
-def _retry_risk(transfer: Transfer) -> str:
+def _retry_risk(transfer: Transfer) -> str | None:
     is_retried = transfer.retries_rejected and transfer.behavior.settings.rejects_publishes
     if not is_retried or not (limit := exceeded_limit(transfer)):
-        return ""
+        return None
     return (
         _(
             "it rejects messages over its limit (%s), and later messages can overtake them. Raise the limit first."
@@ -385,10 +385,10 @@ def _retry_risk(transfer: Transfer) -> str:
     )
 
 
-def _fan_out_risk(transfer: Transfer) -> str:
+def _fan_out_risk(transfer: Transfer) -> str | None:
     can_reject = transfer.is_fanned_out and transfer.behavior.settings.rejects_publishes
     if not can_reject or not (limit := exceeded_limit(transfer)):
-        return ""
+        return None
     text = _(
         "it rejects messages over its limit (%s), and the other queues behind the exchange then receive them again "
         "with every retry. Raise the limit, or send to each queue separately."
@@ -396,16 +396,16 @@ def _fan_out_risk(transfer: Transfer) -> str:
     return text % limit
 
 
-def _priority_risk(transfer: Transfer) -> str:
+def _priority_risk(transfer: Transfer) -> str | None:
     source, destination = transfer.source, transfer.behavior
     # A FIFO destination keeps the order in which the source delivers.
     if source is None or destination.priorities in (source.priorities, Priorities()):
-        return ""
+        return None
     if transfer.priorities is None:
         return _(
             "it orders messages by priority differently than the source does, and not all messages could be "
             "inspected. Accept this risk if publishers do not set the priority property."
         )
     if len({destination.priorities.level_of(priority) for priority in transfer.priorities}) <= 1:
-        return ""
+        return None
     return _("the messages have different priorities, and it orders them differently than the source does.")

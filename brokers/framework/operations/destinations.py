@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from pydantic import Field
-from typing_extensions import TypedDict  # Pydantic needs this implementation on Python 3.11.
 
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.topology import Binding, Topology
@@ -45,7 +44,8 @@ RECHECK_INTERVAL_S: Final = 1.0
 RECHECK_BACKOFF_FACTOR: Final = 4
 
 
-class MessageVolume(TypedDict):
+@dataclass(frozen=True, slots=True)
+class MessageVolume:
     """The messages that one queue receives. A plan stores these by queue name in ``params.destinations``."""
 
     messages: int
@@ -108,8 +108,9 @@ class Sample:
     def with_key(self, key: str) -> Sample:
         """Return a copy in which all messages, inspected or not, have the routing key or destination ``key``."""
         volume, merged = self.max_volume(self.counts), MessageSummary()
-        merged.counts[key], merged.sizes[key] = volume["messages"], volume["bytes"]
-        return Sample(self.total, merged, volume["bytes"])
+        merged.counts[key] = volume.messages
+        merged.sizes[key] = volume.bytes
+        return Sample(self.total, merged, volume.bytes)
 
     def volumes_by_key(self, more_queues: Iterable[str] = ()) -> dict[str, MessageVolume]:
         """Return the messages and bytes per queue, if each key is a queue name.
@@ -161,7 +162,7 @@ def predict_routed_volumes(
     volumes = {
         name: sample.max_volume(routed[name], is_exact=not sample.uninspected) for name in sorted(queues)
     }
-    return {name: volume for name, volume in volumes.items() if volume["messages"]}
+    return {name: volume for name, volume in volumes.items() if volume.messages}
 
 
 def _keys_by_queue(
@@ -260,7 +261,7 @@ class Destinations:
         source = self._cluster.queue(self._params.vhost, self._params.name)
         behaviors = self._cluster.topology().behaviors([source, *queues])
         transfers, priorities = [], self._params.priorities
-        copies = sum(volume["messages"] for volume in self._volumes.values())
+        copies = sum(volume.messages for volume in self._volumes.values())
         for queue in recount_length_limited_queues(
             self._cluster, queues, behaviors, waits_for_sizes=waits_for_sizes
         ):
@@ -269,8 +270,8 @@ class Destinations:
                 Transfer(
                     queue,
                     behavior,
-                    volume["messages"],
-                    volume["bytes"],
+                    volume.messages,
+                    volume.bytes,
                     source=behavior if queue.name in self._params.returns_to else behaviors[source.key],
                     priorities=None if priorities is None else frozenset(priorities),
                     is_fanned_out=self._params.has_exchange and copies > self._params.count,
@@ -313,8 +314,8 @@ class Destinations:
         for transfer, queue in zip(transfers, queues, strict=True):
             volume = self._volumes[queue.name]
             if baseline := result.baselines.get(queue.name):
-                sent = replace(transfer, destination=queue, messages=max(0, volume["messages"] - undelivered))
-                yield compare_destination_depth(sent, baseline, is_upper_bound=not volume["is_exact"])
+                sent = replace(transfer, destination=queue, messages=max(0, volume.messages - undelivered))
+                yield compare_destination_depth(sent, baseline, is_upper_bound=not volume.is_exact)
 
 
 def find_queues(cluster: Cluster, vhost: str, names: Iterable[str]) -> list[Queue]:

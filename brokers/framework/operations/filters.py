@@ -2,27 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
-from typing import Any, NotRequired, TypedDict
+from collections.abc import Iterable, Iterator
 
 from brokers.adapters.interfaces.browser import MessageSelection
+from brokers.framework.operations.results import OmitIfNone, StoredModel
 from brokers.text.formatting import format_utc
 from brokers.text.translatable import gettext as _
 
 
-class Filter(TypedDict):
+class Filter(StoredModel):
     """One criterion, as it is shown in a plan and stored with the operation."""
 
     text: str
-    content: NotRequired[str]
+    content: OmitIfNone[str] = None
     """The part of the filter that quotes message content. Only users who may read the queue see it."""
 
 
-def filter_lines(plan: Mapping[str, Any], *, with_content: bool = False) -> list[str]:
-    """Return one line for each filter of a plan in its stored form."""
+def filter_lines(filters: Iterable[Filter], *, with_content: bool = False) -> list[str]:
     return [
-        item["text"] + ": " + item["content"] if with_content and item.get("content") else item["text"]
-        for item in plan.get("filters", ())
+        item.text + ": " + item.content if with_content and item.content else item.text for item in filters
     ]
 
 

@@ -9,9 +9,10 @@ from django.contrib.auth import get_user_model
 
 from brokers.domain.effects import UNDECLARED, Authority, Effect, required_authority
 from brokers.framework.operations import requirements_of
-from brokers.framework.operations.base import refuse_if
+from brokers.framework.operations.base import PreconditionFailed, refuse_if
 from brokers.framework.operations.parameters import Parameters
 from brokers.framework.operations.risks import describe_effects, risk_refusal
+from brokers.framework.operations.stored_plan import StoredPlan
 from brokers.framework.permissions.authorization import AccessDenied, Principal, authorize
 from brokers.models import Operation
 from brokers.text.translatable import gettext as _
@@ -46,7 +47,7 @@ def record_authorizer(principal: Principal | None) -> dict[str, Any]:
 
 def is_still_authorized(operation: Operation) -> bool:
     """Return False if the user who started or last resumed ``operation`` has lost a permission or the token."""
-    user_id, token_id = operation.plan.get("authorized_by", (operation.created_by_id, None))
+    user_id, token_id = StoredPlan.load(operation.plan).authorized_by or (operation.created_by_id, None)
     if user_id is None:
         return True
     token = {} if token_id is None else {"api_tokens": token_id, "api_tokens__revoked": None}
@@ -65,22 +66,23 @@ def refuse_new_effects(operation: Operation, params: Parameters, effects: Sequen
     confirmed = required_authority(effects_of(operation))
     if operation.created_by_id and (added := [effect for effect in effects if effect.authority > confirmed]):
         text = _("The operation now has effects that were not confirmed (%s). Start it again.")
-        refuse_if(text % join_texts("; ", describe_effects(added)))
+        raise PreconditionFailed(text % join_texts("; ", describe_effects(added)))
 
 
 def effects_of(operation: Operation) -> Sequence[Effect]:
-    return [Effect.from_json(stored) for stored in operation.plan.get("effects", ())] or UNDECLARED
+    return [stored.to_effect() for stored in StoredPlan.load(operation.plan).effects or ()] or UNDECLARED
 
 
 def confirmed_params(operation: Operation) -> dict[str, Any]:
     """Return the stored parameters. 1.0.0rc1 stores no IDs of risks, so its plan's texts identify the losses."""
-    texts = [risk["text"] for risk in operation.plan.get("risks", ())]
+    texts = [risk.text for risk in StoredPlan.load(operation.plan).risks]
     return {"confirmed_risks": [*texts, "reordering", "alteration", "duplication"], **operation.params}
 
 
 def is_deletion(operation: Operation) -> bool:
     """Return whether the purpose of ``operation`` is to delete messages."""
-    if "effects" not in operation.plan:
+    effects = StoredPlan.load(operation.plan).effects
+    if effects is None:
         return operation.kind in LEGACY_DELETIONS
-    purpose = effects_of(operation)[0]
+    purpose = effects[0].to_effect() if effects else UNDECLARED[0]
     return purpose.action == "delete" and purpose.kind in ("message", "queue", "cluster")

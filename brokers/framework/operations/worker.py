@@ -284,10 +284,11 @@ class _Attempt:
             return False
         effects = self._kind.remaining_effects(operation.cluster, cluster, self._job)
         guard.refuse_new_effects(operation, self._job.params, list(effects))
+        is_deletion = guard.is_deletion(operation)
         steps = self._generator = self._kind.steps(cluster, self._job)
         try:
             while True:
-                if guard.is_deletion(operation):
+                if is_deletion:
                     identity.check_database()
                     self._write()  # A restore has ended the lease.
                     identity.check_cluster(operation)

@@ -19,6 +19,7 @@ from brokers.framework.operations import OPERATION_TYPES, runner
 from brokers.framework.operations.base import Plan
 from brokers.framework.operations.bulk import BackgroundBulkOperation
 from brokers.framework.operations.parameters import parse_parameters
+from brokers.framework.operations.stored_plan import StoredEffect
 from brokers.models import Cluster, Operation
 from mqconsole.accounts.models import ApiToken
 from mqconsole.accounts.models import User as ConsoleUser
@@ -195,8 +196,11 @@ def test_destructive_operation_requires_reauthentication(
 ) -> None:
     operation_type = OPERATION_TYPES[kind]
     plan = send(kind, SAMPLE_PARAMS[kind], dry_run=True)[1]["plan"]
-    assert plan["rejection_reason"] or plan["effects"] not in ([], [UNDECLARED[0].as_json()])
-    destroys = any(Effect.from_json(effect).authority for effect in plan["effects"])
+    assert plan["rejection_reason"] or plan["effects"] not in (
+        [],
+        [StoredEffect.from_effect(UNDECLARED[0]).as_json()],
+    )
+    destroys = any(StoredEffect.load(effect).to_effect().authority for effect in plan["effects"])
     assert destroys or plan["rejection_reason"] or not kind.startswith(("delete", "purge", "clear", "close"))
     status, response = send(kind, SAMPLE_PARAMS[kind], scope="operate", reauthenticated=False)
     assert (status == 403) == (destroys or bool(operation_type.access.administers)), response

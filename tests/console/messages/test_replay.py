@@ -372,7 +372,7 @@ def test_plan_names_every_filter(row: Cluster, fake: FakeCluster, retained: Fake
     kind = ReplayOperation()
     criteria = {"search": "4711", "since": 0, "until": 60, "key": "order.*", "headers": {"tenant": "a"}}
     plan = kind.plan(row, fake, kind.load({"vhost": "/", "name": "hello", **criteria}))
-    lines = filter_lines(plan.as_json(), with_content=True)
+    lines = filter_lines(plan.filters, with_content=True)
     for line, value in zip(lines, ("4711", "00:00:00", "00:01:00", "order.*", "tenant=a"), strict=True):
         assert value in line
 
