@@ -28,8 +28,15 @@ from brokers.embedded.supervisor.child import PROJECT_ROOT
 from tests.cluster.clients import channel_on, get
 from tests.cluster.harness import Cluster, free_port
 from tests.recovery import run_generator
-from tests.upgrade import broker
-from tests.upgrade.releases import ENVIRONMENT, Manifest, Release, assert_matches, list_releases
+from tests.upgrade import broker, operations
+from tests.upgrade.releases import (
+    ENVIRONMENT,
+    Manifest,
+    Release,
+    assert_matches,
+    find_previous_release,
+    list_releases,
+)
 
 CONTENT_HEADER_PREFIX_BYTES = 12
 """The class ID, the weight and the body size, which precede the properties."""
@@ -73,12 +80,11 @@ def primary(home: Path) -> Iterator[tuple[Cluster, int]]:
         yield cluster, mqtt_port
 
 
-def run_python(home: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
+def run_python(home: Path, *arguments: str, source: Path = PROJECT_ROOT) -> subprocess.CompletedProcess[str]:
     env = {name: value for name, value in os.environ.items() if not name.startswith(("DATABASE_", "REDIS_"))}
+    env |= {"MQ_HOME": str(home), "PYTHONPATH": str(source)}
     command = [sys.executable, *arguments]
-    return subprocess.run(
-        command, cwd=PROJECT_ROOT, env={**env, "MQ_HOME": str(home)}, capture_output=True, text=True
-    )
+    return subprocess.run(command, cwd=source, env=env, capture_output=True, text=True)
 
 
 @pytest.fixture
@@ -137,6 +143,22 @@ def test_data_directory(primary: tuple[Cluster, int], manifest: Manifest) -> Non
 @pytest.mark.slow
 def test_console_database(console_check: subprocess.CompletedProcess[str]) -> None:
     assert console_check.returncode == 0, console_check.stderr
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "release", [find_previous_release()], ids=lambda release: release.version, indirect=True
+)
+@pytest.mark.parametrize("direction", ["upgrade", "rollback"])
+@pytest.mark.usefixtures("primary")
+def test_running_operations_continue_in_the_other_release(
+    release: Release, home: Path, tmp_path_factory: pytest.TempPathFactory, direction: str
+) -> None:
+    released_code = release.check_out(tmp_path_factory.mktemp("release"))
+    sources = [released_code, PROJECT_ROOT] if direction == "upgrade" else [PROJECT_ROOT, released_code]
+    for action, source in zip(("start", "finish"), sources, strict=True):
+        result = run_python(home, operations.__file__, action, source=source)
+        assert result.returncode == 0, result.stderr
 
 
 def test_backup(home: Path, manifest: Manifest) -> None:
