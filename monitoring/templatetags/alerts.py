@@ -245,7 +245,7 @@ def _diagnose_unsaved(page: Page, alerts: Sequence[Alert]) -> None:
         result = page.query_cluster(
             ("diagnoses", *unsaved), lambda: diagnose_subjects(page.cluster, unsaved, time.time())
         )
-        for subject, diagnosis in (result["query_result"] or {}).items():
+        for subject, diagnosis in (result.value or {}).items():
             unsaved[subject].diagnosis = asdict(diagnosis)
             unsaved[subject].text = describe(unsaved[subject])
 

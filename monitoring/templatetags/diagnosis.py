@@ -24,7 +24,7 @@ def queue_diagnosis(page: BaseQueuePage, queue: Queue | None) -> Report | None:
     if not queue.waiting_for and has_banner:
         return None
     result = page.query_cluster(("diagnosis-of", queue.key), lambda: list_consumers(page.cluster, queue))
-    report = Report(diagnose_queue(page.cluster, queue, result["query_result"], time.time()))
+    report = Report(diagnose_queue(page.cluster, queue, result.value, time.time()))
     return None if report.diagnosis.cause == "none" else report
 
 

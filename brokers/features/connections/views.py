@@ -51,8 +51,8 @@ class ClientsPage(ListingPage):
             ("clients", self.kind, self.query), lambda: self.fetch_listing(self.query)
         )
         return {
-            **result,
-            **self.listing_context(result["query_result"]),
+            **result.as_context(),
+            **self.listing_context(result.value),
             "kind": self.kind,
             "row_template": f"connections/_{self.kind}.html",
             "states": self.filter_choices.get("state"),
@@ -178,11 +178,11 @@ class ConnectionPage(PollingPage):
 
     def context(self, state: State) -> dict[str, Any]:
         result = self.query_cluster(("client", self.names["connection"]), self._fetch_client)
-        client: Client | None = result["query_result"]
+        client = result.value
         return {
-            **result,
+            **result.as_context(),
             **refusals_context(state.nodes.values(), lambda row: self.names["connection"] in row.connections),
-            "missing": result["is_loaded"] and client is None and not result["error_message"],
+            "missing": result.is_missing,
             "connection": client.connection if client else None,
             "channels": client.channels if client else (),
             "consumers": client.consumers if client else (),

@@ -22,7 +22,6 @@ from django.utils.translation import gettext_lazy
 from brokers.adapters.interfaces.browser import MessageSelection
 from brokers.adapters.interfaces.dead_letters import (
     DeadLetterQueue,
-    DeadLetterSummary,
     Message,
 )
 from brokers.adapters.interfaces.messages import body_of
@@ -107,11 +106,15 @@ class DeadLettersPage(PollingPage):
                 state.queues.get(row.key),
                 [name for name in row.sources if scope.includes(row.vhost, name)],
             )
-            for row in result["query_result"] or ()
+            for row in result.value or ()
             if scope.includes(*row.key)
         ]
         rows.sort(key=lambda row: (-Count.estimated(row.messages).known_part, row.name))
-        return {**result, "rows": rows, "task_sections": partial(task_sections, self.cluster, state)}
+        return {
+            **result.as_context(),
+            "rows": rows,
+            "task_sections": partial(task_sections, self.cluster, state),
+        }
 
     def parts(self, context: Context) -> Iterator[Part | Rows]:
         yield from super().parts(context)
@@ -157,9 +160,9 @@ class DeadLetterQueuePage(PollingPage):
         result = self.query_cluster(
             ("dead-letters-of", self.key), lambda: self.cluster.adapter().dead_letters().groups(self.key)
         )
-        groups: DeadLetterSummary | None = result["query_result"]
+        groups = result.value
         return {
-            **result,
+            **result.as_context(),
             "vhost": self.key[0],
             "name": self.key[1],
             "title": queue_name(*self.key),

@@ -34,11 +34,11 @@ class MigrationPage(PollingPage):
         migration = MigrationState(self.cluster)
         rows = [
             (vhost, migration.describe(vhost), migration.latest.get(vhost), usage)
-            for vhost, usage in (result["query_result"] or {}).items()
+            for vhost, usage in (result.value or {}).items()
         ]
         states = {row[1] for row in rows}
         return {
-            **result,
+            **result.as_context(),
             "migration": migration,
             "rows": rows,
             "needs_preparation": "not-prepared" in states,

@@ -80,8 +80,8 @@ class SessionsPage(ListingPage):
         is_in_scope = self._is_in_scope(query.vhost)
         result = self.query_cluster(("mqtt", query, is_in_scope), lambda: self.fetch_listing(query))
         return {
-            **result,
-            **self.listing_context(result["query_result"]),
+            **result.as_context(),
+            **self.listing_context(result.value),
             "is_in_scope": is_in_scope,
             "vhost": query.vhost,
             "vhosts": sorted({*state.mqtt_vhosts, query.vhost}),

@@ -41,9 +41,9 @@ class ReadinessPage(PollingPage):
 
     def context(self, state: State) -> dict[str, Any]:
         result = self.query_cluster("readiness", lambda: assess(collect_facts(self.cluster)))
-        answers = result["query_result"] or ()
+        answers = result.value or ()
         rows = [
             (answer, SCENARIO_TITLES[answer.scenario], METHOD_LABELS[answer.method]) for answer in answers
         ]
         fixes = [(fix, [SCENARIO_TITLES[name] for name in names]) for fix, names in rank_fixes(answers)]
-        return {**result, "rows": rows, "fixes": fixes}
+        return {**result.as_context(), "rows": rows, "fixes": fixes}

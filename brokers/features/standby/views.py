@@ -6,7 +6,7 @@ from typing import Any, Final
 
 from django.http import HttpRequest, HttpResponse, QueryDict
 
-from brokers.adapters.control.standby import ROLLBACK_VHOST, SiteStatus
+from brokers.adapters.control.standby import ROLLBACK_VHOST
 from brokers.features.readiness.locations import site_warning
 from brokers.features.standby.operations.pairing import (
     ContinueAlone,
@@ -51,14 +51,14 @@ class StandbyPage(PollingPage):
     def context(self, state: State) -> dict[str, Any]:
         result = self.query_cluster("standby", lambda: self.cluster.adapter().standby().status())
         # An outdated role or recovery point would report more safety than there is.
-        status: SiteStatus | None = None if result["error_message"] else result["query_result"]
+        status = None if result.error_message else result.value
         if status is None:
-            return {**result, "site": None}
+            return {**result.as_context(), "site": None}
         nodes = list(state.nodes.values())
         operations = visible_operations(self.cluster)
         rejoins = self.cluster.operations.filter(kind=Rejoin.name, state=Operation.State.DONE)
         return {
-            **result,
+            **result.as_context(),
             "site": status,
             "site_warning": self.query_cluster(
                 "site-warning", lambda: site_warning(status.other_site, nodes)

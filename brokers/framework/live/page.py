@@ -13,7 +13,7 @@ from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Seq
 from dataclasses import dataclass
 from datetime import datetime
 from functools import cached_property
-from typing import Any, ClassVar, Final, TypeVar, cast
+from typing import Any, ClassVar, Final, Generic, TypeVar, cast
 from urllib.parse import urlencode
 
 from django.http import QueryDict
@@ -77,6 +77,24 @@ class AppendOnlyList:
 
     template: str
     items: Sequence[tuple[int, SafeString]]
+
+
+@dataclass(frozen=True, slots=True)
+class QueryResult(Generic[T]):
+    """The outcome of ``Page.query_cluster``."""
+
+    is_loaded: bool
+    """False until the first query has finished. Only a live update does not wait for that."""
+    value: T | None = None
+    error_message: str = ""
+
+    @property
+    def is_missing(self) -> bool:
+        """True if the query succeeded and found nothing."""
+        return self.is_loaded and self.value is None and not self.error_message
+
+    def as_context(self) -> dict[str, Any]:
+        return {"is_loaded": self.is_loaded, "query_result": self.value, "error_message": self.error_message}
 
 
 class Page:
@@ -218,14 +236,10 @@ class Page:
         """The alerts partial of the base layout, which every page updates when alerts or operations change."""
         return Part("layout/_alerts.html", depends_on=self.feed_version)
 
-    def query_cluster(self, query_key: Hashable, fetch: Callable[[], Any]) -> dict[str, Any]:
-        """Call ``fetch`` through the query cache. ``query_key`` is its cache key within the cluster.
-
-        Return template context: ``query_result`` (the value), ``error_message`` and ``is_loaded`` (whether
-        there is a result yet).
-        """
+    def query_cluster(self, query_key: Hashable, fetch: Callable[[], T]) -> QueryResult[T]:
+        """Call ``fetch`` through the query cache. ``query_key`` is its cache key within the cluster."""
         key = (self.cluster.pk, self.cluster.masking, query_key)
-        result: CachedResult[Any] | None
+        result: CachedResult[T] | None
         if self.is_blocking and (error := self.state.connection_error) is not None:
             # the cluster is known to be unreachable; do not wait for a timeout
             result = CachedResult(error_message=error)
@@ -236,8 +250,8 @@ class Page:
                 else query_cache.get_nowait(key, fetch, self.poll_interval_s)
             )
         if result is None:
-            return {"is_loaded": False, "query_result": None, "error_message": ""}
-        return {"is_loaded": True, "query_result": result.value, "error_message": result.error_message}
+            return QueryResult(is_loaded=False)
+        return QueryResult(is_loaded=True, value=result.value, error_message=result.error_message)
 
 
 class PollingPage(Page):

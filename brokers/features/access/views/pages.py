@@ -14,10 +14,11 @@ class VHostsPage(BrokerSettingsPage):
     partials = ("access/_vhosts.html",)
 
     def context(self, state: State) -> dict[str, Any]:
-        context = self.query_cluster("vhosts", lambda: self.cluster.adapter().administration().vhosts())
-        vhosts, nodes = context.get("query_result") or (), state.nodes.copy().values()
+        result = self.query_cluster("vhosts", lambda: self.cluster.adapter().administration().vhosts())
+        vhosts = result.value or ()
+        nodes = state.nodes.copy().values()
         return {
-            **context,
+            **result.as_context(),
             "has_queue_types": any(vhost.default_queue_type for vhost in vhosts),
             "stored_bytes": {vhost.name: sum_stored_bytes(nodes, vhost.name) for vhost in vhosts},
         }
@@ -30,7 +31,7 @@ class BrokerUsersPage(BrokerSettingsPage):
     partials = ("access/_users.html",)
 
     def context(self, state: State) -> dict[str, Any]:
-        return self.query_cluster("users", self._rows)
+        return self.query_cluster("users", self._rows).as_context()
 
     def _rows(self) -> list[dict[str, Any]]:
         administration = self.cluster.adapter().administration()
@@ -51,8 +52,7 @@ class BrokerUserPage(BrokerSettingsPage):
 
     def context(self, state: State) -> dict[str, Any]:
         result = self.query_cluster(("user", self.names["user"]), self._user)
-        missing = result["is_loaded"] and not result["error_message"] and not result["query_result"]
-        return {**result, "name": self.names["user"], "missing": missing}
+        return {**result.as_context(), "name": self.names["user"], "missing": result.is_missing}
 
     def _user(self) -> dict[str, Any] | None:
         administration, name = self.cluster.adapter().administration(), self.names["user"]

@@ -29,7 +29,7 @@ from brokers.features.backups.renaming import parse_lines
 from brokers.features.backups.views.actions import INVALID_TIME_ERRORS, SCOPE_CHOICES
 from brokers.features.messages.operations.export import export_definitions
 from brokers.features.readiness.locations import store_warning
-from brokers.framework.live.page import Context, Page, Part, Rows
+from brokers.framework.live.page import Context, Page, Part, QueryResult, Rows
 from brokers.framework.live.state import State
 from brokers.framework.live.watcher import get_state
 from brokers.framework.operations import visible_operations
@@ -87,7 +87,7 @@ class BackupsPage(Page):
             "archive_late": lag is not None and lag > ARCHIVE_LAG_WARNING_S,
         }
 
-    def _store_warning(self, state: State, url: str) -> dict[str, Any]:
+    def _store_warning(self, state: State, url: str) -> QueryResult[str]:
         nodes = list(state.nodes.values())
         return self.query_cluster(("store-warning", url), lambda: store_warning(url, nodes))
 

@@ -408,7 +408,7 @@ class QueuePage(BaseQueuePage):
             result = self.query_cluster(
                 ("damage-of", self.key), lambda: self.cluster.adapter().node_control().queue_damage(self.key)
             )
-            shared |= {"damage": result["query_result"], "damage_error": result["error_message"]}
+            shared |= {"damage": result.value, "damage_error": result.error_message}
         return {
             **shared,
             "replicas": queue.replicas if queue else (),
@@ -461,12 +461,12 @@ class ConsumersPage(BaseQueuePage, PollingPage):
         result = self.query_cluster(
             ("consumers-of", self.key), lambda: self.cluster.adapter().clients().consumers_of(self.key)
         )
-        listing: Listing[Consumer] = result["query_result"] or Listing()
+        listing = result.value or Listing()
         rows = sorted(listing.rows, key=lambda row: -(row.oldest_age or -1.0))
         queue = state.queues.get(self.key)
         return {
             **super().context(state),
-            **result,
+            **result.as_context(),
             "consumers": rows,
             "unlisted_count": max(0, queue.consumers - listing.total) if queue and queue.consumers else 0,
             "total": listing.total,
@@ -478,13 +478,13 @@ class ConsumersPage(BaseQueuePage, PollingPage):
         result = self.query_cluster(
             ("publishers-of", self.key), lambda: self.cluster.adapter().clients().queue_publishers(self.key)
         )
-        publishers: Publishers | None = result["query_result"]
+        publishers = result.value
         if publishers and publishers.is_approximate and not self.cluster.scope.is_whole_cluster:
             caveat = _(
                 "RabbitMQ counts publishers by exchange, so listing them requires access to all queues."
             )
             publishers = Publishers(caveat=caveat)
-        return {"publishers": publishers, "publishers_error": result["error_message"]}
+        return {"publishers": publishers, "publishers_error": result.error_message}
 
 
 @dataclass(frozen=True, slots=True)
@@ -517,10 +517,10 @@ class SetupPage(BaseQueuePage, PollingPage):
 
     def context(self, state: State) -> dict[str, Any]:
         result = self.query_cluster(("setup-of", self.key), self._fetch_setup)
-        setup: _BindingsAndSettings = result["query_result"] or _BindingsAndSettings(Listing(), None)
+        setup = result.value or _BindingsAndSettings(Listing(), None)
         return {
             **super().context(state),
-            **result,
+            **result.as_context(),
             "bindings": setup.bindings,
             "binding_rows": [(row, unbind_query(row)) for row in setup.bindings.rows],
             "effective_settings": setup.effective_settings,

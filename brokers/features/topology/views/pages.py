@@ -80,7 +80,7 @@ class GraphPage(PollingPage):
             lambda: topology_graph.fetch_topology(self.cluster.adapter().topology(), self.vhost),
         )
         queues = [queue for queue in tuple(state.queues.copy().values()) if queue.vhost == self.vhost]
-        topology: topology_graph.VHostTopology | None = result["query_result"]
+        topology = result.value
         links_url = reverse("links", args=(self.cluster.slug,))
         links = link_graph(links_with_statistics(state), self.vhost, links_url)
         graph = (
@@ -90,7 +90,7 @@ class GraphPage(PollingPage):
         )
         drawn_queue_count = sum(key[0] == "queue" for key in graph.vertices)
         return {
-            **result,
+            **result.as_context(),
             "graph": graph,
             "is_truncated": topology is not None and topology.is_truncated,
             "exchanges": [e.name for e in topology.exchanges if e.name] if topology else [],
@@ -144,7 +144,8 @@ class RoutePage(GraphPage):
                 ("route", self.vhost, exchange, key, self.params.get("headers", "")),
                 lambda: self.cluster.adapter().topology().route(self.vhost, exchange, key, headers),
             )
-            routed, error_message = result["query_result"], result["error_message"]
+            routed = result.value
+            error_message = result.error_message
         return {
             **self.graph_context(state, routed=routed),
             "routed": routed,
@@ -200,8 +201,8 @@ class ExchangesPage(ListingPage):
     def context(self, state: State) -> dict[str, Any]:
         result = self.query_cluster(("exchanges", self.query), lambda: self.fetch_listing(self.query))
         return {
-            **result,
-            **self.listing_context(result["query_result"]),
+            **result.as_context(),
+            **self.listing_context(result.value),
             "can_publish": "publish" not in self.cluster.adapter().unsupported_capabilities,
             "vhosts": sorted({"/", *state.vhosts}),
         }
@@ -226,7 +227,7 @@ class ExchangePage(GraphPage):
     def context(self, state: State) -> dict[str, Any]:
         name = self.names["name"]
         result = self.query_cluster(("exchange", self.vhost, name), self._fetch_exchange)
-        details = result["query_result"]
+        details = result.value
         graph = self.graph_context(state, ("exchange", name))
         traffic = traffic_context(self, self.vhost, name)
         return {
@@ -234,7 +235,7 @@ class ExchangePage(GraphPage):
             **traffic,
             **exchange_refusals_context(state, self.vhost, name),
             # An update with a missing result would empty a section that the HTTP response has filled.
-            "is_loaded": all(context["is_loaded"] for context in (result, graph, traffic)),
+            "is_loaded": result.is_loaded and all(context["is_loaded"] for context in (graph, traffic)),
             "can_publish": "publish" not in self.cluster.adapter().unsupported_capabilities,
             "title": name,
             "exchange": details and details[0],
@@ -242,8 +243,8 @@ class ExchangePage(GraphPage):
             "binding_rows": [(row, unbind_query(row)) for row in details[1].rows] if details else [],
             "incoming": details[2] if details else Listing(),
             "delayed_summary": details and details[3],
-            "missing": result["is_loaded"] and details is None and not result["error_message"],
-            "error_message": result["error_message"],
+            "missing": result.is_missing,
+            "error_message": result.error_message,
         }
 
     def _fetch_exchange(self) -> tuple[ExchangeRow, Listing[Any], Listing[Any], DelayedSummary | None] | None:
@@ -281,7 +282,7 @@ class PoliciesPage(PollingPage):
 
     def context(self, state: State) -> dict[str, Any]:
         result = self.query_cluster("policies", lambda: self.records(state))
-        return {**result, "rows": result["query_result"] or ()}
+        return {**result.as_context(), "rows": result.value or ()}
 
 
 def unbind_query(row: Binding) -> str:

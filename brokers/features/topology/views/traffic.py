@@ -20,12 +20,12 @@ def traffic_context(page: PollingPage, vhost: str, name: str) -> dict[str, Any]:
             adapter.clients().exchange_publishers(vhost, name),
         ),
     )
-    traffic, publishers = result["query_result"] or (None, None)
+    traffic, publishers = result.value or (None, None)
     return {
-        "is_loaded": result["is_loaded"],
+        "is_loaded": result.is_loaded,
         "traffic": traffic,
         "publishers": publishers,
-        "publishers_error": result["error_message"],
+        "publishers_error": result.error_message,
     }
 
 
