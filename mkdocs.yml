@@ -144,6 +144,7 @@ nav:
       - internals/developing-operations.md
       - internals/developing-pages.md
       - internals/developing-statistics.md
+      - internals/transfers.md
       - internals/broker.md
       - internals/control-api.md
       - internals/formats.md

@@ -12,6 +12,9 @@ from django.conf import settings
 from brokers.embedded import engine
 from brokers.embedded.engine.build_info import BUILD as BUILD
 from brokers.embedded.engine.config import ConfigError, check_home_format
+from brokers.embedded.engine.core.amqp.constants import (
+    RABBITMQ_MAX_MESSAGE_BYTES as RABBITMQ_MAX_MESSAGE_BYTES,
+)
 from brokers.embedded.engine.core.metadata.handlers.topology import MAX_QUEUES as MAX_QUEUES
 from brokers.embedded.engine.hosts import is_ip_address
 from brokers.embedded.engine.plugins import BUILT_IN_PLUGINS, PROTOCOL_PLUGINS

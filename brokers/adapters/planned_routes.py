@@ -11,9 +11,11 @@ from typing import Final
 from brokers.adapters.interfaces.topology import Binding, Exchange, ExchangeRow, ResourceKind, Topology
 from brokers.adapters.listing import ALL, all_rows
 from brokers.adapters.policy_effect import Router
+from brokers.adapters.rabbitmq.policy_resolution import match_pattern
 from brokers.domain.definition_items import Item, extract_policies
 from brokers.domain.errors import NotFound
 from brokers.embedded.engine.core.amqp.errors import WorkLimitExceeded
+from brokers.embedded.engine.core.metadata.policies import ALTERNATE_EXCHANGE
 from brokers.embedded.engine.core.metadata.topology import Destination
 from brokers.embedded.engine.core.metadata.vhost import VHost
 from brokers.embedded.engine.core.routing.budget import WorkBudget
@@ -78,9 +80,20 @@ def _find_destinations(model: VHost, name: str, key: str | None) -> Collection[D
         return ()
     # RabbitMQ also reports the effect of policies whose patterns the model cannot evaluate.
     reported = exchange.alternate if isinstance(exchange, ExchangeRow) else None
-    alternates = (reported, get_alternate_exchange(model, exchange))
+    alternates = (reported, get_alternate_exchange(model, exchange), *_list_possible_alternates(model, name))
     fallback = [(ResourceKind.EXCHANGE, alternate) for alternate in alternates if alternate is not None]
     if exchange.type == "fanout" or (key is not None and exchange.type in KEY_ROUTED_TYPES):
         with suppress(WorkLimitExceeded):
             return model.tables[name].match([key or ""], dict, WorkBudget()) or fallback
     return [*((binding.kind, binding.destination) for binding in model.bindings_from(name)), *fallback]
+
+
+def _list_possible_alternates(model: VHost, exchange: str) -> list[str]:
+    """Return the alternate exchanges of the policies that only RabbitMQ can match against ``exchange``."""
+    return [
+        alternate
+        for policy in model.policies.values()
+        if isinstance(alternate := policy.definition.get(ALTERNATE_EXCHANGE), str)
+        and policy.apply_to in ("all", "exchanges")
+        and match_pattern(policy.pattern, exchange) is None
+    ]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Final
 
@@ -68,10 +68,17 @@ def extract_policies(items: Iterable[Item]) -> list[PolicyRow]:
     return [policy for item in items if (policy := item.policy)]
 
 
+def planned_queue(
+    vhost: str, name: str, arguments: Mapping[str, object], *, is_durable: bool = True
+) -> Queue:
+    """Return the empty queue that a declaration with ``arguments`` creates."""
+    queue_type = str(arguments.get("x-queue-type", "quorum" if is_durable else "classic"))
+    return Queue(vhost, name, queue_type, is_durable, arguments=arguments)
+
+
 def queue_from_definition(item: Item) -> Queue:
-    """Build a ``Queue`` record, without messages, from a queue's entry in exported definitions."""
-    queue_type = str(item.arguments.get("x-queue-type", "quorum"))
-    return Queue(item.vhost, item.name, type=queue_type, arguments=item.arguments)
+    """Return the empty queue that the import of a queue's definition creates."""
+    return planned_queue(item.vhost, item.name, item.arguments, is_durable=item.is_durable)
 
 
 def short_name(item: Item) -> str:

@@ -26,10 +26,14 @@ class Poller:
     Use it only if an early poll is harmless. A loop that counts its polls needs a fixed interval.
     """
 
-    def __init__(self, max_interval_s: float, *, is_resumed: bool = False) -> None:
-        """A wait that ``is_resumed`` has already lasted long, so it starts with the max interval."""
+    def __init__(self, max_interval_s: float, *, is_resumed: bool = False, limits_load: bool = False) -> None:
+        """A wait that ``is_resumed`` has already lasted long, so it starts with the max interval.
+
+        With ``limits_load``, the backoff after a slow poll can exceed the max interval.
+        """
         self._max_interval_s = max_interval_s
         self._is_resumed = is_resumed
+        self._limits_load = limits_load
         self._started_at = clock.monotonic()
         self._polled_at = self._started_at
 
@@ -39,10 +43,12 @@ class Poller:
         self._polled_at = clock.monotonic()
 
     def _next_interval_s(self) -> float:
-        if self._is_resumed:
-            return self._max_interval_s
         now = clock.monotonic()
         interval_s = poll_interval(now - self._started_at, self._max_interval_s)
+        if self._is_resumed:
+            interval_s = self._max_interval_s
         # Slow polls are a sign of a busy broker, which early polls must not load further.
         backoff_s = POLL_DURATION_FACTOR * (now - self._polled_at)
-        return min(self._max_interval_s, max(interval_s, backoff_s))
+        if not self._limits_load:
+            backoff_s = min(backoff_s, self._max_interval_s)
+        return max(interval_s, backoff_s)

@@ -325,7 +325,7 @@ def unsupported_reason(context: template.Context, capability: Capability) -> Saf
 @register.simple_tag(takes_context=True)
 def unsupported_move_reason(context: template.Context) -> SafeString:
     """Return why queues cannot be moved from the current cluster, or "" if they can."""
-    return as_sentence(move_unsupported_reason(current_cluster(context)))
+    return as_sentence(move_unsupported_reason(current_cluster(context)) or "")
 
 
 @register.simple_block_tag(takes_context=True)

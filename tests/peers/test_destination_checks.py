@@ -9,9 +9,9 @@ import pytest
 
 from brokers.adapters.interfaces.topology import Overflow, PolicyRow
 from brokers.adapters.rabbitmq.management import Management
+from brokers.domain.definition_items import planned_queue
 from brokers.domain.errors import RequestRejected
 from brokers.domain.types import Queue
-from brokers.features.moves.planning import planned_queue
 from brokers.framework.operations import OPERATION_TYPES, conservation, runner, worker
 from brokers.framework.operations.risks import types_of
 from tests.operations import run_to_success, run_until_finished
@@ -121,7 +121,7 @@ def test_a_loss_that_the_preflight_misses_is_reported(
     shop: Broker, embedded: Broker, kind: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(conservation, "_length_risk", lambda transfer: "")
-    monkeypatch.setattr("brokers.features.moves.execution.free_capacity", lambda transfer: None)
+    monkeypatch.setattr("brokers.features.moves.controller.free_capacity", lambda *args, **kwargs: None)
     policy = PolicyRow("cap", rf"^{QUEUE}\z", "quorum_queues", 0, LIMIT, vhost=shop.vhost)
     shop.adapter.administration().set_policy(policy)
     if kind == "redrive":

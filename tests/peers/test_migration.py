@@ -41,8 +41,8 @@ import django, sys
 from mqconsole import cli
 cli.prepare_environment()
 django.setup()
-from brokers.features.migration import direction, links
-from brokers.features.moves import shovels
+from brokers.features.migration import links
+from brokers.features.moves import direction, shovels
 shovels.IDLE_PERIOD_S = links.UNKNOWN_BACKLOG_PERIOD_S = direction.POLLER_TIMEOUT_S = 4.0
 direction.UNUSED_PERIOD_S = float("inf")
 django.core.management.execute_from_command_line(sys.argv)

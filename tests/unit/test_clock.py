@@ -10,7 +10,7 @@ import pytest
 
 from brokers.embedded.supervisor.child import PROJECT_ROOT
 from brokers.system import clock
-from brokers.system.polling import MIN_INTERVAL_S, Poller
+from brokers.system.polling import MIN_INTERVAL_S, POLL_DURATION_FACTOR, Poller
 from tests.virtual_clock import VirtualClock
 
 HOUR_S = 3600.0
@@ -86,6 +86,17 @@ def test_a_slow_poll_is_not_repeated_early(virtual_clock: VirtualClock) -> None:
     virtual_clock.freeze()
     virtual_clock.advance(MAX_INTERVAL_S / 2)
     assert measure_sleep(poller) == MAX_INTERVAL_S
+
+
+@pytest.mark.parametrize("is_resumed", [False, True])
+def test_only_a_poller_that_limits_its_load_exceeds_the_max_interval(
+    virtual_clock: VirtualClock, is_resumed: bool
+) -> None:
+    virtual_clock.freeze()
+    for limits_load, expected_s in ((False, MAX_INTERVAL_S), (True, POLL_DURATION_FACTOR * HOUR_S)):
+        poller = Poller(MAX_INTERVAL_S, is_resumed=is_resumed, limits_load=limits_load)
+        virtual_clock.advance(HOUR_S)
+        assert measure_sleep(poller) == expected_s
 
 
 def test_a_resumed_wait_starts_with_the_max_interval(virtual_clock: VirtualClock) -> None:

@@ -19,6 +19,7 @@ from brokers.adapters.compat.definitions import MIRRORING_KEYS
 from brokers.adapters.installation import (
     BUILD,
     MAX_QUEUES,
+    RABBITMQ_MAX_MESSAGE_BYTES,
     SUPPORTED_PLUGINS,
     configured_installation,
     is_loopback,
@@ -50,8 +51,6 @@ PLANNED_RATES_PER_S: Final = {
     "interpreted": {"30-queues": 220, "window": 11_000, "64-kib": 250},
 }
 """The "plan for" rates of docs/reference/performance.md, by build and by the benchmark's name."""
-MIN_MESSAGE_LIMIT_BYTES: Final = 16 << 20
-"""The lowest default of ``MQ_MAX_MESSAGE_SIZE``."""
 DEFAULT_REPLICAS: Final = 3
 _HASHING_NOTE: Final = gettext_noop(
     "These exchanges may choose another queue for a routing key. If the order per key matters, let their "
@@ -240,11 +239,12 @@ class Assessment:
         for protocol in sorted({connection.protocol for connection in self._connections} - {""}):
             clients = _clients(item for item in self._connections if item.protocol == protocol)
             family = protocol.rpartition(" ")[0].lower().replace(" ", "_")
-            values = {"protocol": protocol, "plugin": f"rabbitmq_{family}"}
+            plugin = f"rabbitmq_{family}"
+            values = {"protocol": protocol, "plugin": plugin}
             level: Level = "blocker"
-            if protocol.startswith("AMQP 0") or values["plugin"] in self._installation.plugins:
+            if protocol.startswith("AMQP 0") or plugin in self._installation.plugins:
                 level, text = "ok", _("%(protocol)s clients need only the new address.")
-            elif values["plugin"] in SUPPORTED_PLUGINS:
+            elif plugin in SUPPORTED_PLUGINS:
                 text = _(
                     "%(protocol)s is not enabled on the embedded cluster. Add %(plugin)s to enabled_plugins."
                 )
@@ -441,7 +441,7 @@ class Assessment:
 
     def _message_sizes(self) -> Iterator[Finding]:
         """Compare average sizes, because the size of a single message is known only after fetching it."""
-        limit = env.MQ_MAX_MESSAGE_SIZE or MIN_MESSAGE_LIMIT_BYTES
+        limit = env.MQ_MAX_MESSAGE_SIZE or RABBITMQ_MAX_MESSAGE_BYTES
         averages = {
             queue_name(*queue.key): queue.bytes // queue.messages
             for queue in self._queues

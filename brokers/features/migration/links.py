@@ -1,6 +1,7 @@
 """Transfers shovels and federation links between RabbitMQ and the embedded cluster.
 
-A link that *takes* messages from a queue stops before its successor starts, and the messages wait in that queue.
+A link that *takes* messages from another broker's queue stops before its successor starts, and the messages wait in
+that queue. If the queue is local, each side has one. The successor then starts first, so that no message waits.
 A link that *copies* messages from an exchange has a queue of its own, which is deleted when the link stops. Its
 successor therefore starts first, and messages that are published during these seconds can arrive twice.
 """
@@ -41,6 +42,8 @@ logger = logging.getLogger(__name__)
 
 START_TIMEOUT_S: Final = 30.0
 """Time to wait for a link that takes messages. If it stays down, they wait at its source."""
+DRAIN_PERIOD_S: Final = 6.0
+"""Time in which a shovel forwards the messages of its local queue, after its successor has started."""
 CLEANUP_PERIOD_S: Final = 2.0
 """Time in which a deleted link of the embedded cluster deletes its queue."""
 UNKNOWN_BACKLOG_PERIOD_S: Final = 30.0
@@ -106,9 +109,9 @@ class _Side:
         """Return whether the links' status is readable. On RabbitMQ, that needs a management plugin."""
         return ("shovels" if key.component == "shovel" else "federation") not in self.health.unreadable
 
-    def describe_failure(self, key: LinkKey) -> str:
-        """Return the error or the state of a link that should run and does not, or ``""``."""
-        return next((link.error or link.state for link in self.links_of(key) if link.is_down), "")
+    def describe_failure(self, key: LinkKey) -> str | None:
+        """Return the error or the state of a link that should run and does not, or None."""
+        return next((link.error or link.state for link in self.links_of(key) if link.is_down), None)
 
 
 def transfer_links(
@@ -167,10 +170,14 @@ class _LinkTransfer:
 
     def steps(self) -> Iterator[str]:
         with suppress(NotFound):  # The operator has deleted the link.
-            if self._item.is_paused or not self._copies_messages():
+            if self._item.is_paused:
                 yield from self._stop_then_start()
-            else:
+            elif self._copies_messages():
                 yield from self._start_then_stop()
+            elif self._takes_local_messages():
+                yield from self._start_then_drain()
+            else:
+                yield from self._stop_then_start()
 
     def has_unknown_backlog(self) -> bool:
         """Return whether stopping the old link deletes a queue whose messages cannot all be counted.
@@ -186,6 +193,21 @@ class _LinkTransfer:
     def _stop_then_start(self) -> Iterator[str]:
         self._old.cluster.shovels().set_paused(self._key, True)
         yield _("stopping")
+        yield from self._start_successor()
+
+    def _start_then_drain(self) -> Iterator[str]:
+        yield from self._start_successor()
+        # Both sides now have a consumer, so the bridge stops feeding the old link. RabbitMQ's shovel duplicates the
+        # messages that are in flight when it stops, so let it run dry.
+        yield from self._wait(lambda: None, DRAIN_PERIOD_S)
+        self._old.cluster.shovels().set_paused(self._key, True)
+        yield _("stopping")
+
+    def _takes_local_messages(self) -> bool:
+        shovel = self._definition
+        return isinstance(shovel, ShovelDefinition) and all(uri.is_local for uri in shovel.src_uris)
+
+    def _start_successor(self) -> Iterator[str]:
         self._new.cluster.shovels().set_paused(self._key, False)
         deadline = clock.monotonic() + START_TIMEOUT_S
         yield _("starting")
@@ -204,7 +226,7 @@ class _LinkTransfer:
             return
         # A paused link of the embedded cluster keeps its queue, which would grow without a limit.
         old.cluster.shovels().delete(key)
-        yield from self._wait(lambda: "", CLEANUP_PERIOD_S)
+        yield from self._wait(lambda: None, CLEANUP_PERIOD_S)
         old.cluster.content().for_own_definitions().import_definitions({"parameters": [self._item.row]})
 
     def _copies_messages(self) -> bool:
@@ -227,17 +249,17 @@ class _LinkTransfer:
                 % names.pop()
             )
 
-    def _describe_missing_successor(self) -> str:
+    def _describe_missing_successor(self) -> str | None:
         key, new = self._key, self._new
         if failure := new.describe_failure(key):
             return _("waiting for the new link to run (%s)") % failure
         is_incomplete = any(link.is_paused for link in new.links_of(key)) or (
             self._federated_exchanges(self._old) - self._federated_exchanges(new)
         )
-        return _("starting") if new.has_status(key) and is_incomplete else ""
+        return _("starting") if new.has_status(key) and is_incomplete else None
 
-    def _wait(self, describe_obstacle: Callable[[], str], period_s: float) -> Iterator[str]:
-        """Yield notes until ``describe_obstacle`` has returned ``""`` for ``period_s``."""
+    def _wait(self, describe_obstacle: Callable[[], str | None], period_s: float) -> Iterator[str]:
+        """Yield notes until ``describe_obstacle`` has returned None for ``period_s``."""
         clear_since = None
         while True:
             obstacle = describe_obstacle()
@@ -266,14 +288,14 @@ class _LinkTransfer:
             if count is not None or self._old.cluster.shovels().find(self._key) is None:
                 backlog = count
 
-    def _describe_stalled_predecessor(self) -> str:
+    def _describe_stalled_predecessor(self) -> str | None:
         has_alarm = any(node.alarms for node in self._old.cluster.snapshot().nodes)
-        if failure := self._old.describe_failure(self._key) or (_("resource alarm") if has_alarm else ""):
+        if failure := self._old.describe_failure(self._key) or (_("resource alarm") if has_alarm else None):
             text = _(
                 "the old link may have a backlog, and does not run (%s); repair it, or delete it if obsolete"
             )
             return text % failure
-        return ""
+        return None
 
     def _count_backlog(self) -> int | None:
         """Return the messages that the old links still have to forward, or None if that is unknown."""
@@ -363,14 +385,15 @@ def describe_link_problems(
     old_name, new_name = (name_side(is_rabbitmq=side.is_rabbitmq) for side in (old, new))
     new_items = _read_links(new.cluster, vhosts)
     for key, item in _read_links(old.cluster, vhosts).items():
-        values = {"link": item.label, "old": old_name, "new": new_name, "error": new.describe_failure(key)}
+        error = new.describe_failure(key)
+        values = {"link": item.label, "old": old_name, "new": new_name, "error": error}
         if reason := (target if to_rabbitmq else source).shovels().describe_invalid_pause(key):
             yield reason
         elif not item.is_paused or any(link.state == "running" for link in old.links_of(key)):
             yield _("The %(link)s is still active on %(old)s.") % values
         elif key not in new_items or new_items[key].is_paused:
             yield _("The %(link)s is active on neither side. Resume it on %(new)s.") % values
-        elif values["error"]:
+        elif error:
             yield _("The %(link)s does not run on %(new)s: %(error)s") % values
 
 

@@ -9,7 +9,6 @@ existing queue, so its stand-in has another name.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Mapping
-from contextlib import suppress
 from dataclasses import replace
 from functools import cached_property, partial
 from hashlib import sha256
@@ -18,14 +17,14 @@ from typing import Final
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.histories import HISTORY_STREAM_PREFIX
 from brokers.adapters.interfaces.shovels import MOVE_PREFIX
-from brokers.adapters.interfaces.topology import Binding, ExchangeRow, QueueBehavior, ResourceKind
-from brokers.adapters.listing import ALL, all_rows
+from brokers.adapters.interfaces.topology import Binding, QueueBehavior, ResourceKind
 from brokers.domain.errors import NotFound, RequestRejected, TemporarilyUnavailable
 from brokers.domain.types import INTERNAL_PURPOSE, Queue
 from brokers.features.migration.definitions import CONSOLE_PREFIXES
-from brokers.features.migration.direction import OPPOSITE, Side
 from brokers.features.migration.usage import is_drained_by_migration, is_private
-from brokers.features.moves.execution import START_TIMEOUT_S
+from brokers.features.moves.direction import OPPOSITE, Side
+from brokers.features.moves.driver import START_TIMEOUT_S
+from brokers.features.moves.planning import read_bindings, read_exchanges
 from brokers.system import clock
 
 STAND_IN_ARGUMENT: Final = "x-mqconsole-stand-in"
@@ -41,16 +40,6 @@ def stand_in_name(queue: Queue) -> str:
     return f"{MOVE_PREFIX}stand-in-{digest(queue.name)}" if is_private(queue) else queue.name
 
 
-def delete_stand_in(cluster: Cluster, queue: Queue, *, if_empty: bool) -> None:
-    """Delete a stand-in, unless a client has started to consume from it, or its shovel has not stopped yet."""
-    with suppress(NotFound, RequestRejected):
-        cluster.topology().delete_queue(queue.key, if_unused=True, if_empty=if_empty)
-
-
-def read_exchanges(cluster: Cluster, vhost: str) -> dict[str, ExchangeRow]:
-    return {row.name: row for row in all_rows(cluster.topology().exchanges, replace(ALL, vhost=vhost))}
-
-
 class VHostView:
     """The queues, exchanges and bindings of a virtual host on one side, as of one poll. Raises ``ClusterError``."""
 
@@ -63,8 +52,8 @@ class VHostView:
             and not queue.mqtt_role
             and (STAND_IN_ARGUMENT in queue.arguments or not queue.name.startswith(CONSOLE_PREFIXES))
         }
-        self.exchanges = read_exchanges(cluster, vhost)
-        bindings = all_rows(lambda query: self.topology.bindings(vhost, query=query))
+        self.exchanges = read_exchanges(self.topology, vhost)
+        bindings = read_bindings(self.topology, vhost)
         self.move_exchanges = {item.source for item in bindings if item.source.startswith(MOVE_PREFIX)}
         self.bindings: dict[tuple[ResourceKind, str], list[Binding]] = {}
         """The users' bindings, by destination."""

@@ -3,18 +3,24 @@
 from __future__ import annotations
 
 import secrets
-from typing import Final, Literal, NamedTuple
+from collections import defaultdict
+from typing import Final, Literal
 
 from django.db import transaction
+from pydantic import Field
 
 from brokers import models
 from brokers.domain.types import QueueKey
-from brokers.features.migration.survey import (
-    WORK_QUEUES,
-    Survey,
-    merge_surveys,
+from brokers.features.migration.cursor import (
+    FinishResult,
+    MigrationCursor,
+    MigrationResult,
+    PrepareResult,
+    StreamCopy,
 )
+from brokers.features.migration.survey import Survey
 from brokers.framework.operations.base import PreconditionFailed
+from brokers.framework.operations.results import StoredModel
 from brokers.models import Operation
 from brokers.text.translatable import gettext as _
 
@@ -29,14 +35,16 @@ VHostState = Literal[
 ]
 
 
-class StreamCopy(NamedTuple):
-    """The evidence, in a migration's result, that a stream was copied up to the offset ``end``."""
+class StepScope(StoredModel):
+    """The part of the parameters that the steps share. The finish has none of it."""
 
-    vhost: str
-    name: str
-    end: int
-    is_short: bool
-    """True if the copy then had fewer messages than the stream. Later publishes to the copy would hide that."""
+    vhost: str = ""
+    """The virtual host that the user has named."""
+    vhosts: list[str] = Field(default_factory=list)
+
+    @classmethod
+    def of(cls, operation: Operation) -> StepScope:
+        return cls.load(operation.params)
 
 
 def embedded_row() -> models.Cluster:
@@ -68,7 +76,7 @@ class MigrationState:
         """The last migration or rollback of each virtual host."""
         self.finished: Operation | None = None
         for operation in self._operations:
-            vhosts = operation.params.get("vhosts") or ()
+            vhosts = StepScope.of(operation).vhosts
             if operation.kind in (MIGRATE, ROLL_BACK):
                 self.latest |= dict.fromkeys(vhosts, operation)
             elif operation.kind == PREPARE and operation.state in _COMPLETED_STATES:
@@ -81,7 +89,7 @@ class MigrationState:
         candidates = (
             item for item in self._operations if item.kind == kind and item.state in Operation.OPEN_STATES
         )
-        return next((item for item in candidates if not vhost or vhost in item.params["vhosts"]), None)
+        return next((item for item in candidates if not vhost or vhost in StepScope.of(item).vhosts), None)
 
     def describe(self, vhost: str) -> VHostState:
         if (operation := self.latest.get(vhost)) is None:
@@ -95,24 +103,33 @@ class MigrationState:
     def list_stream_copies(self) -> dict[QueueKey, StreamCopy]:
         """Return the streams that the last migration of their virtual host has copied."""
         return {
-            (vhost, row["name"]): StreamCopy(**row)
+            (vhost, copy.name): copy
             for vhost, operation in self.latest.items()
-            if self.is_migrated(vhost)
-            for row in (operation.result or {}).get("streams", ())
-            if row["vhost"] == vhost
+            if self.is_migrated(vhost) and operation.result
+            for copy in MigrationResult.load(operation.result).streams
+            if copy.vhost == vhost
         }
 
-    def find_survey(self, vhost: str) -> Survey:
+    def list_report(self) -> list[str]:
+        """Return the report of the finish, which is empty until then."""
+        return (
+            FinishResult.load(self.finished.result).report if self.finished and self.finished.result else []
+        )
+
+    def find_surveys(self) -> defaultdict[str, Survey]:
         """Return the work queues that earlier steps have seen, and the expiring queues that none has verified."""
-        survey: Survey = {}
+        surveys = defaultdict[str, Survey](Survey)
         for operation in self._operations:
-            if operation.kind == PREPARE:
-                survey = merge_surveys(survey, (operation.result or {}).get("surveys", {}).get(vhost, {}))
-            elif bridge := operation.cursor.get("bridges", {}).get(vhost):
-                survey = bridge.get("survey", {})
-                if operation.state in _COMPLETED_STATES:
-                    survey = {WORK_QUEUES: survey.get(WORK_QUEUES, [])}
-        return survey
+            if operation.kind == PREPARE and operation.result:
+                for vhost, survey in PrepareResult.load(operation.result).surveys.items():
+                    surveys[vhost] = surveys[vhost].merge(survey)
+            elif operation.kind in (MIGRATE, ROLL_BACK):
+                for vhost, bridge in MigrationCursor.load(operation.cursor).bridges.items():
+                    is_verified = operation.state in _COMPLETED_STATES
+                    surveys[vhost] = (
+                        Survey(work_queues=bridge.survey.work_queues) if is_verified else bridge.survey
+                    )
+        return surveys
 
     def is_migrated(self, vhost: str) -> bool:
         return self.describe(vhost) == "migrated"

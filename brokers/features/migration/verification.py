@@ -8,13 +8,12 @@ from brokers.adapters.interfaces.cluster import Cluster
 from brokers.domain.definition_items import format_items
 from brokers.domain.effects import Effect, side_effect
 from brokers.domain.health import Health
-from brokers.features.migration.bridge import count_delayed_messages
 from brokers.features.migration.definitions import CONSOLE_PREFIXES, missing_definitions, warn_of_conflicts
 from brokers.features.migration.links import describe_link_problems, name_side, warn_of_static_shovels
-from brokers.features.migration.mirror import read_exchanges
 from brokers.features.migration.state import MigrationState
 from brokers.features.migration.usage import count_drained_queues, describe_client, list_clients
-from brokers.features.moves.planning import compressed_batch_risks, describe_blocked_messages
+from brokers.features.moves.delays import count_delayed_messages
+from brokers.features.moves.planning import compressed_batch_risks, describe_blocked_messages, read_exchanges
 from brokers.framework.operations.cluster_checks import format_if_any, format_names
 from brokers.text.naming import queue_name
 from brokers.text.translatable import gettext as _
@@ -31,8 +30,8 @@ def describe_obstacles(
     # A delayed message moves into a queue, so the exchanges are counted first.
     names = []
     for vhost in vhosts:
-        delayed = count_delayed_messages(old, read_exchanges(old, vhost))
-        names += [queue_name(vhost, name) for name, _count in delayed]
+        delayed = count_delayed_messages(old, read_exchanges(old.topology(), vhost).values())
+        names += [queue_name(vhost, exchange.name) for exchange in delayed]
     queues = count_drained_queues(old, vhosts)
     names += [queue_name(*queue.key) for queue in queues if queue.message_count.may_be_positive]
     if names:
@@ -55,10 +54,10 @@ def describe_unreadable_nodes(rabbitmq: Cluster, vhosts: Sequence[str]) -> Itera
         (node.name for node in rabbitmq.status().nodes if not node.running),
     )
     yield from {
-        rabbitmq.messages().delayed_summary((vhost, name)).unreadable_reason
+        rabbitmq.messages().delayed_summary((vhost, exchange.name)).unreadable_reason
         for vhost in vhosts
-        for name, count in count_delayed_messages(rabbitmq, read_exchanges(rabbitmq, vhost))
-        if count is None
+        for exchange in count_delayed_messages(rabbitmq, read_exchanges(rabbitmq.topology(), vhost).values())
+        if exchange.messages is None
     }
 
 

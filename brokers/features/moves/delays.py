@@ -9,10 +9,10 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime
 from math import ceil
+from typing import NamedTuple
 
 from brokers.adapters.interfaces.cluster import Cluster
-from brokers.adapters.interfaces.topology import DELAYED_EXCHANGE_TYPE, QueueBehavior
-from brokers.adapters.listing import ALL, all_rows
+from brokers.adapters.interfaces.topology import DELAYED_EXCHANGE_TYPE, ExchangeRow
 from brokers.domain.effects import Effect, side_effect
 from brokers.domain.types import Queue
 from brokers.features.moves.inspection import InspectionResult, inspect_queues
@@ -22,6 +22,22 @@ from brokers.framework.operations.side_effects import Router
 from brokers.text.formatting import duration
 from brokers.text.naming import queue_name
 from brokers.text.translatable import gettext as _
+
+
+class Release(NamedTuple):
+    """The messages that wait in a delay queue."""
+
+    messages: int
+    due_at: float
+    """The Unix time at which all of them are due."""
+
+
+class DelayedExchange(NamedTuple):
+    """A delayed exchange that holds messages. Their number is None if it is unknown."""
+
+    vhost: str
+    name: str
+    messages: int | None
 
 
 def may_delay(queue: Queue, contents: InspectionResult | None = None) -> bool:
@@ -62,30 +78,29 @@ def find_feeders(cluster: Cluster, vhost: str, names: Iterable[str], router: Rou
     return cluster.recount_all(feeders)
 
 
-def find_delaying_exchanges(cluster: Cluster, vhost: str, names: Iterable[str], router: Router) -> list[str]:
-    """Return the delayed exchanges that may hold messages for the queues ``names``."""
-    return [
-        row.name
-        for row in all_rows(cluster.topology().exchanges, replace(ALL, vhost=vhost))
-        if row.type == DELAYED_EXCHANGE_TYPE
-        and set(names).intersection(router(vhost, row.name, None))
-        and cluster.messages().delayed_summary((vhost, row.name)).messages != 0
-    ]
+def count_delayed_messages(cluster: Cluster, exchanges: Iterable[ExchangeRow]) -> Iterator[DelayedExchange]:
+    """Yield the delayed exchanges among ``exchanges`` that are not known to be empty."""
+    for exchange in exchanges:
+        if exchange.type == DELAYED_EXCHANGE_TYPE:
+            messages = cluster.messages().delayed_summary((exchange.vhost, exchange.name)).messages
+            if messages != 0:
+                yield DelayedExchange(exchange.vhost, exchange.name, messages)
 
 
-def track_release(previous: Sequence[float], queue: Queue, now: float) -> list[float]:
-    """Return ``[messages, Unix time at which all are due]``. ``previous`` is the last poll's result, or empty."""
-    count = queue.message_count.known_part
-    is_current = previous and count <= previous[0] and now < previous[1]
-    return [count, previous[1] if is_current else 60 * ceil((now + (queue.message_ttl or 0) / 1000) / 60)]
+def track_release(previous: Release | None, queue: Queue, now: float) -> Release:
+    """Return the waiting messages of a delay queue. ``previous`` is the last poll's result."""
+    messages = queue.message_count.known_part
+    if previous and messages <= previous.messages and now < previous.due_at:
+        return Release(messages, previous.due_at)
+    return Release(messages, 60 * ceil((now + (queue.message_ttl or 0) / 1000) / 60))
 
 
-def describe_wait(queue: Queue, release: Sequence[float]) -> str:
-    """Return the status of a delay queue. ``release`` is the result of ``track_release``."""
+def describe_wait(queue: Queue, release: Release) -> str:
+    """Return the status of a delay queue."""
     if queue.message_ttl is None:
         return _("waiting for expiry, end unknown (or start its consumers, or pass --accept-risk delay)")
     text = _("waiting for expiry by %s (or start its consumers, or pass --accept-risk delay)")
-    return text % f"{datetime.fromtimestamp(release[1], UTC):%Y-%m-%d %H:%M} UTC"
+    return text % f"{datetime.fromtimestamp(release.due_at, UTC):%Y-%m-%d %H:%M} UTC"
 
 
 def warn_of_waits(queues: Sequence[Queue], params: Parameters) -> Iterator[str]:
@@ -118,21 +133,3 @@ def delay_risks(
         is_requested = "delay" in params.accept_risks and queue.dead_letter_exchange is not None
         if is_requested or (contents is not None and has_delayed_messages(queue, contents[queue.name])):
             yield delay_risk(queue)
-
-
-def can_expire_with_messages(queue: Queue, behavior: QueueBehavior) -> bool:
-    """Return whether ``x-expires`` can delete ``queue`` before its TTL has released the messages."""
-    expires, ttl = behavior.settings.expires, behavior.ttl
-    return expires is not None and not queue.consumers and (ttl is None or ttl >= expires)
-
-
-def renew_expiry(cluster: Cluster, queue: Queue, behavior: QueueBehavior) -> None:
-    """Restart the ``x-expires`` period of a destination, which publishing does not. Raises ``ClusterError``."""
-    if behavior.settings.expires is None or queue.consumers or not queue.message_count.is_known:
-        return
-    if queue.group is None:
-        cluster.recount(queue)  # On RabbitMQ, this is a passive declare.
-    else:
-        cluster.topology().declare_queue(
-            *queue.key, durable=queue.durable, auto_delete=queue.auto_delete, arguments=queue.arguments
-        )

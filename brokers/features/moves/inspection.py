@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
-from dataclasses import asdict, dataclass, field
+from dataclasses import dataclass, field
 from typing import Any, Final
 
 from pydantic import Field
@@ -19,7 +19,7 @@ from brokers.adapters.republishing import ClientPublisher, properties_of
 from brokers.domain.effects import Effect, side_effect
 from brokers.domain.errors import ClusterError
 from brokers.domain.types import Queue
-from brokers.features.moves.planning import clients_reaching
+from brokers.features.moves.planning import IncomingRoutes
 from brokers.framework.operations.cluster_checks import format_names
 from brokers.framework.operations.parameters import Internal, Parameters
 from brokers.system import clock
@@ -55,14 +55,13 @@ class InspectionResult:
     has_unconvertible: bool = False
     """True if the inspection ended at a message that RabbitMQ cannot deliver over AMQP 0-9-1."""
 
-    @classmethod
-    def of(cls, stored: Mapping[str, Any], name: str) -> InspectionResult:
-        """Load the saved summary of the messages in queue ``name`` (their priorities, expiration and size).
+    @property
+    def has_backlog(self) -> bool:
+        return bool(self.inspected) or self.has_unread_backlog
 
-        ``stored`` is the JSON parameters or progress of the operation that moves the queue. The summary is
-        empty if the operation did not read the queue's messages.
-        """
-        return cls(**stored.get("contents", {}).get(name, {}))
+    def covers(self, queue: Queue) -> bool:
+        """Return whether the inspection has read every message that ``queue`` has."""
+        return self.is_complete and queue.messages is not None and self.inspected >= queue.messages
 
     def add(self, properties: Mapping[str, Any], size: int) -> None:
         self.inspected += 1
@@ -88,10 +87,6 @@ class InspectedParameters(Parameters):
 
     def inspection_of(self, name: str) -> InspectionResult:
         return self.contents.get(name, InspectionResult())
-
-
-def as_json(contents: Mapping[str, InspectionResult]) -> dict[str, Any]:
-    return {name: asdict(entry) for name, entry in contents.items()}
 
 
 def inspect_queues(cluster: Cluster, queues: Sequence[Queue]) -> dict[str, InspectionResult]:
@@ -196,6 +191,7 @@ def alteration_risks(
 
     ``publishers`` is the result of ``Shovels.lossy_publishers``.
     """
+    routes = IncomingRoutes(cluster.topology())
     for queue in queues:
         values = {"queue": queue_name(*queue.key)}
         if "amqp10" in contents[queue.name].alterations:
@@ -204,7 +200,7 @@ def alteration_risks(
                 "Let consumers empty the queue first."
             )
             yield side_effect("alter", "amqp-0-9-1", text % values, queue.key)
-        elif clients := clients_reaching(queue, publishers, cluster.topology()):
+        elif clients := routes.list_clients(queue, publishers):
             text = _(
                 "%(queue)s: messages from %(clients)s can lose properties in a transfer over AMQP 0-9-1. "
                 "Stop these publishers and let consumers empty the queue first."
@@ -224,10 +220,10 @@ def describe_inspection(cluster: Cluster, contents: Mapping[str, InspectionResul
         )
 
 
-def unconvertible_notice(contents: Mapping[str, InspectionResult]) -> str:
-    """Return an explanation and a remedy for the queues that cannot be read over AMQP 0-9-1, or ``""``."""
+def unconvertible_notice(contents: Mapping[str, InspectionResult]) -> str | None:
+    """Return an explanation and a remedy for the queues that cannot be read over AMQP 0-9-1, or None."""
     names = [name for name, entry in contents.items() if entry.has_unconvertible]
-    return describe_unconvertible(format_names(names)) if names else ""
+    return describe_unconvertible(format_names(names)) if names else None
 
 
 def uninspected_queue_names(contents: Mapping[str, InspectionResult]) -> list[str]:

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import cache, partial
 from typing import Final, Self
 
 from brokers.adapters.compat import supported
@@ -19,11 +20,14 @@ from brokers.adapters.interfaces.topology import (
     Topology,
 )
 from brokers.adapters.listing import ALL, Query, all_rows
-from brokers.domain.definition_items import Item
+from brokers.domain.counts import UNKNOWN, ZERO, Count
+from brokers.domain.definition_items import Item, planned_queue
 from brokers.domain.effects import Effect, side_effect
 from brokers.domain.errors import NotFound
 from brokers.domain.types import MAX_BYTES, Queue, sum_stored_bytes
 from brokers.framework.operations.cluster_checks import format_if_any, format_names
+from brokers.framework.operations.conservation import STATISTICS_TIMEOUT_S
+from brokers.system import clock
 from brokers.text.formatting import duration, size
 from brokers.text.naming import queue_name
 from brokers.text.patterns.regex import compile_stored
@@ -32,6 +36,7 @@ from brokers.text.translatable import gettext as _
 
 SHOVEL_MESSAGES_PER_S: Final = 2500
 """Approximate throughput of one shovel."""
+STATISTICS_POLL_INTERVAL_S: Final = 1.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,7 +61,7 @@ class TargetQueueSpec:
     ) -> Self:
         """Return the spec for ``queue`` in ``vhost`` of ``target_cluster``. Raises ``ClusterError``."""
         topology = target_cluster.topology()
-        sources, bindings = _incoming_routes(queue, source_topology)
+        sources, bindings = IncomingRoutes(source_topology).find(queue)
         missing = [
             source_topology.exchange(queue.vhost, name)
             for name in sources
@@ -199,14 +204,43 @@ class QueueClients:
             yield text % format_names(self.publishers)
 
 
+def wait_for_statistics(
+    cluster: Cluster, queues: Iterable[Queue], is_ready: Callable[[Queue], bool]
+) -> list[Queue]:
+    """Read ``queues`` again until each ``is_ready``, or until RabbitMQ must have emitted its statistics."""
+    current = list(queues)
+    deadline = clock.monotonic() + STATISTICS_TIMEOUT_S
+    while not all(map(is_ready, current)) and clock.monotonic() < deadline:
+        clock.sleep(STATISTICS_POLL_INTERVAL_S)
+        listed = {queue.key: queue for queue in cluster.snapshot().queues}
+        current = [queue if is_ready(queue) else listed.get(queue.key, queue) for queue in current]
+    return current
+
+
 def with_known_counts(cluster: Cluster, queues: Iterable[Queue]) -> list[Queue]:
-    """Return ``queues``, with current counts for those that are too new to have statistics."""
+    """Return ``queues``, with the leaders and current counts of those that are too new to have statistics."""
+    # RabbitMQ can list a new queue without its node, as if it had no leader.
+    queues = wait_for_statistics(
+        cluster, queues, lambda queue: queue.led or queue.state != "running" or not queue.lacks_statistics
+    )
     with cluster.batch():
         return [cluster.recount(queue) if queue.led and queue.lacks_statistics else queue for queue in queues]
 
 
-def move_refusal(queue: Queue, *, copies_streams: bool = False) -> str:
-    """Return the reason why a queue from ``with_known_counts`` cannot be moved, or ``""``."""
+def read_sizes(cluster: Cluster, queues: Sequence[Queue]) -> dict[str, Count]:
+    """Return the bytes in each of ``queues`` by name. Only the statistics have them, which a new queue lacks."""
+    filled = {queue.key for queue in queues if queue.messages != 0}
+    listed = [queue for queue in cluster.snapshot().queues if queue.key in filled] if filled else []
+    # The statistics can also predate the messages.
+    listed = wait_for_statistics(
+        cluster, listed, lambda queue: bool(queue.messages) and queue.bytes is not None
+    )
+    sizes = {queue.name: UNKNOWN if queue.key in filled else ZERO for queue in queues}
+    return sizes | {queue.name: queue.byte_count for queue in listed}
+
+
+def move_refusal(queue: Queue, *, copies_streams: bool = False) -> str | None:
+    """Return the reason why a queue from ``with_known_counts`` cannot be moved, or None."""
     if queue.is_internal:
         return _("The console uses this queue for its own tasks.")
     if queue.mqtt_role:
@@ -228,7 +262,7 @@ def move_refusal(queue: Queue, *, copies_streams: bool = False) -> str:
         return _("The queue has no leader, so its messages cannot be consumed.")
     if queue.is_paused or queue.is_breaker_open:
         return _("The queue is paused or its circuit breaker is open. Resume its deliveries first.")
-    return ""
+    return None
 
 
 def describe_blocked_messages(queues: Sequence[Queue]) -> Iterator[str]:
@@ -330,20 +364,48 @@ def estimate_duration(messages: int) -> str:
     return duration(max(1, messages / SHOVEL_MESSAGES_PER_S))
 
 
-def _incoming_routes(queue: Queue, topology: Topology) -> tuple[list[str], list[Binding]]:
-    """Return the exchanges and bindings that route to a queue, also through other and alternate exchanges."""
-    exchanges = all_rows(topology.exchanges, replace(ALL, vhost=queue.vhost))
-    primaries = [row for row in exchanges if row.alternate]
-    bindings: list[Binding] = []
-    destinations: list[tuple[ResourceKind, str]] = [(ResourceKind.QUEUE, queue.name)]
-    for destination in destinations:  # the list grows during the loop
-        incoming = topology.bindings(queue.vhost, destination=destination).rows
-        bindings += incoming
-        sources = [row.name for row in primaries if (ResourceKind.EXCHANGE, row.alternate) == destination]
-        for name in (*sources, *(binding.source for binding in incoming)):
-            if (ResourceKind.EXCHANGE, name) not in destinations:
-                destinations.append((ResourceKind.EXCHANGE, name))
-    return [name for _kind, name in destinations[1:]], bindings
+def read_exchanges(topology: Topology, vhost: str) -> dict[str, ExchangeRow]:
+    return {row.name: row for row in all_rows(topology.exchanges, replace(ALL, vhost=vhost))}
+
+
+def read_bindings(topology: Topology, vhost: str) -> list[Binding]:
+    return all_rows(lambda query: topology.bindings(vhost, query=query))
+
+
+class IncomingRoutes:
+    """Finds the routes into queues. It lists the exchanges of a virtual host once. Raises ``ClusterError``."""
+
+    def __init__(self, topology: Topology) -> None:
+        self._topology = topology
+        self._read_exchanges = cache(partial(read_exchanges, topology))
+
+    def find(self, queue: Queue) -> tuple[list[str], list[Binding]]:
+        """Return the exchanges and bindings that route to a queue, also through other and alternate exchanges."""
+        primaries = [row for row in self._read_exchanges(queue.vhost).values() if row.alternate]
+        bindings: list[Binding] = []
+        destinations: list[tuple[ResourceKind, str]] = [(ResourceKind.QUEUE, queue.name)]
+        for destination in destinations:  # the list grows during the loop
+            incoming = self._topology.bindings(queue.vhost, destination=destination).rows
+            bindings += incoming
+            sources = [row.name for row in primaries if (ResourceKind.EXCHANGE, row.alternate) == destination]
+            for name in (*sources, *(binding.source for binding in incoming)):
+                if (ResourceKind.EXCHANGE, name) not in destinations:
+                    destinations.append((ResourceKind.EXCHANGE, name))
+        return [name for _kind, name in destinations[1:]], bindings
+
+    def list_clients(self, queue: Queue, endpoints: Sequence[Endpoint]) -> list[str]:
+        """Return the clients of the ``endpoints`` that use ``queue``, directly or through exchanges."""
+        # The default exchange ("") and an unknown target (None) reach every queue.
+        exchanges: set[str | None] = {"", None}
+        if any(endpoint.exchange for endpoint in endpoints):
+            exchanges.update(self.find(queue)[0])
+        return list(
+            dict.fromkeys(
+                endpoint.client
+                for endpoint in endpoints
+                if (endpoint.queue == queue.name if endpoint.queue else endpoint.exchange in exchanges)
+            )
+        )
 
 
 def describe_retries(*, keeps_exchanges: bool) -> Iterator[str]:
@@ -361,10 +423,6 @@ def describe_retries(*, keeps_exchanges: bool) -> Iterator[str]:
             )
             % MOVE_PREFIX
         )
-
-
-def _read_bindings(topology: Topology, vhost: str) -> list[Binding]:
-    return all_rows(lambda query: topology.bindings(vhost, query=query))
 
 
 def retry_risks(
@@ -385,7 +443,7 @@ def retry_risks(
     )
     for vhost in sorted({queue.vhost for queue in queues}):
         names = {queue.name for queue in queues if queue.vhost == vhost}
-        bindings = _read_bindings(source.topology(), vhost)
+        bindings = read_bindings(source.topology(), vhost)
         routes = {(item.source, item.destination) for item in bindings if item.destination in names}
         routes |= {("amq.default", name) for name in names if not keeps_routes}
         # A user that the target lacks is copied with its permissions.
@@ -400,46 +458,33 @@ def retry_risks(
                 yield side_effect("drop", "retries", text % values, (vhost, None))
 
 
-def planned_queue(vhost: str, name: str, arguments: Arguments, *, is_durable: bool = True) -> Queue:
-    """Return the empty queue that a declaration with ``arguments`` creates."""
-    queue_type = str(arguments.get("x-queue-type", "quorum" if is_durable else "classic"))
-    return Queue(vhost, name, queue_type, is_durable, arguments=arguments)
-
-
-def clients_reaching(queue: Queue, endpoints: Sequence[Endpoint], topology: Topology) -> list[str]:
-    """Return the clients of the ``endpoints`` that use ``queue``, directly or through exchanges."""
-    # The default exchange ("") and an unknown target (None) reach every queue.
-    exchanges: set[str | None] = {"", None}
-    if any(endpoint.exchange for endpoint in endpoints):
-        exchanges.update(_incoming_routes(queue, topology)[0])
-    return list(
-        dict.fromkeys(
-            endpoint.client
-            for endpoint in endpoints
-            if (endpoint.queue == queue.name if endpoint.queue else endpoint.exchange in exchanges)
-        )
-    )
-
-
-def queue_limit_refusal(cluster: Cluster, vhost: str, added: int) -> str:
-    """Return the reason why ``max-queues`` does not allow ``added`` more queues in ``vhost``, or ``""``."""
+def queue_limit_refusal(cluster: Cluster, vhost: str, added: int) -> str | None:
+    """Return the reason why ``max-queues`` does not allow ``added`` more queues in ``vhost``, or None."""
     row = next((row for row in cluster.administration().vhosts() if row.name == vhost), None)
     limit = row.limits.get("max-queues") if row else None
     if row is None or limit is None or not added or row.queues + added <= limit:
-        return ""
+        return None
     return _(
         "The virtual host %(vhost)s is limited to %(limit)s queues (max-queues), but the operation needs "
         "%(needed)s. Raise the limit first."
     ) % {"vhost": vhost, "limit": f"{limit:,}", "needed": f"{row.queues + added:,}"}
 
 
-def byte_limit_refusal(cluster: Cluster, vhost: str, added: int) -> str:
-    """Return the reason why ``max-bytes`` does not allow ``added`` more bytes in ``vhost``, or ``""``."""
+def byte_limit_refusal(cluster: Cluster, vhost: str, count_added: Callable[[], Count]) -> str | None:
+    """Return the reason why ``max-bytes`` does not allow more bytes in ``vhost``, or None.
+
+    ``count_added`` can be slow, and is called only if there is a limit.
+    """
     limits = next((row.limits for row in cluster.administration().vhosts() if row.name == vhost), {})
-    if not added or (limit := limits.get(MAX_BYTES)) is None:
-        return ""
-    if (needed := sum_stored_bytes(cluster.snapshot().nodes, vhost) + added) <= limit:
-        return ""
+    if (limit := limits.get(MAX_BYTES)) is None or not (added := count_added()).may_be_positive:
+        return None
+    if not added.is_known:
+        return _(
+            "The virtual host %(vhost)s is limited to %(limit)s (max-bytes), and the size of the messages is not "
+            "known. Try again when the console shows it, or remove the limit."
+        ) % {"vhost": vhost, "limit": size(limit)}
+    if (needed := sum_stored_bytes(cluster.snapshot().nodes, vhost) + added.known_part) <= limit:
+        return None
     return _(
         "The virtual host %(vhost)s is limited to %(limit)s (max-bytes), but the operation needs "
         "%(needed)s. Raise the limit first."

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from dataclasses import replace
 from functools import cached_property
-from math import ceil
-from typing import Any, Final, Literal, Self
+from typing import Final, Literal, Self
 from urllib.parse import quote
 
 from django.utils.crypto import salted_hmac
@@ -22,43 +21,27 @@ from brokers.adapters.interfaces.topology import Binding, Exchange, ResourceKind
 from brokers.domain.definition_items import SESSION_QUEUE
 from brokers.domain.errors import ClusterError, NotFound, RequestRejected, TemporarilyUnavailable
 from brokers.domain.types import Queue
+from brokers.features.moves.controller import Mode, Rules, Start
 from brokers.features.moves.inspection import InspectedParameters
-from brokers.features.moves.planning import QueueClients, move_refusal
-from brokers.framework.operations.base import RETRYABLE_ERRORS, Step
+from brokers.features.moves.planning import move_refusal
+from brokers.framework.operations.base import RETRYABLE_ERRORS
 from brokers.framework.operations.cluster_checks import unsupported_reason
 from brokers.framework.operations.parameters import Internal, Name, QueueParameters, VHostParameters
-from brokers.system import clock
-from brokers.text import plurals
+from brokers.framework.operations.results import StoredModel
 from brokers.text.translatable import gettext as _
-from brokers.text.translatable import gettext_noop, join_texts
+from brokers.text.translatable import join_texts
 
 POLL_INTERVAL_S: Final = 1.0
 """Minimum interval between progress checks, except in the first seconds of a move."""
-POLL_BACKOFF_FACTOR: Final = 4
-"""Wait at least this multiple of the last poll's duration before polling again."""
 IDLE_PERIOD_S: Final = 30.0
 """Time for which the source queues must be unused before the move finishes."""
 BLOCKED_TIMEOUT_S: Final = 200.0
 """Time after which a move ends as incomplete if only blocked messages remain. Dead letters are retried in 180 s."""
 CONNECT_TIMEOUT_S: Final = 60.0
 """Time without a connection to both clusters after which the move fails."""
-STABLE_CONNECTION_S: Final = 10.0
-"""Time until a shovel connection counts as stable. A shovel that fails on a message reconnects briefly."""
-RECONNECT_DELAY_FACTOR: Final = 8
-"""A shovel's reconnect delay is this multiple of ``CONNECT_TIMEOUT_S``, divided by the source's delivery limit.
-
-RabbitMQ makes two attempts at a time, so a third of that limit is used when the move fails.
-"""
 _PASSWORD_SALT: Final = "brokers.operations.move_way"  # noqa: S105  a salt, which resumed moves depend on
 """Not a module path. Changing it changes the password of the temporary user of every move in progress."""
 QUEUE_TYPES: Final = ("quorum", "classic")
-HELD_STATUS: Final = gettext_noop(
-    "waiting for a delayed retry, or for a dead-letter target that is missing or full"
-)
-EXPIRED_MESSAGE: Final = gettext_noop("The queue has expired or was deleted, and may have held messages.")
-DESTINATION_DELETED_MESSAGE: Final = gettext_noop(
-    "The destination queue was deleted. The remaining messages stay in the source queue."
-)
 
 
 class MoveParameters(InspectedParameters, VHostParameters):
@@ -123,8 +106,8 @@ class ShovelBridge:
             raise RequestRejected(_("Cluster %s is no longer managed by this console.") % params.to_cluster)
         return cls(source, other, params)
 
-    def refusal(self, queue: Queue) -> str:
-        """Return the reason why the messages of the source's ``queue`` cannot be moved, or ``""``."""
+    def refusal(self, queue: Queue) -> str | None:
+        """Return the reason why the messages of the source's ``queue`` cannot be moved, or None."""
         is_session = SESSION_QUEUE.fullmatch(queue.name) and not self.source.content().converts_mqtt_sessions
         if is_session and self.target.content().converts_mqtt_sessions:
             return _(
@@ -223,13 +206,14 @@ class ShovelBridge:
                 self.shovel_cluster.shovels().stop(self.shovel_vhost, name)
 
 
-def wait_for_next_poll(started_at: float, interval_s: float = POLL_INTERVAL_S) -> None:
-    """Sleep until the next poll. ``started_at`` is the ``clock.monotonic`` start of the last one."""
-    clock.sleep(max(interval_s, POLL_BACKOFF_FACTOR * (clock.monotonic() - started_at)))
-
-
-def reconnect_delay_s(delivery_limit: int) -> int:
-    return ceil(RECONNECT_DELAY_FACTOR * CONNECT_TIMEOUT_S / max(1, delivery_limit))
+def rules_for(mode: Mode) -> Rules:
+    """Return the controller's rules for shovels between two clusters."""
+    return Rules(
+        mode,
+        idle_period_s=IDLE_PERIOD_S,
+        blocked_timeout_s=BLOCKED_TIMEOUT_S,
+        connect_timeout_s=CONNECT_TIMEOUT_S,
+    )
 
 
 class QueueShovel:
@@ -247,17 +231,14 @@ class QueueShovel:
         self._target_queue = target_queue or queue
         self.name = link.name + suffix
 
-    def open(self, delivery_limit: int | None, max_messages: int | None) -> None:
-        """Start the shovel. ``delivery_limit`` is the source queue's limit. The destination must exist."""
-        link, route = self._link, replace(self._prepare_route(), max_messages=max_messages)
-        # Each broken connection counts as a delivery of every message in flight.
-        if delivery_limit is not None:
-            route = replace(route, reconnect_delay_s=reconnect_delay_s(delivery_limit))
-        link.shovel_cluster.shovels().start(link.shovel_vhost, self.name, route)
-
-    def open_stream(self) -> None:
-        """Start or continue to copy a stream, and follow its end. This needs ``ShovelBridge.copies_streams``."""
-        route = replace(self._prepare_route(), is_stream=True)
+    def open(self, action: Start) -> None:
+        """Start the shovel. The destination must exist, and a stream needs ``ShovelBridge.copies_streams``."""
+        route = replace(
+            self._prepare_route(),
+            max_messages=action.max_messages,
+            reconnect_delay_s=action.reconnect_delay_s,
+            is_stream=action.queue.is_stream,
+        )
         self._link.shovel_cluster.shovels().start(self._link.shovel_vhost, self.name, route)
 
     def _prepare_route(self) -> ShovelRoute:
@@ -289,98 +270,15 @@ class QueueShovel:
             self._link.shovel_cluster.shovels().stop(self._link.shovel_vhost, self.name)
 
 
-def track_outage(previous: Sequence[float], now: float, *, connected: bool) -> Sequence[float]:
-    """Return a shovel's outage as ``[seconds without a stable connection, time last disconnected]``.
-
-    The list is empty while the connection is stable. ``previous`` is the result of the last poll, which may
-    predate a pause.
-    """
-    if connected:
-        return previous if previous and now - previous[1] < STABLE_CONNECTION_S else []
-    return [previous[0] + min(now - previous[1], STABLE_CONNECTION_S) if previous else 0.0, now]
-
-
-class MoveProgress:
-    """Decides when the source queues are no longer in use. Times are wall-clock, so another process can resume.
-
-    Statistics are seconds old and omit most protocols, so the shovels are stopped for the second half of the
-    idle period. Any message that arrives then stays in its queue, where the exact count shows it.
-    """
-
-    def __init__(self, cursor: Mapping[str, Any]) -> None:
-        self._max_backlog: int = cursor.get("max_backlog", 0)
-        """The largest backlog so far."""
-        self._activity: int | None = cursor.get("activity")
-        self._quiet_since: float | None = cursor.get("quiet_since")
-        self._blocked: Sequence[float] = cursor.get("blocked", ())
-        """The number of blocked messages, and the time since which nothing else has remained or changed."""
-        self.is_finished: bool = cursor.get("is_finished", False)
-        self.should_stop_shovels = False
-        self._remaining, self._is_used = 0, False
-
-    def observe(
-        self, *, left: int, consumers: int, activity: int, has_shovels: bool, blocked: int = 0
-    ) -> None:
-        """Update ``should_stop_shovels`` and ``is_finished`` from one poll of the source queues.
-
-        ``activity`` is any number that changes when messages pass through them. ``blocked`` is the part of
-        ``left`` in queues that no shovel can empty. The verification reports it.
-        """
-        now = clock.time()
-        if not 0 < left == blocked or activity != self._activity:
-            self._blocked = ()
-        elif not self._blocked or self._blocked[0] != blocked:
-            self._blocked = blocked, now
-        elif now - self._blocked[1] >= BLOCKED_TIMEOUT_S:
-            self.is_finished = True
-        self._is_used = bool(left or consumers or activity != self._activity)
-        self._remaining, self._activity, self._max_backlog = left, activity, max(self._max_backlog, left)
-        self._quiet_since = None if self._is_used else self._quiet_since or now
-        if self._quiet_since is None:
-            self.should_stop_shovels = False
-            return
-        self.should_stop_shovels = has_shovels and now - self._quiet_since >= IDLE_PERIOD_S / 2
-        if self.should_stop_shovels:
-            self._quiet_since = now - IDLE_PERIOD_S / 2
-        self.is_finished = not has_shovels and now - self._quiet_since >= IDLE_PERIOD_S
-
-    def step(self, cursor: Mapping[str, Any], users: QueueClients, *, is_connected: bool) -> Step:
-        """Return a checkpoint with the progress of the last poll, and this object's state added to ``cursor``."""
-        note = [_("%s remaining") % plurals.messages(self._remaining), *users.describe()]
-        if not is_connected:
-            note.append(_("the shovel is connecting"))
-        elif self._blocked:
-            note.append(_(HELD_STATUS))
-        elif not self._is_used:
-            note.append(_("the source is idle"))
-        elif not self._remaining and len(note) == 1:
-            note.append(_("the source is still in use"))
-        state = {
-            "left": self._remaining,
-            "max_backlog": self._max_backlog,
-            "activity": self._activity,
-            "quiet_since": self._quiet_since,
-            "blocked": list(self._blocked),
-            "is_finished": self.is_finished,
-        }
-        return Step(
-            {**cursor, **state},
-            self._max_backlog - self._remaining,
-            self._max_backlog or None,
-            0,
-            join_texts("; ", note),
-        )
-
-
-def move_unsupported_reason(row: models.Cluster) -> str:
-    """Return why no queue of this cluster can be moved, or ``""``. Does not contact any cluster."""
+def move_unsupported_reason(row: models.Cluster) -> str | None:
+    """Return why no queue of this cluster can be moved, or None. Does not contact any cluster."""
     others = row.other_operable_clusters()
     if not others:
         return _(
             "This console manages no other cluster. An administrator can add one under Settings, Clusters."
         )
     refusals = [unsupported_reason(candidate.adapter(), "shovel") for candidate in (*others, row)]
-    return refusals[0] if all(refusals) else ""
+    return refusals[0] if all(refusals) else None
 
 
 def choose_shovel_cluster(row: models.Cluster, other: models.Cluster) -> models.Cluster:
@@ -407,10 +305,18 @@ def choose_shovel_cluster(row: models.Cluster, other: models.Cluster) -> models.
     raise refusals[0]
 
 
-def conflicting_move(row: models.Cluster, vhost: str, name: str = "") -> str:
-    """Return a refusal if an open operation is moving the queue or virtual host, or ``""``."""
+class _MovedResource(StoredModel):
+    """The part of a move's parameters that names its source. A move of a virtual host has no ``name``."""
+
+    vhost: str
+    name: str | None = None
+
+
+def conflicting_move(row: models.Cluster, vhost: str, name: str | None = None) -> str | None:
+    """Return a refusal if an open operation is moving the queue or virtual host, or None."""
     for operation in row.operations.filter(kind__startswith="move-", state__in=models.Operation.OPEN_STATES):
-        if operation.params["vhost"] == vhost and (not name or operation.params.get("name", name) == name):
+        moved = _MovedResource.load(operation.params)
+        if moved.vhost == vhost and (not name or moved.name in (None, name)):
             values = {"target": operation.target, "cluster": row.name, "number": operation.pk}
             return _("%(target)s is already being moved from %(cluster)s by operation %(number)s.") % values
-    return ""
+    return None

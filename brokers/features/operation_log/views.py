@@ -18,8 +18,10 @@ from brokers.domain.types import QueueKey
 from brokers.features.dead_letters.operations import Redrive, search_query_for_run
 from brokers.features.messages.operations import export
 from brokers.features.messages.operations.export import Export
+from brokers.features.migration.cursor import MigrationCursor
 from brokers.features.migration.state import MIGRATE, ROLL_BACK, STEPS
-from brokers.features.moves.operations.move import MoveVHost, progress_table_rows
+from brokers.features.moves.cursor import MoveVHostCursor
+from brokers.features.moves.operations.move import MoveVHost
 from brokers.framework.db.text_search import search_filter
 from brokers.framework.live.page import Page
 from brokers.framework.live.state import State
@@ -122,11 +124,13 @@ class OperationPage(Page):
         return {
             "operation": operation,
             "missing": operation is None,
-            "move_rows": progress_table_rows(operation.cursor)
+            "move_rows": MoveVHostCursor.load(operation.cursor).list_rows()
             if operation and operation.kind == MoveVHost.name
             else (),
             "is_migration_step": operation and operation.kind in STEPS,
-            "is_migrating": operation and operation.kind in (MIGRATE, ROLL_BACK) and not operation.finished,
+            "migration_progress": MigrationCursor.load(operation.cursor)
+            if operation and operation.kind in (MIGRATE, ROLL_BACK) and not operation.finished
+            else None,
             "originals": original_messages(self.cluster, operation) if operation and is_readable else (),
             "is_readable": is_readable,
             "filter_lines": filter_lines(

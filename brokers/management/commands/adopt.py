@@ -21,11 +21,19 @@ from brokers.domain.errors import ClusterError
 from brokers.features.clusters.forms import unique_slug
 from brokers.features.migration.assessment import Assessment, Level
 from brokers.features.migration.links import linked_vhosts
-from brokers.features.migration.state import FINISH, MIGRATE, PREPARE, ROLL_BACK, MigrationState, embedded_row
-from brokers.features.migration.survey import (
-    survey_and_renew,
+from brokers.features.migration.state import (
+    FINISH,
+    MIGRATE,
+    PREPARE,
+    ROLL_BACK,
+    MigrationState,
+    StepScope,
+    VHostState,
+    embedded_row,
 )
+from brokers.features.migration.survey import list_expiring_queues
 from brokers.features.migration.usage import read_usage
+from brokers.features.moves.expiry import ExpiryRenewer
 from brokers.framework.operations import OPERATION_TYPES, runner, worker
 from brokers.framework.operations.cluster_checks import format_names
 from brokers.framework.operations.parameters import RiskType, parse_parameters
@@ -72,7 +80,7 @@ class VHostStatus:
     """The progress of a virtual host, and its remaining use on RabbitMQ. The fields are keys of the JSON."""
 
     vhost: str
-    state: str
+    state: VHostState
     messages: int | None
     clients: list[str]
 
@@ -214,11 +222,7 @@ class Command(BaseCommand):
         """Run the requested or the next steps, and print the state in which they leave the migration."""
         try:
             if self._options.roll_back:
-                survey_and_renew(embedded_row(), self._vhosts or list(MigrationState(self._row).latest))
-                operation = self._run(ROLL_BACK, {"vhost": self._options.vhost})
-                # Resuming the rollback of one virtual host does not roll back the others.
-                while operation.params.get("vhost") and not self._vhosts:
-                    operation = self._run(ROLL_BACK, {})
+                self._roll_back()
             elif MigrationState(self._row).finished is None:
                 if self._options.finish:
                     self._run(FINISH, {})
@@ -230,8 +234,9 @@ class Command(BaseCommand):
                 raise CommandError("The step was not confirmed. Repeat the command to run it.") from None
         state = MigrationState(self._row)
         if state.finished:
-            report = state.finished.result["report"]
-            status, text = {"finished": True, "report": report}, "\n".join((*report, state.finished.step))
+            report = state.list_report()
+            status = {"finished": True, "report": report}
+            text = "\n".join((*report, state.finished.step))
         else:
             rows = [
                 VHostStatus(vhost, state.describe(vhost), usage.messages, usage.clients)
@@ -241,24 +246,42 @@ class Command(BaseCommand):
             text = format_status(rows)
         self.stdout.write(json.dumps(status) if self._options.json else replace_unprintable(f"\n{text}"))
 
+    def _roll_back(self) -> None:
+        vhosts = self._vhosts or list(MigrationState(self._row).latest)
+        with ExpiryRenewer() as renewer:  # The plan and the prompt can outlast a short x-expires.
+            renewer.renew(list_expiring_queues(embedded_row().adapter(), vhosts))
+            operation = self._run(ROLL_BACK, {"vhost": self._options.vhost})
+            # Resuming the rollback of one virtual host does not roll back the others.
+            while StepScope.of(operation).vhost and not self._vhosts:
+                operation = self._run(ROLL_BACK, {})
+
     def _migrate(self) -> None:
-        state = MigrationState(self._row)
         if self._options.vhost:
             self._vhosts = linked_vhosts(self._row.adapter(), self._options.vhost)
         vhosts = self._vhosts or list(read_usage(self._row.adapter()))
-        survey_and_renew(self._row, vhosts)  # The assessment and the plans can outlast a short x-expires.
+        with (
+            ExpiryRenewer() as renewer
+        ):  # The assessment, the plans and the prompts can outlast a short x-expires.
+            renewer.renew(list_expiring_queues(self._row.adapter(), vhosts))
+            self._prepare_and_migrate(vhosts, renewer)
+
+    def _prepare_and_migrate(self, vhosts: Sequence[str], renewer: ExpiryRenewer) -> None:
+        state = MigrationState(self._row)
         if not state.prepared.issuperset(vhosts):
             if self._assess(embedded_row()).unavailable_reason:
                 raise CommandError("The embedded cluster is not running. Start it with 'mqconsole run'.")
             self._run(PREPARE, {"vhosts": self._vhosts, "ignore_blockers": self._options.ignore_blockers})
-        for vhost in sorted(vhosts, key=lambda name: state.find_open(MIGRATE, name) is None):
+        pending = sorted(vhosts, key=lambda name: state.find_open(MIGRATE, name) is None)
+        while pending:
+            vhost = pending.pop(0)
             # Virtual hosts that links connect migrate together, and a client can return to RabbitMQ.
             usage = read_usage(self._row.adapter()).get(vhost)
             # The usage omits streams and links, so a virtual host that the user has named always runs.
             is_due = vhost == self._options.vhost or not MigrationState(self._row).is_migrated(vhost)
             if usage and (is_due or usage.messages != 0 or usage.clients):
-                survey_and_renew(self._row, [vhost])
                 self._run(MIGRATE, {"vhost": vhost})
+                if pending:  # Their queues may have received messages meanwhile.
+                    renewer.renew(list_expiring_queues(self._row.adapter(), pending))
 
     def _run(self, name: str, values: Mapping[str, Any]) -> Operation:
         """Resume the open operation of type ``name``, or else confirm a new one, and run it to its end."""

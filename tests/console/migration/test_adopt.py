@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import closing
 from dataclasses import replace
 from io import StringIO
 from itertools import islice
@@ -27,13 +28,14 @@ from brokers.domain.content import DELAYED
 from brokers.domain.definition_items import Item, Omission
 from brokers.domain.health import Health, Link
 from brokers.domain.types import Queue, QueueKey
+from brokers.embedded.engine.control.api.backups import Imported
 from brokers.embedded.engine.node.listeners.amqp import MAX_CONNECTIONS
-from brokers.embedded.engine.node.resource_limits import RABBITMQ_MAX_MESSAGE_BYTES
 from brokers.features.backups.operations.restore_definitions import DefinitionsToRestore, RestoreParameters
 from brokers.features.clusters.forms import ClusterForm
 from brokers.features.links.operations import ResumeLink
-from brokers.features.migration import assessment, bridge, direction, links
+from brokers.features.migration import assessment, bridge, links
 from brokers.features.migration.assessment import Assessment
+from brokers.features.migration.cursor import FinishResult, MigrationCursor
 from brokers.features.migration.definitions import (
     match_release,
     missing_definitions,
@@ -43,6 +45,7 @@ from brokers.features.migration.definitions import (
 from brokers.features.migration.operations.finish import FinishMigration
 from brokers.features.migration.operations.migrate import MigrateVHost
 from brokers.features.migration.operations.prepare import PrepareMigration
+from brokers.features.migration.run import MigrationRun
 from brokers.features.migration.state import FINISH, MIGRATE, PREPARE, ROLL_BACK, MigrationState
 from brokers.features.migration.usage import is_drained_by_migration, list_clients
 from brokers.features.migration.verification import describe_differences
@@ -154,6 +157,8 @@ def problems(rabbit: Side, embedded: Side) -> set[tuple[str, str]]:
 
 
 def record(row: Cluster, kind: str, state: str = Operation.State.DONE, **result: Any) -> None:
+    if kind == MIGRATE:
+        result |= {"vhosts": ["/"], "cluster": "Local"}
     Operation.objects.create(cluster=row, kind=kind, state=state, params={"vhosts": ["/"]}, result=result)
 
 
@@ -163,17 +168,16 @@ def plan_migration(row: Cluster) -> Plan[Any]:
     return kind.plan(row, row.adapter(), kind.load({"vhost": "/"}))
 
 
-def poll(old: Cluster, new: Cluster, times: int = 1) -> bridge.VHostBridge:
-    vhost_bridge = bridge.VHostBridge(old, new, "/")
-    for _ in range(times):
-        queues = {side: cluster.snapshot().queues for side, cluster in vhost_bridge.clusters.items()}
-        vhost_bridge.poll(queues, bridge.Phase(1000, 1000, None, False), is_accepted=lambda risk: False)
-    return vhost_bridge
+def poll(old: Cluster, new: Cluster, cursor: MigrationCursor | None = None) -> MigrationCursor:
+    """Run one poll in a new time slice, and return the cursor as it is stored."""
+    cursor = cursor or MigrationCursor(started_at=clock.time())
+    run = MigrationRun(old, new, ["/"], cursor, is_accepted=lambda risk: False, link_notes=iter(()))
+    with closing(run.steps()) as steps:
+        return MigrationCursor.load(json.loads(json.dumps(next(steps).cursor.as_json())))
 
 
 def test_the_limits_are_those_of_the_engine_and_the_benchmarks() -> None:
     assert DEFAULT_MAX_CONNECTIONS == MAX_CONNECTIONS
-    assert assessment.MIN_MESSAGE_LIMIT_BYTES == RABBITMQ_MAX_MESSAGE_BYTES
     measured = results.load(SOURCE_ROOT / "docs/reference" / results.RESULTS_FILE)
     for build, rates in assessment.PLANNED_RATES_PER_S.items():
         for name, rate in rates.items():
@@ -308,7 +312,7 @@ def test_everything_unknown_is_named(rabbit: Side, embedded: Side) -> None:
 
 
 def test_unknown_types_states_and_plugins_are_findings(rabbit: Side, embedded: Side) -> None:
-    assert "jms" in move_refusal(rabbit.declare("selected", type="jms"))
+    assert "jms" in str(move_refusal(rabbit.declare("selected", type="jms")))
     rabbit.declare("odd", state="hibernating")
     rabbit.installed = Installation(frozenset())
     assert problems(rabbit, embedded) >= {
@@ -446,10 +450,10 @@ def test_a_resumed_preparation_counts_its_earlier_batches(
     kind = PrepareMigration()
     operation = runner.plan_and_confirm(kind, registered, {})
     params = kind.load(operation.params)
-    step = next(kind.steps(rabbit, Job(operation.pk, params, {}, None, False)))
+    step = next(kind.steps(rabbit, kind.new_job(params, operation.pk)))
     with pytest.raises(StopIteration) as end:
         next(kind.steps(rabbit, Job(operation.pk, params, step.cursor, None, False)))
-    assert end.value.value["copied"] == 2
+    assert end.value.value.copied == 2
 
 
 def test_a_blocker_refuses_the_preparation_unless_it_is_ignored(registered: Cluster, rabbit: Side) -> None:
@@ -530,7 +534,7 @@ def test_the_finish_fails_if_a_stream_grows_after_the_plan(
     assert plan.params
     assert not plan.refusal
     rabbit.offsets["log"] = range(8)
-    assert "not copied" in next(kind.verify_result(rabbit, plan.params, {}))
+    assert "not copied" in next(kind.verify_result(rabbit, plan.params, FinishResult(report=[])))
 
 
 @pytest.mark.parametrize("messages", [3, None])
@@ -571,7 +575,7 @@ def test_a_migration_reports_missing_definitions_and_a_client_that_has_returned(
     kind, params = MigrateVHost(), plan_migration(registered).params
     rabbit.declare("rejected")
     rabbit.connect()
-    cursor = {"started_at": 1, "bridges": {}, "is_finished": True}
+    cursor = MigrationCursor(started_at=1, is_finished=True)
     with pytest.raises(StopIteration) as ended:
         next(kind.steps(rabbit, Job(1, params, cursor, None, False)))
     assert "exist only on RabbitMQ: queues: rejected." in kind.summary(ended.value.value)
@@ -601,20 +605,12 @@ def test_the_finish_explains_blocked_messages(
     registered: Cluster, row: Cluster, rabbit: Side, counts: dict[str, Any], reason: str
 ) -> None:
     rabbit.declare("orders", **counts)
-    polled = poll(registered, row)
-    assert polled.blocked == polled.remaining > 0
+    polled = poll(registered, row, poll(registered, row, cutover_cursor()))
+    assert polled.blocked
+    assert polled.blocked.messages == polled.left
     record(registered, MIGRATE)
     with pytest.raises(CommandError, match=reason):
         adopt("--finish", "--yes")
-
-
-@pytest.mark.parametrize("left", [50, 51])
-def test_a_run_ends_if_only_blocked_messages_remain(virtual_clock: VirtualClock, left: int) -> None:
-    progress = move_shovels.MoveProgress({})
-    for _ in range(3):
-        progress.observe(left=left, consumers=0, activity=0, has_shovels=True, blocked=50)
-        virtual_clock.advance(move_shovels.BLOCKED_TIMEOUT_S + 1)
-    assert progress.is_finished == (left == 50)
 
 
 def test_a_node_that_is_down_prevents_the_migration_and_the_finish(registered: Cluster, rabbit: Side) -> None:
@@ -654,7 +650,9 @@ def test_a_deleted_queue_is_declared_on_rabbitmq_only_if_it_is_used_here(
 ) -> None:
     embedded.declare("deleted")
     embedded.declare("used", consumers=1)
-    poll(registered, row, times=3)
+    cursor = None
+    for _ in range(3):
+        cursor = poll(registered, row, cursor)
     assert list(rabbit.queues) == [("/", "used")]
 
 
@@ -671,13 +669,14 @@ def test_a_queue_that_expires_with_messages_is_reported(
     cluster.declare("brief", messages=messages, arguments={"x-expires": 15_000})
     prepare(registered)
     kind, params = MigrateVHost(), plan_migration(registered).params
-    cursor: dict[str, Any] = {}
-    for step in islice(kind.steps(rabbit, Job(9, params)), earlier_steps):
-        cursor = dict(step.cursor)
+    cursor = MigrationCursor()
+    for step in islice(kind.steps(rabbit, kind.new_job(params, 9)), earlier_steps):
+        cursor = kind.load_cursor(step.cursor.as_json())
     del cluster.queues["/", "brief"]
-    polled = next(step for step in kind.steps(rabbit, Job(9, params, cursor)) if "left" in step.cursor)
+    polled = next(step for step in kind.steps(rabbit, Job(9, params, cursor)) if step.cursor.links)
+    polled.cursor.is_finished = True
     with pytest.raises(StopIteration) as ended:
-        next(kind.steps(rabbit, Job(9, params, {**polled.cursor, "is_finished": True})))
+        next(kind.steps(rabbit, Job(9, params, polled.cursor)))
     problems = " ".join(kind.verify_result(rabbit, params, ended.value.value))
     assert ("brief: The queue has expired" in problems) == bool(messages)
 
@@ -690,7 +689,7 @@ def test_a_queue_whose_consumers_stop_after_the_preparation_is_no_delay_queue(
     prepare(registered)
     rabbit.put(replace(work, consumers=0))
     plan = plan_migration(registered)
-    _, polled = islice(MigrateVHost().steps(rabbit, Job(9, plan.params)), 2)
+    _, polled = islice(MigrateVHost().steps(rabbit, MigrateVHost().new_job(plan.params, 9)), 2)
     assert ("waiting for expiry" in polled.note) == ("due time" in " ".join(plan.warnings)) == (not consumers)
 
 
@@ -700,7 +699,7 @@ def test_queues_without_statistics_are_counted(
     monkeypatch.setattr(bridge, "MAX_RECOUNTED_QUEUES", 0)
     monkeypatch.setattr(rabbit, "recount", lambda item: item.with_counts(0, 0))
     rabbit.declare("orders", messages=None)
-    assert poll(registered, row).remaining == 0
+    assert poll(registered, row).left == 0
 
 
 def test_the_plan_reports_changes_since_the_preparation(
@@ -727,7 +726,7 @@ def test_two_clusters_do_not_migrate_one_virtual_host_at_once(registered: Cluste
 
 def test_routes_are_kept_only_after_the_upgrade(registered: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     for version in (16, 17):
-        shovels = EmbeddedShovels(Mock(return_value={"metadata": {"format": version}}))
+        shovels = EmbeddedShovels(Mock(return_value=Mock(metadata=Mock(format=version))))
         monkeypatch.setattr(FakeShovels, "keeps_routes", shovels.keeps_routes)
         assert ("being upgraded" in plan_migration(registered).refusal) == (version == 16)
 
@@ -746,9 +745,9 @@ def test_a_newly_accepted_risk_replaces_the_open_migration(
     assert stuck.state == Operation.State.CANCELLED
 
 
-def cutover_cursor() -> dict[str, Any]:
+def cutover_cursor() -> MigrationCursor:
     """Return the cursor of a migration whose last client left long ago."""
-    return {"started_at": 1, "unused_since": 1, "bridges": {}}
+    return MigrationCursor(started_at=1, unused_since=1)
 
 
 def test_a_link_that_is_created_during_the_migration_is_copied_at_the_cutover(
@@ -770,28 +769,46 @@ def test_a_risk_of_loss_that_arises_after_the_plan_delays_the_transfer_of_links(
     assert "cannot be counted: late" in next(MigrateVHost().steps(rabbit, job)).note
 
 
-@pytest.mark.parametrize("arguments", [{}, {"x-message-ttl": 1000}, {"x-max-length": 10}])
-def test_shovels_run_dry_before_they_stop_unless_messages_cannot_wait(
-    registered: Cluster,
+def test_messages_do_not_wait_for_the_transfer_of_links(
+    registered: Cluster, row: Cluster, rabbit: Side, embedded: Side, virtual_clock: VirtualClock
+) -> None:
+    """A message can have an expiration of a few seconds, which the settings of its queue do not show."""
+    rabbit.declare("inbox", consumers=1)
+    embedded.declare("inbox", messages=1)
+    virtual_clock.freeze()
+    cursor = poll(registered, row, MigrationCursor(started_at=1))
+    assert embedded.shovels().started("/")
+    virtual_clock.advance(move_shovels.IDLE_PERIOD_S)
+    assert poll(registered, row, cursor).links == "moved"
+    assert embedded.shovels().started("/")
+
+
+@pytest.mark.parametrize(("source", "is_local"), [("amqp://", True), ("amqp://partner", False)])
+def test_the_shovel_of_a_local_queue_runs_dry_after_its_successor_has_started(
     rabbit: Side,
     embedded: Side,
     virtual_clock: VirtualClock,
-    arguments: dict[str, int],
+    monkeypatch: pytest.MonkeyPatch,
+    source: str,
+    is_local: bool,
 ) -> None:
-    rabbit.declare("inbox", consumers=1, arguments=arguments)
-    embedded.declare("inbox", messages=1, arguments=arguments)
-    params, cursor = plan_migration(registered).params, dict[str, Any](started_at=1, bridges={})
-
-    def poll_in_a_new_slice() -> tuple[str, bool]:
-        cursor.update(next(MigrateVHost().steps(rabbit, Job(1, params, cursor))).cursor)
-        return cursor["links"], bool(embedded.shovels().started("/"))
-
+    value = {"src-uri": source, "src-queue": "inbox", "dest-uri": "amqp://"}
+    for side in (rabbit, embedded):
+        side.define("parameters", component="shovel", name="own", value=value, paused=side is embedded)
+    changed_at: dict[bool, float] = {}
+    monkeypatch.setattr(
+        FakeShovels,
+        "set_paused",
+        lambda self, key, is_paused: changed_at.update({is_paused: clock.monotonic()}),
+    )
     virtual_clock.freeze()
-    assert poll_in_a_new_slice() == ("waiting", True)
-    virtual_clock.advance(move_shovels.IDLE_PERIOD_S)
-    assert poll_in_a_new_slice() == poll_in_a_new_slice() == ("waiting", bool(arguments))
-    virtual_clock.advance(direction.SETTLE_PERIOD_S + 1)
-    assert poll_in_a_new_slice()[0] == "moved"
+    for _note in links.transfer_links(rabbit, embedded, ["/"], to_rabbitmq=False):
+        virtual_clock.advance(1)
+    overlap_s = changed_at[True] - changed_at[False]
+    if is_local:
+        assert overlap_s >= links.DRAIN_PERIOD_S
+    else:
+        assert overlap_s < 0
 
 
 def test_a_partner_is_a_client_even_if_its_shovel_has_the_name_of_a_paused_one(
@@ -899,7 +916,7 @@ def test_an_ambiguous_link_is_not_imported(registered: Cluster, rabbit: Side) ->
     rabbit.define("parameters", component="shovel", name="s", value=SHOVEL | {"src-uri": "amqp://h#@/bank"})
     assert "percent-encode #" in plan_migration(registered).refusal
     definitions = {"parameters": rabbit.stored.current_definitions["parameters"]}
-    content = EmbeddedContent(call := Mock(return_value={"rejected": []}))
+    content = EmbeddedContent(call := Mock(return_value=Imported({}, {}, [], [])))
     assert content.import_definitions(definitions)
     assert not call.called
     assert content.for_own_definitions().import_definitions(definitions) == []

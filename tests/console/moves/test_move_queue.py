@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import time
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from itertools import islice
 from typing import Any
 
@@ -13,6 +14,7 @@ from django.contrib.auth.models import Group
 from django.test import Client
 
 from brokers import adapters
+from brokers.adapters.interfaces.administration import VHost
 from brokers.adapters.interfaces.shovels import ShovelRoute
 from brokers.adapters.interfaces.topology import Binding, ExchangeRow, PolicyRow, ResourceKind
 from brokers.adapters.rabbitmq.histories import RabbitMQHistories
@@ -23,21 +25,27 @@ from brokers.adapters.rabbitmq.topology import RabbitMQTopology
 from brokers.adapters.rabbitmq.unsupported import SHOVEL_DISABLED
 from brokers.domain.definition_items import Item
 from brokers.domain.errors import RequestRejected
+from brokers.domain.types import ClusterUpdate
 from brokers.embedded.engine.control.definitions import SECTIONS
 from brokers.features.moves import shovels as move_shovels
+from brokers.features.moves.cursor import MoveCursor, MoveVHostResult
 from brokers.features.moves.operations.move import MoveQueue, MoveVHost, vhost_definitions
 from brokers.features.moves.planning import delivery_limit_warnings
-from brokers.framework.operations.base import Job, Plan, Step, refuse_if
+from brokers.framework.operations.base import Plan, Step, refuse_if
 from brokers.framework.operations.conservation import Transfer
 from brokers.framework.operations.transfers import dead_letter_risks
 from brokers.framework.permissions.authorization import OPERATE, AccessDenied
 from brokers.models import Cluster, RoleLimit
+from brokers.system import clock
 from brokers.system.network.safe_http import Response
+from brokers.system.polling import Poller
 from mqconsole.accounts.models import User
 from tests.console.fakes.clients import connection, consumer
 from tests.console.fakes.cluster import FakeCluster, queue
 from tests.console.fakes.content import FakeContent
+from tests.timeouts import until
 from tests.unit.adapters.rabbitmq import stub_api
+from tests.virtual_clock import VirtualClock
 
 
 @pytest.fixture
@@ -322,13 +330,12 @@ def test_messages_moved_before_the_first_poll_count_as_done(
 ) -> None:
     fake.put(queue("orders", messages=900), queue("hello", messages=100))
     kind = MoveVHost()
-    steps = kind.steps(
-        fake, Job(1, kind.plan(row, fake, kind.load({"vhost": "/", "to_cluster": "shop"})).params)
-    )
+    params = kind.plan(row, fake, kind.load({"vhost": "/", "to_cluster": "shop"})).params
+    steps = kind.steps(fake, kind.new_job(params, 1))
     next(steps)
     for cluster in (fake, shop):
         cluster.put(queue("orders", messages=0), queue("hello", messages=100))
-    first_poll = next(step for step in steps if "left" in step.cursor)
+    first_poll = next(step for step in steps if step.cursor.has_polled)
     assert (first_poll.done, first_poll.total) == (900, 1000)
 
 
@@ -340,25 +347,25 @@ def polls(
     definitions: dict[str, Any],
     request: pytest.FixtureRequest,
     monkeypatch: pytest.MonkeyPatch,
-) -> Iterator[Step]:
+) -> Iterator[Step[MoveCursor]]:
     """Return the remaining polls of a move of ``orders``, after the first. They raise if the move is abandoned."""
-    monkeypatch.setattr(move_shovels, "wait_for_next_poll", lambda started_at, interval_s: None)
+    monkeypatch.setattr(Poller, "sleep", lambda poller: None)
     del fake.queues["/", "hello"]
     for cluster in (fake, shop):
         cluster.put(queue("orders", messages=3, ready=3))
     move_plan = request.param.plan(row, fake, {"vhost": "/", "name": "orders", "to_cluster": "shop"})
 
-    def is_poll(step: Step) -> bool:
-        refuse_if(step.cursor.get("failed", {}).get("orders"))
-        return "left" in step.cursor
+    def is_poll(step: Step[MoveCursor]) -> bool:
+        refuse_if(step.cursor.failed.get("orders"))
+        return step.cursor.has_polled
 
-    steps = filter(is_poll, request.param.steps(fake, Job(1, move_plan.params)))
+    steps = filter(is_poll, request.param.steps(fake, request.param.new_job(move_plan.params, 1)))
     next(steps)
     return steps
 
 
 def test_a_move_stops_when_publishers_would_overfill_the_destination(
-    fake: FakeCluster, shop: FakeCluster, polls: Iterator[Step]
+    fake: FakeCluster, shop: FakeCluster, polls: Iterator[Step[MoveCursor]]
 ) -> None:
     apply_policy(shop, {"max-length": 6, "overflow": "reject-publish"})
     next(polls)
@@ -368,14 +375,16 @@ def test_a_move_stops_when_publishers_would_overfill_the_destination(
     assert not shop.shovels().definitions
 
 
-def test_a_source_that_disappears_with_messages_is_reported(fake: FakeCluster, polls: Iterator[Step]) -> None:
+def test_a_source_that_disappears_with_messages_is_reported(
+    fake: FakeCluster, polls: Iterator[Step[MoveCursor]]
+) -> None:
     del fake.queues["/", "orders"]
     with pytest.raises(RequestRejected, match="has expired or was deleted"):
         next(polls)
 
 
 def test_a_shovel_is_restarted_with_the_free_capacity_when_a_limit_appears(
-    shop: FakeCluster, polls: Iterator[Step]
+    shop: FakeCluster, polls: Iterator[Step[MoveCursor]]
 ) -> None:
     assert [route["src-delete-after"] for route in shop.shovels().definitions.values()] == ["never"]
     apply_policy(shop, {"max-length": 10})
@@ -384,7 +393,7 @@ def test_a_shovel_is_restarted_with_the_free_capacity_when_a_limit_appears(
 
 
 def test_a_move_ends_only_after_the_source_stayed_empty_without_a_shovel(
-    fake: FakeCluster, shop: FakeCluster, polls: Iterator[Step], monkeypatch: pytest.MonkeyPatch
+    fake: FakeCluster, shop: FakeCluster, polls: Iterator[Step[MoveCursor]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     started_at = time.time()
     monkeypatch.setattr(shop.shovels(), "connected", shop.shovels().started)
@@ -392,7 +401,7 @@ def test_a_move_ends_only_after_the_source_stayed_empty_without_a_shovel(
     def poll(second: int, **statistics: Any) -> tuple[bool, bool]:
         fake.put(queue("orders", **statistics))
         monkeypatch.setattr(time, "time", lambda: started_at + second)
-        return next(polls).cursor["is_finished"], bool(shop.shovels().definitions)
+        return next(polls).cursor.is_finished, bool(shop.shovels().definitions)
 
     assert [poll(1), poll(20)] == [(False, True), (False, False)]
     assert poll(30, messages=1, ready=1) == (False, True)
@@ -424,7 +433,7 @@ def test_all_missing_definitions_of_a_virtual_host_are_reported(
     monkeypatch.setattr(shop, "content", lambda: destination)
     definitions["policies"] += [stub_api.policy(name, "^$", max_length=5) for name in ("first", "second")]
     assert list(
-        MoveVHost().verify_result(fake, MoveVHost().load(params), {"baselines": {}, "failed": {}})
+        MoveVHost().verify_result(fake, MoveVHost().load(params), MoveVHostResult(cluster="Shop", queues=0))
     ) == [
         "Missing at the destination: first (policies).",
         "Missing at the destination: second (policies).",
@@ -432,7 +441,7 @@ def test_all_missing_definitions_of_a_virtual_host_are_reported(
 
 
 def test_flapping_shovel_is_abandoned_before_the_delivery_limit_is_reached(
-    shop: FakeCluster, polls: Iterator[Step], monkeypatch: pytest.MonkeyPatch
+    shop: FakeCluster, polls: Iterator[Step[MoveCursor]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     [route] = shop.shovels().definitions.values()
     started_at, tries = time.time(), 0
@@ -474,7 +483,7 @@ def test_queues_that_get_a_delivery_limit_are_named() -> None:
 
 
 def test_summary_uses_the_singular_for_one_queue() -> None:
-    summary = MoveVHost().summary({"queues": 1, "cluster": "rabbit", "conflicts": []})
+    summary = MoveVHost().summary(MoveVHostResult(cluster="rabbit", queues=1))
     assert summary.startswith("1 queue moved to rabbit.")
 
 
@@ -578,3 +587,88 @@ def test_a_new_policy_limits_an_existing_dead_letter_stream(
     policy = {"vhost": "/", "name": "limit", "pattern": "orders", "definition": {"max-length-bytes": 100}}
     assert not list(dead_letter_risks(shop, transfers))
     assert bool(list(dead_letter_risks(shop, transfers, created=[Item("policies", policy)]))) == is_at_risk
+
+
+def delay_statistics(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch, **fields: Any) -> None:
+    """Give the queue ``orders`` the statistics ``fields`` after five seconds, as RabbitMQ does."""
+    emitted_at = clock.monotonic() + 5
+    snapshot = cluster.snapshot
+
+    def emit_then_snapshot() -> ClusterUpdate:
+        if clock.monotonic() >= emitted_at:
+            cluster.put(queue("orders", **fields))
+        return snapshot()
+
+    monkeypatch.setattr(cluster, "snapshot", emit_then_snapshot)
+
+
+@pytest.mark.usefixtures("shop", "definitions", "virtual_clock")
+def test_plan_waits_for_a_queue_that_has_no_statistics_yet(
+    row: Cluster, fake: FakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fake.put(queue("orders", leader=None, messages=None))
+    delay_statistics(fake, monkeypatch, messages=0)
+    move_plan = MoveVHost().plan(row, fake, MoveVHost().load({"vhost": "/", "to_cluster": "shop"}))
+    assert "orders" in move_plan.params.names
+
+
+@pytest.mark.usefixtures("virtual_clock")
+@pytest.mark.parametrize(
+    ("first", "later_bytes", "refusal"),
+    [
+        ({"messages": 1, "unacked": 1, "bytes": None}, 2000, "but the operation needs"),
+        ({"messages": 0, "bytes": 0}, 2000, "but the operation needs"),
+        ({"messages": 1, "unacked": 1, "bytes": None}, None, "size of the messages is not known"),
+        ({"messages": 1, "unacked": 1, "bytes": None}, 10, None),
+    ],
+)
+def test_a_queue_without_a_size_does_not_count_as_empty(
+    row: Cluster,
+    fake: FakeCluster,
+    shop: FakeCluster,
+    monkeypatch: pytest.MonkeyPatch,
+    first: dict[str, Any],
+    later_bytes: int | None,
+    refusal: str | None,
+) -> None:
+    shop.administration().all_vhosts["/"] = VHost("/", limits={"max-bytes": 1000})
+    fake.put(queue("orders", **first))
+    monkeypatch.setattr(fake, "recount", lambda item: queue("orders", messages=1, unacked=1, bytes=None))
+    delay_statistics(fake, monkeypatch, messages=1, unacked=1, bytes=later_bytes)
+    if refusal:
+        assert refusal in plan(row).refusal
+    else:
+        assert not plan(row).refusal
+
+
+@pytest.mark.usefixtures("shop", "virtual_clock")
+def test_a_queue_without_a_size_may_hold_an_oversized_message(row: Cluster, fake: FakeCluster) -> None:
+    fake.put(queue("orders", messages=1, unacked=1, bytes=None, arguments={"x-delivery-limit": 5}))
+    assert "max_message_size" in plan(row).refusal
+
+
+def test_an_expiring_destination_is_renewed_during_a_slow_poll(
+    row: Cluster,
+    fake: FakeCluster,
+    shop: FakeCluster,
+    virtual_clock: VirtualClock,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    for cluster in (fake, shop):
+        cluster.put(queue("orders", messages=3, ready=3, arguments={"x-expires": 20_000}))
+    job = MoveQueue().new_job(plan(row).params, 1)
+    renewed_at: list[float] = []
+    monkeypatch.setattr(
+        shop.topology(), "declare_queue", lambda *args, **kwargs: renewed_at.append(clock.monotonic())
+    )
+
+    def count_slowly(queues: list[Any]) -> list[Any]:
+        for _ in range(3):
+            virtual_clock.advance(10)
+            until(lambda: renewed_at[-1] == clock.monotonic(), "the destination is renewed")
+        return queues
+
+    virtual_clock.freeze()
+    monkeypatch.setattr(shop, "recount_all", count_slowly)
+    with closing(MoveQueue().steps(fake, job)) as steps:
+        assert next(steps).cursor.left == 3

@@ -11,6 +11,7 @@ from django.urls import reverse
 
 from brokers.adapters.interfaces.administration import VHost
 from brokers.adapters.rabbitmq.unsupported import UNSUPPORTED_REASONS
+from brokers.domain.counts import Count
 from brokers.domain.health import Health, Link
 from brokers.domain.types import ResourceOwner, Restriction
 from brokers.features.moves.planning import byte_limit_refusal
@@ -187,8 +188,8 @@ def test_plans_compare_max_bytes_with_the_usage(busy: FakeCluster, row: Cluster)
         "already stores 4.0 MiB" in plan("set-vhost", row, vhost="crm", limits={"max-bytes": MIB}).warnings[0]
     )
     assert not plan("set-vhost", row, vhost="crm", limits={"max-bytes": 5 * MIB}).warnings
-    assert "needs 5.0 MiB" in byte_limit_refusal(busy, "crm", MIB)
-    assert not byte_limit_refusal(busy, "/", MIB)
+    assert "needs 5.0 MiB" in str(byte_limit_refusal(busy, "crm", lambda: Count.exact(MIB)))
+    assert not byte_limit_refusal(busy, "/", lambda: Count.exact(MIB))
 
 
 def test_max_bytes_is_not_offered_for_rabbitmq(

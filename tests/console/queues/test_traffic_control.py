@@ -192,4 +192,4 @@ def test_group_names_need_the_permission_to_read_messages(
 
 @pytest.mark.parametrize("gate", [PAUSED, TRIPPED])
 def test_stopped_queue_cannot_be_moved_to_another_cluster(gate: DeliveryGate) -> None:
-    assert "Resume its deliveries" in move_refusal(queue("orders", messages=1, gate=gate))
+    assert "Resume its deliveries" in str(move_refusal(queue("orders", messages=1, gate=gate)))

@@ -72,3 +72,18 @@ def test_unmatched_keys_reach_the_alternate_exchange(key: str | None, expected: 
     bindings = [binding("dlx", "a", "a"), binding("amq.fanout", "rest", "")]
     assert_routed([exchange("dlx", **setting), *bindings], key, expected)
     assert_routed([exchange("dlx"), policy, *bindings], key, expected)
+
+
+@pytest.mark.parametrize(
+    ("apply_to", "expected"), [("all", ["rest"]), ("exchanges", ["rest"]), ("queues", [])]
+)
+def test_a_pattern_that_only_rabbitmq_supports_may_set_the_alternate_exchange(
+    apply_to: str, expected: list[str]
+) -> None:
+    rule = {
+        "pattern": r"^(d)lx\1?$",
+        "apply-to": apply_to,
+        "definition": {"alternate-exchange": "amq.fanout"},
+    }
+    policy = Item("policies", {"vhost": "/", "name": "rest", **rule})
+    assert_routed([exchange("dlx"), policy, binding("amq.fanout", "rest", "")], "b", expected)

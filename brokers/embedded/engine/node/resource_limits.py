@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, TypeVar
 
-from brokers.embedded.engine.core.amqp.constants import MAX_MESSAGE_BYTES
+from brokers.embedded.engine.core.amqp.constants import MAX_MESSAGE_BYTES, RABBITMQ_MAX_MESSAGE_BYTES
 from brokers.system.environment import env
 
 MEMORY_HIGH_WATERMARK: Final = 0.4
@@ -20,8 +20,6 @@ It leaves a margin, because a node exceeds its limit before its publishers have 
 """
 MIN_HIGH_WATERMARK: Final = 0.25
 """Lower bound of the watermark. A limit below an idle node's memory would block publishers permanently."""
-RABBITMQ_MAX_MESSAGE_BYTES: Final = 16 << 20
-"""RabbitMQ's default, which even the smallest node accepts."""
 DISK_FREE_LIMIT_SEGMENTS: Final = 4
 """Publishing is blocked when the free space is below this many log segments per node on the machine (RabbitMQ's
 disk_free_limit).

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterator, Mapping
-from typing import Any
+from collections.abc import Generator, Iterator
 
 from pydantic import Field
 
@@ -11,6 +10,7 @@ from brokers import models
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.domain.effects import Effect, side_effect
 from brokers.domain.types import count_messages
+from brokers.features.migration.cursor import FinishResult
 from brokers.features.migration.definitions import select_items
 from brokers.features.migration.operations.prepare import MigrationOperation, get_destination
 from brokers.features.migration.state import FINISH, MigrationState, embedded_row
@@ -24,6 +24,7 @@ from brokers.features.moves.execution import describe_incomplete_copies
 from brokers.framework.operations.base import Job, Plan, Step, refuse_if
 from brokers.framework.operations.cluster_checks import format_if_any, format_names
 from brokers.framework.operations.parameters import Internal, Parameters
+from brokers.framework.operations.results import Cursor
 from brokers.framework.operations.risks import risk_refusal
 from brokers.system import clock
 from brokers.text import plurals
@@ -91,12 +92,14 @@ def _stream_risks(rabbitmq: Cluster, params: FinishParameters) -> Iterator[Effec
     return describe_stream_risks(rabbitmq, embedded_row().adapter(), state)
 
 
-class FinishMigration(MigrationOperation[FinishParameters]):
+class FinishMigration(MigrationOperation[FinishParameters, FinishResult, Cursor]):
     """Verify that RabbitMQ is no longer needed, and end the migration. It cannot be rolled back afterward."""
 
     name = FINISH
     title = gettext_lazy("Finish migration")
     parameter_model = FinishParameters
+    result_model = FinishResult
+    cursor_model = Cursor
 
     def _build_plan(
         self, row: models.Cluster, cluster: Cluster, params: FinishParameters
@@ -114,23 +117,25 @@ class FinishMigration(MigrationOperation[FinishParameters]):
         effects = [Effect("interrupt", "site", name=row.slug), *risks]
         return Plan(lines, tuple(comparison.warnings()), params=params, effects=effects)
 
-    def steps(self, cluster: Cluster, job: Job[FinishParameters]) -> Generator[Step, None, dict[str, Any]]:
-        yield Step({}, note=_("Comparing the clusters"))
+    def steps(
+        self, cluster: Cluster, job: Job[FinishParameters, Cursor]
+    ) -> Generator[Step[Cursor], None, FinishResult]:
+        yield Step(job.cursor, note=_("Comparing the clusters"))
         clock.sleep(cluster.totals_delay_s)  # A client may have left just before the plan.
         comparison = Comparison(cluster, embedded_row().adapter())
         leftovers = (
             *comparison.describe_leftovers(),
             *(risk.text for risk in _stream_risks(cluster, job.params)),
         )
-        return {"report": [*comparison.lines(), *leftovers, *comparison.warnings()]}
+        return FinishResult(report=[*comparison.lines(), *leftovers, *comparison.warnings()])
 
     def verify_result(
-        self, cluster: Cluster, params: FinishParameters, result: Mapping[str, Any]
+        self, cluster: Cluster, params: FinishParameters, result: FinishResult
     ) -> Iterator[str]:
         yield from _describe_obstacles(cluster)
         # A stream can have received messages since the plan.
         if refusal := risk_refusal(_stream_risks(cluster, params), params):
             yield refusal
 
-    def summary(self, result: Mapping[str, Any]) -> str:
+    def summary(self, result: FinishResult) -> str:
         return _("The migration is finished. You can shut RabbitMQ down.")

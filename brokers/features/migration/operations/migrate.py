@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
-from contextlib import ExitStack
+from collections.abc import Generator, Iterable, Iterator, Sequence
 from dataclasses import replace
-from typing import Any, ClassVar, Final, TypeVar
+from typing import ClassVar, Final, TypeVar
 
 from pydantic import Field
 
@@ -14,13 +13,19 @@ from brokers.adapters.interfaces.clients import Connection
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.shovels import PREFETCH
 from brokers.adapters.republishing import CONVERSION_NOTICE
-from brokers.domain.counts import Count
 from brokers.domain.definition_items import Item, definitions_of, extract_policies, format_items
 from brokers.domain.effects import Effect
 from brokers.domain.errors import NotFound
-from brokers.domain.types import Queue, count_messages
-from brokers.features.migration import direction
-from brokers.features.migration.bridge import Phase, VHostBridge, overflow_risk
+from brokers.domain.types import count_messages
+from brokers.features.migration.bridge import VHostBridge, overflow_risk
+from brokers.features.migration.cursor import (
+    BridgeState,
+    MigratedQueue,
+    MigrationCursor,
+    MigrationResult,
+    PartialMigrationResult,
+    StreamCopy,
+)
 from brokers.features.migration.definitions import (
     absent_items,
     match_release,
@@ -36,40 +41,35 @@ from brokers.features.migration.links import (
 )
 from brokers.features.migration.mirror import VHostView
 from brokers.features.migration.operations.prepare import MigrationOperation, get_destination
+from brokers.features.migration.run import MigrationRun, format_sorted
 from brokers.features.migration.state import (
     MIGRATE,
     ROLL_BACK,
     MigrationState,
-    StreamCopy,
+    StepScope,
     create_pause_secret,
     embedded_row,
 )
-from brokers.features.migration.survey import (
-    EXPIRED,
-    WORK_QUEUES,
-    merge_surveys,
-    survey_and_renew,
-)
+from brokers.features.migration.survey import survey_and_renew
 from brokers.features.migration.usage import count_drained_queues, describe_client, list_clients
 from brokers.features.migration.verification import (
     describe_differences,
     describe_obstacles,
     describe_unreadable_nodes,
 )
-from brokers.features.moves import shovels as move_shovels
+from brokers.features.moves.controller import EXPIRED_MESSAGE
 from brokers.features.moves.delays import delay_risks, warn_of_waits
-from brokers.features.moves.execution import MAX_REPORTED_QUEUES, describe_incomplete_copies
+from brokers.features.moves.execution import describe_incomplete_copies
 from brokers.features.moves.inspection import InspectionResult, alteration_risks
 from brokers.features.moves.planning import (
-    QueueClients,
     describe_blocked_messages,
     describe_retries,
     nack_risks,
     retry_risks,
 )
-from brokers.features.moves.shovels import MoveProgress, conflicting_move
+from brokers.features.moves.shovels import POLL_INTERVAL_S, conflicting_move
 from brokers.framework.operations import worker
-from brokers.framework.operations.base import Job, Plan, Step, refuse_if
+from brokers.framework.operations.base import Job, Plan, PreconditionFailed, Step, refuse_if
 from brokers.framework.operations.cluster_checks import format_if_any, format_names
 from brokers.framework.operations.conservation import (
     CountComparison,
@@ -81,15 +81,13 @@ from brokers.framework.operations.risks import is_accepted, risk_refusal
 from brokers.framework.operations.side_effects import can_dead_letter_unconsumed, policy_risks
 from brokers.framework.operations.transfers import MessageTransfer, dead_letter_risks
 from brokers.system import clock
+from brokers.system.polling import Poller
 from brokers.text import plurals
 from brokers.text.naming import queue_name
 from brokers.text.translatable import gettext as _
 from brokers.text.translatable import gettext_lazy, join_texts
 
-MAX_REPORTED_CLIENTS: Final = 50
 MAX_RESULT_QUEUES: Final = 1000
-LINK_SLICE_S: Final = 120.0
-"""Time for which a transfer of links stays in one process. Another process would start its waits again."""
 
 
 class RollBackParameters(Parameters):
@@ -107,19 +105,20 @@ class MigrateParameters(RollBackParameters):
 AnyMigration = TypeVar("AnyMigration", bound=RollBackParameters)
 
 
-def _format_sorted(names: Iterable[str]) -> str:
-    return format_names(sorted(set(names)))
-
-
 def _read_views(cluster: Cluster, vhosts: Sequence[str]) -> list[VHostView]:
     queues = cluster.snapshot().queues
     return [VHostView(cluster, vhost, queues) for vhost in vhosts]
 
 
-class Migration(MigrationOperation[AnyMigration], MessageTransfer[AnyMigration]):
-    """Bridges virtual hosts until their clients have left the old side, then moves the links and the backlog."""
+class Migration(
+    MigrationOperation[AnyMigration, MigrationResult, MigrationCursor],
+    MessageTransfer[AnyMigration, MigrationResult, MigrationCursor],
+):
+    """Base class of a migration and its rollback. ``MigrationRun`` has their loop."""
 
     to_rabbitmq: ClassVar[bool]
+    result_model = MigrationResult
+    cursor_model = MigrationCursor
     runs_on_cluster = True
     has_instructions = True
     verify_timeout_s = 10.0  # RabbitMQ's statistics show stopped links for some seconds.
@@ -148,7 +147,7 @@ class Migration(MigrationOperation[AnyMigration], MessageTransfer[AnyMigration])
             refuse_if(_("The embedded cluster is starting or being upgraded. Try again afterward."))
         warnings = [*warn_of_conflicts(rabbitmq, embedded, vhosts), *warn_of_invalid_pauses(rabbitmq, vhosts)]
         if absent := self._absent_items(old, new, vhosts):
-            refuse_if(next(describe_ambiguous_links(absent), ""))
+            refuse_if(next(describe_ambiguous_links(absent), None))
             warnings.append(_("These missing definitions will be created: %s.") % format_items(absent))
         queues, clients = count_drained_queues(old, vhosts), list_clients(old, vhosts)
         warnings += describe_blocked_messages(queues)
@@ -158,13 +157,13 @@ class Migration(MigrationOperation[AnyMigration], MessageTransfer[AnyMigration])
         )
         pairs = zip(new_views, views, strict=True)
         if extra := [name for view, other in pairs for name in view.list_extra_queues(other)]:
-            warnings.append(text % {"new": new_row.name, "names": _format_sorted(extra)})
+            warnings.append(text % {"new": new_row.name, "names": format_sorted(extra)})
         values = {
             "old": old_row.name,
             "new": new_row.name,
             "vhosts": format_names(params.vhosts),
             "messages": plurals.messages(count_messages(queues).value),
-            "clients": _format_sorted(map(describe_client, clients)) or _("none"),
+            "clients": format_sorted(map(describe_client, clients)) or _("none"),
             "prefetch": PREFETCH,
         }
         lines = (
@@ -204,9 +203,8 @@ class Migration(MigrationOperation[AnyMigration], MessageTransfer[AnyMigration])
             Effect("move", "message", count=count_messages(queues)),
             *risks,
         ]
-        work_queues = {
-            (vhost, name) for vhost in vhosts for name in state.find_survey(vhost).get(WORK_QUEUES, ())
-        }
+        surveys = state.find_surveys()
+        work_queues = {(vhost, name) for vhost in vhosts for name in surveys[vhost].work_queues}
         warnings += warn_of_waits([queue for queue in queues if queue.key not in work_queues], params)
         return Plan(
             (
@@ -276,76 +274,33 @@ class Migration(MigrationOperation[AnyMigration], MessageTransfer[AnyMigration])
         ]
         return dead_letter_risks(new, backlogs, created=self._absent_items(old, new, params.vhosts))
 
-    def steps(self, cluster: Cluster, job: Job[AnyMigration]) -> Generator[Step, None, dict[str, Any]]:
-        params, cursor = job.params, dict(job.cursor)
+    def steps(
+        self, cluster: Cluster, job: Job[AnyMigration, MigrationCursor]
+    ) -> Generator[Step[MigrationCursor], None, MigrationResult]:
+        params = job.params
+        cursor = job.cursor
         create_pause_secret(params.rabbitmq)
         old_row, new_row = self._rows(params)
-        old, new = old_row.adapter(), new_row.adapter()
-        if "started_at" not in cursor:
+        old = old_row.adapter()
+        new = new_row.adapter()
+        if cursor.started_at is None:
             yield from self._take_over(job)
-            state = MigrationState(new_row if self.to_rabbitmq else old_row)
-            surveys = {
-                vhost: {"survey": merge_surveys(state.find_survey(vhost), survey)}
-                for vhost, survey in survey_and_renew(old_row, params.vhosts).items()
-            }
+            earlier = MigrationState(new_row if self.to_rabbitmq else old_row).find_surveys()
+            for vhost, survey in survey_and_renew(old_row, params.vhosts).items():
+                cursor.bridges[vhost] = BridgeState(survey=earlier[vhost].merge(survey))
             self._copy_definitions(old, new, params.vhosts)
-            cursor = {"started_at": clock.time(), "bridges": surveys}
+            cursor.started_at = clock.time()
             yield Step(cursor, note=_("imported the definitions"))
-        bridges = [VHostBridge(old_row, new_row, name, cursor["bridges"].get(name)) for name in params.vhosts]
-        progress, links, links_until = MoveProgress(cursor), None, 0.0
-        with ExitStack() as connections:
-            for side in (side for bridge in bridges for side in bridge.clusters.values()):
-                connections.enter_context(side.batch())
-            while not progress.is_finished:
-                started_at, now = clock.monotonic(), clock.time()
-                clients = list_clients(old, params.vhosts)
-                unused_since = None if clients else cursor.get("unused_since") or now
-                # A single application that restarts must not start the cutover.
-                is_cutover = unused_since is not None and now >= unused_since + move_shovels.IDLE_PERIOD_S / 2
-                link_note, link_state = "", cursor.get("links", "waiting")
-                # RabbitMQ's shovel duplicates the messages that are in flight when it stops, so let it run dry.
-                is_draining, drained_at = link_state == "waiting" and is_cutover, None
-                if is_draining:
-                    is_fed = any(bridge.is_feeding_old_side for bridge in bridges)
-                    delay_s = direction.SETTLE_PERIOD_S if is_fed else 0
-                    drained_at = cursor.get("drained_at") or now + delay_s
-                if link_state == "moving" or (drained_at is not None and now >= drained_at):
-                    if links is None:
-                        links = self._transfer_links(old, new, params)
-                        links_until = started_at + LINK_SLICE_S
-                    link_note = next(links, "")
-                    link_state = "moving" if link_note else "moved"
-                is_ending = is_cutover and link_state == "moved" and cursor.get("left") == 0
-                phase = Phase(
-                    now, cursor["started_at"], unused_since if is_cutover else None, is_ending, is_draining
-                )
-                queues: dict[direction.Side, Sequence[Queue]] = {
-                    "old": old.snapshot().queues,
-                    "new": new.snapshot().queues,
-                }
-                for bridge in bridges:
-                    bridge.poll(queues, phase, is_accepted=lambda risk: is_accepted(risk, params))
-                progress.observe(
-                    left=sum(bridge.remaining for bridge in bridges),
-                    consumers=sum(bridge.consumers for bridge in bridges) + (not is_ending),
-                    activity=sum(bridge.activity for bridge in bridges),
-                    has_shovels=any(bridge.has_shovels for bridge in bridges),
-                    blocked=sum(bridge.blocked for bridge in bridges if is_cutover and link_state == "moved"),
-                )
-                cursor |= {"unused_since": unused_since, "links": link_state, "drained_at": drained_at}
-                cursor |= _report(bridges, clients)
-                step = progress.step(cursor, QueueClients(), is_connected=True)
-                cursor = dict(step.cursor)
-                note = _describe_progress(old_row.name, cursor, clients, link_note)
-                yield replace(
-                    step, note=note, is_uninterruptible=bool(link_note) and started_at < links_until
-                )
-                # The backoff after a slow poll could outlast the x-expires that only the next poll renews.
-                is_urgent = any(bridge.has_expiring_queues for bridge in bridges)
-                move_shovels.wait_for_next_poll(clock.monotonic() if is_urgent else started_at)
-        for bridge in bridges:
-            bridge.close()
-        return self._build_result(params, bridges)
+        run = MigrationRun(
+            old_row,
+            new_row,
+            params.vhosts,
+            cursor,
+            is_accepted=lambda risk: is_accepted(risk, params),
+            link_notes=self._transfer_links(old, new, params),
+        )
+        yield from run.steps()
+        return self._build_result(params, cursor)
 
     def _transfer_links(self, old: Cluster, new: Cluster, params: AnyMigration) -> Iterator[str]:
         """Yield the notes of ``transfer_links``, which also covers the links that were created since the plan."""
@@ -362,18 +317,19 @@ class Migration(MigrationOperation[AnyMigration], MessageTransfer[AnyMigration])
             is_approved=lambda risk: is_accepted(risk, params),
         )
 
-    def _take_over(self, job: Job[AnyMigration]) -> Iterator[Step]:
+    def _take_over(self, job: Job[AnyMigration, MigrationCursor]) -> Iterator[Step[MigrationCursor]]:
         """Cancel the earlier operations on the same virtual hosts, and wait until their shovels have stopped."""
         earlier = models.Operation.objects.filter(
             cluster__slug=job.params.rabbitmq, kind__in=(MIGRATE, ROLL_BACK), pk__lt=job.pk
         )
+        poller = Poller(POLL_INTERVAL_S)
         for operation in earlier.filter(state__in=models.Operation.OPEN_STATES):
-            is_overlapping = not set(job.params.vhosts).isdisjoint(operation.params["vhosts"])
+            is_overlapping = not set(job.params.vhosts).isdisjoint(StepScope.of(operation).vhosts)
             while is_overlapping and operation.state in models.Operation.OPEN_STATES:
                 worker.cancel(operation)
                 worker.run_slice(operation.pk)  # Its process may have died, and a command has no worker.
-                yield Step({}, note=_("waiting for operation %s to stop") % operation.pk)
-                move_shovels.wait_for_next_poll(clock.monotonic())
+                yield Step(job.cursor, note=_("waiting for operation %s to stop") % operation.pk)
+                poller.sleep()
                 operation.refresh_from_db()
 
     def _absent_items(self, old: Cluster, new: Cluster, vhosts: Sequence[str]) -> list[Item]:
@@ -388,120 +344,96 @@ class Migration(MigrationOperation[AnyMigration], MessageTransfer[AnyMigration])
         if not (self.to_rabbitmq or sections):  # RabbitMQ may have been upgraded since the preparation.
             match_release(old, new, vhosts)
 
-    def _build_result(self, params: AnyMigration, bridges: Sequence[VHostBridge]) -> dict[str, Any]:
+    def _build_result(self, params: AnyMigration, cursor: MigrationCursor) -> MigrationResult:
         histories = {
-            (bridge.vhost, key.removeprefix(":")): history
-            for bridge in bridges
-            for key, history in bridge.histories.items()
+            (key.vhost, key.id.removeprefix(":")): history
+            for key, history in cursor.load_state().histories.items()
         }
         old_row, new_row = self._rows(params)
-        old, new = old_row.adapter(), new_row.adapter()
-        rows: list[dict[str, Any]] = [
-            {
-                "vhost": queue.vhost,
-                "name": queue.name,
-                "backlog": history.backlog,
-                "messages": queue.messages,
-                "failure": history.failure,
-                "baseline": {} if history.was_used else history.baseline,
-            }
+        old = old_row.adapter()
+        new = new_row.adapter()
+        rows = [
+            MigratedQueue(
+                vhost=queue.vhost,
+                name=queue.name,
+                backlog=history.backlog,
+                messages=queue.messages,
+                failure=history.failure or "",
+                baseline=None if history.was_used else history.baseline,
+            )
             for queue in count_drained_queues(new, params.vhosts)
             if (history := histories.get(queue.key))
             and (history.backlog or history.failure or queue.messages)
         ]
-        rows.sort(key=lambda row: (not row["failure"], -row["backlog"]))
-        streams, short_copies = [], []
+        rows.sort(key=lambda row: (not row.failure, -row.backlog))
+        streams = []
+        short_copies = []
         for queue in old.snapshot().queues:
             if (history := histories.get(queue.key)) and history.stream_end is not None:
                 notices = list(describe_incomplete_copies(old, [queue], new))
-                streams.append(StreamCopy(queue.vhost, queue.name, history.stream_end, bool(notices)))
+                streams.append(
+                    StreamCopy(
+                        vhost=queue.vhost, name=queue.name, end=history.stream_end, is_short=bool(notices)
+                    )
+                )
                 short_copies += notices
-        return {
-            "vhosts": params.vhosts,
-            "cluster": new_row.name,
-            "queues": rows[:MAX_RESULT_QUEUES],
-            "expired": [
-                queue_name(bridge.vhost, name) for bridge in bridges for name in bridge.survey[EXPIRED]
+        return MigrationResult(
+            vhosts=params.vhosts,
+            cluster=new_row.name,
+            queues=rows[:MAX_RESULT_QUEUES],
+            expired=[
+                queue_name(vhost, name)
+                for vhost, bridge in cursor.bridges.items()
+                for name in sorted(bridge.survey.expired)
             ],
-            "streams": [stream._asdict() for stream in streams],
-            "notices": []
+            streams=streams,
+            notices=[]
             if self.to_rabbitmq
             else [*describe_differences(old, new, params.vhosts), *short_copies],
-        }
+        )
 
-    def halt(self, cluster: Cluster, job: Job[AnyMigration]) -> None:
-        bridges = [VHostBridge(*self._rows(job.params), vhost) for vhost in job.params.vhosts]
+    def halt(self, cluster: Cluster, job: Job[AnyMigration, MigrationCursor]) -> None:
+        bridges = [VHostBridge(*self._rows(job.params), vhost, BridgeState()) for vhost in job.params.vhosts]
         for bridge in bridges:  # The shovels must stop even if RabbitMQ is unreachable.
             bridge.stop_shovels()
         for bridge in bridges:
             bridge.close()
 
     def compare_counts(
-        self, cluster: Cluster, params: AnyMigration, result: Mapping[str, Any]
+        self, cluster: Cluster, params: AnyMigration, result: MigrationResult
     ) -> Iterable[CountComparison]:
         new = self._rows(params)[1].adapter()
         baselines = {
-            (row["vhost"], row["name"]): row["baseline"] for row in result["queues"] if not row["failure"]
+            (row.vhost, row.name): row.baseline for row in result.queues if row.baseline and not row.failure
         }
-        queues = [queue for queue in count_drained_queues(new, params.vhosts) if baselines.get(queue.key)]
+        queues = [queue for queue in count_drained_queues(new, params.vhosts) if queue.key in baselines]
         behaviors = new.topology().behaviors(queues)
         for queue in queues:
-            baseline, behavior = baselines[queue.key], behaviors[queue.key]
-            transfer = Transfer(queue, behavior, baseline["backlog"], source=behavior)
+            baseline = baselines[queue.key]
+            behavior = behaviors[queue.key]
+            transfer = Transfer(queue, behavior, baseline.backlog, source=behavior)
             can_expire = behavior.ttl is not None or queue.dead_letter_exchange is not None
-            yield compare_destination_depth(transfer, baseline["destination"], is_upper_bound=can_expire)
+            yield compare_destination_depth(transfer, baseline.destination, is_upper_bound=can_expire)
 
     def other_problems(
-        self, cluster: Cluster, params: AnyMigration, result: Mapping[str, Any]
+        self, cluster: Cluster, params: AnyMigration, result: MigrationResult
     ) -> Iterable[str]:
         old, new = (side.adapter() for side in self._rows(params))
-        for row in result["queues"]:
-            if row["failure"]:
-                values = {"queue": queue_name(row["vhost"], row["name"]), "reason": row["failure"]}
+        for row in result.queues:
+            if row.failure:
+                values = {"queue": queue_name(row.vhost, row.name), "reason": row.failure}
                 yield _("%(queue)s was not moved completely. %(reason)s") % values
-        for name in sorted(result.get("expired", ())):
-            yield join_texts(": ", (name, _(move_shovels.EXPIRED_MESSAGE)))
+        for name in sorted(result.expired):
+            yield join_texts(": ", (name, _(EXPIRED_MESSAGE)))
         yield from describe_obstacles(old, new, params.vhosts, to_rabbitmq=self.to_rabbitmq)
 
-    def partial_result(self, cursor: Mapping[str, Any]) -> dict[str, Any]:
-        return {name: cursor.get(name) for name in ("left", "links")}
+    def partial_result(self, cursor: MigrationCursor) -> PartialMigrationResult:
+        return PartialMigrationResult(left=cursor.left, links=cursor.links)
 
-    def summary(self, result: Mapping[str, Any]) -> str:
+    def summary(self, result: MigrationResult) -> str:
         text = _("%(cluster)s now serves these virtual hosts: %(vhosts)s.")
-        values = {"cluster": result["cluster"], "vhosts": format_names(result["vhosts"])}
-        return join_texts(" ", (text % values, *result["notices"]))
-
-
-def _report(bridges: Sequence[VHostBridge], clients: Sequence[Connection]) -> dict[str, Any]:
-    """Return the cursor's state of the bridges, and the progress that the operation's page shows."""
-    rows = sorted(
-        (row for bridge in bridges for row in bridge.rows),
-        key=lambda row: -Count.estimated(row["left"]).known_part,
-    )
-    fields = ("name", "peer", "user", "protocol", "vhost")
-    return {
-        "bridges": {bridge.vhost: bridge.as_json() for bridge in bridges},
-        "queues": rows[:MAX_REPORTED_QUEUES],
-        "clients": [
-            {name: getattr(item, name) for name in fields} for item in clients[:MAX_REPORTED_CLIENTS]
-        ],
-        "unreachable": [name for bridge in bridges for name in bridge.unreachable][:MAX_REPORTED_QUEUES],
-    }
-
-
-def _describe_progress(old: str, cursor: Mapping[str, Any], clients: Sequence[Connection], links: str) -> str:
-    """Return the step's note. A command prints each new note, so it has no counts that change at every poll."""
-    by_status: dict[str, list[str]] = {}
-    for row in cursor["queues"]:
-        if row["status"] and not (clients and row["status"] in (_("moving"), _("has consumers"))):
-            by_status.setdefault(row["status"], []).append(row["name"])
-    parts = [f"{status}: {_format_sorted(names)}" for status, names in sorted(by_status.items())]
-    if clients:
-        values = {"cluster": old, "clients": _format_sorted(map(describe_client, clients))}
-        parts.insert(0, _("still connected to %(cluster)s: %(clients)s") % values)
-        if cursor["unreachable"]:
-            parts.append(_("not reachable from the other side: %s") % _format_sorted(cursor["unreachable"]))
-    return join_texts("; ", [*parts, links] if links else parts) or _("checking that %s stays idle") % old
+        values = {"cluster": result.cluster, "vhosts": format_names(result.vhosts)}
+        return join_texts(" ", (text % values, *result.notices))
 
 
 class MigrateVHost(Migration[MigrateParameters]):
@@ -549,5 +481,6 @@ class RollBackMigration(Migration[RollBackParameters]):
             vhost.name for vhost in cluster.administration().vhosts()
         }
         vhosts = started.intersection(linked_vhosts(cluster, params.vhost)) if params.vhost else started
-        refuse_if("" if vhosts else _("No migration was started, so there is nothing to roll back."))
+        if not vhosts:
+            raise PreconditionFailed(_("No migration was started, so there is nothing to roll back."))
         return self._plan(row, params, sorted(vhosts))

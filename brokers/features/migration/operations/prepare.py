@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterator, Mapping
-from typing import Any, Final
+from collections.abc import Generator, Iterator
+from typing import Final
 
 from pydantic import Field
 
@@ -13,11 +13,10 @@ from brokers.domain.counts import Count
 from brokers.domain.definition_items import SECTIONS, definitions_of, extract_policies, format_items
 from brokers.domain.effects import Effect
 from brokers.features.migration.assessment import Assessment
+from brokers.features.migration.cursor import PrepareCursor, PrepareResult
 from brokers.features.migration.definitions import absent_items, match_release, missing_definitions
 from brokers.features.migration.state import PREPARE, MigrationState, embedded_row
-from brokers.features.migration.survey import (
-    survey_and_renew,
-)
+from brokers.features.migration.survey import survey_and_renew
 from brokers.framework.operations.base import (
     ADMINISTERS_CLUSTER,
     BackgroundOperation,
@@ -28,6 +27,7 @@ from brokers.framework.operations.base import (
     refuse_if,
 )
 from brokers.framework.operations.parameters import Internal, Names, P, Parameters
+from brokers.framework.operations.results import C, R
 from brokers.framework.operations.side_effects import policy_risks
 from brokers.framework.permissions.authorization import Access, Resource
 from brokers.text import plurals
@@ -38,7 +38,7 @@ BATCH_SIZE: Final = 100
 """The definitions that one step imports."""
 
 
-class MigrationOperation(BackgroundOperation[P]):
+class MigrationOperation(BackgroundOperation[P, R, C]):
     """An operation on a RabbitMQ cluster that also administers the embedded cluster."""
 
     access = ADMINISTERS_CLUSTER
@@ -79,12 +79,14 @@ class PrepareParameters(Parameters):
         return None if self.is_whole_cluster else self.vhosts
 
 
-class PrepareMigration(MigrationOperation[PrepareParameters]):
+class PrepareMigration(MigrationOperation[PrepareParameters, PrepareResult, PrepareCursor]):
     """Assess a RabbitMQ cluster, and copy its definitions to the embedded cluster."""
 
     name = PREPARE
     title = gettext_lazy("Prepare migration")
     parameter_model = PrepareParameters
+    result_model = PrepareResult
+    cursor_model = PrepareCursor
     can_be_partial = True
 
     def _build_plan(
@@ -116,32 +118,34 @@ class PrepareMigration(MigrationOperation[PrepareParameters]):
             effects=effects,
         )
 
-    def steps(self, cluster: Cluster, job: Job[PrepareParameters]) -> Generator[Step, None, dict[str, Any]]:
+    def steps(
+        self, cluster: Cluster, job: Job[PrepareParameters, PrepareCursor]
+    ) -> Generator[Step[PrepareCursor], None, PrepareResult]:
         surveys = survey_and_renew(models.Cluster.objects.get(operations=job.pk), job.params.vhosts)
         content, order = embedded_row().adapter().content(), list(SECTIONS)
         absent = absent_items(cluster, content, job.params.selection)
         absent.sort(key=lambda item: order.index(item.section))
         rejected: dict[str, str] = {}
-        copied = job.cursor.get("copied", 0)  # These are no longer absent when the operation resumes.
+        copied = job.cursor.copied
         for first in range(0, len(absent), BATCH_SIZE):
             if first:  # After the last batch, a resumed operation would only repeat the rejected definitions.
-                cursor = {"copied": copied + first - len(rejected)}
+                cursor = PrepareCursor(copied=copied + first - len(rejected))
                 yield Step(cursor, copied + first, copied + len(absent), note=_("Copying definitions"))
             batch = content.convert_sessions(definitions_of(absent[first : first + BATCH_SIZE]))
             omissions = content.import_definitions(batch)
             rejected |= {omission.item.label: omission.reason for omission in omissions}
         match_release(cluster, embedded_row().adapter(), job.params.vhosts)
-        return {"copied": copied + len(absent) - len(rejected), "rejected": rejected, "surveys": surveys}
+        return PrepareResult(copied=copied + len(absent) - len(rejected), rejected=rejected, surveys=surveys)
 
     def verify_result(
-        self, cluster: Cluster, params: PrepareParameters, result: Mapping[str, Any]
+        self, cluster: Cluster, params: PrepareParameters, result: PrepareResult
     ) -> Iterator[str]:
         missing = missing_definitions(cluster, embedded_row().adapter(), params.selection)
         reasons = dict.fromkeys(
             (item.label for item in missing), _("the migration of its virtual host will try again")
         )
-        for label, reason in (reasons | result["rejected"]).items():
+        for label, reason in (reasons | result.rejected).items():
             yield _("Not created: %(item)s: %(reason)s.") % {"item": label, "reason": reason.rstrip(".")}
 
-    def summary(self, result: Mapping[str, Any]) -> str:
-        return _("Copied %s to the embedded cluster.") % plurals.definitions(result["copied"])
+    def summary(self, result: PrepareResult) -> str:
+        return _("Copied %s to the embedded cluster.") % plurals.definitions(result.copied)

@@ -3,18 +3,19 @@
 from __future__ import annotations
 
 import secrets
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
+from functools import cache
 from typing import Any, ClassVar, Final, TypeVar
 
 from brokers import models
 from brokers.adapters.compat.definitions import has_max_bytes
 from brokers.adapters.compat.policies import UNSUPPORTED_KEYS
+from brokers.adapters.installation import RABBITMQ_MAX_MESSAGE_BYTES
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.shovels import MOVE_PREFIX, PREFETCH, without_move_objects
 from brokers.adapters.interfaces.topology import RESERVED_PREFIX
-from brokers.adapters.listing import all_rows
 from brokers.adapters.policy_effect import Router, drops_dead_letters
 from brokers.adapters.republishing import CONVERSION_NOTICE
 from brokers.domain.content import Definitions
@@ -22,17 +23,29 @@ from brokers.domain.counts import Count
 from brokers.domain.definition_items import (
     Item,
     compare,
+    definitions_of,
     extract_policies,
     format_items,
     is_session_queue,
     items_of,
+    queue_from_definition,
     short_name,
 )
 from brokers.domain.effects import Effect, side_effect
 from brokers.domain.errors import NotFound, RequestRejected
 from brokers.domain.types import Queue, count_messages
+from brokers.features.moves.cursor import (
+    MoveCursor,
+    MoveQueueResult,
+    MoveResult,
+    MoveVHostCursor,
+    MoveVHostResult,
+    PartialMoveResult,
+    PartialMoveVHostResult,
+)
 from brokers.features.moves.delays import delay_risks, find_feeders, warn_of_waits
 from brokers.features.moves.execution import (
+    AnyMoveCursor,
     MoveRun,
     count_moved_messages,
     describe_incomplete_copies,
@@ -43,6 +56,7 @@ from brokers.features.moves.execution import (
     queue_names,
 )
 from brokers.features.moves.inspection import (
+    InspectionResult,
     alteration_risks,
     describe_inspection,
     inspect_queues,
@@ -59,8 +73,9 @@ from brokers.features.moves.planning import (
     estimate_duration,
     move_refusal,
     nack_risks,
-    planned_queue,
     queue_limit_refusal,
+    read_bindings,
+    read_sizes,
     retry_risks,
     stream_warnings,
     target_queue_type,
@@ -95,20 +110,18 @@ from brokers.text.naming import queue_name
 from brokers.text.translatable import gettext as _
 from brokers.text.translatable import gettext_lazy, gettext_noop, join_texts
 
-RABBITMQ_MAX_MESSAGE_BYTES: Final = 16 << 20
-"""The default ``max_message_size`` of RabbitMQ 4."""
-
 AnyMove = TypeVar("AnyMove", bound=MoveParameters)
+AnyMoveResult = TypeVar("AnyMoveResult", bound=MoveResult)
 
 
-class Move(MessageTransfer[AnyMove]):
+class Move(MessageTransfer[AnyMove, AnyMoveResult, AnyMoveCursor]):
     """Base class of the operations that move a queue or a virtual host."""
 
     unit = ""
     runs_on_cluster = True
     verify_timeout_s = 10.0  # The statistics show a consumer of the destination only after several seconds.
 
-    def halt(self, cluster: Cluster, job: Job[AnyMove]) -> None:
+    def halt(self, cluster: Cluster, job: Job[AnyMove, AnyMoveCursor]) -> None:
         ShovelBridge.from_params(cluster, job.params).close()
 
     def indirect_risks(
@@ -120,11 +133,11 @@ class Move(MessageTransfer[AnyMove]):
         return dead_letter_risks(target, backlogs, created=self.created_definitions(cluster, params))
 
     def compare_counts(
-        self, cluster: Cluster, params: AnyMove, result: Mapping[str, Any]
+        self, cluster: Cluster, params: AnyMove, result: AnyMoveResult
     ) -> Iterable[CountComparison]:
         return count_moved_messages(ShovelBridge.from_params(cluster, params), params, result)
 
-    def other_problems(self, cluster: Cluster, params: AnyMove, result: Mapping[str, Any]) -> Iterable[str]:
+    def other_problems(self, cluster: Cluster, params: AnyMove, result: AnyMoveResult) -> Iterable[str]:
         link = ShovelBridge.from_params(cluster, params)
         yield from describe_incomplete_moves(link, result)
         queues = find_queues(link.source, link.source_vhost, queue_names(params))
@@ -138,7 +151,7 @@ def _destination_cluster(row: models.Cluster, params: MoveParameters) -> models.
     raise PreconditionFailed(_("There is no other cluster named %s.") % params.to_cluster)
 
 
-def _plan_values(row: models.Cluster, link: ShovelBridge, messages: Count) -> dict[str, Any]:
+def _plan_values(row: models.Cluster, link: ShovelBridge, messages: Count) -> dict[str, object]:
     """Return the placeholder values for the plan sentences that queue moves and virtual host moves share."""
     return {
         "cluster": link.target_name,
@@ -151,15 +164,13 @@ def _plan_values(row: models.Cluster, link: ShovelBridge, messages: Count) -> di
     }
 
 
-def _with_duplicates_notice(summary: str, result: Mapping[str, Any]) -> str:
-    if not result.get("interrupted"):
+def _with_duplicates_notice(summary: str, result: MoveResult) -> str:
+    if not result.interrupted:
         return summary
     text = _(
         "The transfer of %(queues)s was interrupted, which can duplicate up to %(count)s messages each time."
     )
-    return join_texts(
-        " ", (summary, text % {"queues": format_names(result["interrupted"]), "count": PREFETCH})
-    )
+    return join_texts(" ", (summary, text % {"queues": format_names(result.interrupted), "count": PREFETCH}))
 
 
 def _find_dropping_sources(link: ShovelBridge, queues: Sequence[Queue], route: Router) -> list[Queue]:
@@ -175,18 +186,26 @@ def _find_dropping_sources(link: ShovelBridge, queues: Sequence[Queue], route: R
     ]
 
 
+def _measure_sizes(
+    cluster: Cluster, queues: Sequence[Queue], contents: Mapping[str, InspectionResult]
+) -> dict[str, Count]:
+    """Return the bytes in each queue by name, from the inspection if that has read all messages."""
+    inspected = {
+        queue.name: Count.exact(contents[queue.name].bytes)
+        for queue in queues
+        if contents[queue.name].covers(queue)
+    }
+    return inspected | read_sizes(cluster, [queue for queue in queues if queue.name not in inspected])
+
+
 def _with_inspection(
     plan: Plan[AnyMove], row: models.Cluster, link: ShovelBridge, queues: Sequence[Queue]
 ) -> Plan[AnyMove]:
     """Inspect the messages of ``queues``, and add the findings and the limits of the inspection to ``plan``."""
     contents = inspect_queues(link.source, queues)
     refuse_if(unconvertible_notice(contents))
-    # The recount of a busy queue has no size, so use that of its statistics.
-    sized = find_queues(
-        link.source, link.source_vhost, [queue.name for queue in queues if queue.messages != 0]
-    )
-    sizes = Counter({queue.name: queue.byte_count.known_part for queue in sized})
-    refuse_if(byte_limit_refusal(link.target, link.target_vhost, sizes.total()))
+    sizes = cache(lambda: _measure_sizes(link.source, queues, contents))
+    refuse_if(byte_limit_refusal(link.target, link.target_vhost, lambda: Count.total(sizes().values())))
     lines = [
         _("A pause, a cancellation or a broken connection can duplicate up to %s messages of each queue.")
         % PREFETCH,
@@ -208,7 +227,11 @@ def _with_inspection(
         )
         lines.append(text % format_names([queue.name for queue in dropping]))
         # RabbitMQ reports neither that setting nor the size of each message.
-        large = [queue for queue in dropping if sizes[queue.name] > RABBITMQ_MAX_MESSAGE_BYTES]
+        large = [
+            queue
+            for queue in dropping
+            if (size := sizes()[queue.name].value) is None or size > RABBITMQ_MAX_MESSAGE_BYTES
+        ]
         effects += [side_effect("drop", "reconnects", text % queue.name, queue.key) for queue in large]
     awaited = find_feeders(link.source, link.source_vhost, contents, route)
     if not isinstance(plan.params, MoveQueueParameters):
@@ -251,16 +274,17 @@ def _planned_sources(link: ShovelBridge, params: MoveParameters, names: Sequence
     sources = []
     for queue in link.source.recount_all(find_queues(link.source, link.source_vhost, names)):
         contents = params.inspection_of(queue.name)
-        is_exact = (
-            contents.is_complete and queue.messages is not None and contents.inspected >= queue.messages
-        )
-        sources.append(
-            replace(queue, messages=contents.inspected, bytes=contents.bytes) if is_exact else queue
-        )
+        if contents.covers(queue):
+            sources.append(replace(queue, messages=contents.inspected, bytes=contents.bytes))
+        else:
+            sources.append(queue)
     return sources
 
 
-class MoveQueue(QueueOperation[MoveQueueParameters], Move[MoveQueueParameters]):
+class MoveQueue(
+    QueueOperation[MoveQueueParameters, MoveQueueResult],
+    Move[MoveQueueParameters, MoveQueueResult, MoveCursor],
+):
     """Moves one queue to another cluster.
 
     The plan sets ``move``, the ID in the names of all temporary resources, and ``runs_in_destination``,
@@ -272,6 +296,8 @@ class MoveQueue(QueueOperation[MoveQueueParameters], Move[MoveQueueParameters]):
     access = Access(reads=(SELECTED_QUEUES,), writes=(CLUSTER,))
     success_message = gettext_noop("Moved %(to)s to %(cluster)s.")
     parameter_model = MoveQueueParameters
+    result_model = MoveQueueResult
+    cursor_model = MoveCursor
 
     def extra_access(self, row: models.Cluster, params: MoveQueueParameters) -> Iterator[Access]:
         # The move creates the queue's bindings and dead-letter settings in the target, as ``Bind`` would.
@@ -342,28 +368,33 @@ class MoveQueue(QueueOperation[MoveQueueParameters], Move[MoveQueueParameters]):
             exchanges = [exchange.name for exchange in spec.exchanges]
             yield from describe_transfers(link, params, [pair], new_exchanges=exchanges).values()
 
-    def steps(self, cluster: Cluster, job: Job[MoveQueueParameters]) -> Generator[Step, None, dict[str, Any]]:
-        name, link = job.params.name, ShovelBridge.from_params(cluster, job.params)
-        if not job.cursor:
+    def steps(
+        self, cluster: Cluster, job: Job[MoveQueueParameters, MoveCursor]
+    ) -> Generator[Step[MoveCursor], None, MoveQueueResult]:
+        name = job.params.name
+        link = ShovelBridge.from_params(cluster, job.params)
+        cursor = job.cursor
+        if not cursor.has_polled:
             queue = cluster.queue(link.source_vhost, name)
             spec = TargetQueueSpec.for_queue(
                 queue, cluster.topology(), link.target, link.target_vhost, job.params.type
             )
             spec.declare(link.target.topology())
-        cursor = yield from MoveRun(link, job.params, job.cursor).steps()
-        refuse_if(cursor["failed"].get(name, ""))
-        return {
-            "to": queue_name(link.target_vhost, name),
-            "cluster": link.target_name,
-            "failed": {},
-            "baselines": cursor["baselines"],
-            "interrupted": cursor["interrupted"],
-        }
+        yield from MoveRun(link, job.params, cursor).steps()
+        refuse_if(cursor.failed.get(name))
+        return MoveQueueResult(
+            to=queue_name(link.target_vhost, name),
+            cluster=link.target_name,
+            baselines=cursor.baselines,
+            interrupted=cursor.interrupted,
+        )
 
-    def partial_result(self, cursor: Mapping[str, Any]) -> dict[str, Any]:
-        return {name: cursor.get(name) for name in ("left", "interrupted")}
+    def partial_result(self, cursor: MoveCursor) -> PartialMoveResult:
+        return PartialMoveResult(
+            left=cursor.left, interrupted=cursor.interrupted if cursor.has_polled else None
+        )
 
-    def summary(self, result: Mapping[str, Any]) -> str:
+    def summary(self, result: MoveQueueResult) -> str:
         return _with_duplicates_notice(super().summary(result), result)
 
 
@@ -373,7 +404,7 @@ COPIED_PARAMETER_COMPONENTS: Final = frozenset({"operator_policy", "vhost-limits
 """Runtime parameters that are copied. Shovels and federation upstreams are not, as they would run twice."""
 
 
-class MoveVHost(Move[MoveParameters]):
+class MoveVHost(Move[MoveParameters, MoveVHostResult, MoveVHostCursor]):
     """Moves a virtual host's definitions and messages to another cluster.
 
     The plan sets ``names``, the queues to move, and the parameters that ``ShovelBridge`` needs.
@@ -383,6 +414,8 @@ class MoveVHost(Move[MoveParameters]):
     title = gettext_lazy("Move a virtual host to another cluster")
     access = Access(reads=(CLUSTER,), administers=(CLUSTER,))
     parameter_model = MoveParameters
+    result_model = MoveVHostResult
+    cursor_model = MoveVHostCursor
     target_template = "{vhost}"
 
     def extra_access(self, row: models.Cluster, params: MoveParameters) -> Iterator[Access]:
@@ -418,10 +451,11 @@ class MoveVHost(Move[MoveParameters]):
         refuse_if(queue_limit_refusal(link.target, vhost, sum(item.section == "queues" for item in missing)))
         moving = cluster.recount_all(moving)
         values = _plan_values(row, link, count_messages(moving))
-        values |= {"missing": format_items(missing), "queues": plurals.queues(len(moving))}
+        missing_items = format_items(missing)
+        values |= {"missing": missing_items, "queues": plurals.queues(len(moving))}
         lines = [
             _("These definitions will be created in %(cluster)s first: %(missing)s.") % values
-            if values["missing"]
+            if missing_items
             else _("All definitions already exist at the destination.") % values,
             _(
                 "Then %(queues)s with %(messages)s will be moved in parallel, in about %(time)s, followed "
@@ -485,17 +519,14 @@ class MoveVHost(Move[MoveParameters]):
         existing = [queue for queue in _queues(link.target, link.target_vhost) if not queue.exclusive]
         existing = link.target.recount_all(existing)
         destinations = {
-            entry["name"]: planned_queue(
-                link.target_vhost, entry["name"], entry["arguments"], is_durable=entry.get("durable", True)
-            )
-            for entry in definitions["queues"]
+            item.name: queue_from_definition(item) for item in items_of(definitions, "queues")
         } | {queue.name: queue for queue in existing}
         pairs = [
             (source, destinations[source.name])
             for source in _planned_sources(link, params, params.names)
             if source.name in destinations
         ]
-        exchanges = [entry["name"] for entry in definitions["exchanges"]]
+        exchanges = [item.name for item in items_of(definitions, "exchanges")]
         yield from describe_transfers(link, params, pairs, policies, exchanges).values()
         # The new policies also apply to the messages that are already at the destination.
         before, after = topology.behaviors(existing), topology.behaviors(existing, policies)
@@ -508,24 +539,35 @@ class MoveVHost(Move[MoveParameters]):
         link = ShovelBridge.from_params(cluster, params)
         return list(items_of(vhost_definitions(cluster, link.source_vhost, link.target, params.type)))
 
-    def steps(self, cluster: Cluster, job: Job[MoveParameters]) -> Generator[Step, None, dict[str, Any]]:
+    def steps(
+        self, cluster: Cluster, job: Job[MoveParameters, MoveVHostCursor]
+    ) -> Generator[Step[MoveVHostCursor], None, MoveVHostResult]:
         link = ShovelBridge.from_params(cluster, job.params)
-        cursor = {"queues": len(job.params.names), **job.cursor}
-        if "conflicts" not in cursor:
+        cursor = job.cursor
+        cursor.queues = len(job.params.names)
+        if cursor.conflicts is None:
             exported = vhost_definitions(cluster, link.source_vhost, link.target, job.params.type)
-            cursor["conflicts"] = list(map(str, link.target.content().import_definitions(exported)))
             # Without all of its definitions, the destination could route or dead-letter messages differently.
-            if cursor["conflicts"]:
+            if conflicts := list(map(str, link.target.content().import_definitions(exported))):
                 text = _("No message was moved, because the destination rejected these definitions: %s")
-                raise RequestRejected(text % "; ".join(cursor["conflicts"]))
+                raise RequestRejected(text % "; ".join(conflicts))
             queues = find_queues(cluster, link.source_vhost, job.params.names)
-            cursor["max_backlog"] = count_messages(queues).known_part
-            yield Step(dict(cursor), note=_("imported the definitions"))
-        cursor = yield from MoveRun(link, job.params, cursor).steps()
-        return {**self.partial_result(cursor), "cluster": link.target_name, "baselines": cursor["baselines"]}
+            cursor.conflicts = []
+            cursor.max_backlog = count_messages(queues).known_part
+            yield Step(cursor, note=_("imported the definitions"))
+        yield from MoveRun(link, job.params, cursor).steps()
+        return MoveVHostResult(
+            cluster=link.target_name,
+            queues=cursor.queues,
+            left=cursor.left,
+            failed=cursor.failed,
+            conflicts=cursor.conflicts,
+            interrupted=cursor.interrupted,
+            baselines=cursor.baselines,
+        )
 
     def other_problems(
-        self, cluster: Cluster, params: MoveParameters, result: Mapping[str, Any]
+        self, cluster: Cluster, params: MoveParameters, result: MoveVHostResult
     ) -> Iterable[str]:
         link = ShovelBridge.from_params(cluster, params)
         yield from super().other_problems(cluster, params, result)
@@ -541,13 +583,18 @@ class MoveVHost(Move[MoveParameters]):
                     _("The queue %s was not in the plan and holds messages. Run the move again.") % queue.name
                 )
 
-    def partial_result(self, cursor: Mapping[str, Any]) -> dict[str, Any]:
-        """Return the number of planned queues, the remaining messages and the failures."""
-        return {name: cursor.get(name) for name in ("queues", "left", "failed", "conflicts", "interrupted")}
+    def partial_result(self, cursor: MoveVHostCursor) -> PartialMoveVHostResult:
+        return PartialMoveVHostResult(
+            queues=cursor.queues,
+            left=cursor.left,
+            failed=cursor.failed if cursor.has_polled else None,
+            conflicts=cursor.conflicts,
+            interrupted=cursor.interrupted if cursor.has_polled else None,
+        )
 
-    def summary(self, result: Mapping[str, Any]) -> str:
-        moved = plurals.queues(result["queues"] - len(result.get("failed") or ()))
-        text = _("%(queues)s moved to %(cluster)s.") % {"queues": moved, "cluster": result["cluster"]}
+    def summary(self, result: MoveVHostResult) -> str:
+        moved = plurals.queues(result.queues - len(result.failed))
+        text = _("%(queues)s moved to %(cluster)s.") % {"queues": moved, "cluster": result.cluster}
         return _with_duplicates_notice(text, result)
 
 
@@ -604,38 +651,33 @@ def vhost_definitions(cluster: Cluster, vhost: str, target_cluster: Cluster, typ
         _with_transient(cluster, vhost, [queue for queue in queues if not move_refusal(queue)])
     )
     types = {queue.name: target_queue_type(queue, type_) for queue in queues}
-    in_vhost = {
-        section: [row for row in rows if row.get("vhost") == vhost] for section, rows in definitions.items()
-    }
-    users = {row["user"] for row in (*in_vhost["permissions"], *in_vhost["topic_permissions"])}
-    [row] = [row for row in definitions["vhosts"] if row["name"] == vhost]
-    if type_ == "quorum":  # so that clients can keep declaring queues without a type
-        row = {**row, "metadata": {**row.get("metadata", {}), "default_queue_type": type_}}
-        row.pop("default_queue_type", None)  # This field would take precedence over the metadata.
-    selected: Definitions = {
-        **in_vhost,
-        "vhosts": [row],
-        "users": [row for row in definitions["users"] if row["name"] in users],
-        "parameters": [
-            row for row in in_vhost["parameters"] if row["component"] in COPIED_PARAMETER_COMPONENTS
-        ],
-        "queues": [
-            {
-                **row,
-                "arguments": target_cluster.topology().adapt_arguments(types[row["name"]], row["arguments"]),
-            }
-            for row in in_vhost["queues"]
-            if row["name"] in types
-        ],
-        "bindings": [
-            row
-            for row in in_vhost["bindings"]
-            if row["destination_type"] == "exchange" or row["destination"] in types
-        ],
-    }
+    in_vhost = [item for item in items_of(definitions) if item.has_vhost and item.vhost == vhost]
+    users = {item.user for item in in_vhost if item.section in ("permissions", "topic_permissions")}
+    [vhost_item] = [item for item in items_of(definitions, "vhosts") if item.name == vhost]
+    # With the type quorum, clients can keep declaring their queues without a type.
+    items = [_with_default_queue_type(vhost_item, type_) if type_ == "quorum" else vhost_item]
+    items += [item for item in items_of(definitions, "users") if item.name in users]
+    for item in in_vhost:
+        match item.section:
+            case "queues" if item.name in types:
+                arguments = target_cluster.topology().adapt_arguments(types[item.name], item.arguments)
+                items.append(Item(item.section, {**item.row, "arguments": arguments}))
+            case "bindings" if item.destination_type == "exchange" or item.destination in types:
+                items.append(item)
+            case "parameters" if item.component in COPIED_PARAMETER_COMPONENTS:
+                items.append(item)
+            case section if section not in ("vhosts", "users", "queues", "bindings", "parameters"):
+                items.append(item)
+    selected = definitions_of(items, sections=definitions)
     if cluster.content().converts_mqtt_sessions:  # All of its queues are ordinary.
         return selected
     return target_cluster.content().convert_sessions(selected)
+
+
+def _with_default_queue_type(vhost: Item, type_: str) -> Item:
+    row = {**vhost.row, "metadata": {**vhost.row.get("metadata", {}), "default_queue_type": type_}}
+    row.pop("default_queue_type", None)  # This field would take precedence over the metadata.
+    return Item(vhost.section, row)
 
 
 def _with_transient(cluster: Cluster, vhost: str, moving: Sequence[Queue]) -> Definitions:
@@ -645,7 +687,7 @@ def _with_transient(cluster: Cluster, vhost: str, moving: Sequence[Queue]) -> De
     """
     definitions, topology = cluster.content().definitions()[1], cluster.topology()
     defined = {
-        kind: {row["name"] for row in definitions[f"{kind}s"] if row["vhost"] == vhost}
+        kind: {item.name for item in items_of(definitions, f"{kind}s") if item.vhost == vhost}
         for kind in ("queue", "exchange")
     }
 
@@ -656,7 +698,7 @@ def _with_transient(cluster: Cluster, vhost: str, moving: Sequence[Queue]) -> De
     queues = [queue for queue in moving if not queue.durable and is_undefined("queue", queue.name)]
     bindings = [
         item
-        for item in all_rows(lambda query: topology.bindings(vhost, query=query))
+        for item in read_bindings(topology, vhost)
         if (item.kind == "exchange" or item.destination in names)
         and (is_undefined("exchange", item.source) or is_undefined(item.kind, item.destination))
     ]
@@ -678,12 +720,6 @@ def _with_transient(cluster: Cluster, vhost: str, moving: Sequence[Queue]) -> De
 
 def _row(record: object, *fields: str) -> dict[str, Any]:
     return {name: getattr(record, name) for name in fields}
-
-
-def progress_table_rows(cursor: Mapping[str, Any]) -> list[tuple[str, int | None, str]]:
-    """Return the failed queues with their errors, then the non-empty or used queues with their clients."""
-    failed = [(name, None, reason) for name, reason in cursor.get("failed", {}).items()]
-    return [*failed, *((name, left, users) for name, left, users in cursor.get("rows", ()))]
 
 
 def _queues(cluster: Cluster, vhost: str) -> list[Queue]:
@@ -721,8 +757,11 @@ def _mirroring_warnings(
     queues: Iterable[Queue], exported: Definitions, adapted: Definitions
 ) -> Iterator[str]:
     """Warn about mirrored queues whose mirroring policy the destination does not support."""
-    dropped_policies = {row["name"] for row in exported["policies"] if "ha-mode" in row["definition"]}
-    dropped_policies -= {row["name"] for row in adapted["policies"] if "ha-mode" in row["definition"]}
+    before, after = (
+        {item.name for item in items_of(definitions, "policies") if "ha-mode" in item.definition}
+        for definitions in (exported, adapted)
+    )
+    dropped_policies = before - after
     if names := [
         queue.name for queue in queues if queue.type == "classic" and queue.policy in dropped_policies
     ]:
@@ -732,14 +771,20 @@ def _mirroring_warnings(
         ) % format_names(names)
 
 
+def _declared_types(definitions: Definitions) -> dict[str, str]:
+    return {
+        item.name: str(item.arguments.get("x-queue-type", "")) for item in items_of(definitions, "queues")
+    }
+
+
 def _ignored_policy_warnings(queues: Iterable[Queue], adapted: Definitions) -> Iterator[str]:
     """Warn about queues whose whole policy RabbitMQ would ignore, including dead-lettering and limits."""
-    policies = {row["name"]: row["definition"] for row in adapted["policies"]}
-    types = {row["name"]: row["arguments"].get("x-queue-type") for row in adapted["queues"]}
+    policies = {item.name: item.definition for item in items_of(adapted, "policies")}
+    types = _declared_types(adapted)
     names_by_conflict: dict[tuple[str | None, str], list[str]] = defaultdict(list)
     for queue in queues:
         unsupported_keys = UNSUPPORTED_KEYS.get(types.get(queue.name, ""), frozenset())
-        if unsupported := unsupported_keys.intersection(policies.get(queue.policy, ())):
+        if unsupported := unsupported_keys.intersection(policies.get(queue.policy or "", ())):
             names_by_conflict[queue.policy, min(unsupported)].append(queue.name)
     for (policy, setting), names in names_by_conflict.items():
         yield _(
@@ -752,12 +797,12 @@ def _queue_type_warnings(
     queues: Sequence[Queue], exported: Definitions, present: Definitions
 ) -> Iterator[str]:
     """Warn about queues declared without a type, for which RabbitMQ assumes the virtual host's default."""
-    [vhost] = exported["vhosts"]
-    defaults = {row["name"]: row.get("metadata", {}).get("default_queue_type") for row in present["vhosts"]}
+    [vhost] = items_of(exported, "vhosts")
+    defaults = {item.name: item.default_queue_type for item in items_of(present, "vhosts")}
     # Releases that report no default queue type ignore one in an import.
-    new = vhost.get("metadata", {}).get("default_queue_type") if any(defaults.values()) else None
-    default = defaults.get(vhost["name"], new)
-    types = {row["name"]: row["arguments"].get("x-queue-type") for row in exported["queues"]}
+    new = vhost.default_queue_type if any(defaults.values()) else None
+    default = defaults.get(vhost.name, new)
+    types = _declared_types(exported)
     for type_ in QUEUE_TYPES:
         names = [
             queue.name

@@ -12,12 +12,13 @@ from __future__ import annotations
 import re
 from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
-from dataclasses import asdict, replace
+from dataclasses import replace
 from datetime import timedelta
 from hashlib import sha256
-from typing import Any, ClassVar, Final
+from typing import ClassVar, Final
 
 from django.utils import timezone
+from pydantic import Field
 
 from brokers import models
 from brokers.adapters.amqp.client import AmqpClient
@@ -27,29 +28,37 @@ from brokers.adapters.interfaces.shovels import MOVE_PREFIX, Endpoint, ShovelRou
 from brokers.adapters.interfaces.topology import Binding, Exchange, PolicyRow, ResourceKind
 from brokers.adapters.listing import ALL
 from brokers.adapters.policy_matching import PolicyMatcher
+from brokers.domain.definition_items import planned_queue
 from brokers.domain.effects import Effect, side_effect
 from brokers.domain.errors import ClusterError, NotFound, RequestRejected, TemporarilyUnavailable
 from brokers.domain.types import Queue, QueueKey, count_messages
 from brokers.features.moves import planning
+from brokers.features.moves.controller import Mode, Rules, Start, State, Stop
 from brokers.features.moves.delays import delay_risks, has_delayed_messages, may_delay
+from brokers.features.moves.driver import Transport, supervise
 from brokers.features.moves.inspection import (
     InspectedParameters,
     InspectionResult,
     alteration_risks,
-    as_json,
     consume_and_requeue,
     describe_inspection,
     inspect_queues,
     unconvertible_notice,
     uninspected_queue_names,
 )
+from brokers.features.moves.observation import (
+    Observation,
+    Phase,
+    QueueObservation,
+    RouteKey,
+    ShovelObservation,
+)
 from brokers.features.moves.planning import (
+    IncomingRoutes,
     QueueClients,
-    clients_reaching,
     delivery_limit_warnings,
     describe_retries,
     has_exchange,
-    planned_queue,
     queue_limit_refusal,
     with_known_counts,
 )
@@ -73,11 +82,13 @@ from brokers.framework.operations.conservation import (
     exceeded_limit,
     preflight,
 )
+from brokers.framework.operations.results import Cursor, OmitIfEmpty, Result, StoredModel
 from brokers.framework.operations.risks import risk_refusal
 from brokers.framework.operations.side_effects import disconnection_effects
 from brokers.framework.operations.transfers import MessageTransfer
 from brokers.framework.permissions.authorization import CLUSTER, SELECTED_QUEUES, Access
 from brokers.system import clock
+from brokers.system.polling import Poller
 from brokers.text import plurals
 from brokers.text.formatting import duration
 from brokers.text.naming import queue_name
@@ -124,13 +135,39 @@ class ConvertToQuorumParameters(InspectedParameters, QueuesParameters):
     pass
 
 
-class ConvertToQuorum(MessageTransfer[ConvertToQuorumParameters]):
+class ConversionCursor(Cursor):
+    queues: list[QueueKey] = Field(default_factory=list)
+    """The planned queues. Empty until clients may have been locked out."""
+    done: int = 0
+    """The number of ``queues`` that are converted."""
+    limit: int | None = None
+    """The ``max-connections`` to restore."""
+    counts: dict[str, CountComparison] = Field(default_factory=dict)
+    """By queue name."""
+    contents: OmitIfEmpty[dict[str, InspectionResult]] = Field(default_factory=dict)
+    """The result of the inspection during the lockout, by queue name."""
+
+
+class ConversionResult(Result):
+    queues: int
+    seconds: float
+    """The duration of the lockout."""
+    counts: dict[str, CountComparison]
+    limit: int | None
+
+
+ConversionJob = Job[ConvertToQuorumParameters, ConversionCursor]
+
+
+class ConvertToQuorum(MessageTransfer[ConvertToQuorumParameters, ConversionResult, ConversionCursor]):
     """Converts queues of one virtual host. The plan skips those that cannot become quorum queues."""
 
     name: ClassVar[str] = "convert-to-quorum"
     title = gettext_lazy("Convert to quorum queue")
     access = Access(reads=(SELECTED_QUEUES,), writes=(CLUSTER,))  # The plan inspects messages.
     parameter_model = ConvertToQuorumParameters
+    result_model = ConversionResult
+    cursor_model = ConversionCursor
     unit = ""
     runs_on_cluster = True  # clients stay locked out until the limit is restored
 
@@ -158,24 +195,25 @@ class ConvertToQuorum(MessageTransfer[ConvertToQuorumParameters]):
         known |= {queue.key: queue for queue in selected}
         policies = cluster.topology().policies(vhost)
         shovels = cluster.shovels().local_endpoints(vhost)
+        routes = IncomingRoutes(cluster.topology())
         skipped = {
             key: reason
             for key in keys
             if (
                 reason := _conversion_refusal(row, key, known, policies)
-                or _shovel_refusal(cluster, known.get(key), shovels)
+                or _shovel_refusal(routes, known.get(key), shovels)
             )
         }
-        basis = {"queues": [list(key) for key in keys if key not in skipped]}
-        if not basis["queues"]:
+        convertible = [list(key) for key in keys if key not in skipped]
+        if not convertible:
             raise PreconditionFailed(next(iter(skipped.values())))
-        if len(basis["queues"]) > bulk.MAX_INLINE_QUEUES:
+        if len(convertible) > bulk.MAX_INLINE_QUEUES:
             raise PreconditionFailed(
                 _("At most %(maximum)s queues can be converted at once.")
                 % {"maximum": bulk.MAX_INLINE_QUEUES}
             )
         refuse_if(_conflicting_conversion(row, vhost))
-        temporary = sum((vhost, temporary_queue_name(name)) not in known for _vhost, name in basis["queues"])
+        temporary = sum((vhost, temporary_queue_name(name)) not in known for _vhost, name in convertible)
         refuse_if(queue_limit_refusal(cluster, vhost, temporary))
         moving = cluster.recount_all([known[key] for key in keys if key in known and key not in skipped])
         messages = count_messages(moving).known_part
@@ -199,8 +237,8 @@ class ConvertToQuorum(MessageTransfer[ConvertToQuorumParameters]):
             "vhost": vhost,
             "clients": f"{clients:,}",
             "messages": plurals.messages(messages),
-            "time": duration(CONNECTION_LISTING_DELAY_S + _estimate_s(len(basis["queues"]), messages)),
-            "timeout": duration(_lock_timeout_s(len(basis["queues"]), messages)),
+            "time": duration(CONNECTION_LISTING_DELAY_S + _estimate_s(len(convertible), messages)),
+            "timeout": duration(_lock_timeout_s(len(convertible), messages)),
         }
         lines = [
             _(
@@ -243,20 +281,20 @@ class ConvertToQuorum(MessageTransfer[ConvertToQuorumParameters]):
                 warnings.append(
                     _("The conversion preserves that message, but cannot check the queue's priorities.")
                 )
-        planned = params.replace(queues=basis["queues"], contents=contents)
+        planned = params.replace(queues=convertible, contents=contents)
         risks = _alteration_risks(cluster, moving, contents)
         effects = [
-            *(Effect("change", "queue", vhost, name) for _vhost, name in basis["queues"]),
+            *(Effect("change", "queue", vhost, name) for _vhost, name in convertible),
             *disconnection_effects(known.values()),
             *risks,
             *delay_risks(moving, params, contents),
             *planning.retry_risks(cluster, moving, cluster),
             *_release_risks(_find_direct_feeders(cluster, moving), contents),
         ]
-        return Plan(tuple(lines), tuple(warnings), basis, planned, effects=effects)
+        return Plan(tuple(lines), tuple(warnings), {"queues": convertible}, planned, effects=effects)
 
     def remaining_effects(
-        self, row: models.Cluster, cluster: Cluster, job: Job[ConvertToQuorumParameters]
+        self, row: models.Cluster, cluster: Cluster, job: ConversionJob
     ) -> Iterable[Effect]:
         vhost = job.params.queues[0][0]
         return disconnection_effects(queue for queue in cluster.snapshot().queues if queue.vhost == vhost)
@@ -275,53 +313,56 @@ class ConvertToQuorum(MessageTransfer[ConvertToQuorumParameters]):
         return _transfers(cluster, queues, {queue.name: params.inspection_of(queue.name) for queue in queues})
 
     def steps(
-        self, cluster: Cluster, job: Job[ConvertToQuorumParameters]
-    ) -> Generator[Step, None, dict[str, Any]]:
-        keys, done = queue_keys(job.params), int(job.cursor.get("done", 0))
+        self, cluster: Cluster, job: ConversionJob
+    ) -> Generator[Step[ConversionCursor], None, ConversionResult]:
+        keys = queue_keys(job.params)
+        cursor = job.cursor
         vhost = keys[0][0]
         row = models.Cluster.objects.get(operations=job.pk)
         if reason := _conflicting_conversion(row, vhost, before=job.pk):  # both were confirmed concurrently
             raise TemporarilyUnavailable(reason)
-        conversions, policies = _conversions(cluster, job.params)[done:], cluster.topology().policies(vhost)
+        conversions = _conversions(cluster, keys[cursor.done :])
+        policies = cluster.topology().policies(vhost)
         queues = cluster.recount_all(
             [queue for conversion in conversions if (queue := conversion.find(conversion.name))]
         )
         shovels = cluster.shovels().local_endpoints(vhost)
+        routes = IncomingRoutes(cluster.topology())
         for queue in queues:
-            refuse_if(_shovel_refusal(cluster, queue, shovels))
+            refuse_if(_shovel_refusal(routes, queue, shovels))
         for conversion in conversions:
             conversion.prepare(policies)  # fail on unsupported arguments before any client is affected
-        cursor = {"counts": {}, **job.cursor, "queues": job.params.queues, "done": done}
-        cursor["limit"] = _connection_limit(cluster, vhost)
+        cursor.limit = _connection_limit(cluster, vhost)
+        cursor.queues = list(keys)
         timeout = _lock_timeout_s(len(conversions), count_messages(queues).known_part)
         connect = cluster.connector(vhost=vhost)
         # No connection can be opened during the lock, and an unconvertible message closes the one that inspects.
         with closing(connect()) as inspector, closing(connect()) as client:
             client.enable_confirms()
             yield Step(
-                dict(cursor), done, len(keys), note=_("disconnecting clients"), is_uninterruptible=True
+                cursor, cursor.done, len(keys), note=_("disconnecting clients"), is_uninterruptible=True
             )
             cluster.administration().set_limits(vhost, {CONNECTION_LIMIT_KEY: 0})
             started_at = clock.monotonic()
             for note in _convert(cluster, client, inspector, job.params, conversions, cursor):
-                if clock.monotonic() - started_at > timeout and cursor["done"] < len(keys):
+                if clock.monotonic() - started_at > timeout and cursor.done < len(keys):
                     text = _("The conversion was stopped, because clients had been locked out for %s")
                     raise RequestRejected(text % duration(timeout))
-                yield Step(dict(cursor), cursor["done"], len(keys), note=note, is_uninterruptible=True)
+                yield Step(cursor, cursor.done, len(keys), note=note, is_uninterruptible=True)
         _unlock_clients(cluster, cursor)
         seconds = round(clock.monotonic() - started_at, 1)
-        return {"queues": len(keys), "seconds": seconds, "counts": cursor["counts"], "limit": cursor["limit"]}
+        return ConversionResult(queues=len(keys), seconds=seconds, counts=cursor.counts, limit=cursor.limit)
 
     def compare_counts(
-        self, cluster: Cluster, params: ConvertToQuorumParameters, result: Mapping[str, Any]
+        self, cluster: Cluster, params: ConvertToQuorumParameters, result: ConversionResult
     ) -> Iterable[CountComparison]:
         # These counts were read from the queues while clients were locked out. Later ones would include traffic.
-        return [CountComparison(**comparison) for comparison in result["counts"].values()]
+        return result.counts.values()
 
     def other_problems(
-        self, cluster: Cluster, params: ConvertToQuorumParameters, result: Mapping[str, Any]
+        self, cluster: Cluster, params: ConvertToQuorumParameters, result: ConversionResult
     ) -> Iterable[str]:
-        for conversion in _conversions(cluster, params):
+        for conversion in _conversions(cluster, queue_keys(params)):
             if (queue := conversion.find(conversion.name)) is None or queue.type != "quorum":
                 yield _("%s is not a quorum queue.") % conversion.name
             if conversion.find(conversion.temporary_name) is not None:
@@ -330,15 +371,18 @@ class ConvertToQuorum(MessageTransfer[ConvertToQuorumParameters]):
         if cluster.administration().stored_limits(vhost).get(CONNECTION_LIMIT_KEY) == 0:
             yield _("Clients cannot connect to the virtual host %s, because max-connections is 0.") % vhost
 
-    def rollback(self, cluster: Cluster, cursor: Mapping[str, Any]) -> None:
-        if "limit" in cursor:
+    def rollback(self, cluster: Cluster, cursor: ConversionCursor) -> None:
+        if cursor.queues:
             _unlock_clients(cluster, cursor)
 
-    def halt(self, cluster: Cluster, job: Job[ConvertToQuorumParameters]) -> None:
+    def partial_result(self, cursor: ConversionCursor) -> StoredModel:
+        return cursor if cursor.queues else Result()
+
+    def halt(self, cluster: Cluster, job: ConversionJob) -> None:
         """Let clients connect again and clean up. Raises ``RequestRejected`` if a temporary queue has messages."""
         self.rollback(cluster, job.cursor)
         in_progress = []
-        for conversion in _conversions(cluster, job.params):
+        for conversion in _conversions(cluster, queue_keys(job.params)):
             if conversion.find(conversion.temporary_name) is None:
                 conversion.delete_temporary_resources()
             else:
@@ -357,8 +401,8 @@ class ConvertToQuorum(MessageTransfer[ConvertToQuorumParameters]):
                 % format_names(unfinished)
             )
 
-    def summary(self, result: Mapping[str, Any]) -> str:
-        values = {"queues": plurals.queues(result["queues"]), "time": duration(result["seconds"])}
+    def summary(self, result: ConversionResult) -> str:
+        values = {"queues": plurals.queues(result.queues), "time": duration(result.seconds)}
         return _("Converted %(queues)s to the quorum type. Clients were locked out for %(time)s.") % values
 
 
@@ -466,31 +510,22 @@ class QueueConversion:
     def _shovel(self, client: AmqpClient, source: str) -> Iterator[int]:
         """Transfer the ready messages of ``source`` with a local shovel that deletes itself after the last one."""
         yield 0
-        shovels, ready = self._cluster.shovels(), client.count(source)[0]
-        if not ready:
+        transport = _LocalShovel(self._cluster, client, Queue(self._vhost, source), self.temporary_name)
+        rules = Rules(Mode.CONVERSION, idle_period_s=0.0, blocked_timeout_s=STALL_TIMEOUT_S)
+        reported = 0
+        with closing(supervise(transport, rules, State(), Poller(POLL_INTERVAL_S))) as decisions:
+            for decision in decisions:
+                [route] = decision.routes
+                if route.history.failure:
+                    raise RequestRejected(route.history.failure)
+                yield route.history.drained - reported
+                reported = route.history.drained
+        if not decision.progress.blocked:
             return
-        shovels.start(
-            self._vhost,
-            self.temporary_name,
-            ShovelRoute(source, self.temporary_name, max_messages=ready, is_local=True),
-        )
-        progressed = clock.monotonic()
-        while True:
-            is_running = self.temporary_name in shovels.started(self._vhost)
-            left, consumers = client.count(source)
-            if left < ready:
-                progressed = clock.monotonic()
-            yield max(0, ready - left)
-            ready = left
-            if not is_running and not consumers:
-                return
-            if clock.monotonic() - progressed > STALL_TIMEOUT_S:
-                break
-            clock.sleep(POLL_INTERVAL_S)
         # The shovel never reaches its count if messages expire, or if it restarts.
         self.stop_shovel()
         clock.sleep(IDLE_INTERVAL_S)  # RabbitMQ requeues the shovel's unacknowledged messages asynchronously.
-        if ready:
+        if route.history.movable:
             raise RequestRejected(
                 _("The shovel for %s made no progress. Check RabbitMQ's log and alarms") % self.name
             )
@@ -550,13 +585,48 @@ class QueueConversion:
         return [binding for binding in bindings if binding.source != self.temporary_name]
 
 
+class _LocalShovel(Transport):
+    """The shovel from ``source`` to the exchange ``name``, after which it is named. Clients are locked out."""
+
+    def __init__(self, cluster: Cluster, client: AmqpClient, source: Queue, name: str) -> None:
+        self.clusters = {"old": cluster, "new": cluster}
+        self._shovels = cluster.shovels()
+        self._client = client
+        self._source = source
+        self._name = name
+
+    def observe(self, state: State) -> Observation:
+        source = self._source
+        # The shovel is read first, so that the counts are final if it has deleted itself.
+        shovel = ShovelObservation("old") if self._name in self._shovels.started(source.vhost) else None
+        # The destination's settings and room were checked after the lockout.
+        queue = QueueObservation(
+            RouteKey(*source.key),
+            source.name,
+            {
+                "old": source.with_counts(*self._client.count(source.name)),
+                "new": Queue(source.vhost, self._name),
+            },
+            shovel=shovel,
+        )
+        return Observation(Phase.final(clock.monotonic()), [queue])
+
+    def start(self, action: Start) -> None:
+        route = ShovelRoute(self._source.name, self._name, max_messages=action.max_messages, is_local=True)
+        self._shovels.start(self._source.vhost, self._name, route)
+
+    def stop(self, action: Stop) -> None:
+        with suppress(NotFound):
+            self._shovels.stop(self._source.vhost, self._name)
+
+
 def temporary_queue_name(name: str) -> str:
     """Return the temporary queue's name. It is deterministic, so that a later attempt finds the queue."""
     return f"{MOVE_PREFIX}{sha256(name.encode()).hexdigest()[:12]}"
 
 
-def _conversions(cluster: Cluster, params: QueuesParameters) -> list[QueueConversion]:
-    return [QueueConversion(cluster, *key) for key in queue_keys(params)]
+def _conversions(cluster: Cluster, keys: Iterable[QueueKey]) -> list[QueueConversion]:
+    return [QueueConversion(cluster, *key) for key in keys]
 
 
 def _estimate_s(queues: int, messages: int) -> float:
@@ -567,10 +637,10 @@ def _lock_timeout_s(queues: int, messages: int) -> float:
     return min(MAX_LOCK_TIMEOUT_S, MIN_LOCK_TIMEOUT_S + LOCK_TIMEOUT_FACTOR * _estimate_s(queues, messages))
 
 
-def _shovel_refusal(cluster: Cluster, queue: Queue | None, endpoints: Sequence[Endpoint]) -> str:
-    """Return the reason to refuse a queue that local shovels use, or ``""``."""
-    if queue is None or not (names := clients_reaching(queue, endpoints, cluster.topology())):
-        return ""
+def _shovel_refusal(routes: IncomingRoutes, queue: Queue | None, endpoints: Sequence[Endpoint]) -> str | None:
+    """Return the reason to refuse a queue that local shovels use, or None."""
+    if queue is None or not (names := routes.list_clients(queue, endpoints)):
+        return None
     return _(
         "%(queue)s is used by local shovels, which cannot be locked out: %(shovels)s. Delete them, convert the "
         "queue, and create them again."
@@ -587,11 +657,16 @@ def _earlier_inspection_results(
         finished__gt=timezone.now() - INSPECTION_RESULTS_MAX_AGE,
     )
     return {
-        name: replace(InspectionResult.of(operation.cursor, name), is_complete=False)
+        name: replace(contents, is_complete=False)
         for operation in recent.order_by("pk")
-        for name in names
-        if operation.params["queues"][0][0] == vhost and name in operation.cursor.get("contents", {})
+        if _vhost_of(operation) == vhost
+        for name, contents in ConversionCursor.load(operation.cursor).contents.items()
+        if name in names
     }
+
+
+def _vhost_of(conversion: models.Operation) -> str:
+    return queue_keys(ConvertToQuorumParameters.load(conversion.params))[0][0]
 
 
 def _transfers(
@@ -673,7 +748,7 @@ def _convert(
     inspector: AmqpClient,
     params: ConvertToQuorumParameters,
     conversions: Sequence[QueueConversion],
-    cursor: dict[str, Any],
+    cursor: ConversionCursor,
 ) -> Iterator[str]:
     """Convert the queues while clients are locked out. Yields progress notes and updates ``cursor``."""
     vhost, is_local = queue_keys(params)[0][0], cluster.shovels().supports_local()
@@ -699,7 +774,7 @@ def _convert(
         for _poll in _wait_until_idle(client, queues):  # RabbitMQ requeues its messages asynchronously.
             yield _("checking the new queues")
     inspector.close()
-    cursor["contents"] = as_json(contents)
+    cursor.contents = contents
     yield _("checking the new queues")
     _refuse_unconvertible(cluster, contents)
     transfers = _transfers(cluster, queues, contents)
@@ -727,8 +802,8 @@ def _convert(
         # The age of the messages is unknown, so any TTL can expire some before they leave the classic queue.
         can_expire = entry.has_expiration or (source is not None and source.ttl is not None)
         comparison = compare_destination_depth(transfer, baseline, is_upper_bound=can_expire, is_locked=True)
-        cursor["counts"] = {**cursor["counts"], conversion.name: asdict(comparison)}
-        cursor["done"] += 1
+        cursor.counts[conversion.name] = comparison
+        cursor.done += 1
         yield conversion.name
 
 
@@ -755,18 +830,18 @@ def _wait_until_idle(client: AmqpClient, queues: Sequence[Queue]) -> Iterator[No
             raise RequestRejected(text % format_names(busy))
 
 
-def _unlock_clients(cluster: Cluster, cursor: Mapping[str, Any]) -> None:
+def _unlock_clients(cluster: Cluster, cursor: ConversionCursor) -> None:
     """Restore routing and the connection limit. A ``ClusterError`` notes that clients are still locked out."""
-    vhost = cursor["queues"][0][0]
+    vhost = cursor.queues[0][0]
     try:
         is_local = cluster.shovels().supports_local()
-        for conversion in _conversions(cluster, QueuesParameters.load(cursor))[cursor["done"] :]:
+        for conversion in _conversions(cluster, cursor.queues[cursor.done :]):
             if is_local:
                 conversion.stop_shovel(STALL_TIMEOUT_S)
             conversion.restore_routing()
         # Any other value was set by a user in the meantime, or has been restored already.
         if cluster.administration().stored_limits(vhost).get(CONNECTION_LIMIT_KEY) == 0:
-            cluster.administration().set_limits(vhost, {CONNECTION_LIMIT_KEY: cursor["limit"]})
+            cluster.administration().set_limits(vhost, {CONNECTION_LIMIT_KEY: cursor.limit})
     except ClusterError as error:
         text = _(
             "%(error)s. Clients cannot connect to virtual host %(vhost)s until its %(limit)s limit is removed"
@@ -775,18 +850,18 @@ def _unlock_clients(cluster: Cluster, cursor: Mapping[str, Any]) -> None:
         raise error_type(text % {"error": error, "vhost": vhost, "limit": CONNECTION_LIMIT_KEY}) from error
 
 
-def _conflicting_conversion(row: models.Cluster, vhost: str, before: int | None = None) -> str:
-    """Return an error if a conversion with an ID below ``before`` is in progress in ``vhost``, or ``""``."""
+def _conflicting_conversion(row: models.Cluster, vhost: str, before: int | None = None) -> str | None:
+    """Return an error if a conversion with an ID below ``before`` is in progress in ``vhost``, or None."""
     conversions_in_progress = row.operations.filter(
         kind=ConvertToQuorum.name, state__in=models.Operation.OPEN_STATES
     )
     for item in conversions_in_progress if before is None else conversions_in_progress.filter(pk__lt=before):
-        if item.params["queues"][0][0] == vhost:
+        if _vhost_of(item) == vhost:
             return (
                 _("Operation %s is already converting queues in this virtual host. Wait for it to finish.")
                 % item.pk
             )
-    return ""
+    return None
 
 
 def _connection_limit(cluster: Cluster, vhost: str) -> int | None:
@@ -845,11 +920,11 @@ def _disconnect_clients(cluster: Cluster, vhost: str) -> Iterator[None]:
 
 def _conversion_refusal(
     row: models.Cluster, key: QueueKey, known: Mapping[QueueKey, Queue], policies: Iterable[PolicyRow]
-) -> str:
-    """Return the reason why a queue cannot be converted, or ``""``."""
+) -> str | None:
+    """Return the reason why a queue cannot be converted, or None."""
     vhost, name = key
     if (vhost, temporary_queue_name(name)) in known:
-        return ""  # resume an earlier conversion
+        return None  # resume an earlier conversion
     queue = known[key]
     if queue.type != "classic":
         return _("It is not a classic queue.")

@@ -79,6 +79,8 @@ MAX_FRAME_BYTES: Final = 1 << 20
 AMQP_PROTOCOL: Final = "AMQP 0-9-1"
 MAX_MESSAGE_BYTES: Final = 128 << 20
 """The largest configurable message size. A message is replicated, backed up and redriven in one piece."""
+RABBITMQ_MAX_MESSAGE_BYTES: Final = 16 << 20
+"""RabbitMQ's default, which even the smallest node accepts."""
 EXTERNAL = "EXTERNAL"
 """The SASL mechanism for clients whose TLS certificate identifies a user (RFC 4422, appendix A)."""
 ALL_MECHANISMS: Final = ("PLAIN", "AMQPLAIN", EXTERNAL)

@@ -8,7 +8,8 @@ import pytest
 
 from brokers.adapters.queue_behavior import behavior_of
 from brokers.domain.types import Queue
-from brokers.features.migration.direction import (
+from brokers.features.moves.controller import free_capacity
+from brokers.features.moves.direction import (
     MIN_POLLS_WITH_GETS,
     POLLER_TIMEOUT_S,
     SETTLE_PERIOD_S,
@@ -16,7 +17,6 @@ from brokers.features.migration.direction import (
     QueueHistory,
     Side,
     choose_source,
-    free_capacity,
 )
 
 START: Final = 1_000_000.0

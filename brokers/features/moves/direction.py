@@ -1,18 +1,20 @@
-"""Decides in which direction the messages of a queue flow while it exists on both sides of a migration.
+"""The state that the controller keeps for one queue, and the rule for the direction in which its messages flow.
 
-The *old* side is the cluster that the applications leave: RabbitMQ, or the embedded cluster in a rollback. Times
-are wall-clock, so that another process can resume.
+The *old* side is the cluster that the messages leave: the source of a move, and in a migration RabbitMQ, or the
+embedded cluster in a rollback. Times are wall-clock, so that another process can resume.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
-from typing import Any, Final, Literal
+from typing import Final, Literal, NamedTuple
 
-from brokers.adapters.interfaces.topology import QueueBehavior
+from pydantic import Field
+
 from brokers.domain.types import Queue
-from brokers.features.moves.delays import may_delay
+from brokers.features.moves.delays import Release, may_delay
+from brokers.framework.operations.conservation import Baseline
+from brokers.framework.operations.results import OmitIfEmpty, OmitIfNone, StoredModel
 
 Side = Literal["old", "new"]
 OPPOSITE: Final[Mapping[Side, Side]] = {"old": "new", "new": "old"}
@@ -27,34 +29,64 @@ MIN_POLLS_WITH_GETS: Final = 4
 """Polls that must see new calls of ``basic.get`` on a possible delay queue. Fewer may be an operator's peeks."""
 
 
-@dataclass(slots=True)
-class QueueHistory:
-    """The earlier polls of one queue, as stored in the operation's cursor."""
+class Outage(NamedTuple):
+    """The period since a shovel's last stable connection."""
 
-    consumed_at: dict[Side, float] = field(default_factory=dict)
-    polled_at: dict[Side, float] = field(default_factory=dict)
-    gets: dict[Side, int] = field(default_factory=dict)
-    polls_with_gets: int = 0
-    release: list[float] = field(default_factory=list)
-    """See ``track_release``. Empty unless messages wait for their TTL on the old side."""
-    inspected_at: float = 0.0
-    is_timeless: bool = False
+    duration_s: float
+    disconnected_at: float
+    """The time of the last poll that found the shovel disconnected."""
+
+
+class QueueBaseline(StoredModel):
+    """The counts of a queue before its first shovel, for the final loss check."""
+
+    backlog: int
+    acked: OmitIfNone[int] = None
+    """The source's counter of acknowledgments. Only a move records it."""
+    destination: Baseline
+
+
+class QueueHistory(StoredModel):
+    """The earlier polls of one queue.
+
+    A migration stores this model in its cursor. Release 1.0.0 rejects an unknown key there, so the later fields are
+    excluded. ``MoveCursor`` stores those that a move needs.
+    """
+
+    consumed_at: OmitIfEmpty[dict[Side, float]] = Field(default_factory=dict)
+    polled_at: OmitIfEmpty[dict[Side, float]] = Field(default_factory=dict)
+    gets: OmitIfEmpty[dict[Side, int]] = Field(default_factory=dict)
+    polls_with_gets: OmitIfEmpty[int] = 0
+    release: OmitIfNone[Release] = None
+    """Set while messages wait for their TTL on the old side."""
+    inspected_at: OmitIfEmpty[float] = 0.0
+    is_timeless: OmitIfEmpty[bool] = False
     """True if no message had a TTL at ``inspected_at``."""
-    shovel: Side | None = None
+    shovel: OmitIfNone[Side] = None
     """The side from which the queue's shovel takes messages."""
-    stopped_at: float = 0.0
-    orphaned_at: float = 0.0
+    stopped_at: OmitIfEmpty[float] = 0.0
+    orphaned_at: OmitIfEmpty[float] = 0.0
     """The time since which only a stand-in of the queue is listed."""
-    outage: list[float] = field(default_factory=list)
-    """See ``track_outage``."""
-    failure: str = ""
+    outage: OmitIfNone[Outage] = None
+    failure: OmitIfNone[str] = None
     """Why the queue no longer gets a shovel."""
-    backlog: int = 0
+    backlog: OmitIfEmpty[int] = 0
     """The most messages that the old side has had."""
-    baseline: dict[str, Any] = field(default_factory=dict)
-    """The counts before the first shovel, for the final loss check."""
-    stream_end: int | None = None
+    baseline: OmitIfNone[QueueBaseline] = None
+    stream_end: OmitIfNone[int] = None
     """The end offset of a stream on the old side, as read since its shovel caught up."""
+
+    has_had_shovel: bool = Field(default=False, exclude=True)
+    limit: int | None = Field(default=None, exclude=True)
+    """The destination's ``max-length`` when the last shovel was started."""
+    was_connected: bool = Field(default=False, exclude=True)
+    """True if the current shovel has been connected."""
+    is_interrupted: bool = Field(default=False, exclude=True)
+    """True if a shovel stopped with unacknowledged messages, which the next one transfers again."""
+    movable: int = Field(default=0, exclude=True)
+    """The messages on the old side at the last poll, unless they waited for their TTL."""
+    drained: int = Field(default=0, exclude=True)
+    """The sum of the decreases of ``movable``."""
 
     @property
     def was_used(self) -> bool:
@@ -113,23 +145,3 @@ def choose_source(
     # A consumer that restarts must find its backlog where it left it, and in the same order.
     used_at = max(started_at, history.consumed_at.get("old", 0), history.polled_at.get("old", 0))
     return "old" if now >= used_at + UNUSED_PERIOD_S else None
-
-
-def free_capacity(source: Queue, target: Queue, behavior: QueueBehavior) -> int | None:
-    """Return how many messages ``target`` has room for, or None if it has room for the backlogs of both sides.
-
-    In that case it reaches its limit only when the queue would have reached it without a migration.
-    """
-    settings, backlog, capacities = behavior.settings, source.message_count.value, []
-    if (target.lacks_statistics or target.state != "running") and (
-        settings.max_length is not None or settings.max_bytes is not None
-    ):
-        return 0  # A queue that cannot be counted may be full.
-    if settings.max_length is not None:
-        capacities.append(settings.max_length - target.message_count.known_part)
-    if settings.max_bytes is not None and target.messages:
-        # RabbitMQ reports sizes some seconds late, so the messages of one side may stand for those of both.
-        sizes = [queue.bytes / queue.messages for queue in (source, target) if queue.bytes and queue.messages]
-        if sizes:
-            capacities.append(int((settings.max_bytes - sizes[-1] * target.messages) / sizes[0]))
-    return max(0, min(capacities)) if capacities and (backlog is None or min(capacities) < backlog) else None
