@@ -148,7 +148,7 @@ class EmbeddedCluster(Adapter):
             }
 
     def uid(self) -> str:
-        return self._call(api.GetClusterInfo())["id"]
+        return self._call(api.GetClusterInfo()).id
 
     def amqp_addresses(self) -> tuple[str, ...]:
         addresses = [node.amqp for node in self._latest_snapshot().nodes]
@@ -453,7 +453,7 @@ def convert_snapshot(snapshot: api.Snapshot) -> ClusterUpdate:
         full=True,
         nodes=ClockSkews().correct(snapshot.nodes),
         queues=tuple(map(Queue.from_status, snapshot.queues)),
-        cluster_name=snapshot.cluster["name"],
+        cluster_name=snapshot.cluster.name,
         answered_by=snapshot.answered_by,
         site_role=snapshot.site_role,
     )
@@ -466,7 +466,7 @@ def convert_change(change: api.StatusChange, skews: ClockSkews) -> ClusterUpdate
         queues=tuple(map(Queue.from_status, change.queues)),
         removed_queues=change.removed.queues,
         removed_nodes=change.removed.nodes,
-        cluster_name=None if change.cluster is None else change.cluster["name"],
+        cluster_name=None if change.cluster is None else change.cluster.name,
         answered_by=change.answered_by,
         site_role=change.site_role,
     )

@@ -57,7 +57,7 @@ class EmbeddedContent(ControlCalls, Content):
 
     def definitions(self) -> tuple[str, Definitions]:
         response = self._call(api.ExportDefinitions())
-        return response["cluster"], response["definitions"]
+        return response.cluster, response.definitions
 
     def convert_sessions(self, definitions: Definitions, ordinary: Iterable[Item] = ()) -> Definitions:
         return convert_sessions(

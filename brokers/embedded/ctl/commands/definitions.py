@@ -28,7 +28,7 @@ def export_definitions(cli: Invocation) -> Message | None:
     if path != "-":
         cli.announce(f'Exporting definitions in JSON to a file at "{path}" ...')
     versions = {"rabbit_version": RABBITMQ_VERSION, "rabbitmq_version": RABBITMQ_VERSION, **PRODUCT_FIELDS}
-    document = versions | without_link_resources(cli.call(api.ExportDefinitions())["definitions"])
+    document = versions | without_link_resources(cli.call(api.ExportDefinitions()).definitions)
     if path == "-":
         return Message(to_json(document), document)
     try:

@@ -178,7 +178,8 @@ def cluster_status(cli: Invocation) -> Message:
     cli.announce(f"Cluster status of node {cli.node_name} ...")
     cluster, listeners = cli.cluster_status(), read_listeners(cli)
     public = cli.names.public
-    name, members = cluster.cluster["name"], [public(node.name) for node in cluster.nodes]
+    name = cluster.cluster.name
+    members = [public(node.name) for node in cluster.nodes]
     running = {public(node.name): node for node in cluster.nodes if node.running}
     maintenance = {
         member: "marked for maintenance" if node.state == "draining" else "not under maintenance"

@@ -106,11 +106,11 @@ class NodeApi(ManagementApi):
 
     async def do_cluster_info(self, command: api.GetClusterInfo) -> api.ClusterInfo:
         live_nodes = self._directory.live_nodes()
-        return {
-            "id": self._state.cluster,
-            "name": self._state.cluster_name(self._local.cluster_name),
-            "nodes": {node.name: node.id in live_nodes for node in self._state.nodes.values()},
-        }
+        return api.ClusterInfo(
+            id=self._state.cluster,
+            name=self._state.cluster_name(self._local.cluster_name),
+            nodes={node.name: node.id in live_nodes for node in self._state.nodes.values()},
+        )
 
     async def do_snapshot(self, command: api.GetSnapshot) -> api.Snapshot:
         self.view.refresh()

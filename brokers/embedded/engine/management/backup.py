@@ -50,7 +50,7 @@ class BackupApi(ManagementApi):
         self._view = view
 
     async def do_definitions(self, command: api.ExportDefinitions) -> api.Export:
-        return {"cluster": self._state.cluster, "definitions": self._add_pauses(export(self._state))}
+        return api.Export(cluster=self._state.cluster, definitions=self._add_pauses(export(self._state)))
 
     async def do_list_definitions(self, command: api.ListDefinitions) -> dict[str, list[Row]]:
         definitions = self._add_pauses(await export_complete(self._state, command.sections))

@@ -239,7 +239,7 @@ class Statistics(Component):
             ),
             expired_queues=self._broker.counters.expired_queues.report(self._scheduler.now()),
             session_takeovers=self._broker.counters.session_takeovers.report(self._scheduler.now()),
-            refusals=tuple(self._broker.refusals.report()),
+            refusals=self._broker.refusals.report(),
             totals=self._totals(stats.syncs),
             queue_totals=self._broker.counters.queue_totals(),
             memory_owners=memory_owners,

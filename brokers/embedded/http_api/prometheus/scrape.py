@@ -80,7 +80,7 @@ class NodeExporter(Exporter):
 
     def __init__(self, exposition: Exposition, gateway: Gateway, vhosts: Collection[str] = ()) -> None:
         snapshot = gateway.snapshot()
-        super().__init__(exposition, snapshot.cluster["name"], snapshot.cluster["id"])
+        super().__init__(exposition, snapshot.cluster.name, snapshot.cluster.id)
         self._gateway = gateway
         self._names = gateway.names
         self._vhosts = vhosts

@@ -50,7 +50,7 @@ _PRODUCT: Final = {
 @routes.add("GET", "all-configuration", "administrator")
 def export_definitions(request: Request) -> Response:
     """Export the definitions of the cluster, including password hashes and the passwords of links."""
-    name = request.cluster.call(api.GetClusterInfo())["name"]
+    name = request.cluster.call(api.GetClusterInfo()).name
     stored = [section for section in SECTIONS if section not in ("vhosts", GLOBAL_PARAMETERS)]
     sections = _export(request, stored)
     vhosts = [

@@ -44,7 +44,7 @@ def get_overview(request: Request) -> Response:
     traffic = cluster.call(api.GetTraffic())
     document: dict[str, Any] = {
         **_PROPERTIES,
-        "cluster_name": overview.cluster["name"],
+        "cluster_name": overview.cluster.name,
         "default_queue_type": overview.default_queue_type,
         "disable_stats": request.flag("disable_stats"),
         "enable_queue_totals": request.flag("enable_queue_totals"),

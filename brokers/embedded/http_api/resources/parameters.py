@@ -118,7 +118,7 @@ def delete_global_parameter(request: Request, name: str) -> Response:
 @routes.add("GET", "cluster-name")
 def get_cluster_name(request: Request) -> Response:
     """Return the name of the cluster."""
-    return item_response(request, {"name": request.cluster.call(api.GetClusterInfo())["name"]})
+    return item_response(request, {"name": request.cluster.call(api.GetClusterInfo()).name})
 
 
 @routes.add("PUT", "cluster-name", "administrator")
@@ -130,7 +130,7 @@ def put_cluster_name(request: Request) -> Response:
 
 def global_parameters(request: Request) -> list[Document]:
     """Return the stored global parameters, and the cluster's ID."""
-    cluster_id = {"name": CLUSTER_ID, "value": request.cluster.call(api.GetClusterInfo())["id"]}
+    cluster_id = {"name": CLUSTER_ID, "value": request.cluster.call(api.GetClusterInfo()).id}
     return [*request.definitions(GLOBAL_PARAMETERS), cluster_id]
 
 

@@ -89,7 +89,7 @@ def rebalance_leaders(request: Request) -> Response:
 
 def _require_node(request: Request, name: str) -> str:
     name = request.cluster.names.internal(name)
-    if name not in request.cluster.call(api.GetClusterInfo())["nodes"]:
+    if name not in request.cluster.call(api.GetClusterInfo()).nodes:
         raise bad_request("Node is not a cluster member")
     return name
 

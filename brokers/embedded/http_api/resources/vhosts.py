@@ -177,6 +177,6 @@ def grant_all_permissions(request: Request, vhost: str) -> None:
 
 
 def _node_states(request: Request) -> dict[str, str]:
-    nodes = request.cluster.call(api.GetClusterInfo())["nodes"]
+    nodes = request.cluster.call(api.GetClusterInfo()).nodes
     public = request.cluster.names.public
     return {public(name): "running" if is_reachable else "nodedown" for name, is_reachable in nodes.items()}

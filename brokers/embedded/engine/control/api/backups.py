@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Annotated, Final, TypedDict
+from typing import Annotated, Final
 
 from msgspec import UNSET, Meta, Struct, UnsetType
 
@@ -37,7 +37,7 @@ StoreKey = Annotated[tuple[str, ...], Meta(min_length=2, max_length=3)]
 """``[vhost, name]``, or ``[vhost, exchange, "delayed"]`` for a delayed exchange."""
 
 
-class Export(TypedDict):
+class Export(Struct, frozen=True):
     cluster: str
     definitions: dict[str, list[Row]]
 

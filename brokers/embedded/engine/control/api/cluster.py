@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Annotated, ClassVar, Final, Self, TypedDict, TypeVar, cast
+from typing import Annotated, ClassVar, Final, Self, TypeVar, cast
 
 from msgspec import Struct
 
@@ -49,12 +49,12 @@ class Ping(Command[Pong]):
     """Return the node's name, version and build (compiled or interpreted)."""
 
 
-class ClusterName(TypedDict):
+class ClusterName(Struct, frozen=True):
     id: str
     name: str
 
 
-class ClusterInfo(ClusterName):
+class ClusterInfo(ClusterName, frozen=True):
     nodes: Mapping[str, bool]
 
 
