@@ -2,21 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+import json
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import islice
 from typing import Any, Final, NamedTuple
 
 import pika
+import pytest
 from pika.adapters.blocking_connection import BlockingChannel
 
 from brokers.adapters.interfaces.administration import PermissionRow
 from brokers.adapters.interfaces.cluster import Cluster as Adapter
 from brokers.adapters.interfaces.topology import PolicyRow
+from brokers.adapters.rabbitmq.management import Management
 from brokers.framework.operations import OPERATION_TYPES, runner
 from brokers.framework.operations.base import BackgroundOperation, Plan
 from brokers.models import Cluster, Operation
+from brokers.system.network import safe_http
 from tests.operations import run_until_finished
 from tests.timeouts import until
 
@@ -162,3 +166,18 @@ def create_vhost(row: Cluster, port: int, vhost: str) -> Iterator[Broker]:
         yield Broker(row, port, vhost)
     finally:
         administration.delete_vhost(vhost)
+
+
+def edit_responses(monkeypatch: pytest.MonkeyPatch, edit: Callable[[tuple[str, ...], Any], object]) -> None:
+    """Replace each response of the management API by ``edit(path, parsed JSON)``, before the adapter decodes it."""
+    send = Management._send
+
+    def send_and_edit(
+        self: Management, method: str, path: tuple[str, ...], *request: Any, **options: Any
+    ) -> safe_http.Response:
+        response = send(self, method, path, *request, **options)
+        if method != "GET":
+            return response
+        return replace(response, body=json.dumps(edit(path, json.loads(response.body))).encode())
+
+    monkeypatch.setattr(Management, "_send", send_and_edit)

@@ -43,7 +43,7 @@ def test_definitions_round_trip_through_rabbitmq(
     api.put("vhosts", "/", body={"default_queue_type": "classic"})
     with _client(rabbit.ports[0], "ann") as client:
         client.channel().queue_declare("orders", passive=True)
-    exported = api.get("definitions")
+    exported = api.get(dict, "definitions")
     [queue] = [row for row in exported["queues"] if row["vhost"] == "moved"]
     assert queue["arguments"] == {"x-queue-type": "quorum"}
 

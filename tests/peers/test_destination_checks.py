@@ -16,7 +16,7 @@ from brokers.framework.operations import OPERATION_TYPES, conservation, runner, 
 from brokers.framework.operations.risks import types_of
 from tests.operations import run_to_success, run_until_finished
 from tests.peers.amqp10 import amqp10_connection
-from tests.peers.harness import QUEUE, Broker, Message
+from tests.peers.harness import QUEUE, Broker, Message, edit_responses
 from tests.peers.test_move_safety import api, shorten_waits
 from tests.timeouts import WAIT_TIMEOUT_S, until
 
@@ -73,8 +73,12 @@ def test_policies_resolve_as_in_rabbitmq(shop: Broker, api: Management) -> None:
     reported = topology.behaviors(queues)
 
     def actual_limit(queue: Queue) -> int | None:
-        until(lambda: "effective_policy_definition" in api.get("queues", *queue.key), "statistics exist")
-        limit: int | None = api.get("queues", *queue.key)["effective_policy_definition"].get("max-length")
+        until(
+            lambda: "effective_policy_definition" in api.get(dict, "queues", *queue.key), "statistics exist"
+        )
+        limit: int | None = api.get(dict, "queues", *queue.key)["effective_policy_definition"].get(
+            "max-length"
+        )
         return limit
 
     for queue in queues:
@@ -187,17 +191,15 @@ def test_a_queue_without_statistics_can_be_planned(
     shop: Broker, embedded: Broker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     shop.fill([None] * 10)
-    get = Management.get
 
-    def without_counts(self: Management, *path: str, **query: Any) -> Any:
-        response = get(self, *path, **query)
+    def without_counts(path: tuple[str, ...], response: Any) -> Any:
         if path[0] == "queues":
             for row in response if isinstance(response, list) else [response]:
                 for key in [key for key in row if key.startswith("message")]:
                     del row[key]
         return response
 
-    monkeypatch.setattr(Management, "get", without_counts)
+    edit_responses(monkeypatch, without_counts)
     assert shop.adapter.queue(shop.vhost, QUEUE).messages is None
     plans = {kind: shop.plan(kind) for kind in ("move-queue", "move-vhost", "convert-to-quorum")}
     assert [plan.refusal for plan in plans.values()] == ["", "", ""]

@@ -17,7 +17,6 @@ from brokers.adapters.interfaces.cluster import Adapter
 from brokers.adapters.interfaces.histories import HistoryLimits
 from brokers.adapters.interfaces.shovels import Component, LinkKey
 from brokers.adapters.interfaces.topology import Exchange, PolicyRow, ResourceKind
-from brokers.adapters.rabbitmq.management import Management
 from brokers.adapters.rabbitmq.topology import RabbitMQTopology
 from brokers.domain.counts import UNKNOWN, Count
 from brokers.domain.definition_items import Item
@@ -29,7 +28,7 @@ from brokers.framework.operations.side_effects import import_risks
 from brokers.management.common import run_operation
 from brokers.models import Cluster, Operation
 from tests.bench.rabbitmq import RabbitCluster
-from tests.peers.harness import QUEUE, Broker
+from tests.peers.harness import QUEUE, Broker, edit_responses
 from tests.timeouts import until
 
 
@@ -166,10 +165,8 @@ def stop_node_as_in_3_10(broker: Broker, monkeypatch: pytest.MonkeyPatch) -> Non
     }
     queue = definition | {"exclusive": False, "node": "rabbit1@localhost", "state": "down", "type": "classic"}
     node = {"name": "rabbit1@localhost", "type": "disc", "running": False, "cluster_links": []}
-    call = Management.call
 
-    def call_as_in_3_10(self: Management, method: str, *path: str, **options: Any) -> Any:
-        response = call(self, method, *path, **options)
+    def as_in_3_10(path: tuple[str, ...], response: Any) -> Any:
         if path in (("queues",), ("queues", broker.vhost)) and isinstance(response, list):
             return [*response, queue]
         if path == ("definitions",):
@@ -180,7 +177,7 @@ def stop_node_as_in_3_10(broker: Broker, monkeypatch: pytest.MonkeyPatch) -> Non
             return [flag for flag in response if flag["name"] != "khepri_db"]
         return response
 
-    monkeypatch.setattr(Management, "call", call_as_in_3_10)
+    edit_responses(monkeypatch, as_in_3_10)
 
 
 def test_a_classic_queue_whose_node_is_down_is_not_taken_as_deleted(

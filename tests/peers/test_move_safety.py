@@ -127,7 +127,7 @@ def test_amqp10_messages_are_converted_unaltered_or_refused(
     limits = {"max-connections": -1, "max-queues": 2}
     shop.adapter.administration().set_limits(shop.vhost, limits)
     run_to_success(shop.confirm("convert-to-quorum"))
-    assert api.get("vhost-limits", shop.vhost)[0]["value"] == limits
+    assert api.get(list, "vhost-limits", shop.vhost)[0]["value"] == limits
     with amqp10_connection(shop.port, shop.vhost) as connection:
         received = connection.create_receiver(f"/queues/{QUEUE}").receive()
     for name in ("body", "id", "subject", "group_sequence"):

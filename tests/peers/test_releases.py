@@ -27,6 +27,7 @@ from brokers.models import Cluster
 from tests.bench.rabbitmq import RabbitCluster
 from tests.cluster.harness import Cluster as EmbeddedNodes
 from tests.operations import run_to_success
+from tests.peers.harness import edit_responses
 from tests.timeouts import WAIT_TIMEOUT_S, until
 
 VHOST: Final = "contracts"
@@ -66,7 +67,7 @@ def test_policy_keys(api: Management) -> None:
 
 def test_default_queue_type(api: Management) -> None:
     api.put("vhosts", VHOST, body={"default_queue_type": "quorum"})
-    is_stored = api.get("vhosts", VHOST).get("default_queue_type") == "quorum"
+    is_stored = api.get(dict, "vhosts", VHOST).get("default_queue_type") == "quorum"
     assert is_stored == has(api, releases.DEFAULT_QUEUE_TYPE_SINCE)
 
 
@@ -145,9 +146,9 @@ def test_an_unknown_section_of_the_export_is_a_finding(
     cluster: RabbitMQCluster, api: Management, nodes: EmbeddedNodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert cluster.content().list_unknown_sections() == []
-    call, export = api.call, api.get("definitions") | {"schemas": [{"name": "order"}]}
-    monkeypatch.setattr(
-        api, "call", lambda *path, **more: export if path[1] == "definitions" else call(*path, **more)
+    unknown = {"schemas": [{"name": "order"}]}
+    edit_responses(
+        monkeypatch, lambda path, response: response | unknown if path == ("definitions",) else response
     )
     findings = Assessment(cluster, EmbeddedCluster(nodes.config.home), [VHOST]).findings
     assert any("schemas (definitions)" in finding.objects for finding in findings)

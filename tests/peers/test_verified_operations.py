@@ -50,7 +50,7 @@ def trial(db: None, api: Management, rabbit: RabbitCluster, options: dict[str, A
 
 
 def raft_members(api: Management, name: str = "q") -> dict[str, str]:
-    status = api.get("queues", "quorum", VHOST, name, "status")
+    status = api.get(list, "queues", "quorum", VHOST, name, "status")
     return {member["Node Name"]: member["Membership"] for member in status}
 
 
@@ -107,12 +107,15 @@ def test_queue_is_purged_and_deleted_without_amqp_access(trial: Trial, api: Mana
 def test_vhost_update_preserves_other_fields(trial: Trial, api: Management, change: dict[str, Any]) -> None:
     api.post("vhosts", VHOST, "deletion", "protection", body={})
     api.put("vhost-limits", VHOST, "max-connections", body={"value": 9})
-    before = api.get("vhosts", VHOST)["metadata"]
+    before = api.get(dict, "vhosts", VHOST)["metadata"]
     trial.run("set-vhost", vhost=VHOST, **change)
-    assert api.get("vhosts", VHOST)["metadata"] == {
+    assert api.get(dict, "vhosts", VHOST)["metadata"] == {
         key: change.get(key, value) for key, value in before.items()
     }
-    assert api.get("vhost-limits", VHOST)[0]["value"] == {"max-connections": 9, **change.get("limits", {})}
+    assert api.get(list, "vhost-limits", VHOST)[0]["value"] == {
+        "max-connections": 9,
+        **change.get("limits", {}),
+    }
     with pytest.raises(RequestRejected, match="protected from deletion.*rabbitmqctl"):
         trial.run("delete-vhost", vhost=VHOST)
 
@@ -145,21 +148,24 @@ def test_user_update_preserves_other_fields(trial: Trial, api: Management) -> No
     api.put("users", VHOST, body={**hashing, "tags": ["x"]})
     api.put("user-limits", VHOST, "max-channels", body={"value": 5})
     api.put("permissions", VHOST, VHOST, body=FULL_PERMISSIONS)
-    expected = {**api.get("users", VHOST), "tags": ["a,b", "custom"]}
+    expected = {**api.get(dict, "users", VHOST), "tags": ["a,b", "custom"]}
     trial.run("set-broker-user", user=VHOST, tags=expected["tags"])
-    assert api.get("users", VHOST) == expected
+    assert api.get(dict, "users", VHOST) == expected
     with trial.channel(VHOST, "first") as channel:
-        until(lambda: any(row["user"] == VHOST for row in api.get("connections")), "the connection is listed")
+        until(
+            lambda: any(row["user"] == VHOST for row in api.get(list, "connections")),
+            "the connection is listed",
+        )
         trial.run("set-broker-user", user=VHOST, password="second")
         with pytest.raises(ConnectionClosedByBroker):
             until(lambda: channel.connection.process_data_events(1), "the connection is closed")
     expected = {
         **expected,
         "password_hash": "",
-        "hashing_algorithm": api.get("users", VHOST)["hashing_algorithm"],
+        "hashing_algorithm": api.get(dict, "users", VHOST)["hashing_algorithm"],
     }
     trial.run("disable-broker-user", user=VHOST)
-    assert api.get("users", VHOST) == expected
+    assert api.get(dict, "users", VHOST) == expected
     trial.run("delete-broker-user", user=VHOST)
 
 
@@ -169,4 +175,4 @@ def test_policy_update_preserves_other_fields(trial: Trial, api: Management) -> 
     api.put("policies", VHOST, "p", body=body)
     trial.run("set-policy", vhost=VHOST, name="p", definition={"max-length": 6})
     expected = {**body, "vhost": VHOST, "name": "p", "definition": {**definition, "max-length": 6}}
-    assert api.get("policies", VHOST, "p") == expected
+    assert api.get(dict, "policies", VHOST, "p") == expected

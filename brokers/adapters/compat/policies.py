@@ -1,4 +1,4 @@
-"""RabbitMQ's policy format, and the policy keys that each queue type supports."""
+"""The policy keys that each of RabbitMQ's queue types supports."""
 
 from __future__ import annotations
 
@@ -6,8 +6,6 @@ from collections.abc import Mapping
 from typing import Final
 
 from brokers.adapters.compat.definitions import MIRRORING_KEYS
-from brokers.adapters.compat.rows import Row, as_table
-from brokers.adapters.interfaces.topology import PolicyRow
 
 _CLASSIC_KEYS: Final = MIRRORING_KEYS | {
     "max-priority",
@@ -27,16 +25,3 @@ UNSUPPORTED_KEYS: Final[Mapping[str, frozenset[str]]] = {
     "stream": _CLASSIC_KEYS | _QUORUM_KEYS | _NON_STREAM_KEYS,
 }
 """For each queue type, the policy keys that make RabbitMQ 4.2 ignore the whole policy for such a queue."""
-
-
-def policy_of(row: Row, *, operator: bool = False) -> PolicyRow:
-    """Parse a policy row of the management API."""
-    return PolicyRow(
-        row["name"],
-        row["pattern"],
-        row.get("apply-to", "all"),
-        row.get("priority", 0),
-        as_table(row.get("definition")),
-        vhost=row["vhost"],
-        operator=operator,
-    )

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
-from typing import Any
+from collections.abc import Iterable, Mapping, Sequence
+from operator import attrgetter
+from typing import TypeVar
 
-from brokers.adapters.compat.rows import Row, as_table
 from brokers.adapters.interfaces.administration import (
     Administration,
     PermissionRow,
@@ -15,8 +15,12 @@ from brokers.adapters.interfaces.administration import (
     VHost,
 )
 from brokers.adapters.interfaces.topology import PolicyRow
-from brokers.adapters.rabbitmq.management import Management, expect_rabbitmq_response
+from brokers.adapters.rabbitmq import responses
+from brokers.adapters.rabbitmq.management import WITHOUT_STATS, Management
 from brokers.domain.errors import NotFound
+from brokers.embedded.engine.control.definitions import UNDEFINED
+
+Grant = TypeVar("Grant", bound=responses.Grant)
 
 
 class RabbitMQAdministration(Administration):
@@ -30,29 +34,27 @@ class RabbitMQAdministration(Administration):
 
     # -- Virtual hosts --
 
-    @expect_rabbitmq_response()
     def vhosts(self) -> tuple[VHost, ...]:
-        limits = {row["vhost"]: row["value"] for row in self._api.get("vhost-limits")}
+        limits = {row.vhost: row.value for row in self._api.get(list[responses.VHostLimits], "vhost-limits")}
         queues = Counter(
-            row["vhost"] for row in self._api.get("queues", disable_stats="true", columns="vhost")
+            row.vhost for row in self._api.get(list[responses.InVHost], "queues", **WITHOUT_STATS)
         )
-        connections = Counter(row.get("vhost") for row in self._connections())
+        connections = Counter(row.vhost for row in self._connections())
         return tuple(
             VHost(
-                row["name"],
-                row.get("description") or "",
-                _parse_tags(row.get("tags")),
-                _parse_limits(limits.get(row["name"])),
-                queues[row["name"]],
-                connections[row["name"]],
-                bool(row.get("tracing")),
+                row.name,
+                row.description,
+                row.tags,
+                _parse_limits(limits.get(row.name)),
+                queues[row.name],
+                connections[row.name],
+                row.tracing,
                 _default_queue_type(row),
-                bool(_metadata(row).get("protected_from_deletion")),
+                bool(row.metadata.get("protected_from_deletion")),
             )
-            for row in sorted(self._api.get("vhosts"), key=_name)
+            for row in sorted(self._api.get(list[responses.VHost], "vhosts"), key=attrgetter("name"))
         )
 
-    @expect_rabbitmq_response()
     def set_vhost(
         self,
         name: str,
@@ -75,31 +77,24 @@ class RabbitMQAdministration(Administration):
     def set_tracing(self, vhost: str, enabled: bool) -> None:
         self._api.put("vhosts", vhost, body={**self._vhost_body(vhost), "tracing": enabled})
 
-    @expect_rabbitmq_response()
-    def _vhost_body(self, name: str) -> dict[str, Any]:
+    def _vhost_body(self, name: str) -> dict[str, object]:
         """Return the body of a PUT that leaves a virtual host unchanged.
 
         RabbitMQ resets the description, the tags and the default queue type if a PUT omits them. Metadata that
         the console does not know is sent back too, in case a later release treats it in the same way.
         """
-        row = self._api.get("vhosts", name)
-        body = {
-            **_metadata(row),
-            "description": row.get("description") or "",
-            "tags": _encode_tags(_parse_tags(row.get("tags"))),
-            "default_queue_type": _default_queue_type(row),
-        }
-        if not body["default_queue_type"]:
-            del body["default_queue_type"]
-        return body
+        row = self._api.get(responses.VHost, "vhosts", name)
+        body = {**row.metadata, "description": row.description, "tags": _encode_tags(row.tags)}
+        body.pop("default_queue_type", None)
+        queue_type = _default_queue_type(row)
+        return {**body, "default_queue_type": queue_type} if queue_type else body
 
     def delete_vhost(self, name: str) -> None:
         self._api.delete("vhosts", name)
 
-    @expect_rabbitmq_response()
     def stored_limits(self, vhost: str) -> Mapping[str, int]:
-        rows = self._api.get("vhost-limits", vhost)
-        return dict(rows[0]["value"] or {}) if rows else {}
+        rows = self._api.get(list[responses.VHostLimits], "vhost-limits", vhost)
+        return dict(rows[0].value or {}) if rows else {}
 
     def set_limits(self, vhost: str, limits: Mapping[str, int | None]) -> None:
         self._put_limits("vhost-limits", vhost, limits)
@@ -113,51 +108,40 @@ class RabbitMQAdministration(Administration):
 
     # -- Users --
 
-    @expect_rabbitmq_response()
     def users(self) -> tuple[User, ...]:
-        connections = Counter(row.get("user") for row in self._connections())
+        connections = Counter(row.user for row in self._connections())
         return tuple(
             User(
-                row["name"],
-                _parse_tags(row["tags"]),
-                bool(row["password_hash"]),
-                connections[row["name"]],
-                _parse_limits(row.get("limits")),
+                row.name,
+                row.tags,
+                bool(row.password_hash),
+                connections[row.name],
+                _parse_limits(row.limits),
             )
-            for row in sorted(self._api.get("users"), key=_name)
+            for row in sorted(self._api.get(list[responses.User], "users"), key=attrgetter("name"))
         )
 
-    @expect_rabbitmq_response()
     def set_user(self, name: str, *, password: str | None = None, tags: Sequence[str] | None = None) -> bool:
-        try:
-            body = self._user_body(name)
-        except NotFound:
-            body = {"tags": "", "password_hash": ""}
-        if tags is not None:
-            body["tags"] = _encode_tags(tags)
-        if password is not None:
-            body = {"tags": body["tags"], "password": password}
-        return self._api.put("users", name, body=body)
+        user = self._api.get_optional(responses.User, "users", name)
+        if tags is None:
+            tags = user.tags if user else ()
+        credentials = _stored_credentials(user) if password is None else {"password": password}
+        # RabbitMQ resets the fields that a PUT omits.
+        return self._api.put("users", name, body={"tags": _encode_tags(tags), **credentials})
 
-    def _user_body(self, name: str) -> dict[str, Any]:
-        """Return the body of a PUT that leaves a user unchanged. RabbitMQ resets omitted fields."""
-        row = self._api.get("users", name)
-        password = {field: row[field] for field in ("password_hash", "hashing_algorithm") if field in row}
-        return {"tags": _encode_tags(_parse_tags(row.get("tags"))), "password_hash": "", **password}
-
-    @expect_rabbitmq_response()
     def password_hash(self, user: str) -> str:
-        return str(self._api.get("users", user)["password_hash"])
+        return self._api.get(responses.User, "users", user).password_hash or ""
 
     def set_user_limits(self, user: str, limits: Mapping[str, int | None]) -> None:
         self._put_limits("user-limits", user, limits)
 
-    @expect_rabbitmq_response()
     def clear_password(self, name: str) -> None:
-        self._api.put("users", name, body={**self._user_body(name), "password_hash": ""})
+        user = self._api.get(responses.User, "users", name)
+        body = {"tags": _encode_tags(user.tags), **_stored_credentials(user), "password_hash": ""}
+        self._api.put("users", name, body=body)
         for row in self._connections():
-            if row.get("user") == name:
-                self._close_connection(row["name"])
+            if row.user == name:
+                self._close_connection(row.name)
 
     def delete_user(self, name: str) -> None:
         self._api.delete("users", name)
@@ -168,32 +152,24 @@ class RabbitMQAdministration(Administration):
         except NotFound:
             return  # The connection has already closed.
 
-    def _connections(self) -> list[Row]:
-        rows: list[Row] = self._api.get("connections", columns="name,user,vhost")
-        return rows
+    def _connections(self) -> list[responses.ListedConnection]:
+        return self._api.get(list[responses.ListedConnection], "connections")
 
     # -- Permissions and policies --
 
-    @expect_rabbitmq_response()
     def permissions(self, *, user: str = "", vhost: str = "") -> tuple[PermissionRow, ...]:
         return tuple(
-            PermissionRow(row["configure"], row["write"], row["read"], user=row["user"], vhost=row["vhost"])
-            for row in self._permission_rows("permissions", user, vhost)
+            PermissionRow(row.configure, row.write, row.read, user=row.user, vhost=row.vhost)
+            for row in _select(self._api.get(list[responses.Permission], "permissions"), user, vhost)
         )
 
-    @expect_rabbitmq_response()
     def topic_permissions(self, *, user: str = "", vhost: str = "") -> tuple[TopicPermissionRow, ...]:
         return tuple(
-            TopicPermissionRow(
-                row["write"], row["read"], user=row["user"], vhost=row["vhost"], exchange=row["exchange"]
+            TopicPermissionRow(row.write, row.read, user=row.user, vhost=row.vhost, exchange=row.exchange)
+            for row in _select(
+                self._api.get(list[responses.TopicPermission], "topic-permissions"), user, vhost
             )
-            for row in self._permission_rows("topic-permissions", user, vhost)
         )
-
-    def _permission_rows(self, path: str, user: str, vhost: str) -> list[Row]:
-        return [
-            row for row in self._api.get(path) if user in ("", row["user"]) and vhost in ("", row["vhost"])
-        ]
 
     def set_permission(self, permission: PermissionRow) -> None:
         body = {"configure": permission.configure, "write": permission.write, "read": permission.read}
@@ -226,32 +202,28 @@ def _policies_path(operator: bool) -> str:
     return "operator-policies" if operator else "policies"
 
 
-def _parse_limits(value: Any) -> dict[str, int]:
-    # A negative value means no limit, and an empty table may come as a list.
-    return {name: limit for name, limit in dict(value or {}).items() if limit >= 0}
+def _select(grants: Iterable[Grant], user: str, vhost: str) -> list[Grant]:
+    return [grant for grant in grants if user in ("", grant.user) and vhost in ("", grant.vhost)]
 
 
-def _metadata(vhost: Row) -> dict[str, Any]:
-    return as_table(vhost.get("metadata"))
+def _stored_credentials(user: responses.User | None) -> dict[str, str]:
+    """Return the fields of a PUT that leave the password unchanged. A new user has none."""
+    if user is None:
+        return {"password_hash": ""}
+    algorithm = {"hashing_algorithm": user.hashing_algorithm} if user.hashing_algorithm else {}
+    return {"password_hash": user.password_hash or "", **algorithm}
 
 
-def _default_queue_type(vhost: Row) -> str:
-    queue_type = _metadata(vhost).get("default_queue_type") or vhost.get("default_queue_type")
-    # Some releases report the Erlang atom "undefined" for a virtual host without a default.
-    return "" if queue_type in (None, "undefined") else str(queue_type)
+def _parse_limits(limits: Mapping[str, int] | None) -> dict[str, int]:
+    # A negative value means no limit.
+    return {name: limit for name, limit in (limits or {}).items() if limit >= 0}
+
+
+def _default_queue_type(vhost: responses.VHost) -> str:
+    queue_type = vhost.metadata.get("default_queue_type") or vhost.default_queue_type
+    return "" if queue_type == UNDEFINED else str(queue_type)
 
 
 def _encode_tags(tags: Sequence[str]) -> str | list[str]:
     """Encode tags as a comma-separated string, which every release accepts, unless that would split a tag."""
     return list(tags) if any("," in tag for tag in tags) else ",".join(tags)
-
-
-def _parse_tags(value: object) -> tuple[str, ...]:
-    """Parse tags, which older releases report as a comma-separated string."""
-    if isinstance(value, str):
-        return tuple(filter(None, value.split(",")))
-    return tuple(map(str, value)) if isinstance(value, list) else ()
-
-
-def _name(row: Row) -> str:
-    return str(row["name"])

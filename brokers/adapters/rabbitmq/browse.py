@@ -13,14 +13,14 @@ from functools import reduce
 from typing import Final, Literal
 
 from brokers.adapters.compat.releases import DEFAULT_DELIVERY_LIMIT_SINCE, parse_release
-from brokers.adapters.compat.rows import Row, as_table
 from brokers.adapters.interfaces.messages import BrowseRefused
-from brokers.adapters.interfaces.topology import Overflow
+from brokers.adapters.interfaces.topology import Overflow, PolicyRow
 from brokers.adapters.queue_behavior import lowest_limit
-from brokers.adapters.rabbitmq.management import Management, expect_rabbitmq_response
-from brokers.adapters.rabbitmq.policies import declared_queue, parse_policies
+from brokers.adapters.rabbitmq import responses
+from brokers.adapters.rabbitmq.management import WITHOUT_STATS, Management, expect_rabbitmq_response
+from brokers.adapters.rabbitmq.policies import declared_queue, read_policies
 from brokers.adapters.rabbitmq.policy_resolution import RabbitMQPolicyMatcher
-from brokers.adapters.rabbitmq.topology import WITHOUT_STATS, RabbitMQTopology
+from brokers.adapters.rabbitmq.topology import RabbitMQTopology
 from brokers.adapters.rabbitmq.unsupported import STREAM_PEEK_UNSUPPORTED
 from brokers.domain.errors import RequestRejected, TemporarilyUnavailable
 from brokers.embedded.engine.core.queue.settings import DEFAULT_DELIVERY_LIMIT
@@ -39,26 +39,27 @@ Method = Literal["get", "consume"]
 
 
 @expect_rabbitmq_response()
-def check_browsable(management: Management, queue: Row, method: Method) -> int | None:
+def check_browsable(management: Management, queue: responses.BrowsedQueue, method: Method) -> int | None:
     """Raise ``RequestRejected`` if receiving and requeueing messages by ``method`` could remove one.
 
     ``queue`` is a row of the management API with statistics. Return its delivery limit, or None if it has
     none.
     """
-    queue_type, name = queue.get("type") or "classic", repr(queue["name"])
+    queue_type = queue.type or "classic"
+    name = repr(queue.name)
     if queue_type == "stream":
         raise RequestRejected(STREAM_PEEK_UNSUPPORTED)
     if queue_type not in ("classic", "quorum"):
         text = _("Queue %(name)s has the type %(type)s, which may not support requeueing messages.")
         raise BrowseRefused(text % {"name": name, "type": queue_type})
-    if method == "consume" and queue.get("auto_delete"):
+    if method == "consume" and queue.auto_delete:
         text = _(
             "Queue %s is an auto-delete queue: RabbitMQ would delete it, with all messages, when the console stops "
             "consuming. Use the queue's Messages page, which does not register a consumer."
         )
         raise BrowseRefused(text % name)
     # ``QueueReader`` rejects every queue that has consumers, based on a current count instead of statistics.
-    if method == "get" and queue.get("consumers") and _drops_oldest_when_full(management, queue):
+    if method == "get" and queue.consumers and _drops_oldest_when_full(management, queue):
         text = _(
             "Queue %s has consumers and drops its oldest messages when it is full, so a message could be dropped "
             "while the console withholds it from them. Stop the consumers or set overflow to reject-publish."
@@ -67,49 +68,51 @@ def check_browsable(management: Management, queue: Row, method: Method) -> int |
     return _check_delivery_limit(management, queue) if queue_type == "quorum" else None
 
 
-def _drops_oldest_when_full(management: Management, row: Row) -> bool:
+def _drops_oldest_when_full(management: Management, row: responses.DeclaredQueue) -> bool:
     queue = declared_queue(row)
     settings = RabbitMQTopology(management).behaviors([queue])[queue.key].settings
     return settings.is_bounded and settings.overflow is Overflow.DROP_HEAD
 
 
-def _check_delivery_limit(management: Management, queue: Row) -> int | None:
-    vhost, name = queue["vhost"], queue["name"]
-    version = parse_release(management.get("overview", columns="rabbitmq_version")["rabbitmq_version"])
-    policies, operator_policies = (management.get(kind, vhost) for kind in ("policies", "operator-policies"))
-    report = management.get("queues", vhost, name, **WITHOUT_STATS)
-    limit = delivery_limit(queue, policies, operator_policies, version, report)
+def _check_delivery_limit(management: Management, queue: responses.BrowsedQueue) -> int | None:
+    version = parse_release(management.get(responses.Version, "overview").rabbitmq_version)
+    policies = read_policies(management, queue.vhost)
+    report = management.get(responses.BrowsedQueue, "queues", *queue.key, **WITHOUT_STATS)
+    limit = delivery_limit(queue, policies, version, report)
     if limit is not None and _is_delivery_limit_too_low(limit):
-        raise _delivery_limit_error(queue, operator_policies, version, limit)
+        raise _delivery_limit_error(queue, [policy for policy in policies if policy.operator], version, limit)
     # Without statistics, RabbitMQ 4 reports how it resolves the policies now. With them, it reports the limit that
     # the queue's leader enforced some seconds ago, which stays behind if the queue missed a policy change.
-    reported = [row.get("delivery_limit") for row in (queue, report)]
-    limit = lowest_limit([limit, *(value for value in reported if isinstance(value, int) and value >= 0)])
+    reported = (queue.delivery_limit, report.delivery_limit)
+    limit = lowest_limit([limit, *(value for value in reported if value is not None and value >= 0)])
     if _is_delivery_limit_too_low(limit):
         text = _(
             "Queue %(name)s still reports a delivery limit of %(limit)s. Try again in a few seconds. If this "
             "persists, set the policy again."
         )
-        raise TemporarilyUnavailable(text % {"name": repr(name), "limit": f"{limit:,}"})
+        raise TemporarilyUnavailable(text % {"name": repr(queue.name), "limit": f"{limit:,}"})
     return limit
 
 
 def _delivery_limit_error(
-    queue: Row, operator_policies: Sequence[Row], version: tuple[int, ...], limit: int
+    queue: responses.DeclaredQueue,
+    operator_policies: Sequence[PolicyRow],
+    version: tuple[int, ...],
+    limit: int,
 ) -> BrowseRefused:
     reason = _(
         "RabbitMQ can show a message only by delivering it, and queue %(name)s drops or dead-letters a message "
         "that is requeued more than %(limit)s times."
-    ) % {"name": repr(queue["name"]), "limit": f"{limit:,}"}
+    ) % {"name": repr(queue.name), "limit": f"{limit:,}"}
     advised, minimum = {"delivery-limit": ADVISED_DELIVERY_LIMIT}, f"{MIN_SAFE_DELIVERY_LIMIT:,}"
-    policy = [{"vhost": queue["vhost"], "name": "advised", "pattern": ".*", "definition": advised}]
-    if _is_delivery_limit_too_low(delivery_limit(queue, policy, [], version)):
+    policy = PolicyRow("advised", ".*", definition=advised, vhost=queue.vhost)
+    if _is_delivery_limit_too_low(delivery_limit(queue, [policy], version)):
         remedy = _(
             "The limit is the queue's x-delivery-limit argument, which no policy can raise. Use a "
             "queue without that argument, or enable message history for the queue and view the "
             "recorded copies."
         )
-    elif _is_delivery_limit_too_low(delivery_limit(queue, policy, operator_policies, version)):
+    elif _is_delivery_limit_too_low(delivery_limit(queue, [policy, *operator_policies], version)):
         remedy = _("An operator policy sets the limit. Raise its delivery-limit to at least %s.") % minimum
     else:
         remedy = _("Set a policy with a delivery-limit of at least %s first.") % minimum
@@ -118,18 +121,14 @@ def _delivery_limit_error(
 
 
 def delivery_limit(
-    queue: Row,
-    policies: Iterable[Row],
-    operator_policies: Iterable[Row],
+    queue: responses.DeclaredQueue,
+    policies: Iterable[PolicyRow],
     version: tuple[int, ...],
-    report: Row | None = None,
+    report: responses.DeclaredQueue | None = None,
 ) -> int | None:
     """Return the lowest delivery limit that policies and ``x-delivery-limit`` can give a quorum queue, or None."""
-    argument = as_table(queue.get("arguments")).get("x-delivery-limit")
-    candidates = parse_policies(policies, operator_policies)
-    pairs = RabbitMQPolicyMatcher(version).reported_or_possible_pairs(
-        declared_queue(queue), candidates, report
-    )
+    argument = queue.arguments.get("x-delivery-limit")
+    pairs = RabbitMQPolicyMatcher(version).reported_or_possible_pairs(declared_queue(queue), policies, report)
     return lowest_limit(
         _resolve((policy.get("delivery-limit"), operator.get("delivery-limit"), argument), version)
         for policy, operator in pairs

@@ -14,7 +14,6 @@ from datetime import UTC, datetime
 from typing import Final
 
 from brokers.adapters.compat.releases import LATIN_1_HEADERS_SINCE, parse_release
-from brokers.adapters.compat.rows import Row
 from brokers.adapters.interfaces.clients import (
     Channel,
     Client,
@@ -25,10 +24,10 @@ from brokers.adapters.interfaces.clients import (
     Publishers,
 )
 from brokers.adapters.listing import ALL, Listing, Query, paginate_rows
-from brokers.adapters.rabbitmq import publishers
-from brokers.adapters.rabbitmq.management import Management, expect_rabbitmq_response
+from brokers.adapters.rabbitmq import publishers, responses
+from brokers.adapters.rabbitmq.management import Management
 from brokers.adapters.rabbitmq.protocols import AMQP_1_0, is_channelless, protocol_of
-from brokers.adapters.rabbitmq.rows import message_rate, rate
+from brokers.adapters.rabbitmq.responses import NO_CHANNEL, count_of, rate_of
 from brokers.adapters.statistics import total
 from brokers.domain.errors import NotFound, RequestRejected
 from brokers.domain.types import QueueKey
@@ -38,16 +37,6 @@ MAX_REASON_BYTES: Final = 200
 """The maximum length of a connection's close reason. AMQP allows 255 bytes, including RabbitMQ's own prefix."""
 MAX_SESSION_REQUESTS: Final = 50
 """The maximum number of AMQP 1.0 connections that are queried for their consumers. Each takes an HTTP request."""
-_CONNECTION_COLUMNS: Final = (
-    "name,node,user,vhost,peer_host,peer_port,state,ssl,auth_mechanism,timeout,connected_at,channels,recv_oct,send_oct,"
-    "recv_oct_details.rate,send_oct_details.rate,client_properties.connection_name,client_properties.product,"
-    "client_properties.version,client_properties.platform,user_provided_name,protocol,container_id,"
-    "client_properties.client_id"
-)
-_CHANNEL_COLUMNS: Final = (
-    "name,number,node,user,vhost,connection_details,prefetch_count,global_prefetch_count,consumer_count,"
-    "messages_unacknowledged,messages_unconfirmed,confirm,transactional,idle_since,message_stats"
-)
 _STATES: Final[Mapping[str, ConnectionState]] = {
     "blocked": "blocked",
     "flow": "flow",
@@ -67,37 +56,32 @@ class RabbitMQClients(Clients):
         self._delete = management.delete
 
     def connections(self, query: Query = ALL) -> Listing[Connection]:
-        rows = self._get("connections", columns=_CONNECTION_COLUMNS)
+        rows = self._get(list[responses.Connection], "connections")
         try:
-            channels = self._get("channels", columns=_CHANNEL_COLUMNS)
+            channels = self._get(list[responses.Channel], "channels")
         except RequestRejected:
             # Statistics are disabled. The connections are still listed, with unknown values.
             channels = []
-        with expect_rabbitmq_response():
-            channels_by_connection = _by_connection(_parse_channels(channels))
-            connections = [
-                _parse_connection(row, channels_by_connection.get(row["name"], ())) for row in rows
-            ]
+        channels_by_connection = _by_connection(_parse_channels(channels))
+        connections = [_parse_connection(row, channels_by_connection.get(row.name, ())) for row in rows]
         connections.sort(key=lambda row: (row.node, row.connected_at or 0.0))
         # RabbitMQ counts per channel and exchange only if rates_mode is "detailed", so the queue filter is
         # ignored.
         return paginate_rows(connections, replace(query, queue=""))
 
     def channels(self, query: Query = ALL) -> Listing[Channel]:
-        rows = self._get("channels", columns=_CHANNEL_COLUMNS)
-        with expect_rabbitmq_response():
-            return paginate_rows(_parse_channels(rows), query)
+        rows = self._get(list[responses.Channel], "channels")
+        return paginate_rows(_parse_channels(rows), query)
 
     def consumers(self, query: Query = ALL) -> Listing[Consumer]:
         vhost_path = ("vhosts", query.vhost) if query.vhost else ()
-        rows = self._get("consumers", *vhost_path[1:])
-        channels = self._get(*vhost_path, "channels", columns=_CHANNEL_COLUMNS)
-        connections = self._get(*vhost_path, "connections", columns=_CONNECTION_COLUMNS)
-        with expect_rabbitmq_response():
-            rows = [row for row in rows if query.queue in ("", row["queue"]["name"])]
-            consumers = _parse_consumers(rows, channels, {row["name"]: row for row in connections})
-            anonymous = [row for row in rows if not row.get("channel_details")]
-            return paginate_rows([*consumers, *self._amqp10_consumers(anonymous, connections)], query)
+        rows = self._get(list[responses.Consumer], "consumers", *vhost_path[1:])
+        channels = self._get(list[responses.Channel], *vhost_path, "channels")
+        connections = self._get(list[responses.Connection], *vhost_path, "connections")
+        rows = [row for row in rows if query.queue in ("", row.queue.name)]
+        consumers = _parse_consumers(rows, channels, {row.name: row for row in connections})
+        anonymous = [row for row in rows if row.channel_details == NO_CHANNEL]
+        return paginate_rows([*consumers, *self._amqp10_consumers(anonymous, connections)], query)
 
     def exchange_publishers(self, vhost: str, exchange: str) -> Publishers:
         return publishers.exchange_publishers(self._api, vhost, exchange)
@@ -106,45 +90,45 @@ class RabbitMQClients(Clients):
         return publishers.queue_publishers(self._api, queue)
 
     def client(self, connection: str) -> Client:
-        row = self._get("connections", connection, columns=_CONNECTION_COLUMNS)
-        with expect_rabbitmq_response():
-            if "node" not in row:
-                # With statistics disabled, only the list has more than the connection's name.
-                for listed_row in self._get("connections", columns=_CONNECTION_COLUMNS):
-                    if listed_row["name"] == connection:
-                        return Client(_parse_connection(listed_row, ()), (), ())
-                raise NotFound(_("The connection %s is closed.") % connection)
-        channel_rows = self._get("connections", connection, "channels", columns=_CHANNEL_COLUMNS)
-        with expect_rabbitmq_response():
-            consumer_rows = [
-                consumer_row
-                for consumer_row in self._get("consumers", row["vhost"])
-                if _channel_key(consumer_row)[0] == connection
-            ]
-            channels = _parse_channels(channel_rows)
-            details = _parse_connection(row, channels)
-            consumers = _parse_consumers(consumer_rows, channel_rows, {connection: row})
-            links = self._read_links(row) if AMQP_1_0 in details.protocol and not channels else None
-            consumers += links or ()
-            # An empty list proves nothing for MQTT: QoS 0 subscriptions have no consumer.
-            if details.consumers is None and (consumers or links is not None):
-                details = replace(details, consumers=len(consumers))
-            return Client(details, tuple(channels), tuple(consumers))
+        row = self._get(responses.Connection, "connections", connection)
+        if not row.node:
+            # With statistics disabled, only the list has more than the connection's name.
+            for listed_row in self._get(list[responses.Connection], "connections"):
+                if listed_row.name == connection:
+                    return Client(_parse_connection(listed_row, ()), (), ())
+            raise NotFound(_("The connection %s is closed.") % connection)
+        channel_rows = self._get(list[responses.Channel], "connections", connection, "channels")
+        consumer_rows = [
+            consumer_row
+            for consumer_row in self._get(list[responses.Consumer], "consumers", row.vhost)
+            if consumer_row.channel_details.connection_name == connection
+        ]
+        channels = _parse_channels(channel_rows)
+        details = _parse_connection(row, channels)
+        consumers = _parse_consumers(consumer_rows, channel_rows, {connection: row})
+        links = self._read_links(row) if AMQP_1_0 in details.protocol and not channels else None
+        consumers += links or ()
+        # An empty list proves nothing for MQTT: QoS 0 subscriptions have no consumer.
+        if details.consumers is None and (consumers or links is not None):
+            details = replace(details, consumers=len(consumers))
+        return Client(details, tuple(channels), tuple(consumers))
 
-    def _amqp10_consumers(self, anonymous: Sequence[Row], connections: Sequence[Row]) -> list[Consumer]:
+    def _amqp10_consumers(
+        self, anonymous: Sequence[responses.Consumer], connections: Sequence[responses.Connection]
+    ) -> list[Consumer]:
         """Return the AMQP 1.0 consumers, looking up the connections that ``/api/consumers`` omits for them."""
-        vhosts = {row["queue"]["vhost"] for row in anonymous}
-        candidates = [row for row in connections if AMQP_1_0 in protocol_of(row) and row["vhost"] in vhosts]
+        vhosts = {row.queue.vhost for row in anonymous}
+        candidates = [row for row in connections if AMQP_1_0 in protocol_of(row) and row.vhost in vhosts]
         links: dict[tuple[str, str, str], list[Consumer]] = defaultdict(list)
-        unread = Counter(row["vhost"] for row in candidates)
+        unread = Counter(row.vhost for row in candidates)
         for connection in candidates[:MAX_SESSION_REQUESTS]:
             if (connection_links := self._read_links(connection)) is not None:
-                unread[connection["vhost"]] -= 1
+                unread[connection.vhost] -= 1
                 for link in connection_links:
                     links[link.vhost, link.queue, link.tag].append(link)
         consumers = []
         for number, row in enumerate(anonymous):
-            consumer = replace(_parse_consumer(row, None, None, {}), channel=number, protocol=AMQP_1_0)
+            consumer = replace(_parse_consumer(row, None, None, None), channel=number, protocol=AMQP_1_0)
             if matches := links[consumer.vhost, consumer.queue, consumer.tag]:
                 # A tag is unique only within its AMQP 1.0 session, so equal tags are paired arbitrarily.
                 consumers.append(replace(matches.pop(), active=consumer.active, priority=consumer.priority))
@@ -152,16 +136,16 @@ class RabbitMQClients(Clients):
                 consumers.append(consumer)
         return consumers
 
-    def _read_links(self, connection: Row) -> list[Consumer] | None:
+    def _read_links(self, connection: responses.Connection) -> list[Consumer] | None:
         """Return the consumers of an AMQP 1.0 connection, or None if RabbitMQ does not list its sessions."""
         try:
-            sessions = self._get("connections", connection["name"], "sessions")
+            sessions = self._get(list[responses.Session], "connections", connection.name, "sessions")
         except (NotFound, RequestRejected):  # The release is older than 4.1, or the connection has closed.
             return None
         return [
             _link_consumer(connection, session, link)
             for session in sessions
-            for link in session["outgoing_links"]
+            for link in session.outgoing_links
         ]
 
     def close(self, connection: str, reason: str) -> None:
@@ -174,32 +158,33 @@ class RabbitMQClients(Clients):
         self._delete("connections", connection, headers={"X-Reason": encoded.decode("latin-1")})
 
 
-def _parse_connection(row: Row, open_channels: Sequence[Channel]) -> Connection:
-    client = row.get("client_properties") or {}
-    protocol, channels = protocol_of(row), row.get("channels", len(open_channels) or None)
+def _parse_connection(row: responses.Connection, open_channels: Sequence[Channel]) -> Connection:
+    client = row.client_properties
+    protocol = protocol_of(row)
+    channels = (len(open_channels) or None) if row.channels is None else row.channels
     is_counted = bool(open_channels) or (channels == 0 and not is_channelless(protocol))
     return Connection(
-        id=row["name"],
-        node=row["node"],
-        user=row.get("user") or "",
-        vhost=row.get("vhost") or "",
-        peer=_peer_address(row),
-        state=_STATES.get(row.get("state") or "", "running"),
-        name=_client_name(row),
-        product=str(client.get("product") or ""),
-        version=str(client.get("version") or ""),
-        platform=str(client.get("platform") or ""),
-        tls=bool(row.get("ssl")),
-        mechanism=row.get("auth_mechanism") or "",
-        heartbeat=row.get("timeout"),
-        connected_at=row["connected_at"] / 1000 if row.get("connected_at") else None,
+        id=row.name,
+        node=row.node,
+        user=row.user,
+        vhost=row.vhost,
+        peer=row.peer,
+        state=_STATES.get(row.state, "running"),
+        name=row.client_name,
+        product=str(client.product or ""),
+        version=str(client.version or ""),
+        platform=str(client.platform or ""),
+        tls=row.ssl,
+        mechanism=row.auth_mechanism,
+        heartbeat=row.timeout,
+        connected_at=row.connected_at / 1000 if row.connected_at else None,
         channels=channels,
         consumers=total(channel.consumers for channel in open_channels) if is_counted else None,
         unacked=total(channel.unacked for channel in open_channels) if is_counted else None,
-        received_bytes=row.get("recv_oct"),
-        sent_bytes=row.get("send_oct"),
-        receive_rate=rate(row, "recv_oct"),
-        send_rate=rate(row, "send_oct"),
+        received_bytes=row.recv_oct,
+        sent_bytes=row.send_oct,
+        receive_rate=rate_of(row.recv_oct_details),
+        send_rate=rate_of(row.send_oct_details),
         publish_rate=total(channel.publish_rate for channel in open_channels) if is_counted else None,
         deliver_rate=total(channel.deliver_rate for channel in open_channels) if is_counted else None,
         ack_rate=total(channel.ack_rate for channel in open_channels) if is_counted else None,
@@ -207,80 +192,92 @@ def _parse_connection(row: Row, open_channels: Sequence[Channel]) -> Connection:
     )
 
 
-def _parse_channels(rows: Iterable[Row]) -> list[Channel]:
+def _parse_channels(rows: Iterable[responses.Channel]) -> list[Channel]:
     """Parse and sort channel rows, omitting just-opened channels that have no connection details yet."""
-    channels = [_parse_channel(row) for row in rows if row.get("connection_details")]
+    channels = [_parse_channel(row, row.connection_details) for row in rows if row.connection_details]
     return sorted(channels, key=lambda row: (row.connection, row.number))
 
 
-def _parse_channel(row: Row) -> Channel:
-    connection, stats = row["connection_details"], row.get("message_stats") or {}
-    has_statistics = "consumer_count" in row
+def _parse_channel(row: responses.Channel, connection: responses.ConnectionDetails) -> Channel:
+    stats = row.message_stats
+    has_statistics = row.consumer_count is not None
     return Channel(
-        connection=connection["name"],
-        number=row["number"],
-        node=row["node"],
-        user=row.get("user") or "",
-        vhost=row.get("vhost") or "",
-        peer=_peer_address(connection),
-        prefetch=row.get("prefetch_count"),
-        shared_prefetch=row.get("global_prefetch_count") or 0,
-        consumers=row.get("consumer_count"),
-        unacked=row.get("messages_unacknowledged"),
-        unconfirmed=row.get("messages_unconfirmed"),
-        confirms=bool(row.get("confirm")),
-        transactional=bool(row.get("transactional")),
-        published=stats.get("publish", 0) if has_statistics else None,
-        delivered=stats.get("deliver_get", 0) if has_statistics else None,
-        acked=stats.get("ack", 0) if has_statistics else None,
-        publish_rate=message_rate(stats, "publish") if has_statistics else None,
-        deliver_rate=message_rate(stats, "deliver_get") if has_statistics else None,
-        ack_rate=message_rate(stats, "ack") if has_statistics else None,
+        connection=connection.name,
+        number=row.number,
+        node=row.node,
+        user=row.user,
+        vhost=row.vhost,
+        peer=connection.peer,
+        prefetch=row.prefetch_count,
+        shared_prefetch=row.global_prefetch_count,
+        consumers=row.consumer_count,
+        unacked=row.messages_unacknowledged,
+        unconfirmed=row.messages_unconfirmed,
+        confirms=row.confirm,
+        transactional=row.transactional,
+        published=count_of(stats.publish) if has_statistics else None,
+        delivered=count_of(stats.deliver_get) if has_statistics else None,
+        acked=count_of(stats.ack) if has_statistics else None,
+        publish_rate=stats.publish_rate if has_statistics else None,
+        deliver_rate=stats.deliver_rate if has_statistics else None,
+        ack_rate=stats.ack_rate if has_statistics else None,
     )
 
 
 def _parse_consumers(
-    rows: Iterable[Row], channels: Sequence[Row], connections: Mapping[str, Row]
+    rows: Iterable[responses.Consumer],
+    channels: Sequence[responses.Channel],
+    connections: Mapping[str, responses.Connection],
 ) -> list[Consumer]:
     """Parse the consumers that belong to an AMQP 0-9-1 channel.
 
     ``connections`` maps names to connection details.
     """
     channels_by_key = {(channel.connection, channel.number): channel for channel in _parse_channels(channels)}
-    idle = {(_connection_of(row), row["number"]): _idle_seconds(row) for row in channels}
+    idle = {
+        (row.connection_details.name, row.number): _idle_seconds(row.idle_since)
+        for row in channels
+        if row.connection_details
+    }
     return [
         _parse_consumer(
             row,
             channels_by_key.get(_channel_key(row)),
             idle.get(_channel_key(row)),
-            connections.get(_channel_key(row)[0], {}),
+            connections.get(row.channel_details.connection_name),
         )
         for row in rows
-        if row.get("channel_details")
+        if row.channel_details != NO_CHANNEL
     ]
 
 
-def _parse_consumer(row: Row, channel: Channel | None, idle: float | None, connection: Row) -> Consumer:
+def _parse_consumer(
+    row: responses.Consumer,
+    channel: Channel | None,
+    idle: float | None,
+    connection: responses.Connection | None,
+) -> Consumer:
     """Parse a consumer row. ``idle`` is its channel's idle time in seconds, or None if it is active."""
-    channel_details, no_ack = row.get("channel_details") or {}, not row.get("ack_required", True)
+    channel_details = row.channel_details
+    no_ack = not row.ack_required
     has_unacked = channel is not None and bool(channel.unacked) and not no_ack
     consumer = Consumer(
-        connection=channel_details.get("connection_name", ""),
-        channel=channel_details.get("number", 0),
-        tag=row["consumer_tag"],
-        node=channel_details.get("node") or "",
-        user=channel_details.get("user") or "",
-        vhost=row["queue"]["vhost"],
-        queue=row["queue"]["name"],
-        peer=_peer_address(channel_details),
-        name=_client_name(connection),
-        protocol=protocol_of(connection),
+        connection=channel_details.connection_name,
+        channel=channel_details.number,
+        tag=row.consumer_tag,
+        node=channel_details.node,
+        user=channel_details.user,
+        vhost=row.queue.vhost,
+        queue=row.queue.name,
+        peer=channel_details.peer,
+        name=connection.client_name if connection else "",
+        protocol=protocol_of(connection) if connection else "",
         no_ack=no_ack,
-        exclusive=bool(row.get("exclusive")),
-        active=row.get("active", True),
-        priority=_int_or_zero((row.get("arguments") or {}).get("x-priority")),
-        argument_names=tuple(row.get("arguments") or ()),
-        prefetch=row.get("prefetch_count") or 0,
+        exclusive=row.exclusive,
+        active=row.active,
+        priority=_int_or_zero(row.arguments.get("x-priority")),
+        argument_names=tuple(row.arguments),
+        prefetch=row.prefetch_count,
         outstanding=0 if no_ack else None,
         delivered=None,
         acked=None,
@@ -300,21 +297,23 @@ def _parse_consumer(row: Row, channel: Channel | None, idle: float | None, conne
     )
 
 
-def _link_consumer(connection: Row, session: Row, link: Row) -> Consumer:
+def _link_consumer(
+    connection: responses.Connection, session: responses.Session, link: responses.OutgoingLink
+) -> Consumer:
     """Parse an outgoing link of an AMQP 1.0 session. RabbitMQ uses the link's handle as the consumer tag."""
     return Consumer(
-        connection=connection["name"],
-        channel=session["channel_number"],
-        tag=str(link["handle"]),
-        node=connection["node"],
-        user=connection.get("user") or "",
-        vhost=connection["vhost"],
-        queue=link["queue_name"],
-        peer=_peer_address(connection),
-        name=_client_name(connection),
-        no_ack=link["send_settled"],
+        connection=connection.name,
+        channel=session.channel_number,
+        tag=str(link.handle),
+        node=connection.node,
+        user=connection.user,
+        vhost=connection.vhost,
+        queue=link.queue_name,
+        peer=connection.peer,
+        name=connection.client_name,
+        no_ack=link.send_settled,
         protocol=protocol_of(connection),
-        outstanding=session["outgoing_unsettled_deliveries"] if len(session["outgoing_links"]) == 1 else None,
+        outstanding=session.outgoing_unsettled_deliveries if len(session.outgoing_links) == 1 else None,
         delivered=None,
         acked=None,
         deliver_rate=None,
@@ -329,39 +328,20 @@ def _by_connection(channels: Iterable[Channel]) -> Mapping[str, list[Channel]]:
     return grouped
 
 
-def _connection_of(row: Row) -> str:
-    return str((row.get("connection_details") or {}).get("name", ""))
-
-
-def _channel_key(row: Row) -> tuple[str, int]:
-    """Return a consumer's connection name and channel number, or blanks if the channel has closed."""
-    channel_details = row.get("channel_details") or {}
-    return channel_details.get("connection_name", ""), channel_details.get("number", 0)
-
-
-def _peer_address(row: Row) -> str:
-    host, port = row.get("peer_host"), row.get("peer_port")
-    if host in (None, "", "undefined") or not port:
-        return ""  # A client inside RabbitMQ, such as a shovel.
-    return f"[{host}]:{port}" if ":" in str(host) else f"{host}:{port}"
-
-
-def _client_name(row: Row) -> str:
-    name = (row.get("client_properties") or {}).get("connection_name") or row.get("user_provided_name")
-    name = name or (row.get("client_properties") or {}).get("client_id") or row.get("container_id")
-    return name if isinstance(name, str) else ""
+def _channel_key(row: responses.Consumer) -> tuple[str, int]:
+    return row.channel_details.connection_name, row.channel_details.number
 
 
 def _int_or_zero(value: object) -> int:
     return value if isinstance(value, int) else 0
 
 
-def _idle_seconds(row: Row) -> float | None:
+def _idle_seconds(since: str | None) -> float | None:
     """Return how long a channel has been idle. Timestamps without a time zone are UTC."""
-    since = row.get("idle_since")
-    if not since:
+    try:
+        idle_since = datetime.fromisoformat(since or "")
+    except ValueError:  # The channel is active, or RabbitMQ reports a placeholder.
         return None
-    idle_since = datetime.fromisoformat(since)
     return max(
         0.0, time.time() - (idle_since if idle_since.tzinfo else idle_since.replace(tzinfo=UTC)).timestamp()
     )

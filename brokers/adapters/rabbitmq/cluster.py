@@ -6,7 +6,6 @@ RabbitMQ has no change feed, so the adapter polls at RabbitMQ's statistics inter
 from __future__ import annotations
 
 import asyncio
-import marshal
 import random
 from collections.abc import AsyncGenerator, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, suppress
@@ -14,6 +13,8 @@ from dataclasses import replace
 from functools import cache, lru_cache, partial
 from typing import Any, Final
 from urllib.parse import urlsplit
+
+import msgspec
 
 from brokers.adapters.amqp import client as amqp_client
 from brokers.adapters.amqp.client import AmqpClient
@@ -23,7 +24,6 @@ from brokers.adapters.compat.releases import (
     UNLIMITED_NACKS_SINCE,
     parse_release,
 )
-from brokers.adapters.compat.rows import Row
 from brokers.adapters.installation import Installation
 from brokers.adapters.interfaces.administration import Administration
 from brokers.adapters.interfaces.clients import Clients
@@ -34,7 +34,7 @@ from brokers.adapters.interfaces.messages import Messages
 from brokers.adapters.interfaces.nodes import Nodes
 from brokers.adapters.interfaces.shovels import Shovels
 from brokers.adapters.interfaces.tails import Tail, TailSource
-from brokers.adapters.rabbitmq import connection_test
+from brokers.adapters.rabbitmq import connection_test, responses
 from brokers.adapters.rabbitmq.administration import RabbitMQAdministration
 from brokers.adapters.rabbitmq.browser import RabbitMQBrowser
 from brokers.adapters.rabbitmq.clients import RabbitMQClients
@@ -47,19 +47,14 @@ from brokers.adapters.rabbitmq.health import HealthChecks
 from brokers.adapters.rabbitmq.histories import HISTORY_STREAM_PREFIX as HISTORY_PREFIX
 from brokers.adapters.rabbitmq.histories import RabbitMQHistories
 from brokers.adapters.rabbitmq.link_pauses import LinkPauses
-from brokers.adapters.rabbitmq.management import Management, expect_rabbitmq_response
-from brokers.adapters.rabbitmq.membership import MEMBERSHIP_QUERY, with_current_members, with_raft_status
+from brokers.adapters.rabbitmq.management import WITHOUT_STATS, Management
+from brokers.adapters.rabbitmq.membership import with_current_members, with_raft_status
 from brokers.adapters.rabbitmq.messages import RabbitMQMessages
 from brokers.adapters.rabbitmq.nodes import RabbitMQNodes
 from brokers.adapters.rabbitmq.protocols import NO_UNCOUNTED_CLIENTS, ProtocolCache, UncountedClients
 from brokers.adapters.rabbitmq.replay import ActiveReplay
 from brokers.adapters.rabbitmq.retained import RabbitMQRetained
 from brokers.adapters.rabbitmq.rows import (
-    CONNECTION_COUNT_QUERY,
-    NODE_COLUMNS,
-    OVERVIEW_COLUMNS,
-    QUEUE_COLUMNS,
-    applications,
     nodes_down,
     nodes_drained,
     parse_nodes,
@@ -168,8 +163,8 @@ class RabbitMQCluster(Adapter):
     def _runs_commands(self) -> bool:
         return self._settings.commands is not None
 
-    def _update_capabilities(self, overview: Mapping[str, Any], *, shovels: bool) -> None:
-        self._release = str(overview.get("rabbitmq_version"))
+    def _update_capabilities(self, release: str, *, shovels: bool) -> None:
+        self._release = release
         self.unsupported_capabilities = unsupported_for_release(
             self._release, commands=self._runs_commands, shovels=shovels
         )
@@ -190,10 +185,7 @@ class RabbitMQCluster(Adapter):
     def release_warnings(self) -> tuple[str, ...]:
         # The release is read for every plan, because this object outlives upgrades of the cluster.
         try:
-            with expect_rabbitmq_response():
-                release = str(
-                    self._management.get("overview", columns="rabbitmq_version")["rabbitmq_version"]
-                )
+            release = self._management.get(responses.Version, "overview").rabbitmq_version
         except ClusterError as error:
             return (_("The RabbitMQ version could not be read: %s") % error,)
         if parse_release(release)[:2] <= NEWEST_TESTED_RELEASE:
@@ -211,23 +203,21 @@ class RabbitMQCluster(Adapter):
         self._require_current_metadata()
         return self._latest_snapshot()
 
-    @expect_rabbitmq_response()
     def _require_current_metadata(self) -> None:
         """Raise if the node is in a minority, where Khepri serves an outdated copy. Mnesia needs no majority."""
-        nodes = self._management.get("nodes", columns="name,running")
+        nodes = self._management.get(list[responses.NodeState], "nodes")
         if 2 * len(nodes_down(nodes)) >= len(nodes) and any(
-            (flag["name"], flag["state"]) == ("khepri_db", "enabled")
-            for flag in self._management.get("feature-flags")
+            flag.name == "khepri_db" and flag.state == "enabled"
+            for flag in self._management.get(list[responses.FeatureFlag], "feature-flags")
         ):
             raise TemporarilyUnavailable(_("No majority of the RabbitMQ nodes is running. Start them first."))
 
     def health(self) -> Health:
         return HealthChecks(self._management, self._pauses).run()
 
-    @expect_rabbitmq_response()
     def installation(self) -> Installation:
-        nodes = self._management.get("nodes", columns="name,enabled_plugins")
-        return Installation(frozenset(name for node in nodes for name in node.get("enabled_plugins") or ()))
+        nodes = self._management.get(list[responses.NodePlugins], "nodes")
+        return Installation(frozenset(name for node in nodes for name in node.enabled_plugins))
 
     def test_connection(self) -> ConnectionTest:
         result = connection_test.check_connection(
@@ -241,11 +231,14 @@ class RabbitMQCluster(Adapter):
             return replace(result, warnings=(*result.warnings, warning))
         return result
 
-    @expect_rabbitmq_response()
     def uid(self) -> str:
         """Return the cluster ID, or an empty string if the user or the release cannot provide it."""
         try:
-            return str(self._management.get("global-parameters", "internal_cluster_id")["value"])
+            return str(
+                self._management.get(
+                    responses.GlobalParameter, "global-parameters", "internal_cluster_id"
+                ).value
+            )
         except (NotFound, RequestRejected):
             return ""
 
@@ -265,11 +258,10 @@ class RabbitMQCluster(Adapter):
 
     def has_queue(self, key: QueueKey) -> bool:
         try:
-            self._management.get("queues", *key, disable_stats="true", columns="name")
+            self._management.get(responses.Named, "queues", *key, **WITHOUT_STATS)
         except NotFound:
             # With Mnesia, a classic queue whose node is down appears only in the listing.
-            with expect_rabbitmq_response():
-                is_degraded = bool(nodes_down(self._management.get("nodes", columns="name,running")))
+            is_degraded = bool(nodes_down(self._management.get(list[responses.NodeState], "nodes")))
             return is_degraded and super().has_queue(key)
         return True
 
@@ -279,31 +271,32 @@ class RabbitMQCluster(Adapter):
     def count_ready(self, key: QueueKey) -> Count:
         return self._counts.ready(key)
 
-    @expect_rabbitmq_response()
     def _read_queue(self, vhost: str, name: str, *, needs_raft_status: bool) -> Queue:
-        get, columns = self._management.get, ",".join(QUEUE_COLUMNS)
+        get = self._management.get
         if not self._release:
-            self._update_capabilities(get("overview", columns="rabbitmq_version"), shovels=True)
-        row: Row = self._management.find_queue(vhost, name, columns=columns)
-        nodes = get("nodes", columns="name,running,being_drained")
+            self._update_capabilities(self._management.version(), shovels=True)
+        row = self._management.find_queue(responses.Queue, vhost, name)
+        nodes = get(list[responses.NodeState], "nodes")
         status = []
-        if row.get("type") == "quorum" and parse_release(self._release) >= REPLICA_API_SINCE:
+        if row.type == "quorum" and parse_release(self._release) >= REPLICA_API_SINCE:
             try:
-                status = get("queues", "quorum", vhost, name, "status")
+                status = get(list[responses.RaftMember], "queues", "quorum", vhost, name, "status")
             except ClusterError:
                 if needs_raft_status:
                     raise
         if status:
             row = with_raft_status(row, status)
-        elif row.get("members"):
-            [row] = with_current_members([row], [get("queues", vhost, name, **MEMBERSHIP_QUERY)])
-        uncounted = self._protocols.recent(
-            lambda: get("connections", **CONNECTION_COUNT_QUERY), self._release
-        )
+        elif row.members:
+            current = get(responses.QueueMembers, "queues", vhost, name, **WITHOUT_STATS)
+            [row] = with_current_members([row], [current])
+        uncounted = self._protocols.recent(self._list_connections, self._release)
         queue = parse_queue(
             row, nodes_down(nodes), nodes_drained(nodes), release=self._release, uncounted=uncounted
         )
         return replace(queue, replicas=with_progress(queue.replicas, status))
+
+    def _list_connections(self) -> list[responses.ListedConnection]:
+        return self._management.get(list[responses.ListedConnection], "connections", **WITHOUT_STATS)
 
     def recount(self, queue: Queue) -> Queue:
         if queue.type != "stream":
@@ -412,7 +405,6 @@ class RabbitMQCluster(Adapter):
     def client_publisher(self) -> ClientPublisher:
         return ClientPublisher(self._settings.user, cache(self._is_impersonator))
 
-    @expect_rabbitmq_response()
     def _is_impersonator(self) -> bool:
         return "impersonator" in self._management.user_tags()
 
@@ -430,13 +422,12 @@ class RabbitMQCluster(Adapter):
         If the stream protocol is reachable, it is used to find out which offsets hold messages.
         """
         settings = self._settings
-        with expect_rabbitmq_response():
-            overview = self._management.get("overview", columns="node,listeners")
-            listeners = _listeners(self._management, overview)
-            may_have_plugin = "listeners" not in overview or any(
-                row["protocol"] in STREAM_LISTENERS for row in listeners
-            )
-            urls = stream_addresses(self.amqp_addresses(), listeners)
+        overview = self._management.get(responses.Listeners, "overview")
+        listeners = _listeners(self._management, overview)
+        may_have_plugin = overview.listeners is None or any(
+            row.protocol in STREAM_LISTENERS for row in listeners
+        )
+        urls = stream_addresses(self.amqp_addresses(), listeners)
         if name.startswith(HISTORY_PREFIX):
             skips = SkippedOffsets.TRACKING
         else:
@@ -447,19 +438,16 @@ class RabbitMQCluster(Adapter):
     def amqp_addresses(self) -> tuple[str, ...]:
         if self._settings.amqp:
             return self._settings.amqp
-        overview = self._management.get("overview", columns="node,listeners")
-        with expect_rabbitmq_response():
-            listeners = _listeners(self._management, overview)
-            if "listeners" not in overview and not any(
-                row["protocol"].startswith("amqp") for row in listeners
-            ):
-                raise ClusterUnavailable(
-                    _(
-                        "RabbitMQ does not report its AMQP port, because statistics are disabled or the console's "
-                        "user lacks the monitoring tag. Enter the AMQP addresses in the cluster's settings."
-                    )
+        overview = self._management.get(responses.Listeners, "overview")
+        listeners = _listeners(self._management, overview)
+        if overview.listeners is None and not any(row.protocol.startswith("amqp") for row in listeners):
+            raise ClusterUnavailable(
+                _(
+                    "RabbitMQ does not report its AMQP port, because statistics are disabled or the console's "
+                    "user lacks the monitoring tag. Enter the AMQP addresses in the cluster's settings."
                 )
-            return amqp_addresses(self._settings.urls, listeners)
+            )
+        return amqp_addresses(self._settings.urls, listeners)
 
     def connector(
         self, excluded_node: str = "", vhost: str = "/", connection_name: str = ""
@@ -483,13 +471,10 @@ class RabbitMQCluster(Adapter):
         for url in settings.urls:
             node_api = Management((url,), settings.user, settings.password)
             with suppress(ClusterUnavailable):  # Skip unreachable nodes.
-                overview = node_api.get("overview", columns="node,listeners")
-                with expect_rabbitmq_response():
-                    node = overview["node"]
-                    listeners = [
-                        listener for listener in _listeners(node_api, overview) if listener["node"] == node
-                    ]
-                    amqp_urls += amqp_addresses([url], listeners) if node != excluded_node else ()
+                overview = node_api.get(responses.Listeners, "overview")
+                if overview.node != excluded_node:
+                    listeners = [row for row in _listeners(node_api, overview) if row.node == overview.node]
+                    amqp_urls += amqp_addresses([url], listeners)
         return amqp_urls
 
     def signal_unsupported_reason(self, node: Node, fault: Fault) -> str | None:
@@ -532,24 +517,25 @@ class RabbitMQCluster(Adapter):
 
     def _poll(self, tracker: ChangeTracker, *, reads_members: bool = False) -> ClusterUpdate:
         get = self._management.get
-        overview = get("overview", columns=",".join(OVERVIEW_COLUMNS))
-        nodes = get("nodes", columns=",".join(NODE_COLUMNS))
-        queues = self._management.call(
-            "GET", "queues", query={"columns": ",".join(QUEUE_COLUMNS)}, timeout=QUEUE_LISTING_TIMEOUT_S
-        )
+        call = self._management.call
+        overview = get(responses.Overview, "overview")
+        nodes = get(list[responses.Node], "nodes")
+        queues = call(list[responses.Queue], "GET", "queues", timeout=QUEUE_LISTING_TIMEOUT_S)
         if reads_members:
-            listing = self._management.call(
-                "GET", "queues", query=MEMBERSHIP_QUERY, timeout=QUEUE_LISTING_TIMEOUT_S
+            listing = call(
+                list[responses.QueueMembers],
+                "GET",
+                "queues",
+                query=WITHOUT_STATS,
+                timeout=QUEUE_LISTING_TIMEOUT_S,
             )
-            with expect_rabbitmq_response():
-                queues = with_current_members(queues, listing)
-        connections = get("connections", **CONNECTION_COUNT_QUERY)
-        with expect_rabbitmq_response():
-            uncounted = self._protocols.uncounted_clients(connections, str(overview.get("rabbitmq_version")))
+            queues = with_current_members(queues, listing)
+        connections = self._list_connections()
+        uncounted = self._protocols.uncounted_clients(connections, overview.rabbitmq_version)
         change = tracker.diff(overview, nodes, queues, connections, uncounted)
-        shovels = any("rabbitmq_shovel_management" in applications(row) for row in nodes)
+        shovels = any("rabbitmq_shovel_management" in node.versions for node in nodes)
         # Without statistics the plugins are unknown. A move checks again when it is planned.
-        self._update_capabilities(overview, shovels=shovels or bool(overview.get("disable_stats")))
+        self._update_capabilities(overview.rabbitmq_version, shovels=shovels or overview.disable_stats)
         return change
 
 
@@ -569,53 +555,44 @@ class ChangeTracker:
 
     def diff(
         self,
-        overview: Row,
-        nodes: Sequence[Row],
-        rows: Sequence[dict[str, Any]],
-        connections: Sequence[Row],
+        overview: responses.Overview,
+        nodes: Sequence[responses.Node],
+        rows: Sequence[responses.Queue],
+        connections: Sequence[responses.ListedConnection],
         uncounted: UncountedClients = NO_UNCOUNTED_CLIENTS,
     ) -> ClusterUpdate:
-        """Return the changes since the last call. ``rows`` are the management API's queue rows.
-
-        Raises ``ClusterUnavailable`` if the data does not have RabbitMQ's format.
-        """
-        with expect_rabbitmq_response():
-            down, drained = nodes_down(nodes), nodes_drained(nodes)
-            release = str(overview.get("rabbitmq_version"))
-            row_hashes = {
-                (row["vhost"], row["name"]): hash((marshal.dumps(row, 2), down, drained, uncounted))
-                for row in rows
-            }
-            unchanged = {
-                key: self._cached_if_unchanged(key, row_hash) for key, row_hash in row_hashes.items()
-            }
-            queues = {
-                key: queue or parse_queue(row, down, drained, release=release, uncounted=uncounted)
-                for (key, queue), row in zip(unchanged.items(), rows, strict=True)
-            }
-            rates = parse_rates(overview, uncounted)
-            parsed = parse_nodes(nodes, overview, queues.values(), connections)
+        """Return the changes since the last call."""
+        down = nodes_down(nodes)
+        drained = nodes_drained(nodes)
+        queues: dict[QueueKey, Queue] = {}
+        row_hashes: dict[QueueKey, int] = {}
+        changed_queues = []
+        for key, row in {row.key: row for row in rows}.items():
+            row_hashes[key] = hash((msgspec.json.encode(row), down, drained, uncounted))
+            queue = self._cached_if_unchanged(key, row_hashes[key])
+            if queue is None:
+                queue = parse_queue(
+                    row, down, drained, release=overview.rabbitmq_version, uncounted=uncounted
+                )
+                if self._queues.get(key) != queue:
+                    changed_queues.append(queue)
+            queues[key] = queue
+        parsed = parse_nodes(nodes, overview.listeners or (), queues.values(), connections)
         current_nodes = {node.name: node for node in parsed}
         change = ClusterUpdate(
             full=not self._has_reported,
             nodes=tuple(node for name, node in current_nodes.items() if self._nodes.get(name) != node),
-            queues=tuple(
-                queue
-                for key, queue in queues.items()
-                if unchanged[key] is None and self._queues.get(key) != queue
-            ),
+            queues=tuple(changed_queues),
             removed_queues=tuple(self._queues.keys() - queues.keys()),
             removed_nodes=tuple(self._nodes.keys() - current_nodes.keys()),
-            rates=rates,
-            cluster_name=overview.get("cluster_name"),
-            answered_by=overview.get("node"),
+            rates=parse_rates(overview, uncounted),
+            cluster_name=overview.cluster_name,
+            answered_by=overview.node,
         )
-        self._has_reported, self._nodes, self._queues, self._row_hashes = (
-            True,
-            current_nodes,
-            queues,
-            row_hashes,
-        )
+        self._has_reported = True
+        self._nodes = current_nodes
+        self._queues = queues
+        self._row_hashes = row_hashes
         return change
 
     def _cached_if_unchanged(self, key: QueueKey, row_hash: int) -> Queue | None:
@@ -624,16 +601,16 @@ class ChangeTracker:
         return cached if cached and self._row_hashes[key] == row_hash and cached.oldest_age is None else None
 
 
-def _listeners(management: Management, overview: Row) -> list[Row]:
+def _listeners(management: Management, overview: responses.Listeners) -> list[responses.Listener]:
     """Return the protocol listeners from ``/api/overview``. If statistics are disabled, probe the default ports."""
-    if "listeners" in overview:
-        return list(overview["listeners"])
+    if overview.listeners is not None:
+        return list(overview.listeners)
     api = management.per_url()[0]  # The node that has just responded.
-    listeners: list[Row] = []
+    listeners = []
     for protocol, port in DEFAULT_PORTS.items():
         with suppress(ClusterError):  # RabbitMQ answers 503 if it does not listen on the port.
-            api.get("health", "checks", "port-listener", str(port))
-            listeners.append({"node": overview.get("node"), "protocol": protocol, "port": port})
+            api.get(object, "health", "checks", "port-listener", str(port))
+            listeners.append(responses.Listener(node=overview.node or "", protocol=protocol, port=port))
     return listeners
 
 
@@ -641,20 +618,16 @@ MAX_AMQP_URLS: Final = 12
 """The maximum number of URLs to try, however many listeners the broker reports."""
 
 
-def amqp_addresses(urls: Iterable[str], listeners: Iterable[Mapping[str, Any]]) -> tuple[str, ...]:
+def amqp_addresses(urls: Iterable[str], listeners: Iterable[responses.Listener]) -> tuple[str, ...]:
     """Return AMQP URLs (amqps://host:5671) for the hosts of the management ``urls``.
 
     Plaintext AMQP is never used for an HTTPS management URL. Raises ``ClusterUnavailable`` if no URL remains.
     """
     ports: dict[str, list[int]] = {"amqp/ssl": [], "amqp": []}
     for listener in listeners:
-        protocol_ports = ports.get(str(listener.get("protocol")))
-        if (
-            protocol_ports is not None
-            and isinstance(port := listener.get("port"), int)
-            and port not in protocol_ports
-        ):
-            protocol_ports.append(port)
+        protocol_ports = ports.get(listener.protocol)
+        if protocol_ports is not None and listener.port is not None and listener.port not in protocol_ports:
+            protocol_ports.append(listener.port)
     amqp_urls = []
     for url in urls:
         parts = urlsplit(url)

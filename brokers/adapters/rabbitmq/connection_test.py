@@ -10,7 +10,11 @@ from functools import partial
 from typing import Any, Final
 from urllib.parse import urlsplit
 
-from brokers.adapters.rabbitmq.management import Management, expect_rabbitmq_response, not_rabbitmq_error
+from brokers.adapters.rabbitmq import responses
+from brokers.adapters.rabbitmq.management import (
+    Management,
+    not_rabbitmq_error,
+)
 from brokers.domain.errors import ClusterError, ClusterUnavailable, NotFound, RequestRejected
 from brokers.domain.types import ConnectionTest
 from brokers.system.network import safe_http
@@ -70,10 +74,10 @@ def _probe_url(url: str, user: str, password: str) -> _ClusterView | str:
         return join_texts(": ", (urlsplit(url).netloc, str(error)))
 
 
-def _overview(management: Management) -> Any:
+def _overview(management: Management) -> responses.Totals:
     """Request ``/api/overview``. The server is not yet known to be RabbitMQ, so its errors are not quoted."""
     try:
-        return management.get("overview", columns="rabbitmq_version,object_totals.queues")
+        return management.get(responses.Totals, "overview")
     except NotFound as error:
         raise not_rabbitmq_error() from error
     except RequestRejected as error:
@@ -88,10 +92,9 @@ def _limited_request(*request: Any, **limits: Any) -> safe_http.Response:
     )
 
 
-@expect_rabbitmq_response()
 def _read_cluster_view(management: Management) -> _ClusterView:
     overview = _overview(management)
-    version = overview["rabbitmq_version"]
+    version = overview.rabbitmq_version
     # Never quote the response of another service that returns similar JSON.
     if not _VERSION.fullmatch(version):
         raise not_rabbitmq_error()
@@ -100,11 +103,11 @@ def _read_cluster_view(management: Management) -> _ClusterView:
         raise RequestRejected(
             _("the user needs the monitoring or administrator tag; without it, RabbitMQ does not list nodes")
         )
-    nodes = management.get("nodes", columns="name,running")
+    nodes = management.get(list[responses.NodeState], "nodes")
     return _ClusterView(
         version,
         tags,
-        frozenset(str(node["name"]) for node in nodes),
-        sum(node["running"] is True for node in nodes),
-        int(overview.get("object_totals", {}).get("queues", 0)),
+        frozenset(node.name for node in nodes),
+        len([node for node in nodes if node.running]),
+        overview.object_totals.queues,
     )

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from brokers.adapters.amqp.client import AmqpClient, DeliveredMessage
-from brokers.adapters.compat.rows import Row, as_table
+from brokers.adapters.rabbitmq import responses
 from brokers.adapters.rabbitmq.dead_letters.identity import MessageIdentifier, UnackedMessage
 from brokers.domain.errors import ClusterError, RequestRejected, TemporarilyUnavailable
 from brokers.system import clock
@@ -51,13 +51,13 @@ class ReadConstraints:
     """True if the queue delivers to one consumer only, so that more consumers do not add prefetch."""
 
 
-def read_constraints(row: Row, limit: int | None) -> ReadConstraints:
+def read_constraints(row: responses.Queue, limit: int | None) -> ReadConstraints:
     """Return the limits for safely reading a queue, given its management API object and its delivery ``limit``."""
     return ReadConstraints(
-        average_size=max(1, (row.get("message_bytes") or 0) // max(1, row.get("messages") or 0)),
+        average_size=max(1, (row.message_bytes or 0) // max(1, row.messages or 0)),
         max_deliveries=None if limit is None else limit // 2,
-        requeues_in_rounds=row.get("type") == "quorum",
-        has_single_active_consumer=bool(as_table(row.get("arguments")).get("x-single-active-consumer")),
+        requeues_in_rounds=row.type == "quorum",
+        has_single_active_consumer=bool(row.arguments.get("x-single-active-consumer")),
     )
 
 

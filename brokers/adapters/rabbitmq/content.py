@@ -25,9 +25,11 @@ from brokers.adapters.compat.definitions import (
 from brokers.adapters.compat.releases import parse_release
 from brokers.adapters.interfaces.content import Content
 from brokers.adapters.interfaces.shovels import LinkKey
+from brokers.adapters.rabbitmq import responses
+from brokers.adapters.rabbitmq.decoding import select_columns
 from brokers.adapters.rabbitmq.histories import HISTORY_STREAM_PREFIX, RabbitMQHistories, is_history
 from brokers.adapters.rabbitmq.link_pauses import LinkPauses
-from brokers.adapters.rabbitmq.management import Management, expect_rabbitmq_response
+from brokers.adapters.rabbitmq.management import WITHOUT_STATS, Management, expect_rabbitmq_response
 from brokers.adapters.rabbitmq.stream import Stream, offset_after
 from brokers.adapters.republishing import ClientPublisher
 from brokers.domain.content import (
@@ -88,7 +90,6 @@ IMPORT_ORDER: Final = (
     *("vhosts", "users", "permissions", "exchanges", "topic_permissions", GLOBAL_PARAMETERS),
     *("policies", "parameters", "queues", "bindings"),
 )
-_EXCHANGE_COLUMNS: Final = "vhost,name,type,durable,auto_delete,internal,arguments"
 _CREDENTIALS: Final = re.compile(r"[^\s\"/]+@")
 """Matches the credentials in a URI. RabbitMQ's errors quote a rejected URI, including the password."""
 
@@ -123,23 +124,23 @@ class RabbitMQContent(Content):
     @expect_rabbitmq_response()
     def definitions(self) -> tuple[str, Definitions]:
         document = self._export()
-        ids = {row["name"]: row["value"] for row in document.get("global_parameters", ())}
-        sections = for_backup({section: document.get(section, []) for section in SECTIONS})
+        global_parameters = {item.name: item.value for item in items_of(document, GLOBAL_PARAMETERS)}
+        cluster_id = str(global_parameters.get(CLUSTER_ID, ""))
+        exported = for_backup({section: document.get(section, []) for section in SECTIONS})
         # A queue without a type is a classic queue here, but would become a quorum queue elsewhere.
-        sections["queues"] = [
-            with_default_type(row, row.get("type") or "classic") for row in sections["queues"]
+        queues = [
+            with_default_type(item.row, item.type or "classic") for item in items_of(exported, "queues")
         ]
-        sections["parameters"] = [self._export_parameter(row) for row in sections["parameters"]]
-        cluster_id = str(ids.get(CLUSTER_ID, ""))
+        parameters = [self._export_parameter(item) for item in items_of(exported, "parameters")]
+        sections: Definitions = {**exported, "queues": queues, "parameters": parameters}
         # A restore trusts the links in a backup that has an ID of mqconsole.
         is_forged = is_own_cluster_id(cluster_id) and not is_own_export(
-            {**document, "parameters": sections["parameters"]}
+            {**document, "parameters": parameters}
         )
         return "" if is_forged else cluster_id, sections
 
-    @expect_rabbitmq_response()
     def list_unknown_sections(self) -> list[str]:
-        fields = self._api.call("GET", "definitions", timeout=DEFINITIONS_TIMEOUT_S).items()
+        fields = self._api.call(responses.Table, "GET", "definitions", timeout=DEFINITIONS_TIMEOUT_S).items()
         return [
             name for name, rows in fields if name not in SECTIONS and rows and isinstance(rows, list | dict)
         ]
@@ -150,11 +151,14 @@ class RabbitMQContent(Content):
         Recent releases omit internal exchanges and internal global parameters, such as the cluster ID. They add
         the log exchange, and the bindings of exclusive queues without those queues.
         """
-        get = partial(self._api.call, "GET", timeout=DEFINITIONS_TIMEOUT_S)
-        document = get("definitions")
+        # These objects are not structs, because a backup keeps the fields that the console does not know.
+        document = self._api.call(dict[str, Any], "GET", "definitions", timeout=DEFINITIONS_TIMEOUT_S)
+        get_rows = partial(self._api.call, list[responses.Table], "GET", timeout=DEFINITIONS_TIMEOUT_S)
         listed = {
-            "exchanges": get("exchanges", query={"disable_stats": "true", "columns": _EXCHANGE_COLUMNS}),
-            GLOBAL_PARAMETERS: get("global-parameters"),
+            "exchanges": get_rows(
+                "exchanges", query=WITHOUT_STATS | select_columns(responses.DeclaredExchange)
+            ),
+            GLOBAL_PARAMETERS: get_rows("global-parameters"),
         }
         exchanges = dict.fromkeys((*items_of(document, "exchanges"), *items_of(listed, "exchanges")))
         parameters = dict.fromkeys(
@@ -172,25 +176,24 @@ class RabbitMQContent(Content):
             ],
         }
 
-    def _export_parameter(self, row: Row) -> Row:
+    def _export_parameter(self, item: Item) -> Row:
         """Return a paused link with its original definition, and any other parameter unchanged."""
-        if not Item("parameters", row).is_link:
-            return row
-        resumed = self._pauses.as_resumed(LinkKey(row["component"], row["vhost"], row["name"]), row["value"])
-        return row if resumed is None else {**row, "value": resumed, "paused": True}
+        if not (item.is_link and isinstance(item.value, dict)):
+            return item.row
+        resumed = self._pauses.as_resumed(LinkKey.of(item), item.value)
+        return item.row if resumed is None else {**item.row, "value": resumed, "paused": True}
 
     def adapt_definitions(self, definitions: Definitions) -> Definitions:
-        release = self._api.get("overview", columns="rabbitmq_version").get("rabbitmq_version")
-        return for_rabbitmq(definitions, parse_release(str(release)))
+        return for_rabbitmq(definitions, parse_release(self._api.version()))
 
     @expect_rabbitmq_response()
     def unsupported(self, items: Iterable[Item]) -> Iterable[Omission]:
-        overview = self._api.get("overview", columns="rabbitmq_version,exchange_types")
-        release = parse_release(str(overview.get("rabbitmq_version")))
-        types = {row["name"] for row in overview["exchange_types"]}
-        # A node that has just started has no statistics, and RabbitMQ would encode its empty row as a list.
-        nodes = self._api.get("nodes", columns="name,applications")
-        running = {row["name"] for node in nodes for row in node.get("applications") or ()}
+        overview = self._api.get(responses.ExchangeTypes, "overview")
+        release = parse_release(overview.rabbitmq_version)
+        types = {exchange_type.name for exchange_type in overview.exchange_types}
+        running = {
+            name for node in self._api.get(list[responses.NodePlugins], "nodes") for name in node.versions
+        }
         # Without statistics the plugins are unknown, and the import reports what RabbitMQ rejects.
         plugins = running or set(PLUGINS.values())
         return [omission for item in items for omission in omissions(item, release, types, plugins)]
@@ -203,8 +206,9 @@ class RabbitMQContent(Content):
             (with_omitted_fields(item) for item in items if item not in present), IMPORT_ORDER
         )
         # A shovel declares the queues that it does not find, as classic queues, so it has to start last.
-        limits = [row for row in absent["parameters"] if row["component"] in (OPERATOR_POLICY, VHOST_LIMITS)]
-        links = [row for row in absent["parameters"] if row not in limits]
+        parameters = items_of(absent, "parameters")
+        limits = [item.row for item in parameters if item.component in (OPERATOR_POLICY, VHOST_LIMITS)]
+        links = [item.row for item in parameters if item.row not in limits]
         batches = [*{**absent, "parameters": limits}.items(), ("parameters", links)]
         return [omission for section, rows in batches for omission in self._create(section, rows)]
 
@@ -216,7 +220,7 @@ class RabbitMQContent(Content):
         if not rows:
             return
         try:
-            self._api.call("POST", "definitions", body={section: rows}, timeout=DEFINITIONS_TIMEOUT_S)
+            self._api.call(object, "POST", "definitions", body={section: rows}, timeout=DEFINITIONS_TIMEOUT_S)
         except RequestRejected as error:
             if len(rows) == 1:
                 yield Omission(Item(section, rows[0]), _CREDENTIALS.sub("", " ".join(str(error).split())))
@@ -226,7 +230,6 @@ class RabbitMQContent(Content):
 
     # -- Reading --
 
-    @expect_rabbitmq_response()
     def readable_queues(self, queues: Iterable[Queue]) -> list[Queue]:
         rows = {queue.key: queue for queue in queues}
         readable = []
@@ -307,7 +310,7 @@ class RabbitMQContent(Content):
             stream = self._open_stream(vhost, stream_name)
         except NotFound as error:
             # AMQP has the same error for a stream that has been deleted and for one whose node is down.
-            self._api.find_queue(vhost, stream_name, columns="name", disable_stats="true")
+            self._api.find_queue(responses.Resource, vhost, stream_name, **WITHOUT_STATS)
             raise ClusterUnavailable(str(error)) from error
         self._stream_names[queue] = stream_name
         return stream

@@ -10,8 +10,8 @@ from threading import local
 from typing import Final
 
 from brokers.adapters.amqp.client import AmqpClient
-from brokers.adapters.compat.rows import Row
-from brokers.adapters.rabbitmq.management import Management, expect_rabbitmq_response
+from brokers.adapters.rabbitmq import responses
+from brokers.adapters.rabbitmq.management import Management
 from brokers.domain.counts import UNKNOWN, Count
 from brokers.domain.errors import ClusterError, ClusterUnavailable, NotFound
 from brokers.domain.types import Queue, QueueKey
@@ -37,12 +37,14 @@ class _Batch:
             self.client = None
 
 
-def _with_totals(queue: Queue, row: Row) -> Queue:
-    messages, ready, unacked = (row.get(f"messages{suffix}") for suffix in ("", "_ready", "_unacknowledged"))
-    is_running = row.get("state") in ("running", "idle", "flow")
-    if not (is_running and all(isinstance(count, int) for count in (messages, ready, unacked))):
+def _with_totals(queue: Queue, row: responses.QueueTotals | None) -> Queue:
+    if row is None or row.state not in ("running", "idle", "flow"):
         return queue.without_counts()
-    return replace(queue, messages=messages, ready=ready, unacked=unacked)
+    if None in (row.messages, row.messages_ready, row.messages_unacknowledged):
+        return queue.without_counts()
+    return replace(
+        queue, messages=row.messages, ready=row.messages_ready, unacked=row.messages_unacknowledged
+    )
 
 
 class QueueCounts:
@@ -76,9 +78,7 @@ class QueueCounts:
         with suppress(NotFound):  # The API distinguishes a deleted queue from one whose node is down.
             if (counts := self._declare_passively(key)) is not None:
                 return counts[0]
-        with expect_rabbitmq_response():
-            ready = self._api.get("queues", *key).get("messages_ready")
-            return Count.estimated(None if ready is None else int(ready))
+        return Count.estimated(self._api.get(responses.QueueTotals, "queues", *key).messages_ready)
 
     def refresh(self, queue: Queue) -> Queue:
         """Return ``queue`` with live message counts in place of RabbitMQ's periodic statistics."""
@@ -105,7 +105,6 @@ class QueueCounts:
             return replace(queue, exact_counts="ready")
         return replace(queue, exact_counts="probably-empty" if was_empty else "none")
 
-    @expect_rabbitmq_response()
     def confirm(self, queues: Sequence[Queue]) -> dict[QueueKey, Queue]:
         """Return classic and quorum queues with their own totals, which are unknown if a queue does not answer."""
         if len(queues) == 1 and queues[0].type == "classic":
@@ -114,14 +113,13 @@ class QueueCounts:
                 return {single.key: single}
         # A listing reads each queue on the node of its leader.
         rows = {
-            (vhost, row["name"]): row
+            row.key: row
             for vhost in {queue.vhost for queue in queues}
-            for row in self._api.get("queues", vhost, **_TOTALS_QUERY)
+            for row in self._api.get(list[responses.QueueTotals], "queues", vhost, **_TOTALS_QUERY)
         }
         with self.batch():
             return {
-                queue.key: self._check_leader(_with_totals(queue, rows.get(queue.key, {})))
-                for queue in queues
+                queue.key: self._check_leader(_with_totals(queue, rows.get(queue.key))) for queue in queues
             }
 
     def _check_leader(self, queue: Queue) -> Queue:
@@ -135,10 +133,11 @@ class QueueCounts:
                 return queue.with_counts(ready, counts[1], queue.held_count.known_part)
         return queue.without_counts()
 
-    @expect_rabbitmq_response()
     def _read_totals(self, queue: Queue) -> Queue:
         try:
-            return _with_totals(queue, self._api.get("queues", *queue.key, **_TOTALS_QUERY))
+            return _with_totals(
+                queue, self._api.get(responses.QueueTotals, "queues", *queue.key, **_TOTALS_QUERY)
+            )
         except ClusterError as error:
             logger.debug("the totals of queue %r are unknown: %s", queue.key, error)
             return queue.without_counts()

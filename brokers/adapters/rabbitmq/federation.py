@@ -10,15 +10,14 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from brokers.adapters.interfaces.topology import ParameterKey, PolicyRow
-from brokers.adapters.rabbitmq.management import Management, expect_rabbitmq_response
-from brokers.adapters.rabbitmq.policies import parse_policies
+from brokers.adapters.rabbitmq import responses
+from brokers.adapters.rabbitmq.management import WITHOUT_STATS, Management
 from brokers.adapters.rabbitmq.policy_resolution import match_pattern
 from brokers.embedded.engine.core.metadata.parameters import UPSTREAM, UPSTREAM_SET
 from brokers.text.naming import queue_name
 from brokers.text.translatable import gettext as _
 
 
-@expect_rabbitmq_response()
 def exchanges_losing_backlog(
     api: Management, policies: Sequence[PolicyRow], parameters: Sequence[ParameterKey]
 ) -> list[str]:
@@ -28,14 +27,16 @@ def exchanges_losing_backlog(
     if not (policies or upstreams or has_set):
         return []
     federating = {
-        (policy.vhost, policy.name): policy
-        for policy in parse_policies(api.get("policies"), [])
+        (policy.vhost, policy.name): policy.to_row()
+        for policy in api.get(list[responses.Policy], "policies")
         if any(key.startswith(UPSTREAM) for key in policy.definition)
     }
     namesake_vhosts = {
-        row["vhost"]
-        for row in (api.get("parameters", UPSTREAM) if federating and upstreams else ())
-        if any(row["name"] == name and row["vhost"] != vhost for vhost, name in upstreams)
+        row.vhost
+        for row in (
+            api.get(list[responses.Resource], "parameters", UPSTREAM) if federating and upstreams else ()
+        )
+        if any(row.name == name and row.vhost != vhost for vhost, name in upstreams)
     }
     names = []
     # For other users, RabbitMQ silently omits the virtual hosts in which they have no permissions.
@@ -44,12 +45,14 @@ def exchanges_losing_backlog(
     for vhost in sorted({vhost for vhost, _name in federating}):
         is_restarted = has_set or vhost in namesake_vhosts
         changed = [policy for policy in policies if policy.vhost == vhost]
-        for row in api.get("exchanges", vhost, disable_stats="true") if is_restarted or changed else ():
-            current = federating.get((vhost, row.get("policy")))
+        if not (is_restarted or changed):
+            continue
+        for exchange in api.get(list[responses.Exchange], "exchanges", vhost, **WITHOUT_STATS):
+            current = None if exchange.policy is None else federating.get((vhost, exchange.policy))
             if current and (
-                is_restarted or any(_may_alter(policy, current, row["name"]) for policy in changed)
+                is_restarted or any(_may_alter(policy, current, exchange.name) for policy in changed)
             ):
-                names.append(queue_name(vhost, row["name"]))
+                names.append(queue_name(vhost, exchange.name))
     return names
 
 

@@ -6,16 +6,15 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
 from dataclasses import replace
-from typing import Any, Final, NamedTuple
+from functools import reduce
+from typing import Final, NamedTuple
 
-from brokers.adapters.compat.policies import policy_of
-from brokers.adapters.compat.rows import Row
 from brokers.adapters.interfaces.shovels import Component, LinkKey
+from brokers.adapters.rabbitmq import responses
 from brokers.adapters.rabbitmq.link_pauses import LinkPauses
-from brokers.adapters.rabbitmq.management import Management, expect_rabbitmq_response
+from brokers.adapters.rabbitmq.management import WITHOUT_STATS, Management, expect_rabbitmq_response
 from brokers.adapters.rabbitmq.redaction import redact_error
-from brokers.adapters.rabbitmq.rows import applications
-from brokers.domain.errors import ClusterError, NotFound
+from brokers.domain.errors import ClusterError
 from brokers.domain.health import (
     NOT_RUNNING,
     UNKNOWN,
@@ -37,15 +36,15 @@ CHECK_TIMEOUT_S: Final = 6.0
 NODE_TIMEOUT_S: Final = 2.0
 """The timeout for the response of one node. A missing response is not treated as a network partition."""
 
-Findings = dict[str, Any]
-"""The result of one health check: ``Health`` field values, and under ``incomplete`` why data is missing."""
+Definitions = Mapping[tuple[str, str], responses.Table]
+"""The values of shovels or of upstreams, by virtual host and name."""
 
 
 class _NodeView(NamedTuple):
     """The cluster as one node sees it."""
 
     node: str
-    rows: Sequence[Row]
+    rows: Sequence[responses.NodeState]
 
 
 class HealthChecks:
@@ -56,7 +55,7 @@ class HealthChecks:
         self._pauses = pauses
 
     def run(self) -> Health:
-        checks: dict[Check, Callable[[], Findings]] = {
+        checks: dict[Check, Callable[[], Health]] = {
             "shovels": self._check_shovels,
             "federation": self._check_federation,
             "partitions": self._check_partitions,
@@ -68,22 +67,22 @@ class HealthChecks:
         futures = {name: pool.submit(expect_rabbitmq_response()(check)) for name, check in checks.items()}
         wait(futures.values(), CHECK_TIMEOUT_S)
         pool.shutdown(wait=False)  # A late check ends when its request times out.
-        fields: Findings = {}
-        unreadable: dict[Check, str] = {}
+        results = []
         for name, future in futures.items():
             try:
-                fields |= future.result(0)
+                results.append(future.result(0))
             except TimeoutError:
-                unreadable[name] = _("RabbitMQ did not answer within %g seconds.") % CHECK_TIMEOUT_S
+                reason = _("RabbitMQ did not answer within %g seconds.") % CHECK_TIMEOUT_S
+                results.append(Health(unreadable={name: reason}))
             except ClusterError as error:
-                unreadable[name] = str(error)
-            if reason := fields.pop("incomplete", ""):
-                unreadable[name] = reason
-        return Health(**fields, unreadable=unreadable)
+                results.append(Health(unreadable={name: str(error)}))
+        return reduce(_combine, results)
 
-    def _check_shovels(self) -> Findings:
-        statuses, definitions, incomplete = self._read_plugin("rabbitmq_shovel", "shovels", "shovel")
-        defined = {(row["vhost"], row["name"]): row["value"] for row in definitions}
+    def _check_shovels(self) -> Health:
+        statuses = self._api.get_optional(list[responses.Shovel], "shovels")
+        defined, incomplete = self._read_definitions(
+            "rabbitmq_shovel", "shovel", has_statuses=statuses is not None
+        )
         shovels = _reported_shovels(statuses or (), defined)
         missing = defined.keys() - {(shovel.vhost, shovel.name) for shovel in shovels}
         hidden = {vhost for vhost, _name in missing}
@@ -95,16 +94,19 @@ class HealthChecks:
                     "Grant the console's user permissions there."
                 ) % ", ".join(sorted(hidden))
         for vhost, name in missing:
-            row = {"vhost": vhost, "name": name, "state": UNKNOWN if vhost in hidden else NOT_RUNNING}
+            row = responses.Shovel(vhost=vhost, name=name, state=UNKNOWN if vhost in hidden else NOT_RUNNING)
             shovels.append(_shovel(row, defined[vhost, name]))
         paused = self._find_paused("shovel", defined)
-        return {"shovels": sort_links(_with_pauses(shovels, paused)), "incomplete": incomplete}
-
-    def _check_federation(self) -> Findings:
-        statuses, definitions, incomplete = self._read_plugin(
-            "rabbitmq_federation", "federation-links", "federation-upstream"
+        return Health(
+            shovels=sort_links(_with_pauses(shovels, paused)),
+            unreadable={"shovels": incomplete} if incomplete else {},
         )
-        values = {(row["vhost"], row["name"]): row["value"] for row in definitions}
+
+    def _check_federation(self) -> Health:
+        statuses = self._api.get_optional(list[responses.FederationLink], "federation-links")
+        values, incomplete = self._read_definitions(
+            "rabbitmq_federation", "federation-upstream", has_statuses=statuses is not None
+        )
         paused = self._find_paused("federation-upstream", values)
         links = sort_links(_with_pauses(map(_federation_link, statuses or ()), paused))
         counts = Counter((link.vhost, link.name) for link in links)
@@ -118,61 +120,57 @@ class HealthChecks:
             for key, value in sorted(values.items())
         )
         if statuses is not None and not incomplete:
-            policies = map(policy_of, self._get_optional("policies") or ())
+            policies = [
+                policy.to_row() for policy in self._api.get_optional(list[responses.Policy], "policies") or ()
+            ]
             links = sort_links((*links, *find_missing_upstreams(policies, values)))
-        return {"federation_links": links, "upstreams": upstreams, "incomplete": incomplete}
+        return Health(
+            federation_links=links,
+            upstreams=upstreams,
+            unreadable={"federation": incomplete} if incomplete else {},
+        )
 
-    def _find_paused(
-        self, component: Component, values: Mapping[tuple[str, str], Row]
-    ) -> set[tuple[str, str]]:
+    def _find_paused(self, component: Component, values: Definitions) -> set[tuple[str, str]]:
         return {
             key for key, value in values.items() if self._pauses.is_paused(LinkKey(component, *key), value)
         }
 
-    def _read_plugin(self, plugin: str, path: str, component: str) -> tuple[list[Row] | None, list[Row], str]:
-        """Return a plugin's status rows, its runtime parameters, and the reason if they are incomplete.
+    def _read_definitions(
+        self, plugin: str, component: Component, *, has_statuses: bool
+    ) -> tuple[Definitions, str]:
+        """Return a plugin's runtime parameters, and the reason if they or their statuses are incomplete.
 
-        The status rows are None if the plugin's management extension is not enabled.
+        ``has_statuses`` is False if the plugin's management extension is not enabled.
         """
-        statuses = self._get_optional(path)
         if "administrator" not in self._api.user_tags():
             # RabbitMQ silently omits static shovels, and virtual hosts in which the user has no permissions.
-            if statuses is None and not self._may_be_running(plugin):
-                return None, [], ""
-            return (
-                statuses,
-                [],
-                _("The list may be incomplete. Give the console's user the administrator tag."),
-            )
-        definitions = self._get_optional("parameters", component) or []
-        if statuses is None and definitions:
-            return None, definitions, _("Enable the plugin %s_management on all nodes.") % plugin
-        return statuses, definitions, ""
-
-    def _get_optional(self, *path: str) -> list[Row] | None:
-        try:
-            return list(self._api.get(*path))
-        except NotFound:
-            return None
+            if not has_statuses and not self._may_be_running(plugin):
+                return {}, ""
+            return {}, _("The list may be incomplete. Give the console's user the administrator tag.")
+        parameters = self._api.get_optional(list[responses.Parameter], "parameters", component) or []
+        definitions = {(parameter.vhost, parameter.name): parameter.value for parameter in parameters}
+        if definitions and not has_statuses:
+            return definitions, _("Enable the plugin %s_management on all nodes.") % plugin
+        return definitions, ""
 
     def _may_be_running(self, plugin: str) -> bool:
-        nodes = self._api.get("nodes", columns="running,applications.name,applications.version")
-        running = [applications(row) for row in nodes if row["running"]]
-        return any(plugin in names or not names for names in running)
+        nodes = self._api.get(list[responses.NodePlugins], "nodes")
+        return any(plugin in node.versions or not node.applications for node in nodes if node.running)
 
     def _without_permissions(self, vhosts: set[str]) -> set[str]:
         """Return the ``vhosts`` in which the console's user is known to have no permissions."""
-        permissions = self._get_optional("users", self._api.get("whoami")["name"], "permissions")
+        user = self._api.get(responses.Tagged, "whoami")
+        permissions = self._api.get_optional(list[responses.InVHost], "users", user.name, "permissions")
         if permissions is None:  # The user is defined in another backend, such as LDAP.
             return set()
-        return vhosts - {row["vhost"] for row in permissions}
+        return vhosts - {row.vhost for row in permissions}
 
-    def _check_partitions(self) -> Findings:
+    def _check_partitions(self) -> Health:
         partitions = self._read_partitions()
         if partitions:
             # Two answers also disagree if a node started or stopped between them.
             partitions = self._read_partitions()
-        return {"partitions": partitions}
+        return Health(partitions=partitions)
 
     def _read_partitions(self) -> tuple[Partition, ...]:
         apis = self._api.per_url()
@@ -183,44 +181,51 @@ class HealthChecks:
             raise next(answer for answer in answers if isinstance(answer, ClusterError))
         return _partitions(views)
 
-    def _check_vhosts(self) -> Findings:
+    def _check_vhosts(self) -> Health:
         stopped = []
-        for row in self._api.get("vhosts", disable_stats="true"):
+        for row in self._api.get(list[responses.VHost], "vhosts", **WITHOUT_STATS):
             # The state "nodedown" is ignored here, because the node has its own alert.
             nodes = [
-                node
-                for node, state in (row.get("cluster_state") or {}).items()
-                if state not in ("running", "nodedown")
+                node for node, state in row.cluster_state.items() if state not in ("running", "nodedown")
             ]
             if nodes:
-                stopped.append(StoppedVhost(row["name"], tuple(sorted(nodes))))
-        return {"stopped_vhosts": tuple(stopped)}
+                stopped.append(StoppedVhost(row.name, tuple(sorted(nodes))))
+        return Health(stopped_vhosts=tuple(stopped))
 
-    def _check_statistics(self) -> Findings:
-        nodes = self._api.get("nodes", columns="name,running,mem_alarm")
-        silent = sorted(row["name"] for row in nodes if row["running"] and "mem_alarm" not in row)
+    def _check_statistics(self) -> Health:
+        nodes = self._api.get(list[responses.NodeState], "nodes")
+        silent = sorted(row.name for row in nodes if row.running and row.mem_alarm is None)
         if not silent:
-            return {}
+            return Health()
         reason = _(
             "These nodes report no statistics, so resource alarms and queue lengths are unknown: %s. Check "
             "management_agent.disable_metrics_collector and management.disable_stats in rabbitmq.conf."
         )
-        return {"incomplete": reason % ", ".join(silent)}
+        return Health(unreadable={"statistics": reason % ", ".join(silent)})
 
-    def _check_feature_flags(self) -> Findings:
-        flags = self._api.get("feature-flags", columns="name,state,stability")
-        names = (
-            row["name"] for row in flags if row["state"] == "disabled" and row["stability"] != "experimental"
-        )
-        return {"disabled_feature_flags": tuple(sorted(names))}
+    def _check_feature_flags(self) -> Health:
+        flags = self._api.get(list[responses.FeatureFlag], "feature-flags")
+        names = (row.name for row in flags if row.state == "disabled" and row.stability != "experimental")
+        return Health(disabled_feature_flags=tuple(sorted(names)))
+
+
+def _combine(first: Health, second: Health) -> Health:
+    return Health(
+        shovels=first.shovels + second.shovels,
+        federation_links=first.federation_links + second.federation_links,
+        upstreams=first.upstreams + second.upstreams,
+        partitions=first.partitions + second.partitions,
+        stopped_vhosts=first.stopped_vhosts + second.stopped_vhosts,
+        disabled_feature_flags=first.disabled_feature_flags + second.disabled_feature_flags,
+        unreadable={**first.unreadable, **second.unreadable},
+    )
 
 
 def _read_view(api: Management) -> _NodeView | ClusterError:
-    def get(path: str, columns: str) -> Any:
-        return api.call("GET", path, query={"columns": columns}, timeout=NODE_TIMEOUT_S)
-
     try:
-        return _NodeView(get("overview", "node")["node"], get("nodes", "name,running,partitions"))
+        overview = api.call(responses.RespondingNode, "GET", "overview", timeout=NODE_TIMEOUT_S)
+        nodes = api.call(list[responses.NodeState], "GET", "nodes", timeout=NODE_TIMEOUT_S)
+        return _NodeView(overview.node, nodes)
     except ClusterError as error:
         return error
 
@@ -230,13 +235,13 @@ def _partitions(views: Sequence[_NodeView]) -> tuple[Partition, ...]:
 
     Mnesia reports them; with Khepri, they show as nodes disagreeing on who is running.
     """
-    running = {row["name"] for view in views for row in view.rows if row["running"]}
+    running = {row.name for view in views for row in view.rows if row.running}
     unreachable: dict[str, set[str]] = defaultdict(set)
     for view in views:
         for row in view.rows:
-            unreachable[row["name"]].update(row.get("partitions") or ())
-            if not row["running"] and row["name"] in running and row["name"] != view.node:
-                unreachable[view.node].add(row["name"])
+            unreachable[row.name].update(row.partitions)
+            if not row.running and row.name in running and row.name != view.node:
+                unreachable[view.node].add(row.name)
     return tuple(
         Partition(node, tuple(sorted(peers))) for node, peers in sorted(unreachable.items()) if peers
     )
@@ -252,44 +257,51 @@ def _with_pauses(links: Iterable[Link], paused: Container[tuple[str, str]]) -> l
     ]
 
 
-def _reported_shovels(statuses: Iterable[Row], defined: Mapping[tuple[str, str], Row]) -> list[Link]:
-    shovels = [_shovel(row, defined.get((row.get("vhost", ""), row["name"]), {})) for row in statuses]
+def _reported_shovels(statuses: Iterable[responses.Shovel], defined: Definitions) -> list[Link]:
+    shovels = [_shovel(row, defined.get((row.vhost, row.name), {})) for row in statuses]
     # A dynamic shovel runs on one node. The node on which it ran before can still report its last failure.
     working = {(shovel.vhost, shovel.name) for shovel in shovels if shovel.vhost and not shovel.is_down}
     return [shovel for shovel in shovels if not shovel.is_down or (shovel.vhost, shovel.name) not in working]
 
 
-def _shovel(status: Row, definition: Row) -> Link:
-    """Parse a row of ``/api/shovels``. It contains the endpoints only while the shovel is running."""
-    fields = {**{key.replace("-", "_"): value for key, value in definition.items()}, **status}
-
-    def endpoint(side: str) -> Endpoint:
-        kind = next((kind for kind in ("queue", "exchange", "address") if fields.get(f"{side}_{kind}")), "")
-        return Endpoint(redact_uris(fields.get(f"{side}_uri")), str(fields.get(f"{side}_{kind}", "")), kind)
-
+def _shovel(status: responses.Shovel, definition: responses.Table) -> Link:
+    defined = responses.ShovelEnds.from_definition(definition)
     # The management API of an embedded cluster reports a pause as the reason.
-    state = "paused" if status.get("reason") == "paused" else status["state"]
+    state = "paused" if status.reason == "paused" else status.state
     return Link(
-        vhost=status.get("vhost", ""),
-        name=status["name"],
-        type=status.get("type", "dynamic"),
-        state=status.get("blocked_status", state) if state in ("running", "flow") else state,
-        node=status.get("node", ""),
-        source=endpoint("src"),
-        destination=endpoint("dest"),
-        error=redact_error(status.get("reason")),
+        vhost=status.vhost,
+        name=status.name,
+        type=status.type,
+        state=(status.blocked_status or state) if state in ("running", "flow") else state,
+        node=status.node,
+        source=_shovel_endpoint(status.source, defined.source),
+        destination=_shovel_endpoint(status.destination, defined.destination),
+        error=redact_error(status.reason),
     )
 
 
-def _federation_link(row: Row) -> Link:
-    kind = row["type"]
+def _shovel_endpoint(reported: responses.ShovelEnd, defined: responses.ShovelEnd) -> Endpoint:
+    uri = redact_uris(reported.uri or defined.uri)
+    if queue := reported.queue or defined.queue:
+        return Endpoint(uri, queue, "queue")
+    if exchange := reported.exchange or defined.exchange:
+        return Endpoint(uri, exchange, "exchange")
+    if address := reported.address or defined.address:
+        return Endpoint(uri, address, "address")
+    return Endpoint(uri, "", "")
+
+
+def _federation_link(row: responses.FederationLink) -> Link:
+    is_queue = row.type == "queue"
     return Link(
-        vhost=row["vhost"],
-        name=row["upstream"],
-        type=kind,
-        state="paused" if row.get("error") == "paused" else row["status"],
-        node=row["node"],
-        source=Endpoint(redact_uris(row.get("uri")), row.get(f"upstream_{kind}", ""), kind),
-        destination=Endpoint(resource=row.get(kind, ""), kind=kind),
-        error=redact_error(row.get("error")),
+        vhost=row.vhost,
+        name=row.upstream,
+        type=row.type,
+        state="paused" if row.error == "paused" else row.status,
+        node=row.node,
+        source=Endpoint(
+            redact_uris(row.uri), row.upstream_queue if is_queue else row.upstream_exchange, row.type
+        ),
+        destination=Endpoint(resource=row.queue if is_queue else row.exchange, kind=row.type),
+        error=redact_error(row.error),
     )

@@ -4,16 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
-from typing import Any, Final
+from typing import Final
 
-from brokers.adapters.compat.rows import as_table
 from brokers.adapters.interfaces import shovels
 from brokers.adapters.interfaces.histories import HISTORY_STREAM_PREFIX as HISTORY_STREAM_PREFIX
 from brokers.adapters.interfaces.histories import Histories, HistoryLimits, HistorySources
 from brokers.adapters.interfaces.topology import ResourceKind
-from brokers.adapters.rabbitmq.management import Management, expect_rabbitmq_response
+from brokers.adapters.rabbitmq import responses
+from brokers.adapters.rabbitmq.decoding import select_columns
+from brokers.adapters.rabbitmq.management import WITHOUT_STATS, Management
 from brokers.adapters.rabbitmq.model import build_vhost_model, unpredictable_exchange_type
-from brokers.adapters.rabbitmq.topology import WITHOUT_STATS, RabbitMQTopology
+from brokers.adapters.rabbitmq.topology import RabbitMQTopology
 from brokers.domain.errors import NotFound, RequestRejected
 from brokers.domain.types import Queue, QueueKey
 from brokers.text.translatable import gettext as _
@@ -39,28 +40,26 @@ class RabbitMQHistories(Histories):
         self._api = management
         self._topology = RabbitMQTopology(management)
 
-    @expect_rabbitmq_response()
     def limits_by_queue(self) -> Mapping[QueueKey, HistoryLimits]:
         return {
-            (row["vhost"], row["name"].removeprefix(HISTORY_STREAM_PREFIX)): _parse_limits(
-                as_table(row.get("arguments"))
-            )
+            (row.vhost, row.name.removeprefix(HISTORY_STREAM_PREFIX)): _parse_limits(row.arguments)
             for row in self._streams()
         }
 
-    def _streams(self) -> Iterator[Mapping[str, Any]]:
+    def _streams(self) -> Iterator[responses.DeclaredQueue]:
         query = {
             "name": f"^{HISTORY_STREAM_PREFIX}",
             "use_regex": "true",
             "page_size": PAGE_SIZE,
-            "columns": "vhost,name,type,arguments",
+            **select_columns(responses.DeclaredQueue),
             **WITHOUT_STATS,
         }
         page = pages = 1
         while page <= pages:
-            response = self._api.get("queues", page=page, **query)
-            yield from (row for row in response["items"] if row.get("type") == "stream")
-            page, pages = page + 1, response["page_count"]
+            response = self._api.get(responses.QueuePage, "queues", page=page, **query)
+            yield from (row for row in response.items if row.type == "stream")
+            page += 1
+            pages = response.page_count
 
     def stream_name(self, queue: QueueKey) -> str:
         name = HISTORY_STREAM_PREFIX + queue[1]
@@ -73,18 +72,17 @@ class RabbitMQHistories(Histories):
 
     def source_stream(self, queue: QueueKey) -> str:
         """Return the name of the stream that stores a queue's messages: the queue itself, or its history stream."""
-        with expect_rabbitmq_response():
-            row = self._api.find_queue(*queue, columns="name,type", **WITHOUT_STATS)
-            return queue[1] if row["type"] == "stream" else self.stream_name(queue)
+        row = self._api.find_queue(responses.DeclaredQueue, *queue, **WITHOUT_STATS)
+        return queue[1] if row.type == "stream" else self.stream_name(queue)
 
-    @expect_rabbitmq_response()
     def sources(self, queue: QueueKey) -> HistorySources:
         vhost, name = queue
         all_bindings = self._topology.bindings(vhost, destination=(ResourceKind.QUEUE, name)).rows
         # A move's exchange must be deleted with the queue, and messages moved by a type change are already
         # recorded.
         bindings = [binding for binding in all_bindings if not binding.source.startswith(shovels.MOVE_PREFIX)]
-        exchanges = build_vhost_model(vhost, exchanges=self._api.get("exchanges", vhost) if bindings else ())
+        declared = self._api.get(list[responses.DeclaredExchange], "exchanges", vhost) if bindings else []
+        exchanges = build_vhost_model(vhost, exchanges=declared)
         # An exchange that picks one of its queues would divert messages from the queue to the history.
         excluded = [binding for binding in bindings if unpredictable_exchange_type(exchanges, binding.source)]
         return HistorySources([binding for binding in bindings if binding not in excluded], excluded)
@@ -129,12 +127,12 @@ class RabbitMQHistories(Histories):
     def _is_down(self, queue: QueueKey) -> bool:
         """Return whether the queue's node is down. With Mnesia, RabbitMQ then omits the queue's bindings."""
         try:
-            return self._api.find_queue(*queue, columns="name,state", **WITHOUT_STATS).get("state") == "down"
+            return self._api.find_queue(responses.DeclaredQueue, *queue, **WITHOUT_STATS).state == "down"
         except NotFound:
             return False
 
 
-def _parse_limits(arguments: Mapping[str, Any]) -> HistoryLimits:
+def _parse_limits(arguments: responses.Table) -> HistoryLimits:
     size, age = arguments.get("x-max-length-bytes"), str(arguments.get("x-max-age", ""))
     seconds = age.removesuffix("s")
     return HistoryLimits(size if isinstance(size, int) else 0, int(seconds) if seconds.isdecimal() else 0)

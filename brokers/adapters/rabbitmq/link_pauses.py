@@ -17,8 +17,8 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 from urllib.parse import quote, unquote
 
-from brokers.adapters.compat.rows import Row
 from brokers.adapters.interfaces.shovels import LinkKey
+from brokers.domain.definition_items import Row
 from brokers.domain.errors import RequestRejected
 from brokers.embedded.engine.core.links.uri import list_uris, map_uris
 from brokers.text.translatable import gettext as _

@@ -7,14 +7,17 @@ limited in time and size, and a response that is not RabbitMQ's is never shown t
 from __future__ import annotations
 
 import json
-import re
 from base64 import b64encode
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from copy import copy
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 from urllib.parse import quote, urlencode, urlsplit
 
+import msgspec
+
+from brokers.adapters.rabbitmq import responses
+from brokers.adapters.rabbitmq.decoding import Mismatch, decode, prune_json, sanitize_json, select_columns
 from brokers.domain.errors import ClusterUnavailable, NotFound, OutcomeUnknown, RequestRejected
 from brokers.system.network import safe_http
 from brokers.text.translatable import gettext as _
@@ -23,9 +26,6 @@ from brokers.text.translatable import join_texts
 REQUEST_TIMEOUT_S: Final = 10.0
 """The timeout for one management API request. A node with 10,000 queues responds in about one second."""
 MAX_RESPONSE_BYTES: Final = 64 * 1024 * 1024
-MAX_JSON_DEPTH: Final = 64
-"""RabbitMQ lets a policymaker store values that are too deep for Python's recursion limit."""
-_JSON_TOKEN: Final = re.compile(rb'"[^"\\]*+(?:\\.[^"\\]*+)*+"?|[][{}]', re.DOTALL)
 LOGIN_FAILED: Final = "Login failed"
 """The error text for wrong credentials.
 
@@ -33,9 +33,15 @@ It distinguishes them from a missing permission, which is also status 401.
 """
 DOT_SEGMENTS: Final = frozenset({".", ".."})
 """Names that the management API cannot address: RabbitMQ treats them as relative path segments even if quoted."""
+WITHOUT_STATS: Final = {"disable_stats": "true"}
+"""Query parameters that omit statistics, which makes listing thousands of objects cheap for RabbitMQ."""
 _IDEMPOTENT_METHODS: Final = ("GET", "PUT", "DELETE")
+_PRUNED_RESOURCES: Final = ("definitions", "parameters", "global-parameters", "exchanges")
+"""The resources whose values are processed recursively. Others are polled often, and pruned only if needed."""
 
 Request = Callable[..., safe_http.Response]
+T = TypeVar("T")
+QueueResponse = TypeVar("QueueResponse", bound=responses.Resource)
 
 
 class HandlerCrashed(OutcomeUnknown):
@@ -47,7 +53,8 @@ class Management:
 
     ``urls`` are nodes of one cluster (https://host:15671). All methods raise ``ClusterError``:
     ``RequestRejected`` with RabbitMQ's reason, ``NotFound``, ``ClusterUnavailable``, and ``OutcomeUnknown``
-    if a non-idempotent request gets no response.
+    if a non-idempotent request gets no response. A response that does not match its type raises
+    ``ClusterUnavailable``.
     """
 
     def __init__(
@@ -68,34 +75,36 @@ class Management:
             clients.append(client)
         return clients
 
-    def get(self, *path: str, **query: object) -> Any:
-        """Return the JSON at ``path``, as in ``get("queues", vhost, name)``. Each segment is quoted."""
-        return self.call("GET", *path, query=query)
+    def get(self, kind: type[T], *path: str, **query: object) -> T:
+        """Return the resource at ``path``, as in ``get(responses.Queue, "queues", vhost, name)``."""
+        return self.call(kind, "GET", *path, query=query)
 
-    def find_queue(self, vhost: str, name: str, **query: object) -> dict[str, Any]:
-        """Return a queue's row, even if its node is down. ``query`` must not exclude the column ``name``.
+    def get_optional(self, kind: type[T], *path: str) -> T | None:
+        """Return the resource at ``path``, or None if it, or the plugin that serves it, does not exist."""
+        try:
+            return self.get(kind, *path)
+        except NotFound:
+            return None
 
-        Raises ``NotFound`` only if the queue has been deleted.
-        """
-        with expect_rabbitmq_response():
-            try:
-                return dict(self.get("queues", vhost, name, **query))
-            except NotFound:
-                # With Mnesia, a classic queue whose node is down appears only in the listing.
-                for row in self.get("queues", vhost, **query):
-                    if row["name"] == name:
-                        return dict(row)
-                raise
+    def find_queue(self, kind: type[QueueResponse], vhost: str, name: str, **query: object) -> QueueResponse:
+        """Return a queue, even if its node is down. Raises ``NotFound`` only if the queue has been deleted."""
+        try:
+            return self.get(kind, "queues", vhost, name, **query)
+        except NotFound:
+            # With Mnesia, a classic queue whose node is down appears only in the listing.
+            listing: type[list[QueueResponse]] = list[kind]  # type: ignore[valid-type]  # known only at run time
+            for queue in self.get(listing, "queues", vhost, **query):
+                if queue.name == name:
+                    return queue
+            raise
 
     def version(self) -> str:
         """Return the version of the node that responds, such as ``4.2.5``, or "" if it reports none."""
-        with expect_rabbitmq_response():
-            return str(self.get("overview", columns="rabbitmq_version").get("rabbitmq_version", ""))
+        return self.get(responses.OptionalVersion, "overview").rabbitmq_version
 
     def user_tags(self) -> frozenset[str]:
-        """Return the tags of the console's user. Older releases report them as one string."""
-        tags = self.get("whoami")["tags"]
-        return frozenset(tags.split(",") if isinstance(tags, str) else tags)
+        """Return the tags of the console's user."""
+        return frozenset(self.get(responses.Tagged, "whoami").tags)
 
     def put(self, *path: str, body: Mapping[str, Any]) -> bool:
         """Create or update the resource at ``path``, and return whether it is new."""
@@ -105,28 +114,35 @@ class Management:
         """Delete the resource at ``path``."""
         self._send("DELETE", path, query, None, headers)
 
-    def post(self, *path: str, body: Mapping[str, Any]) -> Any:
+    def post(self, *path: str, body: Mapping[str, Any]) -> None:
         """Send a POST request, which is not retried if the response is lost."""
-        return self.call("POST", *path, body=body)
+        self.call(object, "POST", *path, body=body)
 
     def call(
         self,
+        kind: type[T],
         method: str,
         *path: str,
         query: Mapping[str, object] | None = None,
         body: Mapping[str, Any] | None = None,
         timeout: float | None = None,
-    ) -> Any:
-        """Return the response's JSON, or None if it is empty. ``timeout`` is in seconds."""
-        response = self._send(method, path, query or {}, body, timeout=timeout)
-        if not response.body:
-            return None
+    ) -> T:
+        """Send a request, and decode its response as ``kind``. Each segment of ``path`` is quoted.
+
+        ``kind`` is a struct of ``responses``, a list of one, or ``object`` if the response is not used.
+        ``timeout`` is in seconds.
+        """
+        response = self._send(method, path, {**select_columns(kind), **(query or {})}, body, timeout=timeout)
         try:
-            # Other responses are polled often and are not processed recursively, so they are pruned only if needed.
-            if path[0] not in ("definitions", "parameters", "global-parameters", "exchanges"):
-                with suppress(RecursionError):
-                    return json.loads(response.body)
-            return json.loads(_prune_json(response.body))
+            return _decode_response(response.body or b"null", kind, path[0])
+        except Mismatch as error:
+            if not error.field:
+                raise not_rabbitmq_error() from error
+            text = _(
+                "the response to /api/%(resource)s has no valid field %(field)s; check that the URL is that of "
+                "RabbitMQ's management API, and that the console supports this release"
+            )
+            raise ClusterUnavailable(text % {"resource": path[0], "field": repr(error.field)}) from error
         except (ValueError, RecursionError) as error:
             raise not_rabbitmq_error() from error
 
@@ -192,9 +208,21 @@ class Management:
         raise ClusterUnavailable(join_texts("; ", errors))
 
 
+def _decode_response(body: bytes, kind: type[T], resource: str) -> T:
+    try:
+        return decode(prune_json(body) if resource in _PRUNED_RESOURCES else body, kind)
+    except (msgspec.DecodeError, UnicodeError, RecursionError):
+        if resource == "definitions":  # A backup or a migration must not copy an altered name.
+            raise
+        return decode(sanitize_json(body), kind)
+
+
 @contextmanager
 def expect_rabbitmq_response() -> Iterator[None]:
-    """Convert errors from parsing an untrusted response into a "not RabbitMQ" error."""
+    """Convert errors from interpreting values that no struct describes into a "not RabbitMQ" error.
+
+    These are arguments, policy definitions, exported definitions and message bodies.
+    """
     try:
         yield
     except (AttributeError, KeyError, TypeError, ValueError) as error:
@@ -204,22 +232,6 @@ def expect_rabbitmq_response() -> Iterator[None]:
 def not_rabbitmq_error() -> ClusterUnavailable:
     """Return the error for a response that is not RabbitMQ's. It quotes nothing from the response."""
     return ClusterUnavailable(_("the server at this URL is not RabbitMQ's management API"))
-
-
-def _prune_json(text: bytes) -> bytes:
-    """Replace the arrays and objects below ``MAX_JSON_DEPTH`` with null."""
-    pruned, depth, kept_from = bytearray(), 0, 0
-    for token in _JSON_TOKEN.finditer(text):
-        if token[0] in b"[{":
-            depth += 1
-            if depth == MAX_JSON_DEPTH + 1:
-                pruned += text[kept_from : token.start()] + b"null"
-                kept_from = len(text)
-        elif token[0] in b"]}":
-            depth -= 1
-            if depth == MAX_JSON_DEPTH:
-                kept_from = token.end()
-    return bytes(pruned) + text[kept_from:]
 
 
 def _check_response(response: safe_http.Response) -> safe_http.Response:

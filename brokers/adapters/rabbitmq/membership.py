@@ -11,40 +11,42 @@ based on that row can silently lose a replica. Two sources are current:
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, Final
 
-from brokers.adapters.compat.rows import Row
+from msgspec import UNSET
+from msgspec.structs import replace
 
-_MEMBERSHIP_FIELDS: Final = ("node", "leader", "members", "online", "state")
-MEMBERSHIP_QUERY: Final = {
-    "disable_stats": "true",
-    "columns": ",".join(("vhost", "name", *_MEMBERSHIP_FIELDS)),
-}
+from brokers.adapters.rabbitmq import responses
 
 
-def with_current_members(rows: Sequence[Row], listing: Sequence[Row]) -> list[dict[str, Any]]:
+def with_current_members(
+    rows: Sequence[responses.Queue], listing: Sequence[responses.QueueMembers]
+) -> list[responses.Queue]:
     """Update the replica members in queue ``rows`` from ``listing``, a current queue list without statistics."""
-    current = {
-        (row["vhost"], row["name"]): {name: row[name] for name in _MEMBERSHIP_FIELDS if name in row}
-        for row in listing
-        if row.get("members")
-    }
-    return [{**row, **current.get((row["vhost"], row["name"]), {})} for row in rows]
+    current = {queue.key: queue for queue in listing if queue.members}
+    return [_with_members(row, current[row.key]) if row.key in current else row for row in rows]
 
 
-def with_raft_status(row: Row, status: Sequence[Row]) -> Row:
+def _with_members(row: responses.Queue, current: responses.QueueMembers) -> responses.Queue:
+    return replace(
+        row,
+        state=current.state or row.state,
+        node=current.node or row.node,
+        leader=row.leader if current.leader is UNSET else current.leader,
+        members=current.members,
+        online=row.online if current.online is None else current.online,
+    )
+
+
+def with_raft_status(row: responses.Queue, status: Sequence[responses.RaftMember]) -> responses.Queue:
     """Update the ``row`` of a quorum queue from the Raft ``status`` of its members."""
-    # RabbitMQ reports an empty string as the term of a member that does not answer.
-    online = [member for member in status if isinstance(member.get("Term"), int)]
+    online = [member for member in status if member.term is not None]
     # A deposed leader still calls itself leader until it learns of the newer term.
-    term = max((member["Term"] for member in online), default=0)
-    leaders = [
-        member["Node Name"] for member in online if (member["Raft State"], member["Term"]) == ("leader", term)
-    ]
-    return {
-        **row,
-        "members": [member["Node Name"] for member in status],
-        "online": [member["Node Name"] for member in online],
-        "leader": leaders[0] if leaders else None,
-        "state": "running" if leaders else "down",
-    }
+    term = max((member.term or 0 for member in online), default=0)
+    leaders = [member.node for member in online if member.state == "leader" and member.term == term]
+    return replace(
+        row,
+        members=tuple(member.node for member in status),
+        online=tuple(member.node for member in online),
+        leader=leaders[0] if leaders else None,
+        state="running" if leaders else "down",
+    )

@@ -10,10 +10,9 @@ from __future__ import annotations
 import base64
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
-from typing import Any, ClassVar, Final
+from typing import ClassVar, Final
 
 from brokers.adapters.amqp.amqp10 import UnconvertibleMessage, describe_unconvertible
-from brokers.adapters.compat.rows import Row, as_table
 from brokers.adapters.interfaces.messages import (
     DEFAULT_PREVIEW_BYTES,
     DelayedSummary,
@@ -22,8 +21,13 @@ from brokers.adapters.interfaces.messages import (
     Messages,
     PublishResult,
 )
+from brokers.adapters.rabbitmq import responses
 from brokers.adapters.rabbitmq.browse import check_browsable
-from brokers.adapters.rabbitmq.management import HandlerCrashed, Management, expect_rabbitmq_response
+from brokers.adapters.rabbitmq.management import (
+    HandlerCrashed,
+    Management,
+    expect_rabbitmq_response,
+)
 from brokers.adapters.rabbitmq.topology import RabbitMQTopology
 from brokers.domain.content import SourceKey
 from brokers.domain.counts import Count
@@ -62,7 +66,7 @@ class RabbitMQMessages(Messages):
         if first >= MAX_PEEK_DEPTH:
             raise RequestRejected(_peek_depth_error())
         rows = self._get_and_requeue(queue, min(first + count, MAX_PEEK_DEPTH), truncate=max_bytes)
-        remaining = int(rows[-1]["message_count"]) if rows else 0
+        remaining = rows[-1].message_count if rows else 0
         messages = [_parse_message(position, row) for position, row in enumerate(rows)][first:]
         next_position = len(rows) if remaining and len(rows) < MAX_PEEK_DEPTH else None
         return MessagePage(messages, next_position, len(rows) + remaining)
@@ -77,17 +81,16 @@ class RabbitMQMessages(Messages):
                 % {"name": repr(queue[1]), "number": position}
             )
         with expect_rabbitmq_response():
-            payload = base64.b64decode(rows[position]["payload"])
+            payload = base64.b64decode(rows[position].payload)
         yield payload
 
-    @expect_rabbitmq_response()
-    def _get_and_requeue(self, queue: SourceKey, count: int, **limits: int) -> list[Row]:
+    def _get_and_requeue(self, queue: SourceKey, count: int, **limits: int) -> list[responses.Message]:
         """Fetch messages from the head of the queue, and requeue them immediately."""
         if len(queue) > 2:
             raise RequestRejected(_delayed_unreadable_reason())
-        row = self._api.get("queues", *queue)
+        row = self._api.get(responses.BrowsedQueue, "queues", *queue)
         check_browsable(self._api, row, "get")
-        size = count * (row.get("message_bytes") or 0) // max(1, row.get("messages") or 0)
+        size = count * (row.message_bytes or 0) // max(1, row.messages or 0)
         if count > 1 and size > MAX_FULL_BODY_BYTES and not limits:
             raise RequestRejected(
                 _(
@@ -98,19 +101,19 @@ class RabbitMQMessages(Messages):
             )
         body = {"count": count, "ackmode": "ack_requeue_true", "encoding": "base64", **limits}
         try:
-            rows: list[Row] = self._api.post("queues", *queue, "get", body=body)
+            return self._api.call(list[responses.Message], "POST", "queues", *queue, "get", body=body)
         except HandlerCrashed as error:
             raise UnconvertibleMessage(describe_unconvertible(queue[1])) from error
-        return rows
 
-    @expect_rabbitmq_response()
     def delayed_summary(self, exchange: QueueKey) -> DelayedSummary:
         # The plugin stores a message on the node that received it, and each node reports only its own.
-        counts: dict[str, int | None] = {row["name"]: None for row in self._api.get("nodes", columns="name")}
+        counts: dict[str, int | None] = {
+            row.name: None for row in self._api.get(list[responses.Named], "nodes")
+        }
         for api in self._api.per_url():
             with suppress(ClusterUnavailable):  # The node is reported below.
-                node = api.get("overview", columns="node")["node"]
-                counts[node] = api.get("exchanges", *exchange).get("messages_delayed")
+                node = api.get(responses.RespondingNode, "overview").node
+                counts[node] = api.get(responses.DelayedMessages, "exchanges", *exchange).messages_delayed
         reason = _delayed_unreadable_reason()
         if missing := [node for node, count in counts.items() if count is None]:
             reason = _(
@@ -131,7 +134,7 @@ class RabbitMQMessages(Messages):
         """Publish a message. RabbitMQ reports only that it was routed, so queues are derived from bindings."""
         message_properties = dict(properties or {})
         try:
-            headers = as_table(message_properties.get("headers"))
+            headers = _as_table(message_properties.get("headers"))
             routed = RabbitMQTopology(self._api).route(vhost, exchange, routing_key, headers)
             queues = tuple(reached.queue for reached in routed.reached)
         except RequestRejected:
@@ -143,8 +146,16 @@ class RabbitMQMessages(Messages):
             "properties": message_properties,
         }
         # In URLs, the default exchange is named amq.default.
-        response = self._api.post("exchanges", vhost, exchange or "amq.default", "publish", body=message)
-        return PublishResult((queues or (_("a queue chosen by RabbitMQ"),)) if response["routed"] else ())
+        response = self._api.call(
+            responses.Published,
+            "POST",
+            "exchanges",
+            vhost,
+            exchange or "amq.default",
+            "publish",
+            body=message,
+        )
+        return PublishResult((queues or (_("a queue chosen by RabbitMQ"),)) if response.routed else ())
 
 
 def _delayed_unreadable_reason() -> str:
@@ -155,27 +166,33 @@ def _peek_depth_error() -> str:
     return _("only the first %s messages of a RabbitMQ queue can be viewed") % MAX_PEEK_DEPTH
 
 
-def _parse_message(position: int, row: Row) -> Message:
+def _parse_message(position: int, row: responses.Message) -> Message:
     """Convert a message row of the management API to the adapter's ``Message``."""
-    properties: dict[str, Any] = as_table(row["properties"])
-    headers = as_table(properties.pop("headers", None))
-    raw = base64.b64decode(row["payload"])
-    truncated = len(raw) < row["payload_bytes"]
+    properties = dict(row.properties)
+    headers = _as_table(properties.pop("headers", None))
+    timestamp = properties.get("timestamp")
+    raw = base64.b64decode(row.payload)
+    truncated = len(raw) < row.payload_bytes
     text = _decode_text(raw, truncated)
     return {
         "position": position,
-        "at": properties.get("timestamp"),
+        "at": timestamp if isinstance(timestamp, int | float) else None,
         "state": "ready",
-        "redelivered": row["redelivered"],
-        "exchange": row["exchange"],
-        "routing_key": row["routing_key"],
+        "redelivered": row.redelivered,
+        "exchange": row.exchange,
+        "routing_key": row.routing_key,
         "properties": properties,
         "headers": headers,
-        "payload": row["payload"] if text is None else text,
+        "payload": row.payload if text is None else text,
         "payload_encoding": "base64" if text is None else "string",
-        "payload_bytes": row["payload_bytes"],
+        "payload_bytes": row.payload_bytes,
         "truncated": truncated,
     }
+
+
+def _as_table(headers: object) -> dict[str, object]:
+    """Return a message's headers. RabbitMQ reports an empty table as a list."""
+    return dict(headers) if isinstance(headers, Mapping) else {}
 
 
 def _decode_text(raw: bytes, truncated: bool) -> str | None:

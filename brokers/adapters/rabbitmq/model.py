@@ -6,16 +6,15 @@ The management API lists objects but cannot trace a message. Both brokers route 
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Final
+from typing import Final, TypeVar
 
-from brokers.adapters.compat.policies import policy_of
-from brokers.adapters.compat.rows import Row, as_table
+from brokers.adapters.rabbitmq import responses
+from brokers.adapters.rabbitmq.management import expect_rabbitmq_response
 from brokers.embedded.engine.core.metadata.topology import (
     DELAY_QUEUE,
     Binding,
     Exchange,
     QueueInfo,
-    ResourceKind,
 )
 from brokers.embedded.engine.core.metadata.vhost import VHost
 from brokers.embedded.engine.core.routing.delayed import DELAYED_EXCHANGE_TYPE, DELAYED_TYPE
@@ -23,38 +22,40 @@ from brokers.embedded.engine.core.routing.delayed import DELAYED_EXCHANGE_TYPE, 
 STANDARD_EXCHANGE_TYPES: Final = ("direct", "fanout", "topic", "headers")
 """The exchange types whose routing is defined by AMQP."""
 
+InVHost = TypeVar("InVHost", bound=responses.Resource | responses.Binding | responses.Policy)
 
+
+@expect_rabbitmq_response()
 def build_vhost_model(
     name: str,
     *,
-    exchanges: Iterable[Row] = (),
-    queues: Iterable[Row] = (),
-    bindings: Iterable[Row] = (),
-    policies: Iterable[Row] = (),
-    operator_policies: Iterable[Row] = (),
+    exchanges: Iterable[responses.DeclaredExchange] = (),
+    queues: Iterable[responses.DeclaredQueue] = (),
+    bindings: Iterable[responses.Binding] = (),
+    policies: Iterable[responses.Policy] = (),
+    operator_policies: Iterable[responses.Policy] = (),
 ) -> VHost:
     """Build the model of a virtual host from API rows, omitting bindings whose exchange is gone."""
     vhost = VHost(name)
     for row in exchanges:
-        if row["name"]:
-            exchange = Exchange(name, row["name"], row["type"], arguments=as_table(row.get("arguments")))
-            vhost.add_exchange(exchange)
-            if exchange.type == DELAYED_EXCHANGE_TYPE:
-                vhost.add_queue(_queue({"name": exchange.name, "type": DELAY_QUEUE}, name))
-    for row in queues:
-        vhost.add_queue(_queue(row, name))
-    for row in bindings:
-        if row["source"] in vhost.exchanges:
-            vhost.bind(parse_binding(row))
-    vhost.policies = {row["name"]: policy_of(row) for row in policies}
-    vhost.operator_policies = {row["name"]: policy_of(row) for row in operator_policies}
+        if row.name:
+            vhost.add_exchange(Exchange(name, row.name, row.type, arguments=row.arguments))
+            if row.type == DELAYED_EXCHANGE_TYPE:
+                vhost.add_queue(_queue(responses.DeclaredQueue(vhost=name, name=row.name, type=DELAY_QUEUE)))
+    for queue in queues:
+        vhost.add_queue(_queue(queue))
+    for binding in bindings:
+        if binding.source in vhost.exchanges:
+            vhost.bind(parse_binding(binding))
+    vhost.policies = {policy.name: policy.to_row() for policy in policies}
+    vhost.operator_policies = {policy.name: policy.to_row() for policy in operator_policies}
     return vhost
 
 
-def group_by_vhost(rows: Iterable[Row]) -> dict[str, list[Row]]:
-    grouped: dict[str, list[Row]] = {}
+def group_by_vhost(rows: Iterable[InVHost]) -> dict[str, list[InVHost]]:
+    grouped: dict[str, list[InVHost]] = {}
     for row in rows:
-        grouped.setdefault(row["vhost"], []).append(row)
+        grouped.setdefault(row.vhost, []).append(row)
     return grouped
 
 
@@ -69,25 +70,20 @@ def unpredictable_exchange_type(vhost: VHost, exchange: str) -> str:
     return "" if exchange_type in STANDARD_EXCHANGE_TYPES else exchange_type
 
 
-def _queue(row: Row, vhost: str) -> QueueInfo:
+def _queue(row: responses.DeclaredQueue) -> QueueInfo:
     return QueueInfo(
-        vhost,
-        row["name"],
-        durable=row.get("durable", True),
-        auto_delete=row.get("auto_delete", False),
+        row.vhost,
+        row.name,
+        durable=row.durable,
+        auto_delete=row.auto_delete,
         exclusive=None,
-        arguments=as_table(row.get("arguments")),
+        arguments=row.arguments,
         group=0,
-        type=row.get("type", "classic"),
+        type=row.type or "classic",
     )
 
 
-def parse_binding(row: Row) -> Binding:
+def parse_binding(row: responses.Binding) -> Binding:
     return Binding(
-        row["vhost"],
-        row["source"],
-        ResourceKind(row["destination_type"]),
-        row["destination"],
-        row["routing_key"],
-        as_table(row.get("arguments")),
+        row.vhost, row.source, row.destination_type, row.destination, row.routing_key, row.arguments
     )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable
-from typing import Any, ClassVar, Final
+from typing import ClassVar, Final
 
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.nodes import (
@@ -16,9 +16,10 @@ from brokers.adapters.interfaces.nodes import (
     Nodes,
     NodeUsage,
 )
+from brokers.adapters.rabbitmq import responses
 from brokers.adapters.rabbitmq.commands import Commands
-from brokers.adapters.rabbitmq.management import Management, expect_rabbitmq_response
-from brokers.adapters.rabbitmq.rows import CONNECTION_COUNT_QUERY, NODE_COLUMNS, parse_nodes
+from brokers.adapters.rabbitmq.management import WITHOUT_STATS, Management
+from brokers.adapters.rabbitmq.rows import parse_nodes
 from brokers.adapters.rabbitmq.unsupported import (
     LOGS_UNSUPPORTED,
     UNSUPPORTED_REASONS,
@@ -61,15 +62,12 @@ class RabbitMQNodes(Nodes):
 
     def usage(self, node: str) -> NodeUsage:
         get = self._management.get
-        row = get("nodes", node, columns=",".join(NODE_COLUMNS))
-        connections = get("connections", **CONNECTION_COUNT_QUERY)
-        with expect_rabbitmq_response():
-            [parsed_node] = parse_nodes([row], {}, (), connections)
+        row = get(responses.Node, "nodes", node)
+        connections = get(list[responses.ListedConnection], "connections", **WITHOUT_STATS)
+        [parsed_node] = parse_nodes([row], (), (), connections)
         if not parsed_node.running:
             raise ClusterUnavailable(_("%s is not running") % node)
-        parts = get("nodes", node, "memory")
-        with expect_rabbitmq_response():
-            return _parse_usage(parsed_node, parts.get("memory"))
+        return _parse_usage(parsed_node, get(responses.NodeMemory, "nodes", node, "memory").memory)
 
     def balance(self) -> Balance:
         return _compute_balance(self._snapshot())
@@ -109,7 +107,7 @@ class RabbitMQNodes(Nodes):
         if current is not None and not current.has_majority_without(node):
             text = _("Without its replica on %(node)s, %(queue)s would have no majority of replicas online")
             raise TemporarilyUnavailable(text % {"queue": queue_name(*queue), "node": node})
-        self._management.call("DELETE", *_replicas_path(queue), "delete", body={"node": node})
+        self._management.call(object, "DELETE", *_replicas_path(queue), "delete", body={"node": node})
 
     def _check_release(self) -> None:
         if reason := unsupported_for_release(self._management.version()).get("change_replicas"):
@@ -165,17 +163,15 @@ class RabbitMQNodes(Nodes):
         """Ask the slow CLI whether a node is in maintenance mode, but only if the management API omits that."""
         if self._commands is None:
             return False
-        row = self._management.get("nodes", node, columns="being_drained")
-        return "being_drained" not in row and self._commands.is_drained(node)
+        row = self._management.get(responses.NodeState, "nodes", node)
+        return row.being_drained is None and self._commands.is_drained(node)
 
 
 def _replicas_path(queue: QueueKey) -> tuple[str, ...]:
     return ("queues", "quorum", *queue, "replicas")
 
 
-def _parse_usage(node: Node, parts: Any) -> NodeUsage:
-    """Build a node's usage. ``parts`` is from ``/api/nodes/NAME/memory``, and a string if unavailable."""
-    breakdown = parts if isinstance(parts, dict) else {}
+def _parse_usage(node: Node, breakdown: responses.Table) -> NodeUsage:
     sizes = {name: size for name, size in breakdown.items() if isinstance(size, int) and size > 0}
     return NodeUsage(
         node.name,

@@ -6,14 +6,12 @@ from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from typing import Final
 
-from brokers.adapters.compat.policies import policy_of
 from brokers.adapters.compat.releases import (
     DEFAULT_DELIVERY_LIMIT_SINCE,
     STRICT_PRIORITIES_SINCE,
     TWO_TIER_PRIORITIES,
     parse_release,
 )
-from brokers.adapters.compat.rows import Row, as_table
 from brokers.adapters.interfaces.topology import Candidate, EffectiveSettings, Overflow, PolicyRow
 from brokers.adapters.policy_matching import Definition
 from brokers.adapters.queue_behavior import (
@@ -22,6 +20,8 @@ from brokers.adapters.queue_behavior import (
     behavior_of,
     strictest_behavior,
 )
+from brokers.adapters.rabbitmq import responses
+from brokers.adapters.rabbitmq.management import Management
 from brokers.adapters.rabbitmq.policy_resolution import RabbitMQPolicyMatcher
 from brokers.domain.types import Queue
 from brokers.embedded.engine.core.metadata.policies import merge_definitions
@@ -32,23 +32,23 @@ SHARED_DEFAULTS: Final = ("overflow",)
 """The queue settings whose defaults are the same in RabbitMQ and in the embedded broker, so they can be shown."""
 
 
-def declared_queue(row: Row) -> Queue:
+def declared_queue(row: responses.DeclaredQueue) -> Queue:
     """Return the key, the type and the arguments of a queue row, which determine its policies and settings."""
-    return Queue(
-        row["vhost"], row["name"], row.get("type") or "classic", arguments=as_table(row.get("arguments"))
-    )
+    return Queue(row.vhost, row.name, row.type or "classic", arguments=row.arguments)
 
 
-def parse_policies(regular: Iterable[Row], operator: Iterable[Row]) -> list[PolicyRow]:
-    """Parse the rows of ``/api/policies`` and ``/api/operator-policies`` into one list."""
-    return [*map(policy_of, regular), *(policy_of(row, operator=True) for row in operator)]
+def read_policies(api: Management, *vhost: str) -> list[PolicyRow]:
+    """Return the policies and the operator policies of one virtual host, or of all."""
+    regular = api.get(list[responses.Policy], "policies", *vhost)
+    operator = api.get(list[responses.Policy], "operator-policies", *vhost)
+    return [policy.to_row() for policy in regular] + [policy.to_row(operator=True) for policy in operator]
 
 
 def resolve_queue_behavior(
     version: str,
     queue: Queue,
     policies: Iterable[PolicyRow],
-    report: Row | None = None,
+    report: responses.DeclaredQueue | None = None,
     planned: Sequence[PolicyRow] = (),
 ) -> QueueBehavior:
     """Return the strictest TTL, limits and overflow mode that ``queue`` may have under ``policies``."""
@@ -81,12 +81,12 @@ def _behavior_for_definition(definition: Definition, queue: Queue, release: tupl
 
 
 def compute_effective_settings(
-    matcher: RabbitMQPolicyMatcher, row: Row, policies: Sequence[PolicyRow]
+    matcher: RabbitMQPolicyMatcher, row: responses.Queue, policies: Sequence[PolicyRow]
 ) -> EffectiveSettings:
     """Compute the effective policies of the queue ``row``, and the origin of each of its settings."""
     queue = declared_queue(row)
-    regular = _candidates(matcher, queue, [p for p in policies if not p.operator], row.get("policy"))
-    operator = _candidates(matcher, queue, [p for p in policies if p.operator], row.get("operator_policy"))
+    regular = _candidates(matcher, queue, [p for p in policies if not p.operator], row.policy)
+    operator = _candidates(matcher, queue, [p for p in policies if p.operator], row.operator_policy)
     policy, operator_policy = (ranked[0].policy if ranked else None for ranked in (regular, operator))
     visible_defaults = SHARED_DEFAULTS if queue.type != "stream" else ()
     if matcher.release >= DEFAULT_DELIVERY_LIMIT_SINCE:

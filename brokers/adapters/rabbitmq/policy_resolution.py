@@ -12,9 +12,9 @@ from typing import Final
 
 from brokers.adapters.compat.policies import IN_MEMORY_KEYS, UNSUPPORTED_KEYS
 from brokers.adapters.compat.releases import NEWEST_TESTED_RELEASE
-from brokers.adapters.compat.rows import Row, as_table
 from brokers.adapters.interfaces.topology import PolicyRow
 from brokers.adapters.policy_matching import Definition, PolicyMatcher
+from brokers.adapters.rabbitmq import responses
 from brokers.domain.types import Queue
 from brokers.embedded.engine.core.metadata.policies import apply_to_kinds
 from brokers.text.patterns.regex import MATCH_NOTHING, compile_stored
@@ -62,7 +62,7 @@ class RabbitMQPolicyMatcher(PolicyMatcher):
         self,
         queue: Queue,
         policies: Iterable[PolicyRow],
-        report: Row | None,
+        report: responses.DeclaredQueue | None,
         planned: Sequence[PolicyRow] = (),
     ) -> list[tuple[Definition, Definition]]:
         """Return the pairs of (policy, operator policy) definitions that may apply to ``queue``.
@@ -73,13 +73,8 @@ class RabbitMQPolicyMatcher(PolicyMatcher):
         them.
         """
         planned = [policy for policy in planned if self.applies(policy, queue) is not False]
-        if (
-            report
-            and report.get("type") == queue.type
-            and "effective_policy_definition" in report
-            and not planned
-        ):
-            return [(as_table(report["effective_policy_definition"]), {})]
+        if report and report.type == queue.type and report.policy_definition is not None and not planned:
+            return [(report.policy_definition, {})]
         return self.possible_pairs(queue, [*policies, *planned])
 
 

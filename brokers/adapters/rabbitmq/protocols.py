@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from typing import Final
 
 from brokers.adapters.compat.releases import NATIVE_AMQP_1_0, NATIVE_MQTT_SINCE, parse_release
-from brokers.adapters.compat.rows import Row
-from brokers.adapters.rabbitmq.management import Management, expect_rabbitmq_response
+from brokers.adapters.rabbitmq import responses
+from brokers.adapters.rabbitmq.management import Management
 from brokers.system import clock
 
 AMQP_1_0: Final = "AMQP 1.0"
@@ -22,9 +22,9 @@ MAX_AGE_S: Final = 5.0
 """Cache lifetime of the connections' protocols: RabbitMQ's default statistics interval."""
 
 
-def protocol_of(connection: Row) -> str:
+def protocol_of(connection: responses.Connection | responses.ConnectionProtocol) -> str:
     """Return the usual name of a connection's protocol: RabbitMQ writes "AMQP 1-0" and "MQTT 3-1-1"."""
-    name = str(connection.get("protocol") or "")
+    name = connection.protocol or ""
     if name.endswith("0-9-1"):
         return name
     return STREAM if name == "stream" else name.replace("-", ".")
@@ -60,29 +60,34 @@ class ProtocolCache:
         self._protocols: dict[str, str] = {}
         self._latest, self._latest_at = NO_UNCOUNTED_CLIENTS, -math.inf
 
-    def recent(self, list_connections: Callable[[], Sequence[Row]], release: str) -> UncountedClients:
+    def recent(
+        self, list_connections: Callable[[], Sequence[responses.ListedConnection]], release: str
+    ) -> UncountedClients:
         """Return the virtual hosts with clients that RabbitMQ's message rates omit, cached for ``MAX_AGE_S``."""
         if clock.monotonic() - self._latest_at < MAX_AGE_S:
             return self._latest
         return self.uncounted_clients(list_connections(), release)
 
-    @expect_rabbitmq_response()
-    def uncounted_clients(self, connections: Sequence[Row], release: str) -> UncountedClients:
+    def uncounted_clients(
+        self, connections: Sequence[responses.ListedConnection], release: str
+    ) -> UncountedClients:
         """Return the virtual hosts in which ``connections`` use a protocol that RabbitMQ's message rates omit."""
         protocols = self._protocols
-        if any(row.get("name") not in protocols for row in connections):
-            rows = self._api.get("connections", columns="name,protocol")
-            protocols = self._protocols = {row["name"]: protocol_of(row) for row in rows if "protocol" in row}
+        if any(row.name not in protocols for row in connections):
+            rows = self._api.get(list[responses.ConnectionProtocol], "connections")
+            protocols = self._protocols = {
+                row.name: protocol_of(row) for row in rows if row.protocol is not None
+            }
         version = parse_release(release)
         any_queue, streams_only = set(), set()
         for row in connections:
-            protocol = protocols.get(row.get("name", ""), "")
+            protocol = protocols.get(row.name, "")
             if protocol == STREAM:
-                streams_only.add(row["vhost"])
+                streams_only.add(row.vhost)
             elif is_channelless(protocol) and version >= (
                 NATIVE_MQTT_SINCE if "MQTT" in protocol else NATIVE_AMQP_1_0
             ):
-                any_queue.add(row["vhost"])
+                any_queue.add(row.vhost)
         self._latest = UncountedClients(frozenset(any_queue), frozenset(streams_only))
         self._latest_at = clock.monotonic()
         return self._latest

@@ -10,11 +10,12 @@ from collections import defaultdict
 from collections.abc import Sequence
 from typing import Final
 
-from brokers.adapters.compat.rows import Row
 from brokers.adapters.interfaces.clients import Publisher, Publishers
 from brokers.adapters.listing import Listing, Query, paginate_rows
-from brokers.adapters.rabbitmq.management import Management, expect_rabbitmq_response
-from brokers.adapters.rabbitmq.rows import message_rate
+from brokers.adapters.rabbitmq import responses
+from brokers.adapters.rabbitmq.management import Management
+from brokers.adapters.rabbitmq.responses import count_of
+from brokers.adapters.statistics import total
 from brokers.domain.types import QueueKey
 from brokers.embedded.engine.core.metadata.authorization import DEFAULT_EXCHANGE_NAME
 from brokers.text.translatable import gettext as _
@@ -24,7 +25,6 @@ MAX_EXCHANGE_REQUESTS: Final = 10
 _TOP_PUBLISHERS_QUERY: Final = Query(sort="publish_rate", descending=True, count=200)
 
 
-@expect_rabbitmq_response()
 def exchange_publishers(api: Management, vhost: str, exchange: str) -> Publishers:
     """Return the connections that have published to an exchange."""
     if not _has_detailed_rates(api):
@@ -32,14 +32,13 @@ def exchange_publishers(api: Management, vhost: str, exchange: str) -> Publisher
     return Publishers(_read_publishers(api, vhost, [exchange]))
 
 
-@expect_rabbitmq_response()
 def queue_publishers(api: Management, queue: QueueKey) -> Publishers:
     """Return the publishers of the exchanges that have routed the most messages to a queue."""
     if not _has_detailed_rates(api):
         return _unavailable()
-    incoming = api.get("queues", *queue).get("incoming") or []
-    incoming.sort(key=lambda row: message_rate(row["stats"], "publish") or 0.0, reverse=True)
-    exchanges = [row["exchange"]["name"] for row in incoming[:MAX_EXCHANGE_REQUESTS]]
+    incoming = api.get(responses.QueuePublishers, "queues", *queue).incoming
+    by_rate = sorted(incoming, key=lambda row: row.stats.publish_rate or 0.0, reverse=True)
+    exchanges = [row.exchange.name for row in by_rate[:MAX_EXCHANGE_REQUESTS]]
     caveat = _(
         "RabbitMQ counts publishers by exchange. These clients publish to the exchanges that route the most "
         "messages to this queue, but their messages may go to other queues."
@@ -48,7 +47,7 @@ def queue_publishers(api: Management, queue: QueueKey) -> Publishers:
 
 
 def _has_detailed_rates(api: Management) -> bool:
-    return bool(api.get("overview", columns="rates_mode").get("rates_mode") == "detailed")
+    return api.get(responses.Overview, "overview").rates_mode == "detailed"
 
 
 def _unavailable() -> Publishers:
@@ -58,28 +57,33 @@ def _unavailable() -> Publishers:
 
 
 def _read_publishers(api: Management, vhost: str, exchanges: Sequence[str]) -> Listing[Publisher]:
-    channels: dict[tuple[str, str], list[Row]] = defaultdict(list)
+    channels: dict[tuple[str, str], list[responses.IncomingChannel]] = defaultdict(list)
     for exchange in exchanges:
-        details = api.get("exchanges", vhost, exchange or DEFAULT_EXCHANGE_NAME)
-        for row in details.get("incoming") or ():
+        details = api.get(responses.ExchangePublishers, "exchanges", vhost, exchange or DEFAULT_EXCHANGE_NAME)
+        for row in details.incoming:
             # The details of a channel that has just closed are empty.
-            if connection := (row.get("channel_details") or {}).get("connection_name"):
-                channels[details["name"], connection].append(row)
+            if connection := row.channel_details.connection_name:
+                channels[details.name, connection].append(row)
     return paginate_rows(
         [_sum_channels(vhost, *key, rows) for key, rows in channels.items()], _TOP_PUBLISHERS_QUERY
     )
 
 
-def _sum_channels(vhost: str, exchange: str, connection: str, channels: Sequence[Row]) -> Publisher:
-    details, stats = channels[0]["channel_details"], [channel["stats"] for channel in channels]
+def _sum_channels(
+    vhost: str, exchange: str, connection: str, channels: Sequence[responses.IncomingChannel]
+) -> Publisher:
+    details = channels[0].channel_details
+    stats = [channel.stats for channel in channels]
     return Publisher(
         connection,
-        details.get("node", ""),
-        details.get("user", ""),
+        details.node,
+        details.user,
         vhost,
         connection.partition(" -> ")[0],
         exchange,
-        published=sum(row.get("publish", 0) for row in stats),
-        publish_rate=sum(message_rate(row, "publish") or 0.0 for row in stats),
-        unroutable=sum(row.get("drop_unroutable", 0) + row.get("return_unroutable", 0) for row in stats),
+        published=total(count_of(row.publish) for row in stats),
+        publish_rate=total(row.publish_rate for row in stats),
+        unroutable=total(
+            count_of(count) for row in stats for count in (row.drop_unroutable, row.return_unroutable)
+        ),
     )

@@ -30,6 +30,7 @@ from brokers.adapters.interfaces.retained import (
     Retained,
     TimelineBucket,
 )
+from brokers.adapters.rabbitmq import responses
 from brokers.adapters.rabbitmq.dead_letters.scan import build_filter
 from brokers.adapters.rabbitmq.histories import RabbitMQHistories
 from brokers.adapters.rabbitmq.management import Management
@@ -156,7 +157,7 @@ class RabbitMQRetained(Retained):
             else ("queues", target.queue)
         )
         try:
-            self._api.get(resource, target.vhost, name, columns="name")
+            self._api.get(responses.Named, resource, target.vhost, name)
         except NotFound as error:
             raise NotFound(
                 _("%(name)s does not exist in virtual host %(vhost)s") % {"vhost": target.vhost, "name": name}

@@ -8,12 +8,13 @@ from typing import Final
 from urllib.parse import unquote
 
 from brokers.adapters.compat.releases import LOCAL_SHOVELS_SINCE, parse_release
-from brokers.adapters.compat.rows import Row
 from brokers.adapters.interfaces.shovels import MOVE_PREFIX, Endpoint, LinkKey, Shovels
+from brokers.adapters.rabbitmq import responses
 from brokers.adapters.rabbitmq.link_pauses import LinkPauses
-from brokers.adapters.rabbitmq.management import Management, expect_rabbitmq_response
+from brokers.adapters.rabbitmq.management import Management
 from brokers.adapters.rabbitmq.redaction import redact_error
 from brokers.adapters.rabbitmq.unsupported import SHOVEL_DISABLED
+from brokers.domain.definition_items import Row
 from brokers.domain.errors import NotFound, RequestRejected
 from brokers.embedded.engine.core.links.uri import list_uris
 from brokers.text.translatable import gettext as _
@@ -34,7 +35,7 @@ class RabbitMQShovels(Shovels):
 
     def check(self) -> None:
         try:
-            self._api.get("shovels")
+            self._api.get(object, "shovels")
         except NotFound as error:
             raise RequestRejected(_(SHOVEL_DISABLED)) from error
 
@@ -46,21 +47,20 @@ class RabbitMQShovels(Shovels):
             raise RequestRejected(redact_error(error)) from None
 
     def started(self, vhost: str) -> frozenset[str]:
-        with expect_rabbitmq_response():
-            return frozenset(row["name"] for row in self._api.get("parameters", "shovel", vhost))
+        return frozenset(
+            row.name for row in self._api.get(list[responses.Named], "parameters", "shovel", vhost)
+        )
 
     def connected(self, vhost: str) -> frozenset[str]:
-        with expect_rabbitmq_response():
-            return frozenset(
-                row["name"] for row in self._api.get("shovels", vhost) if row["state"] in ("running", "flow")
-            )
+        return frozenset(
+            row.name
+            for row in self._api.get(list[responses.Shovel], "shovels", vhost)
+            if row.state in ("running", "flow")
+        )
 
-    @expect_rabbitmq_response()
     def find(self, key: LinkKey) -> Row | None:
-        try:
-            return dict(self._api.get("parameters", *key)["value"])
-        except NotFound:
-            return None
+        parameter = self._api.get_optional(responses.Parameter, "parameters", *key)
+        return None if parameter is None else parameter.value
 
     def set_paused(self, key: LinkKey, is_paused: bool) -> None:
         """Pause or resume a link by editing it. RabbitMQ then deletes the link's own queue, with its messages."""
@@ -81,77 +81,62 @@ class RabbitMQShovels(Shovels):
     def delete(self, key: LinkKey) -> None:
         self._api.delete("parameters", *key)
 
-    @expect_rabbitmq_response()
     def restart(self, key: LinkKey) -> None:
         if key.component == "shovel":
             self._api.delete("shovels", "vhost", key.vhost, key.name, "restart")
             return
-        for row in self._api.get("federation-links", key.vhost):
-            if row["upstream"] == key.name:
-                self._api.delete("federation-links", "vhost", key.vhost, row["id"], row["node"], "restart")
+        for row in self._api.get(list[responses.FederationLink], "federation-links", key.vhost):
+            if row.upstream == key.name:
+                self._api.delete("federation-links", "vhost", key.vhost, row.id, row.node, "restart")
 
-    @expect_rabbitmq_response()
     def supports_local(self) -> bool:
         release = parse_release(self._api.version())
-        return release >= LOCAL_SHOVELS_SINCE and self._get_optional("shovels") is not None
+        return release >= LOCAL_SHOVELS_SINCE and self._api.get_optional(list[object], "shovels") is not None
 
-    @expect_rabbitmq_response()
     def local_endpoints(self, vhost: str) -> Sequence[Endpoint]:
         # The status of a local shovel omits its URIs, so dynamic shovels are read from their definitions.
-        endpoints = [
-            Endpoint(
-                f"{row['name']} ({row['vhost']})", value.get(f"{end}-queue"), value.get(f"{end}-exchange")
-            )
-            for row in self._get_optional("parameters", "shovel") or ()
-            for value in [row["value"]]
-            for end in ("src", "dest")
-            if value.get(f"{end}-protocol") == "local"
-            and vhost in _vhosts_of(value.get(f"{end}-uri"))
-            and not row["name"].startswith(MOVE_PREFIX)
+        endpoints = []
+        for parameter in self._api.get_optional(list[responses.Parameter], "parameters", "shovel") or ():
+            if parameter.name.startswith(MOVE_PREFIX):
+                continue
+            shovel = responses.ShovelEnds.from_definition(parameter.value)
             # A shovel with a source exchange consumes from a queue of its own.
-            and (end == "dest" or "src-queue" in value)
-        ]
+            ends = [shovel.destination] if shovel.src_queue is None else [shovel.source, shovel.destination]
+            endpoints += [
+                Endpoint(f"{parameter.name} ({parameter.vhost})", end.queue, end.exchange)
+                for end in ends
+                if end.protocol == "local" and vhost in _vhosts_of(end.uri)
+            ]
         return endpoints + [
-            Endpoint(row["name"], row.get(f"{end}_queue"), row.get(f"{end}_exchange"))
-            for row in self._get_optional("shovels") or ()
-            for end in ("src", "dest")
-            if row.get("type") == "static" and row.get(f"{end}_protocol") == "local"
+            Endpoint(status.name, end.queue, end.exchange)
+            for status in self._api.get_optional(list[responses.Shovel], "shovels") or ()
+            for end in (status.source, status.destination)
+            if status.type == "static" and end.protocol == "local"
         ]
 
-    @expect_rabbitmq_response()
     def lossy_publishers(self, vhost: str) -> Sequence[Endpoint]:
-        rows = self._api.get("vhosts", vhost, "connections", columns="name,protocol")
+        rows = self._api.get(list[responses.ConnectionProtocol], "vhosts", vhost, "connections")
         # MQTT 3 messages have no properties, and STOMP messages are stored as AMQP 0-9-1 messages.
         publishers = [
-            Endpoint(_label(row), exchange=MQTT_EXCHANGE)
-            for row in rows
-            if "MQTT 5" in str(row.get("protocol"))
+            Endpoint(_label(row), exchange=MQTT_EXCHANGE) for row in rows if "MQTT 5" in (row.protocol or "")
         ]
-        amqp10 = [row for row in rows if "AMQP 1" in str(row.get("protocol"))]
+        amqp10 = [row for row in rows if "AMQP 1" in (row.protocol or "")]
         for row in amqp10[:MAX_SESSION_LOOKUPS]:
             publishers += self._link_targets(row)
         return publishers + [Endpoint(_label(row)) for row in amqp10[MAX_SESSION_LOOKUPS:]]
 
-    def _link_targets(self, connection: Row) -> Iterator[Endpoint]:
-        sessions = self._get_optional("connections", connection["name"], "sessions")
+    def _link_targets(self, connection: responses.ConnectionProtocol) -> Iterator[Endpoint]:
+        sessions = self._api.get_optional(list[responses.Session], "connections", connection.name, "sessions")
         if sessions is None:  # RabbitMQ lists sessions since 4.1.
             yield Endpoint(_label(connection))
             return
-        for link in (link for session in sessions for link in session["incoming_links"]):
-            match = _LINK_TARGET.match(str(link.get("target_address")))
+        for link in (link for session in sessions for link in session.incoming_links):
+            match = _LINK_TARGET.match(link.target_address or "")
             yield Endpoint(_label(connection), **({match[1]: unquote(match[2])} if match else {}))
 
-    def _get_optional(self, *path: str) -> list[Row] | None:
-        """Return the rows at ``path``, or None if this release or its plugins do not have that endpoint."""
-        try:
-            rows: list[Row] = self._api.get(*path)
-        except NotFound:
-            return None
-        return rows
 
-
-def _label(connection: Row) -> str:
-    return f"{connection['name'].partition(' -> ')[0]} ({connection['protocol']})"
+def _label(connection: responses.ConnectionProtocol) -> str:
+    return f"{connection.name.partition(' -> ')[0]} ({connection.protocol})"
 
 
 def _vhosts_of(uris: object) -> set[str]:

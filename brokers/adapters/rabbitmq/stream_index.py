@@ -11,11 +11,12 @@ from __future__ import annotations
 import logging
 import socket
 import struct
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator
 from enum import IntEnum
-from typing import Any, Final, Literal, NamedTuple, NoReturn
+from typing import Final, Literal, NamedTuple, NoReturn
 from urllib.parse import urlsplit
 
+from brokers.adapters.rabbitmq import responses
 from brokers.domain.errors import ClusterUnavailable
 from brokers.embedded.engine.core.amqp.table import Timestamp
 from brokers.system import clock
@@ -70,15 +71,15 @@ class MessageRange(NamedTuple):
     is_compressed: bool
 
 
-def stream_addresses(amqp_urls: Iterable[str], listeners: Iterable[Mapping[str, Any]]) -> list[str]:
+def stream_addresses(amqp_urls: Iterable[str], listeners: Iterable[responses.Listener]) -> list[str]:
     """Return the URLs of the stream ``listeners`` on the hosts of ``amqp_urls``.
 
     A host that is reached with TLS never receives the password in plain text.
     """
     ports = [
-        (STREAM_LISTENERS[row["protocol"]], row["port"])
+        (STREAM_LISTENERS[row.protocol], row.port)
         for row in listeners
-        if row["protocol"] in STREAM_LISTENERS
+        if row.protocol in STREAM_LISTENERS and row.port is not None
     ]
     urls = []
     for parts in map(urlsplit, amqp_urls):

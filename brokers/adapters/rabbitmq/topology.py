@@ -11,7 +11,6 @@ from uuid import uuid4
 
 from brokers.adapters.compat.definitions import EMBEDDED_ONLY_KEYS
 from brokers.adapters.compat.releases import parse_release
-from brokers.adapters.compat.rows import Row, as_table
 from brokers.adapters.interfaces.topology import (
     Arguments,
     Binding,
@@ -26,19 +25,24 @@ from brokers.adapters.interfaces.topology import (
 )
 from brokers.adapters.listing import ALL, Listing, Query, paginate_rows, select
 from brokers.adapters.queue_behavior import QueueBehavior
-from brokers.adapters.rabbitmq import federation
+from brokers.adapters.rabbitmq import federation, responses
 from brokers.adapters.rabbitmq.counts import QueueCounts
-from brokers.adapters.rabbitmq.management import DOT_SEGMENTS, Management, expect_rabbitmq_response
+from brokers.adapters.rabbitmq.management import (
+    DOT_SEGMENTS,
+    WITHOUT_STATS,
+    Management,
+    expect_rabbitmq_response,
+)
 from brokers.adapters.rabbitmq.model import build_vhost_model, parse_binding
 from brokers.adapters.rabbitmq.policies import (
     compute_effective_settings,
     declared_queue,
-    parse_policies,
+    read_policies,
     resolve_queue_behavior,
 )
 from brokers.adapters.rabbitmq.policy_resolution import RabbitMQPolicyMatcher
+from brokers.adapters.rabbitmq.responses import NO_EXCHANGE_STATS, count_of, rate_of
 from brokers.adapters.rabbitmq.route import route
-from brokers.adapters.rabbitmq.rows import message_rate, rate
 from brokers.domain.errors import NotFound, RequestRejected
 from brokers.domain.types import Queue, QueueKey
 from brokers.embedded.engine.core.messages.table_values import canonical_json
@@ -47,8 +51,6 @@ from brokers.embedded.engine.core.metadata.vhost import VHost
 from brokers.embedded.engine.core.routing.router import get_alternate_exchange
 from brokers.text.translatable import gettext as _
 
-WITHOUT_STATS: Final = {"disable_stats": "true"}
-"""Query parameters that omit statistics, which makes listing thousands of queues cheap for RabbitMQ."""
 MAX_SINGLE_LOOKUPS: Final = 20
 """The maximum number of queues to fetch one by one. Above it, listing the whole virtual host is cheaper."""
 RESERVED_PREFIX: Final = "amq."
@@ -86,28 +88,31 @@ class RabbitMQTopology(Topology):
     def exchanges_with_statistics(self, query: Query = ALL) -> Listing[ExchangeRow]:
         return self._list_exchanges(query, includes_default=True)
 
-    @expect_rabbitmq_response()
     def exchange_with_statistics(self, vhost: str, name: str) -> ExchangeRow:
         if name:
             return self.exchange(vhost, name)
-        return _parse_exchange(self._api.get("exchanges", vhost, DEFAULT_EXCHANGE_NAME), 0, 0, None)
+        return _parse_exchange(
+            self._api.get(responses.Exchange, "exchanges", vhost, DEFAULT_EXCHANGE_NAME), 0, 0, None
+        )
 
     @expect_rabbitmq_response()
     def _list_exchanges(self, query: Query, *, includes_default: bool) -> Listing[ExchangeRow]:
         vhost = (query.vhost,) if query.vhost else ()
-        rows = [row for row in self._api.get("exchanges", *vhost) if row["name"] or includes_default]
+        rows = [
+            row
+            for row in self._api.get(list[responses.Exchange], "exchanges", *vhost)
+            if row.name or includes_default
+        ]
         if query.state:
-            rows = [row for row in rows if row["type"] == query.state]
-        bindings = [row for row in self._api.get("bindings", *vhost) if row["source"]]
-        outgoing, incoming = Counter(map(_source, bindings)), Counter(map(_target, bindings))
-        alternates = self._alternate_exchanges([row for row in rows if row["name"]], *vhost)
+            rows = [row for row in rows if row.type == query.state]
+        bindings = self._get_bindings("bindings", *vhost)
+        outgoing = Counter((row.vhost, row.source) for row in bindings)
+        incoming = Counter(
+            (row.vhost, row.destination) for row in bindings if row.destination_type == "exchange"
+        )
+        alternates = self._alternate_exchanges([row for row in rows if row.name], *vhost)
         exchanges = [
-            _parse_exchange(
-                row,
-                outgoing[row["vhost"], row["name"]],
-                incoming[row["vhost"], "exchange", row["name"]],
-                alternates.get((row["vhost"], row["name"])),
-            )
+            _parse_exchange(row, outgoing[row.key], incoming[row.key], alternates.get(row.key))
             for row in rows
         ]
         page, total = select(exchanges, replace(query, vhost="", state=""), lambda row: (row.name,))
@@ -117,39 +122,36 @@ class RabbitMQTopology(Topology):
     def exchange(self, vhost: str, name: str) -> ExchangeRow:
         if not name:
             raise NotFound(_("the default exchange is implicit and has no page"))
-        row = self._api.get("exchanges", vhost, name)
+        row = self._api.get(responses.Exchange, "exchanges", vhost, name)
         bindings = self._get_bindings("exchanges", vhost, name, "bindings", "source")
         incoming = self._get_bindings("exchanges", vhost, name, "bindings", "destination")
         alternate = self._alternate_exchanges([row], vhost)[vhost, name]
         return _parse_exchange(row, len(bindings), len(incoming), alternate)
 
-    @expect_rabbitmq_response()
     def all_bindings_from(self, vhost: str, exchange: str) -> list[Binding]:
         """Return the outgoing bindings of an exchange, without the page limit of ``bindings``."""
         rows = self._get_bindings("exchanges", vhost, exchange, "bindings", "source")
         return [parse_binding(row) for row in rows]
 
     def _alternate_exchanges(
-        self, exchanges: Iterable[Row], *vhost: str
+        self, exchanges: Iterable[responses.Exchange], *vhost: str
     ) -> dict[tuple[str, str], str | None]:
         """Return the alternate exchange of each exchange, from its argument or policy."""
-        rows = list(exchanges)
-        policies = {(row["vhost"], row["name"]): row for row in self._api.get("policies", *vhost)}
+        policies = {
+            (row.vhost, row.name): row for row in self._api.get(list[responses.Policy], "policies", *vhost)
+        }
         alternates: dict[tuple[str, str], str | None] = {}
-        for row in rows:
+        for row in exchanges:
             # RabbitMQ reports the effective policy, so only that one is evaluated.
-            policy = policies.get((row["vhost"], row.get("policy") or ""))
-            model = build_vhost_model(row["vhost"], exchanges=[row], policies=[policy] if policy else [])
-            alternates[row["vhost"], row["name"]] = get_alternate_exchange(
-                model, model.exchanges[row["name"]]
-            )
+            policy = policies.get((row.vhost, row.policy or ""))
+            model = build_vhost_model(row.vhost, exchanges=[row], policies=[policy] if policy else [])
+            alternates[row.key] = get_alternate_exchange(model, model.exchanges[row.name])
         return alternates
 
-    def _get_bindings(self, *path: str) -> list[Row]:
+    def _get_bindings(self, *path: str) -> list[responses.Binding]:
         """Return the bindings at ``path``, except those of the default exchange."""
-        return [row for row in self._api.get(*path) if row["source"]]
+        return [row for row in self._api.get(list[responses.Binding], *path) if row.source]
 
-    @expect_rabbitmq_response()
     def bindings(
         self,
         vhost: str,
@@ -168,18 +170,19 @@ class RabbitMQTopology(Topology):
             rows = self._get_bindings("exchanges", vhost, source, "bindings", "source")
         else:
             rows = self._get_bindings("bindings", vhost)
-        return paginate_rows((parse_binding(row) for row in rows if source in (None, row["source"])), query)
+        return paginate_rows((parse_binding(row) for row in rows if source in (None, row.source)), query)
 
     @expect_rabbitmq_response()
     def policies(self, vhost: str = "") -> tuple[PolicyRow, ...]:
         vhost_path = (vhost,) if vhost else ()
-        policies = self._read_policies(*vhost_path)
+        policies = read_policies(self._api, *vhost_path)
         if not policies:
             return ()
-        rows = self._api.get("queues", *vhost_path, **WITHOUT_STATS)
-        queues = Counter((row["vhost"], row.get("policy"), False) for row in rows)
+        rows = self._api.get(list[responses.DeclaredQueue], "queues", *vhost_path, **WITHOUT_STATS)
+        queues = Counter((row.vhost, row.policy, False) for row in rows)
         exchanges = Counter(
-            (row["vhost"], row.get("policy"), False) for row in self._api.get("exchanges", *vhost_path)
+            (row.vhost, row.policy, False)
+            for row in self._api.get(list[responses.Exchange], "exchanges", *vhost_path)
         )
         if any(policy.operator for policy in policies):
             # RabbitMQ reports the operator policy of a queue only with statistics.
@@ -196,22 +199,20 @@ class RabbitMQTopology(Topology):
     ) -> list[str]:
         return federation.exchanges_losing_backlog(self._api, policies, parameters)
 
-    def _read_policies(self, *vhost: str) -> list[PolicyRow]:
-        return parse_policies(self._api.get("policies", *vhost), self._api.get("operator-policies", *vhost))
-
     def policy_matcher(self) -> RabbitMQPolicyMatcher:
         return RabbitMQPolicyMatcher(parse_release(self._api.version()))
 
     @expect_rabbitmq_response()
     def effective_settings(self, queue: QueueKey) -> EffectiveSettings:
-        row = self._api.get("queues", *queue)
-        return compute_effective_settings(self.policy_matcher(), row, self._read_policies(queue[0]))
+        row = self._api.get(responses.Queue, "queues", *queue)
+        return compute_effective_settings(self.policy_matcher(), row, read_policies(self._api, queue[0]))
 
     @expect_rabbitmq_response()
     def behaviors(
         self, queues: Sequence[Queue], extra: Sequence[PolicyRow] = ()
     ) -> dict[QueueKey, QueueBehavior]:
-        version, policies = self._api.version(), self._read_policies()
+        version = self._api.version()
+        policies = read_policies(self._api)
         # Without policies there is nothing to report, and the virtual host may not exist yet.
         vhosts = {policy.vhost for policy in policies}
         reports = self._policy_reports([queue.key for queue in queues if queue.vhost in vhosts])
@@ -220,17 +221,17 @@ class RabbitMQTopology(Topology):
             for queue in queues
         }
 
-    def _policy_reports(self, keys: Sequence[QueueKey]) -> dict[QueueKey, Row]:
+    def _policy_reports(self, keys: Sequence[QueueKey]) -> dict[QueueKey, responses.DeclaredQueue]:
         """Return the rows of the existing queues among ``keys``, with the policies that apply to them now."""
-        rows: list[Row] = []
+        rows: list[responses.DeclaredQueue] = []
         if len(keys) > MAX_SINGLE_LOOKUPS:
             for vhost in {vhost for vhost, _name in keys}:
-                rows += self._api.get("queues", vhost, **WITHOUT_STATS)
+                rows += self._api.get(list[responses.DeclaredQueue], "queues", vhost, **WITHOUT_STATS)
         else:
             for key in keys:
                 with suppress(NotFound):  # The policies of a planned queue are predicted.
-                    rows.append(self._api.get("queues", *key, **WITHOUT_STATS))
-        return {(row["vhost"], row["name"]): row for row in rows}
+                    rows.append(self._api.get(responses.DeclaredQueue, "queues", *key, **WITHOUT_STATS))
+        return {row.key: row for row in rows}
 
     def route(
         self, vhost: str, exchange: str, routing_key: str, headers: Mapping[str, object] | None = None
@@ -241,16 +242,15 @@ class RabbitMQTopology(Topology):
         model = self.model(vhost)
         return (route(model, exchange, key, {}) for key in routing_keys)
 
-    @expect_rabbitmq_response()
     def model(self, vhost: str) -> VHost:
         """Load a virtual host's topology into the embedded broker's model, to evaluate routing and policies."""
         return build_vhost_model(
             vhost,
-            exchanges=self._api.get("exchanges", vhost),
-            queues=self._api.get("queues", vhost, **WITHOUT_STATS),
-            bindings=self._api.get("bindings", vhost),
-            policies=self._api.get("policies", vhost),
-            operator_policies=self._api.get("operator-policies", vhost),
+            exchanges=self._api.get(list[responses.Exchange], "exchanges", vhost),
+            queues=self._api.get(list[responses.DeclaredQueue], "queues", vhost, **WITHOUT_STATS),
+            bindings=self._api.get(list[responses.Binding], "bindings", vhost),
+            policies=self._api.get(list[responses.Policy], "policies", vhost),
+            operator_policies=self._api.get(list[responses.Policy], "operator-policies", vhost),
         )
 
     # -- Modifying --
@@ -297,7 +297,7 @@ class RabbitMQTopology(Topology):
         return ready
 
     def _is_stream(self, queue: QueueKey) -> bool:
-        return self._api.find_queue(*queue, columns="name,type", **WITHOUT_STATS).get("type") == "stream"
+        return self._api.find_queue(responses.DeclaredQueue, *queue, **WITHOUT_STATS).type == "stream"
 
     def purge(self, queue: QueueKey) -> int | None:
         ready = self._counts.ready(queue).value  # RabbitMQ's response has no count.
@@ -329,9 +329,9 @@ class RabbitMQTopology(Topology):
     @expect_rabbitmq_response()
     def unbind(self, binding: Binding) -> None:
         expected = binding.routing_key, canonical_json(binding.arguments)
-        for row in self._api.get(*_bindings_path(binding)):
-            if (row["routing_key"], canonical_json(as_table(row.get("arguments")))) == expected:
-                key = row["properties_key"]  # RabbitMQ unquotes this key twice.
+        for row in self._api.get(list[responses.AddressedBinding], *_bindings_path(binding)):
+            if (row.routing_key, canonical_json(row.arguments)) == expected:
+                key = row.properties_key  # RabbitMQ unquotes this key twice.
                 self._api.delete(
                     *_bindings_path(binding), key.replace(".", "%2E") if key in DOT_SEGMENTS else key
                 )
@@ -345,26 +345,29 @@ def _condition_query(conditions: Mapping[str, bool]) -> dict[str, Any]:
     return {name: "true" for name, is_enabled in conditions.items() if is_enabled}
 
 
-def _parse_exchange(row: Row, outgoing: int, incoming: int, alternate: str | None) -> ExchangeRow:
+def _parse_exchange(
+    row: responses.Exchange, outgoing: int, incoming: int, alternate: str | None
+) -> ExchangeRow:
     # RabbitMQ omits ``message_stats`` both for an idle exchange and when statistics are disabled.
-    stats = row.get("message_stats") or {}
+    stats = row.message_stats
+    has_stats = stats != NO_EXCHANGE_STATS
     return ExchangeRow(
-        row["vhost"],
-        row["name"],
-        row["type"],
-        row["durable"],
-        row["auto_delete"],
-        row["internal"],
-        as_table(row.get("arguments")),
+        row.vhost,
+        row.name,
+        row.type,
+        row.durable,
+        row.auto_delete,
+        row.internal,
+        row.arguments,
         bindings_from=outgoing,
         bindings_to=incoming,
-        policy=row.get("policy"),
+        policy=row.policy,
         alternate=alternate,
-        publish_rate=rate(stats, "publish_in"),
-        predeclared=not row["name"] or row["name"].startswith(RESERVED_PREFIX),
-        published=stats.get("publish_in"),
-        published_out=stats.get("publish_out", 0) if stats else None,
-        publish_out_rate=message_rate(stats, "publish_out") if stats else None,
+        publish_rate=rate_of(stats.publish_in_details),
+        predeclared=not row.name or row.name.startswith(RESERVED_PREFIX),
+        published=stats.publish_in,
+        published_out=count_of(stats.publish_out) if has_stats else None,
+        publish_out_rate=stats.publish_out_rate if has_stats else None,
     )
 
 
@@ -372,11 +375,3 @@ def _bindings_path(binding: Binding) -> tuple[str, ...]:
     """Return the API path of the bindings between this binding's source and destination."""
     kind = "q" if binding.kind == "queue" else "e"
     return "bindings", binding.vhost, "e", binding.source, kind, binding.destination
-
-
-def _source(row: Row) -> tuple[Any, ...]:
-    return row["vhost"], row["source"]
-
-
-def _target(row: Row) -> tuple[Any, ...]:
-    return row["vhost"], row["destination_type"], row["destination"]

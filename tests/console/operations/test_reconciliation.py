@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from brokers.adapters.interfaces.topology import Overflow, PolicyRow
+from brokers.adapters.rabbitmq import responses
 from brokers.adapters.rabbitmq.browse import delivery_limit
 from brokers.adapters.rabbitmq.policies import resolve_queue_behavior
 from brokers.domain.types import Queue
@@ -44,16 +45,15 @@ def test_a_pattern_that_only_pcre_understands_may_or_may_not_match(pattern: str)
     assert behavior(queue(), policy(pattern, {"max-length": 10})).settings.max_length == 10
     lenient = policy(pattern, {"max-length": 99}, 1)
     assert behavior(queue(), lenient, policy(".*", {"max-length": 10})).settings.max_length == 10
-    row = {"vhost": "/", "name": "orders", "type": "quorum"}
-    rows: list[dict[str, Any]] = [
-        {"vhost": "/", "name": "all", "pattern": ".*", "definition": {"delivery-limit": 10**9}},
-        {"vhost": "/", "name": "low", "pattern": pattern, "priority": 1, "definition": {"delivery-limit": 2}},
-    ]
-    assert delivery_limit(row, rows, [], (4, 2)) == 2
+    row = responses.DeclaredQueue(vhost="/", name="orders", type="quorum")
+    policies = [policy(".*", {"delivery-limit": 10**9}), policy(pattern, {"delivery-limit": 2}, 1)]
+    assert delivery_limit(row, policies, (4, 2)) == 2
 
 
 def test_the_report_holds_unless_the_type_or_the_policies_are_about_to_change() -> None:
-    report = {"type": "classic", "effective_policy_definition": {"max-length": 99}}
+    report = responses.DeclaredQueue(
+        vhost="/", name="orders", type="classic", effective_policy_definition={"max-length": 99}
+    )
     tied = [policy("^o", {"max-length": 10}), policy("s$", {"max-length": 99})]
 
     def max_length(queue_type: str, *planned: PolicyRow) -> int | None:

@@ -11,6 +11,8 @@ import pytest
 from brokers.adapters.interfaces.topology import ExchangeRow
 from brokers.adapters.listing import paginate_rows
 from brokers.adapters.planned_routes import extend_router
+from brokers.adapters.rabbitmq import responses
+from brokers.adapters.rabbitmq.decoding import convert
 from brokers.adapters.rabbitmq.model import parse_binding
 from brokers.domain.definition_items import Item, extract_policies
 
@@ -34,7 +36,9 @@ def assert_routed(items: Sequence[Item], key: str | None, expected: list[str]) -
 
 def create_topology(items: Sequence[Item]) -> Mock:
     exchanges = [ExchangeRow(**item.row) for item in items if item.section == "exchanges"]
-    bindings = [parse_binding(item.row) for item in items if item.section == "bindings"]
+    bindings = [
+        parse_binding(convert(item.row, responses.Binding)) for item in items if item.section == "bindings"
+    ]
     return Mock(
         exchanges=lambda query: paginate_rows(exchanges, query),
         bindings=lambda _vhost, query: paginate_rows(bindings, query),

@@ -20,7 +20,6 @@ from typing import Any, ClassVar, Final, Protocol
 
 from brokers.adapters.amqp.amqp10 import UnconvertibleMessage
 from brokers.adapters.amqp.client import AmqpClient
-from brokers.adapters.compat.rows import Row, as_table
 from brokers.adapters.interfaces.browser import (
     MessageCount,
     MessageSelection,
@@ -36,6 +35,7 @@ from brokers.adapters.interfaces.dead_letters import (
     RedriveTarget,
 )
 from brokers.adapters.interfaces.messages import BrowseRefused
+from brokers.adapters.rabbitmq import responses
 from brokers.adapters.rabbitmq.browse import check_browsable
 from brokers.adapters.rabbitmq.consume import QueueReader, read_constraints
 from brokers.adapters.rabbitmq.dead_letters.identity import QueueEnd, UnackedMessage, encode_redrive_id_header
@@ -43,7 +43,8 @@ from brokers.adapters.rabbitmq.dead_letters.queues import DeadLetterQueues
 from brokers.adapters.rabbitmq.dead_letters.redrive import Republisher, SendOptions, with_possible_duplicates
 from brokers.adapters.rabbitmq.dead_letters.scan import QUEUE_CRITERIA, MessageScan, build_filter
 from brokers.adapters.rabbitmq.dead_letters.summary import CachedSummary, SummaryCache, summarize_dead_letters
-from brokers.adapters.rabbitmq.management import Management, expect_rabbitmq_response
+from brokers.adapters.rabbitmq.management import Management
+from brokers.adapters.rabbitmq.rows import nodes_down
 from brokers.adapters.republishing import ClientPublisher, describe_stop
 from brokers.domain.errors import ClusterError, RequestRejected, TemporarilyUnavailable
 from brokers.domain.types import QueueKey
@@ -63,20 +64,6 @@ _RETURN_COUNT_OFFSET: Final = 1 << 53
 RabbitMQ has no real positions. The offset is larger than any encoded ``QueueEnd``, so the two cannot be
 confused.
 """
-_COLUMNS: Final = ",".join(
-    (
-        "vhost",
-        "name",
-        "type",
-        "arguments",
-        "auto_delete",
-        "delivery_limit",
-        "messages",
-        "message_bytes",
-        "message_stats.publish",
-        "message_stats.ack",
-    )
-)
 
 VhostConnector = Callable[[str], AmqpClient]
 """Opens a connection to a virtual host."""
@@ -117,8 +104,8 @@ class RabbitMQDeadLetters(DeadLetters):
 
     def groups(self, queue: QueueKey) -> DeadLetterSummary:
         row = self._fetch_queue_row(queue)
-        stats = as_table(row.get("message_stats"))
-        counters = row.get("messages"), stats.get("publish"), stats.get("ack")
+        stats = row.message_stats
+        counters = row.messages, responses.count_of(stats.publish), responses.count_of(stats.ack)
         cached = self._summaries.entries.get(queue)
         started_at = clock.monotonic()
         if cached is not None and (
@@ -132,7 +119,7 @@ class RabbitMQDeadLetters(DeadLetters):
                 return cached.groups
             raise
         except BrowseRefused as error:
-            return DeadLetterSummary((), 0, 0, row.get("messages") or 0, 0, (), str(error), error.remedy)
+            return DeadLetterSummary((), 0, 0, row.messages or 0, 0, (), str(error), error.remedy)
         started_at = clock.monotonic()
         try:
             groups = summarize_dead_letters(reader)
@@ -282,40 +269,36 @@ class RabbitMQDeadLetters(DeadLetters):
 
     # -- Reading --
 
-    def _fetch_queue_row(self, queue: QueueKey) -> Row:
-        with expect_rabbitmq_response():
-            return dict(self._management.get("queues", *queue, columns=_COLUMNS))
+    def _fetch_queue_row(self, queue: QueueKey) -> responses.BrowsedQueue:
+        return self._management.get(responses.BrowsedQueue, "queues", *queue)
 
     def _open_reader(
-        self, queue: QueueKey, row: Row, removed_count: int = 0, own_consumers: int | None = None
+        self,
+        queue: QueueKey,
+        row: responses.BrowsedQueue,
+        removed_count: int = 0,
+        own_consumers: int | None = None,
     ) -> QueueReader:
-        with expect_rabbitmq_response():
-            constraints = read_constraints(row, check_browsable(self._management, row, "consume"))
+        constraints = read_constraints(row, check_browsable(self._management, row, "consume"))
         disconnected = partial(self._are_consumers_disconnected, row)
         return QueueReader(
             self._connect(queue[0]), queue[1], constraints, removed_count, own_consumers, disconnected
         )
 
-    @expect_rabbitmq_response()
-    def _are_consumers_disconnected(self, row: Row) -> bool:
+    def _are_consumers_disconnected(self, row: responses.BrowsedQueue) -> bool:
         """Return whether a node is down and no consumer of the queue is connected to a running one.
 
         A quorum queue requeues the messages of a consumer whose node fails, but counts the consumer until the node
         returns. The console's own interrupted consumer would otherwise block the queue for that long.
         """
-        if row.get("type") != "quorum":
+        if row.type != "quorum":
             return False
-        down = {
-            node["name"]
-            for node in self._management.get("nodes", columns="name,running")
-            if not node["running"]
-        }
+        down = nodes_down(self._management.get(list[responses.NodeState], "nodes"))
         if not down:
             return False
-        details = self._management.get("queues", row["vhost"], row["name"]).get("consumer_details")
+        details = self._management.get(responses.QueueConsumers, "queues", *row.key).consumer_details
         return details is not None and all(
-            consumer.get("activity_status") == "suspected_down"
-            or as_table(consumer.get("channel_details")).get("node") in down
+            consumer.activity_status == "suspected_down" or consumer.channel_details.node in down
             for consumer in details
         )
 

@@ -6,9 +6,9 @@ from collections.abc import Iterable, Iterator
 from typing import Final
 
 from brokers.adapters.interfaces.dead_letters import DeadLetterQueue
-from brokers.adapters.rabbitmq.management import Management, expect_rabbitmq_response
+from brokers.adapters.rabbitmq import responses
+from brokers.adapters.rabbitmq.management import WITHOUT_STATS, Management
 from brokers.adapters.rabbitmq.model import build_vhost_model, group_by_vhost
-from brokers.adapters.rabbitmq.topology import WITHOUT_STATS
 from brokers.domain.types import error_queue_stem
 from brokers.embedded.engine.core.metadata.policies import policy_definition
 from brokers.embedded.engine.core.metadata.vhost import VHost
@@ -23,23 +23,22 @@ class DeadLetterQueues:
     """A snapshot of the dead-letter routing of one virtual host, or of all."""
 
     def __init__(self, management: Management, *vhost: str) -> None:
-        with expect_rabbitmq_response():
-            queues = group_by_vhost(management.get("queues", *vhost, **WITHOUT_STATS))
-            exchanges = group_by_vhost(
-                management.get("exchanges", *vhost, columns="vhost,name,type,arguments")
+        queues = group_by_vhost(
+            management.get(list[responses.DeclaredQueue], "queues", *vhost, **WITHOUT_STATS)
+        )
+        exchanges = group_by_vhost(management.get(list[responses.DeclaredExchange], "exchanges", *vhost))
+        bindings = group_by_vhost(management.get(list[responses.Binding], "bindings", *vhost))
+        policies = group_by_vhost(management.get(list[responses.Policy], "policies", *vhost))
+        self._vhosts = {
+            name: build_vhost_model(
+                name,
+                queues=rows,
+                exchanges=exchanges.get(name, ()),
+                bindings=bindings.get(name, ()),
+                policies=policies.get(name, ()),
             )
-            bindings = group_by_vhost(management.get("bindings", *vhost))
-            policies = group_by_vhost(management.get("policies", *vhost))
-            self._vhosts = {
-                name: build_vhost_model(
-                    name,
-                    queues=rows,
-                    exchanges=exchanges.get(name, ()),
-                    bindings=bindings.get(name, ()),
-                    policies=policies.get(name, ()),
-                )
-                for name, rows in queues.items()
-            }
+            for name, rows in queues.items()
+        }
 
     def all(self) -> tuple[DeadLetterQueue, ...]:
         """Return every queue that receives dead letters from other queues."""

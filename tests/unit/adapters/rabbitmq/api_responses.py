@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+from brokers.adapters.rabbitmq import responses
+from brokers.adapters.rabbitmq.decoding import convert
 from tests.unit.adapters.rabbitmq.stub_api import FakeManagementApi
 
 Row = dict[str, Any]
@@ -29,6 +31,10 @@ def shop_cluster() -> FakeManagementApi:
             "connections": [{"node": "rabbit@a"}, {"node": "rabbit@a"}],
         }
     )
+
+
+def as_queue(row: Row) -> responses.Queue:
+    return convert(row, responses.Queue)
 
 
 def node(name: str, **overrides: Any) -> Row:

@@ -6,11 +6,13 @@ from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from typing import Any, cast
 
+import msgspec
 import pytest
 
 from brokers.adapters.amqp.client import AmqpClient, DeliveredMessage
 from brokers.adapters.interfaces.browser import MessageSelection
 from brokers.adapters.interfaces.dead_letters import END_POSITION
+from brokers.adapters.rabbitmq import responses
 from brokers.adapters.rabbitmq.consume import MAX_HOLD_S, QueueReader, ReadConstraints, read_constraints
 from brokers.adapters.rabbitmq.dead_letters.identity import MessageIdentifier
 from brokers.adapters.rabbitmq.dead_letters.scan import MessageScan
@@ -208,7 +210,7 @@ def test_queue_with_other_consumers_is_not_read() -> None:
         make_consumption(make_dead_letter(1), consumers=1)
 
 
-QUORUM = {"type": "quorum"}
+QUORUM = responses.Queue(vhost="/", name="dead", type="quorum")
 
 
 def test_a_quorum_queue_without_a_leader_is_not_mistaken_for_empty(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -226,7 +228,9 @@ def test_consumers_on_a_failed_node_do_not_block_the_queue() -> None:
 
 
 def test_single_active_consumer_queue_is_read_with_one_consumer() -> None:
-    single = read_constraints({**QUORUM, "arguments": {"x-single-active-consumer": True}}, None)
+    single = read_constraints(
+        msgspec.structs.replace(QUORUM, arguments={"x-single-active-consumer": True}), None
+    )
     client = FakeClient([make_dead_letter(n) for n in range(300)])
     assert len(list(iter(QueueReader(cast("AmqpClient", client), "dead", single).next, None))) == 300
     assert client.prefetched == [5000]

@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from brokers.adapters.rabbitmq import responses
 from brokers.adapters.rabbitmq.clients import RabbitMQClients
 from brokers.adapters.rabbitmq.cluster import RabbitMQCluster
 from brokers.adapters.rabbitmq.health import HealthChecks
@@ -19,7 +20,7 @@ from brokers.domain.health import Health, Partition, StoppedVhost
 from brokers.embedded.engine.core.links.uri import redact_uris
 from brokers.system.network import safe_http
 from tests.unit.adapters.rabbitmq import stub_api
-from tests.unit.adapters.rabbitmq.api_responses import classic, node, shop_cluster
+from tests.unit.adapters.rabbitmq.api_responses import as_queue, classic, node, shop_cluster
 
 DEFINITION = {
     "vhost": "/",
@@ -128,9 +129,9 @@ def test_crash_reasons_lose_their_credentials() -> None:
 
 
 def test_a_queue_without_statistics_has_unknown_values() -> None:
-    queue = parse_queue(stub_api.queue("fresh"))
+    queue = parse_queue(as_queue(stub_api.queue("fresh")))
     assert {queue.messages, queue.consumers, queue.publish_rate, queue.deliver_rate, queue.ack_rate} == {None}
-    assert parse_rates({"disable_stats": True}) == {}
+    assert parse_rates(responses.Overview(disable_stats=True)) == {}
 
 
 @pytest.mark.parametrize(
@@ -151,7 +152,7 @@ def test_a_missing_rate_is_zero_only_for_an_idle_queue(
     fields: dict[str, Any], vhosts: set[str], rates: tuple[float | None, float | None]
 ) -> None:
     row = classic("orders", message_stats={}, messages_details={"rate": 0.0}) | fields
-    queue = parse_queue(row, uncounted=UncountedClients(frozenset(vhosts)))
+    queue = parse_queue(as_queue(row), uncounted=UncountedClients(frozenset(vhosts)))
     assert (queue.publish_rate, queue.deliver_rate) == rates
 
 
@@ -174,7 +175,7 @@ def test_amqp_1_0_consumers_are_listed_without_the_sessions_endpoint() -> None:
 
 def test_an_mqtt_queue_without_statistics_has_a_leader() -> None:
     row = {"vhost": "/", "name": "q", "type": "rabbit_mqtt_qos0_queue", "state": "live", "node": "rabbit@a"}
-    assert parse_queue(row).led
+    assert parse_queue(as_queue(row)).led
 
 
 def test_the_default_amqp_port_is_used_if_the_overview_has_no_listeners() -> None:

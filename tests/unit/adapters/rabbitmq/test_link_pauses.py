@@ -9,8 +9,8 @@ import pytest
 
 from brokers.adapters.interfaces.shovels import LinkKey
 from brokers.adapters.rabbitmq.cluster import RabbitMQCluster
+from brokers.adapters.rabbitmq.decoding import MAX_JSON_DEPTH
 from brokers.adapters.rabbitmq.link_pauses import PAUSED_HOST, LinkPauses
-from brokers.adapters.rabbitmq.management import MAX_JSON_DEPTH
 from brokers.adapters.rabbitmq.settings import RabbitSettings
 from brokers.domain.definition_items import is_own_cluster_id, is_own_export
 from brokers.domain.errors import RequestRejected

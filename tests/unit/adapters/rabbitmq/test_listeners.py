@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 
 from brokers.adapters.rabbitmq.cluster import MAX_AMQP_URLS, amqp_addresses
+from brokers.adapters.rabbitmq.responses import Listener
 from brokers.domain.errors import ClusterUnavailable
 
-PLAIN = {"node": "rabbit@a", "protocol": "amqp", "ip_address": "10.9.9.9", "port": 5673}
-ENCRYPTED = {"node": "rabbit@a", "protocol": "amqp/ssl", "ip_address": "::", "port": 5671}
-OTHER = {"node": "rabbit@a", "protocol": "http", "port": 15672}
+PLAIN = Listener(node="rabbit@a", protocol="amqp", ip_address="10.9.9.9", port=5673)
+ENCRYPTED = Listener(node="rabbit@a", protocol="amqp/ssl", ip_address="::", port=5671)
+OTHER = Listener(node="rabbit@a", protocol="http", port=15672)
 
 
 def test_addresses_use_broker_ports_and_configured_hosts() -> None:
-    listeners = [PLAIN, ENCRYPTED, OTHER, {**PLAIN, "node": "rabbit@b"}]
+    listeners = [PLAIN, ENCRYPTED, OTHER, replace(PLAIN, node="rabbit@b")]
     assert amqp_addresses(["http://mq1:15672", "http://[::1]:15672"], listeners) == (
         "amqps://mq1:5671",
         "amqp://mq1:5673",
@@ -29,5 +31,5 @@ def test_https_cluster_never_uses_plaintext_amqp() -> None:
 
 
 def test_number_of_addresses_is_limited() -> None:
-    listeners = [{**PLAIN, "port": port} for port in range(1, 2000)]
+    listeners = [replace(PLAIN, port=port) for port in range(1, 2000)]
     assert len(amqp_addresses(["http://mq1"], listeners)) == MAX_AMQP_URLS

@@ -34,11 +34,13 @@ def test_last_responding_node_is_tried_first() -> None:
 
     management = Management(URLS, "ann", "s3cret", respond)
     for _ in range(2):
-        assert management.get("overview") == {}
+        assert management.get(dict, "overview") == {}
     assert requested_hosts == ["a", "b", "b"]
 
 
 def test_address_selection_is_thread_safe(frequent_thread_switches: None) -> None:
     management = Management(URLS, "ann", "s3cret", lambda *_, **__: safe_http.Response(200, {}, b"{}"))
     with ThreadPoolExecutor(4) as pool:
-        assert all(response == {} for response in pool.map(lambda _: management.get("overview"), range(4000)))
+        assert all(
+            response == {} for response in pool.map(lambda _: management.get(dict, "overview"), range(4000))
+        )

@@ -8,12 +8,20 @@ from typing import Any
 import pytest
 
 from brokers.adapters.interfaces.messages import BrowseRefused
+from brokers.adapters.interfaces.topology import PolicyRow
+from brokers.adapters.rabbitmq import responses
 from brokers.adapters.rabbitmq.browse import delivery_limit
+from brokers.adapters.rabbitmq.decoding import convert
 from brokers.adapters.rabbitmq.messages import RabbitMQMessages
 from brokers.domain.errors import RequestRejected, TemporarilyUnavailable
+from tests.unit.adapters.rabbitmq.api_responses import as_queue
 from tests.unit.adapters.rabbitmq.stub_api import FakeManagementApi, exchange, policy, queue, vhost
 
 ORDERS = ("/", "orders")
+
+
+def as_policies(rows: object) -> list[PolicyRow]:
+    return [row.to_row() for row in convert(rows, list[responses.Policy])]
 
 
 def make_api(
@@ -70,19 +78,19 @@ def test_delivery_limit_follows_rabbitmq_version(
     arguments = {} if argument is None else {"x-delivery-limit": argument}
     policies = [] if by_policy is None else [policy("p", "", delivery_limit=by_policy)]
     row = queue("q", arguments=arguments)
-    assert delivery_limit(row, policies, [], tuple(map(int, version.split(".")))) == limit
+    assert delivery_limit(as_queue(row), as_policies(policies), tuple(map(int, version.split(".")))) == limit
 
 
 def test_lower_limit_wins_between_equal_priority_policies() -> None:
     row, unlimited, strict = queue("q"), policy("a", "", delivery_limit=-1), policy("b", "", delivery_limit=3)
-    assert delivery_limit(row, [unlimited, strict], [], (4, 0)) == 3, (
+    assert delivery_limit(as_queue(row), as_policies([unlimited, strict]), (4, 0)) == 3, (
         "RabbitMQ may apply any policy of equal priority"
     )
 
 
 def test_a_policy_that_quorum_queues_skip_does_not_raise_the_limit() -> None:
     skipped = policy("a", "", delivery_limit=-1, queue_mode="lazy")
-    assert delivery_limit(queue("q"), [skipped], [], (4, 2)) == 20
+    assert delivery_limit(as_queue(queue("q")), as_policies([skipped]), (4, 2)) == 20
 
 
 @pytest.mark.parametrize("version", ["3.10.8", "4.2.5", "4.3.0"])

@@ -33,13 +33,22 @@ def test_an_ambiguous_zero_is_never_exact() -> None:
 
 def test_unreachable_amqp_port_is_tried_once() -> None:
     connect = Mock(side_effect=ClusterUnavailable("timed out"))
-    counts = QueueCounts(FakeManagementApi({"queues/%2F/q": {"messages_ready": 3}}).management, connect)
+    counts = QueueCounts(
+        FakeManagementApi({"queues/%2F/q": {"vhost": "/", "name": "q", "messages_ready": 3}}).management,
+        connect,
+    )
     assert [counts.ready(("/", "q")) for _attempt in range(3)] == [Count.estimated(3)] * 3
     assert connect.call_count == 1
 
 
 def test_totals_are_confirmed_only_by_a_queue_that_answers() -> None:
-    empty = {"state": "running", "messages": 0, "messages_ready": 0, "messages_unacknowledged": 0}
+    empty = {
+        "vhost": "/",
+        "state": "running",
+        "messages": 0,
+        "messages_ready": 0,
+        "messages_unacknowledged": 0,
+    }
     rows = [
         empty | {"name": "empty"},
         empty | {"name": "held", "messages": 50},

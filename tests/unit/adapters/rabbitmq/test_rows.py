@@ -6,14 +6,16 @@ from typing import Any
 
 import pytest
 
+from brokers.adapters.rabbitmq import responses
+from brokers.adapters.rabbitmq.decoding import convert
 from brokers.adapters.rabbitmq.rows import parse_nodes, parse_queue, with_progress
 from brokers.domain.types import Node, Replica
 from monitoring.timeseries.live import CLUSTER, compute_metrics, queue_values
-from tests.unit.adapters.rabbitmq.api_responses import classic, queue, shop_cluster
+from tests.unit.adapters.rabbitmq.api_responses import as_queue, classic, queue, shop_cluster
 
 
 def test_quorum_queue_is_parsed() -> None:
-    parsed = parse_queue(queue("orders"))
+    parsed = parse_queue(as_queue(queue("orders")))
     assert (parsed.type, parsed.replicated, parsed.leader, parsed.state) == (
         "quorum",
         True,
@@ -28,7 +30,7 @@ def test_quorum_queue_is_parsed() -> None:
     assert (parsed.messages, parsed.ready, parsed.unacked, parsed.bytes) == (9, 7, 2, 90)
     assert (parsed.publish_rate, parsed.deliver_rate, parsed.counts) == (2.5, 1.0, {"published": 20})
     assert parsed.consumer_utilisation == 0.5
-    assert parse_queue(queue("orders", consumers=0)).consumer_utilisation is None
+    assert parse_queue(as_queue(queue("orders", consumers=0))).consumer_utilisation is None
 
 
 @pytest.mark.parametrize(
@@ -42,18 +44,18 @@ def test_quorum_queue_is_parsed() -> None:
     ],
 )
 def test_states(row: dict[str, Any], state: str, leader: str | None) -> None:
-    parsed = parse_queue(row)
+    parsed = parse_queue(as_queue(row))
     assert (parsed.state, parsed.leader) == (state, leader)
 
 
 def test_replica_on_down_node_is_not_counted_even_if_listed_online() -> None:
     down_nodes = frozenset({"rabbit@b"})
-    assert parse_queue(queue("q"), down_nodes).state == "no-quorum"
+    assert parse_queue(as_queue(queue("q")), down_nodes).state == "no-quorum"
     all_online = queue("q", online=["rabbit@a", "rabbit@b", "rabbit@c"])
-    parsed = parse_queue(all_online, down_nodes)
+    parsed = parse_queue(as_queue(all_online), down_nodes)
     assert (parsed.state, parsed.leader, parsed.online_replica_count) == ("electing", None, 2)
     without_members = {"vhost": "/", "name": "s", "type": "stream", "node": "rabbit@b"}
-    assert parse_queue(without_members, down_nodes).state == "no-quorum"
+    assert parse_queue(as_queue(without_members), down_nodes).state == "no-quorum"
 
 
 def test_status_reports_replica_lag_and_membership() -> None:
@@ -64,27 +66,31 @@ def test_status_reports_replica_lag_and_membership() -> None:
         {"Node Name": "rabbit@c", **row, "Last Written": 40, "Membership": "promotable"},
     ]
     all_online = queue("q", online=["rabbit@a", "rabbit@b", "rabbit@c"])
-    replicas = with_progress(parse_queue(all_online).replicas, status)
+    replicas = with_progress(
+        parse_queue(as_queue(all_online)).replicas, convert(status, list[responses.RaftMember])
+    )
     assert [(replica.role, replica.lag) for replica in replicas] == [
         ("leader", None),
         ("follower", 10),
         ("learner", 60),
     ]
     stopped_status = [{"Node Name": replicas[1].node, "Raft State": "noproc", "Last Written": ""}]
-    assert with_progress(replicas[1:2], stopped_status) == (Replica(replicas[1].node, "down"),)
+    assert with_progress(replicas[1:2], convert(stopped_status, list[responses.RaftMember])) == (
+        Replica(replicas[1].node, "down"),
+    )
 
 
 def test_quorum_replica_on_drained_node_is_not_counted() -> None:
     drained = frozenset({"rabbit@b", "rabbit@c"})
-    assert parse_queue(queue("q"), drained=drained).state == "no-quorum"
-    assert parse_queue(queue("q", type="stream"), drained=drained).state == "running"
+    assert parse_queue(as_queue(queue("q")), drained=drained).state == "no-quorum"
+    assert parse_queue(as_queue(queue("q", type="stream")), drained=drained).state == "running"
 
 
 def test_classic_queue_has_one_replica_unless_mirrored() -> None:
-    parsed = parse_queue(classic("q"))
+    parsed = parse_queue(as_queue(classic("q")))
     assert (parsed.replicated, parsed.replicas) == (False, (Replica("rabbit@a", "leader"),))
-    assert parse_queue(classic("q", state="down")).replicas == (Replica("rabbit@a", "down"),)
-    mirrored = parse_queue(classic("q", slave_nodes=["rabbit@b"]))
+    assert parse_queue(as_queue(classic("q", state="down"))).replicas == (Replica("rabbit@a", "down"),)
+    mirrored = parse_queue(as_queue(classic("q", slave_nodes=["rabbit@b"])))
     assert mirrored.replicas[1:] == (Replica("rabbit@b", "follower"),)
 
 
@@ -93,23 +99,23 @@ def test_effective_settings_combine_arguments_and_policy() -> None:
     row = queue(
         "q", arguments={"x-dead-letter-exchange": "", "x-max-length": 9}, effective_policy_definition=policy
     )
-    parsed = parse_queue(row)
+    parsed = parse_queue(as_queue(row))
     assert (parsed.dead_letter_exchange, parsed.dead_letter_key, parsed.max_length) == ("", "dead", 5)
 
 
 def test_oldest_age_uses_head_message_timestamp() -> None:
-    assert parse_queue(classic("q", head_message_timestamp=1000), now=1060.0).oldest_age == 60
-    assert parse_queue(classic("q"), now=1060.0).oldest_age is None
+    assert parse_queue(as_queue(classic("q", head_message_timestamp=1000)), now=1060.0).oldest_age == 60
+    assert parse_queue(as_queue(classic("q")), now=1060.0).oldest_age is None
     in_milliseconds = classic("q", head_message_timestamp=1_000_000)
-    assert parse_queue(in_milliseconds, now=1060.0).oldest_age is None
+    assert parse_queue(as_queue(in_milliseconds), now=1060.0).oldest_age is None
 
 
 def test_unreported_metrics_are_omitted() -> None:
-    metrics = queue_values(parse_queue(queue("orders")), 3)
+    metrics = queue_values(parse_queue(as_queue(queue("orders"))), 3)
     assert metrics["replicas_missing"] == 1
     unreported = {"replica_lag", "confirm_rate", "dead_letter_rate", "expire_rate", "drop_rate", "oldest_age"}
     assert not unreported & metrics.keys()
-    cluster_metrics = compute_metrics(_nodes(), [parse_queue(queue("orders"))])[CLUSTER]
+    cluster_metrics = compute_metrics(_nodes(), [parse_queue(as_queue(queue("orders")))])[CLUSTER]
     assert not (unreported - {"oldest_age"}) & cluster_metrics.keys()
     assert (cluster_metrics["connections"], cluster_metrics["publish_rate"]) == (2, 2.5)
 
@@ -117,15 +123,15 @@ def test_unreported_metrics_are_omitted() -> None:
 def test_unavailable_message_counts_are_unknown_not_zero() -> None:
     """RabbitMQ reports only these fields for a classic queue whose node is down."""
     parsed = parse_queue(
-        {"vhost": "/", "name": "q", "state": "down", "node": "rabbit@c"}, frozenset({"rabbit@c"})
+        as_queue({"vhost": "/", "name": "q", "state": "down", "node": "rabbit@c"}), frozenset({"rabbit@c"})
     )
     assert (parsed.messages, parsed.ready, parsed.unacked, parsed.bytes) == (None, None, None, None)
     assert not {"ready", "unacked", "depth", "wait"} & queue_values(parsed, 3).keys()
-    assert compute_metrics(_nodes(), [parsed, parse_queue(queue("orders"))])[CLUSTER]["ready"] == 7
+    assert compute_metrics(_nodes(), [parsed, parse_queue(as_queue(queue("orders")))])[CLUSTER]["ready"] == 7
 
 
 def test_stream_messages_are_not_counted_as_ready() -> None:
-    stream = parse_queue(queue("s", type="stream", messages=9, messages_ready=9))
+    stream = parse_queue(as_queue(queue("s", type="stream", messages=9, messages_ready=9)))
     assert (stream.messages, stream.ready) == (9, None)
 
 
@@ -141,20 +147,23 @@ def test_nodes() -> None:
 
 
 def _nodes() -> tuple[Node, ...]:
-    responses = shop_cluster().answers
+    answers = shop_cluster().answers
     return parse_nodes(
-        responses["nodes"], responses["overview"], [parse_queue(queue("orders"))], responses["connections"]
+        convert(answers["nodes"], list[responses.Node]),
+        convert(answers["overview"]["listeners"], list[responses.Listener]),
+        [parse_queue(as_queue(queue("orders")))],
+        convert(answers["connections"], list[responses.ListedConnection]),
     )
 
 
 def test_counts_are_unknown_until_new_leader_reports_them() -> None:
     row = queue("orders", messages=0, messages_ready=0, messages_details={"rate": -6.0})
-    assert parse_queue(row).messages == 0
+    assert parse_queue(as_queue(row)).messages == 0
     del row["message_bytes"]
-    parsed = parse_queue(row)
+    parsed = parse_queue(as_queue(row))
     assert (parsed.messages, parsed.ready, parsed.unacked) == (None, None, None)
     del row["messages_details"]  # with statistics disabled, RabbitMQ never reports a size
-    assert parse_queue(row).messages == 0
+    assert parse_queue(as_queue(row)).messages == 0
 
 
 @pytest.mark.parametrize(
@@ -178,5 +187,5 @@ def test_discards_are_estimated_from_the_rates(
         **{"deliver_get": 1, "deliver_get_details": {"rate": deliver_rate}},
     }
     row = {"vhost": "/", "name": "q", "arguments": arguments, "messages": 100, "messages_ready": 100}
-    parsed = parse_queue({**row, "messages_details": {"rate": growth}, "message_stats": stats})
+    parsed = parse_queue(as_queue({**row, "messages_details": {"rate": growth}, "message_stats": stats}))
     assert parsed.discarded == discarded

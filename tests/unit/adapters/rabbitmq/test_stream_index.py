@@ -6,6 +6,7 @@ import struct
 
 import pytest
 
+from brokers.adapters.rabbitmq import responses
 from brokers.adapters.rabbitmq.stream_index import parse_chunk, stream_addresses
 from brokers.domain.stream_gaps import Gap, describe_gaps
 
@@ -37,7 +38,8 @@ def test_a_truncated_chunk_is_an_error() -> None:
 
 def test_a_tls_host_is_never_reached_in_plain_text() -> None:
     listeners = [
-        {"protocol": name, "port": port} for name, port in (("stream", 2), ("stream/ssl", 1), ("amqp", 3))
+        responses.Listener(protocol=name, port=port)
+        for name, port in (("stream", 2), ("stream/ssl", 1), ("amqp", 3))
     ]
     assert stream_addresses(["amqps://a:5671"], listeners) == ["amqps://a:1"]
     assert stream_addresses(["amqp://[::1]:5672"], listeners) == ["amqp://[::1]:2", "amqps://[::1]:1"]
