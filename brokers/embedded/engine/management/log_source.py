@@ -17,6 +17,7 @@ from msgspec import structs
 
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.archive_rows import LoggedQueue, TopologySnapshot
+from brokers.embedded.engine.control.definitions import items_of
 from brokers.embedded.engine.control.protocol import bad_params, conflict, not_found, timed_out, too_busy
 from brokers.embedded.engine.control.text_codes import TextCode, coded_text
 from brokers.embedded.engine.core.messages.blocks import encode_block_header, encode_entry
@@ -78,7 +79,7 @@ class LogSource(ConfirmedReadsApi):
         index = self._replication.last_applied(METADATA_GROUP)
         state = self._state
         definitions = export(state)
-        arguments = {(row["vhost"], row["name"]): row["arguments"] for row in definitions["queues"]}
+        arguments = {(item.vhost, item.name): item.arguments for item in items_of(definitions, "queues")}
         queues = [
             LoggedQueue(
                 info.group,
