@@ -151,7 +151,7 @@ class ClusterCommand(BaseCommand):
 
     def confirm_or_preview(
         self,
-        kind: OperationType[P],
+        kind: OperationType[P, Any],
         cluster: Cluster,
         params: P,
         options: RunOptions,
@@ -191,12 +191,14 @@ class QueueCommand(ClusterCommand):
         add_run_options(parser, rate_unit="messages")
 
     @staticmethod
-    def queue_parameters(kind: OperationType[P], options: QueueOptions, queue: str, /, **values: object) -> P:
+    def queue_parameters(
+        kind: OperationType[P, Any], options: QueueOptions, queue: str, /, **values: object
+    ) -> P:
         """Return the validated parameters for ``queue`` in the virtual host of ``--vhost``."""
         return parameters_from_options(kind, options, vhost=options.vhost, name=queue, **values)
 
 
-def parameters_from_options(kind: OperationType[P], options: Options, **values: object) -> P:
+def parameters_from_options(kind: OperationType[P, Any], options: Options, **values: object) -> P:
     """Validate the options from ``add_parameter_options``, plus public ``values``. Raises ``ValueError``."""
     return parse_parameters(kind, read_parameter_options(kind.parameter_model, options) | values)
 
@@ -296,7 +298,7 @@ def raise_unless_done(operation: Operation) -> None:
     raise CommandError("\n".join((summary, *unlisted)), returncode=PARTIAL_EXIT_STATUS if is_partial else 1)
 
 
-def plan_and_run(kind: OperationType[P], cluster: Cluster, params: P) -> Operation:
+def plan_and_run(kind: OperationType[P, Any], cluster: Cluster, params: P) -> Operation:
     """Plan and run an operation. Raises ``ClusterError`` if it is rejected, ``CommandError`` if it fails."""
     operation = runner.plan_and_confirm(kind, cluster, params)
     run_operation(operation)

@@ -51,7 +51,7 @@ def describe_controls(operation: Operation) -> str:
 
 
 def run_interruptibly(
-    kind: BackgroundOperation[Any], operation: Operation, on_step: Callable[[Operation], None]
+    kind: BackgroundOperation[Any, Any, Any], operation: Operation, on_step: Callable[[Operation], None]
 ) -> None:
     """Run a background operation until it ends. On Ctrl-C, pause or cancel it and raise ``Interrupted``.
 

@@ -323,7 +323,7 @@ def _invalid(message: str) -> ApiError:
     return ApiError(422, "validation-error", message)
 
 
-def _plan(kind: OperationType[Any], cluster: Cluster, params: Parameters) -> Plan:
+def _plan(kind: OperationType[Any, Any], cluster: Cluster, params: Parameters) -> Plan:
     try:
         return kind.plan(cluster, cluster.adapter(), params)
     except (KeyError, ValueError, TypeError, OverflowError) as error:

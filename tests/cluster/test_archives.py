@@ -41,6 +41,7 @@ from tests.archives import archive_and_delete, open_archiver
 from tests.cluster.clients import channel_on
 from tests.cluster.harness import Cluster
 from tests.operations import run_to_success
+from tests.plans import refusal_of
 from tests.timeouts import WAIT_TIMEOUT_S, until
 
 pytestmark = pytest.mark.django_db
@@ -347,7 +348,7 @@ def test_restoring_a_deleted_queue_resumes_after_every_step(cluster: Cluster) ->
         channel.queue_declare("orders", exclusive=True)
         # The list can still contain the deleted queue.
         until(lambda: any(not queue.replicated for queue in local.queues()), "the new queue is listed")
-        assert "exclusive or in-memory" in kind.plan(local, local.adapter(), kind.load(params)).refusal
+        assert "exclusive or in-memory" in refusal_of(kind.plan(local, local.adapter(), kind.load(params)))
         channel.queue_delete("orders")
     until(lambda: not local.queues(), "the new queue is gone")
     operation = runner.plan_and_confirm(kind, local, params)

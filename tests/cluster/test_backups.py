@@ -487,7 +487,9 @@ def test_a_restore_checks_the_dead_letter_queue_that_it_creates(
         channel.queue_delete("expired")
         channel.exchange_delete("dlx")
     params = Restore().load({"backup": backup.name, "definitions": True, "queues": None})
-    assert ("can displace older messages" in Restore().plan(row, row.adapter(), params).refusal) == is_at_risk
+    assert (
+        "can displace older messages" in (Restore().plan(row, row.adapter(), params).refusal or "")
+    ) == is_at_risk
 
 
 def test_the_dead_letters_of_a_deleted_queue_are_restored(cluster: Cluster, row: Row) -> None:

@@ -29,6 +29,7 @@ from brokers.framework.ui.selection_query import selection_from_query, selection
 from mqconsole.accounts.models import User
 from tests.cluster.harness import Cluster
 from tests.peers.operation_runner import Trial
+from tests.plans import refusal_of
 from tests.timeouts import until
 
 COUNT: Final = 30
@@ -152,7 +153,9 @@ def check_action(
         listed = list_rows(trial, selection, count=random.randint(3, 20), newest_first=random.random() < 0.5)
         params = kind.load(base | MessageParameters.values_of(selection))
         plan = kind.plan(trial.row, trial.adapter, params)
-        assert (plan.refusal, sorted(listed), plan.params.count) == ("", expected, len(expected)), selection
+        assert plan.refusal is None, selection
+        assert sorted(listed) == expected, selection
+        assert plan.params.count == len(expected), selection
 
     # Neither new messages nor new outcomes may enter the selection between the plan and its confirmation.
     waiting += publish(trial, random, range(COUNT, COUNT + 6))
@@ -212,7 +215,7 @@ def test_plain_selections_work_during_an_upgrade(
         {"first", "end", "search", *(("since", "until") if history else ("positions", "causes"))},
     )
     params = {"vhost": "/", "name": trial.kind, "outcomes": ["ready"]}
-    assert "upgraded: outcomes" in OPERATION_TYPES[action].plan(trial.row, trial.adapter, params).refusal
+    assert "upgraded: outcomes" in refusal_of(OPERATION_TYPES[action].plan(trial.row, trial.adapter, params))
 
 
 @pytest.mark.parametrize("action", ["release-delayed", "discard-delayed"])

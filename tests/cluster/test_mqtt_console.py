@@ -27,6 +27,7 @@ from tests.cluster.harness import Cluster, free_base_port
 from tests.cluster.mqtt import connected
 from tests.cluster.test_stomp import StompClient
 from tests.operations import run_to_success, run_until_finished
+from tests.plans import refusal_of
 from tests.timeouts import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.django_db]
@@ -220,9 +221,9 @@ def test_messages_without_a_recipient_are_not_lost(site: Site) -> None:
     replayed = confirm("replay", plan("replay", name="orders", to_queue=QUEUE))
     assert (replayed.result["published"], replayed.result["unroutable"]) == (0, 2)
     assert Operation.State.DONE not in (moved.state, replayed.state)
-    assert "one message per MQTT topic" in plan("redrive", name="orders", queue=RETAINED_QUEUE).refusal
+    assert "one message per MQTT topic" in refusal_of(plan("redrive", name="orders", queue=RETAINED_QUEUE))
     for name in (QUEUE, RETAINED_QUEUE):
-        assert "amq.topic" in plan("publish", routing_key=name, payload="x").refusal
+        assert "amq.topic" in refusal_of(plan("publish", routing_key=name, payload="x"))
 
 
 def test_stomp_messages_are_tailed_and_redriven(site: Site) -> None:

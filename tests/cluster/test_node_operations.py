@@ -21,6 +21,7 @@ from brokers.embedded.supervisor.background import start_in_background, stop_in_
 from brokers.framework.operations import OPERATION_TYPES
 from tests.browser.traffic import Publisher, declare, drain
 from tests.cluster.harness import Control, free_base_port, remove_home
+from tests.plans import refusal_of
 from tests.timeouts import until
 
 QUEUES = [f"n{number}" for number in range(6)]
@@ -52,7 +53,7 @@ def run_operation(port: EmbeddedCluster, kind: str, **params: Any) -> dict[str, 
     """Plan and run an operation, and return its result."""
     plan = OPERATION_TYPES[kind].plan(models.Cluster(), port, params)
     assert not plan.refusal, plan.refusal
-    return OPERATION_TYPES[kind].run(port, plan.params, lambda percent, step: None)
+    return OPERATION_TYPES[kind].run(port, plan.params, lambda percent, step: None).as_json()
 
 
 def leaders(adapter: EmbeddedCluster) -> Counter[str | None]:
@@ -100,16 +101,14 @@ def test_hung_node_is_killed_and_restarted(supervised: tuple[EmbeddedCluster, in
     adapter, _base = supervised
     before = next(node.pid for node in adapter.status().nodes if node.name == "node3")
     assert before is not None
-    assert (
-        "Restart it instead"
-        in OPERATION_TYPES["kill"].plan(models.Cluster(), adapter, {"node": "node3"}).refusal
+    assert "Restart it instead" in refusal_of(
+        OPERATION_TYPES["kill"].plan(models.Cluster(), adapter, {"node": "node3"})
     )
     os.kill(before, signal.SIGSTOP)
     try:
         until(lambda: states(adapter)["node3"] == "down", "node3 is reported as down")
-        assert (
-            "is not responding"
-            in OPERATION_TYPES["restart"].plan(models.Cluster(), adapter, {"node": "node3"}).refusal
+        assert "is not responding" in refusal_of(
+            OPERATION_TYPES["restart"].plan(models.Cluster(), adapter, {"node": "node3"})
         )
         assert (
             "stopped by a signal"

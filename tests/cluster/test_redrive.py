@@ -24,6 +24,7 @@ from brokers.features.messages.operations.replay import ReplayOperation
 from brokers.framework.operations.base import OperationType
 from tests.cluster.clients import channel_on
 from tests.cluster.harness import Cluster
+from tests.plans import refusal_of
 from tests.timeouts import WAIT_TIMEOUT_S
 
 WORK, DLQ = "work", "work.dead"
@@ -411,7 +412,7 @@ def test_redrive_of_oldest_selects_same_messages_after_lost_response(cluster: Cl
 def test_planned_positions_are_refused_in_a_replaced_queue(cluster: Cluster) -> None:
     create_dead_letters(cluster, 3, "work12", "dead12")
     adapter, row = EmbeddedCluster(cluster.config.home), models.Cluster(slug="local")
-    kinds: tuple[OperationType[Any], ...] = (Redrive(), Discard(), ReplayOperation())
+    kinds: tuple[OperationType[Any, Any], ...] = (Redrive(), Discard(), ReplayOperation())
     plans = [kind.plan(row, adapter, kind.load({"vhost": "/", "name": "dead12"})) for kind in kinds]
     with channel_on(cluster, cluster.names[0]) as channel:
         channel.queue_delete("dead12")
@@ -436,7 +437,7 @@ def test_a_redrive_or_replay_that_would_overflow_its_destination_is_refused(clus
         ReplayOperation().plan(row, adapter, ReplayOperation().load(work)),
         ReplayOperation().plan(row, adapter, ReplayOperation().load({**work, "to_exchange": "shop"})),
     ):
-        assert "max-length: 10" in plan.refusal
+        assert "max-length: 10" in refusal_of(plan)
     accepted = Redrive().plan(row, adapter, Redrive().load({**dead, "accept_risks": ["loss"]})).params
     result = Redrive().run(adapter, accepted, lambda *_: None)
     # The dropped messages are dead-lettered again. They are not leftovers of the selection.

@@ -190,7 +190,7 @@ def test_a_rejoin_resumes_after_every_step_and_discards_nothing_without_a_verifi
     second.cluster.kill(NODE)
     first.publish("orders", range(20, 27))
     until(
-        lambda: "no contact" in Rejoin().plan(row, first.adapter, RejoinParameters()).refusal,
+        lambda: "no contact" in (Rejoin().plan(row, first.adapter, RejoinParameters()).refusal or ""),
         "the refusal explains the wait",
     )
     first.cluster.kill(NODE)

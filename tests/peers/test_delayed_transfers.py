@@ -18,6 +18,7 @@ from brokers.framework.operations.base import PreconditionFailed
 from tests.operations import run_to_success
 from tests.peers.test_migration import Application, Site, connect, site
 from tests.peers.test_move_queue import Endpoint, endpoints
+from tests.plans import refusal_of
 from tests.timeouts import WAIT_TIMEOUT_S, until
 
 pytestmark = pytest.mark.slow
@@ -107,11 +108,13 @@ def test_a_move_waits_or_refuses(endpoints: tuple[Endpoint, Endpoint], kind: Mov
     params = {"vhost": vhost, "to_cluster": "local", "accept_risks": ["alteration", "reordering"]}
     for name in ("own-ttl", "policy"):
         move, conversion = MoveQueue(), ConvertToQuorum()
-        assert "would be late" in move.plan(rabbit.row, source, move.load(params | {"name": name})).refusal
+        assert "would be late" in refusal_of(
+            move.plan(rabbit.row, source, move.load(params | {"name": name}))
+        )
         selection = conversion.load({"queues": [[vhost, name]]})
-        assert "would be late" in conversion.plan(rabbit.row, source, selection).refusal
+        assert "would be late" in refusal_of(conversion.plan(rabbit.row, source, selection))
     selection = conversion.load({"queues": [[vhost, "mail"]]})
-    assert "policy dead-letters directly" in conversion.plan(rabbit.row, source, selection).refusal
+    assert "policy dead-letters directly" in refusal_of(conversion.plan(rabbit.row, source, selection))
     params |= {"name": "mail"} if isinstance(kind, MoveQueue) else {}
     run_to_success(runner.plan_and_confirm(kind, rabbit.row, params))
     assert target.queue(vhost, "mail").messages == len(DELAY_QUEUES)
@@ -139,7 +142,7 @@ def test_a_move_refuses_a_quorum_queue_that_would_expire(endpoints: tuple[Endpoi
     row, move = endpoints[0].row, MoveQueue()
     row.adapter().topology().declare_queue("/", "brief", arguments=EXPIRING_QUORUM)
     params = move.load({"vhost": "/", "name": "brief", "to_cluster": "shop"})
-    assert "without consumers" in move.plan(row, row.adapter(), params).refusal
+    assert "without consumers" in refusal_of(move.plan(row, row.adapter(), params))
     row.adapter().topology().delete_queue(("/", "brief"))
 
 

@@ -202,6 +202,6 @@ def test_a_queue_without_statistics_can_be_planned(
     edit_responses(monkeypatch, without_counts)
     assert shop.adapter.queue(shop.vhost, QUEUE).messages is None
     plans = {kind: shop.plan(kind) for kind in ("move-queue", "move-vhost", "convert-to-quorum")}
-    assert [plan.refusal for plan in plans.values()] == ["", "", ""]
+    assert [plan.refusal for plan in plans.values()] == [None, None, None]
     assert plans["move-vhost"].params.names == [QUEUE]
     assert any("more than 20 times" in warning for warning in plans["convert-to-quorum"].warnings)

@@ -117,7 +117,7 @@ def test_changing_the_policy_of_a_federated_exchange_is_a_risk_of_loss(row: Clus
     def is_risk(name: str, /, **values: object) -> bool:
         kind = OPERATION_TYPES[name]
         plan = kind.plan(row, cluster, parse_parameters(kind, {"vhost": vhost, **values}))
-        return f"federated exchanges: {vhost}: events." in plan.refusal
+        return f"federated exchanges: {vhost}: events." in (plan.refusal or "")
 
     other: dict[str, object] = {"name": "limit", "pattern": ".*", "definition": {"max-length": 9}}
     assert is_risk("delete-policy", name="federate")

@@ -35,6 +35,7 @@ from mqconsole.accounts.models import ApiToken, User
 from tests.peers import test_message_content
 from tests.peers.operation_runner import Trial
 from tests.peers.test_rabbitmq_dead_letter_pages import submit_operation
+from tests.plans import refusal_of
 from tests.timeouts import until
 from tests.unit.bodies.test_masking import CARD
 from tests.url_patterns import path_of, patterns
@@ -191,7 +192,9 @@ def test_a_right_guess_has_the_same_result_as_a_wrong_one(trial: Trial, masked: 
         MATCH_COUNT
     ] * 3
     for params in ({"key": "pay.#"}, {"headers": {"x-secret": "canary"}}):
-        assert "unmask_messages" in OPERATION_TYPES["replay"].plan(masked, adapter, QUEUE | params).refusal
+        assert "unmask_messages" in refusal_of(
+            OPERATION_TYPES["replay"].plan(masked, adapter, QUEUE | params)
+        )
 
 
 def test_redrive_and_replay_send_the_originals(trial: Trial, masked: Cluster) -> None:

@@ -24,6 +24,7 @@ from brokers.models import Cluster
 from mqconsole.accounts.models import User
 from tests.peers.operation_runner import Trial
 from tests.peers.test_rabbitmq_dead_letter_pages import submit_operation, wait_for_text
+from tests.plans import refusal_of
 from tests.timeouts import until
 
 pytestmark = pytest.mark.slow
@@ -121,9 +122,8 @@ def test_every_search_decodes_bodies_and_reports_gaps(trial: Trial, operator: Cl
         plan = OPERATION_TYPES[kind].plan(trial.row, trial.adapter, params | extra)
         assert plan.params.count == 3
         assert sum(WARNING in warning for warning in plan.warnings) == 2
-        assert (
-            WARNING
-            in OPERATION_TYPES[kind].plan(trial.row, trial.adapter, params | extra | {"search": "x1"}).refusal
+        assert WARNING in refusal_of(
+            OPERATION_TYPES[kind].plan(trial.row, trial.adapter, params | extra | {"search": "x1"})
         )
     assert trial.run("redrive", **params, queue="target")["done"] == 3
 

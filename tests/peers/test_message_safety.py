@@ -26,6 +26,7 @@ from tests.console.dialogs import confirm
 from tests.operations import run_until_finished
 from tests.peers.amqp10 import amqp10_connection, require_proton
 from tests.peers.harness import QUORUM, Broker
+from tests.plans import refusal_of
 from tests.timeouts import until
 
 State = Operation.State
@@ -72,7 +73,7 @@ def test_viewing_keeps_a_message_that_is_at_its_delivery_limit(shop: Broker, clu
     assert "more than 20 times" in refused
     assert "more than 20 times" in client.post(f"{view}?search=poison").content.decode()
     for kind in ("redrive", "discard", "export"):
-        assert "more than 20 times" in shop.plan(kind, "poison").refusal
+        assert "more than 20 times" in refusal_of(shop.plan(kind, "poison"))
     assert shop.count("poison") == 1
 
     (dialog,) = re.findall(r'id="open-queue"[^>]* href="([^"]+)"', refused)
@@ -123,7 +124,7 @@ def test_a_redrive_into_a_queue_that_would_drop_messages_is_refused(
     shop.set_policy("orders", "^orders$", {"max-length": 25}, operator=True)
     assert not shop.plan("redrive", "dead", **target).refusal
     shop.publish("orders", 6)  # the statistics do not show these yet
-    assert "max-length: 25" in shop.plan("redrive", "dead", **target).refusal
+    assert "max-length: 25" in refusal_of(shop.plan("redrive", "dead", **target))
     assert [shop.count(name) for name in ("orders", "dead")] == [6, 20]
 
 
@@ -231,9 +232,9 @@ def test_a_replay_is_checked_and_reconciled(shop: Broker) -> None:
     shop.declare("small", {"x-max-length": 5})
     shop.declare("brief", {"x-message-ttl": 50})
     shop.bind("small", "amq.topic", "#")
-    assert "max-length: 5" in shop.plan("replay", "orders", to_queue="small").refusal
-    assert "max-length: 5" in shop.plan("replay", "orders", to_exchange="amq.topic").refusal
-    assert "expire after 50 ms" in shop.plan("replay", "orders", to_queue="brief").refusal
+    assert "max-length: 5" in refusal_of(shop.plan("replay", "orders", to_queue="small"))
+    assert "max-length: 5" in refusal_of(shop.plan("replay", "orders", to_exchange="amq.topic"))
+    assert "expire after 50 ms" in refusal_of(shop.plan("replay", "orders", to_queue="brief"))
     assert shop.run("replay", "orders").state == State.DONE
     unroutable = shop.run("replay", "orders", to_exchange="amq.direct", to_key="nowhere")
     assert unroutable.state == State.PARTIAL
@@ -269,4 +270,4 @@ def test_a_rejecting_queue_behind_a_shared_exchange_is_a_duplication_risk(shop: 
     shop.publish("source", 20)
     plan = shop.plan(kind, "source", **{"exchange" if kind == "redrive" else "to_exchange": "fan"})
     assert [risk.type for risk in plan.risks] == ["duplication"]
-    assert "small" in plan.refusal
+    assert "small" in refusal_of(plan)

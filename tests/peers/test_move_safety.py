@@ -22,6 +22,7 @@ from tests.bench.rabbitmq import RabbitCluster
 from tests.operations import run_to_success, run_until_finished
 from tests.peers.amqp10 import amqp10_connection, require_proton
 from tests.peers.harness import QUEUE, Broker
+from tests.plans import refusal_of
 from tests.timeouts import until
 
 pytestmark = pytest.mark.slow
@@ -44,7 +45,7 @@ def test_a_move_into_a_limit_is_refused_and_an_accepted_loss_is_counted(
     embedded.fill([None] * 1000)
     shop.set_policy("cap", ".*", {"max-length": 100}, operator=True)
     for kind in ("move-queue", "move-vhost"):
-        assert "max-length: 100" in embedded.plan(kind).refusal
+        assert "max-length: 100" in refusal_of(embedded.plan(kind))
     with pytest.raises(NotFound):
         shop.adapter.queue(shop.vhost, QUEUE)
     operation = run_until_finished(embedded.confirm("move-queue", accept_risks=["loss"]))
@@ -83,7 +84,9 @@ def test_a_move_waits_for_amqp10_and_mqtt_clients(
         clients.callback(mqtt.disconnect)
         connection = clients.enter_context(amqp10_connection(shop.port, shop.vhost))
         sender = connection.create_sender(f"/queues/{QUEUE}")
-        until(lambda: "AMQP 1-0" in shop.plan("move-queue").refusal, "the AMQP 1.0 publisher is listed")
+        until(
+            lambda: "AMQP 1-0" in (shop.plan("move-queue").refusal or ""), "the AMQP 1.0 publisher is listed"
+        )
         operation, sent = shop.confirm("move-queue", accept_risks=["alteration"]), 0
         for publish in (
             lambda body: sender.send(require_proton().Message(body=body.encode(), inferred=True)),
@@ -170,7 +173,7 @@ def test_local_shovels_are_found_before_the_lock(shop: Broker, api: Management) 
         ({"src-queue": QUEUE, "dest-queue": "other"}, True),
     ):
         api.put("parameters", "shovel", shop.vhost, "feeder", body={"value": common | ends})
-        assert ("local shovels" in shop.plan("convert-to-quorum").refusal) == is_refused, ends
+        assert ("local shovels" in (shop.plan("convert-to-quorum").refusal or "")) == is_refused, ends
     api.delete("parameters", "shovel", shop.vhost, "feeder")
 
 

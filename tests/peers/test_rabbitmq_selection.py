@@ -12,6 +12,7 @@ from brokers.models import Cluster
 from tests.bench.rabbitmq import RabbitCluster
 from tests.cluster.test_message_selection import ACTIONS, check_action
 from tests.peers.operation_runner import Trial
+from tests.plans import refusal_of
 
 pytestmark = pytest.mark.slow
 
@@ -30,4 +31,4 @@ def test_an_action_affects_the_listed_messages(
     criteria = trial.adapter.browser().criteria(history) - ({"since", "until"} if history else {"end"})
     check_action(trial, action, history, criteria, **{"x-queue-type": "classic"})
     params = {"vhost": "/", "name": trial.kind, "history": history, "outcomes": ["rejected"]}
-    assert "filters: outcomes" in OPERATION_TYPES[action].plan(row, trial.adapter, params).refusal
+    assert "filters: outcomes" in refusal_of(OPERATION_TYPES[action].plan(row, trial.adapter, params))

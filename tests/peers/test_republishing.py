@@ -25,6 +25,7 @@ from brokers.framework.operations.risks import types_of
 from tests.operations import run_to_success, run_until_finished
 from tests.peers.amqp10 import amqp10_connection, require_proton
 from tests.peers.harness import QUEUE, Broker, Message
+from tests.plans import refusal_of
 from tests.timeouts import WAIT_TIMEOUT_S, until
 
 pytestmark = pytest.mark.slow
@@ -91,7 +92,7 @@ def test_a_replay_does_not_alter_a_late_amqp10_message(shop: Broker, monkeypatch
     publish(shop, range(150))
     publish_amqp10(shop, body={"k": [1]}, subject="s")
     publish(shop, [151])
-    assert "published with AMQP 1.0" in shop.plan("replay", to_queue=TARGET).refusal
+    assert "published with AMQP 1.0" in refusal_of(shop.plan("replay", to_queue=TARGET))
     monkeypatch.setattr(retained, "INSPECTION_TIMEOUT_S", 0.0)
     operation = run_until_finished(shop.confirm("replay", to_queue=TARGET))
     assert "Position 150: Stopped before a message that would be altered" in operation.error
@@ -108,7 +109,7 @@ def test_a_redrive_stops_before_an_uninspected_alteration(
     publish(shop, range(5))
     publish(shop, [5], headers={"CC": ["nowhere"]})
     publish(shop, [6])
-    assert "CC or BCC" in shop.plan("redrive", queue=TARGET).refusal
+    assert "CC or BCC" in refusal_of(shop.plan("redrive", queue=TARGET))
     monkeypatch.setattr(dead_letter_operations, "INSPECTION_TIMEOUT_S", 0.0)
     monkeypatch.setattr(dead_letter_operations, "MIN_INSPECTED_MESSAGES", 0)
     monkeypatch.setattr(dead_letter_operations, "INSPECTION_PAGE_SIZE", 2)
@@ -134,7 +135,7 @@ def test_user_id_is_a_risk_unless_the_console_is_an_impersonator(
         "restore": {"backup": backup, "prefix": "restored."},
     }
     for kind, params in operations.items():
-        assert "impersonator tag" in shop.plan(kind, **params).refusal
+        assert "impersonator tag" in refusal_of(shop.plan(kind, **params))
     with monkeypatch.context() as patched:
         patched.setattr(restore_alterations, "INSPECTION_TIMEOUT_S", -1.0)
         assert (

@@ -16,6 +16,7 @@ from brokers.features.backups.definitions_file import import_definitions
 from brokers.models import Operation
 from tests.operations import run_to_success, run_until_finished
 from tests.peers.harness import Broker, Message
+from tests.plans import refusal_of
 from tests.timeouts import until
 
 pytestmark = pytest.mark.slow
@@ -189,7 +190,7 @@ def test_a_limit_refuses_the_restore_and_an_accepted_loss_is_counted(broker: Bro
 def test_existing_content_counts_towards_a_limit(broker: Broker) -> None:
     name = back_up(broker)
     broker.set_policy("limit", "^orders$", {"max-length": COUNT + 5})
-    assert "max-length: 35" in broker.plan("restore", backup=name).refusal
+    assert "max-length: 35" in refusal_of(broker.plan("restore", backup=name))
 
 
 def test_a_policy_that_appears_after_the_plan_stops_the_restore(broker: Broker) -> None:
@@ -208,10 +209,10 @@ def test_policies_that_the_restore_creates_are_checked(broker: Broker) -> None:
     administration = broker.adapter.administration()
     administration.delete_policy(broker.vhost, "limit", operator=False)
     assert broker.plan("restore", backup=name, prefix="r.", definitions=False).risks == ()
-    assert "max-length: 10" in broker.plan("restore", backup=name, prefix="r.", definitions=True).refusal
+    assert "max-length: 10" in refusal_of(broker.plan("restore", backup=name, prefix="r.", definitions=True))
     define(broker, queues=[{"name": "r.full"}])
     broker.publish("r.full", 20, delivery_mode=2)
-    assert "r.full" in broker.plan("restore", backup=name, definitions=True, queues=[]).refusal
+    assert "r.full" in refusal_of(broker.plan("restore", backup=name, definitions=True, queues=[]))
 
 
 def test_the_queues_own_ttl_and_priorities_are_no_risk(broker: Broker) -> None:
@@ -229,7 +230,7 @@ def test_a_streams_retention_is_checked(broker: Broker) -> None:
     assert broker.plan("restore", backup=name, prefix="r.").risks == ()
     for definition, cause in (({"max-length-bytes": 100}, "max-length-bytes"), ({"max-age": "5s"}, "expire")):
         broker.set_policy("limit", r"^r\.", definition)
-        assert cause in broker.plan("restore", backup=name, prefix="r.").refusal
+        assert cause in refusal_of(broker.plan("restore", backup=name, prefix="r."))
 
 
 @pytest.mark.parametrize(("priorities", "risks"), [(1, []), (2, ["reordering"])])

@@ -19,7 +19,6 @@ from brokers.domain.errors import RequestRejected, TemporarilyUnavailable
 from brokers.features.moves.operations import to_quorum
 from brokers.features.moves.operations.to_quorum import ConvertToQuorum, QueueConversion, temporary_queue_name
 from brokers.framework.operations import runner, worker
-from brokers.framework.operations.base import Job
 from brokers.models import Cluster, Operation
 from tests.bench.rabbitmq import RabbitCluster
 from tests.operations import run_to_success, run_until_finished
@@ -215,7 +214,7 @@ def test_second_conversion_waits_while_the_vhost_is_locked(shop: Cluster, rabbit
     assert [plan.params.queues for plan in plans] == [[[VHOST, "orders"]], [[VHOST, "mail"]]]
     _first, second = (runner.confirm(kind, shop, plan) for plan in plans)
     with pytest.raises(TemporarilyUnavailable, match="Wait for it to finish"):
-        next(kind.steps(adapter, Job(second.pk, kind.load(second.params))))
+        next(kind.steps(adapter, kind.new_job(kind.load(second.params), second.pk)))
 
 
 @pytest.mark.slow

@@ -202,7 +202,7 @@ class SetShovel(LinkOperation[SetLinkParameters]):
         shovels = cluster.shovels()
         stored = shovels.find(params.key)
         value = params.apply_to(stored, params.reveal_secret())
-        refuse_if(shovels.invalid_reason(params.key, value) or "")
+        refuse_if(shovels.invalid_reason(params.key, value))
         settings = [
             f"{key}: {item if item and isinstance(item, str) else format_value(item)}"
             for key, item in without_credentials(value).items()

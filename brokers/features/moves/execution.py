@@ -395,7 +395,7 @@ def count_moved_messages(
         # Other consumers add to the first counter, rejections and other publishers to the second.
         transferred = min(
             (sources[name].counts.get("acked", 0) if name in sources else 0) - (baseline.acked or 0),
-            destination.counts.get("published", 0) - baseline.destination["counts"].get("published", 0),
+            destination.counts.get("published", 0) - baseline.destination.counts.get("published", 0),
         )
         is_upper_bound = False
         # The counters are absent at first, and a leader change resets them.

@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
 from itertools import chain
-from typing import Any, ClassVar, Final, Generic, TypeVar, cast, final, get_args
+from typing import Any, ClassVar, Final, Generic, TypeVar, final, get_args
 
 from django.utils.functional import Promise
 from pydantic import ValidationError
@@ -31,7 +31,7 @@ from brokers.framework.message_audit import record_message_access
 from brokers.framework.operations.filters import Filter
 from brokers.framework.operations.parameters import P, Parameters, QueueParameters
 from brokers.framework.operations.readback import METADATA_TIMEOUT_S
-from brokers.framework.operations.results import C, Cursor, R, StoredModel, as_json
+from brokers.framework.operations.results import C, Cursor, R, StoredModel
 from brokers.framework.operations.risks import Risk, risk_id, risk_refusal, risks_of, types_of
 from brokers.framework.operations.stored_plan import StoredEffect, StoredPlan, StoredRisk
 from brokers.framework.permissions.authorization import (
@@ -76,7 +76,7 @@ class Plan(Generic[P]):
     basis: Mapping[str, Any] = field(default_factory=dict)
     params: P = NO_PARAMETERS
     """The parameters, with defaults and automatic choices resolved."""
-    refusal: str = ""
+    refusal: str | None = None
     messages: Sequence[Message] = ()
     """A sample of the affected messages for the dialog. It is not stored."""
     effects: Sequence[Effect] = UNDECLARED
@@ -379,7 +379,7 @@ class Job(Generic[P, C]):
     pk: int
     """The operation's primary key, which is the same in every attempt."""
     params: P
-    cursor: C = field(default_factory=dict)  # type: ignore[assignment]  # until all operations have models
+    cursor: C
     """The saved state to resume from (see ``Step.cursor``). The first attempt has the model's defaults."""
     rate: int | None = None
     """Max units of work (such as messages) per second. A step should cover about ``batch_size`` units."""
@@ -410,10 +410,8 @@ class BackgroundOperation(OperationType[P, R], Generic[P, R, C]):
     @final
     def load_cursor(self, stored: Mapping[str, Any]) -> C:
         """Return a value of ``Operation.cursor`` as the cursor model. Raises ``UnreadableCursor``."""
-        if not hasattr(self, "cursor_model"):
-            return stored  # type: ignore[return-value]  # until all operations have models
         try:
-            cursor = cast(Any, self.cursor_model).load(stored)
+            cursor = self.cursor_model.load(stored)
         except ValidationError as error:
             keys = [str(problem["loc"][0]) for problem in error.errors() if problem["loc"]]
         else:
@@ -432,7 +430,7 @@ class BackgroundOperation(OperationType[P, R], Generic[P, R, C]):
     @final
     def new_job(self, params: P, pk: int = 0) -> Job[P, C]:
         """Return the first attempt of a run."""
-        return Job(pk, params, self.load_cursor({}))
+        return Job(pk, params, self.cursor_model())
 
     @abstractmethod
     def steps(self, cluster: Cluster, job: Job[P, C]) -> Generator[Step[C], None, R]:
@@ -465,15 +463,15 @@ class BackgroundOperation(OperationType[P, R], Generic[P, R, C]):
         stop on its own. The call is then retried for a while, and the error is reported with the failure.
         """
 
-    def partial_result(self, cursor: C) -> StoredModel | dict[str, Any]:
+    def partial_result(self, cursor: C) -> StoredModel:
         """Return the result of a canceled or failed operation, from the state saved at its last checkpoint."""
-        return cursor  # type: ignore[return-value]  # until all operations have models
+        return cursor
 
     @final
     def stored_partial_result(self, operation: models.Operation) -> dict[str, Any]:
         """Return the value of ``Operation.result`` for an operation that ends before its last step."""
         try:
-            return as_json(self.partial_result(self.load_cursor(operation.cursor)))
+            return self.partial_result(self.load_cursor(operation.cursor)).as_json()
         except UnreadableCursor as error:
             logger.warning("operation %s ends without a result: %s", operation.pk, error)
             return {}

@@ -19,9 +19,9 @@ ELECTION_TIMEOUT_S: Final = 15.0
 """Time for a queue to elect a leader, and for the other nodes to learn of it."""
 
 
-def unsupported_reason(cluster: Cluster, capability: Capability) -> str:
-    """Return the reason why the cluster lacks ``capability``, or ``""`` if it is supported."""
-    return cluster.unsupported_capabilities.get(capability, "")
+def unsupported_reason(cluster: Cluster, capability: Capability) -> str | None:
+    """Return the reason why the cluster lacks ``capability``, or None if it is supported."""
+    return cluster.unsupported_capabilities.get(capability)
 
 
 def find_queue(snapshot: ClusterUpdate, key: QueueKey | None) -> Queue | None:

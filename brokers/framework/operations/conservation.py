@@ -12,8 +12,6 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
-from typing_extensions import TypedDict  # Pydantic needs this implementation on Python 3.11.
-
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.topology import Overflow, QueueBehavior
 from brokers.adapters.queue_behavior import Priorities, is_stricter
@@ -70,8 +68,9 @@ class CountComparison:
     """The setting that may have dropped messages, if a shortfall can also have a harmless explanation."""
 
 
-class Baseline(TypedDict):
-    """The message counts of a destination queue before a transfer, as JSON."""
+@dataclass(frozen=True, slots=True)
+class Baseline:
+    """The message counts of a destination queue before a transfer. Cursors and results store them."""
 
     time: float
     """Seconds since the epoch."""
@@ -185,7 +184,7 @@ def baseline_of(queue: Queue) -> Baseline:
 
 def record_consumer_presence(baseline: Baseline, queue: Queue) -> Baseline:
     """Return ``baseline`` with ``had_consumers`` set if the destination ``queue`` has consumers now."""
-    return {**baseline, "had_consumers": baseline["had_consumers"] or bool(queue.consumers)}
+    return replace(baseline, had_consumers=baseline.had_consumers or bool(queue.consumers))
 
 
 def compare_destination_depth(
@@ -200,17 +199,17 @@ def compare_destination_depth(
     queue, behavior, sent = transfer.destination, transfer.behavior, transfer.messages
     name, depth = queue_name(*queue.key), _depth(queue).value
     if sent is None:
-        return CountComparison(name, baseline["depth"], None)
+        return CountComparison(name, baseline.depth, None)
     conserved = CountComparison(name, sent, sent)
     if queue.mqtt_role:  # The depth hides arrivals. The broker reports messages without a recipient.
         return conserved
     # A queue drops its oldest messages first, so those that it already held are part of the count.
-    shortfall = CountComparison(name, baseline["depth"] + sent, depth)
+    shortfall = CountComparison(name, baseline.depth + sent, depth)
     if not sent or (depth is not None and depth >= shortfall.expected) or _was_consumed(queue, baseline):
         return conserved
     if depth is None:
         return shortfall
-    before = replace(queue, messages=baseline["depth"], bytes=baseline["bytes"])
+    before = replace(queue, messages=baseline.depth, bytes=baseline.bytes)
     drops_head = behavior.settings.overflow is Overflow.DROP_HEAD
     is_full = behavior.settings.max_length is not None and depth >= behavior.settings.max_length
     if is_full and drops_head and not is_upper_bound:
@@ -220,7 +219,7 @@ def compare_destination_depth(
         return replace(shortfall, possible_cause=limit)
     if _deduplication_risk(transfer):
         return replace(shortfall, possible_cause=_("deduplication"))
-    has_ttl_elapsed = behavior.ttl is not None and behavior.ttl <= 1000 * (time.time() - baseline["time"])
+    has_ttl_elapsed = behavior.ttl is not None and behavior.ttl <= 1000 * (time.time() - baseline.time)
     if has_ttl_elapsed and _ttl_risk(transfer):
         return replace(shortfall, possible_cause=f"TTL: {behavior.ttl:,} ms")
     if is_upper_bound or has_ttl_elapsed or behavior.settings.deduplication is not None:
@@ -236,16 +235,16 @@ def _depth(queue: Queue) -> Count:
 def _was_consumed(queue: Queue, baseline: Baseline) -> bool:
     if queue.type == "stream":  # Reading a stream removes nothing.
         return False
-    has_deliveries = queue.counts.get("delivered", 0) > baseline["counts"].get("delivered", 0)
-    return baseline["had_consumers"] or bool(queue.consumers) or has_deliveries
+    has_deliveries = queue.counts.get("delivered", 0) > baseline.counts.get("delivered", 0)
+    return baseline.had_consumers or bool(queue.consumers) or has_deliveries
 
 
 def _has_no_removals(queue: Queue, baseline: Baseline) -> bool:
     """Return True if counters prove that no message was delivered or expired. Only the embedded broker has them."""
     # A new leader starts counting at zero, and a message that waits for a retry is not ready.
-    is_comparable = queue.term == baseline["term"] and queue.messages == queue.ready
+    is_comparable = queue.term == baseline.term and queue.messages == queue.ready
     return is_comparable and all(
-        counter in queue.counts and queue.counts[counter] == baseline["counts"].get(counter)
+        counter in queue.counts and queue.counts[counter] == baseline.counts.get(counter)
         for counter in ("delivered", "expired")
     )
 

@@ -341,14 +341,14 @@ def _remaining_transfer(transfer: Transfer, handled: int, baseline: Baseline | N
     )
     size = Count.estimated(transfer.bytes).known_part
     if handled:  # Sizes vary, so all growth of the destination is attributed to the transfer.
-        before = Count.estimated(baseline["bytes"] if baseline else None)
+        before = Count.estimated(baseline.bytes if baseline else None)
         size = max(0, before.known_part + size - queue.byte_count.known_part)
     return replace(transfer, destination=queue, messages=messages, bytes=size)
 
 
 def refuse_remaining_risks(transfer: Transfer, written: int, baseline: Baseline, job: Job) -> None:
     """Raise ``PreconditionFailed`` if continuing an import or a restore has a risk that was not accepted."""
-    growth = transfer.destination.message_count.known_part - baseline["depth"]
+    growth = transfer.destination.message_count.known_part - baseline.depth
     handled = max(written, growth) if job.was_interrupted else written  # The last batches may be unrecorded.
     refuse_if(risk_refusal(preflight(_remaining_transfer(transfer, handled, baseline)), job.params))
 

@@ -8,11 +8,10 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Mapping
-from typing import Annotated, Any, Self
+from typing import Annotated, Any, Self, TypeVar
 
 from pydantic import BaseModel, ConfigDict, Field, GetCoreSchemaHandler, ValidationError
 from pydantic_core import CoreSchema, core_schema
-from typing_extensions import TypeVar
 
 logger = logging.getLogger(__name__)
 
@@ -103,11 +102,5 @@ class Cursor(StoredModel):
     """
 
 
-# The defaults and the mapping are temporary, until all operations have models.
-R = TypeVar("R", bound=Result, default=Any)
-C = TypeVar("C", bound=Cursor | Mapping[str, Any], default=Any)
-
-
-def as_json(data: StoredModel | Mapping[str, Any]) -> dict[str, Any]:
-    """Serialize a result or a cursor. Temporary: dictionaries come from operations without models."""
-    return data.as_json() if isinstance(data, StoredModel) else dict(data)
+R = TypeVar("R", bound=Result)
+C = TypeVar("C", bound=Cursor)

@@ -119,11 +119,11 @@ def is_accepted(effect: Effect, params: Parameters) -> bool:
     return is_planned and risk_type in params.accept_risks
 
 
-def risk_refusal(effects: Iterable[Effect], params: Parameters) -> str:
-    """Return the reason to refuse the side effects that ``params`` do not accept, or ``""``."""
+def risk_refusal(effects: Iterable[Effect], params: Parameters) -> str | None:
+    """Return the reason to refuse the side effects that ``params`` do not accept, or None."""
     unaccepted = risks_of(effect for effect in effects if effect.cause and not is_accepted(effect, params))
     if not unaccepted:
-        return ""
+        return None
     sentences = [risk.text for risk in unaccepted[:MAX_RISKS_IN_REFUSAL]]
     if len(unaccepted) > MAX_RISKS_IN_REFUSAL:
         sentences.append(_("More risks are listed in the plan: %d.") % (len(unaccepted) - len(sentences)))

@@ -11,7 +11,7 @@ from brokers.domain.errors import ClusterError
 from brokers.framework.operations.base import RETRYABLE_ERRORS, OperationType
 from brokers.framework.operations.parameters import P
 from brokers.framework.operations.readback import FinalProblem
-from brokers.framework.operations.results import R, as_json
+from brokers.framework.operations.results import R
 from brokers.models import Operation
 from brokers.system import clock
 from brokers.system.polling import Poller
@@ -43,8 +43,8 @@ def verify_outcome(kind: OperationType[P, R], cluster: Cluster, params: P, resul
     """
     problems = _read_back(kind, cluster, params, result)
     if not problems:
-        return Outcome(Operation.State.DONE, as_json(result), kind.summary(result))
-    stored = {**as_json(result), "problems": problems}
+        return Outcome(Operation.State.DONE, result.as_json(), kind.summary(result))
+    stored = {**result.as_json(), "problems": problems}
     if kind.has_partial_success(params, result, problems):
         summary = join_texts(
             " ", (_("Partially completed."), kind.summary(result), *_truncate_problems(problems))

@@ -23,7 +23,7 @@ from brokers.framework.db import leases
 from brokers.framework.operations import OPERATION_TYPES, background_type_names, guard, identity
 from brokers.framework.operations.base import RETRYABLE_ERRORS, BackgroundOperation, Job, Step, percent
 from brokers.framework.operations.confinement import adapter_for
-from brokers.framework.operations.results import Result, as_json
+from brokers.framework.operations.results import Result
 from brokers.framework.operations.verification import verify_outcome
 from brokers.models import Operation
 from brokers.system import clock, trace_context
@@ -330,7 +330,7 @@ class _Attempt:
     def _checkpoint(self, step: Step) -> None:
         self._was_interrupted = self._kind.runs_on_cluster
         self._write(
-            cursor=as_json(step.cursor),
+            cursor=step.cursor.as_json(),
             finished_units=step.done,
             total_units=step.total,
             progress=percent(step.done, step.total),

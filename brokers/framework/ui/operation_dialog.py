@@ -289,7 +289,7 @@ class OperationView(ClusterView):
                 "effects": describe_effects(plan.effects),
             }
             if plan.risks:  # The dialog offers checkboxes instead of the refusal.
-                context |= {"plan": replace(plan, refusal=""), "risk_choices": _risk_choices(plan, form)}
+                context |= {"plan": replace(plan, refusal=None), "risk_choices": _risk_choices(plan, form)}
         except AccessDenied as error:
             if not (is_preview_request(request) and self.in_dialog):
                 raise

@@ -108,7 +108,7 @@ class Command(QueueCommand):
             raise CommandError(
                 f"To confirm, --discard must repeat the queue's name, {name!r}. Nothing was changed."
             )
-        kind: OperationType[Any] = Redrive() if options.discard is None else Discard()
+        kind: OperationType[Any, Any] = Redrive() if options.discard is None else Discard()
         params = self.queue_parameters(kind, options, name, headers=options.parse_headers())
         operation = self.confirm_or_preview(kind, cluster, params, options, ("until", "count"))
         if operation is not None:

@@ -92,7 +92,7 @@ class Command(BaseCommand):
     def add_arguments(self, parser: ArgumentParser) -> None:
         subcommands = Subcommands(parser, _add_shared_options)
 
-        def add(name: str, summary: str, kind: OperationType[Any], *exclude: str) -> ArgumentParser:
+        def add(name: str, summary: str, kind: OperationType[Any, Any], *exclude: str) -> ArgumentParser:
             subparser = subcommands.add(name, summary)
             add_parameter_options(
                 subparser, kind.parameter_model, exclude=exclude, flags={"addresses": "--address"}
@@ -215,7 +215,12 @@ class Command(BaseCommand):
         self.print_outcome(self.run_operation(DetachStandby(), options, asks=True), options.json)
 
     def run_operation(
-        self, kind: OperationType[Any], options: OperationOptions, *, asks: bool = False, **values: object
+        self,
+        kind: OperationType[Any, Any],
+        options: OperationOptions,
+        *,
+        asks: bool = False,
+        **values: object,
     ) -> Outcome | None:
         """Plan, run, verify and audit an operation. Return None after ``--dry-run``. Raises ``CommandError``.
 
@@ -243,7 +248,7 @@ class Command(BaseCommand):
         return outcome
 
     def run_stored_operation(
-        self, kind: OperationType[Any], options: OperationOptions, *, asks: bool = False
+        self, kind: OperationType[Any, Any], options: OperationOptions, *, asks: bool = False
     ) -> Operation | None:
         """Run or resume an operation that the console's database records, and print its result.
 
@@ -268,7 +273,7 @@ class Command(BaseCommand):
         return operation
 
     def review_plan(
-        self, kind: OperationType[P], params: P, options: OperationOptions, *, asks: bool
+        self, kind: OperationType[P, Any], params: P, options: OperationOptions, *, asks: bool
     ) -> Plan[P] | None:
         """Print the plan, and return it unless this is a dry run. Raises if it is refused or declined."""
         plan = kind.plan(self.row, self.cluster, params)
@@ -320,7 +325,9 @@ class Command(BaseCommand):
                 self.show_progress("; ".join(filter(None, (done, *details))))
             clock.sleep(POLL_INTERVAL_S)
 
-    def _audit(self, kind: OperationType[Any], options: OperationOptions, state: str, **details: str) -> None:
+    def _audit(
+        self, kind: OperationType[Any, Any], options: OperationOptions, state: str, **details: str
+    ) -> None:
         """Save a report, which the console imports into its audit log. A full disk must not prevent a promotion."""
         config = ClusterConfig.load(settings.MQ_HOME)
         details["reason"] = options.reason

@@ -39,6 +39,7 @@ from tests.archives import SETTINGS, open_archiver
 from tests.console.dialogs import confirm
 from tests.console.fakes.cluster import FakeCluster
 from tests.console.fakes.logs import FakeLogs, LoggedContent
+from tests.plans import refusal_of
 from tests.virtual_clock import VirtualClock
 
 pytestmark = pytest.mark.slow
@@ -431,7 +432,7 @@ def test_restoring_a_queue_that_was_deleted_in_an_outage_is_a_risk(
     monkeypatch.setattr(restore_queue.RestoreQueue, "transfers", lambda *_: ())
     kind = restore_queue.RestoreQueue()
     plan = kind.plan(row, row.adapter(), kind.load({"vhost": "/", "name": "orders"}))
-    assert "archiving was interrupted" in plan.refusal
+    assert "archiving was interrupted" in refusal_of(plan)
 
 
 def test_restore_finds_an_archive_in_its_own_store_by_name(

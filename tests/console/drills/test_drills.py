@@ -139,7 +139,7 @@ def confirm_drill(row: Cluster, scope: Mapping[str, Any], fault: str = "pause") 
 
     params = {**scope, "fault": fault, "objective": OBJECTIVE}
     plan = Drill().plan(row, row.adapter(), Drill().load(params))
-    assert plan.refusal == ""
+    assert plan.refusal is None
     return runner.confirm(Drill(), row, plan)
 
 

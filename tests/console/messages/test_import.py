@@ -36,6 +36,7 @@ from brokers.models import Cluster, Operation
 from mqconsole.accounts.models import ApiToken, User
 from tests.console.fakes.cluster import FakeCluster, queue
 from tests.console.fakes.content import FakeContent
+from tests.plans import refusal_of
 
 KEY = ("/", "hello")
 FILE = b"".join(b'{"payload": "%d"}\n' % number for number in range(5))
@@ -153,7 +154,7 @@ def test_an_upload_belongs_to_one_queue_and_expires(
 ) -> None:
     fake.put(queue("other"))
     params = {"vhost": "/", "name": "other", "upload": uploads.store_upload(row, KEY, BytesIO(FILE)).name}
-    assert "another queue" in ImportMessages().plan(row, fake, ImportMessages().load(params)).refusal
+    assert "another queue" in refusal_of(ImportMessages().plan(row, fake, ImportMessages().load(params)))
     tomorrow = time.time() + uploads.RETENTION_S + 1
     monkeypatch.setattr(time, "time", lambda: tomorrow)
     assert uploads.delete_expired() == 1

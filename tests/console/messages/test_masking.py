@@ -33,6 +33,7 @@ from mqconsole.audit.models import Event
 from tests.console.fakes.cluster import FakeCluster
 from tests.console.fakes.dead_letters import KEY, FakeDeadLetters, make_dead_letter
 from tests.console.fakes.messages import message
+from tests.plans import refusal_of
 
 pytestmark = pytest.mark.usefixtures("row")
 CreateUser = Callable[[str], User]
@@ -88,14 +89,16 @@ def test_messages_cannot_be_copied_away_from_their_rules(create_user: CreateUser
     with pytest.raises(PreconditionFailed):
         refuse_if_unmasking(cluster, ("local", "/"), ("other", "billing"))
     params = {"vhost": "/", "name": "hello", "to_vhost": "billing", "to_queue": "invoices"}
-    assert "would be visible" in OPERATION_TYPES["replay"].plan(cluster, cluster.adapter(), params).refusal
+    assert "would be visible" in refusal_of(
+        OPERATION_TYPES["replay"].plan(cluster, cluster.adapter(), params)
+    )
 
 
 def test_the_placeholder_is_not_published(create_user: CreateUser) -> None:
     MaskingRule.objects.create(kind="pattern", value="card")
     cluster = cluster_of(create_user("operator"))
     params = {"vhost": "/", "routing_key": "hello", "payload": "", "properties": {"headers": {"a": MASK}}}
-    assert MASK in OPERATION_TYPES["publish"].plan(cluster, cluster.adapter(), params).refusal
+    assert MASK in refusal_of(OPERATION_TYPES["publish"].plan(cluster, cluster.adapter(), params))
 
 
 @pytest.mark.parametrize(

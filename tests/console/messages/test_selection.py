@@ -22,6 +22,7 @@ from tests.console.fakes.cluster import FakeCluster
 from tests.console.fakes.dead_letters import FakeDeadLetters
 from tests.console.fakes.messages import message
 from tests.console.messages.test_replay import FakeRetained
+from tests.plans import refusal_of
 
 URL = "/api/v1/clusters/local"
 HELLO = {"vhost": "/", "name": "hello"}
@@ -105,9 +106,8 @@ def test_a_new_criterion_is_stored_under_a_type_that_older_workers_do_not_run(ro
 
 @pytest.mark.parametrize("name", ["redrive", "discard"])
 def test_an_action_refuses_a_criterion_that_it_cannot_honor(row: Cluster, name: str) -> None:
-    assert (
-        "filters: history"
-        in OPERATION_TYPES[name].plan(row, row.adapter(), {**HELLO, "history": True}).refusal
+    assert "filters: history" in refusal_of(
+        OPERATION_TYPES[name].plan(row, row.adapter(), {**HELLO, "history": True})
     )
 
 

@@ -70,6 +70,7 @@ from tests.console.fakes.clients import connection, consumer
 from tests.console.fakes.cluster import FakeCluster, node, queue
 from tests.console.fakes.content import FakeContent
 from tests.console.fakes.shovels import FakeShovels
+from tests.plans import refusal_of
 from tests.virtual_clock import VirtualClock
 
 URL: Final = "http://admin:canary@127.0.0.1:15672"
@@ -459,7 +460,7 @@ def test_a_resumed_preparation_counts_its_earlier_batches(
 def test_a_blocker_refuses_the_preparation_unless_it_is_ignored(registered: Cluster, rabbit: Side) -> None:
     rabbit.connect(protocol="AMQP 1.0")
     kind = PrepareMigration()
-    assert "AMQP 1.0 is not supported" in kind.plan(registered, rabbit, kind.load({})).refusal
+    assert "AMQP 1.0 is not supported" in refusal_of(kind.plan(registered, rabbit, kind.load({})))
     plan = kind.plan(registered, rabbit, kind.load({"ignore_blockers": True}))
     assert not plan.refusal
     assert "AMQP 1.0 is not supported" in plan.warnings[0]
@@ -615,7 +616,7 @@ def test_the_finish_explains_blocked_messages(
 
 def test_a_node_that_is_down_prevents_the_migration_and_the_finish(registered: Cluster, rabbit: Side) -> None:
     rabbit.nodes[2] = node(2, state="down")
-    assert "nodes are down" in plan_migration(registered).refusal
+    assert "nodes are down" in refusal_of(plan_migration(registered))
     record(registered, MIGRATE)
     with pytest.raises(CommandError, match="nodes are down"):
         adopt("--finish", "--yes")
@@ -719,7 +720,7 @@ def test_the_plan_reports_changes_since_the_preparation(
 def test_two_clusters_do_not_migrate_one_virtual_host_at_once(registered: Cluster) -> None:
     other = Cluster.objects.create(slug="other", name="Other", kind=Cluster.Kind.RABBITMQ)
     record(other, MIGRATE)
-    assert "Other is migrating" in plan_migration(registered).refusal
+    assert "Other is migrating" in refusal_of(plan_migration(registered))
     record(other, FINISH)
     assert not plan_migration(registered).refusal
 
@@ -728,7 +729,7 @@ def test_routes_are_kept_only_after_the_upgrade(registered: Cluster, monkeypatch
     for version in (16, 17):
         shovels = EmbeddedShovels(Mock(return_value=Mock(metadata=Mock(format=version))))
         monkeypatch.setattr(FakeShovels, "keeps_routes", shovels.keeps_routes)
-        assert ("being upgraded" in plan_migration(registered).refusal) == (version == 16)
+        assert ("being upgraded" in (plan_migration(registered).refusal or "")) == (version == 16)
 
 
 def test_a_newly_accepted_risk_replaces_the_open_migration(
@@ -836,7 +837,7 @@ def test_a_backlog_that_cannot_be_counted_is_a_risk_of_loss(
 ) -> None:
     rabbit.define("parameters", component=component, name="partner", value=value)
     rabbit.health_report = Health(unreadable={"federation": "The plugin is not enabled."})
-    assert ("cannot be counted: partner" in plan_migration(registered).refusal) is is_risk
+    assert ("cannot be counted: partner" in (plan_migration(registered).refusal or "")) is is_risk
 
 
 def test_the_secret_for_pauses_is_created_once_and_outlives_an_edit(
@@ -889,7 +890,7 @@ def test_access_beyond_the_virtual_host_needs_an_approval(
     rabbit.define(
         "parameters", component="federation-upstream" if "uri" in value else "shovel", name="s", value=value
     )
-    assert ("--accept-risk access" in plan_migration(registered).refusal) is needs_approval
+    assert ("--accept-risk access" in (plan_migration(registered).refusal or "")) is needs_approval
 
 
 @pytest.mark.parametrize("copied_queue", ["a", "payments"])
@@ -914,7 +915,7 @@ def test_an_approval_covers_only_the_listed_definition(
 
 def test_an_ambiguous_link_is_not_imported(registered: Cluster, rabbit: Side) -> None:
     rabbit.define("parameters", component="shovel", name="s", value=SHOVEL | {"src-uri": "amqp://h#@/bank"})
-    assert "percent-encode #" in plan_migration(registered).refusal
+    assert "percent-encode #" in refusal_of(plan_migration(registered))
     definitions = {"parameters": rabbit.stored.current_definitions["parameters"]}
     content = EmbeddedContent(call := Mock(return_value=Imported({}, {}, [], [])))
     assert content.import_definitions(definitions)
@@ -1072,7 +1073,7 @@ def test_a_user_that_could_no_longer_retry_is_a_risk_of_loss(
     rabbit.declare("jobs")
     rabbit.topology().all_bindings.append(Binding("/", "tasks", ResourceKind.QUEUE, "jobs"))
     rabbit.administration().set_permission(PermissionRow("", write, read, user="worker", vhost="/"))
-    assert ("User worker" in plan_migration(registered).refusal) == is_refused
+    assert ("User worker" in (plan_migration(registered).refusal or "")) == is_refused
 
 
 def test_the_dialog_can_skip_the_wait_for_delayed_messages(

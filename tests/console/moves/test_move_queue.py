@@ -43,6 +43,7 @@ from mqconsole.accounts.models import User
 from tests.console.fakes.clients import connection, consumer
 from tests.console.fakes.cluster import FakeCluster, queue
 from tests.console.fakes.content import FakeContent
+from tests.plans import refusal_of
 from tests.timeouts import until
 from tests.unit.adapters.rabbitmq import stub_api
 from tests.virtual_clock import VirtualClock
@@ -146,7 +147,7 @@ def test_unmovable_queue_is_rejected_with_a_reason(
     message: str,
 ) -> None:
     fake.put(queue("orders", **fields))
-    assert message in plan(row, **params).refusal
+    assert message in refusal_of(plan(row, **params))
 
 
 @pytest.mark.slow
@@ -226,7 +227,7 @@ def test_move_is_rejected_if_a_full_destination_would_exhaust_the_delivery_limit
     apply_policy(fake, {"delivery-limit": -1})
     assert [risk.type for risk in plan(row).risks] == ["reordering"]
     apply_policy(fake, {"delivery-limit": 20})
-    assert "after 20 failed deliveries" in plan(row, accept_risks=["reordering"]).refusal
+    assert "after 20 failed deliveries" in refusal_of(plan(row, accept_risks=["reordering"]))
     shop.shovels().requeues_rejected = False
     assert not plan(row, accept_risks=["reordering"]).refusal
 
@@ -247,7 +248,7 @@ def test_move_is_rejected_if_the_destination_could_drop_messages(
     shop.put(queue("orders", messages=3, bytes=30))
     assert not plan(row).risks
     apply_policy(shop, definition)
-    assert cause in plan(row).refusal
+    assert cause in refusal_of(plan(row))
     assert not plan(row, accept_risks=["loss"]).refusal
 
 
@@ -256,7 +257,7 @@ def test_move_is_rejected_if_the_dead_letter_exchange_stays_behind(
 ) -> None:
     fake.put(queue("orders", arguments={"x-dead-letter-exchange": "dead"}))
     fake.topology().all_exchanges["/", "dead"] = ExchangeRow("/", "dead")
-    assert "dead-letter exchange dead does not exist" in plan(row).refusal
+    assert "dead-letter exchange dead does not exist" in refusal_of(plan(row))
     shop.topology().all_exchanges["/", "dead"] = ExchangeRow("/", "dead")
     assert not plan(row).refusal
 
@@ -414,9 +415,8 @@ def test_vhost_move_is_rejected_if_its_policies_would_drop_messages(
 ) -> None:
     definitions["policies"].append(stub_api.policy("short", "^invoices$", max_length=5))
     shop.put(queue("invoices", messages=6))
-    assert (
-        "invoices: "
-        in MoveVHost().plan(row, fake, MoveVHost().load({"vhost": "/", "to_cluster": "shop"})).refusal
+    assert "invoices: " in refusal_of(
+        MoveVHost().plan(row, fake, MoveVHost().load({"vhost": "/", "to_cluster": "shop"}))
     )
 
 
@@ -468,7 +468,7 @@ def test_the_end_of_unlimited_nacks_is_a_risk_of_loss(
 ) -> None:
     fake.put(queue("orders"))
     monkeypatch.setattr(fake, "has_unlimited_nacks", lambda vhost: True)
-    assert "A nack counts" in plan(row).refusal
+    assert "A nack counts" in refusal_of(plan(row))
     assert not plan(row, accept_risks=["loss"]).refusal
 
 
@@ -508,7 +508,7 @@ def test_plan_checks_the_dead_letter_queue_at_the_destination(
     arguments = {"x-message-ttl": 1000, "x-dead-letter-exchange": "", "x-dead-letter-routing-key": "failed"}
     fake.put(queue("orders", messages=messages, ready=0, unacked=messages, arguments=arguments))
     shop.put(queue("failed", messages=1, arguments={"x-max-length": 3}))
-    assert ("Dead letters of orders" in plan(row).refusal) == is_at_risk
+    assert ("Dead letters of orders" in (plan(row).refusal or "")) == is_at_risk
 
 
 @pytest.mark.parametrize(
@@ -528,7 +528,7 @@ def test_rabbitmqs_shovel_can_use_up_a_delivery_limit(
         fake.put(queue("orders", messages=1, ready=0, unacked=1, bytes=size, arguments=arguments))
         move_plan = plan(row)
         assert ("max_message_size" in " ".join(move_plan.lines)) == is_at_risk
-        assert ("max_message_size" in move_plan.refusal) == (is_at_risk and is_large)
+        assert ("max_message_size" in (move_plan.refusal or "")) == (is_at_risk and is_large)
 
 
 def test_a_busy_queue_does_not_count_as_small(
@@ -538,7 +538,7 @@ def test_a_busy_queue_does_not_count_as_small(
         queue("orders", messages=1, ready=0, unacked=1, bytes=17 << 20, arguments={"x-delivery-limit": 5})
     )
     monkeypatch.setattr(fake, "recount_all", lambda queues: [item.with_counts(0, 1, 1) for item in queues])
-    assert "max_message_size" in plan(row).refusal
+    assert "max_message_size" in refusal_of(plan(row))
 
 
 def test_stored_plan_omits_the_federated_exchanges_of_the_destination(
@@ -573,7 +573,7 @@ def test_vhost_plan_checks_the_dead_letter_queue_that_it_creates(
         {"vhost": "/", "name": item.name, "arguments": item.arguments} for item in queues
     ]
     move_plan = MoveVHost().plan(row, fake, MoveVHost().load({"vhost": "/", "to_cluster": "shop"}))
-    assert ("Dead letters of expiring" in move_plan.refusal) == is_at_risk
+    assert ("Dead letters of expiring" in (move_plan.refusal or "")) == is_at_risk
 
 
 @pytest.mark.parametrize(("name", "is_at_risk"), [("orders", True), ("mqconsole-history-orders", False)])
@@ -636,7 +636,7 @@ def test_a_queue_without_a_size_does_not_count_as_empty(
     monkeypatch.setattr(fake, "recount", lambda item: queue("orders", messages=1, unacked=1, bytes=None))
     delay_statistics(fake, monkeypatch, messages=1, unacked=1, bytes=later_bytes)
     if refusal:
-        assert refusal in plan(row).refusal
+        assert refusal in refusal_of(plan(row))
     else:
         assert not plan(row).refusal
 
@@ -644,7 +644,7 @@ def test_a_queue_without_a_size_does_not_count_as_empty(
 @pytest.mark.usefixtures("shop", "virtual_clock")
 def test_a_queue_without_a_size_may_hold_an_oversized_message(row: Cluster, fake: FakeCluster) -> None:
     fake.put(queue("orders", messages=1, unacked=1, bytes=None, arguments={"x-delivery-limit": 5}))
-    assert "max_message_size" in plan(row).refusal
+    assert "max_message_size" in refusal_of(plan(row))
 
 
 def test_an_expiring_destination_is_renewed_during_a_slow_poll(

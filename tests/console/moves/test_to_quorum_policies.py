@@ -10,6 +10,7 @@ from brokers.adapters.rabbitmq.topology import RabbitMQTopology
 from brokers.features.moves.operations.to_quorum import ConvertToQuorum
 from brokers.models import Cluster
 from tests.console.fakes.cluster import FakeCluster, queue
+from tests.plans import refusal_of
 
 POLICIES = [
     PolicyRow(
@@ -39,9 +40,8 @@ def test_plan_names_policy_keys_that_are_lost_or_gained(row: Cluster, fake: Fake
 
 
 def test_conversion_is_rejected_if_the_new_queue_would_drop_messages(row: Cluster, fake: FakeCluster) -> None:
-    assert (
-        "max-length: 2"
-        in ConvertToQuorum().plan(row, fake, ConvertToQuorum().load({"queues": [["/", "orders"]]})).refusal
+    assert "max-length: 2" in refusal_of(
+        ConvertToQuorum().plan(row, fake, ConvertToQuorum().load({"queues": [["/", "orders"]]}))
     )
 
 
@@ -52,4 +52,4 @@ def test_accepting_a_loss_does_not_start_a_conversion_that_cannot_finish(
     plan = ConvertToQuorum().plan(
         row, fake, ConvertToQuorum().load({"queues": [["/", "orders"]], "accept_risks": ["loss"]})
     )
-    assert "holds more than its limit" in plan.refusal
+    assert "holds more than its limit" in refusal_of(plan)

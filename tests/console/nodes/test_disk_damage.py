@@ -17,6 +17,7 @@ from tests.console.dialogs import confirm, risk_values
 from tests.console.fakes.cluster import FakeCluster, node, queue
 from tests.console.fakes.nodes import DAMAGE
 from tests.console.nodes.test_operations import plan, run_operation
+from tests.plans import refusal_of
 
 pytestmark = pytest.mark.slow
 
@@ -69,7 +70,7 @@ def test_queue_fenced_by_an_internal_error_offers_no_salvage(damaged: FakeCluste
 
 
 def test_salvage_requires_accepting_the_loss(row: Cluster, damaged: FakeCluster) -> None:
-    assert "--accept-risk loss" in plan("salvage-queue", row, **ORDERS).refusal
+    assert "--accept-risk loss" in refusal_of(plan("salvage-queue", row, **ORDERS))
     operation = run_operation("salvage-queue", row, **ORDERS, accept_risks=["loss"])
     assert (operation.state, operation.step) == ("done", "Messages salvaged: 197. Messages lost: 3.")
 
@@ -85,7 +86,7 @@ def test_salvage_plan_records_when_the_lost_messages_were_published(
 def test_salvage_waits_for_unreachable_nodes_unless_forced(row: Cluster, damaged: FakeCluster) -> None:
     damaged.node_control().damage["/", "orders"] = replace(DAMAGE, unreachable=("node3",))
     params = {**ORDERS, "accept_risks": ["loss"]}
-    assert "intact copy: node3" in plan("salvage-queue", row, **params).refusal
+    assert "intact copy: node3" in refusal_of(plan("salvage-queue", row, **params))
     assert run_operation("salvage-queue", row, **params, force=True).state == "done"
 
 
@@ -110,7 +111,7 @@ def test_salvage_dialog_asks_for_duplicates_if_the_loss_is_unknown(
 
 def test_scan_starts_only_on_a_running_node(row: Cluster, fake: FakeCluster) -> None:
     fake.put(node(3, state="down"))
-    assert "not running" in plan("scan-disk", row, node="node3").refusal
+    assert "not running" in refusal_of(plan("scan-disk", row, node="node3"))
     assert run_operation("scan-disk", row, node="node1").state == "done"
 
 

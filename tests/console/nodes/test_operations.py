@@ -23,6 +23,7 @@ from brokers.models import Cluster, Operation
 from monitoring.timeseries.live import CLUSTER, compute_metrics
 from mqconsole.audit.models import Event
 from tests.console.fakes.cluster import FakeCluster, node, queue
+from tests.plans import refusal_of
 from tests.timeouts import until
 from tests.virtual_clock import VirtualClock
 
@@ -72,7 +73,7 @@ def test_drain_transfers_all_leaders_and_reports_its_impact(row: Cluster, fake: 
     assert (operation.state, operation.result["moved"]) == ("done", 2)
     assert fake.nodes[1].state == "draining"
     assert {q.leader for q in fake.queues.values()} == {"node2"}
-    assert "already drained" in plan("drain", row, node="node1").refusal
+    assert "already drained" in refusal_of(plan("drain", row, node="node1"))
     undrain = run_operation("undrain", row, node="node1")
     assert undrain.step == "Returned node1 to service. It can lead queues again."
     finished = undrain.finished
@@ -90,7 +91,7 @@ def test_drain_warns_about_queues_that_cannot_move(row: Cluster, fake: FakeClust
     assert "1 queue exists only in this node's memory" in in_memory
     assert down == "Already down: node2."
     fake.put(node(3, state="draining"))
-    assert "none can take over" in plan("drain", row, node="node1").refusal
+    assert "none can take over" in refusal_of(plan("drain", row, node="node1"))
 
 
 def test_rabbitmq_drain_plan_excludes_streams_and_warns_about_classic_queues(
@@ -173,7 +174,7 @@ def test_rebalance_spreads_leaders_evenly(row: Cluster, fake: FakeCluster) -> No
     assert operation.state == "done"
     assert operation.step == f"Transferred leadership of {operation.result['moved']} queues."
     assert fake.node_control().balance().even
-    assert "already balanced" in plan("rebalance", row).refusal
+    assert "already balanced" in refusal_of(plan("rebalance", row))
 
 
 def test_auto_rebalance_can_be_toggled(row: Cluster, fake: FakeCluster, operator: Client) -> None:
@@ -214,15 +215,15 @@ def test_new_replica_catches_up_before_the_old_one_is_removed(row: Cluster, fake
     ],
 )
 def test_invalid_replica_change_is_rejected(row: Cluster, params: dict[str, str], message: str) -> None:
-    assert message in plan("change-replicas", row, vhost="/", name="hello", **params).refusal
+    assert message in refusal_of(plan("change-replicas", row, vhost="/", name="hello", **params))
 
 
 def test_replica_needed_for_quorum_is_not_removed(row: Cluster, fake: FakeCluster) -> None:
     replicas = (Replica("node1", "leader"), Replica("node2", "down"), Replica("node3", "follower", 0))
     fake.put(queue("hello", replicas=replicas))
-    assert "no majority" in plan("change-replicas", row, vhost="/", name="hello", remove="node3").refusal
+    assert "no majority" in refusal_of(plan("change-replicas", row, vhost="/", name="hello", remove="node3"))
     fake.put(queue("hello", replicas=replicas[:1]))
-    assert "only replica" in plan("change-replicas", row, vhost="/", name="hello", remove="node1").refusal
+    assert "only replica" in refusal_of(plan("change-replicas", row, vhost="/", name="hello", remove="node1"))
 
 
 def test_add_node_is_not_repeated_on_resume(row: Cluster, fake: FakeCluster) -> None:
@@ -272,7 +273,7 @@ def test_a_removal_reports_replicas_that_no_node_could_take(row: Cluster, fake: 
 def test_consolidation_leaves_one_node_per_machine(
     row: Cluster, fake: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    assert "Add more first" in plan("consolidate-nodes", row).refusal
+    assert "Add more first" in refusal_of(plan("consolidate-nodes", row))
     fake.put(node(4, amqp="10.0.0.2:5672"), node(5, amqp="10.0.0.3:5672"))
     monkeypatch.setattr(cluster_checks.ReplicaManager, "is_voter", lambda self, key, node: True)
     kind = OPERATION_TYPES["consolidate-nodes"]
@@ -282,7 +283,7 @@ def test_consolidation_leaves_one_node_per_machine(
     list(kind.steps(fake, replace(job, cursor=step.cursor, was_interrupted=True)))  # another worker resumes
     assert {n.name for n in fake.nodes.values()} == {"node1", "node4", "node5"}
     assert all({r.node for r in q.replicas} == {"node1", "node4", "node5"} for q in fake.queues.values())
-    assert "already" in plan("consolidate-nodes", row).refusal
+    assert "already" in refusal_of(plan("consolidate-nodes", row))
 
 
 def test_zones_affect_page_plans_metrics_and_replica_placement(
@@ -309,14 +310,14 @@ def test_zones_affect_page_plans_metrics_and_replica_placement(
         fake.put(replace(item, replicas=tuple(promoted)))
     assert at_risk() == 0
     wait_for_page_text("tolerates the loss of 1 of its 3 zones")
-    assert "as widely as" in plan("spread-replicas", row).refusal
+    assert "as widely as" in refusal_of(plan("spread-replicas", row))
     risky_plan = plan("change-replicas", row, vhost="/", name="orders", add="node4", remove="node5")
     assert "would make the queue unavailable" in " ".join(risky_plan.warnings)
     assert "would make the cluster unavailable" in " ".join(plan("remove-node", row, node="node5").warnings)
 
 
 def test_upgrade_guides_through_one_machine_at_a_time(row: Cluster, fake: FakeCluster) -> None:
-    assert "start it again with: mqconsole run" in plan("upgrade", row).refusal
+    assert "start it again with: mqconsole run" in refusal_of(plan("upgrade", row))
     machines = [node(number, amqp=f"10.0.0.{number}:5672", version="1") for number in (1, 2, 3)]
     fake.put(*machines)
     fake.node_control().processes["node1"] = Process("node1", 1001, 60.0)
@@ -405,13 +406,13 @@ def test_upgrade_can_be_canceled_and_rolled_back(row: Cluster, fake: FakeCluster
     assert (operation.state, operation.step) == ("cancelled", "")  # no instruction remains
     assert {item.state for item in fake.nodes.values()} == {"running"}
 
-    assert "Choose the target version: 2, 0.1.0" in plan("upgrade", row).refusal
-    assert "No machine runs 3" in plan("upgrade", row, version="3").refusal
+    assert "Choose the target version: 2, 0.1.0" in refusal_of(plan("upgrade", row))
+    assert "No machine runs 3" in refusal_of(plan("upgrade", row, version="3"))
     rollback, roll_forward = (plan("upgrade", row, version=version) for version in ("0.1.0", "2"))
     assert rollback.lines[0] == "The machines will be upgraded in this order: 10.0.0.1."
     assert roll_forward.lines[0] == "The machines will be upgraded in this order: 10.0.0.2, 10.0.0.3."
     fake.put(replace(fake.nodes[3], state="down"))
-    assert "return them to service first: node3" in plan("upgrade", row, version="2").refusal
+    assert "return them to service first: node3" in refusal_of(plan("upgrade", row, version="2"))
 
 
 @pytest.mark.slow
@@ -441,10 +442,12 @@ def test_replicas_move_to_the_node_with_the_fewest(fake: FakeCluster) -> None:
 
 
 def test_node_removal_is_rejected_if_it_would_lose_quorum(row: Cluster, fake: FakeCluster) -> None:
-    assert "one replica fewer: hello, orders and 1 more" not in plan("remove-node", row, node="node3").refusal
+    assert "one replica fewer: hello, orders and 1 more" not in (
+        plan("remove-node", row, node="node3").refusal or ""
+    )
     assert "one replica fewer" in plan("remove-node", row, node="node3").warnings[0]
     fake.put(node(2, state="down"))
-    assert "not a majority" in plan("remove-node", row, node="node3").refusal
+    assert "not a majority" in refusal_of(plan("remove-node", row, node="node3"))
 
 
 def test_only_a_running_node_transfers_leadership_before_removal(row: Cluster, fake: FakeCluster) -> None:
@@ -471,15 +474,15 @@ def test_restart_waits_for_a_new_process(row: Cluster, fake: FakeCluster) -> Non
 
 
 def test_hung_node_is_killed_and_restarted(row: Cluster, fake: FakeCluster) -> None:
-    assert "Restart it instead" in plan("kill", row, node="node2").refusal
+    assert "Restart it instead" in refusal_of(plan("kill", row, node="node2"))
     fake.put(node(2, state="down", pid=None))
-    assert "node2 has no process" in plan("kill", row, node="node2").refusal
-    assert "Its supervisor will start it automatically" in plan("restart", row, node="node2").refusal
+    assert "node2 has no process" in refusal_of(plan("kill", row, node="node2"))
+    assert "Its supervisor will start it automatically" in refusal_of(plan("restart", row, node="node2"))
     processes = fake.node_control().processes
     processes["node2"] = Process("node2", 1002, 7200.0, "stopped", is_supervised=False)
-    assert "node2 would not be restarted" in plan("kill", row, node="node2").refusal
+    assert "node2 would not be restarted" in refusal_of(plan("kill", row, node="node2"))
     processes["node2"] = replace(processes["node2"], is_supervised=True)
-    assert "Use a forced restart" in plan("restart", row, node="node2").refusal
+    assert "Use a forced restart" in refusal_of(plan("restart", row, node="node2"))
     fake.put(queue("temporary", type="classic", leader=None, replicas=(Replica("node2", "down"),)))
     operation_plan = plan("kill", row, node="node2")
     assert operation_plan.lines[0] == "Its process (1002) started 2 h ago and was stopped by a signal."
@@ -560,7 +563,7 @@ def test_pages_give_advice_for_containers(row: Cluster, fake: FakeCluster, opera
     assert not plan("upgrade", row).refusal
     assert "published address" not in operator.get(CLUSTER_URL).content.decode()
     with override_settings(IS_CONTAINER=True):
-        assert "replacing their image" in plan("upgrade", row).refusal
+        assert "replacing their image" in refusal_of(plan("upgrade", row))
         assert "published address" in operator.get(CLUSTER_URL).content.decode()
 
 

@@ -25,6 +25,7 @@ from tests.console.alerts.test_evaluation import Clock
 from tests.console.clusters.test_health import firing_after_a_while, page
 from tests.console.fakes.cluster import FakeCluster, node, queue
 from tests.console.nodes.test_operations import plan
+from tests.plans import refusal_of
 
 pytestmark = pytest.mark.slow
 
@@ -197,7 +198,7 @@ def test_max_bytes_is_not_offered_for_rabbitmq(
 ) -> None:
     monkeypatch.setattr(type(busy), "unsupported_capabilities", UNSUPPORTED_REASONS)
     assert 'name="max-bytes"' not in page(admin, "settings/vhosts/set/?vhost=crm")
-    assert "RabbitMQ has no" in plan("set-vhost", row, vhost="crm", limits={"max-bytes": MIB}).refusal
+    assert "RabbitMQ has no" in refusal_of(plan("set-vhost", row, vhost="crm", limits={"max-bytes": MIB}))
 
 
 @pytest.mark.parametrize("value", [None, 0, 1, 1025, 3 * MIB, 1 << 50])

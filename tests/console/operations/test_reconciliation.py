@@ -74,7 +74,7 @@ def test_a_size_is_unknown_when_the_statistics_describe_other_messages() -> None
 def problems(destination: Queue, depth: int, after: dict[str, Any] | None = None, **options: bool) -> str:
     """Reconcile 100 messages that were sent a minute ago to an empty queue, from a queue with the same TTL."""
     baseline = baseline_of(destination)
-    baseline["time"] -= 60
+    baseline = replace(baseline, time=baseline.time - 60)
     current = replace(destination.with_counts(depth, 0), **(after or {}))
     transfer = Transfer(current, behavior(current), 100, 1000, behavior(destination))
     return " ".join(reconcile(compare_destination_depth(transfer, baseline, **options)))

@@ -21,6 +21,7 @@ from brokers.framework.operations.parameters import parse_parameters
 from brokers.models import Cluster, Operation
 from tests.console.dialogs import confirm
 from tests.console.fakes.cluster import FakeCluster, queue
+from tests.plans import refusal_of
 
 NOW: Final = 1_800_000_000.0
 PAUSED: Final = DeliveryGate(paused="operator", paused_by="ana", pause_reason="<b>migration", paused_at=NOW)
@@ -108,7 +109,7 @@ def test_commands_select_queues_by_pattern(fake: FakeCluster) -> None:
     ],
 )
 def test_refusals(row: Cluster, operation: str, name: str, params: dict[str, Any], refusal: str) -> None:
-    assert refusal in plan(row, operation, name, **params).refusal
+    assert refusal in refusal_of(plan(row, operation, name, **params))
 
 
 @pytest.mark.parametrize(("duration", "can_expire"), [(None, True), (900, True), (300, False)])
@@ -176,7 +177,7 @@ def test_cluster_without_traffic_control_hides_it(client: Client, row: Cluster, 
         html = client.get(page).content.decode()
         assert "Pause…" not in html
         assert 'name="delivery' not in html.replace('name="delivery_limit', "")
-    assert "RabbitMQ cannot pause" in plan(row, "pause-queue", "hello").refusal
+    assert "RabbitMQ cannot pause" in refusal_of(plan(row, "pause-queue", "hello"))
 
 
 def test_group_names_need_the_permission_to_read_messages(

@@ -31,6 +31,7 @@ from tests.console.dialogs import confirm
 from tests.console.fakes.cluster import FakeCluster, node, queue
 from tests.console.fakes.dead_letters import FakeDeadLetters, make_dead_letter
 from tests.console.fakes.standby import INVITATION, UNPAIRED, other_site, standby_site
+from tests.plans import refusal_of
 from tests.timeouts import until
 
 COPYING: Final = ReplicationProgress(
@@ -88,7 +89,7 @@ def test_only_continuing_alone_lifts_the_limit_without_the_standby(row: Cluster,
     fake.set_site(
         replace(PRIMARY, other_site=LOST, max_lag_s=20.0, is_lag_enforced=True, enforced_lag_s=20.0)
     )
-    assert "continue alone first" in plan_of(row, "standby-detach").refusal
+    assert "continue alone first" in refusal_of(plan_of(row, "standby-detach"))
     assert "20 s applies until" in format_plan(plan_of(row, "standby-max-lag", max_lag=None))
     assert "would now create two active sites" in format_plan(plan_of(row, "standby-continue-alone"))
 
@@ -132,7 +133,7 @@ def test_status_reports_no_outdated_role_and_no_unknown_count() -> None:
 
 def test_incomplete_standby_is_promoted_only_by_force(row: Cluster, fake: FakeCluster) -> None:
     fake.set_site(standby_site(promotable=False, recovery_point_s=None, progress=COPYING))
-    refusal = plan_of(row, "standby-promote").refusal
+    refusal = refusal_of(plan_of(row, "standby-promote"))
     assert "the first sync is running" in refusal
     assert "copying 1,000/5,000" in refusal
     forced = plan_of(row, "standby-promote", force=True)
@@ -160,7 +161,7 @@ def test_incomplete_standby_is_promoted_only_by_force(row: Cluster, fake: FakeCl
 )
 def test_plan_is_refused(row: Cluster, fake: FakeCluster, site: SiteStatus, name: str, refusal: str) -> None:
     fake.set_site(site)
-    assert refusal in plan_of(row, name).refusal
+    assert refusal in refusal_of(plan_of(row, name))
 
 
 def test_switchover_warns_about_transient_queues(row: Cluster, fake: FakeCluster) -> None:
@@ -266,7 +267,7 @@ def test_standby_refuses_changes_of_replicated_data(
     monkeypatch.setattr(fake, "dead_letters", lambda: FakeDeadLetters(make_dead_letter(1)))
     fake.put(queue("hello", ready=1), queue("orders.dead"), queue("old", vhost=ROLLBACK_VHOST))
     fake.set_site(standby_site())
-    assert ("read-only" in plan_of(row, name, **params).refusal) == is_refused
+    assert ("read-only" in (plan_of(row, name, **params).refusal or "")) == is_refused
 
 
 def verdicts(row: Cluster, slug: str, firing: tuple[str, ...] = ()) -> list[bool | None]:
@@ -313,7 +314,8 @@ def test_a_failed_definition_refuses_a_switchover_but_not_a_promotion(
     text = "Not replicated: set_policy ttl: too many."
     assert plan_of(row, "standby-switchover").refusal == text
     promotion = plan_of(row, "standby-promote")
-    assert (promotion.refusal, text in promotion.warnings) == ("", True)
+    assert promotion.refusal is None
+    assert text in promotion.warnings
 
 
 @pytest.mark.parametrize("slug", sorted(SITE_RULES))

@@ -99,7 +99,7 @@ def test_only_administrators_define_links(
 def test_deletion_warns_about_the_backlog_of_an_exchange(row: Cluster, fake: FakeCluster, kind: str) -> None:
     fake.shovels().put(KEY, {f"src-{kind}": "hello"})
     fake.health_report = Health((replace(LINK, source=Endpoint("", "hello", kind)),))
-    refusal = DeleteLink().plan(row, fake, DeleteLink().load(NAMES)).refusal
+    refusal = DeleteLink().plan(row, fake, DeleteLink().load(NAMES)).refusal or ""
     assert ("Backlog that will be lost: 731 messages." in refusal) == (kind == "exchange")
 
 

@@ -448,7 +448,7 @@ class AdoptBackups(OperationType[AdoptBackupsParameters, AdoptBackupsResult]):
                 % {"name": missing[0], "store": Store().url}
             )
         candidates = list(read_manifests(names))
-        refuse_if(next((candidate.error for candidate in candidates if candidate.error), ""))
+        refuse_if(next((candidate.error for candidate in candidates if candidate.error), None))
         lines = [
             _adoption_line(candidate.manifest) for candidate in candidates if candidate.manifest is not None
         ]

@@ -214,7 +214,7 @@ class Restore(MessageTransfer[RestoreParameters, RestoreResult, RestoreBackupCur
         definitions = scope.definitions()
         uid, present = definitions.cluster
         refusals = _naming_refusals(queues, renaming, scope.saved, present, params.definitions)
-        refuse_if(next(chain(_selection_refusals(queues, cluster, params), refusals), ""))
+        refuse_if(next(chain(_selection_refusals(queues, cluster, params), refusals), None))
         existing = {queue.key: queue for queue in cluster.snapshot().queues}
         warnings = [*partial_warnings(manifest.read_failures), *scope.postponed(cluster).values()]
         warnings += target_warnings(queues, renaming, {} if scope.is_repeatable else existing)

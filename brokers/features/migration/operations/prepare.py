@@ -114,7 +114,7 @@ class PrepareMigration(MigrationOperation[PrepareParameters, PrepareResult, Prep
             (*blockers, *differences) if params.ignore_blockers else tuple(differences),
             basis={"vhosts": assessment.vhosts, "blockers": len(blockers)},
             params=params.replace(vhosts=assessment.vhosts, is_whole_cluster=not params.vhosts),
-            refusal="" if params.ignore_blockers else join_texts(" ", blockers),
+            refusal=join_texts(" ", blockers) if blockers and not params.ignore_blockers else None,
             effects=effects,
         )
 
