@@ -14,15 +14,22 @@ from brokers.embedded.engine.control.frameworks import CELERY_CONTROL_SUFFIX as 
 from brokers.embedded.engine.control.frameworks import DEAD_LETTER_NAME, FRAMEWORKS, is_helper_name
 from brokers.embedded.engine.control.frameworks import error_queue_stem as error_queue_stem
 from brokers.embedded.engine.control.gate_rows import DeliveryGate as DeliveryGate
+from brokers.embedded.engine.control.quorum import PlannedStop as PlannedStop
 from brokers.embedded.engine.control.quorum import is_majority
 from brokers.embedded.engine.control.rows import DiscardReason as DiscardReason
 from brokers.embedded.engine.control.rows import LeaderChange as LeaderChange
 from brokers.embedded.engine.control.rows import Node as Node
+from brokers.embedded.engine.control.rows import Percentiles as Percentiles
+from brokers.embedded.engine.control.rows import QueueCounter as QueueCounter
 from brokers.embedded.engine.control.rows import QueueKey as QueueKey
 from brokers.embedded.engine.control.rows import Replica as Replica
 from brokers.embedded.engine.control.rows import ResourceOwner as ResourceOwner
 from brokers.embedded.engine.control.rows import Restriction as Restriction
 from brokers.embedded.engine.control.site_rows import SiteRole as SiteRole
+from brokers.embedded.engine.control.statistics import Series as Series
+from brokers.embedded.engine.control.statistics import Unit as Unit
+from brokers.embedded.engine.control.statistics import Worst as Worst
+from brokers.embedded.engine.control.statistics import list_statistics as list_statistics
 from brokers.embedded.engine.core.metadata.parameters import INTERNAL_PURPOSE as INTERNAL_PURPOSE
 from brokers.embedded.engine.core.metadata.policies import MAX_BYTES as MAX_BYTES
 from brokers.embedded.engine.core.metadata.topology import CONSOLE_VHOST as CONSOLE_VHOST

@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Final
 
 from brokers.adapters.fault_domains import count_missing_replicas
-from brokers.domain.types import Queue, Replica
+from brokers.domain.types import Queue, QueueCounter, Replica
 from brokers.embedded.http_api.prometheus.exposition import COUNTER, ExportedMetric, aggregate
 from monitoring.timeseries import live
 
@@ -25,7 +25,7 @@ def oldest_age(queue: Queue) -> float | None:
     return queue.oldest_age
 
 
-def _counter_reader(name: str) -> Callable[[Queue], float | None]:
+def _counter_reader(name: QueueCounter) -> Callable[[Queue], float | None]:
     return lambda queue: queue.counts.get(name)
 
 
@@ -40,7 +40,7 @@ _TRAFFIC_CONTROL: Final = (
     ("breaker_open", "1 if the queue's circuit breaker is open"),
     ("delivery_rate_limit", "Max messages per second that the queue delivers"),
 )
-_COUNTERS: Final = (
+_COUNTERS: Final[tuple[tuple[QueueCounter, str], ...]] = (
     ("published", "Messages published to the queue"),
     ("delivered", "Messages delivered from the queue"),
     ("acked", "Messages acknowledged"),

@@ -11,10 +11,9 @@ from django.utils.functional import Promise
 from django.utils.text import format_lazy
 from django.utils.translation import gettext_lazy as _
 
-from brokers.domain.types import MEASURES, Queue
-from brokers.embedded.engine.control.statistics import Series, list_statistics
-from brokers.embedded.engine.control.statistics import Unit as Unit
-from brokers.embedded.engine.control.statistics import Worst as Worst
+from brokers.domain.types import MEASURES, Queue, Series, list_statistics
+from brokers.domain.types import Unit as Unit
+from brokers.domain.types import Worst as Worst
 
 Kind = Literal["cluster", "node", "queue", "console"]
 """The values of ``monitoring.models.SubjectKind``."""

@@ -13,8 +13,16 @@ from pydantic import BaseModel, Field
 from brokers.adapters.control.standby import LaggingQueue, OtherSite
 from brokers.adapters.listing import search_matcher
 from brokers.adapters.statistics import total
-from brokers.domain.types import DeliveryGate, DiscardReason, LeaderChange, Node, Queue, Replica, SiteRole
-from brokers.embedded.engine.control.rows import Percentiles
+from brokers.domain.types import (
+    DeliveryGate,
+    DiscardReason,
+    LeaderChange,
+    Node,
+    Percentiles,
+    Queue,
+    Replica,
+    SiteRole,
+)
 from brokers.features.readiness.assessment import Answer, assess
 from brokers.features.readiness.collection import collect_facts
 from brokers.features.readiness.locations import store_warning

@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import replace
 from operator import attrgetter
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeVar
 
 from brokers.adapters.compat.releases import STREAM_RESTART_SINCE, parse_release
 from brokers.adapters.rabbitmq import responses
@@ -28,6 +28,8 @@ _MQTT_QOS_0: Final = "rabbit_mqtt_qos0_queue"
 """A queue type that passes messages straight to its subscriber. It stores none and reports no statistics."""
 _SERVING_STATES: Final = ("running", "idle", "flow", "syncing", "live")
 """States in which a queue accepts and delivers messages. Without statistics, RabbitMQ reports "live"."""
+
+Name = TypeVar("Name", bound=str)
 
 
 class _Counts(NamedTuple):
@@ -108,7 +110,12 @@ def parse_queue(
         redeliver_rate=rates.redeliver,
         oldest_age=_head_message_age(row.head_message_timestamp, time.time() if now is None else now),
         counts=_reported_counters(
-            published=stats.publish, delivered=stats.deliver_get, acked=stats.ack, redelivered=stats.redeliver
+            {
+                "published": stats.publish,
+                "delivered": stats.deliver_get,
+                "acked": stats.ack,
+                "redelivered": stats.redeliver,
+            }
         ),
         consumer_utilisation=utilization if consumers else None,
         policy=row.policy or None,
@@ -137,7 +144,7 @@ def _is_awaiting_statistics(row: responses.Queue, queue_type: str) -> bool:
     return queue_type == "quorum" and has_rates and row.message_bytes is None and not row.messages
 
 
-def _reported_counters(**counters: responses.EventCount) -> dict[str, int]:
+def _reported_counters(counters: Mapping[Name, responses.EventCount]) -> dict[Name, int]:
     return {name: count for name, count in counters.items() if isinstance(count, int)}
 
 
@@ -334,13 +341,15 @@ def _parse_node(
         version=row.versions.get("rabbit"),
         alarms=tuple(resource for resource, is_raised in alarms.items() if is_raised),
         totals=_reported_counters(
-            connections_opened=row.connection_created,
-            connections_closed=row.connection_closed,
-            channels=row.channel_created,
-            channels_closed=row.channel_closed,
-            queues_declared=row.queue_declared,
-            queues_created=row.queue_created,
-            queues_deleted=row.queue_deleted,
+            {
+                "connections_opened": row.connection_created,
+                "connections_closed": row.connection_closed,
+                "channels": row.channel_created,
+                "channels_closed": row.channel_closed,
+                "queues_declared": row.queue_declared,
+                "queues_created": row.queue_created,
+                "queues_deleted": row.queue_deleted,
+            }
         ),
     )
 

@@ -12,8 +12,7 @@ from typing import Any, Final, Literal, TypeVar
 
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.domain.errors import ClusterError, RequestRejected
-from brokers.domain.types import ClusterUpdate, Node, Queue, QueueKey
-from brokers.embedded.engine.control.quorum import PlannedStop
+from brokers.domain.types import ClusterUpdate, Node, PlannedStop, Queue, QueueKey
 from brokers.features.drills.probes import Probes
 from brokers.features.drills.results import ProbeQueueResult, StageResult
 from brokers.framework.operations.base import PreconditionFailed, refuse_if

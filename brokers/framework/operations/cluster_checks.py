@@ -6,8 +6,7 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import Final
 
 from brokers.adapters.interfaces.cluster import Cluster
-from brokers.domain.types import Capability, ClusterUpdate, Node, Queue, QueueKey, Replica
-from brokers.embedded.engine.control.quorum import PlannedStop
+from brokers.domain.types import Capability, ClusterUpdate, Node, PlannedStop, Queue, QueueKey, Replica
 from brokers.framework.operations.base import PreconditionFailed
 from brokers.text.naming import queue_name, replace_unprintable
 from brokers.text.translatable import format_plural

@@ -177,7 +177,7 @@ def baseline_of(queue: Queue) -> Baseline:
         depth=_depth(queue).known_part,
         bytes=queue.bytes,
         term=queue.term,
-        counts=dict(queue.counts),
+        counts={str(name): count for name, count in queue.counts.items()},
         had_consumers=bool(queue.consumers),
     )
 

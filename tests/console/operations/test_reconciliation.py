@@ -11,7 +11,7 @@ from brokers.adapters.interfaces.topology import Overflow, PolicyRow
 from brokers.adapters.rabbitmq import responses
 from brokers.adapters.rabbitmq.browse import delivery_limit
 from brokers.adapters.rabbitmq.policies import resolve_queue_behavior
-from brokers.domain.types import Queue
+from brokers.domain.types import Queue, QueueCounter
 from brokers.framework.operations import OPERATION_TYPES
 from brokers.framework.operations.conservation import (
     Transfer,
@@ -25,7 +25,7 @@ from brokers.models import Cluster
 from tests.console.operations.test_conservation import behavior, queue
 
 DAY_MS = 86_400_000
-EXACT_COUNTERS = {"delivered": 3, "expired": 0}
+EXACT_COUNTERS: dict[QueueCounter, int] = {"delivered": 3, "expired": 0}
 
 
 def policy(pattern: str, definition: dict[str, object], priority: int = 0) -> PolicyRow:

@@ -68,6 +68,9 @@ DiscardReason = OpenLiteral[
 ``refused``: it was full and rejected the publish. ``no_route``: the dead letter reached no queue.
 ``overtaken``: a stream's retention removed the message before a connected reader had received it.
 """
+QueueCounter = OpenLiteral[
+    "published", "delivered", "acked", "redelivered", "expired", "dead_lettered", "dropped", "deduplicated"
+]
 RestrictedResource = OpenLiteral["memory", "disk", "max-bytes"]
 ConnectionState = OpenLiteral["running", "blocked", "flow", "closing"]
 """``blocked``: an alarm or a restriction has paused publishing. ``flow``: it is briefly throttled."""
@@ -615,7 +618,7 @@ class Queue:
     """Messages per second that were dead-lettered."""
     drop_rate: Annotated[float | None, _rate(12, gettext_noop("Dropped or rejected"))] = 0.0
     """Messages per second dropped or refused because the queue was full."""
-    counts: Mapping[str, int] = field(default_factory=dict)
+    counts: Mapping[QueueCounter, int] = field(default_factory=dict)
     """Message counters since the last leader change. A key is absent if the broker does not count it.
 
     The keys are ``published``, ``delivered``, ``acked``, ``redelivered``, ``expired``, ``dead_lettered``,

@@ -20,6 +20,7 @@ from brokers.embedded.engine.control.rows import (
     BucketCounts,
     DiscardReason,
     Queue,
+    QueueCounter,
     QueueDeclaration,
     QueueState,
     QueueStorage,
@@ -107,7 +108,15 @@ MAX_MEASURING_S = 0.01
 """After this much of a refresh, the sizes of unmeasured messages are no longer read from the log."""
 UTILIZATION_WEIGHT = 0.2
 """Weight of the newest sample in the moving average of consumer utilization."""
-COUNTER_NAMES = ("published", "delivered", "acked", "redelivered", "expired", "dead_lettered", "dropped")
+COUNTER_NAMES: Final[tuple[QueueCounter, ...]] = (
+    "published",
+    "delivered",
+    "acked",
+    "redelivered",
+    "expired",
+    "dead_lettered",
+    "dropped",
+)
 DEAD_LETTER_REASONS: Final[Mapping[DiscardReason, SettleOutcome]] = {
     "rejected": SettleOutcome.REJECT,
     "expired": SettleOutcome.EXPIRE,
@@ -475,9 +484,10 @@ class QueueRows(Component):
             expire_rate=expire_rate,
             dead_letter_rate=dead_letter_rate,
             drop_rate=drop_rate,
-            counts=dict(
-                zip(COUNTER_NAMES, counts, strict=False), deduplicated=leader.publishes.duplicate_count
-            ),
+            counts={
+                **dict(zip(COUNTER_NAMES, counts, strict=False)),
+                "deduplicated": leader.publishes.duplicate_count,
+            },
             gets=leader.deliveries.get_count,
             dead_letter_reason=stats.dead_letter_reason,
             discarded=discarded,

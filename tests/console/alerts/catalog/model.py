@@ -9,11 +9,11 @@ import math
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from brokers.adapters.interfaces.clients import Consumer
 from brokers.adapters.rabbitmq.rows import estimate_discards
-from brokers.domain.types import Queue, Replica
+from brokers.domain.types import Queue, QueueCounter, Replica
 from brokers.embedded.engine.control.rows import Percentiles
 
 RATE_WINDOW_S: Final = 5
@@ -241,7 +241,7 @@ class QueueModel:
             arguments={name: value for name, value in arguments.items() if value is not None},
             messages=ready + unacked, ready=ready, unacked=unacked, bytes=1000 * (ready + unacked),
             consumers=len(self._workers), consumer_utilisation=float(has_room) if self._workers else None,
-            oldest_age=None if oldest is None else self._at - oldest, counts=dict(meter.counts),
+            oldest_age=None if oldest is None else self._at - oldest, counts=cast("dict[QueueCounter, int]", dict(meter.counts)),
             publish_rate=meter.rate("published"), confirm_rate=meter.rate("published"),
             deliver_rate=meter.rate("delivered"), ack_rate=meter.rate("acked"),
             redeliver_rate=meter.rate("redelivered"), expire_rate=meter.rate("expired"),
@@ -277,7 +277,8 @@ def create_models(vhost: str, specs: Iterable[QueueSpec]) -> list[QueueModel]:
 
 def as_rabbitmq_queue(queue: Queue) -> Queue:
     """Remove the statistics that RabbitMQ's management API lacks."""
-    counts = {name: queue.counts.get(name, 0) for name in ("published", "delivered", "acked", "redelivered")}
+    reported: tuple[QueueCounter, ...] = ("published", "delivered", "acked", "redelivered")
+    counts = {name: queue.counts.get(name, 0) for name in reported}
     unknown: dict[str, Any] = dict.fromkeys((
         "group", "oldest_age", "confirm_rate", "expire_rate", "dead_letter_rate", "drop_rate", "processing_time",
         "dead_letter_reason",
