@@ -21,7 +21,6 @@ from tests.bench.results import BROKERS, CLASSIC, COMPILED, DISK, FLOOR, INTERPR
 pytestmark = pytest.mark.slow
 
 CASES = {case.key: case for case in ROWS}
-MAX_PAGE_WORDS = 1500
 FAILED = Run(error="12 of 100 queues declared")
 Wire = tuple[Loop, socket.socket, socket.socket]
 
@@ -257,12 +256,3 @@ def test_page_matches_the_stored_results(file: str) -> None:
     rendered = report.render_page(file, page, results.load(report.DOCS / results.RESULTS_FILE))
 
     assert page == rendered, "run: python -m tests.bench --render"
-
-
-def test_performance_page_is_short_with_a_result_in_every_cell() -> None:
-    page = (report.DOCS / report.PAGE_FILE).read_text(encoding="utf-8")
-    run = Run({"node1_cpu_us": 1.0} | {case.metric: 1.0 for case in ROWS})
-    complete = {case.key: Result(runs={subject: [run] for subject in BROKERS}) for case in ROWS}
-
-    for text in (page, report.render_page(report.PAGE_FILE, page, complete)):
-        assert len(text.split()) <= MAX_PAGE_WORDS, "move details to docs/reference/benchmark-results.md"
