@@ -67,7 +67,7 @@ class Broadcaster:
     def _relay(self) -> None:
         from redis import Redis  # Most installations never need to load it.
 
-        client: Any = Redis.from_url(settings.REDIS_URL.reveal(), socket_timeout=REDIS_TIMEOUT_S)
+        client = Redis.from_url(settings.REDIS_URL.reveal(), socket_timeout=REDIS_TIMEOUT_S)
         with client, client.pubsub() as subscription:
             subscription.subscribe(REDIS_CHANNEL)
             received_at, probe_at = time.monotonic(), 0.0

@@ -11,6 +11,7 @@ import time
 from typing import Any, Final
 
 from celery import bootsteps
+from kombu.asynchronous.timer import Entry
 
 logger = logging.getLogger(__name__)
 
@@ -31,7 +32,7 @@ class HeartbeatStep(bootsteps.StartStopStep):
         super().__init__(parent, **options)
         self._stop = threading.Event()
         self._last_tick = 0.0
-        self._timer: Any = None
+        self._timer: Entry | None = None
 
     def start(self, parent: Any) -> None:
         """Start the heartbeat once the consumer is connected."""

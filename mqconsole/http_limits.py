@@ -24,6 +24,7 @@ from django.contrib.auth import get_user
 from django.db import connections
 from django.http import HttpRequest, parse_cookie
 from django.http.request import HttpHeaders
+from twisted.internet.base import DelayedCall
 from twisted.internet.defer import Deferred
 from twisted.internet.threads import deferToThread
 from twisted.protocols.policies import ProtocolWrapper
@@ -133,10 +134,10 @@ class LimitedConnection(ProtocolWrapper):
         self.network = network
         self.is_responding = False
         self.is_rejected = False
-        self._deadline: Any = None
+        self._deadline: DelayedCall | None = None
         self.can_send = asyncio.Event()
         self.can_send.set()
-        self._send_deadline: Any = None
+        self._send_deadline: DelayedCall | None = None
         self._reservation: tuple[Owner, int] | None = None
 
     def registerProducer(self, producer: Any, streaming: bool) -> None:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Generator, Mapping
 from functools import cache
+from types import FrameType
 from typing import Any, Final
 
 import pytest
@@ -78,7 +79,7 @@ def _may_lack_keys(container: object) -> bool:
 
 def _report(name: object) -> None:
     # A block of a child template is rendered in its parent's context, so only the node knows its file.
-    frame: Any = sys._getframe()
+    frame: FrameType | None = sys._getframe()
     while frame is not None and frame.f_code.co_name != "render_annotated":
         frame = frame.f_back
     node = frame and frame.f_locals["self"]

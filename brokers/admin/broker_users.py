@@ -163,14 +163,14 @@ class BrokerUserAdmin(admin.ModelAdmin):
     @method_decorator(sensitive_post_parameters("password"))
     def add_view(self, request: HttpRequest, form_url: str = "", extra_context: Any = None) -> HttpResponse:
         """Create a user that has permissions in one virtual host."""
-        form: Any = AddBrokerUserForm(request.POST or None)  # The stubs of AdminForm require a ModelForm.
+        form = AddBrokerUserForm(request.POST or None)
         if form.is_valid():
             try:
                 _add_user(request, form.cleaned_data)
                 return redirect("admin:brokers_brokeruser_changelist")
             except (ValueError, ClusterError, runner.AlreadyInProgress) as error:
                 form.add_error(None, str(error))
-        fieldsets = AdminForm(form, [(None, {"fields": list(form.fields)})], {})
+        fieldsets = AdminForm(form, [(None, {"fields": list(form.fields)})], {})  # type: ignore[arg-type]  # the stubs require a ModelForm
         context = {"title": _("Add a broker user"), "fieldsets": fieldsets}
         return self._render(request, "admin/broker_users_add.html", context)
 

@@ -11,7 +11,7 @@ import re
 import stat
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, ClassVar, Final
+from typing import ClassVar, Final
 
 import fsspec
 from django.conf import settings
@@ -58,7 +58,7 @@ class Store:
             filesystem.protocol if isinstance(filesystem.protocol, tuple) else (filesystem.protocol,)
         )
         self._is_s3 = self.url.startswith(remote.SCHEMES)
-        self._files: Any = RemoteFileSystem(filesystem) if self._is_s3 else filesystem
+        self._files = RemoteFileSystem(filesystem) if self._is_s3 else filesystem
 
     def write(self, name: str, file: str, data: bytes) -> None:
         """Write one file of backup ``name`` atomically. Local files are fsynced."""

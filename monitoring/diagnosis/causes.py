@@ -163,7 +163,9 @@ def diagnose(queue: Queue, consumers: Sequence[Consumer] | None, history: Histor
     if cause == "stuck_message":
         stuck = [replace(item, oldest_age=evidence.overtaken_s) for item in active if _is_holder(queue, item)]
     names = sorted({consumer.application for consumer in stuck or active})[:MAX_APPLICATIONS]
-    applications = names or evidence.applications or [""] * history.had_consumers
+    applications = names or evidence.applications
+    if not applications and history.had_consumers:
+        applications = [""]  # The name of the application that has left is unknown.
     error_queues = failures.error_queues if failures else ()
     diagnosis = Diagnosis(
         cause,

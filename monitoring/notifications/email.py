@@ -40,15 +40,14 @@ class _RefusalTrackingBackend(EmailBackend):
     def open(self) -> bool | None:
         """Connect, and wrap ``sendmail`` to capture the refused recipients."""
         opened = super().open()
-        if opened:
-            smtp: Any = self.connection
+        if opened and (smtp := self.connection) is not None:
             send = smtp.sendmail
 
             def sendmail(*args: Any, **kwargs: Any) -> Any:
                 self.refused = send(*args, **kwargs)
                 return self.refused
 
-            smtp.sendmail = sendmail
+            smtp.sendmail = sendmail  # type: ignore[method-assign]  # Django discards its result
         return opened
 
 

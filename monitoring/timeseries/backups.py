@@ -47,9 +47,8 @@ def backup_metrics(cluster: Cluster, now: float) -> dict[str, float]:
     if archive is not None or has_backups:
         ends = [gap["end"] or now for gap in (archive.gaps if archive else ()) if gap["reason"] == "damage"]
         is_archive_damaged = any(end > now - DAMAGE_REPORT_S for end in ends)
-        metrics["backups_damaged"] = (
-            cluster.backups.exclude(damage="", problem="").count() + is_archive_damaged
-        )
+        damaged_count = cluster.backups.exclude(damage="", problem="").count()
+        metrics["backups_damaged"] = damaged_count + 1 if is_archive_damaged else damaged_count
     metrics["backups_failed"] = _count_failures(cluster)
     return {name: max(0.0, value) for name, value in metrics.items()}
 

@@ -92,8 +92,9 @@ class ConsoleUserAdmin(UserAdmin):
         return super().get_queryset(request).prefetch_related("groups")
 
     def get_form(self, request: HttpRequest, *args: Any, **kwargs: Any) -> Any:
-        form: Any = super().get_form(request, *args, **kwargs)
-        form.editor = request.user  # Django creates this class for each request.
+        form = super().get_form(request, *args, **kwargs)
+        # Django creates this class for each request.
+        form.editor = request.user  # type: ignore[attr-defined]
         return form
 
     def save_related(self, request: HttpRequest, form: Any, formsets: Any, change: bool) -> None:
@@ -132,7 +133,9 @@ class ConsoleUserAdmin(UserAdmin):
     @admin.display(description="roles")
     def roles(self, user: User) -> str:
         names = [group.name for group in user.groups.all()]
-        return ", ".join(["superuser"] * user.is_superuser + names) or "none"
+        if user.is_superuser:
+            names.insert(0, "superuser")
+        return ", ".join(names) or "none"
 
     @admin.action(description="Disable: block sign-in and close open pages", permissions=["change"])
     def disable(self, request: HttpRequest, users: QuerySet[User]) -> None:

@@ -31,7 +31,7 @@ def declares_access(view: Callable[..., Any]) -> bool:
 
     ``login_not_required`` counts as a declaration. It marks public pages and the API, which checks tokens.
     """
-    view_class: Any = getattr(view, "view_class", type(None))
+    view_class: type = getattr(view, "view_class", type(None))
     if issubclass(view_class, ClusterView):
         return bool(view_class.requirements())
     if issubclass(view_class, PermissionRequiredMixin):

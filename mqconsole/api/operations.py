@@ -163,7 +163,7 @@ def documented_request_models() -> dict[str, type[BaseModel]]:
         has_required_params = any(
             field.is_required() for field in kind.parameter_model.public_fields().values()
         )
-        type_tag: Any = Literal[name]
+        type_tag: Any = Literal[name]  # mypy cannot express a type that is built at run time.
         models[name] = create_model(
             f"{name.title().replace('-', '')}Request",
             __base__=OperationOptions,

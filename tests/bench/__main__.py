@@ -90,7 +90,7 @@ def measure(options: argparse.Namespace, path: Path) -> results.Results:
     limits = Limits(
         options.seconds, options.setup_limit, standby_scale=options.standby_scale, settle_s=options.settle
     )
-    brokers = [*builds.select(options.builds), *[results.RABBITMQ] * has_rabbitmq]
+    brokers = [*builds.select(options.builds), *([results.RABBITMQ] if has_rabbitmq else [])]
     if mqtt.MOSQUITTO_PROGRAM and not options.no_rabbitmq:
         brokers.append(results.MOSQUITTO)
     if results.COMPILED in brokers:

@@ -86,7 +86,8 @@ class Application(ExitStack):
 
     def _take_ports(self) -> list[int]:
         nodes, first = self._trial.deployment.nodes, self._next_node
-        self._next_node += self._trial.deployment.is_realistic
+        if self._trial.deployment.is_realistic:
+            self._next_node += 1
         return [nodes[(first + at) % len(nodes)].port for at in range(len(nodes))]
 
     def add_producer(self) -> Celery:

@@ -59,7 +59,7 @@ def measure(trial: Trial) -> Metrics:
     nodes = trial.deployment.nodes
     with queues_for(trial, Workload()) as (queue,):
         first = trial.first_node(queue)
-        server_node = nodes[(first + trial.deployment.is_realistic) % len(nodes)]
+        server_node = nodes[(first + 1 if trial.deployment.is_realistic else first) % len(nodes)]
         command = [sys.executable, "-m", __name__, str(server_node.port), queue]
         with subprocess.Popen(command, cwd=PROJECT_ROOT, preexec_fn=terminate_with_parent()) as server:
             try:

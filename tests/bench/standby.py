@@ -213,7 +213,7 @@ def measure_promotion(trial: Trial) -> Metrics:
             _fill_queues(promoted, queues, 1)
             all_queues_s = time.perf_counter() - started_at
             for queue in queues:
-                expected = MESSAGES // QUEUES + 1 + (queue == queues[-1])
+                expected = MESSAGES // QUEUES + (2 if queue == queues[-1] else 1)
                 promoted.wait_for_ready(queue, range(expected, expected + 1))
     return {
         "first_confirm_ms": first_confirm_s * 1000,

@@ -267,7 +267,13 @@ class Traffic:
         consumed = stagger(queues, len(trial.deployment.nodes)) if is_realistic else queues
         for add, clients, ordered, start, role in (
             (self._add_publisher, workload.publishers, queues, first, "publishers"),
-            (self._add_consumer, workload.consumers, consumed, first + (len(queues) == 1), "consumers"),
+            (
+                self._add_consumer,
+                workload.consumers,
+                consumed,
+                first + 1 if len(queues) == 1 else first,
+                "consumers",
+            ),
         ):
             for number in range(clients):
                 trial.check_setup_time(number, clients, f"{role} connected")

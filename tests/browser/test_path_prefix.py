@@ -146,7 +146,8 @@ def test_a_session_stays_under_the_prefix(page: Page, tmp_path: Path, migrated: 
         with page.expect_websocket():
             page.goto(f"{site.url}/clusters/local/queues/")
         guest = {"Authorization": "Basic Z3Vlc3Q6Z3Vlc3Q="}
-        api = f"http://127.0.0.1:{site.console.cluster.config.nodes[0].management}{PREFIX * (mode == 'keep')}/api"
+        prefix = PREFIX if mode == "keep" else ""
+        api = f"http://127.0.0.1:{site.console.cluster.config.nodes[0].management}{prefix}/api"
         assert page.request.put(f"{api}/queues/%2F/orders", data={"durable": True}, headers=guest).ok
         expect(page.get_by_role("link", name="orders", exact=True)).to_be_visible()
 

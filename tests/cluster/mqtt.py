@@ -59,7 +59,9 @@ class Device:
         """Connect and wait for CONNACK. Raise ``ConnectionRefusedError`` with the reason."""
         self.client.loop_stop()
         if self._is_v5:
-            options = properties(PacketTypes.CONNECT, SessionExpiryInterval=expiry_s * self._is_persistent)
+            options = properties(
+                PacketTypes.CONNECT, SessionExpiryInterval=expiry_s if self._is_persistent else 0
+            )
             self.client.connect("127.0.0.1", port, clean_start=not self._is_persistent, properties=options)
         else:
             self.client.connect("127.0.0.1", port)

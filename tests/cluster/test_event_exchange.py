@@ -47,7 +47,8 @@ class Listener:
             method, properties, _body = next(self._messages)
             assert method is not None, events
             if properties.headers.get("name") == "marker":
-                markers += method.routing_key == "user.tags.set"
+                if method.routing_key == "user.tags.set":
+                    markers += 1
             else:
                 events.append((method.routing_key, properties.headers))
         return events

@@ -168,7 +168,8 @@ def test_kills_lose_no_message(
     for method, _, body in channel.consume("inbox", inactivity_timeout=WAIT_TIMEOUT_S):
         assert method is not None, f"lost: {keys.difference(received)}"
         received.append(body.decode())
-        copies += not method.redelivered
+        if not method.redelivered:
+            copies += 1
         channel.basic_ack(method.delivery_tag)
         if len(received) == 100 and killed == "link":
             cluster.kill(victim)

@@ -363,7 +363,7 @@ def test_console_works_while_redis_rejects_it(production: Production) -> None:
         until(lambda: f'"redis": "{status}"' in Browser(production).request("GET", "/readyz")[1], status)
 
     wait_for_status("ok")
-    server: Any = Redis.from_url(production.env["REDIS_URL"])
+    server = Redis.from_url(production.env["REDIS_URL"])
     with server:
         server.config_set("requirepass", "another")
         try:

@@ -98,7 +98,7 @@ def test_paho(node: Cluster, ports: dict[str, int], authority: Authority, listen
         for payload in payloads:
             client.publish(name, payload, qos=1)
         assert [received.get(timeout=WAIT_TIMEOUT_S) for _ in payloads] == payloads
-        assert listed(node, name) == (f"{'Web ' * is_websocket}MQTT 3.1.1", user, is_tls)
+        assert listed(node, name) == ("Web MQTT 3.1.1" if is_websocket else "MQTT 3.1.1", user, is_tls)
         assert "MQTT',{3,1,1}}" in Ctl(node.config.home).run("list_connections protocol").stdout
 
 

@@ -77,7 +77,8 @@ def interrupt(home: Path, credential: Credential, after: int) -> None:
         calls = 0
 
         def _call(self, name: str, step: api.RotationStep[Any]) -> Any:
-            self.calls += step.method not in ("rotation_status", "rotation_note")
+            if step.method not in ("rotation_status", "rotation_note"):
+                self.calls += 1
             if self.calls > after:
                 raise KeyboardInterrupt
             return super()._call(name, step)

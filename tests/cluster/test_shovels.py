@@ -161,7 +161,9 @@ def test_no_publish_overtakes_a_rejected_one(shovel: Shovel) -> None:
     with source.channel() as channel:
         channel.queue_bind(destination.name, "amq.direct", source.name)
         for number in range(400):
-            channel.basic_publish("", source.name, str(number).ljust(600_000 * (number == 300)).encode())
+            channel.basic_publish(
+                "", source.name, str(number).ljust(600_000 if number == 300 else 0).encode()
+            )
     source.wait_for(400)
     settings = {"dest_queue": None, "dest_exchange": "amq.direct", "src_prefetch_count": 400}
     shovel.define(dest_uri=uri_of(destination.port), **settings)

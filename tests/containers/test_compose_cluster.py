@@ -63,7 +63,7 @@ class Deployment(Compose):
 
         def is_replicated() -> bool:
             output = self.container("node1").exec(*CLUSTER, "status", "--json", check=False).stdout
-            status: Any = json.loads(output)
+            status = json.loads(output)
             roles = [r["role"] for row in status["queues"] if row["name"] == queue for r in row["replicas"]]
             states = [node["state"] for node in status["nodes"]]
             return states == ["running"] * 3 and sorted(roles) == ["follower", "follower", "leader"]

@@ -69,7 +69,8 @@ class TrafficClient:
             # A backlog keeps confirmed messages in the queue, where a fault could lose them.
             while not self.is_stopping and len(self.confirmed) - len(self.received) < BACKLOG:
                 time.sleep(PUBLISH_INTERVAL_S)
-            self.duplicates += int(message.body) in self.received
+            if int(message.body) in self.received:
+                self.duplicates += 1
             self.received.add(int(message.body))
             channel.basic_ack(message.delivery_tag)
 

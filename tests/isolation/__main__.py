@@ -36,7 +36,8 @@ def main() -> int:
         print(f"A turn may take {MAX_TURN_MS * runner.slowdown:.0f} ms on this machine.")
         for name in names:
             result = runner.run(ATTACKS[name])
-            failed_count += bool(result.failures)
+            if result.failures:
+                failed_count += 1
             print(result, flush=True)
     print(f"{failed_count} of {len(names)} attacks disturbed the node or the bystander.")
     return int(failed_count > 0)

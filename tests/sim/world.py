@@ -179,7 +179,9 @@ class World:
         lines = []
         for node in self.nodes.values():
             if node.up and group in node.machines:
-                lines.append(f"\n  node {node.id}{' paused' * node.paused}: {node.multi.status(group)}")
+                lines.append(
+                    f"\n  node {node.id}{' paused' if node.paused else ''}: {node.multi.status(group)}"
+                )
             else:
                 lines.append(f"\n  node {node.id}: down")
         return "".join(lines)

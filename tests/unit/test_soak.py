@@ -32,7 +32,7 @@ END = {
     [
         pytest.param("memory", lambda s: 50 + min(s, 1500) / 10, RUN_S, Outcome.LEVEL, id="plateau"),
         pytest.param("memory", lambda s: 50 + s % 120 / 4, RUN_S, Outcome.LEVEL, id="sawtooth"),
-        pytest.param("memory", lambda s: 50 + 20 * (s > 3000), RUN_S, Outcome.LEVEL, id="one step"),
+        pytest.param("memory", lambda s: 50 + (20 if s > 3000 else 0), RUN_S, Outcome.LEVEL, id="one step"),
         pytest.param("memory", lambda s: 50 + s / 1000, RUN_S, Outcome.GROWS, id="1 KB per second"),
         pytest.param(
             "memory", lambda s: 50 + s % 120 / 4 + s / 500, RUN_S, Outcome.GROWS, id="under a sawtooth"

@@ -106,7 +106,7 @@ def _check_queue(cluster: Cluster, channel: BlockingChannel, queue: dict[str, An
 def check_mqtt(port: int, manifest: Manifest, *, has_wills: bool = True) -> None:
     """Resume each session with MQTT 3.1.1, and read the retained message with a new client."""
     for session in manifest["mqtt"]:
-        expected = session["queued"] + [session["will"]] * has_wills
+        expected = session["queued"] + ([session["will"]] if has_wills else [])
         with _mqtt_connection(port, session["user"], session["client_id"], is_clean=False) as stream:
             assert_matches([_read_publish(stream) for _ in expected], expected, "the MQTT session")
         with _mqtt_connection(port, session["user"], "reader", is_clean=True) as stream:
@@ -120,7 +120,7 @@ def _mqtt_connection(port: int, user: str, client_id: str, *, is_clean: bool) ->
         closing(socket.create_connection(("127.0.0.1", port), WAIT_TIMEOUT_S)) as peer,
         peer.makefile("rwb") as stream,
     ):
-        header = _mqtt_string("MQTT") + bytes((4, 0xC0 | is_clean << 1, 0, 0))
+        header = _mqtt_string("MQTT") + bytes((4, 0xC2 if is_clean else 0xC0, 0, 0))
         _write_packet(stream, 0x10, header + b"".join(map(_mqtt_string, (client_id, user, TEST_PASSWORD))))
         assert stream.read(4) == bytes((0x20, 2, not is_clean, 0)), f"unexpected CONNACK for {client_id}"
         yield stream

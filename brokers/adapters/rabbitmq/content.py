@@ -360,7 +360,8 @@ def _read_chunk(stream: Stream, first: int, end: int) -> Chunk:
                 size -= block.size
                 block.add(item.route, item.header, item.body)
                 size += block.size
-                converted += item.is_converted
+                if item.is_converted:
+                    converted += 1
             next_offset = offset_after(item)
             if size >= MAX_CHUNK_BYTES or clock.monotonic() > deadline:
                 break

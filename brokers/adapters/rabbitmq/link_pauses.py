@@ -102,7 +102,8 @@ def _add_marker(value: Row, signature: str) -> Row:
     # The local protocol ignores the host, so the shovel would still run.
     is_local = value.get(_PROTOCOL_KEY) == "local"
     changes = {_DELAY_KEY: PAUSED_RECONNECT_DELAY_S} | ({_PROTOCOL_KEY: "amqp091"} if is_local else {})
-    settings = f"{value.get(_DELAY_KEY, '')}{',local' * is_local},{signature}"
+    marker = ",local" if is_local else ""
+    settings = f"{value.get(_DELAY_KEY, '')}{marker},{signature}"
 
     def convert(name: str, uri: str) -> str:
         if name not in _SOURCE_KEYS or not (parts := _URI.fullmatch(uri)):

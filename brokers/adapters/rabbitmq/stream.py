@@ -213,8 +213,9 @@ class Stream:
                 if not client.closed:  # the index failed
                     raise
                 self._client.count(self._name)  # raises unless the stream is available
-                crashes += is_suspect
-                if not is_suspect:
+                if is_suspect:
+                    crashes += 1
+                else:
                     suspect_end = at + PREFETCH
             if crashes >= CRASHES_TO_CONFIRM:
                 bad_offset = self._next_deliverable(at, end)

@@ -151,7 +151,7 @@ class ManifestWriter:
             head,
             round=round_.number,
             chain=round_.chain_hash(head.chain),
-            timeline=head.timeline + is_new_timeline,
+            timeline=head.timeline + 1 if is_new_timeline else head.timeline,
             queues=len(self.archived_logs.queues),
             written=head.written + sum(item.size for item in (*round_.frames, *files) if item is not None),
             last_deletion=moment if deletions else head.last_deletion,

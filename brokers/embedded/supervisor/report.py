@@ -125,7 +125,9 @@ def _format_report(parts: Sequence[_Part], secrets: Collection[str]) -> Report:
     sections = {"Failed parts": "\n".join(failures) or "none"}
     for part in parts:
         if text := "\n".join(redact(line, secrets) for line in tuple(part.lines)):
-            sections[part.name] = text[:MAX_PART_CHARS] + " [truncated]" * (len(text) > MAX_PART_CHARS)
+            if len(text) > MAX_PART_CHARS:
+                text = f"{text[:MAX_PART_CHARS]} [truncated]"
+            sections[part.name] = text
     body = "".join(f"\n== {title} ==\n{text}\n" for title, text in sections.items())
     return Report(f"mqconsole diagnostics report, {format_timestamp(time.time())}\n{body}", failures)
 

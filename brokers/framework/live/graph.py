@@ -159,7 +159,8 @@ def _assign_columns(graph: Graph) -> list[list[VertexKey]]:
     in_degree: dict[VertexKey, int] = dict.fromkeys(graph.vertices, 0)
     for edge in graph.edges:
         successors[edge.source].append(edge.target)
-        in_degree[edge.target] += edge.source != edge.target
+        if edge.source != edge.target:
+            in_degree[edge.target] += 1
     # Depth-first search from the sources; reverse postorder is a topological order.
     state: dict[VertexKey, int] = {}
     postorder: list[VertexKey] = []

@@ -134,13 +134,15 @@ def _compute_leader_distribution(state: State) -> LeaderDistribution:
     ).items():
         if leader in leaders:
             leaders[leader] += count
-            movable[leader] += is_movable * count
+            if is_movable:
+                movable[leader] += count
         for replica_node in replica_nodes:
             if replica_node in replica_counts:
                 replica_counts[replica_node] += count
     for leader, is_movable, _replica_nodes in map(_placement, state.internal_queues.values()):
-        if leader in movable:  # The broker balances these too, so they decide whether a rebalance would help.
-            movable[leader] += is_movable
+        # The broker balances these too, so they decide whether a rebalance would help.
+        if is_movable and leader in movable:
+            movable[leader] += 1
     node_loads = tuple(
         NodeLoad(n.name, leaders[n.name], movable[n.name], replica_counts[n.name], n.state == "running")
         for n in nodes

@@ -172,7 +172,8 @@ class _Members(_IncrementalView):
             self.queues[key] = queue
         else:
             self.queues.pop(key, None)
-        self.revision += len(self.queues) != old
+        if len(self.queues) != old:
+            self.revision += 1
 
 
 class _Counts(_IncrementalView):

@@ -118,7 +118,8 @@ class RunningTotals:
     def add(self, queue: Queue, sign: int = 1) -> None:
         """Add ``queue`` to the totals, or subtract it if ``sign`` is -1."""
         self._queues += sign
-        self._without_statistics += sign * queue.lacks_statistics
+        if queue.lacks_statistics:
+            self._without_statistics += sign
         for name, value in zip(self._FIELDS, self._get_values(queue), strict=True):
             if value:
                 self._sums[name] += sign * round(value * self._UNIT)

@@ -240,8 +240,9 @@ def authorized_cluster(
 
 def can_open(cluster: Cluster, path: str) -> bool:
     """Return whether the principal of ``cluster`` may open the page or dialog at the URL ``path``."""
-    match: Any = resolve(without_prefix(unquote(path)))
-    return cluster.allows(_resolve_for_url(match.func.view_class.requirements(), match.kwargs))
+    match = resolve(without_prefix(unquote(path)))
+    view_class: type[ClusterView] = match.func.view_class  # type: ignore[attr-defined]  # as_view() sets it
+    return cluster.allows(_resolve_for_url(view_class.requirements(), match.kwargs))
 
 
 def _resolve_for_url(requirements: Sequence[Requirement], names: Mapping[str, Any]) -> Sequence[Requirement]:

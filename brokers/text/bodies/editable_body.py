@@ -116,7 +116,8 @@ class EditableBody:
             )
         text = _restore_line_endings(submitted, self.text.removeprefix(_BOM))
         if encoding.charset == self.encoding.charset:
-            plain = encode_text(_BOM * self.text.startswith(_BOM) + text, self.codec)
+            bom = _BOM if self.text.startswith(_BOM) else ""
+            plain = encode_text(bom + text, self.codec)
         else:
             plain = encode_text(text, encoding.charset)
         is_raw_deflate = self.encoding.compressions[-1:] == ("deflate",) and not has_zlib_header(self.data)

@@ -265,7 +265,11 @@ def _skip_value(first: re.Match[str], tokens: Iterator[re.Match[str]]) -> int:
     """Consume the JSON value that starts with the token ``first``, and return the offset of its end."""
     depth, last = int(first[0] in ("{", "[")), first
     while depth and (token := next(tokens, None)):
-        depth, last = depth + (token[0] in ("{", "[")) - (token[0] in ("}", "]")), token
+        if token[0] in ("{", "["):
+            depth += 1
+        elif token[0] in ("}", "]"):
+            depth -= 1
+        last = token
     return last.end()
 
 

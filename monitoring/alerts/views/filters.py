@@ -99,10 +99,8 @@ def _top_level_filter(cluster: Cluster) -> Q:
     )
 
 
-def _urgency_sort_key(alert: Alert) -> tuple[int, int, float]:
-    handled_rank = (
-        (alert.state == Alert.State.ACKNOWLEDGED) + 2 * alert.silenced + 4 * bool(alert.clear_since)
-    )
+def _urgency_sort_key(alert: Alert) -> tuple[tuple[bool, ...], int, float]:
+    handled_rank = (bool(alert.clear_since), alert.silenced, alert.state == Alert.State.ACKNOWLEDGED)
     report = Report.from_json(alert.diagnosis)
     limit_time = report.diagnosis.at + (report.diagnosis.estimated_full_s or math.inf) if report else math.inf
     if alert.rule.kind == Rule.Kind.FORECAST and alert.value is not None:

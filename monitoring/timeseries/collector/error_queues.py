@@ -48,7 +48,7 @@ class _Traffic:
             return 0
         is_same_leader = not before.counts or (before.leader, before.term) == (queue.leader, queue.term)
         published, delivered, dead_lettered = (
-            is_same_leader * max(0, queue.counts.get(name, 0) - before.counts.get(name, 0))
+            max(0, queue.counts.get(name, 0) - before.counts.get(name, 0)) if is_same_leader else 0
             for name in ("published", "delivered", "dead_lettered")
         )
         # RabbitMQ does not count a dead letter as a publish, and reports counters and lengths at different times.

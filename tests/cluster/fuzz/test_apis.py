@@ -268,7 +268,9 @@ Alert.objects.create(
 def newest_id(target: Target, template: str) -> int:
     if (match := re.search(r"(\w+)/{pk}", template)) is None:
         return 0
-    listing = target.rest.get(f"clusters/local/{match[1]}?limit=1" + "&state=any" * (match[1] == "alerts"))
+    listing = target.rest.get(
+        f"clusters/local/{match[1]}?limit=1" + ("&state=any" if match[1] == "alerts" else "")
+    )
     return int(listing.raise_for_status().json()[match[1]][0]["id"])
 
 

@@ -34,7 +34,7 @@ def test_healthy_queues_neither_alert_nor_delay_a_fault(
     for at in range(0, 375, 5):
         findings = {
             fallback.pk: [Finding(f"delay-{number}", 5, True) for number in range(500)],
-            backlog.pk: [Finding("work", 1, True)] * (at >= 300),
+            backlog.pk: [Finding("work", 1, True)] if at >= 300 else [],
         }
         judgment.judge(row, rules, MetricsSnapshot(at, True, {}), findings)
         met |= {finding.subject for items in findings.values() for finding in items if finding.is_met}

@@ -812,7 +812,8 @@ def test_message_that_moves_to_a_new_queue_during_a_round_is_restored(
     source, poll = logs.declare("source"), logs.poll
     source.publish(b"moves")
     harness.round()
-    logs.topology += has_changed_before
+    if has_changed_before:
+        logs.topology += 1
 
     def move_and_poll(*arguments: Any) -> Any:
         if next(steps) == step:

@@ -38,7 +38,9 @@ API = "/api/v1/clusters/local/queues/~2F/hello/tasks"
 
 
 def run(name: str, *, fails: bool = False) -> TaskRun:
-    return TaskRun("1", name, outcome="failed" if fails else "succeeded", exception="KeyError('x')" * fails)
+    return TaskRun(
+        "1", name, outcome="failed" if fails else "succeeded", exception="KeyError('x')" if fails else ""
+    )
 
 
 def store(row: Cluster, statistics: TaskStatistics) -> TaskSubscription:

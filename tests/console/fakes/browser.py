@@ -97,4 +97,9 @@ class FakeBrowser(MessageBrowser):
         rows = [row for row in self._rows(queue) if is_selected(selection, row)]
         rows.sort(key=lambda row: row["position"], reverse=newest_first)
         page, rest = [truncate(row, max_bytes) for row in rows[:count]], rows[count:]
-        return ScanPage(page, rest[0]["position"] + newest_first if rest else None, len(page), len(rest))
+        return ScanPage(
+            page,
+            (rest[0]["position"] + 1 if newest_first else rest[0]["position"]) if rest else None,
+            len(page),
+            len(rest),
+        )

@@ -449,7 +449,8 @@ def test_flapping_shovel_is_abandoned_before_the_delivery_limit_is_reached(
     def poll(second: int) -> None:
         nonlocal tries
         is_attempt = second % route["reconnect-delay"] == 0
-        tries += 2 * is_attempt
+        if is_attempt:
+            tries += 2
         monkeypatch.setattr(time, "time", lambda: started_at + second)
         monkeypatch.setattr(
             shop.shovels(),

@@ -63,7 +63,7 @@ class CountingOperation(BackgroundOperation[CountingParameters, CountingResult, 
     def __init__(self) -> None:
         self.counted: list[int] = []
         self.jobs: list[Job] = []
-        self.before_step: Any = lambda number: None
+        self.before_step: Callable[[int], object] = lambda number: None
         self.closed = 0
 
     def _build_plan(self, row: models.Cluster, cluster: Cluster, params: CountingParameters) -> Plan:

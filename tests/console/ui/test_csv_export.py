@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import csv
 from dataclasses import replace
-from typing import Any
 
 import pytest
 from django.test import Client
@@ -19,9 +18,9 @@ CLUSTER_URL = "/clusters/local/"
 
 
 def get_csv_rows(client: Client, path: str) -> list[dict[str, str]]:
-    response: Any = client.get(CLUSTER_URL + path)
+    response = client.get(CLUSTER_URL + path)
     assert response.headers["Content-Type"].startswith("text/csv"), response.content
-    return list(csv.DictReader(b"".join(response).decode().splitlines()))
+    return list(csv.DictReader(response.getvalue().decode().splitlines()))
 
 
 def test_queue_csv_is_filtered_and_sorted(viewer: Client, fake: FakeCluster) -> None:

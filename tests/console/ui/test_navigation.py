@@ -33,7 +33,7 @@ def sidebar_of(html: str) -> list[str]:
     """Return the titles of the sidebar's entries. The current one ends with an asterisk."""
     sections = "".join(re.findall(r'<div class="sections">.*?</div>', html, re.DOTALL))
     entries = re.findall(r'<a href="[^"]+"\s+title="([^"]+)"(\s+aria-current)?', sections)
-    return [title + "*" * bool(current) for title, current in entries]
+    return [title + ("*" if current else "") for title, current in entries]
 
 
 def current_tabs_of(html: str) -> list[str]:

@@ -68,8 +68,8 @@ def test_operation_error_is_shown_in_the_users_language(
 def test_export_is_in_english_and_the_audit_chain_verifies(row: Cluster, viewer: Client) -> None:
     operation = run_failover(row, "zh-hans")
     viewer.cookies["language"] = "zh-hans"
-    response: Any = viewer.get("/clusters/local/operations/export.jsonl")
-    exported = json.loads(b"".join(response.streaming_content))
+    response = viewer.get("/clusters/local/operations/export.jsonl")
+    exported = json.loads(response.getvalue())
     assert exported["step"] == ENGLISH
     assert SOURCE_SEPARATOR not in json.dumps(exported, ensure_ascii=False)
     assert json.loads(json.dumps(Operation.objects.get(pk=operation.pk).plan))["lines"][0].startswith(

@@ -53,7 +53,9 @@ async def check_slow_consumer(world: World, protocol: type[Client]) -> None:
         await (await Client.connect(PORT)).declare(name, ARGUMENTS)
         await client.consume(name, rng.choice([0, 4, 100]))
     client.set_reading(False)
-    count = await fill(world, "amq.topic" * (protocol is MqttClient), name, rng.choice([16 << 10, 1 << 20]))
+    count = await fill(
+        world, "amq.topic" if protocol is MqttClient else "", name, rng.choice([16 << 10, 1 << 20])
+    )
     await asyncio.sleep(rng.uniform(*TASK_RANGE_S))
     client.set_reading(True)
     await world.until(lambda: client.is_closed or len(received) >= count, f"{name} has its messages")

@@ -401,9 +401,8 @@ class Run:
         await self._expect_bodies(quiet, [b"kept"], 0)
         require(len(flooded.bodies) > 10, "delivery: the buffered messages were lost")
         await publisher.send("", "flooded", [b"again"])
-        await self._expect_bodies(
-            flooded, [*bodies[: len(flooded.bodies) - (b"again" in flooded.bodies)], b"again"], 1
-        )
+        buffered_count = len(flooded.bodies) - 1 if b"again" in flooded.bodies else len(flooded.bodies)
+        await self._expect_bodies(flooded, [*bodies[:buffered_count], b"again"], 1)
 
     async def delayed_messages(self) -> None:
         """An unavailable subscriber delays no other subscriber's messages, and later gets each of its own once."""

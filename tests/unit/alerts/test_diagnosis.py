@@ -44,8 +44,8 @@ def test_a_consumer_stays_stuck_across_its_acknowledgments(prefetch: int, has_hi
             outstanding=prefetch,
             acked=acked,
             oldest_age=age,
-            ack_rate=0.2 * (age < 5),
-            processing_time=took(55 * min(acked, prefetch), 1 + (age < 5 < acked))
+            ack_rate=0.2 if age < 5 else 0.0,
+            processing_time=took(55 * min(acked, prefetch), 2 if age < 5 < acked else 1)
             if acked and has_histograms
             else None,
         )

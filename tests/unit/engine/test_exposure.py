@@ -41,7 +41,7 @@ def test_nothing_is_open_that_rabbitmq_closes(name: str, is_image: bool, tmp_pat
     deployment, recorded, etc = DEPLOYMENTS[name], read_expected(name), tmp_path / "etc"
     write(tmp_path, dict.fromkeys(("ca.pem", "_CN=app.pem", "_CN=app.key"), ""))
     environment = {
-        "MQ_CONTAINER": "yes" * is_image,
+        "MQ_CONTAINER": "yes" if is_image else "",
         "MQ_CONFIG_DIR": str(etc),
         **deployment.write(etc, tmp_path),
     }

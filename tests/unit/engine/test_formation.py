@@ -228,7 +228,8 @@ class World:
         peers = list(self.lists[host])
         if self._uses_dns and self.has_faults:
             peers = [peer for peer in peers if self.random.random() < 0.7]
-            peers += ["stale"] * (self.random.random() < 0.05)
+            if self.random.random() < 0.05:
+                peers += ["stale"]
         self.random.shuffle(peers)
         return peers
 

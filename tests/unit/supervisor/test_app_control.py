@@ -110,7 +110,9 @@ def test_a_message_that_arrives_before_the_clients_are_disconnected_prevents_the
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     config, server = ClusterConfig.ensure(tmp_path, 1, host="mq2"), Server(tmp_path)
-    monkeypatch.setattr(app_control, "_find_messages", lambda config, is_final: "holds messages" * is_final)
+    monkeypatch.setattr(
+        app_control, "_find_messages", lambda config, is_final: "holds messages" if is_final else ""
+    )
 
     async def scenario() -> None:
         async with server.running():

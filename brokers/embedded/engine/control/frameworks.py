@@ -115,11 +115,10 @@ def read_annotations(queue: str, header: bytes, body: bytes | memoryview) -> Ann
     text = b"".join((header[:MAX_EXAMINED_BYTES], body[:MAX_EXAMINED_BYTES], tail))
     failure = recorded_failure(headers) if headers else None
     counts = [0]
-    counts += (
-        _to_count(value) - ("retr" not in name.lower())
-        for name, value in headers.items()
-        if _RETRY_HEADER.fullmatch(name)
-    )
+    for name, value in headers.items():
+        if _RETRY_HEADER.fullmatch(name):
+            counts_first_attempt = "retr" not in name.lower()
+            counts.append(_to_count(value) - 1 if counts_first_attempt else _to_count(value))
     records = headers.get("x-death")
     deaths = [death for death in records if isinstance(death, dict)] if isinstance(records, list) else []
     counts += (

@@ -67,7 +67,8 @@ def find_federation_links(vhost: VHost) -> Iterator[LinkSpec | None]:
     resources: list[Exchange | QueueInfo] = [*vhost.exchanges.values(), *vhost.queues.values()]
     count = 0
     for spec in (spec for resource in resources for spec in _find_links_of(vhost, resource)):
-        count += spec is not None
+        if spec is not None:
+            count += 1
         if count > MAX_LINKS_PER_VHOST:
             _log.error(
                 "vhost %r has more than %d federation links; the rest do not run", vhost.name, count - 1

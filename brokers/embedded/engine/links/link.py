@@ -440,7 +440,10 @@ class Link(ABC):
         # The source may have sent its reply and a delivery before the network failed.
         may_have_consumer = self.consumer_tag is not None or (self._is_subscribing and not is_refused)
         is_broken = may_have_consumer and self._delivered == self._discarded
-        self._broken_deliveries = self._broken_deliveries + is_broken if has_used_attempt else 0
+        if not has_used_attempt:
+            self._broken_deliveries = 0
+        elif is_broken:
+            self._broken_deliveries += 1
         delay_s = min(2 * self._resubscribe_delay_s or MIN_RESUBSCRIBE_DELAY_S, MAX_RESUBSCRIBE_DELAY_S)
         has_worked = handled or time.monotonic() - self._subscribed_at > MAX_RESUBSCRIBE_DELAY_S
         self._resubscribe_delay_s = 0.0 if has_worked else delay_s

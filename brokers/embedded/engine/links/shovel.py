@@ -484,7 +484,12 @@ def _build_stream_progress(source: Client, message: Message, *, is_forwarded: bo
         cursor = decode_selected_headers(message.stream_header, [CURSOR_ARGUMENT]).get(CURSOR_ARGUMENT)
     else:
         last, read_before = [offset, crc32(message.body)], int(time.time()) + 1
-    return {"offset": offset + is_forwarded, "cursor": cursor, "last": last, "read_before": read_before}
+    return {
+        "offset": offset + 1 if is_forwarded else offset,
+        "cursor": cursor,
+        "last": last,
+        "read_before": read_before,
+    }
 
 
 def _read_offset(header: bytes) -> int:

@@ -57,7 +57,9 @@ class MqttApi(ManagementApi):
         if info is None or (proxy := self._queues.proxies.get(info.group)) is None:
             return True
         publishes, deadline = proxy.publishes, self._scheduler.now() + AWAIT_RETAINED_TIMEOUT_S
-        end = publishes.committed_batches + len(publishes.unconfirmed) + bool(publishes.ends)
+        end = publishes.committed_batches + len(publishes.unconfirmed)
+        if publishes.ends:
+            end += 1
         while publishes.committed_batches < end and self._scheduler.now() < deadline:  # noqa: ASYNC110
             await asyncio.sleep(POLL_INTERVAL_S / 4)
         return publishes.committed_batches >= end
@@ -309,7 +311,9 @@ class MqttApi(ManagementApi):
         if not isinstance(index, Recipients) or index.is_last_value != is_last_value or leader.is_read_only:
             subject = "retained messages" if is_last_value else "MQTT sessions"
             raise conflict(f"queue {queue.info.name!r} serves no {subject} on this site")
-        end = leader.state.next_position + leader.publishes.uncommitted_count * is_last_value
+        end = leader.state.next_position
+        if is_last_value:
+            end += leader.publishes.uncommitted_count
         since = self._queues.leaders.suspicion_count()
         while not self._queues.leaders.confirm_leadership(queue.replica, since) or (
             index.cursor < end and (index.is_behind or leader.publishes.uncommitted_count)

@@ -149,7 +149,7 @@ class Shares:
         for name in {**vhosts, **self.memory.vhosts}:
             self._measure_topology(name)
         for account in (self.memory, self.disk, self.sockets):
-            account.has_several_vhosts = len(vhosts) - (CONSOLE_VHOST in vhosts) > 1
+            account.has_several_vhosts = len(vhosts) > (2 if CONSOLE_VHOST in vhosts else 1)
             for name in account.vhosts.keys() - vhosts.keys() - {BEFORE_LOGIN}:
                 if not account.vhosts[name].size:
                     del account.vhosts[name]
@@ -332,7 +332,8 @@ class Shares:
         owners = self._owners.get(group)
         if owners is not None:
             self.stored[owners.memory.usage.name] -= owners.stored_bytes
-            self._leader_counts[owners.memory.usage.name] -= owners.is_leader
+            if owners.is_leader:
+                self._leader_counts[owners.memory.usage.name] -= 1
             if (
                 replica is None
                 or info is None
@@ -356,7 +357,8 @@ class Shares:
         owners.stored_bytes = 0 if replica.leader is None else stored_bytes
         self.stored[info.vhost] += owners.stored_bytes
         owners.is_leader = replica.leader is not None
-        self._leader_counts[info.vhost] += owners.is_leader
+        if owners.is_leader:
+            self._leader_counts[info.vhost] += 1
 
     def _find_over_limit(self) -> dict[int, Resource]:
         """Return the queues that use more than an equal share of a blocked virtual host's ``max-bytes``.

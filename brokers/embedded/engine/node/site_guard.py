@@ -125,7 +125,8 @@ class SiteGuard:
         return site_pair.promotion_wait_s(self.site, monotonic_s() - self._last_progress[1], other)
 
     def on_event(self, event: Event) -> None:
-        self.definitions_version += affects_standby(self._metadata.state, event)
+        if affects_standby(self._metadata.state, event):
+            self.definitions_version += 1
         if isinstance(event, SiteChanged):
             if event.before.key != event.after.key or event.after.role not in site_pair.SOURCE_ROLES:
                 self.acknowledged_at = -inf

@@ -51,7 +51,10 @@ def _split_flags(text: str) -> list[list[str]]:
         piece = match[0]
         if piece.isspace() and _APPLICATION.match(text, match.end()):
             depth = 0  # An unpaired bracket, as in a cookie, must not hide the settings after it.
-        depth += (piece in "[{") - (piece in "]}")
+        if piece in "[{":
+            depth += 1
+        if piece in "]}":
+            depth -= 1
         if piece.isspace() and depth <= 0:
             words.append("")
         else:

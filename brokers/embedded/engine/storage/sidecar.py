@@ -52,7 +52,7 @@ def pack_sidecar(table: SegmentTable, number: int, salt: int, size: int) -> byte
     offsets, lengths = array("I"), array("I")
     for group in table.groups():
         group_table = table.tables[group]
-        flags = _REMOVED * group_table.is_removed | _REPAIRED * group_table.is_repaired
+        flags = (_REMOVED if group_table.is_removed else 0) | (_REPAIRED if group_table.is_repaired else 0)
         term = vote = 0
         if group_table.hard_state is not None:
             flags |= _HARD_STATE

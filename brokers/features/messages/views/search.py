@@ -141,7 +141,8 @@ class MessageSearchView(MessageBrowserView):
         while index < len(queues):
             messages |= self._scan_queue(queues[index], selection, merge, progress)
             messages = {hit: messages[hit] for hit in merge.hits if hit in messages}
-            index += merge.resume_at is None
+            if merge.resume_at is None:
+                index += 1
             if clock.monotonic() >= deadline:
                 break
         hits = merge.hits[:MESSAGES_PER_PAGE]

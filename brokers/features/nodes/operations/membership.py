@@ -226,7 +226,11 @@ def _replica_lines(
     queue: Queue, add: str | None, remove: str | None, transfers_leadership: bool
 ) -> Iterator[str]:
     before = len(queue.replicas)
-    after = before + bool(add) - bool(remove)
+    after = before
+    if add:
+        after += 1
+    if remove:
+        after -= 1
     if add:
         yield _(
             "A replica will be added on %(node)s and copied from the leader (currently %(size)s of "

@@ -256,7 +256,8 @@ class Promote(RoleChange[PromoteParameters, PromoteResult, Cursor]):
             warnings.append(_("The primary is reachable. A switchover would lose no messages."))
         # The recovery point grows while the dialog is open, so it is not a part of the basis.
         basis = {"epoch": status.epoch, "promotable": status.promotable, "is_limited": wait_s is not None}
-        epoch = status.epoch - (status.role == "promoting")  # A waiting promotion has already raised it.
+        # A waiting promotion has already raised the epoch.
+        epoch = status.epoch - 1 if status.role == "promoting" else status.epoch
         return Plan(
             tuple(lines),
             tuple(warnings),

@@ -238,7 +238,9 @@ def _compare_promoted(copy: Cluster, copied: Contents, target: Queue | None) -> 
     for queue in copy.snapshot().queues:
         if queue.type == "stream" or queue.key not in copied or queue.key not in promoted:
             continue
-        expected = _count(copied[queue.key]) + (target is not None and queue.key == target.key)
+        expected = _count(copied[queue.key])
+        if target is not None and queue.key == target.key:
+            expected += 1
         if (count := _count(promoted[queue.key])) < expected:
             counts = copy.recount(queue).counts
             if count + sum(counts.get(name, 0) for name in REMOVAL_COUNTERS) < expected:

@@ -9,12 +9,12 @@ import math
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any, Final, cast
+from typing import Any, Final, Literal, cast
 
 from brokers.adapters.interfaces.clients import Consumer
 from brokers.adapters.rabbitmq.rows import estimate_discards
 from brokers.domain.types import Queue, QueueCounter, Replica
-from brokers.embedded.engine.control.rows import Percentiles
+from brokers.embedded.engine.control.rows import DiscardReason, Percentiles
 
 RATE_WINDOW_S: Final = 5
 PERCENTILE_WINDOW_S: Final = 60
@@ -140,7 +140,7 @@ class QueueModel:
         self._meter = _Meter()
         self._remainders: dict[str, float] = {}
         self._incoming = 0
-        self._dead_letter_reason: Any = None
+        self._dead_letter_reason: DiscardReason | None = None
         self._load, self._at = Load(), 0
 
     def advance(self, at: int) -> None:
@@ -168,7 +168,7 @@ class QueueModel:
         whole, self._remainders[name] = divmod(round(self._remainders.get(name, 0.0) + value, 9), 1)
         return int(whole)
 
-    def _remove(self, reason: str, count: int) -> None:
+    def _remove(self, reason: DiscardReason | Literal["dropped"], count: int) -> None:
         self._meter.counts[reason] += count
         if count and self._spec.dead_letter_to is not None:
             self._dead_letter_reason = "maxlen" if reason == "dropped" else reason
@@ -198,7 +198,8 @@ class QueueModel:
                 for message in _take(self._ready, min(share, limit - worker.unacked)):
                     if not worker.unacked:
                         worker.busy_since = self._at
-                    self._meter.counts["redelivered"] += message.count * (message.delivered is not None)
+                    if message.delivered is not None:
+                        self._meter.counts["redelivered"] += message.count
                     message.delivered = self._at
                     worker.buffer.append(message)
                     worker.unacked += message.count
@@ -230,7 +231,9 @@ class QueueModel:
         """Return the queue as the embedded cluster reports it."""
         spec, meter = self._spec, self._meter
         # A message that is requeued in a loop is always with a consumer.
-        unacked = sum(worker.unacked for worker in self._workers) + bool(self._load.requeue)
+        unacked = sum(worker.unacked for worker in self._workers)
+        if self._load.requeue:
+            unacked += 1
         ready = _count(self._ready)
         lists = (self._ready, *(part for worker in self._workers for part in (worker.buffer, worker.held)))
         oldest = min((messages[0].published for messages in lists if messages), default=None)

@@ -85,7 +85,7 @@ class MqttClient(asyncio.Protocol):
 
     async def open(self, client_id: str, *, subscribes: bool) -> None:
         packets = [self._codec.connect(client_id, False, 3600, 100, None)]
-        for packet in packets + [self._codec.subscribe(1, [self._topic], 1)] * subscribes:
+        for packet in packets + ([self._codec.subscribe(1, [self._topic], 1)] if subscribes else []):
             self._answered.clear()
             self._transport.write(packet)
             await asyncio.wait_for(self._answered.wait(), 10)

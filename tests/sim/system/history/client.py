@@ -154,7 +154,7 @@ class RecordingClient(asyncio.Protocol):
     def publish(self, exchange: str, key: str, *, mandatory: bool = False, padding_bytes: int = 0) -> None:
         """Publish without waiting. The channel must be in confirm mode or transactional."""
         method = m.BasicPublish(exchange=exchange, routing_key=key, mandatory=mandatory)
-        operation = self._record(Action.PUBLISH, method, [Flag.MANDATORY] * mandatory)
+        operation = self._record(Action.PUBLISH, method, [Flag.MANDATORY] if mandatory else [])
         if self._is_transactional:
             operation.flags.add(Flag.TRANSACTIONAL)
             self._uncommitted.append(operation)

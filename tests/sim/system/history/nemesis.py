@@ -281,7 +281,7 @@ class Nemesis:
     def _kill(self, nodes: Collection[str], *, is_power_cut: bool = False) -> None:
         for node in nodes:
             (self._world.cut_power if is_power_cut else self._world.kill)(node)
-        self._record("power cut" * is_power_cut, down=self._schedule[-1].down | set(nodes))
+        self._record("power cut" if is_power_cut else "", down=self._schedule[-1].down | set(nodes))
 
     async def _shut_down(self, node: str) -> None:
         """Stop a node gracefully, as SIGTERM does."""

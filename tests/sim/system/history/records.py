@@ -112,7 +112,8 @@ class Delivery:
         request = self.request
         return (
             f"{self.time:7.3f} {'':7} {request.node} c{request.connection.id} delivery of #{self.message}"
-            f" from {request.queue}{' redelivered' * self.is_redelivered}{' acked' * self.is_acked}"
+            f" from {request.queue}{' redelivered' if self.is_redelivered else ''}"
+            f"{' acked' if self.is_acked else ''}"
         )
 
 

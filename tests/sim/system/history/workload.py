@@ -259,7 +259,7 @@ class Workload:
         is_exclusive = queue == EXCLUSIVE
         await client.call(m.BasicQos(prefetch_count=5))
         method = m.BasicConsume(queue, "consumer", exclusive=is_exclusive)
-        await client.request(Action.CONSUME, method, *[Flag.EXCLUSIVE] * is_exclusive)
+        await client.request(Action.CONSUME, method, *([Flag.EXCLUSIVE] if is_exclusive else []))
         if queue != PROBE and self._rng.random() < 0.3:
             await asyncio.sleep(self._rng.uniform(1, 5))
         else:

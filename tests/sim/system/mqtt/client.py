@@ -87,7 +87,7 @@ class Socket(asyncio.Protocol):
         packets, self._buffer = self._client.codec.split(self._buffer + data)
         for packet in packets:
             self._unread.append(packet)
-            self._loop.call_later(self._lag_s * (packet.type is not Type.CONNACK), self._read)
+            self._loop.call_later(self._lag_s if packet.type is not Type.CONNACK else 0, self._read)
 
     def _read(self) -> None:
         packet = self._unread.popleft()
@@ -138,13 +138,13 @@ class Client:
         self.history.connections.append(record)
         if will_delay_s is not None:
             record.will = self._create_message(f"{WILLS}/{profile.client_id}", self._rng.choice([1, 2]))
-            record.will_delay_s, record.will.send_count = will_delay_s * profile.is_v5, 1
+            record.will_delay_s, record.will.send_count = will_delay_s if profile.is_v5 else 0, 1
             will = Will(record.will.topic, MESSAGE_ID.pack(record.will.id), record.will.qos, will_delay_s)
         socket.send(
             self.codec.connect(
                 profile.client_id, is_clean_start, profile.expiry_s, profile.receive_maximum, will
             ),
-            f"CONNECT{' clean' * is_clean_start} expiry {profile.expiry_s} s"
+            f"CONNECT{' clean' if is_clean_start else ''} expiry {profile.expiry_s} s"
             + (f", will #{record.will.id} after {record.will_delay_s} s" if record.will else ""),
         )
         return socket
@@ -177,14 +177,14 @@ class Client:
         return messages[-1]
 
     def _send_publish(self, socket: Socket, packet_id: int, message: Message) -> None:
-        payload = MESSAGE_ID.pack(message.id) + bytes(3000 * (message.id % 16 == 0))
+        payload = MESSAGE_ID.pack(message.id) + bytes(3000 if message.id % 16 == 0 else 0)
         if message.kind == TICKS:
             self._tick_payload = payload = self._tick_payload or payload
         is_retained, is_duplicate = message.kind == STATE, message.send_count > 0
         message.send_count += 1
         socket.send(
             self.codec.publish(message.topic, payload, message.qos, packet_id, is_retained, is_duplicate),
-            f"PUBLISH {packet_id} #{message.id} {message.topic}{' DUP' * is_duplicate}",
+            f"PUBLISH {packet_id} #{message.id} {message.topic}{' DUP' if is_duplicate else ''}",
         )
 
     def _acknowledge(self, socket: Socket, type_: Type, packet_id: int) -> None:
@@ -200,9 +200,9 @@ class Client:
             is_duplicate, is_retained = bool(packet.flags & 8), bool(packet.flags & 1)
             arrival = Arrival(self._now(), message, packet.qos, packet.packet_id, is_duplicate, is_retained)
             text = f"PUBLISH {packet.packet_id} #{message.id} {packet.topic} QoS {packet.qos}"
-            text += " DUP" * is_duplicate + " retained" * is_retained
+            text += (" DUP" if is_duplicate else "") + (" retained" if is_retained else "")
         elif packet.type is Type.CONNACK:
-            text = f"CONNACK reason {packet.reason:#x}{' present' * packet.flags}"
+            text = f"CONNACK reason {packet.reason:#x}{' present' if packet.flags else ''}"
         elif packet.type is Type.DISCONNECT:
             text = f"DISCONNECT reason {packet.reason:#x} {packet.payload[4:].decode(errors='replace')}"
         if socket is not self.socket:
@@ -242,7 +242,7 @@ class Client:
                 self._send_publish(socket, packet_id, message)
         if kinds := [kind for kind in self.profile.kinds if kind not in self.session.subscribed]:
             self.session.requested = self.session.requested or dict.fromkeys(kinds, self._now())
-            filters = [f"{'$share/workers/' * (kind == JOBS)}{kind}/+" for kind in kinds]
+            filters = [f"{'$share/workers/' if kind == JOBS else ''}{kind}/+" for kind in kinds]
             socket.send(self.codec.subscribe(SUBSCRIBE_ID, filters, self.profile.qos), f"SUBSCRIBE {filters}")
         # Stand in for a second process with the same client ID, which has not noticed the takeover.
         for previous in self._abandoned:
@@ -277,7 +277,8 @@ class Client:
         if packet.type is Type.PUBREL:
             if (arrival := self._incoming.pop(packet_id, None)) is not None:
                 arrival.released = self._now()
-                self.session.delivered += [arrival] * self.profile.delivers_on_pubrel
+                if self.profile.delivers_on_pubrel:
+                    self.session.delivered.append(arrival)
             socket.unacked_ids.discard(packet_id)
             self._acknowledge(socket, Type.PUBCOMP, packet_id)
             return

@@ -76,21 +76,33 @@ class Codec(NamedTuple):
     def connect(
         self, client_id: str, is_clean: bool, expiry_s: int, receive_maximum: int, will: Will | None
     ) -> bytes:
-        flags, payload = 2 * is_clean, encode_string(client_id.encode())
+        flags, payload = 2 if is_clean else 0, encode_string(client_id.encode())
         if will is not None:
-            flags += 4 + 8 * will.qos + 32 * will.is_retained
+            flags += 4 + 8 * will.qos + (32 if will.is_retained else 0)
             payload += self.properties(struct.pack(">BI", 24, will.delay_s))
             payload += encode_string(will.topic.encode()) + encode_string(will.payload)
         properties = self.properties(struct.pack(">BIBH", 17, expiry_s, 33, receive_maximum))
         return encode_packet(
-            Type.CONNECT, encode_string(b"MQTT"), bytes([4 + self.is_v5, flags, 0, 0]), properties, payload
+            Type.CONNECT,
+            encode_string(b"MQTT"),
+            bytes([5 if self.is_v5 else 4, flags, 0, 0]),
+            properties,
+            payload,
         )
 
     def publish(
         self, topic: str, payload: bytes, qos: int, packet_id: int, is_retained: bool, is_duplicate: bool
     ) -> bytes:
-        head = encode_string(topic.encode()) + struct.pack(">H", packet_id) * (qos > 0) + self.properties()
-        return encode_packet(Type.PUBLISH, head, payload, flags=8 * is_duplicate + 2 * qos + is_retained)
+        head = encode_string(topic.encode())
+        if qos > 0:
+            head += struct.pack(">H", packet_id)
+        head += self.properties()
+        flags = 2 * qos
+        if is_duplicate:
+            flags += 8
+        if is_retained:
+            flags += 1
+        return encode_packet(Type.PUBLISH, head, payload, flags=flags)
 
     def acknowledge(self, type_: Type, packet_id: int) -> bytes:
         return encode_packet(type_, struct.pack(">H", packet_id))

@@ -73,7 +73,8 @@ def run_seed(
     workload = MqttWorkload(world, history)
     workload.publish_interval_s = scenario.publish_interval_s
     workload.replica_counts = {LEDGER: 3, FLOODED: 3}
-    workload.queues += [FLOODED] * (scenario.inject is Nemesis.unavailable_queue)
+    if scenario.inject is Nemesis.unavailable_queue:
+        workload.queues += [FLOODED]
     collector = TracebackCollector()
     logging.getLogger("brokers").addHandler(collector)
     try:

@@ -47,7 +47,7 @@ class MqttWorkload(Workload):
             kinds = self._rng.sample(KINDS, self._rng.randint(0, 3)) if number else KINDS
             device = self._create_client(f"device{number}", expiry_s, tuple(kinds))
             self._devices.append(device)
-            self._spawn(self._run_device(device, reset_probability=0.15 * (number == 2)))
+            self._spawn(self._run_device(device, reset_probability=0.15 if number == 2 else 0.0))
         self._spawn(self._publish_steadily())
         self._spawn(self._send_visitors())
         # The faults also aim at the leaders of these queues.
@@ -73,7 +73,7 @@ class MqttWorkload(Workload):
         reader = self._create_client("reader", 0, (STATE,))
         await self._connect(reader, is_clean_start=True, timeout_s=RECOVERY_TIMEOUT_S)
         self._devices.append(reader)
-        await self._await(lambda: ["the reader of the retained messages waits"] * reader.is_waiting)
+        await self._await(lambda: ["the reader of the retained messages waits"] if reader.is_waiting else [])
         await self.await_silence()
         for client in self._mqtt_clients:
             if client.session is not None and client.is_connected:
@@ -83,7 +83,7 @@ class MqttWorkload(Workload):
         """Return when no client has sent or received a packet for a while."""
         await asyncio.sleep(0.3)
         await self._await(
-            lambda: ["packets still flow"] * (self.mqtt.trace[-1][0] > self._world.loop.now - 0.3)
+            lambda: ["packets still flow"] if self.mqtt.trace[-1][0] > self._world.loop.now - 0.3 else []
         )
 
     async def end_sessions(self) -> None:
@@ -167,7 +167,7 @@ class MqttWorkload(Workload):
                 continue
             leave_at = loop.now + rng.expovariate(1 / self._mean_connection_s)
             while device.is_connected:
-                device.drop_probability = self._drop_probability * self._is_running
+                device.drop_probability = self._drop_probability if self._is_running else 0
                 is_stuck = device.is_waiting and loop.now > device.progress_at + timeout_s
                 if self._is_running and (is_stuck or loop.now > leave_at):
                     self._publish_burst()

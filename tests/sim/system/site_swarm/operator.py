@@ -111,7 +111,7 @@ class Operator:
             if not status.promotable and self._workload.declared_terms is None:
                 self._workload.declared_terms = set()
             if status.promotion_wait_s is None:  # The plan warns of two active sites.
-                self._accept_two_active_sites(status.epoch + (status.role == "demoted"))
+                self._accept_two_active_sites(status.epoch + 1 if status.role == "demoted" else status.epoch)
         await site.try_send(
             api.StandbyPromote(status.epoch, force, needs_lease=status.promotion_wait_s is not None)
         )

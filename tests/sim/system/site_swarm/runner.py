@@ -121,7 +121,8 @@ class SiteRun:
         monitor.add_done_callback(asyncio.Task.result)
         end = pair.loop.now + seconds
         steps = [(operator.run_any_command, 2), (operator.run_any_command, 2), (self._inject_fault, 3)]
-        steps += [(partial(self._cut_link, end), 4)] * ("link-cut" in self._features)
+        if "link-cut" in self._features:
+            steps.append((partial(self._cut_link, end), 4))
         await asyncio.gather(*(self._repeat(*step, end) for step in steps))
         pair.network.heal()
         await self._finish()

@@ -22,7 +22,7 @@ from tests.sim.system.swarm.workload import PORTS, AnyClient, Workload
 
 def get_port(site: SiteWorld, protocol: type[Client]) -> int:
     """Return the port of the site's first node."""
-    return site.config.nodes[0].amqp + PORTS.get(protocol, 0) + 10 * (protocol is StompClient)
+    return site.config.nodes[0].amqp + PORTS.get(protocol, 0) + (10 if protocol is StompClient else 0)
 
 
 class SiteWorkload(Workload):

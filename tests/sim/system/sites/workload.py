@@ -56,7 +56,9 @@ class Session:
         self, queue: str, body: bytes, headers: dict[str, int | str], on_confirm: Callable[[], None]
     ) -> None:
         exchange = queue if queue == DELAYED_EXCHANGE else ""
-        self.client.publish_to(exchange, queue, body, headers, message_id(body) % 5 * (queue == "priority"))
+        self.client.publish_to(
+            exchange, queue, body, headers, message_id(body) % 5 if queue == "priority" else 0
+        )
         self.unconfirmed[next(self._tags)] = on_confirm
 
     def _on_confirm(self, tag: int, multiple: bool, is_ack: bool) -> None:

@@ -47,7 +47,8 @@ class Message:
     def count_hops(self, queue: Queue) -> int:
         """Return how often the broker forwards the message on its way to ``queue``."""
         path = self.paths[queue]
-        return len(path) - 1 + any(exchange.is_delayed and self.delay_ms for exchange in path)
+        is_delayed = any(exchange.is_delayed and self.delay_ms for exchange in path)
+        return len(path) if is_delayed else len(path) - 1
 
     def get_twin(self, queue: Queue) -> Message | None:
         """Return the message because of which ``queue`` may drop this one. Only its first queue may."""
@@ -70,7 +71,7 @@ class Delivery:
     """True if the consumer's node failed, which must not count toward a delivery limit."""
 
     def __repr__(self) -> str:
-        text = f"#{self.message.id} at {self.time:.3f} to c{self.channel}{' again' * self.is_redelivered}"
+        text = f"#{self.message.id} at {self.time:.3f} to c{self.channel}{' again' if self.is_redelivered else ''}"
         return f"{text}, {self.reply or 'no reply'} at {self.replied:.3f}"
 
 
@@ -161,7 +162,7 @@ class Checker:
             source = self._find_source(message, following) if following else queue
             if source.dead_letters_overflow and following:
                 return inf  # The source forwards a rejected message without storing it.
-            for name in [exchange.name] * exchange.is_delayed + [source.name]:
+            for name in [exchange.name, source.name] if exchange.is_delayed else [source.name]:
                 if self.histories[name].reported_losses is not None:
                     return inf  # A salvage has changed the positions.
                 samples = self.histories[name].samples
@@ -193,8 +194,8 @@ class Checker:
                 steps = [(a, b) for a, b in pairwise(samples) if a.time <= until and message.sent <= b.time]
                 length = max((a.messages + b.next_position - a.next_position for a, b in steps), default=0)
                 size = max(len(m.body) for m in self.messages if queue in m.paths)
-                weight = 1 if key == "max-length" else size + is_rejected * MAX_HEADER_BYTES
-                if (length + is_rejected) * weight > limit:
+                weight = 1 if key == "max-length" else size + (MAX_HEADER_BYTES if is_rejected else 0)
+                if (length + 1 if is_rejected else length) * weight > limit:
                     return True
         return False
 
@@ -287,7 +288,8 @@ class Checker:
             if exchange is source.dead_letters and not (is_rejected or self._may_remove(message, source)):
                 yield "lost", f"{subject} was dead-lettered by {source.name} without a reason"
             # A shovel retries a message whose first attempt the queue has rejected and dead-lettered.
-            expected += is_rejected and exchange is source.dead_letters and previous.name == "from-shovel"
+            if is_rejected and exchange is source.dead_letters and previous.name == "from-shovel":
+                expected += 1
         hops, faults = message.count_hops(queue), self._count_faults(message.sent, deliveries[-1].time)
         copies = 1 + sum(not item.is_redelivered for item in deliveries[1:])
         acks = sum(item.reply == "ack" for item in deliveries)
@@ -299,7 +301,7 @@ class Checker:
         has_keys = "x-cache-size" in queue.arguments and self.histories[queue.name].reported_losses is None
         if has_keys and (twin := message.get_twin(queue)) and self._get_deliveries(twin, queue):
             yield "copies", f"{subject} was not deduplicated"
-        due = message.sent + message.route.is_delayed * message.delay_ms / 1000
+        due = message.sent + (message.delay_ms if message.route.is_delayed else 0) / 1000
         if deliveries[0].time < due - self.clock_error_s:
             yield "order", f"{subject} was delivered at {deliveries[0].time:.3f}, before its delay had passed"
 
@@ -317,7 +319,7 @@ class Checker:
                 continue
             # A node that was cut off can pass a delivery on late, so only one connection has a certain order.
             consumer = item.channel if is_in_group or queue.is_shared else None
-            rank = message.group if is_grouped else message.priority * has_priorities
+            rank = message.group if is_grouped else (message.priority if has_priorities else 0)
             lane = (consumer, message.channel, rank)
             if message.id < newest.get(lane, 0):
                 yield "order", f"{subject}, after #{newest[lane]}"

@@ -57,7 +57,7 @@ class StompClient(Client):
                 self._ack_ids.append(headers["ack"])
                 self.on_message(len(self._ack_ids) - 1, headers["redelivered"] == "true", body)
             elif command == "ERROR":
-                self.close(f"{'404 ' * ('not_found' in headers['message'].lower())}{body.decode()}")
+                self.close(f"{'404 ' if 'not_found' in headers['message'].lower() else ''}{body.decode()}")
             elif receipt := int(headers.get("receipt-id", 0)):
                 self.on_confirm(receipt, False, True)
             else:
@@ -78,7 +78,9 @@ class MqttClient(Client):
         self, client_id: str, will: Will | None = None, *, is_persistent: bool = False, keep_alive_s: int = 20
     ) -> None:
         self._write(
-            CODEC.connect(client_id, not is_persistent, SESSION_EXPIRY_S * is_persistent, keep_alive_s, will)
+            CODEC.connect(
+                client_id, not is_persistent, SESSION_EXPIRY_S if is_persistent else 0, keep_alive_s, will
+            )
         )
         await self._expect(REPLY)
 

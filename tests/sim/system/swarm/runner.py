@@ -83,7 +83,7 @@ class Run:
             lines += [f"{queue.name}: {queue.arguments}" for queue in self._topology.queues]
             for exchange in (*self._topology.exchanges, self._topology.topic):
                 targets = " ".join(queue.name for queue in exchange.targets)
-                lines.append(f"{exchange.name}{' (delayed)' * exchange.is_delayed} -> {targets}")
+                lines.append(f"{exchange.name}{' (delayed)' if exchange.is_delayed else ''} -> {targets}")
             lines += map(str, checker.faults)
         if prints_history:
             lines += [*world.notes, *map(str, checker.messages)]
@@ -201,12 +201,14 @@ class Run:
                         state, history = replica.state, self._checker.histories[name]
                         counts = state.settled.floor, state.next_position, state.messages
                         history.samples.append(Sample(world.loop.now, *counts, state.gate.breaker_trips > 0))
-                        self._backlogs[name] = state.messages - len(history.deliveries) * (name == "stream")
+                        self._backlogs[name] = state.messages - (
+                            len(history.deliveries) if name == "stream" else 0
+                        )
 
 
 def describe_coverage(used_features: list[list[str]]) -> str:
     """Describe the pairs of features that occurred together in one of the seeds."""
     pairs = set(combinations(sorted(FEATURES), 2))
     missing = sorted(pairs.difference(*(combinations(sorted(used), 2) for used in used_features)))
-    names = " ".join("+".join(pair) for pair in missing[:40]) + " ..." * (len(missing) > 40)
+    names = " ".join("+".join(pair) for pair in missing[:40]) + (" ..." if len(missing) > 40 else "")
     return f"{len(pairs) - len(missing)} of {len(pairs)} feature pairs covered; missing: {names or 'none'}"

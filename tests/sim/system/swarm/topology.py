@@ -104,7 +104,7 @@ class Topology:
         """The queues with consumers, except the stream."""
         moved = [*map(Queue, movers)]
         for name, variants in (QUEUE_FEATURES | CONSUMER_FEATURES).items():
-            candidates = self.ordinary + moved * (name in QUEUE_FEATURES)
+            candidates = self.ordinary + moved if name in QUEUE_FEATURES else self.ordinary
             for queue in rng.sample(candidates, 2) if name in features else ():
                 queue.arguments |= rng.choice(variants)
         for queue in (*self.ordinary[:2], *rng.sample(rest := self.ordinary[2:] + moved, len(rest))):

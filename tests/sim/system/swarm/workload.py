@@ -85,8 +85,13 @@ class Workload:
             consumers.append(partial(self._consume, topology.topic.targets[-1], 0.2))
             consumers += [partial(self._run_device, f"device{number}") for number in range(2)]
         consumers.append(lambda: asyncio.sleep(0.3) if self.is_running else salvage())
-        producers += [partial(self._change_policy, rng.choice(topology.ordinary))] * ("policies" in features)
-        producers += [partial(self._pause, rng.choice(topology.ordinary))] * ("pause" in features)
+        # Both are drawn even if they are unused, so that the later draws of a seed do not depend on its features.
+        policy_queue = rng.choice(topology.ordinary)
+        paused_queue = rng.choice(topology.ordinary)
+        if "policies" in features:
+            producers.append(partial(self._change_policy, policy_queue))
+        if "pause" in features:
+            producers.append(partial(self._pause, paused_queue))
         self.producers = [asyncio.create_task(self._repeat(f, lambda: self.is_running)) for f in producers]
         self.consumers = [asyncio.create_task(self._repeat(f, lambda: self.is_consuming)) for f in consumers]
         for task in self.consumers:  # An exception ends the run at once.
@@ -136,7 +141,7 @@ class Workload:
         async def wait(batch: list[Message]) -> None:
             unconfirmed.update((next(tags), message) for message in batch)
             await self._world.until(
-                lambda: client.is_closed or len(unconfirmed) <= MAX_UNCONFIRMED * self.is_running,
+                lambda: client.is_closed or len(unconfirmed) <= (MAX_UNCONFIRMED if self.is_running else 0),
                 "all publishes are acked or nacked",
             )
 
@@ -259,7 +264,8 @@ class Workload:
                 history.abrupt_closes += 1
             client.close()
         except ConnectionClosed as error:
-            history.abrupt_closes += not client.is_reset
+            if not client.is_reset:
+                history.abrupt_closes += 1
             for item in history.deliveries:
                 item.is_node_lost |= client.is_reset and item.channel == channel
             if str(error).startswith("404") and "careless-clients" in self._features:

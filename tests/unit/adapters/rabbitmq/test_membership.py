@@ -84,7 +84,7 @@ def test_plan_warns_about_a_release_newer_than_tested(release: str, is_newer: bo
     plan = DeclareQueue().plan(
         Cluster(slug="rabbit"), cluster, DeclareQueue().load({"vhost": "/", "name": "new", "durable": True})
     )
-    assert [f"RabbitMQ {release}" in warning for warning in plan.warnings] == [True] * is_newer
+    assert [f"RabbitMQ {release}" in warning for warning in plan.warnings] == ([True] if is_newer else [])
 
 
 def test_release_warning_follows_an_upgrade() -> None:

@@ -58,10 +58,12 @@ def test_full_destination_receives_messages_in_order() -> None:
         forwarder.take_publishes(step)
         for sequence, message in [*forwarder.in_flight.items()]:
             is_ack = len(stored) < capacity
-            stored += [message.tag] * is_ack
+            if is_ack:
+                stored.append(message.tag)
             forwarder.on_confirm(sequence, step, is_multiple=False, is_ack=is_ack)
             # A consumer makes room after the last nack of a window.
-            capacity += not is_ack and not forwarder.in_flight
+            if not is_ack and not forwarder.in_flight:
+                capacity += 1
     assert stored == list(range(1, 401))
 
 
@@ -99,7 +101,9 @@ def test_message_that_closes_the_destination_gets_about_one_retry_per_minute() -
 def test_earlier_messages_pass_a_held_one_and_later_ones_wait() -> None:
     forwarder = create_forwarder(2)
     for tag in range(3, 9):
-        forwarder.on_delivery(Message(tag, False, join_route("", "q"), problem="too large" * (tag == 3)))
+        forwarder.on_delivery(
+            Message(tag, False, join_route("", "q"), problem="too large" if tag == 3 else "")
+        )
     for now in range(10):
         forwarder.take_publishes(now, max_unacked=4)
         forwarder.on_confirm(0, now, is_multiple=True, is_ack=True)

@@ -249,7 +249,7 @@ def test_exports_omit_the_private_resources_of_links() -> None:
     queues = [{"vhost": "/", "name": "own", "arguments": private}, {"vhost": "/", "name": "orders"}]
     bindings = [{"vhost": "/", "destination": name, **binding} for name in ("own", "orders")]
     target = DryRun(bootstrap("c", "", HASH, [NodeInfo(1, "n")]), "classic", has_other_definitions=False)
-    definitions: Any = {"queues": queues, "bindings": bindings}
+    definitions: dict[str, Any] = {"queues": queues, "bindings": bindings}
     assert without_link_resources(definitions) == {"queues": queues[1:], "bindings": bindings[1:]}
     asyncio.run(target.call("import_definitions", {"definitions": definitions}))
     backup = export(target._state)

@@ -222,7 +222,7 @@ def test_standby_retains_a_delay_queue_while_its_exchange_is_replaced(is_rolled_
     replicate(standby, declaration, deletion, declaration, deletion)
     assert [queue.group for queue in standby.state.queues()] == [1]
     apply(standby, commands.change_site(1, site_pair.promote(standby.state.site)))
-    assert [queue.vhost for queue in standby.state.queues()] == [ROLLBACK_VHOST] * is_rolled_back
+    assert [queue.vhost for queue in standby.state.queues()] == ([ROLLBACK_VHOST] if is_rolled_back else [])
 
 
 def test_queue_that_is_declared_again_after_a_rollback_has_another_uid() -> None:

@@ -56,7 +56,8 @@ def test_backoff_doubles_when_disk_is_flagged_again() -> None:
                 disks, dict.fromkeys(NODES, 0.0) | {1: 5.0} if sample else dict.fromkeys(NODES, 0.0)
             )
         is_slow = bool(disks[1].slow_nodes(NODES, sample / 2))
-        detections += is_slow and not was_slow
+        if is_slow and not was_slow:
+            detections += 1
         was_slow = is_slow
     assert detections <= 24 + 6, "too many detections in one day with a slow disk"
     assert MIN_EXCLUSION_S * 2**6 > MAX_EXCLUSION_S

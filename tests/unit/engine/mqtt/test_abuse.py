@@ -175,7 +175,7 @@ def test_a_large_fan_out_continues_only_after_commits(
     for is_committing in (False, True):
         for _ in range(20):
             proxy.flush()
-            proxy.receive(1, Published(1, proxy.publishes.serial * is_committing))
+            proxy.receive(1, Published(1, proxy.publishes.serial if is_committing else 0))
         assert sink.on_acked.called == is_committing
         assert load.size < 12_000
     assert load.size == 0

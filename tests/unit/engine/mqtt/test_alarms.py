@@ -26,7 +26,7 @@ def set_blocked(
     node: FakeSessionService, connection: TranslatedConnection, cause: str, is_blocked: bool
 ) -> None:
     if cause == "queue":
-        connection.restrict(is_throttled=is_blocked, reason="the queue is full" * is_blocked)
+        connection.restrict(is_throttled=is_blocked, reason="the queue is full" if is_blocked else "")
     elif is_blocked:
         node.broker.flow.hold(cause)
     if not is_blocked:

@@ -72,9 +72,10 @@ def conversations(is_v5: bool) -> st.SearchStrategy[list[bytes]]:
     topic, topic_filter = texts("a", "a/b"), texts("a", "#", "+/b", "$share/g/a")
     number = st.sampled_from([b"\0\1", b"\0\2", b"\x80\1"])
     reason = st.sampled_from([b"", b"\0", b"\4", b"\x80\0"] if is_v5 else [b""])
-    options = st.sampled_from([b"\0", b"\1", b"\2", *[b"\x1e", b"\x2d"] * is_v5])
+    options = st.sampled_from([b"\0", b"\1", b"\2", *([b"\x1e", b"\x2d"] if is_v5 else [])])
     will = join(properties(is_v5, *message, (Property.WILL_DELAY, 3)), topic, b"\0\1\xff")
-    head, client = b"\0\4MQTT" + bytes([4 + is_v5]), join(properties(is_v5, *expiries, *limits), texts("c"))
+    head = b"\0\4MQTT" + bytes([5 if is_v5 else 4])
+    client = join(properties(is_v5, *expiries, *limits), texts("c"))
     connect = st.one_of(
         packet(0x10, head, st.sampled_from([b"\0", b"\2"]), b"\0\0", client),
         packet(0x10, head, st.sampled_from([b"\4", b"\x36"]), b"\0\0", client, will),
@@ -88,9 +89,9 @@ def conversations(is_v5: bool) -> st.SearchStrategy[list[bytes]]:
         * 2,
         packet(0xA2, number, properties(is_v5), topic_filter),
         packet(0xC0),
-        packet(0xE0, b"\4" * is_v5, properties(is_v5, *expiries)),
+        packet(0xE0, b"\4" if is_v5 else b"", properties(is_v5, *expiries)),
     )
-    subscribe = packet(0x82, b"\0\1", b"\0" * is_v5, b"\0\1#", options)
+    subscribe = packet(0x82, b"\0\1", b"\0" if is_v5 else b"", b"\0\1#", options)
     return st.builds(lambda *head: [*head[:2], *head[2]], connect, subscribe, st.lists(others, max_size=10))
 
 
@@ -225,7 +226,10 @@ def test_a_binding_key_matches_all_topics_of_its_filter(
 ) -> None:
     topic = "/".join(level for level, _ in levels)
     topic_filter = "/".join(
-        [*(level if pattern == "same" else pattern for level, pattern in levels), *"#" * has_tail]
+        [
+            *(level if pattern == "same" else pattern for level, pattern in levels),
+            *(["#"] if has_tail else []),
+        ]
     )
     if topic and topics.is_valid_filter(topic_filter) and topics.matches(topic_filter, topic):
         trie: TopicTrie[str] = TopicTrie()

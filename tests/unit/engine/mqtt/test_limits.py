@@ -50,7 +50,7 @@ class MqttQueue(Queue):
         return self.leader.dispatcher.recipients
 
     def add(self, recipient: str, count: int, qos: int = 1, expiry_s: int = 0) -> None:
-        extra: Any = {RECIPIENT: recipient, messages.DELIVERY_HEADER: [1]}
+        extra: dict[str, Any] = {RECIPIENT: recipient, messages.DELIVERY_HEADER: [1]}
         body = bytes(SIZE - 200)
         properties = {Property.MESSAGE_EXPIRY: expiry_s} if expiry_s else {}
         self.publish_raw(
@@ -298,7 +298,7 @@ def test_one_user_cannot_fill_the_topology(resource: str, monkeypatch: pytest.Mo
     node.cluster.client().ok(methods.QueueDeclare(QUEUE, durable=True))
     for name in map(str, range(400)):
         client_id = "0" if resource in ("subscriptions", "due wills") else name
-        log_in(node, "evil", client_id, 1000 * ("wills" in resource))
+        log_in(node, "evil", client_id, 1000 if "wills" in resource else 0)
         if resource == "subscriptions":
             subscribe(node, "0", name)
     for name in map(str, range(400)) if resource == "QoS 2" else ():

@@ -88,7 +88,10 @@ def test_queued_messages_need_the_current_permissions(has_unsubscribed: bool) ->
     node = FakeSessionService()
     connection = connect(node, "secret/#", "open/+", "former")
     send(
-        node, connection, CODEC.unsubscribe(2, "former"), CODEC.unsubscribe(3, "secret/#") * has_unsubscribed
+        node,
+        connection,
+        CODEC.unsubscribe(2, "former"),
+        CODEC.unsubscribe(3, "secret/#") if has_unsubscribed else b"",
     )
     node.cluster.commit(
         commands.SetTopicPermissions("guest", "/", "amq.topic", TopicPermission("", r"^(open\.\*|former)$"))

@@ -49,7 +49,7 @@ class MqttClient:
             now=0.0,
         )
         node.broker.opened(self.connection)
-        self.send(CODEC.connect(name, not is_persistent, 60 * is_persistent, 100, will))
+        self.send(CODEC.connect(name, not is_persistent, 60 if is_persistent else 0, 100, will))
 
     def send(self, data: bytes) -> None:
         self.connection.receive(data, 0.0)

@@ -49,7 +49,7 @@ def test_only_a_late_or_contested_last_message_causes_a_correction(
     for version in versions:
         for session in (b"first", b"second"):
             order.on_copy(b"topic", session, version, NOW, is_live)
-    assert list(order.corrections.values()) == [(versions[-1], NOW, is_live)] * 2 * is_uncertain
+    assert list(order.corrections.values()) == ([(versions[-1], NOW, is_live)] * 2 if is_uncertain else [])
 
 
 def test_only_recent_topics_and_deletions_are_remembered() -> None:

@@ -6,7 +6,6 @@ import asyncio
 import json
 from contextlib import suppress
 from dataclasses import fields
-from typing import Any
 from unittest.mock import Mock
 
 import pytest
@@ -156,7 +155,7 @@ def test_login_handles_arbitrary_bytes_and_the_console_credential(
 
     async def login() -> AmqpError | None:
         answer: asyncio.Future[AmqpError | None] = asyncio.get_running_loop().create_future()
-        connection: Any = Mock(
+        connection = Mock(
             mechanism="AMQPLAIN", loopback=True, login_restriction=None, peer="127.0.0.1:1 -> 127.0.0.1:2"
         )
         Logins(Metadata(), Keyring(b"its own"), asyncio.get_running_loop(), Mock()).check(

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from types import SimpleNamespace
-from typing import Any
 
 import pytest
 
@@ -17,9 +16,9 @@ from tests.unit.engine.node.support import assemble
 def describe_unknown_user(*, has_majority: bool) -> object:
     ready = asyncio.Event()
     ready.set()
-    metadata: Any = SimpleNamespace(state=SimpleNamespace(users={}))
-    local: Any = SimpleNamespace(ready=ready, me=SimpleNamespace(name="node1"))
-    lease: Any = SimpleNamespace(is_valid=lambda: has_majority)
+    metadata = SimpleNamespace(state=SimpleNamespace(users={}))
+    local = SimpleNamespace(ready=ready, me=SimpleNamespace(name="node1"))
+    lease = SimpleNamespace(is_valid=lambda: has_majority)
     api = assemble(AuthenticationApi, metadata=metadata, local=local, lease=lease)
     return asyncio.run(api.do_describe_login(DescribeLogin("ada")))
 

@@ -139,7 +139,7 @@ def test_another_turn_follows_only_if_a_source_has_work(has_work: bool) -> None:
     scheduler.wake()
     scheduler.wake()
     scheduler.end_turn()
-    assert scheduler.fake_loop.call_soon.call_count == 1 + has_work
+    assert scheduler.fake_loop.call_soon.call_count == (2 if has_work else 1)
 
 
 def test_item_is_checked_at_its_own_deadline_until_it_is_discarded() -> None:

@@ -159,7 +159,7 @@ def test_deduplication_exchange_drops_duplicates_within_its_window() -> None:
 def test_client_cannot_forge_the_deduplication_window_header(window: str, deduplicates: bool) -> None:
     queue = KeyedQueue(message_deduplication=deduplicates)
     assert queue.send("a", "b", x_deduplication_window=window) == 2
-    assert queue.send("a", x_deduplication_window=window) == 3 - deduplicates
+    assert queue.send("a", x_deduplication_window=window) == (2 if deduplicates else 3)
 
 
 def test_known_keys_are_bounded() -> None:

@@ -13,7 +13,8 @@ def test_log_index_matches_a_list_model() -> None:
     for _ in range(4000):
         action = rng.random()
         if action < 0.7:
-            term += rng.random() < 0.2
+            if rng.random() < 0.2:
+                term += 1
             model.append(term)
             assert log.append(term) == len(model) - 1
         elif action < 0.8 and log.last >= first:

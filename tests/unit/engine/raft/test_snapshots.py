@@ -227,7 +227,7 @@ def test_wiped_idle_member_is_repaired_despite_a_duplicate_snapshot_ack() -> Non
 
     def receive_twice(peer: int, message: Message, now: float) -> None:
         """Duplicate the response, as happens when a late response makes the leader resend the last chunk."""
-        for _ in range(1 + isinstance(message, AppendEntriesResponse)):
+        for _ in range(2 if isinstance(message, AppendEntriesResponse) else 1):
             receive(peer, message, now)
 
     cluster[1].multi.receive = receive_twice  # type: ignore[method-assign]

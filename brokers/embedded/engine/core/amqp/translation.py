@@ -249,7 +249,8 @@ class TranslatedConnection(Connection):
         Use consecutive tags, so that confirms arrive in ranges.
         """
         self.counts.publish += 1
-        self.counts.sequenced += tag > 0
+        if tag > 0:
+            self.counts.sequenced += 1
         self.channel.unsequenced += 1
         self.body_sizes.add(len(body))
         target.publish(self.channel, tag, route, header, body, mandatory)

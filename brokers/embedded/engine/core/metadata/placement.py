@@ -244,7 +244,7 @@ def _place_busy_groups(
     def place(group: int, nodes: Iterable[int]) -> None:
         has_remainder = sum(count > even_share for count in counts.values()) < remainder
         node = min(nodes, key=lambda node: (counts[node], node))
-        if counts[node] < min(max_busy, even_share + has_remainder):
+        if counts[node] < min(max_busy, even_share + 1 if has_remainder else even_share):
             counts[node] += 1
             placed[group] = node
 

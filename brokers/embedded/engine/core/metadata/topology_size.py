@@ -106,7 +106,9 @@ def check_growth(
     user_bytes = vhost.mqtt.size_by_user.get(user, 0) + added_bytes if user else 0
     if is_essential and user_bytes <= max(RESERVED_VHOST_BYTES, MAX_VHOST_BYTES // 2):
         return
-    sizes = [other.size + added_bytes * (other is vhost) for other in state.application_vhosts()]
+    sizes = [
+        other.size + added_bytes if other is vhost else other.size for other in state.application_vhosts()
+    ]
     reserved = min(MAX_CLUSTER_BYTES // 4, sum(min(size, RESERVED_VHOST_BYTES) for size in sizes))
     vhost_room, cluster_room = (
         MAX_VHOST_BYTES - vhost.size - added_bytes,
@@ -118,7 +120,8 @@ def check_growth(
     elif cluster_room < 0 and not is_reserved:
         scope, limit = "the cluster", MAX_CLUSTER_BYTES
     elif user_bytes > max(
-        RESERVED_VHOST_BYTES, MAX_USER_ROOM_FACTOR * (1 + is_essential) * min(vhost_room, cluster_room)
+        RESERVED_VHOST_BYTES,
+        MAX_USER_ROOM_FACTOR * (2 if is_essential else 1) * min(vhost_room, cluster_room),
     ):
         raise errors.precondition_failed(
             f"cannot {action}: the MQTT sessions of user '{user}' would take {user_bytes} bytes of the topology, "

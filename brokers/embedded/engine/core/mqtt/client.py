@@ -144,7 +144,9 @@ class MqttFrontEnd:
             return 0
         length, position = packets.decode_varint(buf, start + 1)
         is_publish = first_byte & 0xF0 == packets.PUBLISH
-        limit = packets.MAX_CONTROL_PACKET_BYTES + is_publish * self.connection.settings.max_message_size
+        limit = packets.MAX_CONTROL_PACKET_BYTES
+        if is_publish:
+            limit += self.connection.settings.max_message_size
         if length > limit:
             raise MqttError(
                 Reason.PACKET_TOO_LARGE, f"the packet has {length} bytes, but the limit is {limit}"
@@ -265,7 +267,8 @@ class MqttFrontEnd:
         self._has_connect, self.is_v5 = True, level == 5
         if (name, level) not in packets.VERSION_NAMES:
             raise MqttError(Reason.UNSUPPORTED_PROTOCOL_VERSION, f"protocol level {level} is not supported")
-        connection.protocol = f"{'Web ' * connection.is_websocket}MQTT {packets.VERSION_NAMES[name, level]}"
+        name_and_version = f"MQTT {packets.VERSION_NAMES[name, level]}"
+        connection.protocol = f"Web {name_and_version}" if connection.is_websocket else name_and_version
         request = packets.decode_connect(reader, level)
         self._max_packet_bytes = request.properties.get(Property.MAXIMUM_PACKET_SIZE, self._max_packet_bytes)
         if Property.AUTHENTICATION_METHOD in request.properties:
@@ -336,7 +339,7 @@ class MqttFrontEnd:
             first = [item for item in allowed if item.checksum == session.retained_filters[0]]
             allowed = [*dict.fromkeys(item for item in first + allowed if item.checksum in unfinished)]
             service.copy_retained(
-                self, allowed, lambda error: None, session.retained_after * (len(first) == 1)
+                self, allowed, lambda error: None, session.retained_after if len(first) == 1 else ""
             )
 
     def _create_session_id(self, proposal: Session) -> str:
@@ -458,9 +461,10 @@ class MqttFrontEnd:
             first_byte, head = (packets.DISCONNECT, b"") if self.session_id else (packets.CONNACK, b"\0")
             text = error.reply_text().replace("\0", " ")
             properties = packets.encode_properties([(Property.REASON_STRING, text)])
-            fits = len(properties) + 8 <= self._max_packet_bytes
+            if len(properties) + 8 > self._max_packet_bytes:
+                properties = b""
             self.connection.write(
-                encode_packet(first_byte, head + bytes((reason,)) + packets.with_length(properties * fits))
+                encode_packet(first_byte, head + bytes((reason,)) + packets.with_length(properties))
             )
         elif self._has_connect and not self.session_id and reason in _V3_RETURN_CODES:
             self.connection.write(encode_packet(packets.CONNACK, bytes((0, _V3_RETURN_CODES[reason]))))
@@ -648,11 +652,14 @@ class MqttFrontEnd:
                 reasons.append(Reason.QUOTA_EXCEEDED)
                 self.report_refusal(MqttError(Reason.QUOTA_EXCEEDED, "too many shared subscriptions"))
             else:
-                shared_count += is_new_shared
+                if is_new_shared:
+                    shared_count += 1
                 reasons.append(subscription.options & messages.QOS_MASK)
                 added.append(subscription)
                 # Retain Handling is 0 for always, 1 for new subscriptions, and 2 for never.
-                if options >> 4 < 1 + (topic_filter not in known) and not topics.is_shared(topic_filter):
+                retain_handling = options >> 4
+                wants_retained = retain_handling == 0 or (retain_handling == 1 and topic_filter not in known)
+                if wants_retained and not topics.is_shared(topic_filter):
                     with_retained.append(subscription)
                 known.add(topic_filter)
         self.deliveries.is_held = True
@@ -739,6 +746,7 @@ class MqttFrontEnd:
             self.checks_topics, self._filters = True, None
 
     def _write_reasons(self, first_byte: int, packet_id: int, reasons: Sequence[int]) -> None:
+        properties = b"\0" if self.is_v5 else b""
         self.connection.write(
-            encode_packet(first_byte, packet_id.to_bytes(2, "big") + b"\0" * self.is_v5 + bytes(reasons))
+            encode_packet(first_byte, packet_id.to_bytes(2, "big") + properties + bytes(reasons))
         )

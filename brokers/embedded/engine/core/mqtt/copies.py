@@ -245,7 +245,8 @@ class Copier:
             original.copied_count += 1
             if original.copied_count == len(original.recipients):
                 self._count_waiting(self._waiting.popleft(), -1)
-            self._tag += original.sink is not None
+            if original.sink is not None:
+                self._tag += 1
             publishes.set_batch_flag(RETRY_FLAG if original.is_retry else 0)
             for key in original.unique_keys:
                 publishes.add_next_key(key + recipient.name.encode())

@@ -234,7 +234,7 @@ class Deliveries:
                 properties += packets.encode_properties([(Property.TOPIC_ALIAS, alias)])
             properties = packets.with_length(properties)
         head = b"".join(
-            (len(name).to_bytes(2, "big"), name, packet_id.to_bytes(2 * bool(packet_id), "big"), properties)
+            (len(name).to_bytes(2, "big"), name, packet_id.to_bytes(2 if packet_id else 0, "big"), properties)
         )
         head = b"".join((bytes((packets.PUBLISH | flags,)), encode_varint(len(head) + len(body)), head))
         if len(head) + len(body) > self._max_packet_bytes:

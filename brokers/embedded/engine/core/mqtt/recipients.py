@@ -202,7 +202,7 @@ class Recipients:
                 key, is_removed = route[route[0] + 2 :], not any(header[4:12])
                 if not self._accept_value(key, header, messages.stamp, is_removed):
                     key, is_removed = b"", True  # No topic has this key.
-                self._ends[key] = max(self._ends.get(key, 0), position + is_removed)
+                self._ends[key] = max(self._ends.get(key, 0), position + 1 if is_removed else position)
             elif header != previous:
                 previous, key = header, read_recipient(header)
                 recipient = key.removesuffix(PAGE_SUFFIX)

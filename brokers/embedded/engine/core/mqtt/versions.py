@@ -58,7 +58,10 @@ class Version(NamedTuple):
         """Return whether this is ``other`` or a later message, even if the clocks differ by ``skew_ms``."""
         if self.has_same_source(other):
             return self.sequence >= other.sequence
-        return self == other or self.at - skew_ms - (self.sequence == WILL_SEQUENCE) >= other.at
+        if self == other:
+            return True
+        earliest = self.at - skew_ms
+        return earliest > other.at if self.sequence == WILL_SEQUENCE else earliest >= other.at
 
     def is_late(self, stored_at: int) -> bool:
         return self.sequence == WILL_SEQUENCE or 0 < self.at < stored_at - MAX_SKEW_MS

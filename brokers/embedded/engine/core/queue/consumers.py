@@ -112,7 +112,8 @@ class Consumers:
             self._is_sorted = False
         self._members[consumer] = None
         self._first = None
-        self.exclusive_count += consumer.exclusive
+        if consumer.exclusive:
+            self.exclusive_count += 1
         self.update_credit(consumer)
 
     def remove(self, consumer: ConsumerState) -> None:
@@ -121,7 +122,8 @@ class Consumers:
             del self._members[consumer]
             self._resumed.pop(consumer, None)
             self._first = None
-            self.exclusive_count -= consumer.exclusive
+            if consumer.exclusive:
+                self.exclusive_count -= 1
             self._set_effective_credit(consumer, 0)
 
     def update_credit(self, consumer: ConsumerState) -> None:

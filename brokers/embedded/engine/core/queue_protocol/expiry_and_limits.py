@@ -162,7 +162,8 @@ class ExpiryAndLimits:
             self._initial_ttl = ttl
             self._expirations.clear()
             self.expiry_index = self.in_doubt_index = None
-        self._settings_generation += settings != self.settings
+        if settings != self.settings:
+            self._settings_generation += 1
         self.settings = settings
         self.accepts_all_publishes = not settings.rejects_publishes and settings.deduplication is None
         dispatcher = self._dispatcher

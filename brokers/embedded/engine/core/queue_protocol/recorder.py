@@ -67,7 +67,14 @@ def encode_consumer_identity(consumer: ClientConsumer) -> bytes:
 
 def encode_identity(identity: ConsumerIdentity) -> bytes:
     """Encode ``identity`` in at most 485 bytes, truncating long fields."""
-    parts = [bytes([AUTO_ACK * identity.auto_ack | GET * identity.get | DIRECT * identity.is_direct])]
+    flags = 0
+    if identity.auto_ack:
+        flags |= AUTO_ACK
+    if identity.get:
+        flags |= GET
+    if identity.is_direct:
+        flags |= DIRECT
+    parts = [bytes([flags])]
     for text in identity[:4]:
         data = text.encode("utf-8", "surrogateescape")[:MAX_IDENTITY_FIELD_BYTES]
         parts += (bytes([len(data)]), data)

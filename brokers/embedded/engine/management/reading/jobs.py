@@ -69,13 +69,14 @@ class ScanJob(Generic[AnySink]):
             selection.routing_key, selection.headers, MessageSearch.parse(selection.search)
         )
         is_filtered = not criteria.matches_all or bool(selection.causes)
-        reached = self.first + len(self.mask) * self.newest_first
+        reached = self.first + len(self.mask) if self.newest_first else self.first
         for parts, payloads in self._read_chunks(view):
             for message in self._find_candidates(parts, payloads, criteria.search.hints):
                 if not is_filtered or self._matches(message, criteria, gaps):
                     self.sink.add(message)
                 if self.sink.is_full or ((is_filtered or self.sink.decodes) and thread_time() > deadline):
-                    return message.position + (not self.newest_first), self.sink, gaps
+                    reached = message.position if self.newest_first else message.position + 1
+                    return reached, self.sink, gaps
             reached = parts[-1][2 if self.newest_first else 3]
             if thread_time() > deadline:
                 break

@@ -18,7 +18,7 @@ def to_mask(runs: Iterable[Run], first: int, end: int) -> bytes:
 
 def select(labels: bytes | bytearray, wanted: Container[int]) -> bytes:
     """Return the mask of the positions whose label is ``wanted``."""
-    return bytes(labels.translate(bytes(SELECTED * (label in wanted) for label in range(256))))
+    return bytes(labels.translate(bytes(SELECTED if label in wanted else 0 for label in range(256))))
 
 
 def intersect(left: bytes | bytearray, right: bytes | bytearray) -> bytes:

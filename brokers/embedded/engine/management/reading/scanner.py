@@ -169,7 +169,7 @@ class Scanner:
                     "or do not filter by state"
                 )
             snapshot = SelectionSnapshot(
-                replica.clock() * self._needs_traces, self.expected_from, IntervalSet(0, runs)
+                replica.clock() if self._needs_traces else 0, self.expected_from, IntervalSet(0, runs)
             )
             if self._needs_traces and (leader := replica.leader) is not None:
                 leader.recorder.separate_later_events(snapshot.stamp)
@@ -219,7 +219,8 @@ class Scanner:
                 return sink
             is_small = _is_small(window.content, mask, sink, view)
             reached, sink, gaps = await self._source.reader.run(job, view, is_small=is_small)
-        self._is_at_unreadable_entry = reached == first + len(mask) * self._newest_first
+        start = first + len(mask) if self._newest_first else first
+        self._is_at_unreadable_entry = reached == start
         self.gaps += gaps
         self._advance(reached, was_readable=first >= kept)
         return sink

@@ -729,7 +729,8 @@ class Peers:
         for connection in list(self.connections.values()):
             connection.silent_s += elapsed_s
             connection.age_s += elapsed_s
-            direct_count += not (connection.via or connection.is_outdated)
+            if not (connection.via or connection.is_outdated):
+                direct_count += 1
             if connection.silent_s > CONNECTION_TIMEOUT_S:
                 connection.fail("heartbeat timeout")
                 connection.transport.abort()

@@ -446,7 +446,8 @@ class Replication:
             lane = message.group if isinstance(message, ORDERED_MESSAGES) else None
             peers.send(peer, RAFT, encode(message), lane)
         for change in ready.role_changes:
-            self.elections += change.role is Role.CANDIDATE
+            if change.role is Role.CANDIDATE:
+                self.elections += 1
             self._forget_latency(change.group)
             if change.group in self._deferred:
                 self._queue_for_apply(change.group, *self._deferred.pop(change.group))

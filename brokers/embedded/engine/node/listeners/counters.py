@@ -213,8 +213,10 @@ class Counters:
     def on_events(self, events: Iterable[object]) -> None:
         """Count the events of a command that was submitted through this node."""
         for event in events:
-            self.created += isinstance(event, QueueCreated)
-            self.deleted += isinstance(event, QueueDeleted) and not event.info.is_deleted
+            if isinstance(event, QueueCreated):
+                self.created += 1
+            if isinstance(event, QueueDeleted) and not event.info.is_deleted:
+                self.deleted += 1
 
     def add_queue_counts(self, queue_type: str, now: QueueCounts, previous: QueueCounts) -> None:
         """Add the growth of a queue's counters, from ``previous`` to ``now``, to the totals of ``queue_type``."""
@@ -249,7 +251,8 @@ def _tally(connection: Connection) -> _Tally:
         sequenced += channel.sequenced
         if connection.vhost != CONSOLE_VHOST:
             consumers += len(channel.consumers)
-            publishers += channel.published > 0
+            if channel.published > 0:
+                publishers += 1
     values: tuple[int, ...] = (*_values(connection.counts), sequenced, len(channels), consumers, publishers)
     return (connection.vhost, connection.user, len(channels)), values
 

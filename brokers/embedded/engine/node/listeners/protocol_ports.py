@@ -42,7 +42,9 @@ class ListenerType(NamedTuple):
 
     @property
     def label(self) -> str:
-        return f"{'Web ' * self.is_websocket}{self.front_end.upper()}{' TLS' * self.is_tls}"
+        prefix = "Web " if self.is_websocket else ""
+        suffix = " TLS" if self.is_tls else ""
+        return f"{prefix}{self.front_end.upper()}{suffix}"
 
 
 LISTENER_TYPES: Final = (

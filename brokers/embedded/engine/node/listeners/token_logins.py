@@ -67,8 +67,10 @@ class TokenLogins:
 
     def log_in(self, connection: ClientConnection, encoded: str, done: CompletionCallback) -> None:
         def finished(is_accepted: bool) -> None:
-            self.succeeded += is_accepted
-            self.failed += not is_accepted
+            if is_accepted:
+                self.succeeded += 1
+            else:
+                self.failed += 1
             done(None if is_accepted else errors.login_refused(connection.mechanism))
 
         self.accept(connection, encoded, finished)

@@ -114,7 +114,8 @@ class TopologyRequests:
             return
         context = self.context(channel)
         if isinstance(method, m.QueueDeclare):
-            self._counters.declared += not method.passive
+            if not method.passive:
+                self._counters.declared += 1
             if method.exclusive:
                 self._owners[context.connection] = channel.connection
         vhost = self._metadata.state.vhosts.get(context.vhost)
@@ -144,7 +145,8 @@ class TopologyRequests:
         """
         request = self._requests.start(done)
         request.user = user_name(principal or "")
-        self._counters.declared += isinstance(method, m.QueueDeclare) and not method.passive
+        if isinstance(method, m.QueueDeclare) and not method.passive:
+            self._counters.declared += 1
         self._decide(request, replace(self._new_context(vhost, principal), is_forced=is_forced), method)
         return request
 

@@ -44,7 +44,7 @@ async def send_all_corrections(
             has_failed = True
         due = [
             item
-            for item in islice(order.corrections.items(), BATCH_SIZE * (not has_failed))
+            for item in islice(order.corrections.items(), 0 if has_failed else BATCH_SIZE)
             if item[1].stored_at <= quiet_at
         ]
         for subject, _ in due:

@@ -113,7 +113,7 @@ class SessionExpiry:
 
         def done(error: AmqpError | None) -> None:
             self._busy.discard(work)
-            heappush(self._deadlines, (self._cluster.clock.now() + RETRY_INTERVAL_MS * bool(error), key))
+            heappush(self._deadlines, (self._cluster.clock.now() + (RETRY_INTERVAL_MS if error else 0), key))
 
         self._sessions.submit(change, done)
 

@@ -34,7 +34,7 @@ ENTRIES: Final = (
     Entry(
         "consumer-hung-on-first-task", "The workers of an idle queue hang on their first messages.",
         "celery/celery#2077", [Expected("queue-backlog", "worker-1 is stuck", "a long task, restart it")],
-        [QueueSpec("work", lambda at: Load(publish=8 * (at == 0), consumers=2, prefetch=1, hung=2))],
+        [QueueSpec("work", lambda at: Load(publish=8 if at == 0 else 0, consumers=2, prefetch=1, hung=2))],
         brokers=["embedded"],
     ),
     Entry(

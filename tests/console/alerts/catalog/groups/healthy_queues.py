@@ -13,7 +13,7 @@ SPRING: Final = "“Dead-Letter Queue Processing”, docs.spring.io"
 
 
 def run_long_tasks(at: int) -> Load:
-    return Load(publish=8 * (at in (-1400, 0)), consumers=2, prefetch=1, task_s=300)
+    return Load(publish=8 if at in (-1400, 0) else 0, consumers=2, prefetch=1, task_s=300)
 
 
 def drain_every_10_min(at: int) -> Load:
@@ -68,7 +68,8 @@ ENTRIES: Final = (
     ),
     Entry(
         "basic-get-polling", "A worker empties the queue with basic.get every 10 seconds.", "symfony/symfony#30259",
-        queues=[QueueSpec("work", lambda at: Load(publish=5, consumers=0, get=100 * (at % 10 == 1)))], end_s=500,
+        queues=[QueueSpec("work", lambda at: Load(publish=5, consumers=0, get=100 if at % 10 == 1 else 0))],
+        end_s=500,
     ),
     Entry(
         "scheduled-drain", "Messages accumulate until a periodic job reads them, as it has done before.", SPRING,

@@ -36,7 +36,9 @@ def discarded(cause: str, action: str) -> list[Expected]:
 
 
 def lose_binding(fake: FakeCluster, at: int) -> None:
-    fake.put(node(1, unroutable_rate=20.0 * (at >= 0), unroutable_exchanges=("orders",) * (at >= 0)))
+    fake.put(
+        node(1, unroutable_rate=20.0 if at >= 0 else 0.0, unroutable_exchanges=("orders",) if at >= 0 else ())
+    )
 
 
 def expire_queue(fake: FakeCluster, at: int) -> None:
@@ -95,7 +97,9 @@ ENTRIES: Final = (
         "cody-greene/node-rabbitmq-client#66", discarded("dead letter", "[Bb]ind"),
         [QueueSpec(
             "work", phases(Load(), (0, Load(reject=0.01))), fields={"dead_letter_exchange": "dlx"},
-            adjust=lambda item, at: replace(loses("no_route", 0.2)(item, at), dead_letter_rate=0.2 * (at >= 0)),
+            adjust=lambda item, at: replace(
+                    loses("no_route", 0.2)(item, at), dead_letter_rate=0.2 if at >= 0 else 0.0
+                ),
         )],
         gaps={"rabbitmq": NOT_REPORTED},
     ),

@@ -51,7 +51,8 @@ ENTRIES: Final = (
         "publishers-blocked-by-memory-alarm", "A memory alarm blocks all publishers.",
         "rabbitmq/cluster-operator#1553", [Expected("memory-watermark", "memory", "[Cc]onsum", URGENT_S)],
         script=first_node(lambda at: {
-            "memory": GB if at >= 0 else 0.9 * GB, "memory_limit": GB, "alarms": ("memory",) * (at >= 0),
+            "memory": GB if at >= 0 else 0.9 * GB, "memory_limit": GB,
+            "alarms": ("memory",) if at >= 0 else (),
         }),
         end_s=120,
     ),
@@ -59,7 +60,8 @@ ENTRIES: Final = (
         "publishers-blocked-by-disk-alarm", "A disk alarm blocks all publishers.",
         "rabbitmq/rabbitmq-server#2225", [Expected("disk-watermark", "disk", "[Ff]ree", URGENT_S)],
         script=first_node(lambda at: {
-            "disk_free": 1.5 * GB if at >= 0 else 50 * GB, "disk_limit": 2 * GB, "alarms": ("disk",) * (at >= 0),
+            "disk_free": 1.5 * GB if at >= 0 else 50 * GB, "disk_limit": 2 * GB,
+            "alarms": ("disk",) if at >= 0 else (),
         }),
         end_s=120,
     ),
