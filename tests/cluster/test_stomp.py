@@ -113,8 +113,19 @@ def test_request_to_an_amqp_server_and_its_reply_keep_their_properties(
         _, properties, body = get(channel, "rpc")
         reply_to = properties.reply_to
         expected = pika.BasicProperties(
-            *("text/plain", "identity", {"trace": "a:b\nc"}, 2, 4, "c", reply_to, "600000", "m"),
-            *(1700000000, "t", "guest", "a"),
+            content_type="text/plain",
+            content_encoding="identity",
+            headers={"trace": "a:b\nc"},
+            delivery_mode=2,
+            priority=4,
+            correlation_id="c",
+            reply_to=reply_to,
+            expiration="600000",
+            message_id="m",
+            timestamp=1700000000,
+            type="t",
+            user_id="guest",
+            app_id="a",
         )
         assert (vars(properties), body) == (vars(expected), b"a\0b")
         channel.basic_publish("", reply_to, body, properties)

@@ -135,7 +135,11 @@ class Application:
             else:
                 me, size, answers = self._state, discovery.peers.size, await discovery.ask_all()
             action = formation.decide(
-                *(me, size, answers, uuid.uuid4().hex, self._rejoin_delay_s),
+                me=me,
+                size=size,
+                answers=answers,
+                new_cluster_id=uuid.uuid4().hex,
+                rejoin_delay_s=self._rejoin_delay_s,
                 is_discovery_name=discovery.uses_discovery_name,
             )
             match action:

@@ -28,7 +28,8 @@ def differences(name: str, stored: object | None, expected: Mapping[str, object]
     for field, value in expected.items():
         actual = getattr(stored, field)
         if isinstance(actual, tuple):  # Tags, whose order has no meaning.
-            actual, value = sorted(set(actual)), sorted(set(value))  # type: ignore[call-overload]
+            actual = sorted(set(actual))
+            value = sorted(set(value))  # type: ignore[call-overload]
         if actual != value:
             yield _("%(name)s: %(field)s is %(actual)s instead of %(expected)s.") % {
                 "name": name,

@@ -48,9 +48,13 @@ class RulesPage(AlertsTab):
     def records(self, state: State) -> Iterator[RuleRow]:
         for rule in self._rules():
             yield RuleRow(
-                *(rule.name, rule.enabled, rule.severity, condition(rule), scope(rule)),
-                rule.firing,
-                rule.last,
+                name=rule.name,
+                enabled=rule.enabled,
+                severity=rule.severity,
+                condition=condition(rule),
+                scope=scope(rule),
+                firing=rule.firing,
+                last_fired=rule.last,
             )
 
     def context(self, state: State) -> dict[str, Any]:

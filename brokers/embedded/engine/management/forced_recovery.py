@@ -90,13 +90,15 @@ class ForcedRecoveryApi(ManagementApi):
         # continued.
         complete_until = max((mark.stamp for mark in replica.state.marks), default=0) if replica else 0
         return Survivor(
-            *(group, self._local.me.id, status.last_term, status.last, status.term),
-            *(
-                status.membership.voters,
-                status.damaged or has_lost_entry,
-                complete_until,
-                status.required_index,
-            ),
+            group=group,
+            node=self._local.me.id,
+            last_term=status.last_term,
+            last=status.last,
+            term=status.term,
+            voters=status.membership.voters,
+            damaged=status.damaged or has_lost_entry,
+            complete_until=complete_until,
+            required_index=status.required_index,
         )
 
     async def _logged_metadata(self) -> tuple[MetadataState, int | None]:

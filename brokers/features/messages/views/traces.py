@@ -103,8 +103,10 @@ EVENT_STYLES: Final[Mapping[str, TraceStyle]] = {
         "accent", "→", gettext_lazy("Redelivered"), gettext_lazy("Redelivered to {consumer}")
     ),
     "held": TraceStyle(
-        *("accent", "→", gettext_lazy("Unacked during a leader change")),
-        gettext_lazy("Unacked by {consumer} during a leader change"),
+        tone="accent",
+        symbol="→",
+        label=gettext_lazy("Unacked during a leader change"),
+        label_with_consumer=gettext_lazy("Unacked by {consumer} during a leader change"),
     ),
     "acked": TraceStyle(
         "good", "●", gettext_lazy("Acknowledged"), gettext_lazy("Acknowledged by {consumer}")
@@ -112,8 +114,10 @@ EVENT_STYLES: Final[Mapping[str, TraceStyle]] = {
     "rejected": TraceStyle("bad", "■", gettext_lazy("Rejected"), gettext_lazy("Rejected by {consumer}")),
     "returned": TraceStyle("warn", "←", gettext_lazy("Requeued"), gettext_lazy("Requeued by {consumer}")),
     "abandoned": TraceStyle(
-        *("warn", "←", gettext_lazy("Requeued: the consumer disconnected")),
-        gettext_lazy("Requeued: {consumer} disconnected"),
+        tone="warn",
+        symbol="←",
+        label=gettext_lazy("Requeued: the consumer disconnected"),
+        label_with_consumer=gettext_lazy("Requeued: {consumer} disconnected"),
     ),
     "postponed": TraceStyle("plain", "◷", gettext_lazy("Delayed for retry")),
     "expired": TraceStyle("warn", "▲", gettext_lazy("Expired")),

@@ -134,7 +134,8 @@ def test_the_subscriptions_of_a_session_are_checked_in_several_turns() -> None:
     node = FakeSessionService()
     connect(node, *map(str, range(40))).on_socket_closed()
     clock, deferrals = count(), Mock(wraps=node.broker.slice.defer)
-    node.broker.slice.clock, node.broker.slice.defer = lambda: next(clock) / 100, deferrals  # type: ignore[method-assign]
+    node.broker.slice.clock = lambda: next(clock) / 100
+    node.broker.slice.defer = deferrals  # type: ignore[method-assign]
     connection = node.connect()
     assert send(node, connection, CODEC.connect("c", False, 60, 10, None))[0].reason == Reason.SUCCESS
     assert deferrals.call_count >= 4

@@ -48,8 +48,13 @@ def test_contiguous_ranges_are_coalesced_into_one_note() -> None:
         coalescer.add((MessageEvent.ACKED, CONSUMER_1), position, position + 10, 1050)
     journal = coalescer.journal(1100, 7)
     assert journal == Journal(
-        *(1100, 7, 0, 5000, 0, (CONSUMER_1,)),
-        [
+        stamp=1100,
+        previous=7,
+        low=0,
+        high=5000,
+        missed=0,
+        receivers=(CONSUMER_1,),
+        records=[
             JournalRecord(MessageEvent.DELIVERED, 0, 100, 0, 5000, 1),
             JournalRecord(MessageEvent.ACKED, 0, 50, 0, 5000, 1),
         ],

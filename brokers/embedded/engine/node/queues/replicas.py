@@ -242,7 +242,13 @@ class QueueReplica:
         self.term, self.leader_started_at = term, self.clock()
         self.message_counts = MessageCounts()
         self.leader = leader_type(
-            *(self.group, term, self.state, nodes, self.read, settings, self.leader_started_at),
+            group=self.group,
+            term=term,
+            state=self.state,
+            nodes=nodes,
+            read=self.read,
+            settings=settings,
+            now=self.leader_started_at,
             restart_count=self._last_leadership[1],
             unjournaled=self.unjournaled,
         )
