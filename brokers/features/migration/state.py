@@ -105,26 +105,27 @@ class MigrationState:
         return {
             (vhost, copy.name): copy
             for vhost, operation in self.latest.items()
-            if self.is_migrated(vhost) and operation.result
-            for copy in MigrationResult.load(operation.result).streams
+            if self.is_migrated(vhost) and (result := MigrationResult.load_or_none(operation.result))
+            for copy in result.streams
             if copy.vhost == vhost
         }
 
     def list_report(self) -> list[str]:
         """Return the report of the finish, which is empty until then."""
-        return (
-            FinishResult.load(self.finished.result).report if self.finished and self.finished.result else []
-        )
+        result = FinishResult.load_or_none(self.finished.result) if self.finished else None
+        return result.report if result else []
 
     def find_surveys(self) -> defaultdict[str, Survey]:
         """Return the work queues that earlier steps have seen, and the expiring queues that none has verified."""
         surveys = defaultdict[str, Survey](Survey)
         for operation in self._operations:
-            if operation.kind == PREPARE and operation.result:
-                for vhost, survey in PrepareResult.load(operation.result).surveys.items():
+            if operation.kind == PREPARE and (result := PrepareResult.load_or_none(operation.result)):
+                for vhost, survey in result.surveys.items():
                     surveys[vhost] = surveys[vhost].merge(survey)
-            elif operation.kind in (MIGRATE, ROLL_BACK):
-                for vhost, bridge in MigrationCursor.load(operation.cursor).bridges.items():
+            elif operation.kind in (MIGRATE, ROLL_BACK) and (
+                cursor := MigrationCursor.load_or_none(operation.cursor)
+            ):
+                for vhost, bridge in cursor.bridges.items():
                     is_verified = operation.state in _COMPLETED_STATES
                     surveys[vhost] = (
                         Survey(work_queues=bridge.survey.work_queues) if is_verified else bridge.survey

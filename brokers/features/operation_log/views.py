@@ -121,14 +121,15 @@ class OperationPage(Page):
         )
         redrive = operation if operation is not None and operation.type_name == Redrive.name else None
         redrive_result = None if redrive is None else Redrive().result_of(redrive)
+        move_progress = None
+        if operation is not None and operation.kind == MoveVHost.name:
+            move_progress = MoveVHostCursor.load_or_none(operation.cursor)
         return {
             "operation": operation,
             "missing": operation is None,
-            "move_rows": MoveVHostCursor.load(operation.cursor).list_rows()
-            if operation and operation.kind == MoveVHost.name
-            else (),
+            "move_rows": move_progress.list_rows() if move_progress else (),
             "is_migration_step": operation and operation.kind in STEPS,
-            "migration_progress": MigrationCursor.load(operation.cursor)
+            "migration_progress": MigrationCursor.load_or_none(operation.cursor)
             if operation and operation.kind in (MIGRATE, ROLL_BACK) and not operation.finished
             else None,
             "originals": original_messages(self.cluster, operation) if operation and is_readable else (),

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Callable
 from contextlib import closing
 from typing import Any, Final
 
 import pytest
+from django.test import Client
 
 from brokers.adapters.interfaces.shovels import LinkKey
 from brokers.features.migration.cursor import (
@@ -23,7 +25,7 @@ from brokers.features.moves.operations.move import MoveQueue, MoveVHost
 from brokers.features.moves.operations.to_quorum import ConversionCursor, ConversionResult, ConvertToQuorum
 from brokers.framework.operations.base import Job
 from brokers.framework.operations.results import StoredModel
-from brokers.models import Cluster
+from brokers.models import Cluster, Operation
 from tests.console.fakes.cluster import FakeCluster, queue
 from tests.console.migration.test_adopt import Side, embedded, plan_migration, rabbit, registered
 from tests.console.moves.test_move_queue import plan, shop
@@ -202,3 +204,15 @@ def test_the_rollback_of_a_conversion_restores_the_connection_limit(
     fake.administration().set_limits("/", {"max-connections": 0})
     ConvertToQuorum().rollback(fake, ConvertToQuorum().load_cursor(cursor))
     assert fake.administration().stored_limits("/").get("max-connections") == limit
+
+
+@pytest.mark.parametrize("kind", [MoveVHost.name, MigrateVHost.name])
+def test_an_unreadable_cursor_breaks_neither_its_page_nor_a_later_migration(
+    registered: Cluster, login_as: Callable[[str], Client], kind: str
+) -> None:
+    params = {"vhost": "other", "vhosts": ["other"]}
+    operation = Operation.objects.create(
+        cluster=registered, kind=kind, state=Operation.State.PAUSED, params=params, cursor={"left": "many"}
+    )
+    assert login_as("admin").get(f"/clusters/old/operations/{operation.pk}/").status_code == 200
+    assert not plan_migration(registered).refusal

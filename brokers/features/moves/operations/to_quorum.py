@@ -659,8 +659,8 @@ def _earlier_inspection_results(
     return {
         name: replace(contents, is_complete=False)
         for operation in recent.order_by("pk")
-        if _vhost_of(operation) == vhost
-        for name, contents in ConversionCursor.load(operation.cursor).contents.items()
+        if _vhost_of(operation) == vhost and (cursor := ConversionCursor.load_or_none(operation.cursor))
+        for name, contents in cursor.contents.items()
         if name in names
     }
 
