@@ -98,8 +98,8 @@ def _source_texts() -> Iterator[tuple[str, str]]:
 
     for package in PACKAGES:
         for path in sorted((ROOT / package).rglob("*.py")):
-            # The engine's only translatable messages are those that have a code.
-            is_translatable = "engine" not in path.parts or path.name == "text_codes.py"
+            # The engine has only messages with a code, and the titles of statistics.
+            is_translatable = "engine" not in path.parts or path.name in ("text_codes.py", "rows.py")
             if is_translatable and "migrations" not in path.parts:
                 yield str(path.relative_to(ROOT)), path.read_text(encoding="utf-8")
     for path in sorted((ROOT / "templates").rglob("*.html")):
