@@ -3,6 +3,7 @@
 from datetime import UTC, datetime
 from typing import Any
 
+import msgspec
 from celery import shared_task
 from django.conf import settings
 
@@ -24,6 +25,35 @@ MAX_REPORT_LINES = 100
 """The max lines of an offline command's report in its audit event. The report file has all of them."""
 
 
+class Report(msgspec.Struct, frozen=True):
+    """The report of a command that ran without the console's database. ``at`` is in Unix milliseconds."""
+
+    at: int
+    who: str
+    machine: str
+
+
+class RotationReport(Report, frozen=True):
+    credential: str
+    state: str
+
+
+class RemovalReport(Report, frozen=True):
+    nodes: list[str]
+    state: str
+
+
+class SiteReport(Report, frozen=True):
+    operation: str
+    state: str
+    details: dict[str, Any]
+
+
+class RecoveryReport(Report, frozen=True):
+    lost: list[str]
+    missing: list[str]
+
+
 @shared_task
 def export_audit_head() -> None:
     """Export the latest audit event's hash to a place that database access alone cannot modify."""
@@ -33,27 +63,26 @@ def export_audit_head() -> None:
 
 def _import_reports() -> None:
     """Import the reports of commands that run without access to the console's database."""
-    attach.fetch_reports(settings.MQ_HOME)
-    for report in invitation_reports(settings.MQ_HOME):
-        _import_report(MACHINE_INVITED_EVENT, "mqconsole cluster invite", report)
-    for report in rotation_reports(settings.MQ_HOME):
-        _import_report(f"credentials.rotation-{report['state']}", report["credential"], report)
-    for report in removal_reports(settings.MQ_HOME):
-        _import_report(f"machines.removal-{report['state']}", ", ".join(report["nodes"]), report)
-    for report in site_reports(settings.MQ_HOME):
-        _import_report(f"standby.command-{report['state']}", report["operation"], report, **report["details"])
-    for report in recovery_reports(settings.MQ_HOME):
-        subject = ", ".join(report["lost"]) or "mqconsole cluster recover"
-        _import_report(
-            MACHINES_LOST_EVENT, subject, report, missing=" ".join(report["missing"][:MAX_REPORT_LINES])
-        )
+    home = settings.MQ_HOME
+    attach.fetch_reports(home)
+    for invitation in msgspec.convert(invitation_reports(home), list[Report]):
+        _import_report(MACHINE_INVITED_EVENT, "mqconsole cluster invite", invitation)
+    for rotation in msgspec.convert(rotation_reports(home), list[RotationReport]):
+        _import_report(f"credentials.rotation-{rotation.state}", rotation.credential, rotation)
+    for removal in msgspec.convert(removal_reports(home), list[RemovalReport]):
+        _import_report(f"machines.removal-{removal.state}", ", ".join(removal.nodes), removal)
+    for command in msgspec.convert(site_reports(home), list[SiteReport]):
+        _import_report(f"standby.command-{command.state}", command.operation, command, **command.details)
+    for recovery in msgspec.convert(recovery_reports(home), list[RecoveryReport]):
+        subject = ", ".join(recovery.lost) or "mqconsole cluster recover"
+        missing = " ".join(recovery.missing[:MAX_REPORT_LINES])
+        _import_report(MACHINES_LOST_EVENT, subject, recovery, missing=missing)
 
 
-def _import_report(kind: str, description: str, report: dict[str, Any], **details: str) -> None:
-    at, file = datetime.fromtimestamp(report["at"] // 1000, UTC), f"{report['at']}.json"
-    if not Event.objects.filter(kind=kind, details__contains=file).exists():
-        subject, by = (
-            f"{description} ({at:%Y-%m-%d %H:%M:%S} UTC)",
-            Actor(report["who"], "", report["machine"]),
-        )
-        chain.append(kind, subject, by=by, details={**details, "report": file})
+def _import_report(kind: str, description: str, report: Report, **details: str) -> None:
+    file = f"{report.at}.json"
+    if Event.objects.filter(kind=kind, details__contains=file).exists():
+        return
+    at = datetime.fromtimestamp(report.at // 1000, UTC)
+    subject = f"{description} ({at:%Y-%m-%d %H:%M:%S} UTC)"
+    chain.append(kind, subject, by=Actor(report.who, "", report.machine), details={**details, "report": file})
