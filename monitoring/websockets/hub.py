@@ -14,10 +14,10 @@ from collections import defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 from django.db import close_old_connections
-from django.db.models import Max, Model
+from django.db.models import Max
 
 from brokers.framework.live.locale import Locale
 from brokers.framework.live.page import Page, Renderer
@@ -206,14 +206,14 @@ class Hub:
             return
         self._feed_due = now + self._feed_interval_s(now)
         close_old_connections()
-        if (newest := _max_value(Operation, "pk")) != self._newest_operation:
+        if (newest := Operation.objects.aggregate(last=Max("pk"))["last"]) != self._newest_operation:
             self._newest_operation, self._operation_seen_at, self._feed_due = newest, now, now
         version = (
-            _max_value(Operation, "changed"),
-            _max_value(Event, "changed"),
-            _max_value(Alert, "changed"),
-            _max_value(Notification, "pk"),
-            _max_value(Delivery, "pk"),
+            Operation.objects.aggregate(last=Max("changed"))["last"],
+            Event.objects.aggregate(last=Max("changed"))["last"],
+            Alert.objects.aggregate(last=Max("changed"))["last"],
+            Notification.objects.aggregate(last=Max("pk"))["last"],
+            Delivery.objects.aggregate(last=Max("pk"))["last"],
         )
         if version != self._feed_version:
             self._feed_version = version
@@ -285,7 +285,3 @@ def _send(subscription: Subscription, texts: list[str]) -> None:
 
 
 hub = Hub()
-
-
-def _max_value(model: type[Model], field: str) -> Any:
-    return model._default_manager.aggregate(value=Max(field))["value"]

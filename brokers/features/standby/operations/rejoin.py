@@ -64,6 +64,11 @@ class RejoinCursor(Cursor):
     is_checked: OmitIfEmpty[bool] = False
     """True once the backup is known to hold everything that the rejoin discards."""
 
+    @property
+    def saved_count(self) -> int:
+        """The number of messages that are saved so far. The rejoin may discard no more than these."""
+        return 0 if self.messages is None else self.messages
+
 
 class Rejoin(
     SiteOperation[RejoinParameters, RejoinResult],
@@ -146,11 +151,11 @@ class Rejoin(
             _check_all_saved(params, status, standby.stranded())
             cursor.is_checked = True
             yield Step(cursor, note=_("rejoining"))
-            standby.rejoin(cursor.messages or 0)
+            standby.rejoin(cursor.saved_count)
         return self.partial_result(cursor)
 
     def partial_result(self, cursor: RejoinCursor) -> RejoinResult:
-        return RejoinResult(backup=cursor.backup, messages=cursor.messages or 0)
+        return RejoinResult(backup=cursor.backup, messages=cursor.saved_count)
 
     def verify_result(
         self, cluster: Cluster, params: RejoinParameters, result: RejoinResult
