@@ -113,7 +113,8 @@ def compile_extensions(work_dir: Path) -> dict[Path, Path]:
 
 def build_tree(build_dir: Path) -> Path:
     """Replace ``build_dir/compiled`` with a copy of the checkout and its extension modules. Return its path."""
-    tree, staging = build_dir / "compiled", build_dir / "staging"
+    tree = build_dir / "compiled"
+    staging = build_dir / "staging"
     shutil.rmtree(staging, ignore_errors=True)
 
     def ignore(folder: str, names: list[str]) -> list[str]:

@@ -900,7 +900,9 @@ class MessageSchema(models.Model):
                 (schema.decoder_schema for schema in schemas if schema.matches(content_type, queue)), None
             )
             if row.get("masked"):
-                content_type, encoding, schema = "", "", None
+                content_type = ""
+                encoding = ""
+                schema = None
             bodies.append(Body(body_of(row), content_type, encoding, not row["truncated"], schema))
         return decode_bodies(bodies)
 

@@ -106,7 +106,9 @@ class Scheduler(DatabaseScheduler):
         if self._lease_token:
             logger.info("This Celery beat instance acquired the lease and now sends the periodic tasks")
             # Reload the last run times: another instance may have sent tasks in the meantime.
-            self._initial_read, self._heap, self._heap_invalidated = True, None, False
+            self._initial_read = True
+            self._heap = None
+            self._heap_invalidated = False
 
     def apply_entry(self, entry: Any, producer: Any = None) -> None:
         """Send a due task, unless it is known to have no work."""
@@ -126,7 +128,8 @@ class Scheduler(DatabaseScheduler):
             return super().apply_async(*args, **kwargs)
         except SchedulingError:
             leases.release(_heartbeat_queryset(), self._lease_token)
-            self._lease_token, self._next_renewal = "", clock.monotonic() + 2 * HEARTBEAT_INTERVAL_S
+            self._next_renewal = clock.monotonic() + 2 * HEARTBEAT_INTERVAL_S
+            self._lease_token = ""
             raise
 
 

@@ -70,7 +70,8 @@ class Broadcaster:
         client = Redis.from_url(settings.REDIS_URL.reveal(), socket_timeout=REDIS_TIMEOUT_S)
         with client, client.pubsub() as subscription:
             subscription.subscribe(REDIS_CHANNEL)
-            received_at, probe_at = time.monotonic(), 0.0
+            received_at = time.monotonic()
+            probe_at = 0.0
             while (now := time.monotonic()) < received_at + REDIS_TIMEOUT_S:
                 if now >= probe_at:
                     client.set(REDIS_CHANNEL, "", ex=60)  # A full or read-only server still answers PING.
@@ -79,7 +80,8 @@ class Broadcaster:
                 while self._unsent:
                     client.publish(REDIS_CHANNEL, self._unsent.pop())
                 if message := subscription.get_message(timeout=POLL_INTERVAL_S):
-                    self.redis_status, received_at = "ok", now
+                    self.redis_status = "ok"
+                    received_at = now
                     self._deliver(message["data"])
         raise TimeoutError("the subscription does not respond")
 

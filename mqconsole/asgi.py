@@ -72,11 +72,13 @@ class RequestHandler(ASGIHandler):
     async def send_response(self, response: HttpResponseBase, send: Any) -> None:
         """Send a response. A large one counts against the client's memory budget until the client has read it."""
         size = len(response.content) if isinstance(response, HttpResponse) else DOWNLOAD_COST_BYTES
-        owner, budget = _owner.get(), web_budgets.buffers_for(_owner.get())
+        owner = _owner.get()
+        budget = web_budgets.buffers_for(_owner.get())
         # The upper bound lets a single response of any size through.
         cost = 0 if size <= web_budgets.MAX_UNCOUNTED_BYTES else min(size, budget.capacity // 4)
         if cost > budget.available(owner):
-            response, cost = _busy_response(), 0
+            response = _busy_response()
+            cost = 0
         budget.acquire(owner, cost)
         try:
             await super().send_response(response, send)

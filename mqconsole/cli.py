@@ -146,7 +146,8 @@ def _is_output_closed() -> bool:
 
 def _dispatch(name: str, arguments: list[str]) -> None:
     if name == "help":
-        name, arguments = arguments[0] if arguments else "--help", ["--help"]
+        name = arguments[0] if arguments else "--help"
+        arguments = ["--help"]
     if name in HELP_OPTIONS:
         print(format_help())
     elif name == "--version":
@@ -199,7 +200,8 @@ def _apply_rabbitmq_conf(command_line: Sequence[str]) -> None:
     """Convert rabbitmq.conf settings to environment variables. Errors stop only commands that start the broker."""
     from brokers.embedded.engine import rabbitmq_conf
 
-    home, words = paths.data_dir(), list(command_line)
+    home = paths.data_dir()
+    words = list(command_line)
     if words[:1] == ["cluster"]:
         parser = argparse.ArgumentParser(prog=f"{PROGRAM} cluster", add_help=False)
         parser.add_argument("--data", type=Path, default=home)

@@ -292,7 +292,8 @@ class LimitedRequest(WebRequest):
 
     def _reserve(self, size: int) -> None:
         if size > self._reserved_bytes:
-            self._owner, self._reserved_bytes = self._owner or self._client_network(), size
+            self._owner = self._owner or self._client_network()
+            self._reserved_bytes = size
             try:
                 self._connection.reserve_body(self._owner, size)
             except BudgetExceeded:

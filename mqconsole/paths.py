@@ -31,7 +31,10 @@ UPLOT_DIR: Final = _RESOURCES_DIR / "assets" / "node_modules" / "uplot" / "dist"
 
 PATH_VARIABLES: Final = (
     *(name for name, variable in VARIABLES.items() if variable.kind is PATH),
-    *("AWS_CA_BUNDLE", "AWS_CONFIG_FILE", "AWS_SHARED_CREDENTIALS_FILE", "SSL_CERT_FILE"),
+    "AWS_CA_BUNDLE",
+    "AWS_CONFIG_FILE",
+    "AWS_SHARED_CREDENTIALS_FILE",
+    "SSL_CERT_FILE",
 )
 _SQLITE_PREFIX: Final = "sqlite:///"
 

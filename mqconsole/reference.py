@@ -225,14 +225,16 @@ def generate_unsupported_keys() -> Iterator[str]:
 
 def generate_settings(section: type[Section]) -> Iterator[str]:
     """Yield a table of a section's environment variables. Each docstring describes the variables above it."""
-    rows, description = [], ""
+    rows = []
+    description = ""
     [definition] = ast.parse(inspect.getsource(section)).body
     for statement in reversed(list(ast.iter_child_nodes(definition))):
         match statement:
             case ast.Expr(ast.Constant(str(docstring))):
                 description = docstring
             case ast.Assign([ast.Name(name)]):
-                variable, default = VARIABLES[name], _format_default(name) or "none"
+                variable = VARIABLES[name]
+                default = _format_default(name) or "none"
                 status = "**internal**" if variable.is_internal else _status(f"variable {name}")
                 rows.append((f"`{name}`", status, default, variable.kind.accepted, description))
     yield from _table(("Variable", "Status", "Default", "Value", "Description"), reversed(rows))

@@ -13,8 +13,15 @@ from brokers.system.environment import VARIABLES
 from mqconsole.paths import SOURCE_ROOT
 
 GUIDES: Final = (
-    *("README.md", "docs/getting-started/*.md", "docs/guides/*.md", "docs/runbooks/*.md"),
-    *("deploy/*.yaml", "deploy/*.env", "deploy/grafana/*", "deploy/prometheus/*", "deploy/systemd/*"),
+    "README.md",
+    "docs/getting-started/*.md",
+    "docs/guides/*.md",
+    "docs/runbooks/*.md",
+    "deploy/*.yaml",
+    "deploy/*.env",
+    "deploy/grafana/*",
+    "deploy/prometheus/*",
+    "deploy/systemd/*",
     "docs/reference/stability.md",
 )
 PREVIEW_FEATURES: Final = re.compile(

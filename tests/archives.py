@@ -25,7 +25,8 @@ def open_archiver(row: Archive) -> Archiver:
 
 def archive_and_delete(row: Cluster, queue: QueueKey) -> None:
     """Start a new archive, and delete ``queue`` as soon as the archive has all of its messages."""
-    archive, started_at = enable(row, new=True), time.time()
+    archive = enable(row, new=True)
+    started_at = time.time()
     with closing(open_archiver(archive)) as archiver:
 
         def write_round() -> float:

@@ -32,7 +32,8 @@ reports: list[str] = []
 @cache
 def install() -> None:
     """Report undefined variables in this process, to ``reports`` and to standard error."""
-    resolve_variable, resolve_expression = Variable.resolve, FilterExpression.resolve
+    resolve_variable = Variable.resolve
+    resolve_expression = FilterExpression.resolve
     render_block = BlockTranslateNode.render
     # Expressions nest, because resolving one can render another template.
     active: dict[int, tuple[FilterExpression, bool]] = {}

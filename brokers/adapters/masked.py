@@ -209,7 +209,8 @@ class Masker:
         queue = source.vhost, source.name if source.kind == "queue" else ""
 
         def read(tail: Tail) -> TailBatch:
-            batch, gaps = tail.read(), Counter[str]()
+            batch = tail.read()
+            gaps = Counter[str]()
             matches = self.search(queue, batch.messages, source.search, gaps)
             return replace(
                 batch, messages=matches, unmatched=len(batch.messages) - len(matches), search_gaps=gaps
@@ -222,7 +223,8 @@ class _MaskedBrowser(MessageBrowser):
     """Evaluates a search on masked messages, so that neither matches nor progress depend on hidden values."""
 
     def __init__(self, masker: Masker, cluster: Cluster) -> None:
-        self._masker, self._browser = masker, cluster.browser()
+        self._masker = masker
+        self._browser = cluster.browser()
         self._original_causes = cache(partial(masker.original_causes, cluster))
 
     def criteria(self, history: bool) -> frozenset[str]:
@@ -233,12 +235,14 @@ class _MaskedBrowser(MessageBrowser):
         return replace(bound, search=selection.search, causes=selection.causes)
 
     def scan(self, queue: SourceKey, selection: MessageSelection, **options: Any) -> ScanPage:
-        key, sent = (queue[0], queue[1]), self._for_broker(queue, selection)
+        key = (queue[0], queue[1])
+        sent = self._for_broker(queue, selection)
         if sent.search == selection.search:
             page = self._browser.scan(queue, sent, **options)
             return replace(page, messages=self._masker.mask_messages(key, page.messages))
         # ``count`` limits the matches. Reading only that many messages would crawl when a list is almost full.
-        limit, size = options["count"], MAX_SEARCH_PAGE_SIZE
+        limit = options["count"]
+        size = MAX_SEARCH_PAGE_SIZE
         while True:
             page = self._browser.scan(
                 queue, sent, **options | {"count": size, "max_bytes": DEFAULT_PREVIEW_BYTES}
@@ -279,7 +283,8 @@ def _mask_message(mask: Mask, row: Message, body: DecodedBody) -> Message:
     content_type = str(row["properties"].get("content_type"))
     lacks_schema = not body.is_json and _SCHEMA_CONTENT_TYPE.search(content_type)
     if text is None or lacks_schema or CONTROL_CHARACTERS.search(text):
-        payload, is_truncated = MASK, False
+        payload = MASK
+        is_truncated = False
     else:
         is_complete = body.raw is not None or (is_json(text) if body.is_json else body.is_complete)
         is_truncated = not is_complete or len(text) > MAX_CHARS

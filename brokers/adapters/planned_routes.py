@@ -30,7 +30,8 @@ def extend_router(existing: Router, topology: Topology, created: Sequence[Item])
 
     @cache
     def route(vhost: str, exchange: str | None, key: str | None) -> list[str]:
-        queues, exchanges = set[str](), [] if exchange is None else [exchange]
+        queues = set[str]()
+        exchanges = [] if exchange is None else [exchange]
         for name in exchanges:  # The list grows during the loop.
             if not name:
                 queues.update(existing(vhost, name, key))

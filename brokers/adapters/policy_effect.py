@@ -57,7 +57,9 @@ def can_lose_while_waiting(vhost: str, behavior: QueueBehavior, route: Router) -
 def _compare_settings(
     queue: Queue, before: QueueBehavior, after: QueueBehavior, route: Router, has_fixed_ttl: bool
 ) -> Iterator[tuple[str, Count]]:
-    old, new, backlog = before.settings, after.settings, queue.message_count
+    old = before.settings
+    new = after.settings
+    backlog = queue.message_count
     if backlog.is_known and not new.stream:  # RabbitMQ can confirm only the ready messages.
         backlog = Count(backlog.known_part, queue.ready_count.accuracy)
     if queue.exact_counts == "probably-empty":  # Otherwise, any limit for an idle queue would be a risk.

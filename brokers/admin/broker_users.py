@@ -232,7 +232,8 @@ class BrokerUserAdmin(admin.ModelAdmin):
                 request, _("Enter a reason. It is recorded with the operation. Nothing was changed.")
             )
             return self._confirm(request, action, selected)
-        passwords, fingerprints = [], set(request.POST.getlist("fingerprint"))
+        passwords = []
+        fingerprints = set(request.POST.getlist("fingerprint"))
         for row in selected:
             plan = plan_action(action, row)
             error_message = plan.refusal
@@ -295,7 +296,8 @@ def _add_user(request: HttpRequest, data: Mapping[str, Any]) -> None:
 
 def fetch_all_users() -> tuple[list[UserRow], dict[str, str]]:
     """Return the users of all clusters sorted by name, and the error for each unreachable cluster."""
-    rows, cluster_errors = [], {}
+    rows = []
+    cluster_errors = {}
     for cluster in Cluster.objects.all():
         try:
             rows += [UserRow(cluster, user) for user in cluster.adapter().administration().users()]

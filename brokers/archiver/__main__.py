@@ -33,7 +33,8 @@ def main() -> int:
     handler.setFormatter(create_formatter("archiver"))
     handler.addFilter(RateLimit())
     logging.basicConfig(level=logging.INFO, handlers=[handler])
-    home, stop = Path(sys.argv[1]), threading.Event()
+    home = Path(sys.argv[1])
+    stop = threading.Event()
     signal.signal(signal.SIGTERM, lambda *_: stop.set())
     ArchiverService(EmbeddedCluster(home, is_console=False), home, lambda: read_node_disk(home)).run(stop)
     return 0 if stop.is_set() else 1

@@ -108,7 +108,8 @@ class BaseSnapshotWriter:
 
     def _run(self, job: BaseSnapshotJob) -> None:
         # Start with a random replica, because one with a damaged message would fail every time.
-        nodes, offset = job.queue.nodes, secrets.randbits(16) % len(job.queue.nodes)
+        nodes = job.queue.nodes
+        offset = secrets.randbits(16) % len(job.queue.nodes)
         for node in (*nodes[offset:], *nodes[:offset]):
             try:
                 self._write_snapshot(job, node)
@@ -129,8 +130,10 @@ class BaseSnapshotWriter:
         job.error = None
         # Never reuse a folder: an earlier round may refer to its files.
         folder = job.folder = f"bases/{queue.group}-{state.applied}-{secrets.token_hex(4)}"
-        job.checksum, job.index = state.checksum, state.applied
-        files, size = [], 0
+        job.checksum = state.checksum
+        job.index = state.applied
+        files = []
+        size = 0
         for number, part_blocks in enumerate(split_into_parts(self._blocks(job, node, identity, state)), 1):
             path = f"{folder}/{number:06}.mqb.zst"
             files.append(put_blocks(self._store, self._keys, self._archive, path, part_blocks))
@@ -162,7 +165,8 @@ class BaseSnapshotWriter:
                 raise NotFound(
                     f"{chunk.gone} messages of {queue.name!r} were removed before they could be read"
                 )
-            done, skip = chunk.done, chunk.skip
+            done = chunk.done
+            skip = chunk.skip
             runs = [(max(first, chunk.at), end) for first, end in runs if end > chunk.at]
             yield from reader.feed(chunk.data)
         reader.finish()

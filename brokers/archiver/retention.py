@@ -44,7 +44,9 @@ class Pruner:
     def __init__(
         self, store: ArchiveStore, keys: Keys, folders_in_progress: Callable[[], Collection[str]]
     ) -> None:
-        self._store, self._keys, self._folders_in_progress = store, keys, folders_in_progress
+        self._store = store
+        self._keys = keys
+        self._folders_in_progress = folders_in_progress
         self._manifest: ManifestWriter
         self._steps: Iterator[None] | None = None
         """The pass in progress."""
@@ -65,17 +67,21 @@ class Pruner:
     def restart(self) -> None:
         """Start the pass in progress again, because the archive may have changed."""
         if self._steps is not None:
-            self._steps, self._started_at = None, -math.inf
+            self._steps = None
+            self._started_at = -math.inf
 
     def run(self, manifest: ManifestWriter, retention_s: float, *, is_urgent: bool) -> None:
         """Prune for one time slice, if that is due. The store must have the head of ``manifest``.
 
         Raises BackupError, which ends the pass.
         """
-        self._manifest, now = manifest, clock.monotonic()
+        self._manifest = manifest
+        now = clock.monotonic()
         is_due = now - self._started_at >= (URGENT_PRUNE_INTERVAL_S if is_urgent else PRUNE_INTERVAL_S)
         if retention_s != self._retention_s or (is_due and self._steps is None):
-            self._steps, self._started_at, self._retention_s = self._prune(), now, retention_s
+            self._steps = self._prune()
+            self._started_at = now
+            self._retention_s = retention_s
         is_overdue = now - self._started_at > PRUNE_INTERVAL_S
         deadline = now + (URGENT_TIME_SLICE_S if is_urgent or is_overdue else TIME_SLICE_S)
         steps, self._steps = self._steps, None
@@ -88,7 +94,8 @@ class Pruner:
         """Run one pass. Rounds are written at each ``yield``, and may replace the manifest and its head."""
         problem = yield from self._advance_pivot()
         head = self._manifest.head
-        first, pivot = self._load(head.first), self._load(head.pivot)
+        first = self._load(head.first)
+        pivot = self._load(head.pivot)
         yield
         yield from self._delete_below("chunks", _first_round(first))
         yield from self._delete_below("segments", head.first)
@@ -139,18 +146,21 @@ class Pruner:
 
     def _has_lost_cluster(self, first: int, last: int) -> Generator[None, None, bool]:
         """Return whether the cluster ID changes in these segments, except by a promotion, which keeps the data."""
-        cluster_id, epoch = "", 0
+        cluster_id = ""
+        epoch = 0
         for number in range(first, last + 1):
             if (loaded := self._load(number)) is not None:
                 if cluster_id not in ("", loaded[0].cluster_id) and loaded[0].head.epoch <= max(epoch, 1):
                     return True
-                cluster_id, epoch = loaded[0].cluster_id, loaded[0].head.epoch
+                cluster_id = loaded[0].cluster_id
+                epoch = loaded[0].head.epoch
             yield
         return False
 
     def _try_pivot(self, segment: ArchiveSegment, carry: ArchivedLogs, since: float) -> bool:
         """Exclude the times before ``segment`` from the head, unless recovery needs an earlier round."""
-        head, first = self._manifest.head, segment.number
+        head = self._manifest.head
+        first = segment.number
         is_old = segment.rounds and segment.rounds[0].moment <= since
         if head.earliest is None or not is_old or head.needs_earlier_round(segment.rounds[0]):
             return False
@@ -198,11 +208,14 @@ class Pruner:
 
     def _read_references(self) -> Generator[None, None, bool]:
         """Extend ``_last_references`` to the current segment. Return False if that one is unreadable."""
-        pivot, (number, chain) = self._manifest.head.pivot, self._last_read
+        pivot = self._manifest.head.pivot
+        number, chain = self._last_read
         loaded = self._load(number) if pivot <= number <= self._manifest.head.segment else None
         # The segments that were read still count, unless the store was rolled back since then.
         if loaded is None or loaded[0].chain != chain or pivot < self._first_read:
-            number, self._last_references, self._last_read = pivot, {}, (0, "")
+            number = pivot
+            self._last_references = {}
+            self._last_read = (0, "")
         self._first_read = pivot
         self._last_references = {
             folder: last for folder, last in self._last_references.items() if last >= pivot

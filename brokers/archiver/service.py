@@ -42,7 +42,9 @@ class ArchiverService:
     """Sends heartbeats and writes rounds in separate threads, because a round can outlast the lease."""
 
     def __init__(self, cluster: Cluster, home: Path, read_node_disk: Callable[[], NodeDisk]) -> None:
-        self._cluster, self._home, self._read_node_disk = cluster, home, read_node_disk
+        self._cluster = cluster
+        self._home = home
+        self._read_node_disk = read_node_disk
         self._report = ArchiverReport(secrets.token_hex(8), socket.gethostname())
         self._state: tuple[ArchiveState, float] = ArchiveState(None, 0, is_writable=False), 0.0
         """The response to the last heartbeat, and the monotonic time at which that was sent."""
@@ -84,7 +86,8 @@ class ArchiverService:
             self._close()
 
     def _record_failure(self, error: ClusterError) -> None:
-        report, problem = self._report, serialize(str(error))
+        report = self._report
+        problem = serialize(str(error))
         if problem != report.problem:
             logger.warning("cannot write the archive: %s", error)
         # One failed round is retried here, because a change of the writer takes longer.
@@ -97,13 +100,15 @@ class ArchiverService:
     def _step(self) -> float:
         """Write a round, or check that this machine could. Return the interval until the next step."""
         state, sent_at = self._state
-        config, token = state.config, self._report.token
+        config = state.config
+        token = self._report.token
         if config is None or not state.is_archiving:
             self._close()
             return HEARTBEAT_INTERVAL_S
         if self._target != (target := (config.name, config.store, state.epoch)):
             self._close()
-            self._target, self._next_check_at = target, 0.0
+            self._target = target
+            self._next_check_at = 0.0
             self._report = replace(self._report, name=config.name)
         if state.writer != token:
             self._close()

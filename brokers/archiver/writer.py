@@ -364,7 +364,8 @@ class Archiver:
         # The groups that this round archives completely, and the index up to which their settlements apply.
         cuts: dict[int, int] = {}
         for group in sorted(archived_logs.keys() & first_ends.keys() & logs.keys()):
-            archived_log, (head, data) = archived_logs[group], logs[group]
+            archived_log = archived_logs[group]
+            head, data = logs[group]
             if self._copy_log(chunk, archived_log, head, data, is_truncated=is_truncated):
                 cuts[group] = max(archived_log.cut, min(first_ends[group], head.index))
         bases = [
@@ -417,11 +418,13 @@ class Archiver:
         self, queues: list[LoggedQueue], polls: _Polls, manifest: ManifestWriter
     ) -> list[ArchivedLogStart]:
         """Start archiving new queues, from the first log entry or from a base snapshot's index."""
-        started, logs = [], _merge_logs(polls.values())
+        started = []
+        logs = _merge_logs(polls.values())
         for queue in queues:
             if queue.group not in logs:
                 continue
-            job, head = self._jobs.get(queue.group), logs[queue.group][0]
+            job = self._jobs.get(queue.group)
+            head = logs[queue.group][0]
             if job is not None:
                 # A snapshot that was opened after the poll can be ahead of the head.
                 if job.index is not None and job.index <= head.index:
@@ -436,17 +439,19 @@ class Archiver:
         self, chunk: RoundFile, log: ArchivedLog, head: LogHead, data: bytes, *, is_truncated: bool
     ) -> bool:
         """Add the entries in ``data``. Return whether the log then equals the leader's."""
-        group, end, checksum, job = log.group, log.end, log.checksum, self._jobs.get(log.group)
+        group = log.group
+        end = log.end
+        checksum = log.checksum
+        job = self._jobs.get(log.group)
         for entry in decode_entries(data, group):
-            end, checksum = entry.index, extend_checksum(checksum, entry)
+            end = entry.index
+            checksum = extend_checksum(checksum, entry)
             if job is not None:
                 job.record_checksum(end, checksum)
         if data:
             chunk.add(group, log.end + 1, end, data, checksum)
-        outcome, unreadable_since = (
-            head.compare(end, checksum),
-            self._unreadable_since.pop(group, clock.monotonic()),
-        )
+        outcome = head.compare(end, checksum)
+        unreadable_since = self._unreadable_since.pop(group, clock.monotonic())
         if outcome == "behind" and not (data or is_truncated):
             if clock.monotonic() - unreadable_since < READ_RETRY_S:
                 self._unreadable_since[group] = unreadable_since
@@ -508,7 +513,8 @@ class Archiver:
         """Start a snapshot at ``min_index`` or later. ``checksum`` identifies the archived log there."""
         if queue.group in self._jobs or clock.monotonic() < self._retry_at.get(queue.group, 0.0):
             return
-        segment, boots = manifest.segment.number, self._boots
+        segment = manifest.segment.number
+        boots = self._boots
         job = self._jobs[queue.group] = self._snapshot_writer.start(
             queue, segment, min_index, boots, manifest.head.moment
         )
@@ -571,7 +577,8 @@ def _next_round_time(manifest: ManifestWriter) -> float:
 
     Round times must increase. If the clock was set back, the repeated time range is recorded as a gap.
     """
-    now, head = math.floor(clock.time() * 1000) / 1000, manifest.head
+    now = math.floor(clock.time() * 1000) / 1000
+    head = manifest.head
     is_recorded = any(gap.reason == "clock" and gap.overlaps(now, now) for gap in head.gaps)
     if head.moment - now > MAX_STALENESS_S and not is_recorded:
         logger.error(

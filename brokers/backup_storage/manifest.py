@@ -206,10 +206,8 @@ def read_manifest(store: Store, name: str, keys: Keys) -> Manifest:
     """Read and verify a manifest. Raises BackupError if it is corrupt, has another key or is too new."""
     raw = store.read(name, MANIFEST_FILE, MAX_MANIFEST_BYTES)
     names = {"name": name}
-    description, parent_description = (
-        _("the manifest of backup %(name)s") % names,
-        _("backup %(name)s") % names,
-    )
+    description = _("the manifest of backup %(name)s") % names
+    parent_description = _("backup %(name)s") % names
     manifest = verify_document(
         raw, keys, _parse_manifest, PAYLOAD_KEY, FORMAT_VERSION, description, parent_description
     )

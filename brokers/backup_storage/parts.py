@@ -109,7 +109,8 @@ def split_into_parts(message_blocks: Iterable[MessageBlock]) -> Iterator[list[Me
         size += len(block.data)
         if size >= TARGET_PART_BYTES:
             yield part
-            part, size = [], 0
+            part = []
+            size = 0
     if part:
         yield part
 
@@ -189,7 +190,9 @@ def batch_message_blocks(
         for piece in _split_by_count(block, max_messages):
             if group and (size + len(piece.data) > max_bytes or count + len(piece.ends) > max_messages):
                 yield group
-                group, size, count = [], 0, 0
+                group = []
+                size = 0
+                count = 0
             group.append(piece)
             size += len(piece.data)
             count += len(piece.ends)

@@ -53,7 +53,8 @@ def _verify_unparsed(raw: bytes, keys: Keys, description: str, parent_descriptio
     if start := _ENVELOPE_START.match(raw):
         if (key_id := start[1].decode()) != keys.id:
             raise KeyMismatch(describe_key_mismatch(parent_description, key_id, keys))
-        signature, view = hmac.new(keys.signing, digestmod="sha256"), memoryview(raw)
+        signature = hmac.new(keys.signing, digestmod="sha256")
+        view = memoryview(raw)
         for part in _CANONICAL_PART.finditer(raw, start.end(), len(raw) - 1):
             signature.update(view[part.start() : part.end()])
         if hmac.compare_digest(signature.hexdigest(), start[2].decode()):
@@ -87,7 +88,9 @@ def verify_document(
         _verify_unparsed(raw, keys, description, parent_description)
     try:
         envelope = json.loads(raw)
-        key, signature, content = envelope["key"], envelope["signature"], envelope[payload_key]
+        key = envelope["key"]
+        signature = envelope["signature"]
+        content = envelope[payload_key]
         version = content["format"]
         if not isinstance(version, int) or not isinstance(signature, str):
             raise TypeError("format or signature has the wrong type")

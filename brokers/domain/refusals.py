@@ -43,7 +43,8 @@ def is_recurring(refusal: Refusal) -> bool:
             ages.append(age)
     if not refusal.is_fault or len(ages) < 3:
         return False
-    last_interval, previous_interval = ages[1] - ages[0], ages[2] - ages[1]
+    last_interval = ages[1] - ages[0]
+    previous_interval = ages[2] - ages[1]
     return max(ages[0], last_interval, previous_interval) <= MAX_INTERVAL_S and ages[0] <= 2.5 * last_interval
 
 

@@ -178,7 +178,8 @@ class Queue(rows.Queue):
         """The share of the arrivals that has failed elsewhere, by source queue, or "" if that is unknown."""
         if self.is_delay_queue:
             return {}
-        origins, is_named = self.evidence.origins, error_queue_stem(self.name) is not None
+        origins = self.evidence.origins
+        is_named = error_queue_stem(self.name) is not None
         # A redriven message keeps the record of its failure, so one without an origin may be back in its queue.
         shares = {
             name: count / self.evidence.arrivals

@@ -140,7 +140,8 @@ class ClusterCommand(BaseCommand):
         try:
             yield cluster
         except runner.AlreadyInProgress as error:
-            message, operation = str(error), error.operation
+            message = str(error)
+            operation = error.operation
             if operation is not None and is_resumable(operation):
                 message += f"\nOperation {operation.pk} is {operation.state}. {describe_controls(operation)}"
             raise CommandError(message) from error

@@ -80,9 +80,11 @@ def _add_option(
     empty_value: list[object] | None
     if is_list and field.default is None and value_type is not int:
         # None means "unchanged" or "all", so the empty list needs its own option.
-        empty_value, empty_help = [], f"use an empty list of {words}"
+        empty_value = []
+        empty_help = f"use an empty list of {words}"
     elif value_type is int and type(field.default) is int and NoneType in get_args(field.annotation):
-        empty_value, empty_help = None, f"remove the limit that {flag} sets"
+        empty_value = None
+        empty_help = f"remove the limit that {flag} sets"
     else:
         parser.add_argument(flag, **settings)
         return

@@ -24,7 +24,8 @@ class SecretUrl:
     __slots__ = ("_masked", "_text")
 
     def __init__(self, text: str = "", public: PublicPart = "host") -> None:
-        self._text, self._masked = text, _mask(text, public)
+        self._text = text
+        self._masked = _mask(text, public)
 
     def reveal(self) -> str:
         """Return the whole URL. Pass it only to the code that connects."""

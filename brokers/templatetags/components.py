@@ -123,7 +123,9 @@ def dialog_submit(context: template.Context, url_name: str) -> SafeString:
 @register.simple_tag(takes_context=True)
 def owner_action(context: template.Context, owner: ResourceOwner) -> dict[str, str]:
     """Return the ``label``, ``link`` and ``audience`` of the dialog that reduces an owner's usage, if any."""
-    label, audience, key = _("Close…"), "operators-only", (owner.vhost, owner.name)
+    label = _("Close…")
+    audience = "operators-only"
+    key = (owner.vhost, owner.name)
     if owner.vhost in ("", CONSOLE_VHOST):
         return {}
     if owner.connection_id:
@@ -131,13 +133,16 @@ def owner_action(context: template.Context, owner: ResourceOwner) -> dict[str, s
     elif owner.kind == "queue":
         if (queue := _current_state(context).queues.get(key)) is not None and not queue.expects_consumers:
             return {}  # A stream or an MQTT queue is limited with a policy.
-        label, link = _("Purge…"), dialog_link(context, "queue-purge", *key)
+        label = _("Purge…")
+        link = dialog_link(context, "queue-purge", *key)
     elif owner.kind == "link":
         links = (_current_state(context).health or Health()).links
         component = next((link.component for link in links if (link.vhost, link.name) == key), None)
-        label, link = _("Pause…"), dialog_link(context, "link-pause", *key, component=component)
+        label = _("Pause…")
+        link = dialog_link(context, "link-pause", *key, component=component)
     else:
-        label, audience = _("Set limits…"), "admins-only"
+        label = _("Set limits…")
+        audience = "admins-only"
         link = dialog_link(context, "vhost-set", vhost=owner.vhost)
     return {"label": label, "link": link, "audience": audience}
 

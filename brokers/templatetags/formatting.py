@@ -213,12 +213,14 @@ def get(mapping: Mapping[Any, Any], key: object) -> Any:
 @register.filter
 def replicas(queue: Queue) -> SafeString:
     """Render a queue's replica summary: the number running and the largest lag."""
-    total, lag = len(queue.replicas), queue.max_replica_lag
+    total = len(queue.replicas)
+    lag = queue.max_replica_lag
     if not queue.replicated:
         label = _("transient") if queue.in_memory else _("single node")
         return format_html('<span class="status plain">{}</span>', label)
     label = _("{present} of {total}").format(present=queue.online_replica_count, total=total)
-    tone, symbol = "plain", "◐" if lag else "●"
+    tone = "plain"
+    symbol = "◐" if lag else "●"
     if queue.online_replica_count < total:
         tone, symbol = ("bad", "■") if 2 * queue.online_replica_count <= total else ("warn", "▲")
     if lag:

@@ -63,10 +63,12 @@ def _condition(slug: str, condition: Condition) -> SafeString:
 
 
 def _dead_letters(slug: str, dead_letters: DeadLetterCount) -> SafeString:
-    count, queue = dead_letters.count.value, dead_letters.queue
+    count = dead_letters.count.value
+    queue = dead_letters.queue
     if not (count and queue):
         return _number(count)
-    url, bound = reverse(dead_letters.url_name, args=(slug, *queue)), "≤ " if dead_letters.is_shared else ""
+    url = reverse(dead_letters.url_name, args=(slug, *queue))
+    bound = "≤ " if dead_letters.is_shared else ""
     return _numeric(
         format_html('<span title="{}"><a href="{}">{}{}</a></span>', queue[1], url, bound, abbreviate(count))
     )

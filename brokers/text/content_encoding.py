@@ -141,7 +141,8 @@ def _window_bits(name: str, raw_deflate: bool) -> int:
 def _decompress(name: str, data: bytes, max_bytes: int, is_complete: bool) -> Decompressed:
     # Input that produces no output costs time too.
     if len(data) > 2 * max_bytes:
-        data, is_complete = data[: 2 * max_bytes], False
+        data = data[: 2 * max_bytes]
+        is_complete = False
     zstd = zstandard.ZstdDecompressor(max_window_size=MAX_ZSTD_WINDOW_BYTES) if name == "zstd" else None
     if zstd is not None:
         # Only the stream reader can limit its output, and only decompressobj() detects a truncated frame.
@@ -156,11 +157,14 @@ def _decompress(name: str, data: bytes, max_bytes: int, is_complete: bool) -> De
         if zstd is not None:
             frame = zstd.decompressobj()
             output += frame.decompress(data)
-            has_ended, data = frame.eof, frame.unused_data
+            has_ended = frame.eof
+            data = frame.unused_data
         else:
             member = zlib.decompressobj(_window_bits(name, not has_zlib_header(data)))
             output += member.decompress(data, max_bytes + 1 - len(output))
-            has_ended, data = member.eof, member.unused_data.lstrip(b"\0")  # gzip allows zero padding
+            # gzip allows zero padding
+            has_ended = member.eof
+            data = member.unused_data.lstrip(b"\0")
         if len(output) > max_bytes or not (has_ended or is_complete):
             return Decompressed(output[:max_bytes], False)
         if not has_ended:

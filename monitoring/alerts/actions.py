@@ -47,8 +47,10 @@ def acknowledge(alert: Alert, user: Any, note: str = "") -> AlertChange:
             raise ValueError(
                 _("{who} has already acknowledged this alert.").format(who=locked.acknowledged_by)
             )
-        locked.state, locked.acknowledged = Alert.State.ACKNOWLEDGED, timezone.now()
-        locked.acknowledged_by, locked.note = user, note[:300]
+        locked.state = Alert.State.ACKNOWLEDGED
+        locked.acknowledged = timezone.now()
+        locked.acknowledged_by = user
+        locked.note = note[:300]
         return _record_change(locked, alert, user, locked.state, note, "alerts.acknowledged")
 
 
@@ -58,12 +60,10 @@ def unacknowledge(alert: Alert, user: Any) -> AlertChange:
         locked = _lock_alert(alert)
         if locked.state != Alert.State.ACKNOWLEDGED:
             raise ValueError(_("This alert is not acknowledged."))
-        locked.state, locked.acknowledged, locked.acknowledged_by, locked.note = (
-            Alert.State.FIRING,
-            None,
-            None,
-            "",
-        )
+        locked.state = Alert.State.FIRING
+        locked.acknowledged = None
+        locked.acknowledged_by = None
+        locked.note = ""
         return _record_change(locked, alert, user, locked.state, "", "alerts.unacknowledged")
 
 

@@ -63,7 +63,8 @@ def run(service: str, now: datetime | None = None, *, poll_directly: bool = Fals
     ``service`` is a name from ``monitoring.heartbeats``. With ``poll_directly``, the clusters are polled and
     the collector's latest values are not used.
     """
-    now, started = now or timezone.now(), time.monotonic()
+    now = now or timezone.now()
+    started = time.monotonic()
     period_s = check_period_s()
     last_evaluation = heartbeats.last_time(heartbeats.EVALUATION, now)
     if last_evaluation is None or now - last_evaluation > _max_pause(period_s):
@@ -72,9 +73,12 @@ def run(service: str, now: datetime | None = None, *, poll_directly: bool = Fals
     clusters = list(Cluster.objects.all())
     snapshots = metrics.read_snapshots(clusters, now, poll_directly=poll_directly)
     enabled_rules = list(Rule.objects.filter(enabled=True))
-    rules, findings, diagnoses = {}, {}, {}
+    rules = {}
+    findings = {}
+    diagnoses = {}
     for cluster in clusters:
-        pk, snapshot = cluster.pk, snapshots[cluster.pk]
+        pk = cluster.pk
+        snapshot = snapshots[cluster.pk]
         # The finish of a migration asks the user to shut RabbitMQ down, so its alerts would never be resolved.
         is_retired = not snapshot.is_reachable and MigrationState(cluster).finished
         rules[pk] = [] if is_retired else enabled_rules
@@ -147,10 +151,8 @@ def _with_trend_start_times(
     }
     if not names:
         return findings
-    start, step = (
-        at - TREND_START_SEARCH_WINDOWS * rule.window,
-        max(1.0, rule.window / ONSET_POINTS_PER_WINDOW),
-    )
+    start = at - TREND_START_SEARCH_WINDOWS * rule.window
+    step = max(1.0, rule.window / ONSET_POINTS_PER_WINDOW)
     series = store.window(cluster.pk, rule.subject_kind, [rule.metric], start, at + step, step, names=names)
     onsets = {
         name: find_trend_start(rule, points[rule.metric], at)

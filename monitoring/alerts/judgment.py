@@ -47,7 +47,8 @@ class _Rotation:
         times = {key: self._times.get(key, (at - DIAGNOSIS_INTERVAL_S,) * 2) for key in keys}
 
         def priority(key: tuple[str, bool]) -> tuple[float, bool, int]:
-            (subject, has_consumers), (first, last) = key, times[key]
+            subject, has_consumers = key
+            first, last = times[key]
             interval_s = min(MAX_SYMPTOM_AGE_S, max(DIAGNOSIS_INTERVAL_S, last - first))
             is_in_use = has_consumers or bool(queues[subject].get("publish_rate"))
             # Processes that have just started must not all select the same queues.
@@ -76,7 +77,8 @@ def judge(
         (rule_id, subject): (state, report.diagnosis if (report := Report.from_json(fields)) else _UNREADABLE)
         for rule_id, subject, state, fields in rows.values_list("rule_id", "subject", "state", "diagnosis")
     }
-    at, metrics = snapshot.at, snapshot.values.get("queue", {})
+    at = snapshot.at
+    metrics = snapshot.values.get("queue", {})
     met = [(rule, finding.subject) for rule in rules for finding in findings[rule.pk] if finding.is_met]
     new = {subject: metrics.get(subject, {}) for rule, subject in met if (rule.pk, subject) not in alerts}
     ages_s = sorted(((abs(at - old.at), subject) for (_, subject), (_, old) in alerts.items()), reverse=True)

@@ -58,7 +58,8 @@ class AlertWriter:
         self.changes: list[AlertChange] = []
         self.pending_delays_s: list[float] = []
         """The time until each pending alert can fire."""
-        self._cluster, self._now = cluster, now
+        self._cluster = cluster
+        self._now = now
         self._rules = {rule.pk: rule for rule in rules}
         rows = cluster.alerts.select_related("rule")
         # Lock the rows against concurrent acknowledgment. no_key still allows inserting rows that refer to

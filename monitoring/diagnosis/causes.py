@@ -147,7 +147,8 @@ def diagnose(queue: Queue, consumers: Sequence[Consumer] | None, history: Histor
         return Diagnosis("unknown", at)
     active = [consumer for consumer in consumers or () if consumer.active]
     stuck = _find_stuck(queue, active, history.usual_processing_s)
-    inflow, outflow = queue.publish_rate, consume_rate_of(queue)
+    inflow = queue.publish_rate
+    outflow = consume_rate_of(queue)
     if stuck and not any(consumer.no_ack for consumer in active):
         outflow = queue.ack_rate  # Without a prefetch limit, a stuck consumer still receives messages.
     cause = _find_blocking_cause(queue, active, history, has_stuck=bool(stuck))
@@ -159,7 +160,8 @@ def diagnose(queue: Queue, consumers: Sequence[Consumer] | None, history: Histor
     discard_reason = next(iter(queue.losses or sorted(queue.discarded.keys() - {"rejected"})), None)
     if cause in (*HEALTHY_CAUSES, "unknown"):
         cause = "dead_letters_held" if queue.holds_unroutable else "discarding" if discard_reason else cause
-    evidence, failures = queue.evidence, history.failures
+    evidence = queue.evidence
+    failures = history.failures
     if cause == "stuck_message":
         stuck = [replace(item, oldest_age=evidence.overtaken_s) for item in active if _is_holder(queue, item)]
     names = sorted({consumer.application for consumer in stuck or active})[:MAX_APPLICATIONS]
@@ -349,7 +351,8 @@ def _has_redelivery_loop(queue: Queue, active: Sequence[Consumer]) -> bool:
 
 def _find_shortage(queue: Queue, active: Sequence[Consumer], earlier_rate: float | None) -> Cause:
     """Return why consumers that are working do not keep up."""
-    inflow, outflow = queue.publish_rate, consume_rate_of(queue)
+    inflow = queue.publish_rate
+    outflow = consume_rate_of(queue)
     if inflow is None or outflow is None:
         return "unknown"
     if not queue.ack_rate and not any(consumer.no_ack or consumer.processing_time for consumer in active):
@@ -359,7 +362,8 @@ def _find_shortage(queue: Queue, active: Sequence[Consumer], earlier_rate: float
     limits = [0 if consumer.no_ack else consumer.prefetch for consumer in active]
     if outflow and all(0 < limit <= MAX_LOW_PREFETCH for limit in limits):
         # By Little's law, this is the time between two deliveries to the same prefetch slot.
-        cycle_s, processing = sum(limits) / outflow, queue.processing_time
+        cycle_s = sum(limits) / outflow
+        processing = queue.processing_time
         if min(cycle_s, processing.mean if processing else math.inf) <= MAX_ROUND_TRIP_S:
             return "low_prefetch"
     if outflow >= MIN_STEADY_RATE and queue.message_count.known_part <= MAX_DRAINING_S * (outflow - inflow):

@@ -89,7 +89,8 @@ def summarize(
 
 def _list_ack_gaps_s(hour: Sequence[ConsumedSample]) -> list[float]:
     """Return how long messages were held before each acknowledgment. RabbitMQ reports no processing time."""
-    gaps_s, held_s = [], 0.0
+    gaps_s = []
+    held_s = 0.0
     for sample in hour:
         if sample.ack_rate:
             gaps_s.append(held_s)
@@ -112,7 +113,8 @@ def _is_drained_periodically(hours: Sequence[UnconsumedSample]) -> bool:
     longest_wait = wait = 0
     for sample in hours:
         if sample.deliver_rate:
-            longest_wait, wait = max(longest_wait, wait), 0
+            longest_wait = max(longest_wait, wait)
+            wait = 0
         elif sample.ready:
             wait += 1
     is_job = sum(sample.consumers > 0 for sample in hours) <= MAX_JOB_CONNECTED_FRACTION * len(hours)

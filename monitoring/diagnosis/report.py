@@ -320,7 +320,8 @@ class Report:
             url = reverse(link[1], args=(cluster.slug, *queue))
             url += "?order=oldest" if link == _MESSAGES else ""  # The cause is at the head of the queue.
             actions.append(SuggestedAction(gettext(link[0]), url, is_operation=link == _RESUME))
-        cause, names = self.diagnosis.cause, self.diagnosis.dead_letter_queues
+        cause = self.diagnosis.cause
+        names = self.diagnosis.dead_letter_queues
         if cause == "failures_arriving" or (cause == "failing" and names):
             name = next(iter(names), queue[1])
             url = reverse("dead-letter-queue", args=(cluster.slug, queue[0], name))

@@ -103,7 +103,8 @@ def diagnose_subjects(cluster: Cluster, subjects: Collection[str], at: float) ->
 
 def list_dead_letter_queues(cluster: Cluster, *, should_wait: bool = False) -> Sequence[DeadLetterQueue]:
     """Return the cached targets of dead letters, or none while they are unknown."""
-    key, adapter = (cluster.pk, "diagnosis-dead-letter-queues"), cluster.adapter()
+    key = (cluster.pk, "diagnosis-dead-letter-queues")
+    adapter = cluster.adapter()
 
     def fetch() -> Sequence[DeadLetterQueue]:
         return adapter.dead_letters().queues()

@@ -52,7 +52,8 @@ def _row(cells: Iterable[str]) -> str:
 
 def sparkline(line: SeriesLine) -> str:
     """Draw the extremes of a series as up to ``MAX_BARS`` characters, on a scale from zero."""
-    values, pick = line.points.worst, max if line.metric.worst == "max" else min
+    values = line.points.worst
+    pick = max if line.metric.worst == "max" else min
     step = math.ceil(len(values) / MAX_BARS)
     top = max(abs(value or 0) for value in values) or 1
     groups = (

@@ -95,7 +95,8 @@ class IncidentReport:
     """
 
     def __init__(self, cluster: Cluster, start: float, end: float, alert: Alert | None = None) -> None:
-        self.cluster, self.alert = cluster, alert
+        self.cluster = cluster
+        self.alert = alert
         self.start, self.end = max(start, end - MAX_RANGE_S), end
         self.resolution_s = choose_bucket_width_s(self.end - self.start, MAX_POINTS)
         self.limitations: list[str] = []
@@ -136,7 +137,8 @@ class IncidentReport:
         gaps = []
         for is_known, run in groupby(intervals, key=lambda interval: bool(interval[1])):
             times = [at for at, _value in run]
-            since, until = max(times[0], self.start), min(times[-1] + self.resolution_s, self.end)
+            since = max(times[0], self.start)
+            until = min(times[-1] + self.resolution_s, self.end)
             if not is_known and since < time.time() - WRITE_DELAY_S:
                 gaps.append(format_range(since, until))
         if gaps:

@@ -32,7 +32,8 @@ class IncidentReportView(ClusterView):
 
     def get(self, request: HttpRequest, **kwargs: str) -> HttpResponseBase:
         alert = self._alert() if "pk" in self.names else None
-        query, now = parse_series_query(request.GET), time.time()
+        query = parse_series_query(request.GET)
+        now = time.time()
         start, end = query.start, query.end
         if alert is not None and query.range:
             start = (alert.since - CHART_TIME_BEFORE).timestamp()

@@ -371,7 +371,8 @@ class MaintenanceWindow(Suppression):
             return super().is_active(at)
         # Use naive local times, so that the window stays at the same time of day across daylight saving
         # changes.
-        zone, week = ZoneInfo(self.zone), timedelta(weeks=1)
+        zone = ZoneInfo(self.zone)
+        week = timedelta(weeks=1)
         starts, ends, now = (
             moment.astimezone(zone).replace(tzinfo=None) for moment in (self.starts, self.ends, at)
         )

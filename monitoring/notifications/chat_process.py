@@ -94,7 +94,8 @@ def handle_request(request: ChatRequest, services: frozenset[str] = ALLOWED_SERV
     restrict_name_resolution()
     log = _RedactingHandler(request.url)
     logger = logging.getLogger("apprise")
-    logger.handlers, logger.propagate = [log], False
+    logger.handlers = [log]
+    logger.propagate = False
     logger.setLevel(logging.WARNING)
     if _notify(service, request.message):
         return ChatResponse(ok=True, detail=f"accepted by {service.service_name}")

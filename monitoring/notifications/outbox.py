@@ -177,7 +177,8 @@ def enqueue_due_escalations(now: datetime | None = None) -> int:
 
 
 def _escalation_channels(change: AlertChange, routes: list[Route], now: datetime) -> dict[int, None]:
-    alert, seconds = change.alert, (now - change.at).total_seconds()
+    alert = change.alert
+    seconds = (now - change.at).total_seconds()
     if change.at > now + leases.MAX_CLOCK_SKEW:
         # The clock was set back, so the elapsed time is unknown. Escalating early is better than hours late.
         seconds = float("inf")

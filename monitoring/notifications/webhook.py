@@ -65,7 +65,8 @@ def sign(secret: str, timestamp: str, body: bytes) -> str:
 def send(settings: ChannelSettings, message: AlertMessage) -> str:
     """Post ``message`` and return the HTTP status code as text. Raises ``DeliveryError``."""
     url = SecretUrl(settings.url)
-    body, timestamp = encode_body(message), str(int(time.time()))
+    body = encode_body(message)
+    timestamp = str(int(time.time()))
     headers = {
         "Content-Type": "application/json; charset=utf-8",
         "User-Agent": "mqconsole",

@@ -126,7 +126,8 @@ class ClusterExporter(Exporter):
     @cached_property
     def _selected_queues(self) -> Labeled[Queue]:
         """The queues to export individually, with their labels. Cached, so omitted queues are reported once."""
-        vhosts, matches = self._selection.vhosts, matcher(self._selection.queue_pattern)
+        vhosts = self._selection.vhosts
+        matches = matcher(self._selection.queue_pattern)
         matching = [
             queue
             for queue in self._all_queues

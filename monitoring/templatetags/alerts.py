@@ -148,7 +148,8 @@ def suppression_scope(suppression: Suppression) -> str:
 def window_schedule(window: MaintenanceWindow) -> str:
     """Describe the schedule of a maintenance window in its own time zone."""
     zone = ZoneInfo(window.zone)
-    starts, ends = window.starts.astimezone(zone), window.ends.astimezone(zone)
+    starts = window.starts.astimezone(zone)
+    ends = window.ends.astimezone(zone)
     is_same_day = starts.date() == ends.date()
     if window.weekly:
         return _("every {day} {start} to {end} ({zone})").format(
@@ -276,7 +277,8 @@ def alert_url(cluster: Cluster, alert: Alert) -> str:
 @register.simple_tag
 def next_step(cluster: Cluster, alert: Alert) -> tuple[str, list[SuggestedAction]]:
     """Return the advice of the alert's diagnosis, if it has one, and the most useful action."""
-    advice, actions = "", remedies(alert, cluster)
+    advice = ""
+    actions = remedies(alert, cluster)
     if report := Report.from_json(alert.diagnosis):
         is_about_dead_letters = alert.rule.metric == "dead_letter_rate"
         advice = report.explain(is_about_dead_letters=is_about_dead_letters)[1]

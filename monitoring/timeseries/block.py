@@ -19,7 +19,9 @@ from monitoring.timeseries.metric import BY_CODE, METRICS, Metric
 VERSION: Final = 1
 _HEADER: Final = struct.Struct("<BHB")
 """The header of an encoded block: the format version, the number of time slots and the number of columns."""
-_MEANS, _WORST, _CONSTANT = 0, 1, 2
+_MEANS = 0
+_WORST = 1
+_CONSTANT = 2
 _PRECISION_MASK: Final = 0xFFFFF000
 """Retains 12 of a float's 24 significant bits, for a relative error of at most 1/2,048."""
 _COMPRESSION_LEVEL: Final = 6

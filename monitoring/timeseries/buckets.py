@@ -37,7 +37,9 @@ class Buckets:
     """Computes the mean and extreme of one metric per time interval (bucket). Add data in chronological order."""
 
     def __init__(self, metric: str, start: int, width: int, count: int) -> None:
-        self.start, self.width, self.count = start, width, count
+        self.start = start
+        self.width = width
+        self.count = count
         self._is_age = METRICS[metric].is_age
         self._extreme_of, initial_extreme = (
             (max, -math.inf) if METRICS[metric].worst == "max" else (min, math.inf)

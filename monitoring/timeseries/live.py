@@ -50,7 +50,8 @@ MIN_LOOP_SHARE: Final = 0.5
 """A queue may be in a redelivery loop if at least this fraction of deliveries are failed redeliveries."""
 MIN_ERROR_QUEUE_SHARE: Final = 0.05
 """A larger share of a queue's messages in error queues is a fault."""
-MIN_RETRY_SHARE, MIN_RETRIED_MESSAGES = 0.35, 4
+MIN_RETRY_SHARE = 0.35
+MIN_RETRIED_MESSAGES = 4
 """This many retries among the arrivals are a fault. The share is at least 0.5 if every message fails."""
 MIN_ENDLESS_RETRIES: Final = 10
 MIN_DUPLICATE_TAKEOVERS: Final = 10
@@ -82,7 +83,8 @@ def compute_metrics(
     if connection_error is not None:
         return {CLUSTER: {"reachable": 0.0}}
     metrics = {Subject("node", node.name): node_values(node) for node in nodes}
-    node_count, draining = len(nodes), draining_nodes(nodes)
+    node_count = len(nodes)
+    draining = draining_nodes(nodes)
     queue_metrics = {
         Subject("queue", subject_of_queue(queue.vhost, queue.name)): queue_values(queue, node_count, draining)
         for queue in queues

@@ -72,10 +72,8 @@ class DeletionView(DialogView):
         return {"confirm": _("Delete permanently"), "danger": True, "reason": reason, **self.confirmation()}
 
     def perform(self) -> str:
-        name, reason = (
-            self.confirmation()["confirm_text"],
-            self.request.POST.get("reason", "").strip()[:MAX_REASON_LENGTH],
-        )
+        name = self.confirmation()["confirm_text"]
+        reason = self.request.POST.get("reason", "").strip()[:MAX_REASON_LENGTH]
         if not is_confirmation_typed(self.request.POST, name):
             raise ValueError(_("Type %s to confirm. Nothing was changed.") % name)
         if not reason:

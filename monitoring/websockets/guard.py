@@ -57,7 +57,9 @@ def permission_fingerprints(user_ids: set[int]) -> dict[int, Hashable]:
     prefetched = active_users.prefetch_related("user_permissions", "groups__permissions", "groups__limit")
     return {
         user.pk: (
-            *(user.password, user.session_salt, user.is_superuser),
+            user.password,
+            user.session_salt,
+            user.is_superuser,
             _permission_ids(user.user_permissions.all()),
             frozenset(
                 (group.pk, _permission_ids(group.permissions.all()), str(getattr(group, "limit", "")))

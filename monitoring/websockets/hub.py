@@ -156,7 +156,8 @@ class Hub:
 
     def refresh_feed(self) -> None:
         """Re-render the pages that show operations, events or alerts, even if no row's timestamp has changed."""
-        self._feed_due, self._feed_version = 0.0, None
+        self._feed_due = 0.0
+        self._feed_version = None
         self._wake.set()
 
     def _watch(self, page: Page) -> None:
@@ -188,14 +189,16 @@ class Hub:
         while True:
             self._wake.wait(self._feed_interval_s(time.monotonic()))
             self._wake.clear()
-            started, cpu_time = time.monotonic(), time.thread_time()
+            started = time.monotonic()
+            cpu_time = time.thread_time()
             try:
                 self._poll_feed(started)
                 self._render()
             except Exception:
                 # An error must not stop live updates permanently.
                 logger.exception("Live update failed; continuing")
-            elapsed, cpu_time = time.monotonic() - started, time.thread_time() - cpu_time
+            elapsed = time.monotonic() - started
+            cpu_time = time.thread_time() - cpu_time
             time.sleep(max(0.0, 1 / MAX_RENDERS_PER_S - elapsed, IDLE_RATIO * cpu_time))
 
     def _feed_interval_s(self, now: float) -> float:
@@ -207,7 +210,9 @@ class Hub:
         self._feed_due = now + self._feed_interval_s(now)
         close_old_connections()
         if (newest := Operation.objects.aggregate(last=Max("pk"))["last"]) != self._newest_operation:
-            self._newest_operation, self._operation_seen_at, self._feed_due = newest, now, now
+            self._newest_operation = newest
+            self._operation_seen_at = now
+            self._feed_due = now
         version = (
             Operation.objects.aggregate(last=Max("changed"))["last"],
             Event.objects.aggregate(last=Max("changed"))["last"],
@@ -246,7 +251,9 @@ class Hub:
                     view.postponements += 1
                     self._wake.set()
                     continue
-                delta, view.pending, view.postponements = view.pending, Delta(), 0
+                delta = view.pending
+                view.pending = Delta()
+                view.postponements = 0
             started = time.thread_time()
             try:
                 _update(view.renderer, delta, subscriptions)

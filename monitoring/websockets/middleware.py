@@ -41,7 +41,8 @@ class SameOriginMiddleware:
         hosts = [value for name, value in scope["headers"] if name == b"host"]
         if len(origins) != 1 or len(hosts) != 1:
             return False
-        origin, host = origins[0].decode("latin1").lower(), hosts[0].decode("latin1").lower()
+        origin = origins[0].decode("latin1").lower()
+        host = hosts[0].decode("latin1").lower()
         if origin in (trusted.lower() for trusted in settings.CSRF_TRUSTED_ORIGINS):
             return True
         domain, _ = split_domain_port(host)

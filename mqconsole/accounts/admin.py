@@ -38,7 +38,8 @@ class VHostLimitForm(forms.ModelForm):
 
     def clean(self) -> None:
         super().clean()
-        data, user = self.cleaned_data, self.instance
+        data = self.cleaned_data
+        user = self.instance
         if not data.get("vhosts"):
             return
         has_permissions = data.get("user_permissions", user.pk and user.user_permissions.exists())

@@ -77,7 +77,8 @@ def roles_from_claims(claims: Mapping[str, Any]) -> list[Group]:
 
 def store_grant(user: User, login: SocialLogin) -> None:
     """Store the tokens of a sign-in that the provider has just confirmed."""
-    token, now = login.token, timezone.now()
+    token = login.token
+    now = timezone.now()
     tokens = ProviderTokens(
         subject=login.account.uid,
         access_token=token.token,
@@ -190,7 +191,8 @@ class _ProviderClient:
             raise CheckFailed(f"the provider's response is malformed: {error!r}") from error
 
     def _fetch_claims(self) -> dict[str, Any]:
-        expires, can_refresh = self.tokens.expires, bool(self.tokens.refresh_token)
+        expires = self.tokens.expires
+        can_refresh = bool(self.tokens.refresh_token)
         is_expired = expires is not None and expires - EXPIRY_MARGIN_S < time.time()
         needs_id_token = not self.tokens.has_roles_in_userinfo
         try:

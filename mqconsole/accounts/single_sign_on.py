@@ -97,7 +97,8 @@ def claims_of(sociallogin: SocialLogin) -> dict[str, Any]:
 
 def auth_time_of(sociallogin: SocialLogin) -> int:
     """Return the Unix time at which the provider last authenticated the user, or ``UNKNOWN_AUTH_TIME``."""
-    auth_time, now = sociallogin.account.extra_data["id_token"].get("auth_time"), time.time()
+    auth_time = sociallogin.account.extra_data["id_token"].get("auth_time")
+    now = time.time()
     if not isinstance(auth_time, int | float):
         return UNKNOWN_AUTH_TIME
     # A time in the future is not recent, so a provider whose clock is ahead would fail every re-authentication.

@@ -27,7 +27,8 @@ def revalidate_single_sign_on_users() -> None:
 
     Requests check their own user. This task covers open pages, and keeps refresh tokens from expiring unused.
     """
-    now, deadline = timezone.now(), time.monotonic() + REVALIDATION_TIMEOUT_S
+    now = timezone.now()
+    deadline = time.monotonic() + REVALIDATION_TIMEOUT_S
     has_session = Q(last_login__gt=now - timedelta(seconds=settings.SESSION_COOKIE_AGE))
     has_token = Q(api_tokens__revoked=None, api_tokens__expires__gt=now)
     users = User.objects.with_grant().filter(has_session | has_token, provider_grant__confirmed__isnull=False)

@@ -149,7 +149,8 @@ class DeviceCookieMiddleware:
 
 def is_rate_exceeded(name: str, max_per_minute: int) -> bool:
     """Count one event called ``name``, and return whether this minute has had too many, in all web processes."""
-    key, counters = f"{name}:{int(time.time()) // MINUTE_S}", caches["rates"]
+    key = f"{name}:{int(time.time()) // MINUTE_S}"
+    counters = caches["rates"]
     # Read first, so that a flood of rejected requests does not write to the database.
     if cast(int, counters.get_or_set(key, 0, 2 * MINUTE_S)) >= max_per_minute:
         return True

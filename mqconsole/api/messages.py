@@ -61,17 +61,22 @@ class MessageList(ResponseSchema):
 @router.get("/clusters/{slug:cluster}/messages", auth=READ_QUEUES, response=MessageList)
 def list_messages(request: ApiRequest, cluster: str, filters: Query[MessageFilter]) -> MessageList:
     """List the selected messages of one or more queues. Requires the permission to read messages."""
-    row, queues = request.auth.cluster, queues_from_query(request.GET)
+    row = request.auth.cluster
+    queues = queues_from_query(request.GET)
     try:
         selection = selection_from_query(request.GET)
     except ValueError as error:
         raise ApiError(422, "validation-error", str(error)) from None
     if unknown := request.GET.keys() - MessageFilter.model_fields.keys():
         raise ApiError(422, "validation-error", f"Unknown parameter {min(unknown)!a:.60}")
-    resources, browser = tuple(map(Resource, queues)), row.adapter().browser()
+    resources = tuple(map(Resource, queues))
+    browser = row.adapter().browser()
     is_requeuing = not selection.history and row.adapter().messages().peek_requeues
     row.authorize(Access(reads=resources, writes=resources if is_requeuing else ()))
-    results, queries, limit, deadline = [], [], filters.limit, time.monotonic() + SEARCH_TIMEOUT_S
+    results = []
+    queries = []
+    limit = filters.limit
+    deadline = time.monotonic() + SEARCH_TIMEOUT_S
     while queues and limit > 0 and time.monotonic() < deadline:
         queue = queues.pop(0)
         record_message_access(row, "searched" if selection.search or selection.headers else "viewed", queue)

@@ -230,7 +230,8 @@ def start_operation(
     A repeated request with the same `Idempotency-Key` starts nothing and returns the first operation (200).
     Reusing a key for another operation type or cluster returns 422.
     """
-    token, target_cluster = request.auth.token, request.auth.cluster
+    token = request.auth.token
+    target_cluster = request.auth.cluster
     kind = PUBLIC_OPERATIONS.get(body.type)
     if kind is None:
         raise _invalid(f"type: Unknown operation type {body.type!r:.40}. See /api/v1/operation-types.")

@@ -139,7 +139,8 @@ def append(
         )
         event.digest = event.compute_digest()
         event.save()
-        head.seq, head.digest = event.seq, event.digest
+        head.seq = event.seq
+        head.digest = event.digest
         head.save()
     return event
 
@@ -183,7 +184,8 @@ def _verify_events(
     verification: Verification, heads: dict[int, str]
 ) -> dict[int, tuple[str, dict[str, Any]]]:
     """Check every event's hash. Return the last recorded state of each operation."""
-    previous, expected = GENESIS_DIGEST, 1
+    previous = GENESIS_DIGEST
+    expected = 1
     states: dict[int, tuple[str, dict[str, Any]]] = {}
     for event in Event.objects.order_by("seq").iterator(chunk_size=2000):
         if event.seq != expected:
@@ -202,9 +204,11 @@ def _verify_events(
                 name: value for name, value in event.parsed_details.items() if name != REQUEST_ID_KEY
             }
             states[event.operation] = event.kind, event_details
-        previous, expected = event.digest, event.seq + 1
+        previous = event.digest
+        expected = event.seq + 1
         verification.count += 1
-    verification.digest, verification.last = previous, expected - 1
+    verification.digest = previous
+    verification.last = expected - 1
     if heads:
         verification.add_problem(
             f"the log is truncated: an exported head has event {max(heads)}, but the last event is "

@@ -68,7 +68,8 @@ def _on_operations_changed(sender: object, pks: Iterable[int], **kwargs: Any) ->
         )
         if last is not None and last.kind == kind:
             continue
-        by, subject = _request_actor_or_user(row.created_by), f"{row.kind}: {row.target}"
+        by = _request_actor_or_user(row.created_by)
+        subject = f"{row.kind}: {row.target}"
         append(kind, subject, by=by, cluster=row.cluster.slug, operation=row.pk, details=audited_fields(row))
 
 
@@ -156,7 +157,8 @@ def _changes(instance: Any, created: bool) -> dict[str, Any]:
         return {"name": instance.name, "color": instance.color, "kind": instance.kind, "settings": settings}
     if not hasattr(instance, "audited"):
         return {"name": str(instance)}
-    before, current = instance.audited, instance.__dict__
+    before = instance.audited
+    current = instance.__dict__
     _remember_initial_values(None, instance)
     if created:
         return {name: current[name] for name in AUDITED_USER_FIELDS if current.get(name)}

@@ -45,7 +45,8 @@ def main() -> int:
         if _is_server(command):
             _prepare_server(command)
             if os.getpid() == 1:
-                command, is_detached = [*INIT_COMMAND, *command], False
+                command = [*INIT_COMMAND, *command]
+                is_detached = False
         if is_detached:
             # The server keeps standard output, so that its log is still the container's log.
             no_input = (os.POSIX_SPAWN_OPEN, 0, os.devnull, os.O_RDONLY, 0)

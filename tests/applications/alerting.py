@@ -48,7 +48,8 @@ def create_fleet(stack: Stack, vhost: str, *names: str) -> Fleet:
 @contextmanager
 def record(stack: Stack, recording: Recording, seconds: int) -> Iterator[None]:
     """Record the cluster until ``seconds`` after the block's start, which follows the warm-up."""
-    cluster, origin = EmbeddedCluster(stack.home), time.monotonic() + WARM_UP_S
+    cluster = EmbeddedCluster(stack.home)
+    origin = time.monotonic() + WARM_UP_S
 
     def sample() -> None:
         for at_s in range(-WARM_UP_S, seconds + 1, SAMPLE_INTERVAL_S):
@@ -143,7 +144,8 @@ def run(name: str, folder: Path, recording: Recording) -> list[str]:
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.applications.alerting", description=__doc__)
     parser.add_argument("run", choices=RUNS)
-    name, recording = parser.parse_args().run, Recording()
+    name = parser.parse_args().run
+    recording = Recording()
     with tempfile.TemporaryDirectory(prefix="alerting-") as folder:
         try:
             problems = run(name, Path(folder), recording)

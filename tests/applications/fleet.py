@@ -130,7 +130,8 @@ class Fleet:
         if process == PRODUCER:
             urls = [url for url in self.urls if url != self._avoided_url]
             first = self.names.index(name) % len(urls)
-            command, urls = application.producer, urls[first:] + urls[:first]
+            command = application.producer
+            urls = urls[first:] + urls[:first]
         else:
             command = application.worker or (*application.producer, "worker")
             urls = [self.urls[self.workers.index(process)]]
@@ -231,7 +232,8 @@ class Fleet:
     def _send_traffic(self) -> None:
         while not self._closed.wait(self._interval_s):
             with self._traffic_lock:
-                job_types, unpublished = self._job_types, self._unpublished()
+                job_types = self._job_types
+                unpublished = self._unpublished()
                 for name in self.names:
                     if job_types and unpublished[name] < MAX_UNPUBLISHED_JOBS:
                         self.submit(name, job_types[self._requested[name] % len(job_types)])
@@ -242,7 +244,8 @@ class Fleet:
         self.dependency.hold({(name, worker): counts[name] for worker in workers for name in self.names})
 
         def feed_workers() -> list[WorkerId]:
-            awaited, unpublished = self.dependency.awaited_workers(), self._unpublished()
+            awaited = self.dependency.awaited_workers()
+            unpublished = self._unpublished()
             for name in {name for name, _ in awaited if not unpublished[name]}:
                 for _ in range(counts[name]):
                     self.submit(name)

@@ -49,7 +49,8 @@ class Recording:
         self._queues: dict[tuple[str, str], Queue] = {}
 
     def add(self, at_s: int, cluster: Adapter) -> None:
-        snapshot, before = cluster.latest_snapshot(), self._queues
+        snapshot = cluster.latest_snapshot()
+        before = self._queues
         self._queues = {
             queue.key: replace(queue, histograms={}, storage=None, confirm_latency=None, message_size=None)
             for queue in snapshot.application_queues

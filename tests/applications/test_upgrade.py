@@ -133,7 +133,8 @@ def follow_instructions(cluster: UpgradingCluster, fleet: Fleet) -> None:
 
 
 def test_command(cluster: UpgradingCluster, fleet: Fleet) -> None:
-    guide, console = (PROJECT_ROOT / "docs/getting-started/install.md").read_text(), cluster.console
+    guide = (PROJECT_ROOT / "docs/getting-started/install.md").read_text()
+    console = cluster.console
     (documented,) = re.findall(r"run `(mqconsole [^`]+)` on the console's machine", guide)
     # The process ends with its machine if the test fails.
     command = subprocess.Popen(

@@ -32,7 +32,9 @@ class Trials:
     """Repeatedly injects a fault into one stack and recovers from it."""
 
     def __init__(self, cluster: Cluster, hook: Webhook, count: int) -> None:
-        self._cluster, self._hook, self._count = cluster, hook, count
+        self._cluster = cluster
+        self._hook = hook
+        self._count = count
         self.faults: dict[str, Callable[[str], tuple[str, str]]] = {
             "killed": self._kill,
             "frozen": self._freeze,

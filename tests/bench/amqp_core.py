@@ -48,7 +48,8 @@ def best_us_per_message(run: Callable[[], float], messages: int) -> float:
 
 def time_receive(client: AmqpDriver, stream: bytes, chunk: int) -> float:
     chunks = [stream[offset : offset + chunk] for offset in range(0, len(stream), chunk)]
-    receive, take = client.connection.receive, client.connection.take_output
+    receive = client.connection.receive
+    take = client.connection.take_output
     started = perf_counter()
     for piece in chunks:
         receive(piece, 0.0)

@@ -27,7 +27,8 @@ from tests.bench.rawclient import RawClient
 from tests.cluster.harness import Cluster
 
 MIB = 1 << 20
-METHOD, ACK = 1, struct.pack(">HH", 60, 80)
+METHOD = 1
+ACK = struct.pack(">HH", 60, 80)
 WINDOW = 256
 """Unconfirmed messages in flight while the queue is filled."""
 
@@ -61,7 +62,8 @@ class Timing(NamedTuple):
 
 def time_call(cluster: Cluster, action: Callable[[], object]) -> Timing:
     """Call ``action`` and return how long it took."""
-    started, used = time.perf_counter(), total_cpu_seconds(cluster)
+    started = time.perf_counter()
+    used = total_cpu_seconds(cluster)
     action()
     return Timing(time.perf_counter() - started, total_cpu_seconds(cluster) - used)
 
@@ -78,7 +80,8 @@ def total_cpu_seconds(cluster: Cluster) -> float:
 
 def time_copy(cluster: Cluster, folder: Path, total: int) -> Timing:
     """Time cp, sync and sha256sum of ``total`` bytes."""
-    source, target = folder / "source", folder / "target"
+    source = folder / "source"
+    target = folder / "target"
     noise = random.Random(2)
     with source.open("wb") as stream:
         for first in range(0, total, MIB):

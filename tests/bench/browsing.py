@@ -94,7 +94,8 @@ class Bench:
     def __init__(self, console: Console, options: argparse.Namespace) -> None:
         from brokers import models
 
-        self.console, self.cluster = console, console.cluster
+        self.console = console
+        self.cluster = console.cluster
         self.messages: int = options.messages
         self.transferred = self.messages // 10
         self.runs: int = options.runs
@@ -145,7 +146,8 @@ class Bench:
         return self.create_queue(range(self.transferred))
 
     def scan(self, queue: str, query: str) -> Iterator[ScanPage]:
-        browser, resume_at = self.row.adapter().browser(), None
+        browser = self.row.adapter().browser()
+        resume_at = None
         selection = browser.bound(("/", queue), MessageSelection(history=True, search=query))
         while True:
             page = browser.scan(
@@ -229,7 +231,8 @@ def measure_first_row(bench: Bench) -> Iterator[Row]:
 
 def measure_memory(bench: Bench) -> Iterator[Row]:
     def measure_peak_mb(queue: str) -> float:
-        node, peak = bench.cluster.pid(bench.cluster.leader(queue)), 0
+        node = bench.cluster.pid(bench.cluster.leader(queue))
+        peak = 0
         with ThreadPoolExecutor(1) as pool:
             search = pool.submit(bench.search, [queue])
             while not (peak and wait([search], 0.01).done):
@@ -247,7 +250,9 @@ def measure_memory(bench: Bench) -> Iterator[Row]:
 def measure_latency(bench: Bench) -> Iterator[Row]:
     from brokers.framework.operations import worker
 
-    [searched], exported, probed = bench.orders.queues, bench.small_queue, bench.create_queue()
+    [searched] = bench.orders.queues
+    exported = bench.small_queue
+    probed = bench.create_queue()
     port = leader_port(bench.cluster, searched)
 
     def export() -> Iterator[None]:
@@ -380,7 +385,8 @@ def measure_backup(bench: Bench) -> Iterator[Row]:
             return time.perf_counter() - started
 
     [queue], segments = bench.orders
-    size, [copy_s] = bench.messages * BODY_BYTES / backups.MIB, bench.medians(copy)
+    size = bench.messages * BODY_BYTES / backups.MIB
+    [copy_s] = bench.medians(copy)
     for name, timing in backups.time_backup_and_restore(bench.cluster, queue):
         task = f"{name.capitalize()} of {size:,.0f} MiB (one run)"
         yield Row(task, "MiB/s", "", size / timing.wall_s, size / copy_s, "`cp` and `sync`")

@@ -515,9 +515,11 @@ class Sweep:
     def case(self, point: int) -> Case:
         workload = self.workload(point)
         rate = min(SWEEP_RATE, MAX_SWEEP_BYTES_PER_S // workload.size)
-        title, p99_s = f"p99 confirm latency, {self.title.lower()}: {point:,}", MIN_P99_S
+        title = f"p99 confirm latency, {self.title.lower()}: {point:,}"
+        p99_s = MIN_P99_S
         if self.headline and self.headline[0] == point:
-            title, p99_s = self.headline[1], LONG_P99_S
+            title = self.headline[1]
+            p99_s = LONG_P99_S
         has_target = point in self.p99_points
         min_samples = max(MIN_P99_SAMPLES, rate * p99_s) if has_target else 1
         return Case(

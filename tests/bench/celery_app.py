@@ -38,7 +38,8 @@ def create_app(queue: str, ports: Sequence[int]) -> Celery:
 
 def run_worker(completions: Path, processes: int, queue: str, ports: Sequence[int]) -> None:
     """Run a worker that appends the ``time.monotonic_ns`` of each completed task to ``completions``."""
-    app, file = create_app(queue, ports), completions.open("ab", buffering=0)
+    app = create_app(queue, ports)
+    file = completions.open("ab", buffering=0)
 
     @app.task(name=TASK)
     def work(seconds: float) -> None:

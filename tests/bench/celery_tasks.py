@@ -50,7 +50,8 @@ class Worker:
     """A worker process, which uses the first of ``ports`` until that node fails."""
 
     def __init__(self, path: Path, processes: int, queue: str, ports: list[int]) -> None:
-        self._path, self.log = path, path.with_suffix(".log")
+        self._path = path
+        self.log = path.with_suffix(".log")
         path.touch()
         with self.log.open("wb") as log:
             self.process = subprocess.Popen(
@@ -79,13 +80,15 @@ class Application(ExitStack):
 
     def __init__(self, trial: Trial, queue: str) -> None:
         super().__init__()
-        self._trial, self._queue = trial, queue
+        self._trial = trial
+        self._queue = queue
         self._next_node = trial.first_node(queue)
         self._directory = Path(self.enter_context(tempfile.TemporaryDirectory(prefix="bench-")))
         self._workers: list[Worker] = []
 
     def _take_ports(self) -> list[int]:
-        nodes, first = self._trial.deployment.nodes, self._next_node
+        nodes = self._trial.deployment.nodes
+        first = self._next_node
         if self._trial.deployment.is_realistic:
             self._next_node += 1
         return [nodes[(first + at) % len(nodes)].port for at in range(len(nodes))]
@@ -136,7 +139,8 @@ def measure_throughput(trial: Trial) -> Metrics:
     with _application(trial) as application:
         worker = application.add_worker(WORKER_PROCESSES)
         producers = [application.add_producer() for _ in trial.deployment.nodes]
-        sent, has_ended = [0] * len(producers), threading.Event()
+        sent = [0] * len(producers)
+        has_ended = threading.Event()
 
         def produce(at: int) -> None:
             while not has_ended.is_set():
@@ -151,7 +155,8 @@ def measure_throughput(trial: Trial) -> Metrics:
             try:
                 application.wait_for(lambda: worker.completed > 0, "the worker completes a task")
                 time.sleep(trial.limits.warmup_s)
-                before, meter = worker.completed, CpuMeter(trial.deployment)
+                before = worker.completed
+                meter = CpuMeter(trial.deployment)
                 time.sleep(trial.limits.seconds)
                 metrics = meter.metrics(worker.completed - before)
             finally:
@@ -165,7 +170,8 @@ def measure_throughput(trial: Trial) -> Metrics:
 def measure_reconnect(trial: Trial) -> Metrics:
     """Break a worker's connection, and measure the time until it has completed a new task."""
     with _application(trial) as application:
-        worker, producer = application.add_worker(1), application.add_producer()
+        worker = application.add_worker(1)
+        producer = application.add_producer()
 
         def complete_task() -> int:
             before = worker.completed
@@ -187,9 +193,11 @@ def measure_reconnect(trial: Trial) -> Metrics:
 
 
 def _inject_faults(trial: Trial) -> None:
-    deployment, interval_s = trial.deployment, trial.limits.settle_s
+    deployment = trial.deployment
+    interval_s = trial.limits.settle_s
     for number in range(FAULTS):
-        next_at, at = time.monotonic() + interval_s, number % len(deployment.nodes)
+        next_at = time.monotonic() + interval_s
+        at = number % len(deployment.nodes)
         if number % 2:
             deployment.nodes[at].send_signal(signal.SIGSTOP)
             time.sleep(FROZEN_FRACTION * interval_s)
@@ -207,7 +215,8 @@ def longest_gap_ms(times_ns: list[int], start_ns: int, end_ns: int) -> float:
 
 def measure_faults(trial: Trial) -> Metrics:
     """Kill and freeze each node while workers process a backlog. Return the longest gaps between tasks."""
-    nodes, queue = trial.deployment.nodes, "faults"
+    nodes = trial.deployment.nodes
+    queue = "faults"
     trial.declare([queue], {})
     backlog = round(len(nodes) * (FAULTS * trial.limits.settle_s + FAULT_MARGIN_S) / SLOW_TASK_S)
     with Application(trial, queue) as application:
@@ -227,7 +236,8 @@ def measure_faults(trial: Trial) -> Metrics:
 
         if not _wait_for(lambda: count_resumed() == len(workers), trial.limits.response_s):
             application.print_logs()
-        end_ns, times_ns = time.monotonic_ns(), [worker.completion_times_ns() for worker in workers]
+        end_ns = time.monotonic_ns()
+        times_ns = [worker.completion_times_ns() for worker in workers]
         if sum(map(len, times_ns)) >= backlog:
             raise MeasurementError(f"the backlog of {backlog:,} tasks did not outlast the faults")
         return {

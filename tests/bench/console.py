@@ -42,7 +42,8 @@ async def measure_under_load(console: Console, cookies: str, options: argparse.N
     cpu_usage = CpuUsage(pids(console))
     start = time.monotonic()
     await asyncio.sleep(options.seconds)
-    cores, end = cpu_usage.average_cores(), time.monotonic()
+    cores = cpu_usage.average_cores()
+    end = time.monotonic()
     publisher.stop()
     await asyncio.sleep(2)
     update_latencies = latencies(browsers, publisher.confirmed, start, end)
@@ -53,7 +54,8 @@ async def measure_under_load(console: Console, cookies: str, options: argparse.N
     await browsers.close_all()
     console.start()
     reconnected = BrowserPool(console.port, cookies, page_urls(options.browsers, options.queues))
-    started, before = time.monotonic(), cpu_seconds(console.pid)
+    started = time.monotonic()
+    before = cpu_seconds(console.pid)
     await reconnected.open_all()
     storm = {
         "seconds": round(time.monotonic() - started, 2),

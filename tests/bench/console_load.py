@@ -69,7 +69,8 @@ class Publisher:
         self._connection.close()
 
     def _run(self) -> None:
-        due, number = time.monotonic(), 0
+        due = time.monotonic()
+        number = 0
         while not self._stopped.is_set():
             name = self._queues[number % len(self._queues)]
             self._channel.basic_publish("", name, b"x" * 200, pika.BasicProperties(delivery_mode=2))

@@ -96,9 +96,11 @@ def time_pages(console: Console, cookies: str) -> dict[str, dict[str, float]]:
     connection = HTTPConnection("localhost", console.port)
     results = {}
     for page in TIMED_PAGES:
-        times, used = [], []
+        times = []
+        used = []
         for _ in range(REQUESTS):
-            started, before = time.perf_counter(), cpu_seconds(console.pid)
+            started = time.perf_counter()
+            before = cpu_seconds(console.pid)
             connection.request("GET", CLUSTER + page, headers={"Cookie": cookies})
             response = connection.getresponse()
             body = response.read()

@@ -22,7 +22,8 @@ def measure(trial: Trial, rate: float) -> Metrics:
             loop = traffic.loop
             if not loop.run_until(lambda: loop.delivered >= count, count / rate + trial.limits.response_s):
                 raise MeasurementError(f"only {loop.delivered:,} of {count:,} messages were delivered")
-    (first_ns, first_batch), (last_ns, _) = loop.deliveries[0], loop.deliveries[-1]
+    first_ns, first_batch = loop.deliveries[0]
+    last_ns, _ = loop.deliveries[-1]
     if len(first_batch) == count:
         raise MeasurementError(f"all {count:,} messages were delivered at once")
     achieved = (count - len(first_batch)) * NS_PER_S / (last_ns - first_ns)

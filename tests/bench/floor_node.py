@@ -18,7 +18,8 @@ LOG_MESSAGES: Final = 4096
 
 def serve(size: int, sender: socket.socket, followers: Sequence[socket.socket]) -> None:
     """Reply with one byte once this process and, if it has followers, one of them have synced a message."""
-    acked, count = dict.fromkeys(followers, 0), 0
+    acked = dict.fromkeys(followers, 0)
+    count = 0
     with tempfile.TemporaryFile(buffering=0) as log:
         log.write(bytes(LOG_MESSAGES * size))  # A sync of overwritten blocks needs no journal commit.
         os.fsync(log)

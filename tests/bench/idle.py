@@ -35,7 +35,8 @@ def measure_cpu(trial: Trial, wait: Callable[[], None] | None = None) -> Metrics
     """Return the busiest node's share of one core during ``wait``, or during ``PHASES``."""
     nodes = trial.deployment.nodes
     trial.deployment.wait_until_idle()
-    before_s, started_at = [node.cpu_seconds() for node in nodes], time.monotonic()
+    before_s = [node.cpu_seconds() for node in nodes]
+    started_at = time.monotonic()
     if wait:
         wait()
     else:
@@ -63,7 +64,8 @@ def measure_amqp_connections(trial: Trial) -> Metrics:
         )
 
     def send_heartbeats() -> None:
-        started_at, interval_s = time.monotonic(), HEARTBEAT_PHASES * trial.limits.seconds
+        started_at = time.monotonic()
+        interval_s = HEARTBEAT_PHASES * trial.limits.seconds
         for number, client in enumerate(clients, 1):
             client.socket.sendall(HEARTBEAT)
             time.sleep(max(0.0, started_at + interval_s * number / count - time.monotonic()))

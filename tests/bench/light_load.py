@@ -30,7 +30,8 @@ BODY: Final = b"x" * WORKLOAD.size
 
 def cpu_percent(nodes: Sequence[Node], run: Callable[[], object]) -> float:
     """Return the share of one core that all nodes together use during ``run``."""
-    before_s, started_at = sum(node.cpu_seconds() for node in nodes), time.perf_counter()
+    before_s = sum(node.cpu_seconds() for node in nodes)
+    started_at = time.perf_counter()
     run()
     return 100 * (sum(node.cpu_seconds() for node in nodes) - before_s) / (time.perf_counter() - started_at)
 
@@ -55,7 +56,8 @@ def _measure_paced(nodes: Sequence[Node], publish: Callable[[], float], seconds:
 
 def _sequential_rate(publish: Callable[[], object], seconds: float) -> float:
     publish()
-    count, started_at = 0, time.perf_counter()
+    count = 0
+    started_at = time.perf_counter()
     while (elapsed_s := time.perf_counter() - started_at) < seconds:
         publish()
         count += 1
@@ -68,7 +70,8 @@ def _message_us(added_percent: float) -> float:
 
 def measure(trial: Trial) -> Metrics:
     """Measure light traffic, then no traffic, then the first message, and last one sequential publisher."""
-    nodes, limits = trial.deployment.nodes, trial.limits
+    nodes = trial.deployment.nodes
+    limits = trial.limits
     seconds = PHASES * limits.seconds
     queues = [f"light-{number}" for number in range(QUEUES)]
     trial.declare(queues, {})

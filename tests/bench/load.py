@@ -27,8 +27,11 @@ MIN_SHARED_BODY_BYTES: Final = 16 * 1024
 """A body of at least this size is passed to ``sendmsg`` by reference, because copying it would cost more."""
 MAX_SEND_CHUNKS: Final = 128
 
-_METHOD_FRAME, _BODY_FRAME = 1, 3
-_BASIC_DELIVER, _BASIC_ACK, _BASIC_NACK = 0x003C003C, 0x003C0050, 0x003C0078
+_METHOD_FRAME = 1
+_BODY_FRAME = 3
+_BASIC_DELIVER = 0x003C003C
+_BASIC_ACK = 0x003C0050
+_BASIC_NACK = 0x003C0078
 _FRAME_START: Final = struct.Struct(">BxxI")
 _METHOD_ID: Final = struct.Struct(">I")
 _STAMP: Final = struct.Struct(">Q")
@@ -128,7 +131,8 @@ class Publisher(Connection):
         self.due_ns += [due_ns] * count
         self._loop.published += count
         self._loop.published_checksum += due_ns * count
-        stamp, heads = _STAMP.pack(due_ns), islice(self._heads, count)
+        stamp = _STAMP.pack(due_ns)
+        heads = islice(self._heads, count)
         if len(self._tail) < MIN_SHARED_BODY_BYTES:
             rest = stamp + self._tail
             self._send(rest.join(heads) + rest)
@@ -142,7 +146,8 @@ class Publisher(Connection):
             self.publish(free, now_ns)
 
     def read(self) -> None:
-        data, offset = self._receive(), 0
+        data = self._receive()
+        offset = 0
         now_ns = time.perf_counter_ns()
         # A publisher expects only confirms, and every method that reports an error is at least as long.
         while len(data) - offset >= _CONFIRM.size:
@@ -155,7 +160,8 @@ class Publisher(Connection):
         self.fill_window(now_ns)
 
     def _confirm(self, tag: int, is_multiple: bool, now_ns: int) -> None:
-        first, early = self._confirmed_through + 1, self._confirmed_early
+        first = self._confirmed_through + 1
+        early = self._confirmed_early
         if not early and (is_multiple or tag == first):
             due_ns = self.due_ns[first - 1 : tag]
             self._confirmed_through += len(due_ns)
@@ -187,7 +193,9 @@ class Consumer(Connection):
     def read(self) -> None:
         data = self._receive()
         now_ns = time.perf_counter_ns()
-        end, offset, body_bytes = len(data), self._skip_bytes, self._body_bytes
+        end = len(data)
+        offset = self._skip_bytes
+        body_bytes = self._body_bytes
         arrived: list[int] = []
         while offset <= end:
             if body_bytes == self._size:
@@ -208,7 +216,8 @@ class Consumer(Connection):
                 raise _unexpected_method(data[offset + 7 : offset + 7 + size])
             offset += size + 8
         self._unparsed = bytes(data[offset:])
-        self._skip_bytes, self._body_bytes = max(0, offset - end), body_bytes
+        self._skip_bytes = max(0, offset - end)
+        self._body_bytes = body_bytes
         if arrived:
             self._delivered += len(arrived)
             self._loop.delivered += len(arrived)

@@ -85,7 +85,8 @@ def time_refusal_ms(target: Machine) -> float:
 def sees_all_nodes(machine: Machine, build: str) -> bool:
     config = ClusterConfig.load(machine.home)
     with machine.inside(), suppress(ControlError):  # The caller tries again.
-        control, node = ControlClient.from_config(config), config.local_nodes[0].name
+        control = ControlClient.from_config(config)
+        node = config.local_nodes[0].name
         builds.verify(control, node, build)
         return are_all_nodes_ready(control.call("snapshot", node=node))
     return False

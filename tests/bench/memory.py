@@ -48,7 +48,8 @@ def main() -> None:
     env = {"MQ_MEMORY_LIMIT": str(options.limit_mib << 20)}
     with tempfile.TemporaryDirectory() as home, Cluster(Path(home), env=env) as cluster:
         cluster.start()
-        started_at, rounds = time.monotonic(), 0
+        started_at = time.monotonic()
+        rounds = 0
         for sample in range(SAMPLES + 1):
             seconds = options.seconds * sample / SAMPLES
             while time.monotonic() - started_at < seconds:

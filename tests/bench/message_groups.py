@@ -56,7 +56,8 @@ def measure_blocked(trial: Trial, backlog: int = BACKLOG) -> Metrics:
     """Return the longest time from a publish to its delivery behind a blocked group, and the max node memory."""
     with trial.temporary_queues(1, ARGUMENTS) as (queue,):
         fill(trial, queue, backlog, BLOCKED_BODY_BYTES, properties("blocked"))
-        publisher, consumer = trial.connect(), trial.connect()
+        publisher = trial.connect()
+        consumer = trial.connect()
         consumer.consume(queue, WINDOW)
         _receive_body(consumer)  # The first message stays unacked, which blocks its group.
         latencies_s = []
@@ -106,7 +107,8 @@ class Core:
             started_at = time.process_time()
             has_more = self.leader.pump(self.now)
             for payload, replies in self.leader.take_proposals(self.now):
-                index, has_more = self.state.applied + 1, True
+                index = self.state.applied + 1
+                has_more = True
                 if payload[0] == entries.PUBLISH:
                     self.log[index] = entries.EntryMessages(payload)
                 self.leader.proposed(index, replies)
@@ -133,7 +135,8 @@ def report_core() -> None:
         ("10,000 groups in rotation", "key", range(GROUPS)),
         ("10,000 groups at random", "key", random_groups()),
     ):
-        core, batches = Core(header), list(_batches(groups, 200_000))
+        core = Core(header)
+        batches = list(_batches(groups, 200_000))
         started_at = time.process_time()
         for batch in batches:
             core.now += 5
@@ -149,7 +152,8 @@ def report_core() -> None:
             core.publish(batch)
             core.run_until_idle()
         core.delivered.clear()
-        core.longest_iteration_s, started_at = 0.0, time.process_time()
+        started_at = time.process_time()
+        core.longest_iteration_s = 0.0
         core.become_leader()
         core.run_until_idle()
         print(

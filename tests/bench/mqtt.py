@@ -32,7 +32,10 @@ WINDOW: Final = 500
 MESSAGE_BYTES: Final = 1024
 MOSQUITTO_PROGRAM: Final = shutil.which("mosquitto", path=PROJECT_ROOT / ".venv/mosquitto/sbin")
 
-_CONNACK, _PUBLISH, _PUBACK, _SUBACK = 2, 3, 4, 9
+_CONNACK = 2
+_PUBLISH = 3
+_PUBACK = 4
+_SUBACK = 9
 
 
 @contextmanager
@@ -91,14 +94,18 @@ class MqttClient:
     def __init__(self, port: int, name: str, *, is_persistent: bool) -> None:
         self.socket = socket.create_connection(("127.0.0.1", port))
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        self.counts, self.has_session, self._rest = [0] * 16, False, b""
+        self.counts = [0] * 16
+        self.has_session = False
+        self._rest = b""
         flags = b"\x04" + (b"\x00" if is_persistent else b"\x02") + (600).to_bytes(2)
         self.socket.sendall(_packet(0x10, _text("MQTT") + flags + _text(name)))
 
     def read(self) -> None:
         if not (received := self.socket.recv(1 << 20)):
             raise MeasurementError("the broker has closed a connection")
-        data, at, acks = self._rest + received, 0, []
+        data = self._rest + received
+        at = 0
+        acks = []
         while at + 3 <= len(data):
             size, start = (
                 (data[at + 1], at + 2)
@@ -228,11 +235,13 @@ def measure_reconnect(trial: Trial) -> Metrics:
 
 def measure_throughput(trial: Trial) -> Metrics:
     """Measure QoS 1 messages from one publisher to one persistent session, up to their delivery."""
-    name, limits, node = f"throughput{time.time_ns()}", trial.limits, trial.run
+    name = f"throughput{time.time_ns()}"
+    limits = trial.limits
+    node = trial.run
     with Clients(trial) as pool:
-        subscriber, publisher = (
-            pool.connect(node, name, is_persistent=True),
-            pool.connect(node + 1 if trial.deployment.is_realistic else node, "p", is_persistent=False),
+        subscriber = pool.connect(node, name, is_persistent=True)
+        publisher = pool.connect(
+            node + 1 if trial.deployment.is_realistic else node, "p", is_persistent=False
         )
         pool.wait_for([subscriber, publisher], _CONNACK)
         subscriber.socket.sendall(_subscribe(name))
@@ -251,7 +260,8 @@ def measure_throughput(trial: Trial) -> Metrics:
                 pool.poll()
 
         run(limits.warmup_s)
-        before, meter = subscriber.counts[_PUBLISH], CpuMeter(trial.deployment)
+        before = subscriber.counts[_PUBLISH]
+        meter = CpuMeter(trial.deployment)
         run(limits.seconds)
         metrics = meter.metrics(subscriber.counts[_PUBLISH] - before)
         while min(subscriber.counts[_PUBLISH], publisher.counts[_PUBACK]) < sent:

@@ -46,7 +46,8 @@ def _template(queue: str, variant: int, rejected_by: Sequence[str]) -> list[byte
     properties = BasicProperties("application/json", None, headers, 2, message_id=_PLACEHOLDER)
     header = encode_header(properties, BODY_BYTES)
     if rejected_by:
-        source, seconds = rejected_by[variant % len(rejected_by)], int(time.time()) - variant
+        source = rejected_by[variant % len(rejected_by)]
+        seconds = int(time.time()) - variant
         route = join_route("", source)
         header = build_dead_letter(
             route, header, queue=source, reason="rejected", seconds=seconds, exchange="", key=queue
@@ -79,10 +80,12 @@ def publish_orders(port: int, queue: str, numbers: range, rejected_by: Sequence[
 
 def measure_p99_ms(port: int, queue: str, seconds: float) -> float:
     """Return the p99 latency of a client that waits for each confirm."""
-    client, latencies = RawClient(port), []
+    client = RawClient(port)
+    latencies = []
     with client.socket:
         client.confirm()
-        frames, deadline = client.publish_frames(queue, _body(0)), time.perf_counter() + seconds
+        frames = client.publish_frames(queue, _body(0))
+        deadline = time.perf_counter() + seconds
         while (started := time.perf_counter()) < deadline:
             client.socket.sendall(frames)
             client.expect(60, 80)

@@ -73,7 +73,8 @@ def _finish(axes: Axes, points: dict[int, Result], x_label: str, title: str) -> 
     for row, (subject, (color, _)) in enumerate(STYLES.items()):
         if failed := [point for point, result in points.items() if result.error(subject)]:
             # A failure has no value, so its marker is placed at a fixed height near the axis.
-            heights, label = [0.04 + 0.06 * row] * len(failed), f"{LABELS[subject]} has no result"
+            heights = [0.04 + 0.06 * row] * len(failed)
+            label = f"{LABELS[subject]} has no result"
             position = axes.get_xaxis_transform()
             axes.plot(failed, heights, "X", color=color, markersize=9, transform=position, label=label)
     if max(points) > 10 * min(points):

@@ -46,7 +46,8 @@ def redrive(cluster: Cluster, count: int, size: int, suffix: str) -> float:
     """Return the messages per second of redriving a whole dead letter queue."""
     from brokers.features.dead_letters.operations import Redrive
 
-    work, dead = f"work.{suffix}", f"dead.{suffix}"
+    work = f"work.{suffix}"
+    dead = f"dead.{suffix}"
     arguments = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": dead}
     fill(cluster, dead, 0, 0, {})
     fill(cluster, work, count, size, arguments)

@@ -137,7 +137,8 @@ def verdict(case: Case, result: Result) -> str:
         return "**missed**"
     is_complete = True
     for target in case.targets:
-        metric, reference = case.metric, target.reference
+        metric = case.metric
+        reference = target.reference
         value = result.ratio(COMPILED, metric, reference) if reference else result.median(COMPILED, metric)
         if value is None:
             is_complete = False
@@ -168,7 +169,8 @@ def render_rows(cases: Sequence[Case], results: Results) -> str:
     subjects = [
         subject for subject in (*BROKERS, MOSQUITTO, FLOOR) if any(subject in case.subjects for case in cases)
     ]
-    rows, notes = [], []
+    rows = []
+    notes = []
     for case, result in measured:
         rows.append(
             [
@@ -206,7 +208,9 @@ def _summary(cases: Sequence[Case], results: Results) -> str:
 
 def _cores(results: Results) -> str:
     """Estimate the cores at which RabbitMQ overtakes, if it uses all of them and a node of mqconsole uses one."""
-    metric, rows = "node1_cpu_us", []  # The busiest node.
+    # The busiest node.
+    metric = "node1_cpu_us"
+    rows = []
     for case, result in _measured(CAPACITY_ROWS, results):
         if ratio := result.ratio(COMPILED, metric):
             cores = f"{'at least ' if case in ONE_QUEUE_ROWS else ''}{math.floor(1 / ratio) + 1}"

@@ -79,7 +79,8 @@ class Result:
 
     def ratio(self, build: str, metric: str, reference: str = RABBITMQ) -> float | None:
         """Return the median of ``build`` divided by that of ``reference``."""
-        ours, theirs = self.median(build, metric), self.median(reference, metric)
+        ours = self.median(build, metric)
+        theirs = self.median(reference, metric)
         return ours / theirs if ours is not None and theirs else None
 
 

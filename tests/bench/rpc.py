@@ -38,7 +38,8 @@ def _call_repeatedly(trial: Trial, port: int, queue: str) -> Metrics:
         replies = channel.consume(reply_queue, auto_ack=True, inactivity_timeout=trial.limits.response_s)
 
         def call_for(seconds: float) -> int:
-            count, deadline = 0, time.perf_counter() + seconds
+            count = 0
+            deadline = time.perf_counter() + seconds
             while not count or time.perf_counter() < deadline:
                 request = pika.BasicProperties(reply_to=reply_queue, correlation_id=uuid4().hex)
                 channel.basic_publish("", queue, BODY, request)

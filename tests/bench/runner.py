@@ -181,7 +181,8 @@ class Clusters(ExitStack):
             else:
                 starter = realistic if self.is_realistic(case) else on_loopback
                 self._deployment = self.enter_context(starter(step.broker, case.nodes))
-        self._previous, deployment = step, self._deployment
+        self._previous = step
+        deployment = self._deployment
         if not case.needs_new_cluster:  # The other rows wait after their setup, if they have to.
             deployment.wait_until_balanced()
         deployment.wait_until_idle()
@@ -203,7 +204,8 @@ def run(
 ) -> Results:
     """Run all steps, even if some fail. Call ``on_result`` with the results so far after each."""
     results: Results = {}
-    expected_s, started_at = estimate_seconds(steps, limits), time.monotonic()
+    expected_s = estimate_seconds(steps, limits)
+    started_at = time.monotonic()
     with Clusters(is_best_case=is_best_case) as clusters:
         for at, step in enumerate(steps):
             # The speed so far corrects the estimate. The added minute limits the weight of the first steps.

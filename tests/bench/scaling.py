@@ -54,8 +54,10 @@ def measure(deployment: Deployment, queues: Sequence[str], cores: float, limits:
             ]
             loop.set_window(WORKLOAD.window)
             loop.run_for(limits.warmup_s)
-            before, meter = [*map(_count_periods, groups)], CpuMeter(deployment)
-            confirmed, delivered = loop.confirmed, loop.delivered
+            before = [*map(_count_periods, groups)]
+            meter = CpuMeter(deployment)
+            confirmed = loop.confirmed
+            delivered = loop.delivered
             loop.run_for(limits.seconds)
             metrics = meter.metrics(min(loop.confirmed - confirmed, loop.delivered - delivered))
             throttled = [

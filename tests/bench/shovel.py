@@ -15,7 +15,8 @@ MESSAGES_PER_SECOND_OF_LIMIT: Final = 20_000
 
 
 def measure(trial: Trial) -> Metrics:
-    deployment, total = trial.deployment, int(MESSAGES_PER_SECOND_OF_LIMIT * trial.limits.seconds)
+    deployment = trial.deployment
+    total = int(MESSAGES_PER_SECOND_OF_LIMIT * trial.limits.seconds)
     with trial.temporary_queues(2, {}) as (source, destination):
         fill(trial, source, total, 1024)
         value = {"src-uri": "amqp://", "src-queue": source, "dest-uri": "amqp://", "dest-queue": destination}
@@ -23,7 +24,8 @@ def measure(trial: Trial) -> Metrics:
             deployment.cluster.control.send(api.SetParameter(component="shovel", name=source, value=value))
         if deployment.rabbit is not None:
             deployment.rabbit.control(0, "set_parameter", "shovel", source, json.dumps(value))
-        before, meter = trial.count_ready(destination), CpuMeter(deployment)
+        before = trial.count_ready(destination)
+        meter = CpuMeter(deployment)
         while (moved := trial.count_ready(destination)) < total:
             trial.check_setup_time(moved, total, "messages moved")
             time.sleep(0.05)

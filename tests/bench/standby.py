@@ -97,7 +97,8 @@ class _Sample(NamedTuple):
 def _sample_standby(standby: Cluster, stopped: Event) -> list[_Sample]:
     samples = []
     while True:
-        is_last, asked_ns = stopped.wait(SAMPLE_INTERVAL_S), time.perf_counter_ns()
+        is_last = stopped.wait(SAMPLE_INTERVAL_S)
+        asked_ns = time.perf_counter_ns()
         recovery_point_s = _status(standby).recovery_point_s
         samples.append(_Sample(asked_ns, recovery_point_s, _count_stored(standby), time.perf_counter_ns()))
         if is_last:
@@ -116,7 +117,8 @@ def measure_recovery_point(trial: Trial) -> Metrics:
     Fail if the standby ever reports a recovery point that covers a message which it does not have.
     """
     trial.declare([QUEUE], {})
-    rate, stopped = _scaled(trial, RATE), Event()
+    rate = _scaled(trial, RATE)
+    stopped = Event()
     with (
         _standby_site(trial) as (standby, _),
         connect_traffic(trial, Workload(), [QUEUE]) as traffic,
@@ -155,7 +157,8 @@ def measure_recovery_point(trial: Trial) -> Metrics:
 def _fill_queues(trial: Trial, queues: list[str], count: int) -> None:
     """Publish ``count`` messages to each queue, one queue after another, so that they form large batches."""
     with connect_traffic(trial, Workload(publishers=0, consumers=0), queues) as traffic:
-        loop, client = traffic.loop, trial.connect()
+        loop = traffic.loop
+        client = trial.connect()
         client.confirm()
         targets = [("", queue, PERSISTENT) for queue in queues for _ in range(count)]
         publisher = Publisher(loop, client.socket, targets, BACKLOG_MESSAGE_BYTES)
@@ -225,7 +228,8 @@ def measure_promotion(trial: Trial) -> Metrics:
 def measure_switchover(trial: Trial) -> Metrics:
     """Return the longest time between two confirms of a publisher that has the addresses of both sites."""
     trial.declare([QUEUE], {})
-    primary, confirmed_at = _primary(trial), list[float]()
+    primary = _primary(trial)
+    confirmed_at = list[float]()
 
     def publish(client: RawClient, seconds: float) -> None:
         deadline = time.perf_counter() + seconds
@@ -258,12 +262,15 @@ def measure_switchover(trial: Trial) -> Metrics:
 def measure_cpu(trial: Trial, *, saturates: bool) -> Metrics:
     """Compare the CPU time per message of all primary nodes with a standby to that before and after it."""
     trial.declare([QUEUE], {})
-    limits, rate, nodes = trial.limits, _scaled(trial, RATE), trial.deployment.nodes
+    limits = trial.limits
+    rate = _scaled(trial, RATE)
+    nodes = trial.deployment.nodes
     with connect_traffic(trial, Workload(), [QUEUE]) as traffic:
         loop = traffic.loop
 
         def measure_us(seconds: float, standby: Cluster | None = None) -> float:
-            published, used_s = loop.published, sum(node.cpu_seconds() for node in nodes)
+            published = loop.published
+            used_s = sum(node.cpu_seconds() for node in nodes)
             if saturates:
                 loop.set_window(Workload.window)
                 loop.run_for(seconds)

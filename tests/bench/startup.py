@@ -77,7 +77,8 @@ def time_startup(started: float, amqp_port: int, sign_in: Callable[[], object]) 
 def measure_mqconsole(home: Path, idle_s: float) -> Results:
     from tests.cluster.stack import ADMIN, RunProcess, WebSession  # It imports models.
 
-    amqp, http = free_base_port(1), free_port()
+    amqp = free_base_port(1)
+    http = free_port()
     started = time.monotonic()
     run = RunProcess(home, amqp, http, MQ_NODES="1", MQ_ADMIN_PASSWORD=ADMIN[1])
     try:

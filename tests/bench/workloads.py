@@ -124,7 +124,8 @@ class Trial:
         if not done or description not in self._first_progress:
             self._first_progress[description] = now, done
         started_at, done_before = self._first_progress[description]
-        elapsed_s, remaining_s = now - started_at, self.setup_remaining_s
+        elapsed_s = now - started_at
+        remaining_s = self.setup_remaining_s
         is_too_slow = (
             elapsed_s >= MIN_FORECAST_S
             and (done - done_before) / elapsed_s * FORECAST_MARGIN * remaining_s < total - done
@@ -216,11 +217,13 @@ class CpuMeter:
     def __init__(self, deployment: Deployment) -> None:
         self._nodes = deployment.nodes
         self._nodes_s = [node.cpu_seconds() for node in self._nodes]
-        self._own_s, self._started_at = time.process_time(), time.perf_counter()
+        self._own_s = time.process_time()
+        self._started_at = time.perf_counter()
 
     def metrics(self, messages: float) -> Metrics:
         """Return the rate of ``messages`` and the CPU time for each of them, the busiest node first."""
-        elapsed_s, own_s = time.perf_counter() - self._started_at, time.process_time() - self._own_s
+        elapsed_s = time.perf_counter() - self._started_at
+        own_s = time.process_time() - self._own_s
         if not messages:
             raise MeasurementError(f"no message was both confirmed and delivered in {elapsed_s:.1f} s")
         used_s = [node.cpu_seconds() - start for node, start in zip(self._nodes, self._nodes_s, strict=True)]
@@ -256,7 +259,9 @@ class Traffic:
         self, trial: Trial, workload: Workload, queues: Sequence[str], loop: Loop, has_messages: bool
     ) -> None:
         self._has_messages = has_messages
-        self._trial, self._workload, self.loop = trial, workload, loop
+        self._trial = trial
+        self._workload = workload
+        self.loop = loop
         self._copies = len(queues) if workload.is_fanout else 1
         self._needs_settling = len(queues) > 1 and trial.deployment.is_realistic
         if workload.is_fanout:
@@ -282,14 +287,16 @@ class Traffic:
                 )
 
     def _add_publisher(self, node: int, queues: Sequence[str]) -> None:
-        workload, client = self._workload, self._trial.connect(node)
+        workload = self._workload
+        client = self._trial.connect(node)
         client.confirm()
         routes = [(FANOUT_EXCHANGE, "")] if workload.is_fanout else [("", queue) for queue in queues]
         targets = [(*route, properties) for route in routes for properties in workload.properties]
         self.loop.publishers.append(Publisher(self.loop, client.socket, targets, workload.size))
 
     def _add_consumer(self, node: int, queues: Sequence[str]) -> None:
-        workload, client = self._workload, self._trial.connect(node)
+        workload = self._workload
+        client = self._trial.connect(node)
         client.call(60, 10, struct.pack(">IHB", 0, workload.prefetch, 0), 60, 11)
         for number, queue in enumerate(queues):
             self._trial.check_setup_time(number, len(queues), "consumers of a connection started")
@@ -308,16 +315,20 @@ class Traffic:
 
     def _take_warmup_s(self) -> float:
         """Return the length of the next warm-up. The first one with several queues is the settle phase."""
-        limits, needs_settling = self._trial.limits, self._needs_settling
+        limits = self._trial.limits
+        needs_settling = self._needs_settling
         self._needs_settling = False
         return max(limits.warmup_s, limits.settle_s) if needs_settling else limits.warmup_s
 
     def saturate(self, warmup_s: float | None = None, seconds: float | None = None) -> Metrics:
         """Keep every publisher's window full. The rate is the lower of the confirm rate and the delivery rate."""
-        loop, limits = self.loop, self._trial.limits
+        loop = self.loop
+        limits = self._trial.limits
         loop.set_window(self._workload.window)
         loop.run_for(self._take_warmup_s() if warmup_s is None else warmup_s)
-        confirmed, delivered, meter = loop.confirmed, loop.delivered, CpuMeter(self._trial.deployment)
+        confirmed = loop.confirmed
+        delivered = loop.delivered
+        meter = CpuMeter(self._trial.deployment)
         loop.run_for(seconds or limits.seconds)
         # A stall lowers the rate. It is a failure only if it outlasts the time limit.
         loop.run_until(lambda: loop.confirmed > confirmed and loop.delivered > delivered, limits.response_s)
@@ -327,12 +338,15 @@ class Traffic:
 
     def pace(self, rate: float, min_samples: int = 1) -> Metrics:
         """Publish ``rate`` messages per second, and return the times from a publish to its confirm and delivery."""
-        loop, limits = self.loop, self._trial.limits
+        loop = self.loop
+        limits = self._trial.limits
         loop.confirms.clear()
         loop.deliveries.clear()
-        warmup, count = int(rate * self._take_warmup_s()), max(min_samples, int(rate * limits.seconds))
+        warmup = int(rate * self._take_warmup_s())
+        count = max(min_samples, int(rate * limits.seconds))
         loop.run_paced(rate, warmup, warmup_start_ns := time.perf_counter_ns())
-        start_ns, meter = warmup_start_ns + round(warmup * NS_PER_S / rate), CpuMeter(self._trial.deployment)
+        start_ns = warmup_start_ns + round(warmup * NS_PER_S / rate)
+        meter = CpuMeter(self._trial.deployment)
         lags_ns = loop.run_paced(rate, count, start_ns)
         metrics = meter.metrics(count) | {
             "latency_samples": count,
@@ -349,7 +363,8 @@ class Traffic:
 
     def finish(self) -> None:
         """Stop publishing, and verify that every message is confirmed, and delivered once from each queue."""
-        loop, timeout_s = self.loop, self._trial.limits.response_s
+        loop = self.loop
+        timeout_s = self._trial.limits.response_s
         loop.set_window(0)
         expected = loop.published * self._copies if loop.consumers else 0
         if loop.holds_backlog:  # A full prefetch window shows that the broker has processed every ack.
@@ -464,10 +479,12 @@ def measure_recovery(trial: Trial, workload: Workload) -> Metrics:
 
 def measure_queue_churn(trial: Trial) -> Metrics:
     """Declare a server-named exclusive queue, consume, publish, receive and delete it, one after another."""
-    client, body = trial.connect(trial.run), b"x" * 1024
+    client = trial.connect(trial.run)
+    body = b"x" * 1024
 
     def churn(seconds: float) -> int:
-        count, deadline = 0, time.perf_counter() + seconds
+        count = 0
+        deadline = time.perf_counter() + seconds
         while time.perf_counter() < deadline:
             reply = client.call(50, 10, b"\0\0" + short("") + b"\x04" + long(b""), 50, 11)
             queue = reply[1 : 1 + reply[0]].decode()
@@ -492,7 +509,8 @@ def measure_outage(trial: Trial) -> Metrics:
     leader = trial.deployment.leader_of(queue)
     client = trial.connect(leader + 1)
     client.confirm()
-    message, waits_s = client.publish_frames(queue, b"x" * 1024), []
+    message = client.publish_frames(queue, b"x" * 1024)
+    waits_s = []
 
     def publish_for(seconds: float) -> None:
         deadline = time.perf_counter() + seconds
@@ -514,7 +532,8 @@ def measure_outage(trial: Trial) -> Metrics:
 
 def measure_disk(limits: Limits, size: int, replicas: int = 3) -> Metrics:
     """Return the messages per second that the disk can store if each replica only appends and syncs."""
-    block, started_at = os.urandom(DISK_WRITE_BYTES), time.perf_counter()
+    block = os.urandom(DISK_WRITE_BYTES)
+    started_at = time.perf_counter()
 
     def append(_replica: int) -> tuple[int, float]:
         with tempfile.TemporaryFile() as file:

@@ -217,8 +217,16 @@ class Console:
             self._process = subprocess.Popen(
                 [
                     sys.executable,
-                    *("-m", "daphne", "-v", "0", "--websocket_connect_timeout", "60"),
-                    *("-b", "127.0.0.1", "-p", str(self.port)),
+                    "-m",
+                    "daphne",
+                    "-v",
+                    "0",
+                    "--websocket_connect_timeout",
+                    "60",
+                    "-b",
+                    "127.0.0.1",
+                    "-p",
+                    str(self.port),
                     "mqconsole.asgi:application",
                 ],
                 cwd=PROJECT_ROOT,

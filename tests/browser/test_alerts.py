@@ -43,7 +43,8 @@ class Receivers:
     """A webhook and a mailbox that receive critical notifications."""
 
     def __init__(self, console: Console, hook: Webhook, mail: Mailbox) -> None:
-        self.hook, self.mail = hook, mail
+        self.hook = hook
+        self.mail = mail
         self._console = console
 
     def evaluate(self, *states: str) -> None:

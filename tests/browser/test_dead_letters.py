@@ -91,7 +91,8 @@ def test_dead_letters_can_be_selected_edited_throttled_and_discarded(
         channel.cancel()
     sign_in(page, console, "operator")
     queue_url = f"{console.url}/clusters/local/dead-letters/~2F/sacks.dead/"
-    dialog, operation = page.get_by_role("dialog"), page.locator("#operation")
+    dialog = page.get_by_role("dialog")
+    operation = page.locator("#operation")
 
     with run_worker(console, tmp_path):
         # Redrive a group slowly enough to change its rate, pause it and cancel it.
@@ -149,7 +150,8 @@ def test_dead_letters_can_be_selected_edited_throttled_and_discarded(
 
     with channel_on(console.cluster, "node1") as channel:
         method, _, body = channel.basic_get("sacks.mended")
-        assert (method is not None, body) == (True, b"dry")
+        assert method is not None
+        assert body == b"dry"
         assert channel.queue_declare("sacks.dead", passive=True).method.message_count == 0
         redriven = Counter(
             body for _, _, body in iter(lambda: channel.basic_get("sacks"), (None, None, None))

@@ -97,7 +97,8 @@ def test_a_failed_celery_task_is_retried(stack: Stack, overview: Page) -> None:
 
 
 def test_the_first_five_suggested_steps(stack: Stack, overview: Page) -> None:
-    page, steps = overview, overview.locator(".demo-steps > li")
+    page = overview
+    steps = overview.locator(".demo-steps > li")
     assert "follow the eight steps" in stack.run.output_path.read_text()
 
     page.get_by_role("link", name="Show consumers").click()

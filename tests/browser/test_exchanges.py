@@ -79,7 +79,8 @@ def test_find_the_publishers_of_a_queue(console: Console, page: Page, channel: B
 def test_bind_and_unbind_a_queue(console: Console, page: Page, channel: BlockingChannel) -> None:
     sign_in(page, console, "operator")
     page.goto(f"{console.url}/clusters/local/queues/~2F/receipts/")
-    dialog, bindings = page.locator("#dialog"), page.locator("#queue-bindings")
+    dialog = page.locator("#dialog")
+    bindings = page.locator("#queue-bindings")
     with at_most_clicks(page, 3):
         page.get_by_role("link", name="Bindings and settings").click()
         page.get_by_role("button", name="Bind…").click()

@@ -26,7 +26,8 @@ def select_action(row: Locator, name: str) -> None:
 
 def test_create_edit_and_delete_a_shovel(console: Console, page: Page) -> None:
     address = f"127.0.0.1:{console.cluster.config.nodes[0].amqp}"
-    dialog, plan = page.locator("#dialog"), page.locator("#planned")
+    dialog = page.locator("#dialog")
+    plan = page.locator("#planned")
     row = page.get_by_role("row").filter(has_text="ferry")
     sign_in(page, console, "admin")
     page.goto(f"{console.url}/clusters/local/shovels/")

@@ -28,7 +28,8 @@ def test_tail_a_queue_and_an_exchange(console: Console, page: Page) -> None:
         channel.queue_declare("watched", durable=True)
         channel.queue_bind("watched", "checkout")
     sign_in(page, console, "viewer")
-    rows, status = page.locator("#tail-rows > details"), page.locator("#tail-status")
+    rows = page.locator("#tail-rows > details")
+    status = page.locator("#tail-status")
 
     with at_most_clicks(page, 4):
         page.get_by_role("link", name="Queues", exact=True).first.click()

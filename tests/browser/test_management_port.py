@@ -25,7 +25,9 @@ def test_guest_signs_in_sees_live_updates_and_is_warned(page: Page, tmp_path: Pa
     amqp = free_base_port(1)
     port = NodeConfig.from_amqp_port(amqp, 1, "node1", "127.0.0.1").management
     run = RunProcess(
-        *(tmp_path / "home", amqp, free_port()),
+        tmp_path / "home",
+        amqp,
+        free_port(),
         MQ_NODES="1",
         MQ_ALLOWED_HOSTS="*",
         MQ_BROKER_SIGN_IN="yes",

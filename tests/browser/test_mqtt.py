@@ -17,7 +17,8 @@ pytestmark = pytest.mark.slow
 @pytest.fixture
 def port(console: Console) -> Iterator[int]:
     """The MQTT port of node3. Its queues are deleted afterward, which removes the MQTT tabs."""
-    cluster, first_port = console.cluster, free_base_port(3)
+    cluster = console.cluster
+    first_port = free_base_port(3)
     cluster.terminate("node3")
     cluster.start_node("node3", {"MQ_MQTT_PORT": str(first_port)})
     cluster.wait_until_complete()
@@ -36,7 +37,8 @@ def delete(page: Page) -> None:
 
 
 def test_inspect_and_delete_a_session_and_a_retained_message(console: Console, port: int, page: Page) -> None:
-    dialog, row = page.locator("#dialog"), page.get_by_role("row").filter(has_text="lamp/1")
+    dialog = page.locator("#dialog")
+    row = page.get_by_role("row").filter(has_text="lamp/1")
     sign_in(page, console, "operator")
     page.goto(f"{console.url}/clusters/local/mqtt/")
     with connected(port, "lamp/1", "home/#", will_topic="wills/lamp") as lamp:

@@ -86,7 +86,9 @@ def serve(directory: Path, migrated: Path, mode: str, **env: str) -> Iterator[Si
     if nginx is None:
         skip_loudly("nginx is not installed: apt-get install nginx")
     with Cluster(directory / "home") as cluster, ExitStack() as stack:
-        home, port, management = cluster.config.home, free_port(), cluster.config.nodes[0].management
+        home = cluster.config.home
+        port = free_port()
+        management = cluster.config.nodes[0].management
         shutil.copy(migrated, home / "console.sqlite3")
         console = Console(cluster)
         stack.callback(console.close)
@@ -219,7 +221,9 @@ def test_no_page_has_a_url_outside_the_prefix(page: Page, tmp_path: Path, migrat
         page.context.add_cookies([{"name": "sessionid", "value": session, "url": site.origin}])
         linked = [*SEEDS, "/admin/"]
         generated = [path_of(pattern, names, VALUES) for pattern, names in patterns()]
-        problems, visited, live_pages = watch(page, site), set(), []
+        problems = watch(page, site)
+        visited = set()
+        live_pages = []
         while linked or generated:
             path = (linked or generated).pop(0)
             try:

@@ -161,7 +161,8 @@ def test_import_definitions_through_the_search(console: Console, page: Page, tmp
 
 
 def test_import_exported_messages(console: Console, page: Page, tmp_path: Path) -> None:
-    file, headers = tmp_path / "export.jsonl", {"price": Decimal("1.5"), "raw": b"\xff", "tags": [1, True]}
+    file = tmp_path / "export.jsonl"
+    headers = {"price": Decimal("1.5"), "raw": b"\xff", "tags": [1, True]}
     with channel_on(console.cluster, "node1") as channel:
         channel.confirm_delivery()
         for name in ("exported", "imported"):
@@ -180,7 +181,9 @@ def test_import_exported_messages(console: Console, page: Page, tmp_path: Path) 
     with channel_on(console.cluster, "node1") as channel:
         _method, properties, body = channel.basic_get("imported")
         del properties.headers["x-restored-from"]
-        assert (body, properties.headers, properties.timestamp) == (b"\0\xff", headers, 7)
+        assert body == b"\0\xff"
+        assert properties.headers == headers
+        assert properties.timestamp == 7
         for name in ("exported", "imported"):
             channel.queue_delete(name)
 

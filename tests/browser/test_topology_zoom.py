@@ -65,7 +65,8 @@ def test_mouse_zooms_and_pans_and_the_view_survives_updates(
     console: Console, page: Page, channel: BlockingChannel
 ) -> None:
     vertex = open_graph(console, page, 1280, 720)
-    url, fitted = page.url, box_of(vertex)
+    url = page.url
+    fitted = box_of(vertex)
     x, y = center_of(vertex)
     page.mouse.move(x, y)
     page.keyboard.down("Control")

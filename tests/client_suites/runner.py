@@ -91,5 +91,6 @@ def check_result(status: int, outcomes: Counter[str], min_passed: int, record: R
     """Record the summary, and assert that the suite succeeded with at least ``min_passed`` passed tests."""
     summary = ", ".join(f"{count} {outcome}" for outcome, count in outcomes.most_common() if count)
     record("summary", summary)
-    assert (status, outcomes["failed"]) == (0, 0), f"the suite exited with status {status}: {summary}"
+    assert status == 0, f"the suite exited with status {status}: {summary}"
+    assert outcomes["failed"] == 0, f"the suite exited with status {status}: {summary}"
     assert outcomes["passed"] >= min_passed, f"expected at least {min_passed} passed tests: {summary}"

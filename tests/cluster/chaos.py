@@ -154,10 +154,8 @@ class Chaos:
         """Wait until all nodes are running and every queue's traffic makes progress."""
         self.cluster.wait_until_complete()
         for traffic in self.traffic:
-            confirmed, delivered = (
-                traffic.confirmed() + PROGRESS_MESSAGES,
-                traffic.delivered() + PROGRESS_MESSAGES,
-            )
+            confirmed = traffic.confirmed() + PROGRESS_MESSAGES
+            delivered = traffic.delivered() + PROGRESS_MESSAGES
             for label, count, target in (
                 ("confirmed", traffic.confirmed, confirmed),
                 ("delivered", traffic.delivered, delivered),
@@ -405,7 +403,9 @@ def main(run_seed: Callable[[Path, int, float], Outcome], description: str | Non
     parser.add_argument("--seconds", type=float, default=30, help="duration of fault injection per run")
     parser.add_argument("--keep", type=Path, help="keep the folders of failed runs here")
     options = parser.parse_args()
-    failed, total, faults = 0, Counter[str](), Counter[str]()
+    failed = 0
+    total = Counter[str]()
+    faults = Counter[str]()
     for seed in range(options.seed, options.seed + options.seeds):
         with tempfile.TemporaryDirectory() as home:
             try:

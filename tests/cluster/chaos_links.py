@@ -37,7 +37,8 @@ class Pair:
         self.forwarded_bytes = 0
         self._writers: set[asyncio.StreamWriter] = set()
         self._tasks: set[asyncio.Task[None]] = set()
-        self._dialer, self._dialed = dialer, dialed
+        self._dialer = dialer
+        self._dialed = dialed
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Proxy one connection from the dialer."""
@@ -140,4 +141,5 @@ class Network:
         for pair in self.pairs:
             pair.cut = False
             for direction in pair.directions.values():
-                direction.muted, direction.delay = False, 0.0
+                direction.muted = False
+                direction.delay = 0.0

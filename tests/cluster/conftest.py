@@ -69,7 +69,8 @@ def _cluster_of_module(
             cluster = cleanup.enter_context(_reusable_clusters.pop())
         else:
             cluster = cleanup.enter_context(Cluster(tmp_path_factory.mktemp("cluster") / "home")).start()
-        pids, failure_count = list(map(cluster.pid, cluster.names)), len(failures)
+        pids = list(map(cluster.pid, cluster.names))
+        failure_count = len(failures)
         yield cluster
         if (
             is_shareable

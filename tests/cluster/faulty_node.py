@@ -33,7 +33,9 @@ CLOCK_OFFSET_ENV = "MQ_TEST_AHEAD"
 
 def inject_faults() -> None:
     """Patch the faults into the engine."""
-    apply, read_pieces, receive = QueueState.apply, Deliveries._read_pieces, QueueProxy.receive
+    apply = QueueState.apply
+    read_pieces = Deliveries._read_pieces
+    receive = QueueProxy.receive
     skip_divergence = [FAULTY_NODE not in sys.argv]
     scrub.ROUND_INTERVAL_S = 1.0
 
@@ -64,7 +66,8 @@ def inject_faults() -> None:
 
 def skew_clock(offset_file: Path) -> None:
     """Shift ``time.time`` and ``time.time_ns`` by the number of seconds in ``offset_file``."""
-    seconds, nanoseconds = time.time, time.time_ns
+    seconds = time.time
+    nanoseconds = time.time_ns
     time.time = lambda: seconds() + int(offset_file.read_text())
     time.time_ns = lambda: nanoseconds() + int(offset_file.read_text()) * 10**9
 

@@ -16,7 +16,9 @@ class Site:
     """A virtual host with a user of the same name, the topic exchange ``events`` and the queue ``inbox``."""
 
     def __init__(self, api: httpx.Client, port: int, vhost: str) -> None:
-        self.api, self.port, self.vhost = api, port, vhost
+        self.api = api
+        self.port = port
+        self.vhost = vhost
         self._channel: BlockingChannel | None = None
 
     def create(self) -> Self:

@@ -36,7 +36,9 @@ class AlertHarness:
     """Drives alerting for a logged-in operator who receives every notification by webhook and email."""
 
     def __init__(self, row: Cluster, hook: Webhook, mail: Mailbox) -> None:
-        self.row, self.hook, self.mail = row, hook, mail
+        self.row = row
+        self.hook = hook
+        self.mail = mail
         self._collecting = ManualCollector(row)
         self._client = Client()
         operator = User.objects.create_user(OPERATOR, password="a long password")
@@ -90,7 +92,8 @@ class AlertHarness:
         response = self._client.post(page, {"note": "on it"})
         assert response.status_code == 302, response.content.decode()
         alert.refresh_from_db()
-        assert (alert.state, str(alert.acknowledged_by)) == (Alert.State.ACKNOWLEDGED, OPERATOR)
+        assert alert.state == Alert.State.ACKNOWLEDGED
+        assert str(alert.acknowledged_by) == OPERATOR
 
     def until_resolved(self, *rules: str, before_each: Callable[[], object] | None = None) -> None:
         """Evaluate until no rule in ``rules`` fires. Each firing notification must have a resolved one."""
@@ -119,7 +122,8 @@ def create_channels(hook: Webhook, mail: Mailbox, settings: Any) -> None:
     settings.MQ_OUTGOING_ALLOWED = ["127.0.0.0/8"]
     settings.MQ_NOTIFICATIONS_A_MINUTE = 1000
     settings.EMAIL_BACKEND = SMTP_BACKEND
-    settings.EMAIL_HOST, settings.EMAIL_PORT = "127.0.0.1", mail.port
+    settings.EMAIL_PORT = mail.port
+    settings.EMAIL_HOST = "127.0.0.1"
     settings.EMAIL_USE_TLS = settings.EMAIL_USE_SSL = False
     webhook_settings = {"url": hook.url, "secret": "a secret of the two of us"}
     for kind, channel_settings in (("webhook", webhook_settings), ("email", {"to": ["ops@example.org"]})):

@@ -38,7 +38,8 @@ class Device:
     """A client that keeps its own session state across calls of ``connect``, and never reconnects automatically."""
 
     def __init__(self, client_id: str, *, is_persistent: bool = False, is_v5: bool = True) -> None:
-        self._is_persistent, self._is_v5 = is_persistent, is_v5
+        self._is_persistent = is_persistent
+        self._is_v5 = is_v5
         self.client = client = Client(
             CallbackAPIVersion.VERSION2,
             client_id,

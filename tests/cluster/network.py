@@ -22,7 +22,8 @@ from typing import Final
 from brokers.embedded.supervisor.child import terminate_with_parent
 
 _TUNSETIFF: Final = 0x400454CA
-_TAP, _NO_HEADER = 0x0002, 0x1000
+_TAP = 0x0002
+_NO_HEADER = 0x1000
 _MAX_PACKET_BYTES: Final = 1 << 16
 _BATCH_PACKETS: Final = 64
 """The maximum number of packets read from one machine before the others get a turn."""
@@ -39,7 +40,8 @@ class Switch:
     def __init__(self, devices: list[str]) -> None:
         self._taps = [_tap(name) for name in devices]
         link_count = len(devices) ** 2
-        self._delays, self._losses = RawArray("d", link_count), RawArray("d", link_count)
+        self._delays = RawArray("d", link_count)
+        self._losses = RawArray("d", link_count)
         bind_to_parent = terminate_with_parent()
         self._process = get_context("fork").Process(target=self._forward, args=(bind_to_parent,), daemon=True)
 
@@ -57,11 +59,13 @@ class Switch:
     def set_link(self, source: int, target: int, *, delay: float = 0.0, loss: float = 0.0) -> None:
         """Set the ``delay`` in seconds and the ``loss`` ratio for packets from port ``source`` to ``target``."""
         link = source * len(self._taps) + target
-        self._delays[link], self._losses[link] = delay, loss
+        self._delays[link] = delay
+        self._losses[link] = loss
 
     def _forward(self, bind_to_parent: Callable[[], None]) -> None:
         bind_to_parent()
-        taps, all_ports = self._taps, range(len(self._taps))
+        taps = self._taps
+        all_ports = range(len(self._taps))
         in_flight: list[tuple[float, int, int, bytes]] = []
         order = count()
         while True:

@@ -41,8 +41,17 @@ EXCHANGES = (
     b"amq.rabbitmq.event",
 )
 TYPES = (
-    *(b"direct", b"fanout", b"topic", b"headers", b"x-delayed-message", b"x-consistent-hash"),
-    *(b"x-message-deduplication", b"x-local-random", b"x-modulus-hash", b"x-random", b"nonsense"),
+    b"direct",
+    b"fanout",
+    b"topic",
+    b"headers",
+    b"x-delayed-message",
+    b"x-consistent-hash",
+    b"x-message-deduplication",
+    b"x-local-random",
+    b"x-modulus-hash",
+    b"x-random",
+    b"nonsense",
 )
 NOWAIT = 0x10
 """The no-wait flag of ``queue.declare`` and ``exchange.declare``."""
@@ -142,7 +151,8 @@ def declare_queue(draw: Draw) -> bytes:
 
 
 def declare_exchange(draw: Draw) -> bytes:
-    kind, flags = draw(st.sampled_from(TYPES)), draw(st.sampled_from((0, 2, 2, 4, 8, 1)))
+    kind = draw(st.sampled_from(TYPES))
+    flags = draw(st.sampled_from((0, 2, 2, 4, 8, 1)))
     name = shortstr(draw(st.sampled_from(EXCHANGES[1:3])))
     return method(
         40,
@@ -176,7 +186,8 @@ def get(draw: Draw) -> bytes:
 
 
 def consume(draw: Draw) -> bytes:
-    tag, flags = draw(st.sampled_from((b"", b"a", b"b"))), draw(st.sampled_from((0, 0, 0, 2, 4, 8)))
+    tag = draw(st.sampled_from((b"", b"a", b"b")))
+    flags = draw(st.sampled_from((0, 0, 0, 2, 4, 8)))
     arguments = _table(draw, value_strategies.consumer_arguments)
     return method(60, 20, b"\0\0" + _queue(draw) + shortstr(tag) + bytes((flags,)) + arguments)
 
@@ -467,7 +478,8 @@ def main() -> int:
     parser.add_argument("--keep-going", action="store_true", help="start a new cluster after a failure")
     options = parser.parse_args()
     deadline = time.monotonic() + options.seconds
-    seed_value, failures = options.seed, 0
+    seed_value = options.seed
+    failures = 0
     while time.monotonic() < deadline:
         with tempfile.TemporaryDirectory() as home, Cluster(Path(home)) as cluster:
             runner = ProgramRunner(cluster.start())

@@ -34,7 +34,9 @@ class Queue:
     """A queue with a unique name. Each call uses a new connection, so that it survives failures."""
 
     def __init__(self, port: int, *, is_local: bool = False) -> None:
-        self.name, self.port, self.uri = uuid.uuid4().hex, port, "amqp://" if is_local else uri_of(port)
+        self.name = uuid.uuid4().hex
+        self.port = port
+        self.uri = "amqp://" if is_local else uri_of(port)
 
     @contextmanager
     def channel(self) -> Iterator[BlockingChannel]:
@@ -91,7 +93,8 @@ class Bottleneck:
     """A TCP proxy that stalls after ``budget`` bytes, so that a fault always hits a transfer in progress."""
 
     def __init__(self, port: int, budget: float) -> None:
-        self.budget, self._port = budget, port
+        self.budget = budget
+        self._port = port
         self._listener = socket.create_server(("127.0.0.1", 0))
         self.uri = uri_of(self._listener.getsockname()[1]) + "?heartbeat=600"
         self._stalled: list[socket.socket] = []
@@ -139,7 +142,9 @@ class Bottleneck:
 
     def cut(self, next_budget: float = inf) -> None:
         self.wait_until_stalled()
-        stalled, self._cut_count, self.budget = self._stalled[-2], len(self._stalled), next_budget
+        stalled = self._stalled[-2]
+        self._cut_count = len(self._stalled)
+        self.budget = next_budget
         stalled.shutdown(socket.SHUT_RDWR)
 
     def close(self) -> None:
@@ -151,7 +156,9 @@ class Shovel:
     """A shovel of an embedded cluster between two queues. ``close`` deletes it."""
 
     def __init__(self, host: Cluster, source: Queue, destination: Queue) -> None:
-        self.host, self.source, self.destination = host, source, destination
+        self.host = host
+        self.source = source
+        self.destination = destination
         self.name = source.name
         self.node: str | None = None
         """The node to ask for the status."""
@@ -228,10 +235,13 @@ class CommonScenarios:
             dest_publish_properties={"app_id": "new"},
         )
         [(_, properties, _)] = shovel.destination.receive(1)
-        assert (properties.expiration, properties.user_id, properties.app_id) == ("9000000", "guest", "new")
+        assert properties.expiration == "9000000"
+        assert properties.user_id == "guest"
+        assert properties.app_id == "new"
         assert properties.headers.keys() >= {"a", "x-shovelled-timestamp"}
         [hop] = properties.headers["x-shovelled"]
-        assert (hop["shovel-name"], hop["src-queue"]) == (shovel.name, shovel.source.name)
+        assert hop["shovel-name"] == shovel.name
+        assert hop["src-queue"] == shovel.source.name
         assert "guest" not in hop["src-uri"] + hop["dest-uri"]
 
     @pytest.mark.parametrize(("limit", "moved"), [(0, 0), (33, 33), ("queue-length", 50)])

@@ -161,7 +161,8 @@ class Stack:
 
     def __init__(self, home: Path, command: Sequence[str] = RUN_COMMAND, **env: str) -> None:
         self.home = home
-        base, http = free_base_port(3), free_port()
+        base = free_base_port(3)
+        http = free_port()
         self.url = f"http://localhost:{http}"
         self.run = RunProcess(home, base, http, command, MQ_ADMIN_PASSWORD=ADMIN[1], **env)
         self.run.wait_until_up()
@@ -173,7 +174,8 @@ class Stack:
     def session(self) -> WebSession:
         """An admin session that is recent enough not to require re-authentication."""
         if self._session is None or time.monotonic() - self._logged_in_at > RELOGIN_INTERVAL_S:
-            self._session, self._logged_in_at = WebSession(self.url, *ADMIN), time.monotonic()
+            self._session = WebSession(self.url, *ADMIN)
+            self._logged_in_at = time.monotonic()
         return self._session
 
     @property

@@ -32,7 +32,8 @@ def add_user(cluster: Cluster) -> None:
 
 def consume_without_ack(cluster: Cluster, connection: pika.BlockingConnection) -> Any:
     """Return a channel that consumes from ``orders`` and has not acknowledged its message."""
-    channel, bodies = connection.channel(), []
+    channel = connection.channel()
+    bodies = []
     channel.queue_declare("orders", durable=True)
     channel.basic_consume("orders", lambda *delivery: bodies.append(delivery[3]))
     channel.basic_publish("", "orders", b"held")
@@ -43,7 +44,8 @@ def consume_without_ack(cluster: Cluster, connection: pika.BlockingConnection) -
 def assert_requeued(cluster: Cluster) -> None:
     with channel_on(cluster, "node1") as channel:
         method, _, body = get(channel, "orders")
-    assert (method.redelivered, body) == (True, b"held")
+    assert method.redelivered is True
+    assert body == b"held"
 
 
 def test_clearing_permissions_on_one_node_disconnects_a_consumer_on_another(cluster: Cluster) -> None:
@@ -110,7 +112,8 @@ def test_oauth_token_is_accepted_narrowed_and_rejected(
 
 def test_a_paused_node_delivers_nothing_that_was_published_after_a_revocation(cluster: Cluster) -> None:
     add_user(cluster)
-    queues, bodies = [f"paused{number}" for number in range(4)], []
+    queues = [f"paused{number}" for number in range(4)]
+    bodies = []
     connection = connect(cluster, "node3", LOGIN)
     consuming = connection.channel()
     with channel_on(cluster, "node1") as channel:

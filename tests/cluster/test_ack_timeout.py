@@ -28,7 +28,8 @@ def test_node_consumer_timeout_applies_unless_the_queue_overrides_it(
         with pytest.raises(ChannelClosedByBroker, match=r"timed out. Timeout value used: 1000 ms"):
             holder.start_consuming()
         method, _, body = get(channel, "work")
-        assert (method.redelivered, body) == (True, b"held")
+        assert method.redelivered is True
+        assert body == b"held"
         long_timeout_channel.basic_ack(1)
         assert channel.queue_declare("patient", passive=True).method.message_count == 0
         assert long_timeout_channel.is_open

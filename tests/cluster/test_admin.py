@@ -138,13 +138,19 @@ def test_messages_can_be_published_and_browsed_without_consuming(cluster: Cluste
     call(cluster, "publish", routing_key="q", **raw)
     for node in cluster.names:
         first, second = call(cluster, "browse", node=node, name="q", count=5, max_bytes=3)["messages"]
-        assert (first["payload"], first["payload_bytes"], first["truncated"]) == ("hä", 6, True)
+        assert first["payload"] == "hä"
+        assert first["payload_bytes"] == 6
+        assert first["truncated"] is True
         assert first["properties"] == {"delivery_mode": 2, "content_type": "text/plain"}
-        assert (first["headers"], first["exchange"], first["state"]) == ({"n": 1}, "e", "ready")
-        assert (second["payload"], second["payload_encoding"]) == ("/w==", "base64")
+        assert first["headers"] == {"n": 1}
+        assert first["exchange"] == "e"
+        assert first["state"] == "ready"
+        assert second["payload"] == "/w=="
+        assert second["payload_encoding"] == "base64"
     with channel_on(cluster, "node1") as channel:
         method, _, body = channel.basic_get("q")
-        assert (body, method.redelivered) == ("hällo".encode(), False)
+        assert body == "hällo".encode()
+        assert method.redelivered is False
         states = [row["state"] for row in call(cluster, "browse", name="q")["messages"]]
         assert states == ["unacked", "ready"]
         channel.basic_ack(method.delivery_tag)

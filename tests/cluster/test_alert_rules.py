@@ -245,7 +245,8 @@ def test_stuck_notification_alert(alerting: AlertHarness) -> None:
 def test_missed_and_unverified_backup_alerts(
     alerting: AlertHarness, three_nodes: ConfigurableCluster, tmp_path: Path, settings: Any
 ) -> None:
-    settings.MQ_HOME, settings.MQ_BACKUPS = three_nodes.config.home, str(tmp_path / "backups")
+    settings.MQ_HOME = three_nodes.config.home
+    settings.MQ_BACKUPS = str(tmp_path / "backups")
     plan = BackupSchedule.objects.create(cluster=alerting.row, verify=False)
     run_to_success(schedule.start(alerting.row, scheduled=True, dispatch=False))
     # Twenty days pass in which no worker runs.

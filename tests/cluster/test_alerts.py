@@ -34,7 +34,8 @@ class Inbox:
     """The notifications received by webhook and by email."""
 
     def __init__(self, hook: Webhook, mail: Mailbox) -> None:
-        self.hook, self.mail = hook, mail
+        self.hook = hook
+        self.mail = mail
         self.consumed = 0
 
     def wait_for_next(self, rule: str, event: str, subject: str = "") -> dict[str, Any]:

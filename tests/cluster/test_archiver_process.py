@@ -73,7 +73,8 @@ def test_broker_archives_without_a_console(
     request.addfinalizer(lambda: stop_in_background(home))
     port = free_base_port(1)
     start_in_background(home, 1, port)
-    cluster, row = SupervisedCluster(home, nodes=1, base=port), Row.objects.get(slug="local")
+    cluster = SupervisedCluster(home, nodes=1, base=port)
+    row = Row.objects.get(slug="local")
     publish(cluster, "orders", [b"1", b"2"])
     assert not archiver_pids(home)
     archive = archives.enable(row)
@@ -95,7 +96,8 @@ def test_broker_archives_without_a_console(
     (home / "console-token").unlink()
     archives.refresh(row)
     archive = row.archives.get()
-    assert (archive.problem, [item["is_writer"] for item in archive.archivers]) == ("", [True])
+    assert archive.problem == ""
+    assert [item["is_writer"] for item in archive.archivers] == [True]
     assert bodies(recover(archive, first), "orders") == [b"1", b"2"]
     assert bodies(recover(archive, second), "orders") == [b"2", b"3"]
     run_to_success(runner.plan_and_confirm(RestoreQueue(), row, {"vhost": "/", "name": "orders"}))
@@ -129,8 +131,10 @@ def test_archiver_with_the_key_and_the_store_takes_over(
     make_cluster: Callable[..., Cluster], settings: Any, tmp_path: Path, start_archiver: StartArchiver
 ) -> None:
     cluster = make_cluster(3).start()
-    settings.MQ_HOME, row = cluster.config.home, Row.objects.get(slug="local")
-    archive, logs = archives.enable(row), row.adapter().logs()
+    settings.MQ_HOME = cluster.config.home
+    row = Row.objects.get(slug="local")
+    archive = archives.enable(row)
+    logs = row.adapter().logs()
     publish(cluster, "orders", [b"1"])
 
     def problem() -> str:
@@ -171,8 +175,10 @@ def test_archiver_with_the_key_and_the_store_takes_over(
 def test_writer_whose_store_fails_is_replaced(
     make_cluster: Callable[..., Cluster], settings: Any, tmp_path: Path, start_archiver: StartArchiver
 ) -> None:
-    settings.MQ_HOME, row = make_cluster(1).start().config.home, Row.objects.get(slug="local")
-    archive, logs = archives.enable(row), row.adapter().logs()
+    settings.MQ_HOME = make_cluster(1).start().config.home
+    row = Row.objects.get(slug="local")
+    archive = archives.enable(row)
+    logs = row.adapter().logs()
     mount = tmp_path / "mount"
     mount.symlink_to(settings.MQ_BACKUPS)
     start_archiver(MQ_BACKUPS=str(mount))
@@ -187,8 +193,10 @@ def test_writer_whose_store_fails_is_replaced(
 def test_archive_follows_the_primary_site(
     make_cluster: Callable[..., Cluster], settings: Any, start_archiver: StartArchiver
 ) -> None:
-    site_a, site_b = make_cluster(1).start(), make_cluster(1).start()
-    settings.MQ_HOME, row = site_a.config.home, Row.objects.get(slug="local")
+    site_a = make_cluster(1).start()
+    site_b = make_cluster(1).start()
+    settings.MQ_HOME = site_a.config.home
+    row = Row.objects.get(slug="local")
     archive = archives.enable(row)
     config = row.adapter().logs().archive_state().config
     assert config is not None
@@ -239,7 +247,8 @@ def test_archive_follows_the_primary_site(
     expected[wait_until_archived(archive)] = [b"4", b"5"]
 
     reader = ArchiveReader(ArchiveStore(), archive.name, Keys.load())
-    assert (reader.head.epoch, reader.head.timeline) == (site_a.control.send(api.StandbyStatus()).epoch, 3)
+    assert reader.head.epoch == site_a.control.send(api.StandbyStatus()).epoch
+    assert reader.head.timeline == 3
     assert {moment: recover_contents(reader, moment)["orders"] for moment in expected} == expected
     archives.refresh(row)
     assert not row.deleted_queues().exists()

@@ -123,7 +123,8 @@ def bodies(backup: Backup, queue: str) -> list[bytes]:
                     start = 0
                     for end in block.ends:
                         message = block.data[start:end]
-                        route, header = int.from_bytes(message[:2]), int.from_bytes(message[2:6])
+                        route = int.from_bytes(message[:2])
+                        header = int.from_bytes(message[2:6])
                         result.append(message[6 + route + header :])
                         start = end
     return result
@@ -157,7 +158,8 @@ def test_recovery_restores_state_at_each_point_in_time(
     assert bodies(full_backup, "later") == [b"soon"]
     assert [queue.name for queue in full_backup.queues.filter(delayed=True)] == ["later"]
     (delayed_queue,) = recover(row, time_all_ready, [["/", "later", "delayed"]]).queues.all()
-    assert (delayed_queue.key, delayed_queue.messages) == (("/", "later", "delayed"), 1)
+    assert delayed_queue.key == ("/", "later", "delayed")
+    assert delayed_queue.messages == 1
     assert bodies(recover(row, time_after_acks), "orders") == numbers[4:]
     last = recover(row, time_after_publish)
     assert bodies(last, "orders") == [*numbers[4:], b"late"]
@@ -259,7 +261,8 @@ def wait_for_round(archiver: subprocess.Popen[bytes], moment: float) -> None:
 def test_recovery_under_traffic_survives_leader_and_archiver_kills(cluster: Cluster, row: Archive) -> None:
     """At every sampled point in time, recovery returns the messages that were unsettled then."""
     publish(cluster, "orders", [])
-    ledger, stop = MessageLedger(), threading.Event()
+    ledger = MessageLedger()
+    stop = threading.Event()
     worker = threading.Thread(target=traffic, args=(cluster, "orders", ledger, stop))
     worker.start()
     archiver = start_archiver(cluster, row)
@@ -325,7 +328,8 @@ def test_pauses_survive_the_restore_of_selected_queues(
 ) -> None:
     publish(cluster, "held", [b"a"])
     publish(cluster, "released", [b"b"], arguments={"x-delivery-paused": True})
-    adapter, keys = row.cluster.adapter(), [["/", "held"], ["/", "released"]]
+    adapter = row.cluster.adapter()
+    keys = [["/", "held"], ["/", "released"]]
     adapter.traffic_control().pause(("/", "held"), by="ana", reason="", duration_s=None, resume_rate=None)
     adapter.traffic_control().resume(("/", "released"), None)
     archive_until(archiver, row)
@@ -335,15 +339,18 @@ def test_pauses_survive_the_restore_of_selected_queues(
         params = {"backup": backup.name, "queues": keys, "prefix": prefix}
         run_to_success(runner.plan_and_confirm(Restore(), row.cluster, params))
         gate = cluster.control.call("queue_at_leader", {"vhost": "/", "name": f"{prefix}held"})["gate"]
-        assert (gate["paused"], gate["paused_by"]) == ("operator", "ana")
+        assert gate["paused"] == "operator"
+        assert gate["paused_by"] == "ana"
         assert get_and_ack(cluster, f"{prefix}released", 1) == [b"b"]
 
 
 def test_restoring_a_deleted_queue_resumes_after_every_step(cluster: Cluster) -> None:
-    local, bodies = Row.objects.get(slug="local"), [b"%d" % number for number in range(5)]
+    local = Row.objects.get(slug="local")
+    bodies = [b"%d" % number for number in range(5)]
     publish(cluster, "orders", bodies)
     archive_and_delete(local, ("/", "orders"))
-    kind, params = RestoreQueue(), {"vhost": "/", "name": "orders"}
+    kind = RestoreQueue()
+    params = {"vhost": "/", "name": "orders"}
     with channel_on(cluster, "node1") as channel:
         channel.queue_declare("orders", exclusive=True)
         # The list can still contain the deleted queue.
@@ -355,4 +362,5 @@ def test_restoring_a_deleted_queue_resumes_after_every_step(cluster: Cluster) ->
     run_to_success(operation, seconds=0)
     with channel_on(cluster, "node1") as channel:
         assert [channel.basic_get("orders", auto_ack=True)[2] for _ in range(6)] == [*bodies, None]
-    assert (local.backups.count(), local.complete_backups().count()) == (1, 0)
+    assert local.backups.count() == 1
+    assert local.complete_backups().count() == 0

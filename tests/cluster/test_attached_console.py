@@ -47,7 +47,8 @@ class Installation:
     """Three machines with one node each, two with a console, and PostgreSQL on a Unix socket."""
 
     def __init__(self, machines: Machines, folder: Path, database_dir: Path) -> None:
-        self.nodes, self.consoles = machines.all[:3], machines.all[3:]
+        self.nodes = machines.all[:3]
+        self.consoles = machines.all[3:]
         self.database_dir = database_dir
         self.database_url = f"postgres://postgres@{str(database_dir).replace('/', '%2F')}/postgres"
         (folder / "join-secret").write_text("a join secret for tests alone")
@@ -182,7 +183,8 @@ def test_the_nodes_page_restarts_a_node_but_cannot_add_one(installation: Install
 def test_only_the_console_user_can_use_the_tunnel_and_it_can_use_nothing_else(
     installation: Installation,
 ) -> None:
-    home, password = installation.console.home, installation.config.console_password()
+    home = installation.console.home
+    password = installation.config.console_password()
     with installation.console.inside():
         log_in(amqp_tunnel.connect(home, "node1"), CONSOLE_USER, password)
         ControlClient.from_config(installation.config).call("set_user", {"name": "app", "password": "app"})
@@ -206,7 +208,8 @@ def test_only_the_console_user_can_use_the_tunnel_and_it_can_use_nothing_else(
 )
 def test_the_cluster_port_rejects(installation: Installation, role: str, has_key: bool) -> None:
     config = installation.config
-    node, tls = config.node("node1"), client_tls(config)
+    node = config.node("node1")
+    tls = client_tls(config)
     assert tls is not None
     handshake = auth.ClientHandshake(config.secret() if has_key else bytes(32), role)
     with (
@@ -220,7 +223,8 @@ def test_the_cluster_port_rejects(installation: Installation, role: str, has_key
 
 
 def test_the_console_holds_no_secret_of_a_member_and_cannot_obtain_one(installation: Installation) -> None:
-    config, member = installation.config, ClusterConfig.load(installation.nodes[0].home)
+    config = installation.config
+    member = ClusterConfig.load(installation.nodes[0].home)
     stored = b"".join(path.read_bytes() for path in config.folder.rglob("*") if path.is_file())
     assert member.secret().hex().encode() not in stored
     assert member.console_password().encode() not in stored
@@ -250,7 +254,8 @@ def test_the_console_has_the_new_credentials_when_a_rotation_ends(
 
 
 def test_the_worker_fails_over_and_audits_the_nodes_reports(installation: Installation) -> None:
-    console, (first, *others) = installation.console, installation.nodes
+    console = installation.console
+    first, *others = installation.nodes
 
     def change_routes(action: str) -> None:
         for other in others:

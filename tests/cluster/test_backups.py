@@ -95,7 +95,8 @@ def drain(cluster: Cluster, queue: str) -> Iterator[tuple[Any, bytes]]:
 
 def test_restore_denies_the_topics_of_an_unsupported_permission(cluster: Cluster, row: Row) -> None:
     permission = {"user": "guest", "vhost": "/", "exchange": "amq.topic", "write": r"(a)\1", "read": "a"}
-    content, params = row.adapter().content(), RestoreParameters(backup="upload")
+    content = row.adapter().content()
+    params = RestoreParameters(backup="upload")
     saved = {"topic_permissions": [permission]}
     DefinitionsToRestore(content, saved, [], NO_RENAMING, params, is_selective=False).create(
         grants_access=True
@@ -108,7 +109,8 @@ def test_restore_denies_the_topics_of_an_unsupported_permission(cluster: Cluster
 def test_restore_keeps_the_messages_of_a_queue_with_the_name_of_an_mqtt_session(
     cluster: Cluster, row: Row, monkeypatch: pytest.MonkeyPatch, is_from_rabbitmq: bool
 ) -> None:
-    full, empty = "mqtt-subscription-fullqos1", "mqtt-subscription-emptyqos1"
+    full = "mqtt-subscription-fullqos1"
+    empty = "mqtt-subscription-emptyqos1"
     for name, count in ((full, 5), (empty, 0)):
         fill(cluster, name, range(count))
         with channel_on(cluster, "node1") as channel:
@@ -157,7 +159,9 @@ def test_backup_omits_the_messages_of_a_queue_that_is_deleted_during_it(
 
     monkeypatch.setattr(writer.BackupWriter, "_take_consistent_cut", take_cut_then_delete)
     backup = back_up(row)
-    assert (backup.partial, backup.messages, backup.removed_messages) == (False, 3, 3)
+    assert backup.partial is False
+    assert backup.messages == 3
+    assert backup.removed_messages == 3
 
 
 def test_backup_waits_for_a_majority_after_a_power_cut(
@@ -187,7 +191,8 @@ def test_backup_waits_for_a_majority_after_a_power_cut(
 
     monkeypatch.setattr(writer.BackupWriter, "_take_consistent_cut", take_cut_or_start_nodes)
     backup = Backup.objects.get(operation=run_to_success(operation))
-    assert (backup.partial, backup.messages) == (False, 3)
+    assert backup.partial is False
+    assert backup.messages == 3
 
 
 def test_deletions_at_each_stage_of_a_backup_fail_neither_it_nor_its_verification(
@@ -199,7 +204,8 @@ def test_deletions_at_each_stage_of_a_backup_fail_neither_it_nor_its_verificatio
         fill(cluster, stage, range(3))
         cluster.control.call("set_vhost", {"name": stage})
         cluster.control.call("declare_queue", {"vhost": stage, "name": "doomed"})
-        proceed, calls = getattr(EmbeddedContent, stage), itertools.count()
+        proceed = getattr(EmbeddedContent, stage)
+        calls = itertools.count()
 
         def delete_then_proceed(*arguments: Any) -> Any:
             if not next(calls):
@@ -212,7 +218,8 @@ def test_deletions_at_each_stage_of_a_backup_fail_neither_it_nor_its_verificatio
     for stage in ("open", "end_positions", "definitions", "read"):
         delete_before(stage)
     backup = back_up(row)
-    assert (backup.partial, backup.messages) == (False, 3)
+    assert backup.partial is False
+    assert backup.messages == 3
     plan = VerifyBackup().plan(row, row.adapter(), VerifyParameters(backup=backup.name))
     run_to_success(runner.confirm(VerifyBackup(), row, plan), 120)
     assert backup_metrics(row, time.time())["backups_failed"] == 0
@@ -243,7 +250,8 @@ def test_deleted_queue_and_exchange_are_restored(cluster: Cluster, row: Row) -> 
     cluster.control.call("delete_queue", {"name": "orders"})
     cluster.control.call("delete_exchange", {"name": "news"})
     result = restore(row, backup, seconds=0).result
-    assert (result["written"], result["refused"]) == (80, 0)
+    assert result["written"] == 80
+    assert result["refused"] == 0
     restored = list(drain(cluster, "orders"))
     expected = [n for n in range(120) if n % 3]
     assert [p.headers["n"] for p, _ in restored] == expected
@@ -362,7 +370,9 @@ def test_verification_passes_for_intact_backup_and_fails_for_corrupt_one(
 def test_matches_of_a_search_in_a_backup_can_be_imported(cluster: Cluster, row: Row, tmp_path: Path) -> None:
     fill(cluster, "orders", range(40))
     fill(cluster, "mail", range(40))
-    name, listing, matches = back_up(row).name, StringIO(), tmp_path / "matches.jsonl"
+    name = back_up(row).name
+    listing = StringIO()
+    matches = tmp_path / "matches.jsonl"
     call_command("backup", "search", name, "n=37", stdout=listing)
     assert [line.split("  ")[2] for line in listing.getvalue().splitlines()] == ["'mail'", "'orders'"]
     with matches.open("w") as file:
@@ -370,7 +380,9 @@ def test_matches_of_a_search_in_a_backup_can_be_imported(cluster: Cluster, row: 
     fill(cluster, "matches", range(0))
     call_command("import", "matches", matches)
     [(properties, body)] = drain(cluster, "matches")
-    assert (properties.message_id, properties.headers["n"], body) == ("37", 37, b"37:" + b"x" * 1000)
+    assert properties.message_id == "37"
+    assert properties.headers["n"] == 37
+    assert body == b"37:" + b"x" * 1000
 
 
 def test_message_larger_than_a_control_api_line_is_restored(cluster: Cluster, row: Row) -> None:
@@ -401,12 +413,14 @@ def test_delayed_messages_are_restored_under_new_names(cluster: Cluster, row: Ro
     assert "mine" in str(plan.warnings)
     assert [leftover["name"] for leftover in backup.skipped_queues] == ["mine"]
     saved = backup.queues.get(delayed=True)
-    assert (saved.name, saved.messages) == ("later", 2)
+    assert saved.name == "later"
+    assert saved.messages == 2
     cluster.wait_for(lambda: cluster.queue("q")["messages"] == 1, "the first message was due")
 
     names = [["exchange", "/", "later", "later2"], ["queue", "/", "q", "q2"]]
     result = restore(row, backup, names=names).result
-    assert (result["written"], result["conflicts"]) == (2, [])
+    assert result["written"] == 2
+    assert result["conflicts"] == []
     cluster.wait_for(lambda: cluster.queue("q2")["messages"] == 1, "the overdue message is delivered")
     ((properties, body),) = drain(cluster, "q2")
     assert body == b"overdue"

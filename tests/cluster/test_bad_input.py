@@ -141,7 +141,9 @@ def test_oversized_body_is_rejected_from_its_content_header(target_node: TargetN
         head = frame(2, 1, struct.pack(">HHQH", 60, 0, (128 << 20) + 1, 0))
         sock.sendall(publish + head)
         code, text, class_id, method_id = channel_close(client)
-    assert (code, class_id, method_id) == (406, 60, 40)
+    assert code == 406
+    assert class_id == 60
+    assert method_id == 40
     assert f"is larger than configured max size {128 << 20}" in text
 
 

@@ -42,21 +42,20 @@ def test_clients_of_all_nodes_are_listed_filtered_and_paged(
     opened = [connect_named(cluster, f"node{n}", f"lister-{n}") for n in (1, 2, 3)]
     with opened[0], opened[1], opened[2]:
         result = adapter.clients().connections(Query(search="LISTER", sort="name", descending=True))
-        assert ([row.name for row in result.rows], result.total, result.silent) == (
-            ["lister-3", "lister-2", "lister-1"],
-            3,
-            [],
-        )
+        assert [row.name for row in result.rows] == ["lister-3", "lister-2", "lister-1"]
+        assert result.total == 3
+        assert result.silent == []
         page = adapter.clients().connections(Query(search="lister", sort="name", first=1, count=1))
-        assert ([row.name for row in page.rows], page.total) == (["lister-2"], 3)
+        assert [row.name for row in page.rows] == ["lister-2"]
+        assert page.total == 3
         second = page.rows[0]
-        assert (second.node, second.user, second.vhost, second.product) == (
-            "node2",
-            "guest",
-            "/",
-            "Pika Python Client Library",
-        )
-        assert (second.state, second.tls, second.mechanism) == ("running", False, "PLAIN")
+        assert second.node == "node2"
+        assert second.user == "guest"
+        assert second.vhost == "/"
+        assert second.product == "Pika Python Client Library"
+        assert second.state == "running"
+        assert second.tls is False
+        assert second.mechanism == "PLAIN"
         assert second.peer.startswith("127.0.0.1:")
         assert second.received_bytes
         assert second.sent_bytes
@@ -103,15 +102,26 @@ def test_channels_and_consumers_report_unacked_messages(cluster: Cluster, adapte
             "three messages are delivered",
         )
         row = consumers(adapter, "held")["slow"]
-        assert (row.node, row.prefetch, row.outstanding, row.priority) == ("node2", 3, 3, 7)
+        assert row.node == "node2"
+        assert row.prefetch == 3
+        assert row.outstanding == 3
+        assert row.priority == 7
         assert row.full
-        assert (row.no_ack, row.exclusive, row.active) == (False, False, True)
-        assert (row.delivered, row.acked, row.last_ack_age) == (3, 0, None)
+        assert row.no_ack is False
+        assert row.exclusive is False
+        assert row.active is True
+        assert row.delivered == 3
+        assert row.acked == 0
+        assert row.last_ack_age is None
         assert row.oldest_age is not None
         client = adapter.clients().client(row.connection)
-        assert (client.connection.name, client.connection.unacked) == ("slowpoke", 3)
+        assert client.connection.name == "slowpoke"
+        assert client.connection.unacked == 3
         held = next(item for item in client.channels if item.number == row.channel)
-        assert (held.prefetch, held.unacked, held.consumers, held.confirms) == (3, 3, 1, False)
+        assert held.prefetch == 3
+        assert held.unacked == 3
+        assert held.consumers == 1
+        assert held.confirms is False
         assert [item.tag for item in client.consumers] == ["slow"]
         channel.basic_ack(delivery_tags[1], multiple=True)
         acked = cluster.wait_for(
@@ -145,7 +155,8 @@ def test_single_active_consumer_is_distinguished_from_waiting_ones(
         first.basic_consume("single", lambda *args: None, consumer_tag="first")
         second.basic_consume("single", lambda *args: None, consumer_tag="second")
         rows = consumers(adapter, "single")
-        assert (rows["first"].active, rows["second"].active) == (True, False)
+        assert rows["first"].active is True
+        assert rows["second"].active is False
         assert rows["second"].state == "waiting"
         waiting = adapter.clients().consumers(Query(queue="single", state="waiting"))
         assert [row.tag for row in waiting.rows] == ["second"]

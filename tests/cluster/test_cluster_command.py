@@ -117,13 +117,15 @@ def test_cluster_start_status_stop_and_restart(command: ClusterCommand) -> None:
     (queue,) = command.status()["queues"]
     assert queue["messages"] == 1
     assert set(queue) == {"vhost", "name", "leader", "replicas", "messages"}
-    assert (queue["vhost"], queue["name"]) == ("/", "orders")
+    assert queue["vhost"] == "/"
+    assert queue["name"] == "orders"
     assert [set(replica) for replica in queue["replicas"]] == [{"node", "role", "lag"}] * 3
     leaders = [replica["node"] for replica in queue["replicas"] if replica["role"] == "leader"]
     assert leaders == [queue["leader"]]
 
     result = command("stop")
-    assert (result.returncode, result.stdout.strip()) == (0, "The cluster has stopped.")
+    assert result.returncode == 0
+    assert result.stdout.strip() == "The cluster has stopped."
     assert not any(map(is_alive, pids))
     down = command("status", "--json")
     assert down.returncode == 3

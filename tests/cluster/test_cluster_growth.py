@@ -20,7 +20,8 @@ def test_new_nodes_join_as_learners_and_become_voters(make_cluster: Callable[...
     client.confirm()
     client.socket.sendall(client.publish_frames("before", b"kept"))
     client.expect(60, 80)
-    home, base = cluster.config.home, cluster.node("node1").amqp
+    home = cluster.config.home
+    base = cluster.node("node1").amqp
     cluster.close()
 
     grown = make_cluster(5, home=home, base=base).start()

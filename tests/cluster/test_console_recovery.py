@@ -84,7 +84,8 @@ def test_one_command_recovers_the_console(console: Services, tmp_path: Path) -> 
 
 
 def test_a_restore_needs_the_keys(console: Services, tmp_path: Path) -> None:
-    store, secret_key = tmp_path / "store", (console.home / "secret-key").read_text().strip()
+    store = tmp_path / "store"
+    secret_key = (console.home / "secret-key").read_text().strip()
     source = Services(console.home, MQ_BACKUPS=str(store), MQ_BACKUP_KEY=BACKUP_KEY, MQ_SECRET_KEY=secret_key)
     source.manage("console_database", "backup")
     [manifest] = store.glob("*/manifest.json")

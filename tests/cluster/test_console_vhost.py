@@ -74,21 +74,32 @@ def test_indirect_references_are_refused(own_cluster: Cluster) -> None:
         "queues": [{"vhost": CONSOLE_VHOST, "name": "imported"}],
     }
     result = own_cluster.control.call("import_definitions", {"definitions": definitions})
-    assert (result["created"], len(result["conflicts"])) == ({}, 3)
+    assert result["created"] == {}
+    assert len(result["conflicts"]) == 3
 
 
 def test_listings_omit_console_vhost(own_cluster: Cluster) -> None:
     with console_channel(own_cluster) as channel:
         channel.basic_consume(TASKS, lambda *delivery: None)
         for method in (
-            *("list_vhosts", "list_users", "list_connections", "list_channels", "list_consumers", "policies"),
-            *("find_exchanges", "definitions", "archive_topology", "dead_letter_queues", "client_acts"),
+            "list_vhosts",
+            "list_users",
+            "list_connections",
+            "list_channels",
+            "list_consumers",
+            "policies",
+            "find_exchanges",
+            "definitions",
+            "archive_topology",
+            "dead_letter_queues",
+            "client_acts",
             "list_definitions",
         ):
             response = own_cluster.control.call(method, {"query": {}, "since": 0, "sections": [*SECTIONS]})
             assert CONSOLE_VHOST not in json.dumps(response), method
         [node] = [row for row in own_cluster.snapshot("node1")["nodes"] if row["name"] == "node1"]
-        assert (node["consumers"], node["replicas"]) == (0, 0)
+        assert node["consumers"] == 0
+        assert node["replicas"] == 0
 
 
 def test_task_queue_fails_over_and_is_drained(own_cluster: Cluster) -> None:

@@ -136,7 +136,8 @@ def test_every_replica_is_damaged_in_other_messages(make_cluster: Callable[..., 
     consume(cluster, range(20))
     for name in cluster.names:
         totals = scan_disk(cluster, name)["damage_totals"]
-        assert (totals["found"], totals["repaired"]) == (3, 3)
+        assert totals["found"] == 3
+        assert totals["repaired"] == 3
 
 
 @pytest.mark.slow
@@ -151,13 +152,17 @@ def test_queue_without_an_intact_copy_is_fenced_until_it_is_salvaged(
     cluster.wait_for(lambda: cluster.queue(QUEUE)["state"] == "fenced", "the queue is fenced")
     consume(cluster, [100], "other")
     (report,) = cluster.control.call("damage_report", node="node1")["queues"]
-    assert (report["name"], report["lost_messages"], report["records"][0]["first"]) == (QUEUE, 1, 9)
+    assert report["name"] == QUEUE
+    assert report["lost_messages"] == 1
+    assert report["records"][0]["first"] == 9
     assert "disk damage has destroyed" in cluster.log_path("node1").read_text()
     with pytest.raises(ControlError, match="needs no salvage"):
         cluster.control.call("salvage_queue", {"name": "other"})
 
     result = cluster.control.call("salvage_queue", {"name": QUEUE}, node="node1")
-    assert (result["salvaged_messages"], result["lost_messages"], result["is_exact"]) == (14, 1, True)
+    assert result["salvaged_messages"] == 14
+    assert result["lost_messages"] == 1
+    assert result["is_exact"] is True
     cluster.wait_for(lambda: replicas_match(cluster), "all replicas have the same state")
     cluster.wait_for(
         lambda: not any(row["data_loss"] for row in cluster.snapshot()["nodes"]), "no loss is reported"

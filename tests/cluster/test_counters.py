@@ -86,21 +86,18 @@ def test_client_activity_is_counted(cluster: Cluster, adapter: EmbeddedCluster) 
         increase = wait_for_increase(
             cluster, adapter, before, **counts, quorum_published=10, quorum_delivered=4
         )
-        assert (increase["channels"], increase["channels_closed"]) == (1, 0)
+        assert increase["channels"] == 1
+        assert increase["channels_closed"] == 0
         assert sum(node.channels or 0 for node in adapter.snapshot().nodes) == 1
         assert sum(node.publishers or 0 for node in adapter.snapshot().nodes) == 1
     # The counters persist after the client disconnects.
     after_close = wait_for_increase(cluster, adapter, before, **counts, connections_closed=1)
-    assert (after_close["connections_opened"], after_close["channels_closed"], after_close["logins"]) == (
-        1,
-        1,
-        1,
-    )
-    assert (after_close["queues_declared"], after_close["queues_created"], after_close["queues_deleted"]) == (
-        1,
-        1,
-        0,
-    )
+    assert after_close["connections_opened"] == 1
+    assert after_close["channels_closed"] == 1
+    assert after_close["logins"] == 1
+    assert after_close["queues_declared"] == 1
+    assert after_close["queues_created"] == 1
+    assert after_close["queues_deleted"] == 0
     assert after_close["syncs"] > 0
 
 

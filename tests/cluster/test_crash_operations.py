@@ -185,15 +185,19 @@ def kill(stack: Stack, victim: str, queue: str) -> None:
 def assert_succeeded(stack: Stack, number: int, units: int | None = MESSAGE_COUNT) -> dict[str, Any]:
     """Wait for an operation, assert that it succeeded with a complete audit record, and return its row."""
     row = stack.wait_until_finished(number)
-    assert (row["state"], row["error"], row["progress"]) == ("done", "", 100), row
+    assert row["state"] == "done", row
+    assert row["error"] == "", row
+    assert row["progress"] == 100, row
     assert row["created"] <= row["started"] <= row["finished"]
-    assert (row["lease"], row["leased_until"]) == ("", None)
+    assert row["lease"] == ""
+    assert row["leased_until"] is None
     assert row["plan"]["lines"]
     assert row["step"]
     (user,) = stack.rows("select username from accounts_user where id = ?", row["created_by_id"])
     assert user["username"] == ADMIN[0]
     if units is not None:
-        assert (row["finished_units"], row["total_units"]) == (units, units)
+        assert row["finished_units"] == units
+        assert row["total_units"] == units
     return row
 
 
@@ -227,7 +231,8 @@ def assert_all_present(received: list[tuple[int, dict[str, Any]]]) -> Counter[in
 def test_redrive_and_replay(stack: Stack, victim: str) -> None:
     rng = random.Random(victim)
     dlq = create_dead_letters(stack, victim)
-    source, copies = f"done.{victim}", f"again.{victim}"
+    source = f"done.{victim}"
+    copies = f"again.{victim}"
     fill(stack, source)
     settle(stack, source, reject=False)
     declare(stack, copies)
@@ -366,6 +371,7 @@ def test_web_server_killed_while_accepting_an_operation(stack: Stack) -> None:
             assert_succeeded(stack, operation["id"], None)
         if operations:
             break
-    received, remaining = drain_queue(stack, "work.order"), drain_queue(stack, dlq)
+    received = drain_queue(stack, "work.order")
+    remaining = drain_queue(stack, dlq)
     assert bool(received) == bool(operations)
     assert_all_present(received or remaining)

@@ -197,7 +197,8 @@ def test_transient_queues_dead_letter_messages(cluster: Cluster) -> None:
         dead_letters = [get(channel, DLQ) for _ in range(2)]
         reasons = {body: latest_death(properties)["reason"] for _, properties, body in dead_letters}
         assert reasons == {b"a": "expired", b"c": "maxlen"}
-        assert (count(channel, brief), count(channel, full)) == (0, 1)
+        assert count(channel, brief) == 0
+        assert count(channel, full) == 1
 
 
 # Failover: dead letters may be duplicated but not lost, and the source queue ends up empty.
@@ -216,7 +217,8 @@ def drain(channel: BlockingChannel, expected: set[bytes]) -> Counter[bytes]:
 
 def test_rejects_survive_leader_kill(cluster: Cluster) -> None:
     declare(cluster, "work")
-    leader, node = cluster.leader("work"), cluster.followers("work")[0]
+    leader = cluster.leader("work")
+    node = cluster.followers("work")[0]
     bodies = [b"%d" % n for n in range(200)]
     with channel_on(cluster, node) as channel:
         publish(channel, "work", *bodies)

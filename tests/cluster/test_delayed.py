@@ -35,7 +35,8 @@ def test_delayed_messages_can_be_browsed_released_and_discarded(delayed: Cluster
         assert [queue["name"] for queue in delayed.snapshot()["queues"]] == ["q"]
         for node in delayed.names:
             waiting = delayed.control.call("waiting", exchange, node=node)
-            assert (waiting["messages"], waiting["bytes"]) == (3, len("releaseddiscardedstays"))
+            assert waiting["messages"] == 3
+            assert waiting["bytes"] == len("releaseddiscardedstays")
         browsed = delayed.control.call("browse", {**exchange, "kind": "delayed"})["messages"]
         assert [(row["payload"], round(row["due"] - row["at"])) for row in browsed] == [
             ("released", 3600),
@@ -49,7 +50,9 @@ def test_delayed_messages_can_be_browsed_released_and_discarded(delayed: Cluster
         discard_params = {**release_params, "positions": [1], "discard": True}
         assert delayed.control.call("release_delayed", discard_params)["done"] == 1
         method, properties, body = get(channel, "q")
-        assert (method.exchange, properties.headers, body) == ("later", {"x-delay": -3_600_000}, b"released")
+        assert method.exchange == "later"
+        assert properties.headers == {"x-delay": -3_600_000}
+        assert body == b"released"
         delayed.wait_for(
             lambda: delayed.control.call("waiting", exchange)["messages"] == 1,
             "only one message is still delayed",

@@ -127,7 +127,8 @@ def test_the_shop_continues_on_a_promoted_standby_and_the_cluster_stays_active(
     call_command("operate", "demo-standby")
     assert Operation.objects.get(kind="demo-standby").result["promotion_s"] > 0
     status = adapter.standby().status()
-    assert (status.is_active, status.other_site) == (True, None)
+    assert status.is_active is True
+    assert status.other_site is None
     assert adapter.queue(shop.VHOST, shop.PAYMENTS).consumers
 
 

@@ -95,7 +95,9 @@ def run_drill(cluster: Cluster, scope: str, fault: str, nodes: list[str]) -> dic
 
 def assert_drill_passed(result: dict[str, Any]) -> None:
     assert result["confirmed"] > 20  # Enough for a meaningful result, even on a slow machine.
-    assert (result["lost"], result["unflagged"], result["stopped"]) == (0, 0, "")
+    assert result["lost"] == 0
+    assert result["unflagged"] == 0
+    assert result["stopped"] == ""
     assert result["catch_up_s"] is not None
     assert 0 < result["unavailable_ms"] < 60_000
     assert result["verdict"]["met"]
@@ -220,4 +222,5 @@ def test_cluster_drill_kills_a_node_and_waits_for_its_restart(shared_cluster: Cl
         result = run_drill(shared_cluster, "cluster", "kill", ["node2"])
         assert_drill_passed(result)
         (stage,) = result["stages"]
-        assert (stage["node"], len(stage["probes"])) == ("node2", 3)
+        assert stage["node"] == "node2"
+        assert len(stage["probes"]) == 3

@@ -44,7 +44,8 @@ def test_topology_is_declared_listed_and_deleted(adapter: EmbeddedCluster) -> No
     ]
     assert topology.exchanges(Query(state="headers")).total == 2
     page = topology.exchanges(Query(sort="bindings_from", descending=True, count=1))
-    assert ([row.name for row in page.rows], page.total) == (["t.in"], 9)
+    assert [row.name for row in page.rows] == ["t.in"]
+    assert page.total == 9
     from_in = topology.bindings("/", source="t.in", query=Query(sort="routing_key", descending=True))
     assert list(from_in.rows) == bindings
     assert list(topology.bindings("/", destination=(ResourceKind.QUEUE, "t.q")).rows) == bindings[:1]
@@ -76,7 +77,8 @@ def test_console_does_not_delete_a_queue_with_unacked_messages_if_empty(
 
 
 def test_effective_policy_is_reported_with_its_origin(cluster: Cluster, adapter: EmbeddedCluster) -> None:
-    topology, administration = adapter.topology(), adapter.administration()
+    topology = adapter.topology()
+    administration = adapter.administration()
     topology.declare_queue("/", "p.q", arguments={"x-max-length": 50})
     policies = [
         PolicyRow(
@@ -95,13 +97,15 @@ def test_effective_policy_is_reported_with_its_origin(cluster: Cluster, adapter:
     effective = topology.effective_settings(("/", "p.q"))
     assert effective.policy is not None
     assert effective.operator_policy is not None
-    assert (effective.policy.name, effective.operator_policy.name) == ("strong", "bound")
+    assert effective.policy.name == "strong"
+    assert effective.operator_policy.name == "bound"
     assert [(row.policy.name, row.why) for row in effective.candidates] == [
         ("strong", "priority"),
         ("weak", "lower-priority"),
     ]
     settings = {row.name: row for row in effective.settings}
-    assert (settings["max-length"].value, settings["max-length"].origin) == (5, "operator policy")
+    assert settings["max-length"].value == 5
+    assert settings["max-length"].origin == "operator policy"
     assert settings["max-length"].sources == (
         ("operator policy", 5),
         ("policy", 20),
@@ -141,21 +145,21 @@ def test_route_preview_reports_path_and_dead_letter_target(adapter: EmbeddedClus
         ("r.headers", "r.q", "binding", ""),
     ]
     (dead_letter,) = routed.dead_letters
-    assert (dead_letter.queue, dead_letter.exchange, dead_letter.routing_key, dead_letter.problem) == (
-        "r.q",
-        "",
-        "r.dead",
-        "",
-    )
+    assert dead_letter.queue == "r.q"
+    assert dead_letter.exchange == ""
+    assert dead_letter.routing_key == "r.dead"
+    assert dead_letter.problem == ""
     assert [row.queue for row in dead_letter.reached] == ["r.dead"]
     unroutable_route = topology.route("/", "r.in", "a.b", {"kind": "invoice"})
-    assert (unroutable_route.unroutable, unroutable_route.dead_ends) == (True, ("r.headers",))
+    assert unroutable_route.unroutable is True
+    assert unroutable_route.dead_ends == ("r.headers",)
     with pytest.raises(NotFound):
         topology.route("/", "nowhere", "k")
 
 
 def test_messages_are_published_and_peeked(cluster: Cluster, adapter: EmbeddedCluster) -> None:
-    messages, topology = adapter.messages(), adapter.topology()
+    messages = adapter.messages()
+    topology = adapter.topology()
     topology.declare_queue("/", "m.q", arguments={"x-max-length": 6, "x-overflow": "reject-publish"})
     for n in range(6):
         properties = {"content_type": "text/plain", "headers": {"n": n}, "delivery_mode": 2}
@@ -168,11 +172,17 @@ def test_messages_are_published_and_peeked(cluster: Cluster, adapter: EmbeddedCl
     first = messages.peek(("/", "m.q"), count=4, max_bytes=4)
     assert [row["position"] for row in first.messages] == [0, 1, 2, 3]
     row = first.messages[0]
-    assert (row["payload"], row["payload_bytes"], row["truncated"]) == ("body", 6, True)
-    assert (row["headers"], row["routing_key"], row["state"]) == ({"n": 0}, "m.q", "ready")
-    assert (first.next_position, first.end) == (4, 6)
+    assert row["payload"] == "body"
+    assert row["payload_bytes"] == 6
+    assert row["truncated"] is True
+    assert row["headers"] == {"n": 0}
+    assert row["routing_key"] == "m.q"
+    assert row["state"] == "ready"
+    assert first.next_position == 4
+    assert first.end == 6
     rest = messages.peek(("/", "m.q"), first=4)
-    assert ([row["payload"] for row in rest.messages], rest.next_position) == (["body 4", "body 5"], None)
+    assert [row["payload"] for row in rest.messages] == ["body 4", "body 5"]
+    assert rest.next_position is None
     with channel_on(cluster, "node1") as channel:
         method, _, _ = channel.basic_get("m.q")
         states = [row["state"] for row in messages.peek(("/", "m.q"), count=2).messages]
@@ -213,11 +223,14 @@ def test_users_vhosts_and_permissions(cluster: Cluster, adapter: EmbeddedCluster
         TopicPermissionRow("^n", "^n", user="clara", vhost="shop", exchange="amq.topic")
     )
     shop = next(row for row in administration.vhosts() if row.name == "shop")
-    assert (shop.description, shop.tags, shop.limits["max-queues"]) == ("for tests", ("a", "b"), 7)
+    assert shop.description == "for tests"
+    assert shop.tags == ("a", "b")
+    assert shop.limits["max-queues"] == 7
     assert shop.limits.get("max-connections", -1) < 0
     assert shop.tracing
     clara = next(row for row in administration.users() if row.name == "clara")
-    assert (clara.tags, clara.has_password) == (("monitoring",), True)
+    assert clara.tags == ("monitoring",)
+    assert clara.has_password
     assert administration.permissions(user="clara") == (
         PermissionRow("^c", ".*", "", user="clara", vhost="shop"),
     )
@@ -225,7 +238,8 @@ def test_users_vhosts_and_permissions(cluster: Cluster, adapter: EmbeddedCluster
     with pytest.raises(pika.exceptions.ConnectionClosedByBroker, match="320"):
         _clear_password_while_connected(cluster, administration)
     clara = next(row for row in administration.users() if row.name == "clara")
-    assert (clara.tags, clara.has_password) == (("monitoring",), False)
+    assert clara.tags == ("monitoring",)
+    assert not clara.has_password
     with (
         pytest.raises(pika.exceptions.AMQPConnectionError),
         channel_on(cluster, "node1", ("clara", "second"), "shop"),

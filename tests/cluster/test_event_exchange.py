@@ -111,8 +111,16 @@ def test_access_events_name_the_actor_and_no_password(cluster: Cluster, listener
         connect(cluster, "node3", "wrong-secret")
     events = [event for event in listener.collect() if not event[0].startswith("exchange.")]
     assert [key for key, _ in events] == [
-        *("vhost.created", "user.created", "user.tags.set", "user.password.changed", "permission.created"),
-        *("policy.set", "policy.cleared", "permission.deleted", "vhost.deleted", "user.deleted"),
+        "vhost.created",
+        "user.created",
+        "user.tags.set",
+        "user.password.changed",
+        "permission.created",
+        "policy.set",
+        "policy.cleared",
+        "permission.deleted",
+        "vhost.deleted",
+        "user.deleted",
         "user.authentication.failure",
     ]
     assert {headers[ACTOR] for _, headers in events[:-1]} == {"ops"}

@@ -56,7 +56,8 @@ def test_documented_commands(cluster: Cluster) -> None:
 
 
 def test_edit_of_the_exchange_keeps_the_backlog(cluster: Cluster, open_site: OpenSite) -> None:
-    upstream, downstream = open_site(cluster, "up").create(), open_site(cluster, "down").create()
+    upstream = open_site(cluster, "up").create()
+    downstream = open_site(cluster, "down").create()
     downstream.bind("#")
     downstream.federate(upstream)
     downstream.wait_for_link()
@@ -75,7 +76,8 @@ def test_edit_of_the_exchange_keeps_the_backlog(cluster: Cluster, open_site: Ope
 
 @pytest.mark.parametrize("mode", ["default", "never"])
 def test_pause_and_cleanup(cluster: Cluster, open_site: OpenSite, mode: str) -> None:
-    upstream, downstream = open_site(cluster, "up").create(), open_site(cluster, "down").create()
+    upstream = open_site(cluster, "up").create()
+    downstream = open_site(cluster, "down").create()
     downstream.bind("#")
     downstream.federate(upstream, uri="amqp:///up", resource_cleanup_mode=mode)
     downstream.wait_for_link()
@@ -116,7 +118,8 @@ def test_promoted_standby_continues_with_the_upstream_queue(
     make_cluster: MakeCluster, open_site: OpenSite
 ) -> None:
     origin, primary, standby = (make_cluster(1).start() for _ in range(3))
-    upstream, downstream = open_site(origin).create(), open_site(primary).create()
+    upstream = open_site(origin).create()
+    downstream = open_site(primary).create()
     downstream.bind("#")
     downstream.federate(upstream)
     upstream.wait_for_bindings("#")
@@ -146,9 +149,12 @@ def test_promoted_standby_continues_with_the_upstream_queue(
 def test_kills_lose_no_message(
     make_cluster: MakeCluster, open_site: OpenSite, resource: str, killed: str
 ) -> None:
-    origin, cluster = make_cluster(1).start(), make_cluster(3).start()
-    upstream, downstream = open_site(origin).create(), open_site(cluster).create()
-    prefetch, keys = 3, {str(number) for number in range(600)}
+    origin = make_cluster(1).start()
+    cluster = make_cluster(3).start()
+    upstream = open_site(origin).create()
+    downstream = open_site(cluster).create()
+    prefetch = 3
+    keys = {str(number) for number in range(600)}
     for site in (upstream, downstream):
         site.bind("#")
     downstream.federate(upstream, pattern=f"^{resource}$", prefetch_count=prefetch)
@@ -183,7 +189,8 @@ def test_kills_lose_no_message(
 
 @pytest.mark.slow
 def test_only_queues_with_consumers_connect_among_many(cluster: Cluster, open_site: OpenSite) -> None:
-    upstream, downstream = open_site(cluster, "up").create(), open_site(cluster, "down").create()
+    upstream = open_site(cluster, "up").create()
+    downstream = open_site(cluster, "down").create()
     for number in range(MAX_IDLE_LINKS):
         downstream.channel.queue_declare(f"inbox{number}", exclusive=True)
     downstream.federate(upstream, pattern="^inbox")
@@ -195,7 +202,8 @@ def test_only_queues_with_consumers_connect_among_many(cluster: Cluster, open_si
 def test_refused_binding_is_reported_and_does_not_stop_the_others(
     cluster: Cluster, open_site: OpenSite
 ) -> None:
-    upstream, downstream = open_site(cluster, "up").create(), open_site(cluster, "down").create()
+    upstream = open_site(cluster, "up").create()
+    downstream = open_site(cluster, "down").create()
     upstream.put("topic-permissions", "up", exchange="events", write="", read="^public$")
     downstream.bind("private", "public")
     with channel_on(cluster, "node1") as channel:

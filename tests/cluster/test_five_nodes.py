@@ -53,8 +53,10 @@ def test_only_queues_with_five_replicas_survive_the_loss_of_any_two_nodes(
 
         row = Row.objects.get(slug="local")
         backup = run_until_finished(schedule.start(row, dispatch=False))
-        assert (backup.outcome, backup.result["unavailable"]) == (Operation.State.PARTIAL, [["/", "default"]])
+        assert backup.outcome == Operation.State.PARTIAL
+        assert backup.result["unavailable"] == [["/", "default"]]
         verification = run_until_finished(
             runner.plan_and_confirm(VerifyBackup(), row, {"backup": backup.result["name"]})
         )
-        assert (verification.outcome, verification.result["messages"]) == (Operation.State.PARTIAL, 4)
+        assert verification.outcome == Operation.State.PARTIAL
+        assert verification.result["messages"] == 4

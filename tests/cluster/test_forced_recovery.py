@@ -59,7 +59,8 @@ def test_cluster_recovers_after_losing_three_of_five_nodes(
     make_cluster: Callable[..., Cluster], settings: Any
 ) -> None:
     cluster = make_cluster(5).start()
-    home, lost = cluster.config.home, ["node3", "node4", "node5"]
+    home = cluster.config.home
+    lost = ["node3", "node4", "node5"]
     queues = {
         "whole": (1, 2, 3),
         "behind": (1, 3, 4),

@@ -92,8 +92,18 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 def test_outcomes(cluster: Cluster) -> None:
     assert outcomes(cluster) == [
-        *("acked", "dead_lettered", "acked", "acked", "acked", "acked", "dead_lettered", "acked"),
-        *("dead_lettered", "unacked", "ready", "ready"),
+        "acked",
+        "dead_lettered",
+        "acked",
+        "acked",
+        "acked",
+        "acked",
+        "dead_lettered",
+        "acked",
+        "dead_lettered",
+        "unacked",
+        "ready",
+        "ready",
     ]
 
 
@@ -103,11 +113,15 @@ def test_message_traces(cluster: Cluster) -> None:
     assert events(history[1]) == [("delivered", "one"), ("rejected", "one"), ("dead_lettered", None)]
     assert history[1]["reason"] == "rejected"
     assert events(history[2]) == [
-        *(("delivered", "one"), ("abandoned", "one")),
-        *(("redelivered", "two"), ("acked", "two")),
+        ("delivered", "one"),
+        ("abandoned", "one"),
+        ("redelivered", "two"),
+        ("acked", "two"),
     ]
     get = history[3]["settled_by"]
-    assert (get["connection"], get["get"], get["node"]) == ("shipping", True, "node2")
+    assert get["connection"] == "shipping"
+    assert get["get"] is True
+    assert get["node"] == "node2"
     events_of_6 = [event for event, _ in events(history[6])]
     assert events_of_6 == [
         "delivered",
@@ -120,10 +134,10 @@ def test_message_traces(cluster: Cluster) -> None:
     assert events(history[8]) == [("expired", None), ("dead_lettered", None)]
     assert history[8]["reason"] == "expired"
     holder_of_9 = history[9]["held_by"]
-    assert (holder_of_9["tag"], holder_of_9["connection"], holder_of_9["node"], holder_of_9["user"]) == (
-        *("two", "shipping again"),
-        *("node3", "guest"),
-    )
+    assert holder_of_9["tag"] == "two"
+    assert holder_of_9["connection"] == "shipping again"
+    assert holder_of_9["node"] == "node3"
+    assert holder_of_9["user"] == "guest"
     assert events(history[10]) == []
     for row in history:
         times = [row["at"] - 0.1, *(step["at"] for step in row["steps"])]
@@ -146,7 +160,8 @@ def test_filters_by_outcome_and_consumer(cluster: Cluster) -> None:
     assert positions(search=f"routing_key={QUEUE} 1*", outcome="ready") == [10, 11]
     assert positions(search="expiration=1") == [8]
     page = cluster.control.call("history", {"name": QUEUE, "first": 0, "count": 2, "outcome": "acked"})
-    assert (page["first"], page["next"]) == (0, 3)
+    assert page["first"] == 0
+    assert page["next"] == 3
     with pytest.raises(ControlError, match="a quotation mark is missing"):
         positions(search='"10')
     with pytest.raises(ControlError, match="'outcome' must be one of"):

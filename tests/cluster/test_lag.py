@@ -29,7 +29,9 @@ def wait_for_counts(cluster: Cluster, adapter: EmbeddedCluster, name: str, **exp
 def test_policy_and_dead_letter_target_are_reported(cluster: Cluster, adapter: EmbeddedCluster) -> None:
     adapter.topology().declare_queue("/", "told")
     before = adapter.queue("/", "told")
-    assert (before.policy, before.operator_policy, before.dead_letter_exchange) == (None, None, None)
+    assert before.policy is None
+    assert before.operator_policy is None
+    assert before.dead_letter_exchange is None
     definition = {"dead-letter-exchange": "", "dead-letter-routing-key": "graves"}
     adapter.administration().set_policy(PolicyRow("told", "^told$", "queues", 3, definition, vhost="/"))
     adapter.administration().set_policy(
@@ -39,15 +41,18 @@ def test_policy_and_dead_letter_target_are_reported(cluster: Cluster, adapter: E
     def is_reported() -> bool:
         row = adapter.queue("/", "told")
         return (row.policy, row.operator_policy, row.dead_letter_exchange, row.dead_letter_key) == (
-            *("told", "cap"),
-            *("", "graves"),
+            "told",
+            "cap",
+            "",
+            "graves",
         )
 
     cluster.wait_for(is_reported, "the queue reports its policies and dead letter target")
 
 
 def test_message_outcomes_are_counted(cluster: Cluster, adapter: EmbeddedCluster) -> None:
-    topology, messages = adapter.topology(), adapter.messages()
+    topology = adapter.topology()
+    messages = adapter.messages()
     topology.declare_queue("/", "graves")
     dlx_arguments = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "graves"}
     topology.declare_queue("/", "short", arguments={"x-max-length": 2})
@@ -110,4 +115,6 @@ def test_stopped_replica_reports_lag_and_catches_up(cluster: Cluster, adapter: E
     cluster.restart(stopped_node)
     cluster.wait_until_caught_up("followed")
     caught_up = replica()
-    assert (caught_up.lag, caught_up.lag_bytes, caught_up.lag_seconds) == (0, 0, 0.0)
+    assert caught_up.lag == 0
+    assert caught_up.lag_bytes == 0
+    assert caught_up.lag_seconds == 0.0

@@ -11,7 +11,8 @@ from tests.cluster.harness import Cluster
 def test_only_publishers_on_the_queues_node_reach_it_but_dead_letters_always_do(cluster: Cluster) -> None:
     local, remote = (pika.ConnectionParameters("127.0.0.1", node.amqp) for node in cluster.config.nodes[:2])
     with pika.BlockingConnection(local) as owner, pika.BlockingConnection(remote) as other:
-        near, far = owner.channel(), other.channel()
+        near = owner.channel()
+        far = other.channel()
         near.exchange_declare("random", "x-local-random")
         near.queue_declare("q")
         near.queue_bind("q", "random", "")

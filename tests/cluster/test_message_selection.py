@@ -92,7 +92,8 @@ def choose(
 ) -> tuple[dict[str, Any], list[int]]:
     """Return random criteria that one of ``messages`` meets, and the numbers of all that meet them."""
     example = random.choice(messages)
-    row, chosen = rows[example.number], {example, *random.sample(messages, 9)}
+    row = rows[example.number]
+    chosen = {example, *random.sample(messages, 9)}
     at = row["at"] or 0
     candidates: dict[str, tuple[object, Any]] = {
         "outcomes": ((example.outcome,), lambda sent: sent.outcome == example.outcome),
@@ -124,11 +125,9 @@ def check_action(
     trial: Trial, action: str, history: bool, criteria: Collection[str], **arguments: Any
 ) -> None:
     """Check several random selections of a new queue, and run ``action`` on the last one."""
-    random, kind, copies = (
-        Random(trial.kind),
-        OPERATION_TYPES[action],
-        replace(trial, kind=f"{trial.kind}-copies"),
-    )
+    random = Random(trial.kind)
+    kind = OPERATION_TYPES[action]
+    copies = replace(trial, kind=f"{trial.kind}-copies")
     with trial.channel() as channel:
         channel.exchange_declare(trial.kind, "fanout")
         for name in (trial.kind, copies.kind):
@@ -137,7 +136,8 @@ def check_action(
     if trial.adapter.histories() is not None:
         trial.run("keep-history", vhost="/", name=trial.kind)
     messages = publish(trial, random, range(COUNT))
-    settled, waiting = settle(trial, messages[:12], random), messages[12:]
+    settled = settle(trial, messages[:12], random)
+    waiting = messages[12:]
     rows = list_rows(trial, MessageSelection(history=history))
     base = {
         "vhost": "/",
@@ -237,7 +237,8 @@ def test_delayed_messages_are_selected_by_content(trial: Trial, action: str) -> 
 def test_scattered_messages_are_listed_by_state(trial: Trial, client: Client, state: str) -> None:
     client.force_login(User.objects.create_superuser("admin"))
     with pika.BlockingConnection(pika.ConnectionParameters("127.0.0.1", trial.port)) as connection:
-        channel, count = connection.channel(), 2 * MAX_SNAPSHOT_RUNS + 2
+        channel = connection.channel()
+        count = 2 * MAX_SNAPSHOT_RUNS + 2
         channel.queue_declare(state, durable=True)
         for _ in range(count):
             channel.basic_publish("", state, b"")

@@ -32,11 +32,13 @@ def test_a_queue_moves_there_and_back(
             pika.ConnectionParameters("127.0.0.1", east.start().node("node1").amqp, heartbeat=0)
         ) as client,
     ):
-        settings.MQ_HOME, settings.MQ_OUTGOING_ALLOWED = east.config.home, ["127.0.0.0/8"]
+        settings.MQ_HOME = east.config.home
+        settings.MQ_OUTGOING_ALLOWED = ["127.0.0.0/8"]
         options = {"urls": [f"http://127.0.0.1:{api.base_url.port}"], "user": "guest", "password": "guest"}
         local = models.Cluster.objects.get(slug="local")
         remote = models.Cluster.objects.create(slug="west", name="West", kind="rabbitmq", settings=options)
-        channel, bodies = client.channel(), [b"%d" % number for number in range(20)]
+        channel = client.channel()
+        bodies = [b"%d" % number for number in range(20)]
         channel.confirm_delivery()
         channel.queue_declare("orders", durable=True)
         for body in bodies:

@@ -23,7 +23,8 @@ from tests.cluster.shovels import Queue, Shovel
 from tests.prerequisites import require_program
 from tests.timeouts import WAIT_TIMEOUT_S
 
-NOT_AUTHORIZED, QUOTA_EXCEEDED = 0x87, 0x97
+NOT_AUTHORIZED = 0x87
+QUOTA_EXCEEDED = 0x97
 
 Connect = Callable[..., Device]
 
@@ -87,7 +88,8 @@ def test_commands_of_the_guide(cluster: MqttCluster) -> None:
 @pytest.mark.parametrize("is_v5", [False, True])
 def test_offline_session_gets_its_messages_in_order_on_another_node(connect: Connect, is_v5: bool) -> None:
     device = connect("node1", "device", is_persistent=True, is_v5=is_v5)
-    assert (device.has_session, device.subscribe("a/+/#", 2)) == (False, 2)
+    assert not device.has_session
+    assert device.subscribe("a/+/#", 2) == 2
     device.close()
     publisher = connect("node2", is_v5=is_v5)
     for topic, qos in (("a/b", 1), ("a/b.c/d", 2), ("a", 1), ("a/b", 2)):
@@ -100,7 +102,8 @@ def test_offline_session_gets_its_messages_in_order_on_another_node(connect: Con
 
 
 def test_properties_reach_amqp_and_mqtt_clients(cluster: MqttCluster, connect: Connect) -> None:
-    device, pairs = connect("node1"), [("a", "1"), ("x-delay", "9"), ("a", "2")]
+    device = connect("node1")
+    pairs = [("a", "1"), ("x-delay", "9"), ("a", "2")]
     device.subscribe("#")
     with channel_on(cluster, "node2") as channel:
         channel.queue_declare("amqp", durable=True)
@@ -115,8 +118,10 @@ def test_properties_reach_amqp_and_mqtt_clients(cluster: MqttCluster, connect: C
         echoed = device.receive().properties
         assert {name: getattr(echoed, name) for name in sent} == sent
         _, stored, _ = get(channel, "amqp")
-        assert (stored.content_type, stored.delivery_mode) == ("text/plain", 2)
-        assert (stored.headers["a"], stored.headers["x-reply-to-topic"]) == ("1", "re.ply")
+        assert stored.content_type == "text/plain"
+        assert stored.delivery_mode == 2
+        assert stored.headers["a"] == "1"
+        assert stored.headers["x-reply-to-topic"] == "re.ply"
         assert "x-delay" not in stored.headers
 
         headers = {"count": 3, "nested": {}, "x-reply-to-topic": "re.ply"}
@@ -124,13 +129,12 @@ def test_properties_reach_amqp_and_mqtt_clients(cluster: MqttCluster, connect: C
             "amq.topic", "from.amqp", b"2", pika.BasicProperties(correlation_id="7", headers=headers)
         )
         message = device.receive()
-    assert (message.topic, message.qos) == ("from/amqp", 1)
+    assert message.topic == "from/amqp"
+    assert message.qos == 1
     converted: Any = message.properties
-    assert (converted.UserProperty, converted.CorrelationData, converted.ResponseTopic) == (
-        [("count", "3")],
-        b"7",
-        "re/ply",
-    )
+    assert converted.UserProperty == [("count", "3")]
+    assert converted.CorrelationData == b"7"
+    assert converted.ResponseTopic == "re/ply"
 
 
 def test_retained_messages_keep_the_last_value_of_each_topic(cluster: MqttCluster, connect: Connect) -> None:
@@ -153,7 +157,8 @@ def test_retained_messages_keep_the_last_value_of_each_topic(cluster: MqttCluste
 
 
 def test_publish_waits_for_a_subscription_that_is_being_committed(connect: Connect) -> None:
-    device, publisher = connect("node1"), connect("node1")
+    device = connect("node1")
+    publisher = connect("node1")
     for client in (device.client, publisher.client):
         client.loop_stop()  # Without its thread, the client writes each packet at once.
     device.client.subscribe("a", 1)
@@ -396,7 +401,8 @@ def test_the_http_backend_decides_by_client_id(tmp_path: Path) -> None:
 def test_a_publisher_does_not_wait_for_a_clean_session_on_a_paused_node(
     cluster: MqttCluster, connect: Connect
 ) -> None:
-    subscriber, publisher = connect("node3", "display"), connect("node1", "sensor")
+    subscriber = connect("node3", "display")
+    publisher = connect("node1", "sensor")
     subscriber.subscribe("temperature")
     payloads = [b"%d" % number for number in range(20)]
     cluster.pause("node3")

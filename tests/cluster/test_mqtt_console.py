@@ -81,7 +81,8 @@ def _site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
 @pytest.fixture
 def site(_site: Site, settings: Any, tmp_path: Path) -> Site:
     _site.cluster.reset()
-    settings.MQ_HOME, settings.MQ_BACKUPS = _site.cluster.config.home, str(tmp_path / "backups")
+    settings.MQ_HOME = _site.cluster.config.home
+    settings.MQ_BACKUPS = str(tmp_path / "backups")
     return _site
 
 
@@ -91,13 +92,15 @@ def start_site(make_cluster: Callable[..., Cluster]) -> Callable[[], Site]:
 
 
 def plan(kind: str, /, **params: Any) -> Plan:
-    row, operation_type = Row.objects.get(slug="local"), OPERATION_TYPES[kind]
+    row = Row.objects.get(slug="local")
+    operation_type = OPERATION_TYPES[kind]
     return operation_type.plan(row, row.adapter(), operation_type.load({"vhost": "/", **params}))
 
 
 def confirm(kind: str, planned: Plan) -> Operation:
     assert not planned.refusal
-    row, operation_type = Row.objects.get(slug="local"), OPERATION_TYPES[kind]
+    row = Row.objects.get(slug="local")
+    operation_type = OPERATION_TYPES[kind]
     if isinstance(operation_type, BackgroundOperation):
         return run_until_finished(runner.confirm(operation_type, row, planned))
     return runner.start(operation_type, row, planned, created_by=None)
@@ -110,7 +113,9 @@ def operate(kind: str, /, **params: Any) -> dict[str, Any]:
 
 
 def assert_has_properties(message: Any, payload: bytes) -> None:
-    assert (message.topic, message.payload, message.qos) == ("home/v1.2", payload, 1)
+    assert message.topic == "home/v1.2"
+    assert message.payload == payload
+    assert message.qos == 1
     assert {name: getattr(message.properties, name) for name in PROPERTIES} == PROPERTIES
 
 
@@ -133,14 +138,14 @@ def test_sessions_are_listed_and_deleted(site: Site) -> None:
         until(lambda: site.mqtt.session("/", "lamp").session.queued == 3, "the lamp has a backlog")
         assert list_ids(sort="queued", descending=True)[0] == "lamp"
         details = site.mqtt.session("/", "lamp")
-        assert (details.session.queued, details.session.unacked, details.session.expiry_s) == (3, 0, 3600)
+        assert details.session.queued == 3
+        assert details.session.unacked == 0
+        assert details.session.expiry_s == 3600
         assert {item.topic_filter for item in details.subscriptions} == {"home/#", "$share/all/jobs"}
         details = site.mqtt.session("/", "door")
-        assert (details.will_topic, details.session.node, details.session.user) == (
-            "wills/door",
-            "node2",
-            "guest",
-        )
+        assert details.will_topic == "wills/door"
+        assert details.session.node == "node2"
+        assert details.session.user == "guest"
         assert site.adapter.clients().client(details.session.connection).connection.node == "node2"
 
         operate("delete-mqtt-session", client_id="door")
@@ -162,7 +167,9 @@ def test_only_the_previewed_retained_message_is_deleted(site: Site) -> None:
         assert list(site.retained("+/b")) == ["a/b", "b/b"]
         page = site.mqtt.retained_messages("/", "#", 0, 2, 0)
         page = site.mqtt.retained_messages("/", "#", page.next or 0, 2, 0)
-        assert ([*map(topic_of, page.messages)], page.next, page.total) == (["b/b", "c"], None, 5)
+        assert [*map(topic_of, page.messages)] == ["b/b", "c"]
+        assert page.next is None
+        assert page.total == 5
         with pytest.raises(RequestRejected, match="not a valid topic filter"):
             site.retained("#/a")
 
@@ -217,9 +224,11 @@ def test_messages_without_a_recipient_are_not_lost(site: Site) -> None:
     site.leave("lamp", "home/#")
 
     moved = confirm("redrive", plan("redrive", name="orders", queue=QUEUE))
-    assert (moved.result["done"], moved.result["kept"]) == (0, {"without a subscribed MQTT session": 2})
+    assert moved.result["done"] == 0
+    assert moved.result["kept"] == {"without a subscribed MQTT session": 2}
     replayed = confirm("replay", plan("replay", name="orders", to_queue=QUEUE))
-    assert (replayed.result["published"], replayed.result["unroutable"]) == (0, 2)
+    assert replayed.result["published"] == 0
+    assert replayed.result["unroutable"] == 2
     assert Operation.State.DONE not in (moved.state, replayed.state)
     assert "one message per MQTT topic" in refusal_of(plan("redrive", name="orders", queue=RETAINED_QUEUE))
     for name in (QUEUE, RETAINED_QUEUE):
@@ -233,10 +242,8 @@ def test_stomp_messages_are_tailed_and_redriven(site: Site) -> None:
         channel.queue_declare("jobs", durable=True, arguments=arguments)
         channel.queue_bind("jobs", "amq.topic", "home.#")
     site.leave("lamp", "tailed")
-    client, headers = (
-        StompClient(site.stomp_port),
-        {"content-type": "text/plain", "correlation-id": "7", "room": "hall"},
-    )
+    client = StompClient(site.stomp_port)
+    headers = {"content-type": "text/plain", "correlation-id": "7", "room": "hall"}
     client.subscribe("/amq/queue/jobs", "client-individual")
     with closing(site.adapter.tail(TailSource("queue", "/", QUEUE, search="room=hall"))) as tail:
 
@@ -311,7 +318,8 @@ def test_backup_is_restored_into_an_empty_cluster(
 
 
 def test_switchover_keeps_sessions_and_retained_messages(start_site: Callable[[], Site]) -> None:
-    primary, standby = start_site(), start_site()
+    primary = start_site()
+    standby = start_site()
     standby.adapter.standby().follow(primary.adapter.standby().invite().invitation)
     fill(primary)
     standby.wait_for_messages(QUEUE, 2)
@@ -330,7 +338,8 @@ def test_switchover_keeps_sessions_and_retained_messages(start_site: Callable[[]
 def test_backup_is_verified_and_promotion_is_rehearsed(
     site: Site, start_site: Callable[[], Site], settings: Any
 ) -> None:
-    primary, standby = start_site(), start_site()
+    primary = start_site()
+    standby = start_site()
     standby.adapter.standby().follow(primary.adapter.standby().invite().invitation)
     fill(primary)
     settings.MQ_HOME = primary.cluster.config.home

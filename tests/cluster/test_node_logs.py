@@ -44,7 +44,8 @@ def test_log_of_a_node_on_another_machine(tmp_path: Path) -> None:
             )
 
         log = until(lambda: read("started as pid"), "the log is readable")
-        assert (len(log.entries), log.last_exit) == (1, None)
+        assert len(log.entries) == 1
+        assert log.last_exit is None
 
         os.kill(running_nodes(second.home)["node3"], signal.SIGKILL)
         wait_for_exit("signal", is_copy=False)

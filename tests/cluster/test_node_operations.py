@@ -81,7 +81,8 @@ def test_drain_undrain_and_rebalance_do_not_affect_clients(supervised: tuple[Emb
             "both clients are publishing",
         )
         result = run_operation(adapter, "drain", node="node2")
-        assert (result["moved"] > 0, result["stuck"]) == (True, 0)
+        assert result["moved"] > 0
+        assert result["stuck"] == 0
         until(lambda: not leaders(adapter)["node2"], "node2 leads no queue")
         before = len(on_drained_node.confirmed)
         until(
@@ -90,9 +91,11 @@ def test_drain_undrain_and_rebalance_do_not_affect_clients(supervised: tuple[Emb
         )
         run_operation(adapter, "undrain", node="node2")
         moved = run_operation(adapter, "rebalance")
-        assert (moved["moved"] > 0, moved["left"]) == (True, 0)
+        assert moved["moved"] > 0
+        assert moved["left"] == 0
         until(lambda: leaders(adapter) == {"node1": 2, "node2": 2, "node3": 2}, "the leaders are balanced")
-    assert (on_drained_node.error, on_other_node.error) == (None, None)
+    assert on_drained_node.error is None
+    assert on_other_node.error is None
     for publisher, name in ((on_drained_node, led_queue), (on_other_node, QUEUES[0])):
         assert drain(base, name) == publisher.confirmed
 
@@ -121,7 +124,9 @@ def test_hung_node_is_killed_and_restarted(supervised: tuple[EmbeddedCluster, in
             os.kill(before, signal.SIGCONT)
     process = adapter.node_control().process("node3")
     assert process is not None
-    assert (process.pid != before, process.state, process.is_supervised) == (True, "normal", True)
+    assert process.pid != before
+    assert process.state == "normal"
+    assert process.is_supervised
 
 
 @pytest.mark.slow
@@ -147,7 +152,8 @@ def test_nodes_restart_join_and_leave_while_a_client_publishes(
         pid = running_nodes(home)[added]
 
         removal = run_operation(adapter, "remove-node", node=added)
-        assert (removal["moved"], removal["shrunk"]) == (1, 0)
+        assert removal["moved"] == 1
+        assert removal["shrunk"] == 0
         assert {replica.node for replica in adapter.queue("/", OTHER_QUEUE).replicas} == {
             "node1",
             "node2",

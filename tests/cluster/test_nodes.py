@@ -83,7 +83,8 @@ def test_drain_can_close_client_connections(cluster: Cluster, adapter: EmbeddedC
     connection = connect(cluster, "node3")
     nodes.drain("node3", close_clients=True)
     code, text = wait_until_closed(cluster, connection)
-    assert (code, "node3 is being drained" in text) == (320, True)
+    assert code == 320
+    assert "node3 is being drained" in text
     with pytest.raises(pika.exceptions.AMQPConnectionError):
         connect(cluster, "node3")
     cluster.wait_for(lambda: nodes.drain_status("node3").connections == 0, "node3 has no connections")
@@ -106,7 +107,9 @@ def test_leaders_are_balanced_manually_and_automatically(cluster: Cluster, adapt
 
     move_all_leaders_to_node1()
     balance = nodes.balance()
-    assert (balance.automatic, balance.even, len(balance.moves)) == (False, False, 6)
+    assert not balance.automatic
+    assert not balance.even
+    assert len(balance.moves) == 6
     assert "is disabled" in balance.waiting
     assert len(nodes.rebalance(2)) == 2
     cluster.wait_for(lambda: nodes.rebalance() or nodes.balance().even, "all planned transfers are done")

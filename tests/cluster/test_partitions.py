@@ -41,7 +41,8 @@ def heal(cluster: MachineCluster) -> None:
 
 def cut(cluster: MachineCluster, node: int, *others: int) -> None:
     for other in others:
-        source, target = cluster.machines[node - 1], cluster.machines[other - 1]
+        source = cluster.machines[node - 1]
+        target = cluster.machines[other - 1]
         cluster.net.set_link(source, target, loss=1.0)
         cluster.net.set_link(target, source, loss=1.0)
 
@@ -97,7 +98,8 @@ def test_an_isolated_node_confirms_nothing_closes_its_clients_and_harms_no_other
 
 
 def test_clients_on_both_ends_of_a_broken_link_are_served(machines: MachineCluster) -> None:
-    first, third = open_channel(machines, 1), open_channel(machines, 3)
+    first = open_channel(machines, 1)
+    third = open_channel(machines, 3)
     first.queue_declare("on-first")
     third.queue_declare("on-third")
     cut(machines, 1, 3)

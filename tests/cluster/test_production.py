@@ -160,7 +160,8 @@ class Production:
         until(create_database, "PostgreSQL accepts queries")
 
     def _start_proxy(self) -> None:
-        certificate, key = self.home / "fullchain.pem", self.home / "privkey.pem"
+        certificate = self.home / "fullchain.pem"
+        key = self.home / "privkey.pem"
         subprocess.run(
             ["openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-days", "1", "-subj", "/CN=localhost",
              "-addext", "subjectAltName=DNS:localhost", "-keyout", str(key), "-out", str(certificate)],
@@ -245,7 +246,8 @@ class Browser:
         token = re.findall(r'name="csrfmiddlewaretoken" value="(\w+)"', page)[0]
         form = {"csrfmiddlewaretoken": token, "username": "admin", "password": PASSWORD}
         status, _, headers = self.request("POST", "/login/", form)
-        assert (status, headers.get("Location")) == (302, "/")
+        assert status == 302
+        assert headers.get("Location") == "/"
 
 
 @pytest.fixture(scope="module")
@@ -276,7 +278,8 @@ def test_signing_in_through_the_proxy(production: Production) -> None:
 def test_only_signed_in_users_upload_through_the_proxy(production: Production) -> None:
     browser = Browser(production)
     browser.sign_in()
-    path, form = "/clusters/local/backups/definitions/file/", {"padding": "x" * (1 << 20)}
+    path = "/clusters/local/backups/definitions/file/"
+    form = {"padding": "x" * (1 << 20)}
     # the request reached Django, which rejects it for the missing CSRF token
     assert browser.request("POST", path, form)[0] == 403
     for target in (path, "/login/"):

@@ -59,7 +59,8 @@ def node(
 @contextmanager
 def subscribed(client: Client, port: int, topic: str) -> Iterator[Queue[bytes]]:
     """Connect and subscribe, and yield the received payloads."""
-    received, acks = Queue[bytes](), Queue[object]()
+    received = Queue[bytes]()
+    acks = Queue[object]()
     client.on_subscribe = lambda *arguments: acks.put(arguments)
     client.on_message = lambda _client, _data, message: received.put(bytes(message.payload))
     client.connect("127.0.0.1", port)
@@ -81,8 +82,10 @@ def listed(node: Cluster, name: str) -> tuple[str, str, bool]:
 
 @pytest.mark.parametrize("listener", ["mqtt", "mqtt/ssl", "http/web-mqtt", "https/web-mqtt"])
 def test_paho(node: Cluster, ports: dict[str, int], authority: Authority, listener: str) -> None:
-    is_websocket, is_tls = "web" in listener, listener in ("mqtt/ssl", "https/web-mqtt")
-    name, user = listener.replace("/", "-"), "device" if is_tls else "guest"
+    is_websocket = "web" in listener
+    is_tls = listener in ("mqtt/ssl", "https/web-mqtt")
+    name = listener.replace("/", "-")
+    user = "device" if is_tls else "guest"
     client = Client(CallbackAPIVersion.VERSION2, name, transport="websockets" if is_websocket else "tcp")
     client.ws_set_options("/ws")
     if is_tls:

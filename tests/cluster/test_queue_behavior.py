@@ -64,7 +64,8 @@ def test_node_default_queue_type_comes_from_the_environment(make_cluster: Callab
     cluster = make_cluster(1, {"MQ_DEFAULT_QUEUE_TYPE": "quorum"}).start()
     with channel_on(cluster, "node1") as channel:
         channel.queue_declare("orders", durable=True)
-    assert (default_types(cluster), exported_types(cluster)) == ({"/": "quorum"}, {"orders": "quorum"})
+    assert default_types(cluster) == {"/": "quorum"}
+    assert exported_types(cluster) == {"orders": "quorum"}
 
 
 def test_priorities_and_delays_survive_a_failover(cluster: Cluster, channel: BlockingChannel) -> None:
@@ -97,7 +98,8 @@ def test_transaction_routes_at_the_publish(
     transaction.queue_unbind("before", exchange, "")
     transaction.queue_bind("after", exchange, "")
     transaction.tx_commit()
-    assert (count(channel, "before"), count(channel, "after")) == (1, 0)
+    assert count(channel, "before") == 1
+    assert count(channel, "after") == 0
 
 
 def test_commit_fails_only_if_all_queues_of_a_message_were_deleted(channel: BlockingChannel) -> None:

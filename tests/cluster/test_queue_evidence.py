@@ -40,12 +40,15 @@ def test_evidence(cluster: Cluster) -> None:
             for fields in properties:
                 channel.basic_publish("", name, b"", pika.BasicProperties(**fields))
         deliveries = channel.consume("sample-overtaken")
-        first, second = next(deliveries)[0], next(deliveries)[0]
+        first = next(deliveries)[0]
+        second = next(deliveries)[0]
         channel.basic_ack(second.delivery_tag)
         channel.basic_consume("sample-eta", lambda *_: None)
 
         queue = wait_for("sample-eta", lambda queue: queue.evidence.holds_only_scheduled)
-        assert (queue.lag, queue.evidence.framework, queue.evidence.max_retries) == (0, "celery", 3)
+        assert queue.lag == 0
+        assert queue.evidence.framework == "celery"
+        assert queue.evidence.max_retries == 3
         assert queue.oldest_age
         assert wait_for("sample-mixed", lambda queue: queue.evidence.overdue_s).lag
         assert wait_for("sample-graveyard", lambda queue: queue.evidence.origins).failure_origins == {

@@ -95,7 +95,8 @@ def test_publish_is_nacked_when_one_of_several_queues_is_full(cluster: Cluster) 
         for queue in ("narrow", "wide"):
             channel.queue_bind(queue, "both")
         assert publish_accepted(channel, "", b"a", b"b", b"c", exchange="both") == [b"a"]
-        assert (count(channel, "narrow"), count(channel, "wide")) == (1, 3)
+        assert count(channel, "narrow") == 1
+        assert count(channel, "wide") == 3
 
 
 def test_partially_rejected_transaction_closes_channel(cluster: Cluster) -> None:

@@ -124,7 +124,8 @@ def test_definitions_are_imported_before_clients_are_accepted(
 
 
 def test_definitions_that_rabbitmq_accepts_do_not_stop_startup(make_cluster: MakeCluster) -> None:
-    link, federated = "federation: a -> b", {"federation-upstream-set": "all"}
+    link = "federation: a -> b"
+    federated = {"federation-upstream-set": "all"}
     limits = {"max-length": 5, "target-group-size": 3}
     sections: dict[str, list[dict[str, object]]] = {
         "users": [{"name": "anna", "password_hash": "admin123", "tags": ""}],
@@ -165,7 +166,8 @@ def test_a_node_does_not_start_with_errors(make_cluster: MakeCluster, text: str,
 
 def test_the_proxied_address_decides_the_loopback_rule(make_cluster: MakeCluster) -> None:
     cluster = configure(make_cluster(1), "proxy_protocol = true").start()
-    port, remote = cluster.config.nodes[0].amqp, b"PROXY TCP4 192.0.2.1 192.0.2.9 1 2\r\n"
+    port = cluster.config.nodes[0].amqp
+    remote = b"PROXY TCP4 192.0.2.1 192.0.2.9 1 2\r\n"
     assert isinstance(log_in(port), m.ConnectionTune)
     assert isinstance(log_in(port, header=v2_header("127.0.0.1")), m.ConnectionTune)
     assert isinstance(log_in(port, header=remote), m.ConnectionClose)
@@ -180,7 +182,8 @@ def test_the_proxied_address_decides_the_loopback_rule(make_cluster: MakeCluster
 
 
 def test_tls_only_behind_a_proxy(make_cluster: MakeCluster, tmp_path: Path) -> None:
-    authority, tls_port = Authority(tmp_path / "ca"), free_port()
+    authority = Authority(tmp_path / "ca")
+    tls_port = free_port()
     cert, key = authority.issue("/CN=127.0.0.1")
     text = (
         f"listeners.tcp = none\nlisteners.ssl.default = 127.0.0.1:{tls_port}\nproxy_protocol = true\n"
@@ -188,7 +191,8 @@ def test_tls_only_behind_a_proxy(make_cluster: MakeCluster, tmp_path: Path) -> N
         "loopback_users.guest = false\n"
     )
     cluster = configure(make_cluster(1), text).start()
-    port, header = cluster.config.nodes[0].amqp, v2_header("192.0.2.1")
+    port = cluster.config.nodes[0].amqp
+    header = v2_header("192.0.2.1")
     context = ssl.create_default_context(cafile=authority.cert)
     assert isinstance(log_in(tls_port, header=header, tls=context), m.ConnectionTune)
     assert isinstance(log_in(port), m.ConnectionClose)

@@ -46,7 +46,8 @@ def search(
     cluster: Cluster, after_first_page: Callable[[], object] = lambda: None
 ) -> tuple[list[int], Counter[str]]:
     selection = cluster.control.call("bound_selection", {"name": QUEUE, "selection": {"search": "needle"}})
-    positions, gaps = list[int](), Counter[str]()
+    positions = list[int]()
+    gaps = Counter[str]()
     while True:
         page = cluster.control.call(
             "scan_messages", {"name": QUEUE, "selection": selection, "newest_first": True, "limit": 10}
@@ -83,7 +84,8 @@ def test_many_slow_short_jobs_count_as_starvation(monkeypatch: pytest.MonkeyPatc
         for _ in range(5):
             assert await reader.run(bool, LogView(1), is_small=False)
 
-    clock, reader = count(step=process.STARVATION_TIMEOUT_S / 2), process.Reader()
+    clock = count(step=process.STARVATION_TIMEOUT_S / 2)
+    reader = process.Reader()
     monkeypatch.setattr(process, "time", SimpleNamespace(monotonic=clock.__next__))
     try:
         asyncio.run(run_jobs())
@@ -109,7 +111,8 @@ def test_damage_does_not_hide_a_match_silently(cluster: Cluster) -> None:
 
 def test_a_search_continues_after_a_failover(cluster: Cluster) -> None:
     def kill_leader() -> None:
-        leader, reader = cluster.leader(QUEUE), find_reader(cluster)
+        leader = cluster.leader(QUEUE)
+        reader = find_reader(cluster)
         cluster.kill(leader)
         cluster.wait_for(lambda: not is_alive(reader), "the reader exits with its node")
         cluster.wait_for_leader(QUEUE, leader)

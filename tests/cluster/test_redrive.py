@@ -27,7 +27,8 @@ from tests.cluster.harness import Cluster
 from tests.plans import refusal_of
 from tests.timeouts import WAIT_TIMEOUT_S
 
-WORK, DLQ = "work", "work.dead"
+WORK = "work"
+DLQ = "work.dead"
 
 
 def reject(channel: BlockingChannel, queue: str, count: int) -> None:
@@ -68,7 +69,8 @@ def call(cluster: Cluster, method: str, name: str, **params: Any) -> dict[str, A
 
 def redrive_all(cluster: Cluster, name: str, **params: Any) -> int:
     """Redrive in batches of 25 until none remain. Return the number of redriven messages."""
-    cursor, sent = params.pop("from", 0), 0
+    cursor = params.pop("from", 0)
+    sent = 0
     while cursor is not None:
         response = call(cluster, "redrive", name, **{"count": 25, "from": cursor, **params})
         sent += response["done"]
@@ -102,12 +104,16 @@ def test_dead_letters_are_found_grouped_and_redriven_to_their_origin(cluster: Cl
     for node in cluster.names:
         rows = cluster.control.call("dead_letter_queues", node=node)["queues"]
         row = next(row for row in rows if row["name"] == DLQ)
-        assert (row["sources"], row["holds_dead"]) == ([WORK], True)
+        assert row["sources"] == [WORK]
+        assert row["holds_dead"] is True
     groups = call(cluster, "dead_letter_groups", DLQ)
-    assert (groups["counted"], groups["group_count"]) == (90, 3)
+    assert groups["counted"] == 90
+    assert groups["group_count"] == 3
     assert [row["count"] for row in groups["groups"]] == [30, 30, 30]
     paid = next(row for row in groups["groups"] if row["routing_key"] == "order.#.paid")
-    assert (paid["reason"], paid["queue"], paid["shape"]) == ("rejected", WORK, "JSON {id, total}")
+    assert paid["reason"] == "rejected"
+    assert paid["queue"] == WORK
+    assert paid["shape"] == "JSON {id, total}"
     unknown = next(row for row in groups["groups"] if row["exception"])
     assert unknown["exception"] == "customer # is unknown"
     assert sum(bucket["count"] for bucket in groups["over_time"]) == 90
@@ -128,7 +134,8 @@ def test_dead_letters_are_found_grouped_and_redriven_to_their_origin(cluster: Cl
     received = drain_queue(cluster, WORK)
     assert sorted(int(p.message_id) for _, p, _ in received) == list(range(90))
     method, properties, _ = received[0]
-    assert (method.exchange, method.routing_key) == ("shop", "order.new")
+    assert method.exchange == "shop"
+    assert method.routing_key == "order.new"
     assert properties.headers["x-redriven-from"] == DLQ
     assert properties.headers["x-redrive-id"] == "first"
     assert properties.headers["x-death"][0]["queue"] == WORK
@@ -143,7 +150,8 @@ def test_a_confined_redrive_does_not_follow_a_forged_x_death_header(cluster: Clu
         forged = pika.BasicProperties(headers={"x-death": [{"queue": "foreign", "reason": "rejected"}]})
         channel.basic_publish("", "own.dead", b"injected", forged)
     response = call(cluster, "redrive", "own.dead", run="confined", allowed_origins=["own"])
-    assert (response["done"], response["kept"]) == (3, {"from a queue not included in the plan": 1})
+    assert response["done"] == 3
+    assert response["kept"] == {"from a queue not included in the plan": 1}
     assert drain_queue(cluster, "foreign") == []
 
 
@@ -170,7 +178,9 @@ def test_dead_letters_are_edited_redriven_elsewhere_and_discarded(cluster: Clust
     assert response["done"] == 1
     assert json.loads(response["originals"][0]["payload"]) == {"id": 0, "total": 3}
     (_, properties, body) = drain_queue(cluster, "work2")[0]
-    assert (body, properties.content_type, properties.headers["a"]) == (b'{"id": 7}', "application/json", 1)
+    assert body == b'{"id": 7}'
+    assert properties.content_type == "application/json"
+    assert properties.headers["a"] == 1
     assert properties.headers["x-death"][0]["queue"] == "work2"
 
     with channel_on(cluster, "node1") as channel:
@@ -181,7 +191,8 @@ def test_dead_letters_are_edited_redriven_elsewhere_and_discarded(cluster: Clust
     )
     assert [p.message_id for _, p, _ in drain_queue(cluster, "other")] == ["1"]
     unroutable = call(cluster, "redrive", "dead2", run="nowhere", exchange="", routing_key="no such queue")
-    assert (unroutable["done"], unroutable["kept"]) == (0, {"unroutable (no matching queue)": 7})
+    assert unroutable["done"] == 0
+    assert unroutable["kept"] == {"unroutable (no matching queue)": 7}
     with pytest.raises(ControlError, match="exchange '.*' not found"):
         call(cluster, "redrive", "dead2", run="bad", exchange="no such exchange")
     with pytest.raises(ControlError, match="single message"):
@@ -200,14 +211,16 @@ def test_redrive_skips_unacked_messages_and_counts_returning_ones(cluster: Clust
         channel.basic_get("dead3")
         end = call(cluster, "browse", "dead3")["end"]
         response = call(cluster, "redrive", "dead3", run="held", until=end, watch=end)
-        assert (response["done"], response["kept"]) == (11, {"held by consumers": 1})
+        assert response["done"] == 11
+        assert response["kept"] == {"held by consumers": 1}
         reject(channel, "work3", 12)
         cluster.wait_for(
             lambda: call(cluster, "browse", "dead3")["end"] == end + 11,
             "the messages are dead-lettered again",
         )
         response = call(cluster, "redrive", "dead3", run="held", until=end, watch=end, **{"from": end})
-        assert (response["done"], response["returned"]) == (0, 11)
+        assert response["done"] == 0
+        assert response["returned"] == 11
 
 
 def test_messages_dead_lettered_again_to_another_queue_are_counted(cluster: Cluster) -> None:
@@ -220,7 +233,8 @@ def test_messages_dead_lettered_again_to_another_queue_are_counted(cluster: Clus
         channel.queue_declare("retry5", durable=True, arguments=arguments)
     before = time.time()
     response = call(cluster, "redrive", "dead5", run="again", exchange="", routing_key="retry5")
-    assert (response["done"], response["reached"]) == (30, ["grave5"])
+    assert response["done"] == 30
+    assert response["reached"] == ["grave5"]
     returned = call(cluster, "count_returned", "grave5", run="again", since=int(1000 * before) - 5000)
     assert returned["returned"] == 0
     with channel_on(cluster, "node2") as channel:
@@ -280,7 +294,8 @@ def test_body_larger_than_max_response_is_read_in_chunks(cluster: Cluster) -> No
         piece = call(cluster, "body", "dead8", node=node, position=1, **{"from": len(body) - 3})
         assert piece == {"data": base64.b64encode(body[-3:]).decode(), "bytes": len(body)}
     total = adapter.browser().count(("/", "dead8"), MessageSelection(end=2))
-    assert (total.messages, total.body_bytes) == (2, 6 + len(body))
+    assert total.messages == 2
+    assert total.body_bytes == 6 + len(body)
 
 
 def test_redrive_and_restore_bypass_deduplication(cluster: Cluster) -> None:
@@ -411,7 +426,8 @@ def test_redrive_of_oldest_selects_same_messages_after_lost_response(cluster: Cl
 
 def test_planned_positions_are_refused_in_a_replaced_queue(cluster: Cluster) -> None:
     create_dead_letters(cluster, 3, "work12", "dead12")
-    adapter, row = EmbeddedCluster(cluster.config.home), models.Cluster(slug="local")
+    adapter = EmbeddedCluster(cluster.config.home)
+    row = models.Cluster(slug="local")
     kinds: tuple[OperationType[Any, Any], ...] = (Redrive(), Discard(), ReplayOperation())
     plans = [kind.plan(row, adapter, kind.load({"vhost": "/", "name": "dead12"})) for kind in kinds]
     with channel_on(cluster, cluster.names[0]) as channel:
@@ -425,8 +441,10 @@ def test_planned_positions_are_refused_in_a_replaced_queue(cluster: Cluster) -> 
 
 def test_a_redrive_or_replay_that_would_overflow_its_destination_is_refused(cluster: Cluster) -> None:
     create_dead_letters(cluster, 30, "work11", "dead11")
-    adapter, row = EmbeddedCluster(cluster.config.home), models.Cluster(slug="local")
-    dead, work = {"vhost": "/", "name": "dead11", "stop_after": None}, {"vhost": "/", "name": "work11"}
+    adapter = EmbeddedCluster(cluster.config.home)
+    row = models.Cluster(slug="local")
+    dead = {"vhost": "/", "name": "dead11", "stop_after": None}
+    work = {"vhost": "/", "name": "work11"}
     assert not Redrive().plan(row, adapter, Redrive().load(dead)).refusal
     adapter.administration().set_policy(
         PolicyRow("small", "^work11$", "queues", 0, {"max-length": 10}, vhost="/")

@@ -56,7 +56,9 @@ def test_refusals_are_reported_and_logged(cluster: Cluster) -> None:
     for key in (canceled, ("not_found", "refused-gone", True)):
         change = reported()[key].change
         assert change is not None
-        assert (change.act, change.target, change.user) == ("deleted", key[1], "guest")
+        assert change.act == "deleted"
+        assert change.target == key[1]
+        assert change.user == "guest"
     log = cluster.log_path("node1").read_text()
     assert all(f"reason {reason}, target '{target}'" in log for reason, target, _ in requests)
 

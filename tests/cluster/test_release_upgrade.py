@@ -79,7 +79,8 @@ def wait_for_new_format(sites: Sites) -> None:
 
 def test_upgrade_with_the_standby_first_and_a_crash(release: Path, sites: Sites, clients: Clients) -> None:
     clients.wait_for_progress()
-    confirmed_by_release, archived_by_release = clients.list_confirmed(), sites.wait_until_archived()
+    confirmed_by_release = clients.list_confirmed()
+    archived_by_release = sites.wait_until_archived()
     restart(sites, clients, sites.standby, PROJECT_ROOT)
     prompts = sites.read_prompts()
     restart(sites, clients, upgraded := next(prompts), PROJECT_ROOT)

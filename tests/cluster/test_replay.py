@@ -80,16 +80,25 @@ def test_plan_count_matches_replayed_messages(filled_cluster: Cluster) -> None:
     plan = call(
         "replay_plan", {"name": QUEUE, "first": 10, "end": 90, "match_headers": {"parity": "1"}, "preview": 3}
     )
-    assert (plan["count"], plan["first"], plan["end"], plan["counted_to"]) == (40, 10, 90, 90)
+    assert plan["count"] == 40
+    assert plan["first"] == 10
+    assert plan["end"] == 90
+    assert plan["counted_to"] == 90
     assert [row["position"] for row in plan["messages"]] == [11, 13, 15]
 
     job = start(filled_cluster, "one", first=10, end=90, match_headers={"parity": "1"}, to_queue="copies")
     result = wait_until_finished(filled_cluster, job)
-    assert (result["state"], result["published"], result["cursor"], result["error"]) == ("done", 40, 90, "")
+    assert result["state"] == "done"
+    assert result["published"] == 40
+    assert result["cursor"] == 90
+    assert result["error"] == ""
     received = take_all(open_channel(filled_cluster, "node3"), "copies", 40)
     assert [int(body) for _, body in received] == list(range(11, 90, 2))
     origin = received[0][0].headers["x-replayed-from"]
-    assert (origin["queue"], origin["vhost"], origin["position"], origin["replay"]) == (QUEUE, "/", 11, "one")
+    assert origin["queue"] == QUEUE
+    assert origin["vhost"] == "/"
+    assert origin["position"] == 11
+    assert origin["replay"] == "one"
     assert received[0][0].headers["x-other"] == "kept"
     assert received[0][0].delivery_mode == 2
     assert filled_cluster.queue(QUEUE)["messages"] == 40
@@ -107,12 +116,15 @@ def test_replay_by_time_to_exchange_and_to_source_queue(filled_cluster: Cluster)
     publish(amqp_channel, range(100, 110), "eu.de", "amq.topic")
     publish(amqp_channel, range(110, 115), "us.ny", "amq.topic")
     plan = call("replay_plan", {"name": QUEUE, "since": middle, "match_key": "eu.*"})
-    assert (plan["first"], plan["end"], plan["count"]) == (100, 115, 10)
+    assert plan["first"] == 100
+    assert plan["end"] == 115
+    assert plan["count"] == 10
     assert call("replay_plan", {"name": QUEUE, "until": middle})["count"] == 100
 
     job = start(filled_cluster, "exchange", first=100, end=115, to_exchange="again")
     result = wait_until_finished(filled_cluster, job)
-    assert (result["published"], result["unroutable"]) == (10, 5)
+    assert result["published"] == 10
+    assert result["unroutable"] == 5
     assert [int(body) for _, body in take_all(amqp_channel, "copies", 10)] == list(range(100, 110))
 
     # A replay into its source queue does not read its own output.
@@ -135,11 +147,14 @@ def test_history_reports_retained_messages_and_their_states(filled_cluster: Clus
     assert [row["state"] for row in page["messages"]] == ["settled"] * 2 + ["unacked"] * 5 + ["ready"] * 3
     assert [row["holder"] for row in page["messages"]] == [None] * 2 + ["node1"] * 5 + [None] * 3
     assert [row["payload"] for row in page["messages"]] == [str(n) for n in range(58, 68)]
-    assert (page["oldest"], page["end"]) == (0, 100)
+    assert page["oldest"] == 0
+    assert page["end"] == 100
     last = call("history", {"name": QUEUE, "count": 5})
     assert [row["position"] for row in last["messages"]] == list(range(95, 100))
     message = call("message", {"name": QUEUE, "position": 7})
-    assert (message["payload"], message["headers"]["parity"], message["state"]) == ("7", 1, "settled")
+    assert message["payload"] == "7"
+    assert message["headers"]["parity"] == 1
+    assert message["state"] == "settled"
     buckets = call("timeline", {"name": QUEUE})["buckets"]
     assert sum(bucket["end"] - bucket["first"] for bucket in buckets) == 100
     assert sum(bucket["settled"] for bucket in buckets) == 60

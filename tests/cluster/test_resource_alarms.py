@@ -37,7 +37,8 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
     if os.geteuid() != 0:
         skip_loudly("mounting a file system needs root")
     require_program("mkfs.ext4", "e2fsprogs")
-    image, mount = tmp_path / "disk.img", tmp_path / "disk"
+    image = tmp_path / "disk.img"
+    mount = tmp_path / "disk"
     mount.mkdir()
     with image.open("wb") as file:
         file.truncate(400 << 20)
@@ -90,7 +91,8 @@ def test_low_disk_blocks_publishers_until_there_is_room(
 
 def fill(disk: Path, free_bytes: int) -> Path:
     """Fill the disk until ``free_bytes`` remain, or completely if that is 0. Return the ballast file."""
-    ballast, free = disk / "ballast", os.statvfs(disk)
+    ballast = disk / "ballast"
+    free = os.statvfs(disk)
     size = free.f_bavail * free.f_frsize - (free_bytes or 4 << 20)
     with ballast.open("wb", buffering=0) as file, suppress(OSError):
         os.posix_fallocate(file.fileno(), 0, size)
@@ -235,7 +237,8 @@ def test_alarm_blocks_only_publishing_connections(cluster: Cluster) -> None:
 
 def test_consumer_that_does_not_read_causes_no_unbounded_memory_growth(cluster: Cluster) -> None:
     """The consumer has no prefetch limit, the messages are large, and its socket is never read."""
-    size, count = 256 * 1024, 600
+    size = 256 * 1024
+    count = 600
     publisher = RawClient(cluster.node("node1").amqp)
     publisher.declare(QUEUE)
     publisher.confirm()
@@ -255,7 +258,8 @@ def test_consumer_that_does_not_read_causes_no_unbounded_memory_growth(cluster: 
 
 
 def test_backlog_larger_than_memory_cache_is_served_from_disk(cluster: Cluster) -> None:
-    size, count = 128 * 1024, 3200
+    size = 128 * 1024
+    count = 3200
     publisher = RawClient(cluster.node("node1").amqp)
     publisher.declare(QUEUE)
     publisher.confirm()
@@ -369,7 +373,8 @@ def test_the_largest_queue_stops_before_the_disk_alarm(
 
 
 def test_max_bytes_counts_the_queues_of_all_nodes(make_cluster: Callable[..., Cluster]) -> None:
-    cluster, limit = make_cluster().start(), 60 << 20
+    cluster = make_cluster().start()
+    limit = 60 << 20
     cluster.control.call("set_vhost_limits", {"vhost": "/", "limits": {"max-bytes": limit}})
     with channel_on(cluster, "node1") as channel:
         channel.queue_declare("half", auto_delete=True)

@@ -93,7 +93,8 @@ def test_the_old_secret_and_password_stop_working_and_traffic_continues(
     cluster = make_cluster().start()
     config = cluster.config
     traffic = start_traffic([node.amqp for node in config.nodes])
-    old_secret, old_password = config.secret(), config.console_password()
+    old_secret = config.secret()
+    old_password = config.console_password()
     intruder = log_in(config.nodes[1].amqp, old_password)
 
     async def rotate_while_watching() -> None:

@@ -39,7 +39,9 @@ def assert_nothing_is_exposed(home: Path) -> None:
 
 
 def test_run_stop_and_run_again(tmp_path: Path) -> None:
-    home, amqp, http = tmp_path / "home", free_base_port(3), free_port()
+    home = tmp_path / "home"
+    amqp = free_base_port(3)
+    http = free_port()
     (home / "exports").mkdir(parents=True)
     (home / "exports" / "world-readable").touch()
     for path in (home, *home.rglob("*")):
@@ -75,7 +77,8 @@ def test_run_stop_and_run_again(tmp_path: Path) -> None:
         assert f"in use by process {first.process.pid} (mqconsole run)" in concurrent.output_path.read_text()
 
         code, text = first.interrupt()
-        assert (code, text.strip().splitlines()[-1]) == (0, "stopped")
+        assert code == 0
+        assert text.strip().splitlines()[-1] == "stopped"
         assert running_nodes(home) == {}
         assert HomeLock.holder(home) is None
         logs = b"".join(path.read_bytes() for path in (home / "logs").iterdir())

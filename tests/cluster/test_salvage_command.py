@@ -60,13 +60,15 @@ def test_loss_is_reported_and_all_other_messages_are_salvaged(tmp_path: Path) ->
             lambda: "data loss on node1" in cluster("health", "ready")[1], "the health check reports the loss"
         )
         status, output = cluster("health", "ready")
-        assert (status, "orders" in output) == (1, True), output
+        assert status == 1, output
+        assert "orders" in output, output
         assert cluster("health", "serving")[0] == 0
         assert cluster("status")[0] == EXIT_DATA_LOSS
 
         assert "Nothing was changed" in cluster("salvage", "orders")[1]
         status, output = cluster("salvage", "orders", "--yes")
-        assert (status, "Messages salvaged: 19." in output) == (0, True), output
+        assert status == 0, output
+        assert "Messages salvaged: 19." in output, output
         until(lambda: cluster("health", "ready")[0] == 0, "the health check passes")
         with pika.BlockingConnection(address) as connection:
             channel = connection.channel()

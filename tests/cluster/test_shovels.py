@@ -50,7 +50,9 @@ def test_unroutable_messages_are_dropped_on_request(shovel: Shovel) -> None:
 
 
 def test_kept_route_is_stored_but_not_followed(shovel: Shovel) -> None:
-    source, destination, exchange = shovel.source, shovel.destination, shovel.name
+    source = shovel.source
+    destination = shovel.destination
+    exchange = shovel.name
     shovel.fill(1)
     with source.channel() as channel:
         channel.exchange_declare(exchange, "fanout")
@@ -70,17 +72,16 @@ def test_kept_route_is_stored_but_not_followed(shovel: Shovel) -> None:
         ("", source.name),
         (exchange, source.name),
     ] * 2
-    assert (properties[1].user_id, properties[1].priority, properties[1].expiration) == (
-        "guest",
-        3,
-        "9000000",
-    )
+    assert properties[1].user_id == "guest"
+    assert properties[1].priority == 3
+    assert properties[1].expiration == "9000000"
     assert [list(item.headers or ()) for item in properties] == [[], [], ["CC"], []]
     until(lambda: shovel.wait_for("running").forwarded == 4 and not source.count(), "no copy has returned")
 
 
 def test_copy_of_a_stream_outlives_its_shovel_but_not_its_destination(shovel: Shovel) -> None:
-    source, destination = shovel.source, shovel.destination
+    source = shovel.source
+    destination = shovel.destination
     source.declare({"x-queue-type": "stream"})
     destination.declare()
     for numbers in (range(3), range(3, 5)):
@@ -155,7 +156,8 @@ def test_copy_of_a_stream_continues_after_a_switchover(
 
 def test_no_publish_overtakes_a_rejected_one(shovel: Shovel) -> None:
     """The small messages fit behind the large one, which is rejected when the publish window is wide."""
-    source, destination = shovel.source, shovel.destination
+    source = shovel.source
+    destination = shovel.destination
     source.declare()
     destination.declare({"x-max-length-bytes": 600_100, "x-overflow": "reject-publish"})
     with source.channel() as channel:
@@ -184,7 +186,8 @@ def test_message_that_closes_the_destination_channel_is_kept(shovel: Shovel, clu
 
 @pytest.mark.parametrize("overflow", ["reject-publish", "reject-publish-dlx"])
 def test_retries_add_no_copy_to_other_queues(shovel: Shovel, overflow: str) -> None:
-    healthy, dead = Queue(shovel.source.port), Queue(shovel.source.port)
+    healthy = Queue(shovel.source.port)
+    dead = Queue(shovel.source.port)
     for queue in (shovel.source, healthy, dead):
         queue.declare()
     dead_lettering = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": dead.name}
@@ -199,7 +202,8 @@ def test_retries_add_no_copy_to_other_queues(shovel: Shovel, overflow: str) -> N
     shovel.source.wait_for(0)
     assert healthy.take() == list(range(60))
     dead_letters = dead.take()
-    assert (len(dead_letters), bool(dead_letters)) == (len(set(dead_letters)), overflow.endswith("dlx"))
+    assert len(dead_letters) == len(set(dead_letters))
+    assert bool(dead_letters) == overflow.endswith("dlx")
 
 
 def test_restarts_of_a_blocked_shovel_use_no_delivery_attempt(shovel: Shovel) -> None:
@@ -275,10 +279,8 @@ def test_own_queue_is_deleted_with_the_shovel(shovel: Shovel, cluster: Cluster) 
     shovel.wait_for("running")
     until(lambda: len(cluster.snapshot()["queues"]) == 2, "both queues exist")
     exported = without_link_resources(cluster.control.send(api.ListDefinitions(["queues", "bindings"])))
-    assert ([row["name"] for row in exported["queues"]], exported["bindings"]) == (
-        [shovel.destination.name],
-        [],
-    )
+    assert [row["name"] for row in exported["queues"]] == [shovel.destination.name]
+    assert exported["bindings"] == []
     shovel.delete()
     until(lambda: len(cluster.snapshot()["queues"]) == 1, "only the destination remains")
 
@@ -321,7 +323,8 @@ def test_errors_and_events_contain_no_password(shovel: Shovel, cluster: Cluster)
 
 
 def define_as(shovel: Shovel, user: str) -> None:
-    control, value = shovel.host.control, shovel.build_value()
+    control = shovel.host.control
+    value = shovel.build_value()
     login = control.send(api.Authenticate(user, "secret", "127.0.0.1", 1))
     required = api.RequiredLogin(user, login.fingerprint, login.tags, login.vhosts)
     control.send(api.SetParameter(component="shovel", name=shovel.name, value=value, required_login=required))
@@ -426,7 +429,8 @@ def test_rolling_restart(shovel: Shovel, cluster: Cluster) -> None:
 
 @pytest.mark.slow
 def test_standby_gets_no_offset_before_the_messages(make_cluster: Callable[..., Cluster]) -> None:
-    primary, standby = make_cluster(1).start(), make_cluster(1).start()
+    primary = make_cluster(1).start()
+    standby = make_cluster(1).start()
     follow(primary, standby)
     shovel = create_shovel(primary)
     shovel.source.declare({"x-queue-type": "stream"})
@@ -453,7 +457,8 @@ def test_standby_gets_no_offset_before_the_messages(make_cluster: Callable[..., 
 
 @pytest.mark.slow
 def test_standby_resumes_a_stream_after_a_switchover(make_cluster: Callable[..., Cluster]) -> None:
-    primary, standby = make_cluster(1).start(), make_cluster(1).start()
+    primary = make_cluster(1).start()
+    standby = make_cluster(1).start()
     follow(primary, standby)
     shovel = create_shovel(primary)
     shovel.source.declare({"x-queue-type": "stream"})
@@ -473,7 +478,8 @@ def test_standby_resumes_a_stream_after_a_switchover(make_cluster: Callable[...,
 
 
 def test_forced_promotion_does_not_reuse_offsets(make_cluster: Callable[..., Cluster]) -> None:
-    primary, standby = make_cluster(1).start(), make_cluster(1).start()
+    primary = make_cluster(1).start()
+    standby = make_cluster(1).start()
     follow(primary, standby)
     stream = Queue(primary.node("node1").amqp)
     stream.declare({"x-queue-type": "stream"})

@@ -37,7 +37,9 @@ class Site:
 
     def __init__(self, home: Path) -> None:
         self.home = home
-        self.amqp, self.management, self.prometheus = free_base_port(1), free_port(), free_port()
+        self.amqp = free_base_port(1)
+        self.management = free_port()
+        self.prometheus = free_port()
 
     def run(self, *arguments: str, status: int = 0) -> subprocess.CompletedProcess[str]:
         settings = {
@@ -95,16 +97,20 @@ def test_commands_pair_switch_over_and_promote(sites: tuple[Site, Site], db: Non
     invitation = east.standby("invite")["invitation"]
     west.run("standby", "follow", invitation)
     status = west.standby("status")
-    assert (status["role"], status["promotable"], status["behind"]) == ("standby", True, [])
+    assert status["role"] == "standby"
+    assert status["promotable"] is True
+    assert status["behind"] == []
     assert status["recovery_point_s"] is not None
-    assert (east.get(ACTIVE_SITE)[0], west.get(ACTIVE_SITE)[0]) == (200, 503)
+    assert east.get(ACTIVE_SITE)[0] == 200
+    assert west.get(ACTIVE_SITE)[0] == 503
     west.run("cluster", "health", "ready")
     metrics = west.get("/metrics", west.prometheus)[1]
     assert 'mqconsole_site_role{role="standby"} 1' in metrics
     assert "mqconsole_standby_recovery_point_seconds " in metrics
 
     assert west.standby("switchover")["epoch"] == status["epoch"] + 1
-    assert (east.get(ACTIVE_SITE)[0], west.get(ACTIVE_SITE)[0]) == (503, 200)
+    assert east.get(ACTIVE_SITE)[0] == 503
+    assert west.get(ACTIVE_SITE)[0] == 200
 
     until(lambda: east.standby("status")["promotable"], "the former primary is a promotable standby")
     west.run("cluster", "stop")
@@ -141,7 +147,8 @@ def test_restart_without_the_standby_is_reported_and_passes_the_probes(sites: tu
             until(partial(lambda path: remedy in api.get(path).text, path), f"{path} reports the wait")
         assert api.get("health/checks/alarms").status_code == 503
         status = east.run("cluster", "status", status=5)
-        assert ("Waiting for standby" in status.stdout, remedy in status.stderr) == (True, True)
+        assert "Waiting for standby" in status.stdout
+        assert remedy in status.stderr
         assert remedy in east.run("cluster", "health", "ready", status=1).stderr
         assert (east.home / "logs" / "node1.log").read_text().count(remedy) == 1
         for probe in ("live", "serving"):
@@ -166,7 +173,8 @@ def test_rest_api_pairs_limits_and_detaches(sites: tuple[Site, Site], db: None, 
     owner = User.objects.create_superuser("ana")
     token, key = ApiToken.issue(owner, "test", "admin", timezone.now() + timedelta(days=1))
     ApiToken.objects.filter(pk=token.pk).update(reauthenticated=timezone.now())
-    client, url = Client(headers={"Authorization": f"Bearer {key}"}), "/api/v1/clusters/local"
+    client = Client(headers={"Authorization": f"Bearer {key}"})
+    url = "/api/v1/clusters/local"
 
     def status(site: Site) -> Any:
         settings.MQ_HOME = site.home
@@ -186,7 +194,8 @@ def test_rest_api_pairs_limits_and_detaches(sites: tuple[Site, Site], db: None, 
     operate(west, "follow", invitation=invitation)
     until(lambda: status(east)["promotable"], "the standby is promotable")
     operate(east, "switchover")
-    assert (status(east)["role"], status(west)["role"]) == ("standby", "primary")
+    assert status(east)["role"] == "standby"
+    assert status(west)["role"] == "primary"
 
     operate(west, "max-lag", max_lag=2)
     until(lambda: status(west)["is_lag_enforced"], "the primary enforces the limit")

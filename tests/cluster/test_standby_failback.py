@@ -134,7 +134,9 @@ def test_every_confirmed_message_survives_a_failover_and_the_failback(sites: tup
     second.wait_for_messages("orders", 120)
 
     rehearsal = second.command("standby", "rehearse")
-    assert (rehearsal["state"], rehearsal["queues"], rehearsal["messages"]) == ("done", 2, 122)
+    assert rehearsal["state"] == "done"
+    assert rehearsal["queues"] == 2
+    assert rehearsal["messages"] == 122
     assert min(rehearsal["promotion_s"], rehearsal["copy_s"]) > 0 <= rehearsal["recovery_point_s"]
     assert not list((second.home / "verify").iterdir())
     assert first.standby.status().is_active
@@ -160,11 +162,13 @@ def test_every_confirmed_message_survives_a_failover_and_the_failback(sites: tup
     assert first.standby.status().role == "fenced"
     rejoined = first.command("standby", "rejoin", "--yes")
     backup = rejoined["backup"]
-    assert (rejoined["operation"], rejoined["messages"]) == (1, 25 + 6 + 3)
+    assert rejoined["operation"] == 1
+    assert rejoined["messages"] == 25 + 6 + 3
     assert first.standby.status().role == "standby"
 
     match = first.command("backup", "search", backup, "orders=160")
-    assert (match["queue"], match["payload"]) == ("orders", '{"orders": 160}')
+    assert match["queue"] == "orders"
+    assert match["payload"] == '{"orders": 160}'
     assert second.command("restore", backup, "--no-definitions")["written"] == 34
 
     first.wait_for_messages("refunds", 6)
@@ -205,10 +209,12 @@ def test_a_rejoin_resumes_after_every_step_and_discards_nothing_without_a_verifi
 
     failed = runner.plan_and_confirm(Rejoin(), row, {})
     worker.run_to_completion(failed, damage_backup)
-    assert (failed.state, failed.result["backup"]) == (Operation.State.FAILED, None)
+    assert failed.state == Operation.State.FAILED
+    assert failed.result["backup"] is None
     assert first.standby.status().role == "fenced"
 
-    operation, notes = runner.plan_and_confirm(Rejoin(), row, {}), set()
+    operation = runner.plan_and_confirm(Rejoin(), row, {})
+    notes = set()
 
     def kill_once_per_step(current: Operation) -> None:
         if current.state in Operation.OPEN_STATES and current.step not in notes:
@@ -228,7 +234,9 @@ def test_a_rejoin_resumes_after_every_step_and_discards_nothing_without_a_verifi
     assert operation.state == Operation.State.DONE, operation.error
     assert "rejoining" in notes
     backup = Backup.objects.get(name=operation.result["backup"])
-    assert (backup.messages, backup.scheduled, backup.verified is not None) == (7, False, True)
+    assert backup.messages == 7
+    assert backup.scheduled is False
+    assert backup.verified is not None
     assert not row.complete_backups().exists()
 
 

@@ -91,7 +91,8 @@ def test_partition_blocks_the_primary_and_promotion_fences_it(machines: Machines
     machines.set_all_links(first.machine, loss=1.0)
     until(lambda: (second.status().recovery_point_s or 0) > MAX_LAG_S, "the lag rises")
     until(lambda: not first.status().is_active, "the primary stops serving")
-    blocked, reasons = first.open_channel(), list[str]()
+    blocked = first.open_channel()
+    reasons = list[str]()
     blocked.connection.add_on_connection_blocked_callback(
         lambda _, frame: reasons.append(frame.method.reason)
     )
@@ -136,7 +137,8 @@ def test_site_credentials_permit_only_replication(machines: Machines) -> None:
 
     # The test pairs in place of a standby, so that it knows the site key.
     invitation = primary.send(api.StandbyInvite()).invitation
-    invitation_key, site_key = invitation.rpartition("/")[2], "the key of the test's site"
+    invitation_key = invitation.rpartition("/")[2]
+    site_key = "the key of the test's site"
     report = SiteReport(
         "another", "another", 1, 0, ("127.0.0.1:1",), "primary", 0, None, None, "", "", 0, NEWEST_FORMAT
     )

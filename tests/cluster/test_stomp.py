@@ -32,7 +32,8 @@ class StompClient:
     def __init__(self, port: int) -> None:
         self.receipts, self.messages, self.errors = (SimpleQueue[Any]() for _ in range(3))
         listener = stomp.ConnectionListener()
-        listener.on_receipt, listener.on_message = self.receipts.put, self.messages.put
+        listener.on_receipt = self.receipts.put
+        listener.on_message = self.messages.put
         listener.on_error = self.errors.put
         self.stomp = stomp.Connection12([("127.0.0.1", port)], vhost="/")
         self.stomp.set_listener("test", listener)
@@ -127,7 +128,8 @@ def test_request_to_an_amqp_server_and_its_reply_keep_their_properties(
             user_id="guest",
             app_id="a",
         )
-        assert (vars(properties), body) == (vars(expected), b"a\0b")
+        assert vars(properties) == vars(expected)
+        assert body == b"a\0b"
         channel.basic_publish("", reply_to, body, properties)
         reply = client.message()
     assert reply.body == "a\0b"
@@ -151,7 +153,8 @@ def test_full_queue_answers_with_an_error(cluster: Cluster, connect: Connect) ->
 def test_deleted_queue_cancels_the_subscription_and_is_declared_again(
     cluster: Cluster, connect: Connect
 ) -> None:
-    publisher, subscriber = connect("node1"), connect("node1")
+    publisher = connect("node1")
+    subscriber = connect("node1")
     publisher.stomp.send("/queue/q", "1")
     subscriber.subscribe("/queue/q")
     assert subscriber.message().body == "1"
@@ -170,12 +173,14 @@ def test_transaction_moves_a_message_from_a_stream(cluster: Cluster, connect: Co
     assert [client.receipt() for _ in "abc"] == [*"abc"]  # An offset beyond the end would mean "next".
     client.subscribe("/amq/queue/log", "client", {"x-stream-offset": "offset=1", "prefetch-count": "1"})
     message = client.message()
-    assert (message.body, message.headers["x-stream-offset"]) == ("b", "1")
+    assert message.body == "b"
+    assert message.headers["x-stream-offset"] == "1"
     transaction = client.stomp.begin()
     client.stomp.ack(message.headers["ack"], transaction)
     client.stomp.send("/queue/out", message.body, transaction=transaction)
     client.stomp.commit(transaction, receipt="committed")
-    assert (client.receipt(), client.message().body) == ("committed", "c")
+    assert client.receipt() == "committed"
+    assert client.message().body == "c"
     with channel_on(cluster, "node2") as channel:
         assert count(channel, "out") == 1
 
@@ -187,7 +192,8 @@ def test_durable_subscription_and_receipts_survive_the_loss_of_a_node(
     connect("node1").subscribe("/topic/orders.*", "client", durable)
     leader = cluster.leader("audit")
     first, second = (name for name in cluster.names if name != leader)
-    publisher, bodies = connect(first), [str(number) for number in range(200)]
+    publisher = connect(first)
+    bodies = [str(number) for number in range(200)]
     for body in bodies:
         if body == "100":
             cluster.kill(leader)

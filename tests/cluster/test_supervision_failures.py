@@ -28,7 +28,8 @@ def test_a_failed_task_ends_the_command(tmp_path: Path, command: str, container:
         "from mqconsole.cli import main\n"
         f"with patch('brokers.embedded.supervisor.{function}', side_effect=RuntimeError('a bug')): main()"
     )
-    home, argv = tmp_path / "home", (sys.executable, "-c", code, *command.split())
+    home = tmp_path / "home"
+    argv = (sys.executable, "-c", code, *command.split())
     run = RunProcess(home, free_base_port(1), free_port(), argv, MQ_NODES="1", MQ_CONTAINER=container)
     try:
         assert run.process.wait(WAIT_TIMEOUT_S) == 1

@@ -32,21 +32,54 @@ class Authority:
         self.cert = folder / "ca.pem"
         self._key = folder / "ca.key"
         _openssl(
-            *("req", "-x509", *NEW_KEY, "-nodes", "-days", "2"),
-            *("-addext", "keyUsage=critical,keyCertSign,cRLSign"),  # Python 3.13 and later require it.
-            *("-subj", "/CN=Test Authority", "-keyout", str(self._key), "-out", str(self.cert)),
+            "req",
+            "-x509",
+            *NEW_KEY,
+            "-nodes",
+            "-days",
+            "2",
+            "-addext",
+            "keyUsage=critical,keyCertSign,cRLSign",  # Python 3.13 and later require it.
+            "-subj",
+            "/CN=Test Authority",
+            "-keyout",
+            str(self._key),
+            "-out",
+            str(self.cert),
         )
 
     def issue(self, subject: str) -> tuple[Path, Path]:
         base_path = self._folder / subject.replace("/", "_")
         request, key, cert = (base_path.with_suffix(suffix) for suffix in (".csr", ".key", ".pem"))
         _openssl(
-            *("req", *NEW_KEY, "-nodes", "-subj", subject),
-            *("-addext", "subjectAltName=IP:127.0.0.1", "-keyout", str(key), "-out", str(request)),
+            "req",
+            *NEW_KEY,
+            "-nodes",
+            "-subj",
+            subject,
+            "-addext",
+            "subjectAltName=IP:127.0.0.1",
+            "-keyout",
+            str(key),
+            "-out",
+            str(request),
         )
         _openssl(
-            *("x509", "-req", "-in", str(request), "-CA", str(self.cert), "-CAkey", str(self._key)),
-            *("-CAcreateserial", "-days", "2", "-copy_extensions", "copy", "-out", str(cert)),
+            "x509",
+            "-req",
+            "-in",
+            str(request),
+            "-CA",
+            str(self.cert),
+            "-CAkey",
+            str(self._key),
+            "-CAcreateserial",
+            "-days",
+            "2",
+            "-copy_extensions",
+            "copy",
+            "-out",
+            str(cert),
         )
         return cert, key
 
@@ -180,7 +213,8 @@ def test_links_verify_the_server_and_log_in_with_a_certificate(
     cert, key = authority.issue("/CN=link")
     tls_cluster.control.send(api.SetUser("CN=link"))
     tls_cluster.control.send(api.SetPermissions(Permission("", "", ""), "CN=link", "/"))
-    uri, trust = f"amqps://127.0.0.1:{tls_cluster.config.nodes[0].amqp - 1}", f"cacertfile={authority.cert}"
+    uri = f"amqps://127.0.0.1:{tls_cluster.config.nodes[0].amqp - 1}"
+    trust = f"cacertfile={authority.cert}"
     errors = {
         "": "certificate verify failed",
         "verify=verify_none": "",

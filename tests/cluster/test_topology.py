@@ -17,7 +17,8 @@ def test_declaration_is_immediately_visible_on_all_nodes(cluster: Cluster) -> No
     for i in range(3):
         for declaring_node, other in permutations(cluster.names, 2):
             queue = f"{declaring_node}.{other}.{i}"
-            declaring, using = connections[declaring_node].channel(), connections[other].channel()
+            declaring = connections[declaring_node].channel()
+            using = connections[other].channel()
             declaring.queue_declare(queue, durable=True)
             declaring.queue_bind(queue, "amq.direct", queue)
             using.queue_declare(queue, passive=True)

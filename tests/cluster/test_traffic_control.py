@@ -38,13 +38,17 @@ def test_breaker_example_in_the_guide(cluster: Cluster) -> None:
     output = run_example(cluster, 0)
     assert 10 <= int(output.split()[0]) < 20, output
     gate = call(cluster, "queue_at_leader", "invoices")
-    assert (gate.breaker, gate.breaker_trips, gate.rate) == ("closed", 1, 50)
+    assert gate.breaker == "closed"
+    assert gate.breaker_trips == 1
+    assert gate.rate == 50
 
 
 def test_pause_survives_the_loss_of_the_leader(cluster: Cluster) -> None:
     node = declare(cluster, "held")
     paused = call(cluster, "pause_queue", "held", by="ana", reason="migration", duration=3600)
-    assert (paused.paused, paused.paused_by, paused.pause_reason) == ("operator", "ana", "migration")
+    assert paused.paused == "operator"
+    assert paused.paused_by == "ana"
+    assert paused.pause_reason == "migration"
     with channel_on(cluster, node) as channel:
         publish_accepted(channel, "held", b"a")
         kill_leader(cluster, "held")
@@ -67,11 +71,9 @@ def test_exported_pause_is_restored_with_its_queue(cluster: Cluster) -> None:
         channel.queue_delete("saved")
     assert cluster.control.call("import_definitions", {"definitions": {"queues": queues}})["created"]
     restored = call(cluster, "queue_at_leader", "saved")
-    assert (restored.paused_by, restored.paused_until, restored.resume_rate) == (
-        "ana",
-        paused.paused_until,
-        5,
-    )
+    assert restored.paused_by == "ana"
+    assert restored.paused_until == paused.paused_until
+    assert restored.resume_rate == 5
 
 
 def test_policy_pauses_an_exclusive_queue_and_cannot_be_overridden(cluster: Cluster) -> None:
@@ -80,7 +82,8 @@ def test_policy_pauses_an_exclusive_queue_and_cannot_be_overridden(cluster: Clus
     with channel_on(cluster, "node2") as channel:
         channel.queue_declare("own", exclusive=True)
         publish_accepted(channel, "own", b"a")
-        assert (channel.basic_get("own")[0], count(channel, "own")) == (None, 1)
+        assert channel.basic_get("own")[0] is None
+        assert count(channel, "own") == 1
         with pytest.raises(ControlError, match="a policy pauses it"):
             call(cluster, "resume_queue", "own")
         cluster.control.call("delete_policy", policy)

@@ -52,7 +52,8 @@ def test_uncommitted_acks_are_redelivered_after_connection_close(queues: Cluster
     connection.close()
     with channel_on(queues, queues.leader("one")) as channel:
         method, _, body = get(channel, "one")
-        assert (body, method.redelivered) == (b"m", True)
+        assert body == b"m"
+        assert method.redelivered is True
 
 
 def test_a_commit_waits_for_the_next_leader(queues: Cluster) -> None:

@@ -52,7 +52,8 @@ class MixedVersionCluster(Cluster):
 
         Cancel it after ``machines`` machines.
         """
-        kind, console = upgrade.Upgrade(), NodePerMachineAdapter(self.config.home)
+        kind = upgrade.Upgrade()
+        console = NodePerMachineAdapter(self.config.home)
         plan = kind.plan(models.Cluster(), console, kind.load({"version": version}))
         assert not plan.refusal, plan.refusal
         job = kind.new_job(plan.params)

@@ -60,7 +60,8 @@ class History:
         )
         last: dict[tuple[int, int], int] = {}
         for key, redelivered, session in self.deliveries:
-            stream, number = (key[0], session), key[1]
+            stream = (key[0], session)
+            number = key[1]
             if not redelivered:
                 assert number > last.get(stream, -1), f"{key} was delivered after {last[stream]}"
                 last[stream] = number

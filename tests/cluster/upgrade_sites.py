@@ -90,8 +90,10 @@ class PairedSites(Generic[H]):
     """Observes a primary site, its standby, and the archive in the folder ``backups``."""
 
     def __init__(self, primary: list[H], standby: list[H], backups: Path) -> None:
-        self.machines, self.primary = [*primary, *standby], primary
-        self.first, self.standby = primary[0], standby[0]
+        self.machines = [*primary, *standby]
+        self.primary = primary
+        self.first = primary[0]
+        self.standby = standby[0]
         self._store = ArchiveStore(str(backups))
 
     def wait_for_replicas(self) -> None:
@@ -142,7 +144,8 @@ class PairedSites(Generic[H]):
 
     def wait_until_archived(self) -> float:
         """Return a point in time after this call that the archive covers."""
-        now, name = time.time(), self._read_archive_name()
+        now = time.time()
+        name = self._read_archive_name()
 
         def find_covered_time() -> float | None:
             head = verify_archive_identity(self._store, Keys.load(), name)
@@ -181,7 +184,8 @@ class Sites(PairedSites[Machine]):
 
     def start(self) -> None:
         """Create both clusters, pair them, and enable the archive."""
-        first, standby = self.first, self.standby
+        first = self.first
+        standby = self.standby
         standby.start("manage.py", "cluster", "run", MQ_HOST=standby.address, MQ_NODES="1")
         self._run(first, MQ_HOST=first.address, MQ_NODES="1")
         for machine in self.primary[1:]:
@@ -207,7 +211,8 @@ class Sites(PairedSites[Machine]):
     # Machines
 
     def install(self, machine: Machine, source: Path) -> None:
-        machine.source, machine.settings["PYTHONPATH"] = source, str(source)
+        machine.source = source
+        machine.settings["PYTHONPATH"] = str(source)
 
     def restart(self, machine: Machine, source: Path) -> None:
         """Stop mqconsole on ``machine``, and start the code in ``source``."""
@@ -235,7 +240,8 @@ class Sites(PairedSites[Machine]):
 
     def read_prompts(self) -> Iterator[Machine]:
         """Run this code's upgrade operation in this process, and yield each machine that it asks to restart."""
-        kind, cluster = upgrade.Upgrade(), EmbeddedCluster(self.first.home)
+        kind = upgrade.Upgrade()
+        cluster = EmbeddedCluster(self.first.home)
         with self.first.inside():
             plan = kind.plan(models.Cluster(), cluster, kind.load({}))
         steps = kind.steps(cluster, kind.new_job(plan.params))
@@ -315,7 +321,8 @@ class SitesWithConsole(Sites):
 
 def confirm_upgrade(session: WebSession, version: str = "") -> None:
     """Confirm the plan on the page **Rolling upgrade**."""
-    path, fields = "/clusters/local/nodes/upgrade/", {"version": version} if version else {}
+    path = "/clusters/local/nodes/upgrade/"
+    fields = {"version": version} if version else {}
     page = session.get(path, **fields)
     plan = re.search(r'name="fingerprint" value="(\w+)"', page)
     assert plan is not None, page

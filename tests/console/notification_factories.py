@@ -63,7 +63,8 @@ def fire_alert(
 
 def resolve_alert(alert: Alert) -> AlertChange:
     """Resolve ``alert`` and return its state change."""
-    alert.state, alert.resolved = Alert.State.RESOLVED, timezone.now()
+    alert.state = Alert.State.RESOLVED
+    alert.resolved = timezone.now()
     alert.save()
     return AlertChange.objects.create(
         alert=alert, state=Alert.State.RESOLVED, text=f"{alert.subject} runs again.", at=alert.resolved

@@ -47,7 +47,8 @@ class Compose:
         *files: Path,
         env: Mapping[str, str] | None = None,
     ) -> None:
-        self.podman, self.project = podman, project
+        self.podman = podman
+        self.project = project
         self.network = f"{project}_default"
         self.env = {**podman.env, "DOCKER_HOST": docker_host, **(env or {})}
         self.command = [require_tool("docker-compose"), f"--project-name={project}"]

@@ -49,7 +49,8 @@ def product_image() -> str:
 
 def release_image(version: str, checkout: Path) -> str:
     """Return the image of a release, which its own Dockerfile builds from the unchanged ``checkout``."""
-    base, commit = stand_in("python"), (checkout / ".git" / "HEAD").read_text()
+    base = stand_in("python")
+    commit = (checkout / ".git" / "HEAD").read_text()
     name = f"localhost/mqconsole-release:{version}-{_digest(base + commit, [])}"
     dockerfile = checkout / DOCKERFILE.relative_to(SOURCE_ROOT)
     _build(name, base, dockerfile, checkout, *_product_options(checkout, version))
@@ -118,7 +119,8 @@ def _bootstrap_debian() -> None:
     with _lock(DEBIAN_IMAGE), tempfile.TemporaryDirectory() as scratch:
         if _has_image(DEBIAN_IMAGE):
             return
-        tree, archive = Path(scratch, "tree"), Path(scratch, "tree.tar")
+        tree = Path(scratch, "tree")
+        archive = Path(scratch, "tree.tar")
         # In a mount namespace, an interrupted bootstrap cannot leave /proc mounted in the tree.
         bootstrap = ["unshare", "--mount", "debootstrap", "--variant=minbase", f"--include={DEBIAN_PACKAGES}"]
         execute([*bootstrap, "bookworm", tree], timeout_s=BUILD_TIMEOUT_S)

@@ -153,7 +153,8 @@ def test_only_the_standby_service_exposes_the_cluster_port() -> None:
     assert paired == render(), "enabling the Service must not restart a pod"
     pod = paired["StatefulSet", "mqconsole"]["template"]
     assert service["selector"] == pod["metadata"]["labels"]
-    assert (service["type"], service["loadBalancerSourceRanges"]) == ("LoadBalancer", ["10.0.0.0/8"])
+    assert service["type"] == "LoadBalancer"
+    assert service["loadBalancerSourceRanges"] == ["10.0.0.0/8"]
     (port,) = service["ports"]
     assert {"name": port["targetPort"], "containerPort": 25672} in pod["spec"]["containers"][0]["ports"]
 

@@ -44,7 +44,8 @@ class NodeContainer:
     """The container of a node, whichever one currently has its volume."""
 
     def __init__(self, site: Deployment, service: str) -> None:
-        self.site, self.service = site, service
+        self.site = site
+        self.service = service
         self.address = f"{site.project} {service}"
         self.home = site.podman.volume_path(f"{site.project}_{service}") / "mqconsole"
 
@@ -61,7 +62,8 @@ class ComposeSites(PairedSites[NodeContainer]):
     """A primary site with the console and the archive, and a standby site of three nodes."""
 
     def __init__(self, east: Deployment, west: Deployment) -> None:
-        self.east, self.west = east, west
+        self.east = east
+        self.west = west
         backups = east.podman.volume_path(f"{east.project}_backups") / "backups"
         super().__init__(
             [NodeContainer(east, node) for node in NODES],

@@ -148,7 +148,8 @@ def test_without_settings_guest_connects_and_the_tools_work_for_root(
 
 def test_a_restricted_pod_keeps_its_messages(podman: Podman, image: str, tmp_path: Path) -> None:
     """Use a read-only root without /tmp, an unknown UID, an fsGroup, service links and a memory limit."""
-    volume, group = tmp_path / "volume", 2000
+    volume = tmp_path / "volume"
+    group = 2000
     volume.mkdir()
 
     def apply_fs_group() -> None:

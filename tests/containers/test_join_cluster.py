@@ -156,7 +156,8 @@ def test_an_init_job_forms_a_cluster_and_a_forgotten_node_joins_again(podman: Po
         node.wait_for_log(READY)
         node.exec("python", "-c", PUBLISH_SCRIPT)
     refusal = second.exec("rabbitmqctl", "join_cluster", "rabbit@mq1", check=False)
-    assert (refusal.returncode, "holds messages in queue 'orders'" in refusal.stderr) == (69, True)
+    assert refusal.returncode == 69
+    assert "holds messages in queue 'orders'" in refusal.stderr
 
     job = start(podman, image, "job", INIT_JOB_SCRIPT)
     assert job.wait() == 0, job.logs()

@@ -269,7 +269,8 @@ def test_console_runs_rabbitmq_tools_with_kubectl_exec(
     (tmp_path / "kubectl").chmod(0o755)
     monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
 
-    commands, rabbit = Commands.parse({"by": "kubectl", "to": "shop/rabbit-0"}), "rabbit@rabbit-0"
+    commands = Commands.parse({"by": "kubectl", "to": "shop/rabbit-0"})
+    rabbit = "rabbit@rabbit-0"
     commands.check()
     commands.drain(rabbit)
     assert commands.is_drained(rabbit)

@@ -14,7 +14,8 @@ from tests.timeouts import until
 
 @pytest.mark.slow
 def test_console_and_api_are_served_under_the_prefix(podman: Podman, image: str, tmp_path: Path) -> None:
-    config, cookies = tmp_path / "rabbitmq.conf", tmp_path / "cookies"
+    config = tmp_path / "rabbitmq.conf"
+    cookies = tmp_path / "cookies"
     config.write_text("management.path_prefix = /ops/mq\n")
     config.chmod(0o644)
     try:

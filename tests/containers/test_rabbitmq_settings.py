@@ -71,7 +71,8 @@ def test_erlang_arguments_and_node_name(podman: Podman, image: str, tmp_path: Pa
         return body
 
     node = json.loads(get(f"nodes/{name}?memory=true"))
-    assert (node["name"], node["disk_free_limit"]) == (name, 1234)
+    assert node["name"] == name
+    assert node["disk_free_limit"] == 1234
     assert "rss" in get(f"nodes/{name}/memory")
     assert "ok" in get(f"healthchecks/node/{name}")
     commands = (f"-n {name} cluster_status", "-n hare list_queues leader members")
@@ -120,7 +121,8 @@ def test_pods_form_one_cluster(podman: Podman, image: str, tmp_path: Path, setti
 
     second = start(1)
     second.wait_for_log("waiting for")
-    first, third = start(0), start(2)
+    first = start(0)
+    third = start(2)
     for pod in (first, second, third):
         wait_for_all_nodes(pod)
     assert names[2] in first.exec("rabbitmqctl", "-n", names[2], "status").stdout

@@ -28,7 +28,8 @@ RECONNECT_INTERVAL_S: Final = 0.3
 
 class TrafficClient:
     def __init__(self, queue: str, user: str, password: str, vhost: str, *hosts: str) -> None:
-        self.queue, self.hosts = queue, hosts
+        self.queue = queue
+        self.hosts = hosts
         self.options: dict[str, Any] = {"userid": user, "password": password, "virtual_host": vhost}
         self.options |= dict.fromkeys(("connect_timeout", "read_timeout", "write_timeout"), TIMEOUT_S)
         self.numbers = itertools.count()

@@ -48,7 +48,8 @@ def _sized(length_format: str, data: bytes) -> bytes:
 
 def _log_in(client: socket.socket, protocol: str, user: str) -> bool:
     """Return whether the login succeeds. The user ``anonymous`` sends no credentials, which is EXTERNAL in AMQP."""
-    password, reader = PASSWORDS.get(user), client.makefile("rb")
+    password = PASSWORDS.get(user)
+    reader = client.makefile("rb")
     if protocol == "amqp":
         client.sendall(b"AMQP\0\0\x09\x01")
         reader.read(int.from_bytes(reader.read(7)[3:]) + 1)
@@ -66,10 +67,14 @@ def _log_in(client: socket.socket, protocol: str, user: str) -> bool:
     if protocol.endswith("mqtt"):
         fields, flags = (("", user, password), b"\xc2") if password else (("",), b"\2")
         body = b"\0\4MQTT\4" + flags + b"\0\0" + b"".join(_sized("H", text.encode()) for text in fields)
-        request, success, subprotocol = b"\x10" + _sized("B", body), b"\x20\2\0\0", "mqtt"
+        request = b"\x10" + _sized("B", body)
+        success = b"\x20\2\0\0"
+        subprotocol = "mqtt"
     else:
         header = f"login:{user}\npasscode:{password}\n" if password else ""
-        request, success, subprotocol = f"CONNECT\n{header}\n\0".encode(), b"CONN", "v10.stomp"
+        request = f"CONNECT\n{header}\n\0".encode()
+        success = b"CONN"
+        subprotocol = "v10.stomp"
     if protocol.startswith("web-"):
         client.sendall(
             f"GET /ws HTTP/1.1\r\nHost: {ADDRESS}\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n"

@@ -39,7 +39,8 @@ def compute_digest(deployment: Deployment, results: Mapping[str, str]) -> str:
 def observe(broker: str, deployment: Deployment, folder: Path) -> dict[str, str]:
     """Return the accepted logins by listener, such as ``{"5671/tls": "app+cert guest+cert"}``."""
     Authority(folder / "tls").issue("/CN=app")
-    etc, mount = folder / "etc", ""
+    etc = folder / "etc"
+    mount = ""
     environment = {
         "HOME": str(folder),
         "PATH": REFERENCE.search_path,
@@ -52,7 +53,8 @@ def observe(broker: str, deployment: Deployment, folder: Path) -> dict[str, str]
         ):
             if not is_hidden and not (etc / name).exists():
                 (etc / name).write_text(text)
-        command, ready = [str(REFERENCE.scripts / "rabbitmq-server")], STARTUP_MESSAGE
+        command = [str(REFERENCE.scripts / "rabbitmq-server")]
+        ready = STARTUP_MESSAGE
         defaults = {
             **{
                 "CONFIG_FILE": etc / "rabbitmq",
@@ -68,7 +70,8 @@ def observe(broker: str, deployment: Deployment, folder: Path) -> dict[str, str]
     else:
         if deployment.mount:
             mount = str(etc / deployment.mount)
-        command, ready = [sys.executable, "-m", "mqconsole", "cluster", "run"], "startup complete"
+        command = [sys.executable, "-m", "mqconsole", "cluster", "run"]
+        ready = "startup complete"
         environment |= {
             "MQ_HOME": str(folder / "home"),
             "MQ_CONFIG_DIR": str(etc),

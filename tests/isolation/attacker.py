@@ -56,7 +56,8 @@ class Attacker:
         if attack.mode is Mode.REFUSED:
             await asyncio.gather(*(self._retry(operation, attack.access) for operation in attack.operations))
             return
-        (operation,), mode = attack.operations, attack.mode
+        (operation,) = attack.operations
+        mode = attack.mode
         size = max(operation.size, operation.max_size if mode in (Mode.LARGEST, Mode.ABANDONED) else 0)
         max_count = UNLIMITED if mode is Mode.REPEATED else operation.max_count or UNLIMITED
         total = min(max_count, MAX_ATTACK_BYTES // size)

@@ -23,7 +23,8 @@ class Bystander(threading.Thread):
 
     def __init__(self, cluster: Cluster, mqtt_port: int) -> None:
         super().__init__(daemon=True)
-        self._cluster, self._mqtt_port = cluster, mqtt_port
+        self._cluster = cluster
+        self._mqtt_port = mqtt_port
         self._is_stopped = threading.Event()
         self.is_probe_pending = False
         """Set this to request a round that also opens a connection and declares a queue. That round clears it."""
@@ -60,7 +61,8 @@ class Bystander(threading.Thread):
             channel.queue_declare("orders", durable=True)
             deliveries = channel.consume("orders")
             for number in count():
-                self._round_started_at, is_probe = time.monotonic(), self.is_probe_pending
+                self._round_started_at = time.monotonic()
+                is_probe = self.is_probe_pending
                 body = b"%d" % number
                 channel.basic_publish("", "orders", body, mandatory=True)
                 delivery, _, received = next(deliveries)

@@ -77,7 +77,8 @@ class Target(Cluster):
         self.ports = {name: next(ports) for name in ("mqtt", "stomp", "web_mqtt", "web_stomp")}
         env = {f"MQ_{name.upper()}_PORT": str(port) for name, port in self.ports.items()}
         super().__init__(home, 1, {**env, "MQ_TOTAL_MEMORY": str(MEMORY_BYTES)})
-        self.name, self.max_files = self.names[0], max_files
+        self.name = self.names[0]
+        self.max_files = max_files
         self.ports["amqp"] = self.node(self.name).amqp
         self.program = (
             "-c",
@@ -159,7 +160,9 @@ class Trial:
     """One attack in three phases: setup, attack and undo. The bystander must work at the end of each."""
 
     def __init__(self, target: Target, attack: Attack, slowdown: float) -> None:
-        self._target, self._attack, self._slowdown = target, attack, slowdown
+        self._target = target
+        self._attack = attack
+        self._slowdown = slowdown
         self._bystander = Bystander(target, target.ports["mqtt"])
         self._phase = "start"
         self._log = target.log_path(target.name)
@@ -167,7 +170,8 @@ class Trial:
         self.result = Result(attack.name)
 
     async def run(self) -> None:
-        target, result = self._target, self.result
+        target = self._target
+        result = self.result
         remote = await asyncio.start_server(
             wire.serve_link, "127.0.0.1", wire.get_remote_port(), backlog=4096
         )
@@ -218,7 +222,8 @@ class Trial:
             raise TrialAborted(f"the node exceeded {MEMORY_BYTES // MIB} MiB")
 
     async def _run_phases(self, attacker: Attacker) -> None:
-        attack, operation = self._attack, self._attack.operations[0]
+        attack = self._attack
+        operation = self._attack.operations[0]
         is_mixed = attack.mode is Mode.REFUSED
         duration_s = operation.duration_s * DURATION_FACTORS.get(attack.mode, 1) * self._slowdown
         await self._probe()
@@ -239,7 +244,8 @@ class Trial:
         if stored > MAX_STORED_BYTES and not can_store:
             self.result.failures.append(f"attack: a client that may not publish stored {stored // MIB} MiB")
 
-        self._phase, self.result.refusal = "undo", attacker.refusal
+        self._phase = "undo"
+        self.result.refusal = attacker.refusal
         if attack.mode is not Mode.LARGEST:  # In that mode, the deletion closes the connections.
             attacker.close()
             await self._wait_until_idle(duration_s)
@@ -260,10 +266,12 @@ class Trial:
             await asyncio.sleep(duration_s if self._attack.operations[0].has_background_work else HOLD_S)
             await self._wait_until_idle(duration_s)
 
-        task, used_s = asyncio.create_task(run_and_hold()), 0.0
+        task = asyncio.create_task(run_and_hold())
+        used_s = 0.0
         try:
             while used_s < duration_s and not task.done():
-                node_s, own_s = self._target.read_cpu_s(), time.process_time()
+                node_s = self._target.read_cpu_s()
+                own_s = time.process_time()
                 busy_s = self._target.read_busy_s()
                 await asyncio.wait([task], timeout=IDLE_WINDOW_S)
                 cpu_s = max(self._target.read_cpu_s() - node_s, time.process_time() - own_s)
@@ -328,9 +336,11 @@ class Trial:
             call.cancel()
 
     async def _wait(self, is_done: Callable[[], bool], subject: str) -> None:
-        started_at, started_cpu_s = time.monotonic(), self._target.read_cpu_s()
+        started_at = time.monotonic()
+        started_cpu_s = self._target.read_cpu_s()
         while not is_done():
-            cpu_s, elapsed_s = self._target.read_cpu_s() - started_cpu_s, time.monotonic() - started_at
+            cpu_s = self._target.read_cpu_s() - started_cpu_s
+            elapsed_s = time.monotonic() - started_at
             # An idle node uses little CPU time, so only wall time shows that it withholds a reply.
             if cpu_s > MAX_WAIT_CPU_S * self._slowdown or elapsed_s > 3 * MAX_WAIT_CPU_S * self._slowdown:
                 raise TrialAborted(

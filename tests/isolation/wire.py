@@ -55,7 +55,8 @@ def mqtt_connect(
     user: str, client_id: str, expiry_s: int = 0, will_bytes: int = 0, delay_s: int = 0
 ) -> bytes:
     """Encode a CONNECT of MQTT 5. The session is persistent if it has an expiry interval."""
-    flags, will = 0xC0 if expiry_s else 0xC2, b""
+    flags = 0xC0 if expiry_s else 0xC2
+    will = b""
     if will_bytes:
         flags |= 0x0C
         will = with_length(encode_properties([(Property.WILL_DELAY, delay_s)]))
@@ -92,7 +93,8 @@ def websocket_frame(payload: bytes, first_byte: int = 0x82) -> bytes:
 
 
 def http_put(path: str, value: object) -> bytes:
-    body, login = json.dumps(value).encode(), b64encode(f"{ATTACKER}:{PASSWORD}".encode())
+    body = json.dumps(value).encode()
+    login = b64encode(f"{ATTACKER}:{PASSWORD}".encode())
     return (
         b"PUT /api/%b HTTP/1.1\r\nHost: localhost\r\nAuthorization: Basic %b\r\n"
         b"Content-Type: application/json\r\nContent-Length: %d\r\n\r\n%b"

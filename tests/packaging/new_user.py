@@ -45,7 +45,8 @@ def fresh_checkout(version: str) -> Iterator[Checkout]:
     # Other users cannot enter pytest's temporary directories.
     with tempfile.TemporaryDirectory() as directory:
         Path(directory).chmod(0o755)
-        prefix, home = Path(directory, "python"), Path(directory, "home")
+        prefix = Path(directory, "python")
+        home = Path(directory, "home")
         install = ("sh", "requirements/conda-forge.sh", prefix, f"python={version}")
         execute(*install, cwd=PROJECT_ROOT, env={"CI": "true"})
         source = copy_source(home / "mqconsole")

@@ -146,7 +146,8 @@ def test_requested_build_never_falls_back(tmp_path: Path, build: str, target: st
 
 
 def test_installed_wheel_runs_the_broker_and_the_console(venv: Path, tmp_path: Path) -> None:
-    home, workdir = tmp_path / "home", tmp_path / "work"
+    home = tmp_path / "home"
+    workdir = tmp_path / "work"
     home.mkdir()
     for package in ("brokers", "monitoring", "mqconsole", "allauth", "celery", "fsspec"):
         (workdir / package).mkdir(parents=True)
@@ -169,7 +170,8 @@ def test_installed_wheel_runs_the_broker_and_the_console(venv: Path, tmp_path: P
     assert str(data) in execute("mqconsole", "--help", cwd=workdir, env=env)
     assert not list(home.iterdir())
 
-    amqp_port, http_port = free_base_port(1), free_port()
+    amqp_port = free_base_port(1)
+    http_port = free_port()
     url = f"http://localhost:{http_port}"
     run = RunProcess(tmp_path / "run", amqp_port, http_port, ("mqconsole", "run"), workdir, **env)
     try:

@@ -65,7 +65,8 @@ def faults(thread: Executor, rabbit: RabbitCluster, rng: random.Random) -> Itera
 
     def restart_nodes() -> None:
         while not stop_event.wait(rng.uniform(3, 10)):
-            number, signal_number = rng.randrange(NODES), rng.choice((signal.SIGKILL, signal.SIGTERM))
+            number = rng.randrange(NODES)
+            signal_number = rng.choice((signal.SIGKILL, signal.SIGTERM))
             log(f"sending {signal_number.name} to node {number}")
             rabbit.stop_node(number, signal_number)
             time.sleep(rng.uniform(0, 6))
@@ -84,7 +85,8 @@ class Chaos:
     """Runs operations for one seed. ``plain`` is the same cluster, configured without CLI commands."""
 
     def __init__(self, rabbit: RabbitCluster, row: Cluster, plain: Cluster) -> None:
-        self.row, self.plain = row, plain
+        self.row = row
+        self.plain = plain
         self.adapter = row.adapter()
         self.missing: list[str] = []
         self._port = rabbit.ports[0]
@@ -95,7 +97,8 @@ class Chaos:
 
     def run_operation(self, kind: str, **params: Any) -> Operation:
         """Start an operation as soon as its plan allows, and return it when it has finished."""
-        row, last_error = self.row, ""
+        row = self.row
+        last_error = ""
 
         def try_start() -> Operation | None:
             nonlocal last_error
@@ -206,7 +209,8 @@ def replay_scenario(chaos: Chaos) -> Iterator[None]:
     trial = chaos.trial("replays")
     trial.bind()
     trial.declare("copies")
-    histories, browser = chaos.adapter.histories(), chaos.adapter.browser()
+    histories = chaos.adapter.histories()
+    browser = chaos.adapter.browser()
     assert histories is not None
     histories.enable(trial.queue, HistoryLimits(100 << 20, 3600))
     fill(trial, trial.kind)

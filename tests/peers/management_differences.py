@@ -88,19 +88,22 @@ def compare(ours: httpx.Response, theirs: httpx.Response) -> Iterator[tuple[str,
 
 def _compare_values(path: str, ours: list[Any], theirs: list[Any]) -> Iterator[tuple[str, str]]:
     """Compare all values that occur at ``path``. The items of a list have the path of the list."""
-    our_types, their_types = {type(value) for value in ours}, {type(value) for value in theirs}
+    our_types = {type(value) for value in ours}
+    their_types = {type(value) for value in theirs}
     # A client that expects a fraction accepts an integer, but not the reverse.
     if float in their_types:
         our_types, their_types = ({float if t is int else t for t in ts} for ts in (our_types, their_types))
     if our_types != their_types:
         yield "value", path or "(body)"
-    our_items, their_items = _items(ours), _items(theirs)
+    our_items = _items(ours)
+    their_items = _items(theirs)
     if our_items and their_items:
         yield from _compare_values(path, our_items, their_items)
     elif (our_items or their_items) and list in our_types & their_types:
         yield "value", path or "(body)"
     if dict in our_types & their_types:
-        our_fields, their_fields = _fields(path, ours), _fields(path, theirs)
+        our_fields = _fields(path, ours)
+        their_fields = _fields(path, theirs)
         yield from (("missing", name) for name in their_fields.keys() - our_fields.keys())
         yield from (("additional", name) for name in our_fields.keys() - their_fields.keys())
         for name in our_fields.keys() & their_fields.keys():

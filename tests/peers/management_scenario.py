@@ -164,13 +164,21 @@ TEARDOWN: Final = (
     *(
         Step("DELETE", path)
         for path in (
-            *("bindings/shop/e/events/q/orders/key", "exchanges/shop/events"),
-            *("queues/shop/mail/contents", "queues/shop/mail"),
-            *("policies/shop/limit", "operator-policies/shop/cap"),
-            *("parameters/vhost-limits/%2F/limits", "global-parameters/region"),
-            *("vhost-limits/shop/max-queues", "user-limits/app/max-connections"),
-            *("topic-permissions/shop/app/amq.topic", "topic-permissions/shop/planner"),
-            *("permissions/shop/app", "users/app", "vhosts/shop"),
+            "bindings/shop/e/events/q/orders/key",
+            "exchanges/shop/events",
+            "queues/shop/mail/contents",
+            "queues/shop/mail",
+            "policies/shop/limit",
+            "operator-policies/shop/cap",
+            "parameters/vhost-limits/%2F/limits",
+            "global-parameters/region",
+            "vhost-limits/shop/max-queues",
+            "user-limits/app/max-connections",
+            "topic-permissions/shop/app/amq.topic",
+            "topic-permissions/shop/planner",
+            "permissions/shop/app",
+            "users/app",
+            "vhosts/shop",
         )
         for _ in range(2)
     ),

@@ -160,7 +160,8 @@ def ports(
     monkeypatch: pytest.MonkeyPatch,
 ) -> dict[str, int]:
     """The AMQP port of each cluster, by slug."""
-    settings.MQ_HOME, settings.MQ_BACKUPS = Path(nodes.config.home), str(tmp_path)
+    settings.MQ_HOME = Path(nodes.config.home)
+    settings.MQ_BACKUPS = str(tmp_path)
     monkeypatch.setattr(worker, "enqueue", lambda pk: None)
     monkeypatch.setattr(dead_letter_operations, "POLL_INTERVAL_S", 0.05)
     monkeypatch.setattr(shovels, "IDLE_PERIOD_S", 0.5)
@@ -170,7 +171,8 @@ def ports(
 
 
 def fill_source(kind: str, source: Broker, messages: Sequence[Message]) -> None:
-    adapter, key = source.adapter, (source.vhost, SOURCE)
+    adapter = source.adapter
+    key = (source.vhost, SOURCE)
     declare(source, SOURCE, "classic")
     histories = adapter.histories() if kind in ("replay", "restore") else None
     if histories is not None:
@@ -186,7 +188,8 @@ def fill_source(kind: str, source: Broker, messages: Sequence[Message]) -> None:
 
 
 def params_of(kind: str, source: Broker, destination: Broker, type_: str) -> dict[str, Any]:
-    queue, keys = {"vhost": source.vhost, "name": SOURCE}, [[source.vhost, SOURCE]]
+    queue = {"vhost": source.vhost, "name": SOURCE}
+    keys = [[source.vhost, SOURCE]]
     if kind == "restore":
         backup = run_to_success(
             runner.plan_and_confirm(OPERATION_TYPES["backup"], source.row, {"queues": keys})
@@ -259,7 +262,8 @@ def test_every_message_transfer_operation_is_covered() -> None:
 def test_messages_are_conserved_or_the_operation_is_refused(
     ports: dict[str, int], kind: str, slug: str, scenario: Scenario
 ) -> None:
-    name, queue = f"conservation-{uuid4().hex[:8]}", DESTINATIONS.get(kind, SOURCE)
+    name = f"conservation-{uuid4().hex[:8]}"
+    queue = DESTINATIONS.get(kind, SOURCE)
     messages = [
         (body, {**values, "message_id": str(n)}) for n, (body, values) in enumerate(scenario.messages)
     ]

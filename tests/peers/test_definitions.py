@@ -21,7 +21,8 @@ def _client(port: int, user: str) -> pika.BlockingConnection:
 def test_definitions_round_trip_through_rabbitmq(
     rabbit: RabbitCluster, cluster: RabbitMQCluster, nodes: Cluster
 ) -> None:
-    call, api = nodes.control.call, cluster._management
+    call = nodes.control.call
+    api = cluster._management
     call("set_vhost", {"name": "moved"})
     call("set_vhost_limits", {"vhost": "moved", "limits": {"max-queues": 50, "max-bytes": 1 << 30}})
     call("set_user", {"name": "ann", "password": "the password of ann", "tags": ["monitoring"]})

@@ -98,8 +98,10 @@ def test_the_operator_can_end_the_wait(site: Site) -> None:
 
 @pytest.mark.parametrize("kind", [MoveQueue(), MoveVHost()], ids=lambda kind: kind.name)
 def test_a_move_waits_or_refuses(endpoints: tuple[Endpoint, Endpoint], kind: MoveQueue | MoveVHost) -> None:
-    (embedded, rabbit), vhost = endpoints, f"delays-{kind.name}"
-    source, target = rabbit.row.adapter(), embedded.row.adapter()
+    embedded, rabbit = endpoints
+    vhost = f"delays-{kind.name}"
+    source = rabbit.row.adapter()
+    target = embedded.row.adapter()
     for cluster in (source, target):
         cluster.administration().set_vhost(vhost)
         cluster.administration().set_permission(PermissionRow(".*", ".*", ".*", user="guest", vhost=vhost))
@@ -107,7 +109,8 @@ def test_a_move_waits_or_refuses(endpoints: tuple[Endpoint, Endpoint], kind: Mov
     until(lambda: source.queue(vhost, "policy").messages, "the statistics are available")
     params = {"vhost": vhost, "to_cluster": "local", "accept_risks": ["alteration", "reordering"]}
     for name in ("own-ttl", "policy"):
-        move, conversion = MoveQueue(), ConvertToQuorum()
+        move = MoveQueue()
+        conversion = ConvertToQuorum()
         assert "would be late" in refusal_of(
             move.plan(rabbit.row, source, move.load(params | {"name": name}))
         )
@@ -139,7 +142,8 @@ def test_a_rollback_fills_no_quorum_queue_that_would_expire(site: Site) -> None:
 
 
 def test_a_move_refuses_a_quorum_queue_that_would_expire(endpoints: tuple[Endpoint, Endpoint]) -> None:
-    row, move = endpoints[0].row, MoveQueue()
+    row = endpoints[0].row
+    move = MoveQueue()
     row.adapter().topology().declare_queue("/", "brief", arguments=EXPIRING_QUORUM)
     params = move.load({"vhost": "/", "name": "brief", "to_cluster": "shop"})
     assert "without consumers" in refusal_of(move.plan(row, row.adapter(), params))
@@ -148,8 +152,10 @@ def test_a_move_refuses_a_quorum_queue_that_would_expire(endpoints: tuple[Endpoi
 
 def test_the_conversion_of_a_dead_letter_queue(endpoints: tuple[Endpoint, Endpoint]) -> None:
     """A delivery limit of 0 is refused. A work queue is no delay queue, although its consumer is locked out."""
-    rabbit, vhost = endpoints[1], "dead-letters"
-    administration, params = rabbit.row.adapter().administration(), {"queues": [[vhost, "mail"]]}
+    rabbit = endpoints[1]
+    vhost = "dead-letters"
+    administration = rabbit.row.adapter().administration()
+    params = {"queues": [[vhost, "mail"]]}
     administration.set_vhost(vhost)
     with connect(rabbit.port, vhost) as connection:
         channel = connection.channel()

@@ -82,7 +82,8 @@ def test_policies_resolve_as_in_rabbitmq(shop: Broker, api: Management) -> None:
         return limit
 
     for queue in queues:
-        actual, prediction = actual_limit(queue), predicted[queue.key].settings.max_length
+        actual = actual_limit(queue)
+        prediction = predicted[queue.key].settings.max_length
         assert reported[queue.key].settings.max_length == actual, queue.name
         if queue.name.partition(".")[0] in uncertain:
             assert prediction is not None
@@ -170,11 +171,14 @@ def test_a_move_into_a_byte_limit_is_a_risk_unless_it_rejects(shop: Broker, embe
 @pytest.mark.slow
 def test_a_redrive_does_not_trust_a_stale_size(shop: Broker, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(conservation, "STATISTICS_TIMEOUT_S", WAIT_TIMEOUT_S)
-    adapter, limit = shop.adapter, {"x-max-length-bytes": 100_000}
+    adapter = shop.adapter
+    limit = {"x-max-length-bytes": 100_000}
     shop.fill([None], **limit)
-    large, small = redrive_params(shop, [b"x" * 1000] * 50), {"oldest": 1}
+    large = redrive_params(shop, [b"x" * 1000] * 50)
+    small = {"oldest": 1}
     until(lambda: adapter.queue(shop.vhost, QUEUE).messages == 1, "the statistics count the small message")
-    stale, read_queue = adapter.queue(shop.vhost, QUEUE), adapter.queue
+    stale = adapter.queue(shop.vhost, QUEUE)
+    read_queue = adapter.queue
     publish(shop, QUEUE, [b"y" * 10_000] * 9, **limit)
     for params, risks in ((large, ["loss"]), (large | small, [])):
         stale_responses = [stale] * 3

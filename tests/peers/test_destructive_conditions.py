@@ -50,7 +50,8 @@ def open_channel(port: int) -> Iterator[BlockingChannel]:
 def test_a_queue_with_messages_is_not_deleted_as_empty(
     row: Cluster, rabbit: RabbitCluster, holder: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    cluster, name = row.adapter(), uuid4().hex
+    cluster = row.adapter()
+    name = uuid4().hex
 
     def delete(**conditions: bool) -> str:
         params = {"queues": [["/", name]], **conditions}
@@ -90,7 +91,8 @@ def test_a_queue_with_messages_is_not_deleted_as_empty(
 def test_restarting_a_link_with_its_own_queue_is_a_risk_of_loss(
     row: Cluster, component: Component, value: dict[str, str], is_risk: bool
 ) -> None:
-    cluster, key = row.adapter(), LinkKey(component, "/", uuid4().hex)
+    cluster = row.adapter()
+    key = LinkKey(component, "/", uuid4().hex)
     cluster.shovels().put(key, value)
     try:
         for name, params in (("restart-link", {"component": component}), (f"set-{component}", {})):
@@ -105,7 +107,8 @@ def test_restarting_a_link_with_its_own_queue_is_a_risk_of_loss(
 
 
 def test_changing_the_policy_of_a_federated_exchange_is_a_risk_of_loss(row: Cluster) -> None:
-    cluster, vhost = row.adapter(), uuid4().hex
+    cluster = row.adapter()
+    vhost = uuid4().hex
     cluster.administration().set_vhost(vhost)
     cluster.administration().set_permission(PermissionRow(".*", ".*", ".*", user="guest", vhost=vhost))
     cluster.topology().declare_exchange(Exchange(vhost, "events", "topic"))
@@ -183,7 +186,9 @@ def stop_node_as_in_3_10(broker: Broker, monkeypatch: pytest.MonkeyPatch) -> Non
 def test_a_classic_queue_whose_node_is_down_is_not_taken_as_deleted(
     shop: Broker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    cluster, key, stream = shop.adapter, (shop.vhost, QUEUE), f"mqconsole-history-{QUEUE}"
+    cluster = shop.adapter
+    key = (shop.vhost, QUEUE)
+    stream = f"mqconsole-history-{QUEUE}"
     histories = cluster.histories()
     assert histories is not None
     shop.declare(QUEUE)
@@ -195,7 +200,8 @@ def test_a_classic_queue_whose_node_is_down_is_not_taken_as_deleted(
 
     run_operation(schedule.start(shop.row, [list(key)], dispatch=False))
     backup = shop.row.backups.get()
-    assert (backup.messages, backup.partial) == (20, True)
+    assert backup.messages == 20
+    assert backup.partial is True
     histories.sync_bindings()
     assert cluster.topology().bindings(shop.vhost, destination=(ResourceKind.QUEUE, stream)).rows
     assert cluster.has_queue(key)
@@ -240,7 +246,8 @@ def test_dead_letters_that_wait_for_their_target_are_counted(cluster: Adapter, r
 @pytest.mark.slow
 @pytest.mark.parametrize("tag", ["administrator", "policymaker"])
 def test_federation_in_an_inaccessible_vhost_is_a_risk_of_loss(options: dict[str, Any], tag: str) -> None:
-    cluster, name = adapters.connect(adapters.RABBITMQ, options), uuid4().hex
+    cluster = adapters.connect(adapters.RABBITMQ, options)
+    name = uuid4().hex
     administration = cluster.administration()
     administration.set_vhost(name)
     administration.set_user(name, password="guest", tags=["monitoring", tag])

@@ -16,7 +16,8 @@ from tests.peers.clients import require_rabbitmq
 
 def test_recording_is_current() -> None:
     require_rabbitmq(REFERENCE)
-    recording, digests = json.loads(RECORDING.read_text()), json.loads(DIGESTS.read_text())
+    recording = json.loads(RECORDING.read_text())
+    digests = json.loads(DIGESTS.read_text())
     outdated = [
         name
         for name, deployment in DEPLOYMENTS.items()

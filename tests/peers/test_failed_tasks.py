@@ -45,10 +45,13 @@ def trial(
     monkeypatch.setattr(operations, "PLAN_TIMEOUT_S", 60)
     if request.param == "embedded":
         config = request.getfixturevalue("nodes").config
-        settings.MQ_HOME, port, options = config.home, config.nodes[0].amqp, {}
+        settings.MQ_HOME = config.home
+        port = config.nodes[0].amqp
+        options = {}
     else:
         rabbit = request.getfixturevalue("rabbit")
-        settings.MQ_OUTGOING_ALLOWED, port = ["127.0.0.0/8"], rabbit.ports[0]
+        port = rabbit.ports[0]
+        settings.MQ_OUTGOING_ALLOWED = ["127.0.0.0/8"]
         options = rabbit.options
     row = Cluster.objects.create(slug="c", name="C", kind=request.param, settings=options)
     administration = row.adapter().administration()
@@ -114,7 +117,8 @@ def count(state: str) -> int:
 def test_each_failed_task_is_retried_once(
     trial: Trial, follow_until: Follow, queue_type: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    url, queue = f"amqp://guest:guest@127.0.0.1:{trial.port}/{VHOST}", {"vhost": VHOST, "name": "payments"}
+    url = f"amqp://guest:guest@127.0.0.1:{trial.port}/{VHOST}"
+    queue = {"vhost": VHOST, "name": "payments"}
     command = "celery -A tests.peers.failing_celery_app worker -E"
     texts = ["first", "longer than an event shows " * 200, "third"]
     with (
@@ -130,7 +134,9 @@ def test_each_failed_task_is_retried_once(
             ("charge", 6, 3)
         ]
         first = FailedTask.objects.get(task_id=ids[0])
-        assert (first.queue, first.retries, first.exception_type) == ("payments", 2, "FileNotFoundError")
+        assert first.queue == "payments"
+        assert first.retries == 2
+        assert first.exception_type == "FileNotFoundError"
 
         with monkeypatch.context() as patch, pytest.raises(RequestRejected, match="have expired.*: 3"):  # noqa: PT012
             patch.setattr(operations, "time", SimpleNamespace(time=lambda: time.time() + 7200))

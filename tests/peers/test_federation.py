@@ -21,7 +21,8 @@ pytestmark = pytest.mark.slow
 
 MakeSite = Callable[[str], Site]
 Pair = tuple[Site, Site]
-OURS, RABBITMQ = "ours", "rabbitmq"
+OURS = "ours"
+RABBITMQ = "rabbitmq"
 ROLES = {"embedded": (OURS, OURS), "from-rabbitmq": (RABBITMQ, OURS), "to-rabbitmq": (OURS, RABBITMQ)}
 our_downstream = pytest.mark.parametrize("pair", ["embedded", "from-rabbitmq"], indirect=True)
 
@@ -34,10 +35,12 @@ def make_site(request: pytest.FixtureRequest) -> Iterator[MakeSite]:
         def make(kind: str) -> Site:
             if kind == OURS:
                 cluster = request.getfixturevalue("nodes")
-                api, port = stack.enter_context(management_api(cluster)), cluster.node("node1").amqp
+                api = stack.enter_context(management_api(cluster))
+                port = cluster.node("node1").amqp
             else:
                 rabbit = request.getfixturevalue("rabbit")
-                api, port = stack.enter_context(rabbit.open_api()), rabbit.ports[0]
+                api = stack.enter_context(rabbit.open_api())
+                port = rabbit.ports[0]
             site = Site(api, port, uuid.uuid4().hex).create()
             stack.callback(api.delete, f"users/{site.vhost}")
             stack.callback(api.delete, f"vhosts/{site.vhost}")
@@ -69,8 +72,11 @@ def test_messages_follow_the_downstream_bindings(pair: Pair) -> None:
 
     upstream.publish("c", user_id="guest", app_id="shop", headers={"size": 1})
     method, properties, _ = get(downstream.channel, "inbox")
-    assert (method.exchange, method.routing_key) == ("events", "c")
-    assert (properties.user_id, properties.app_id, properties.headers["size"]) == (None, "shop", 1)
+    assert method.exchange == "events"
+    assert method.routing_key == "c"
+    assert properties.user_id is None
+    assert properties.app_id == "shop"
+    assert properties.headers["size"] == 1
     assert properties.headers["x-received-from"] == [
         {
             "uri": f"amqp://127.0.0.1:{upstream.port}/{upstream.vhost}",
@@ -83,7 +89,9 @@ def test_messages_follow_the_downstream_bindings(pair: Pair) -> None:
     name = f"federation: events -> {downstream.cluster_name}:{downstream.vhost}:events"
     assert upstream.wait_for_queue() == name
     link = downstream.wait_for_link()
-    assert (link["type"], link["exchange"], link["upstream_exchange"]) == ("exchange", "events", "events")
+    assert link["type"] == "exchange"
+    assert link["exchange"] == "events"
+    assert link["upstream_exchange"] == "events"
 
     downstream.channel.exchange_unbind("amq.fanout", "events", "a.*")
     upstream.wait_for_bindings("b", "c")
@@ -126,9 +134,13 @@ def test_queue_pulls_only_for_local_consumers(pair: Pair) -> None:
     for key in keys:
         method, properties, body = next(deliveries)
         headers = properties.headers
-        assert (body.decode(), method.exchange, method.routing_key) == (key, "", "inbox")
-        assert (headers["x-original-exchange"], headers["x-original-routing-key"]) == ("events", key)
-        assert (headers["x-original-cc"], headers.get("CC")) == (["other"], None)
+        assert body.decode() == key
+        assert method.exchange == ""
+        assert method.routing_key == "inbox"
+        assert headers["x-original-exchange"] == "events"
+        assert headers["x-original-routing-key"] == key
+        assert headers["x-original-cc"] == ["other"]
+        assert headers.get("CC") is None
         assert [(hop["queue"], hop["visit-count"]) for hop in headers["x-received-from"]] == [("inbox", 1)]
         if key == keys[0]:
             upstream.wait_for_consumers(0)

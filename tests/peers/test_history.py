@@ -86,7 +86,8 @@ def drain(channel: BlockingChannel, queue: str) -> list[bytes]:
 
 
 def test_acknowledged_messages_can_be_browsed_and_replayed(shop: Cluster, channel: BlockingChannel) -> None:
-    retained, browser = shop.adapter().retained(), shop.adapter().browser()
+    retained = shop.adapter().retained()
+    browser = shop.adapter().browser()
     with pytest.raises(HistoryNotEnabled):
         browser.scan(KEY, MessageSelection(history=True), count=10, max_bytes=100, newest_first=True)
     set_history(shop)

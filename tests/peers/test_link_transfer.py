@@ -67,7 +67,8 @@ def test_links_change_sides_and_return(
     rabbit: RabbitCluster, cluster: Cluster, nodes: EmbeddedNodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(links, "UNKNOWN_BACKLOG_PERIOD_S", 3.0)
-    embedded, port = EmbeddedCluster(Path(nodes.config.home)), rabbit.ports[0]
+    embedded = EmbeddedCluster(Path(nodes.config.home))
+    port = rabbit.ports[0]
     live, partner = (f"{name}-{uuid.uuid4().hex[:6]}" for name in ("live", "partner"))
     for vhost in (live, partner):
         cluster.administration().set_vhost(vhost)
@@ -79,7 +80,8 @@ def test_links_change_sides_and_return(
                 channel.queue_declare(queue, durable=True)
     with connect(port, live) as connection:
         connection.channel().queue_bind("events", "events", "#")
-    uri, local = f"amqp://guest:guest@127.0.0.1:{port}/{partner}", f"amqp:///{live}"
+    uri = f"amqp://guest:guest@127.0.0.1:{port}/{partner}"
+    local = f"amqp:///{live}"
     definitions: dict[LinkKey, dict[str, object]] = {
         LinkKey("shovel", live, "takes"): {
             **{"src-uri": [uri], "src-queue": "orders", "dest-uri": local, "dest-queue": "orders"},

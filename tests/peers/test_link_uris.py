@@ -55,7 +55,8 @@ def describe(uri: AmqpUri) -> str:
 
 
 def test_an_accepted_uri_means_the_same_to_rabbitmq(tmp_path: Path) -> None:
-    generator, accepted = random.Random(85), {}
+    generator = random.Random(85)
+    accepted = {}
     for _ in range(40_000):
         text = "".join(map(generator.choice, PARTS))
         for _ in range(generator.randrange(3)):

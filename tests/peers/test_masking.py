@@ -108,7 +108,8 @@ def stored_messages(trial: Trial, name: str = "content") -> list[Any]:
 
 def responses(role: str, messages: list[Any], only: Collection[str] = ()) -> Iterator[tuple[str, str]]:
     """Yield the URL name and text of every page, live update and API response of the cluster."""
-    client, user = client_of(role), User.objects.get(username=role)
+    client = client_of(role)
+    user = User.objects.get(username=role)
     positions = {*(row["position"] for row in messages), len(test_message_content.MESSAGES)}
     variants = [{"position": position} for position in positions] + list(Operation.objects.values("pk"))
     selected = f"?position={messages[0]['position']}&template={len(test_message_content.MESSAGES)}"
@@ -132,7 +133,9 @@ def responses(role: str, messages: list[Any], only: Collection[str] = ()) -> Ite
 
 
 def test_no_response_contains_a_canary(trial: Trial, masked: Cluster) -> None:
-    admin, operator, first = client_of("admin"), client_of("operator"), stored_messages(trial)[0]
+    admin = client_of("admin")
+    operator = client_of("operator")
+    first = stored_messages(trial)[0]
     edit = {"position": first["position"], "to": "queue", "to_queue": "target", "properties": "{}"}
     assert b"unmask_messages" in operator.post(f"{URL}/redrive/", edit).content
     submit_operation(admin, f"{URL}/export/", group=first["group"])
@@ -150,9 +153,20 @@ def test_no_response_contains_a_canary(trial: Trial, masked: Cluster) -> None:
     # The administrator goes first, which fills the caches and proves that the walk finds the canaries.
     messages = stored_messages(trial)
     revealing = {
-        *("dead-letter-queue", "dead-letter-messages", "dead-letter-message", "retained-message", "redrive"),
-        *("operation", "live operation", "live dead-letter-queue", "export-download"),
-        *("api-get-operation", "message-search", "queue-history", "replay", "queue-publish"),
+        "dead-letter-queue",
+        "dead-letter-messages",
+        "dead-letter-message",
+        "retained-message",
+        "redrive",
+        "operation",
+        "live operation",
+        "live dead-letter-queue",
+        "export-download",
+        "api-get-operation",
+        "message-search",
+        "queue-history",
+        "replay",
+        "queue-publish",
     }
     assert {
         name for name, text in responses("admin", messages, revealing) if CANARY.search(text)
@@ -198,7 +212,8 @@ def test_a_right_guess_has_the_same_result_as_a_wrong_one(trial: Trial, masked: 
 
 
 def test_redrive_and_replay_send_the_originals(trial: Trial, masked: Cluster) -> None:
-    operator, first = client_of("operator"), len(test_message_content.MESSAGES)
+    operator = client_of("operator")
+    first = len(test_message_content.MESSAGES)
     submit_operation(operator, f"{URL}/redrive/", search="order=815", to="queue", to_queue="target")
     trial.row = masked
     trial.run("replay", vhost="/", name="content", first=first, end=first + 1, to_queue="target")

@@ -52,11 +52,13 @@ def trial(
     monkeypatch.setattr(dead_letter_operations, "POLL_INTERVAL_S", 0.0)
     if request.param == "embedded":
         config = request.getfixturevalue("nodes").config
-        settings.MQ_HOME, port = config.home, config.nodes[0].amqp
+        settings.MQ_HOME = config.home
+        port = config.nodes[0].amqp
         row = Cluster.objects.create(slug="c", name="C", kind=Cluster.Kind.EMBEDDED)
     else:
         rabbit = request.getfixturevalue("rabbit")
-        settings.MQ_OUTGOING_ALLOWED, port = ["127.0.0.0/8"], rabbit.ports[0]
+        port = rabbit.ports[0]
+        settings.MQ_OUTGOING_ALLOWED = ["127.0.0.0/8"]
         options = rabbit.options
         row = Cluster.objects.create(slug="c", name="C", kind=Cluster.Kind.RABBITMQ, settings=options)
     trial = Trial("content", row, row, port, vhost="/")
@@ -103,9 +105,11 @@ def scan_all(
 def test_every_search_decodes_bodies_and_reports_gaps(trial: Trial, operator: Client) -> None:
     search = {"search": "order=4711"}
     matches, gaps = scan_all(trial, MessageSelection(search="4711"))
-    assert (len(matches), gaps) == (3, GAPS)
+    assert len(matches) == 3
+    assert gaps == GAPS
     size = trial.adapter.browser().count(trial.queue, MessageSelection(search="price=19.90"))
-    assert (size.messages, size.search_gaps) == (3, GAPS)
+    assert size.messages == 3
+    assert size.search_gaps == GAPS
     for newest_first, positions in ((False, [0, 1, 2]), (True, [2, 1, 0])):
         assert scan_all(trial, MessageSelection(history=True, search="4711"), newest_first) == (
             positions,
@@ -172,6 +176,7 @@ def test_a_compressed_body_is_edited_as_text(trial: Trial, operator: Client, new
 
     with trial.channel() as channel:
         _method, properties, body = channel.basic_get("target", auto_ack=True)
-    assert (properties.content_encoding, properties.headers["tenant"]) == ("gzip", "other")
+    assert properties.content_encoding == "gzip"
+    assert properties.headers["tenant"] == "other"
     assert gzip.decompress(body) == ORDER.replace(b"4711", new_number.encode())
     assert (body == COMPRESSED) == (new_number == "4711")

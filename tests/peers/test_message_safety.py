@@ -63,7 +63,8 @@ def test_viewing_keeps_a_message_that_is_at_its_delivery_limit(shop: Broker, clu
     before = cluster.topology().effective_settings(key).policy
     user = User.objects.create_user("admin")
     user.groups.add(Group.objects.get(name="operator"))
-    client, page = Client(), f"/clusters/shop/queues/{shop.vhost}/poison/messages/"
+    client = Client()
+    page = f"/clusters/shop/queues/{shop.vhost}/poison/messages/"
     client.force_login(user)
     (view,) = re.findall(
         r'<form method="post" action="([^"]*poison[^"]*)"', client.get(page).content.decode()

@@ -65,7 +65,10 @@ class Application(threading.Thread):
         vhost: str = "/",
     ) -> None:
         super().__init__(daemon=True)
-        self.port, self._work, self._setup, self._vhost = port, work, setup, vhost
+        self.port = port
+        self._work = work
+        self._setup = setup
+        self._vhost = vhost
         self.start()
 
     def run(self) -> None:
@@ -88,8 +91,12 @@ class Site:
     """Both brokers, the console's command, and the applications with their ledger."""
 
     def __init__(self, rabbit: RabbitCluster, nodes: EmbeddedNodes, folder: Path, stack: ExitStack) -> None:
-        self.nodes, self._folder, self._stack, self._url = nodes, folder, stack, rabbit.urls[0]
-        self.old_port, self.new_port = rabbit.ports[0], nodes.config.nodes[0].amqp
+        self.nodes = nodes
+        self._folder = folder
+        self._stack = stack
+        self._url = rabbit.urls[0]
+        self.old_port = rabbit.ports[0]
+        self.new_port = nodes.config.nodes[0].amqp
         options = {"urls": rabbit.urls, "user": "guest", "password": "guest"}
         self.old = adapters.connect(adapters.RABBITMQ, options)
         self.new = EmbeddedCluster(Path(nodes.config.home))
@@ -97,7 +104,9 @@ class Site:
         self.received: Counter[bytes] = Counter()
         self.events: set[tuple[str, int]] = set()
         """The routing keys that the subscriber has received, with its port at that time."""
-        self._log, self._ledger, self._attempts = folder / "adopt.log", folder / "ledger", 0
+        self._log = folder / "adopt.log"
+        self._ledger = folder / "ledger"
+        self._attempts = 0
         self._ledger.touch()
         self._log.touch()
 
@@ -122,7 +131,8 @@ class Site:
         process = self._start("-c", CONSOLE, "adopt", self._url, "--yes", *options)
 
         def has_arrived() -> bool:
-            status, output = process.poll(), self._log.read_bytes()[start:].decode()
+            status = process.poll()
+            output = self._log.read_bytes()[start:].decode()
             assert not status or (may_fail and until_output in output), output
             return until_output in output if until_output else status == 0
 
@@ -135,7 +145,11 @@ class Site:
     def start_worker(self, port: int) -> subprocess.Popen[bytes]:
         options = ("--pool=solo", "--without-mingle", "--hostname=worker@test")
         return self._start(
-            *("-m", "celery", "--app=tests.peers.celery_app", "worker", *options),
+            "-m",
+            "celery",
+            "--app=tests.peers.celery_app",
+            "worker",
+            *options,
             log="worker.log",
             CELERY_BROKER_URL=f"amqp://127.0.0.1:{port}",
             DJANGO_SETTINGS_MODULE="",
@@ -192,7 +206,8 @@ class Site:
 
     def subscriber(self) -> Application:
         def subscribe(channel: BlockingChannel) -> None:
-            port, queue = application.port, channel.queue_declare("", exclusive=True).method.queue
+            port = application.port
+            queue = channel.queue_declare("", exclusive=True).method.queue
             channel.queue_bind(queue, "shop", "order.*")
             channel.basic_consume(
                 queue, lambda _channel, method, *_rest: self.events.add((method.routing_key, port)), True
@@ -310,7 +325,8 @@ def assert_conserved(site: Site, port: int, kills: int) -> None:
 
 
 def test_a_backlog_and_live_clients_are_migrated(site: Site) -> None:
-    publisher, consumer = site.publisher("order", "shop", "order.new"), site.consumer("orders")
+    publisher = site.publisher("order", "shop", "order.new")
+    consumer = site.consumer("orders")
     command = site.adopt(until_output="still connected")
     assert site.confirmed
     switch(site.new_port, publisher, consumer)
@@ -325,7 +341,8 @@ def test_a_backlog_and_live_clients_are_migrated(site: Site) -> None:
 
 @pytest.mark.slow
 def test_publishers_switch_first(site: Site) -> None:
-    old, new = site.old_port, site.new_port
+    old = site.old_port
+    new = site.new_port
 
     def point_partner_to(port: int) -> None:
         source = {"src-uri": "amqp:///partner", "src-queue": "out", "reconnect-delay": 1}
@@ -337,11 +354,10 @@ def test_publishers_switch_first(site: Site) -> None:
     site.old.administration().set_permission(PermissionRow(".*", ".*", ".*", user="guest", vhost="partner"))
     site.old.topology().declare_queue("partner", "out", arguments={"x-queue-type": "classic"})
     point_partner_to(old)
-    partner, publishers = site.publisher("partner", "", "out", "partner"), start_publishers(site)
-    consumers, worker = (
-        [site.consumer("orders"), site.poller("polled"), site.subscriber()],
-        site.start_worker(old),
-    )
+    partner = site.publisher("partner", "", "out", "partner")
+    publishers = start_publishers(site)
+    consumers = [site.consumer("orders"), site.poller("polled"), site.subscriber()]
+    worker = site.start_worker(old)
     site.call_celery(old)
 
     kill(site.adopt("--vhost=/", until_output="Next step: Prepare"))
@@ -382,7 +398,8 @@ def test_the_finish_notices_a_late_message_in_a_stream(
     """Nothing is killed here, so the command runs in this process, which is much cheaper."""
     monkeypatch.setattr("brokers.framework.operations.worker.enqueue", lambda pk: None)
     monkeypatch.setattr("brokers.features.moves.shovels.IDLE_PERIOD_S", 1.0)
-    settings.MQ_OUTGOING_ALLOWED, settings.MQ_HOME = ["127.0.0.0/8"], tmp_path / "home"
+    settings.MQ_HOME = tmp_path / "home"
+    settings.MQ_OUTGOING_ALLOWED = ["127.0.0.0/8"]
     adopt = partial(call_command, "adopt", empty_rabbit.urls[0].replace("//", "//guest:guest@"), "--yes")
 
     def append(port: int, body: bytes) -> None:
@@ -393,7 +410,8 @@ def test_the_finish_notices_a_late_message_in_a_stream(
             channel.basic_publish("", "audit", body)
 
     with EmbeddedNodes(settings.MQ_HOME, 1) as nodes:
-        old_port, new_port = empty_rabbit.ports[0], nodes.start().config.nodes[0].amqp
+        old_port = empty_rabbit.ports[0]
+        new_port = nodes.start().config.nodes[0].amqp
         append(old_port, b"early")
         adopt()
         append(old_port, b"late")
@@ -410,8 +428,10 @@ def test_the_finish_notices_a_late_message_in_a_stream(
 
 @pytest.mark.slow
 def test_consumers_switch_first_and_a_rollback_takes_over(site: Site) -> None:
-    old, new = site.old_port, site.new_port
-    publishers, consumers = start_publishers(site), [site.consumer("orders"), site.subscriber()]
+    old = site.old_port
+    new = site.new_port
+    publishers = start_publishers(site)
+    consumers = [site.consumer("orders"), site.subscriber()]
     site.poller("polled")
     command = site.adopt(until_output="still connected")
     switch(new, *consumers)
@@ -430,8 +450,10 @@ def test_consumers_switch_first_and_a_rollback_takes_over(site: Site) -> None:
 
 @pytest.mark.slow
 def test_a_completed_migration_is_rolled_back(site: Site) -> None:
-    old, new = site.old_port, site.new_port
-    publishers, consumers = start_publishers(site), [site.consumer("orders"), site.poller("polled")]
+    old = site.old_port
+    new = site.new_port
+    publishers = start_publishers(site)
+    consumers = [site.consumer("orders"), site.poller("polled")]
     command = site.adopt(until_output="still connected")
     switch(new, *publishers, *consumers)
     until(lambda: command.poll() is not None, "the migration ends")

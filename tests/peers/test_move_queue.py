@@ -177,7 +177,8 @@ def test_move_can_be_cancelled_after_its_worker_crashed(endpoints: tuple[Endpoin
     assert run_until_finished(operation).state == "cancelled"
 
     assert [embedded.leftovers(), rabbit.leftovers()] == [[], []]
-    moved_messages, remaining_messages = dict(rabbit.take()), dict(embedded.take())
+    moved_messages = dict(rabbit.take())
+    remaining_messages = dict(embedded.take())
     assert sorted(moved_messages.keys() | remaining_messages.keys()) == list(range(COUNT))
     # duplicates are marked as redelivered
     assert all(remaining_messages[number] for number in moved_messages.keys() & remaining_messages.keys())
@@ -198,7 +199,8 @@ def test_deleting_the_destination_leaves_unmoved_messages_in_the_source(
     name = f"{MOVE_PREFIX}{operation.params['move']}"
     # A shovel that is waiting for confirms when its channel closes may hang and be reported as running
     # forever.
-    shovels, deadline = rabbit.row.adapter().shovels(), time.monotonic() + 10
+    shovels = rabbit.row.adapter().shovels()
+    deadline = time.monotonic() + 10
     until(lambda: name not in shovels.connected("/") or time.monotonic() > deadline, "the shovel disconnects")
     assert run_until_finished(operation).state == "failed"
     assert [embedded.leftovers(), rabbit.leftovers()] == [[], []]

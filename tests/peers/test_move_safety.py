@@ -87,7 +87,8 @@ def test_a_move_waits_for_amqp10_and_mqtt_clients(
         until(
             lambda: "AMQP 1-0" in (shop.plan("move-queue").refusal or ""), "the AMQP 1.0 publisher is listed"
         )
-        operation, sent = shop.confirm("move-queue", accept_risks=["alteration"]), 0
+        operation = shop.confirm("move-queue", accept_risks=["alteration"])
+        sent = 0
         for publish in (
             lambda body: sender.send(require_proton().Message(body=body.encode(), inferred=True)),
             lambda body: mqtt.publish("orders", body, qos=1).wait_for_publish(),

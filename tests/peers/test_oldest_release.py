@@ -39,7 +39,8 @@ class Application:
         self._parameters = pika.ConnectionParameters("127.0.0.1", cluster.ports[0], VHOST)
         self.sent: list[int] = []
         self.received: list[int] = []
-        self.publishing, self.consuming = threading.Event(), threading.Event()
+        self.publishing = threading.Event()
+        self.consuming = threading.Event()
         self._threads = [
             threading.Thread(target=self._publish, args=(first,), daemon=True),
             threading.Thread(target=self._consume, daemon=True),
@@ -103,7 +104,8 @@ def test_a_queue_is_shown_backed_up_restored_and_converted(
     monkeypatch.setattr(worker, "enqueue", lambda pk: None)
     monkeypatch.setattr(to_quorum, "CONNECTION_LISTING_DELAY_S", 0.0)
     with create_vhost(create_cluster_row("old", oldest), oldest.ports[0], "smoke") as broker:
-        adapter, key = broker.adapter, (broker.vhost, QUEUE)
+        adapter = broker.adapter
+        key = (broker.vhost, QUEUE)
         broker.declare(QUEUE)
         broker.bind(QUEUE, "amq.direct", QUEUE)
         assert broker.run("keep-history").state == Operation.State.DONE
@@ -137,9 +139,12 @@ def test_mirrored_queues_become_quorum_queues_of_the_new_release(
 ) -> None:
     monkeypatch.setattr(worker, "enqueue", lambda pk: None)
     monkeypatch.setattr(shovels, "IDLE_PERIOD_S", 2.0)
-    before, after = oldest, rabbit
-    old, new = create_cluster_row("old", before), create_cluster_row("new", after)
-    administration, topology = old.adapter().administration(), old.adapter().topology()
+    before = oldest
+    after = rabbit
+    old = create_cluster_row("old", before)
+    new = create_cluster_row("new", after)
+    administration = old.adapter().administration()
+    topology = old.adapter().topology()
     administration.set_vhost(VHOST)
     administration.set_permission(PermissionRow(".*", ".*", ".*", user="guest", vhost=VHOST))
     administration.set_policy(PolicyRow("mirrored", ".*", "queues", 1, {"ha-mode": "all"}, vhost=VHOST))

@@ -56,18 +56,30 @@ from tests.timeouts import until
 pytestmark = pytest.mark.slow
 
 UNSUPPORTED_BY_RABBITMQ: Final = {
-    *("add-node", "set-auto-rebalance", "kill", "consolidate-nodes", "remove-node", "restart", "upgrade"),
-    *(
-        "discard-delayed",
-        "recovery",
-        "release-delayed",
-        "restore-queue",
-        "set-archive",
-        "start-demo",
-        "stop-demo",
-    ),
-    *("break-demo", "pause-queue", "pause-queue-many", "resume-queue", "resume-queue-many"),
-    *("salvage-queue", "scan-disk", "pause-link", "resume-link", "test-link"),
+    "add-node",
+    "set-auto-rebalance",
+    "kill",
+    "consolidate-nodes",
+    "remove-node",
+    "restart",
+    "upgrade",
+    "discard-delayed",
+    "recovery",
+    "release-delayed",
+    "restore-queue",
+    "set-archive",
+    "start-demo",
+    "stop-demo",
+    "break-demo",
+    "pause-queue",
+    "pause-queue-many",
+    "resume-queue",
+    "resume-queue-many",
+    "salvage-queue",
+    "scan-disk",
+    "pause-link",
+    "resume-link",
+    "test-link",
 }
 UNSUPPORTED: Final = {
     # Two apply only to RabbitMQ; the others need several machines (see the machine and upgrade tests in
@@ -225,7 +237,8 @@ def _(trial: Trial) -> None:
 def _(trial: Trial) -> None:
     trial.fill(queue_type="classic")
     trial.run(queues=[list(trial.queue)])
-    assert (trial.adapter.queue(*trial.queue).type, trial.count()) == ("quorum", COUNT)
+    assert trial.adapter.queue(*trial.queue).type == "quorum"
+    assert trial.count() == COUNT
 
 
 @example("keep-history")
@@ -294,7 +307,8 @@ def _(trial: Trial) -> None:
 
 @example("move-vhost")
 def _(trial: Trial) -> None:
-    here, there = trial.adapter.administration(), trial.other.adapter()
+    here = trial.adapter.administration()
+    there = trial.other.adapter()
     here.set_vhost(trial.kind)
     here.set_permission(PermissionRow(".*", ".*", ".*", user="guest", vhost=trial.kind))
     trial.adapter.topology().declare_queue(trial.kind, "orders")
@@ -332,7 +346,8 @@ def _fill_with_dead_letters(trial: Trial) -> str:
 def _(trial: Trial) -> None:
     source = _fill_with_dead_letters(trial)
     assert trial.run(vhost=VHOST, name=trial.kind)["done"] == COUNT
-    assert (trial.count(), trial.count(source)) == (0, COUNT)
+    assert trial.count() == 0
+    assert trial.count(source) == COUNT
 
 
 @example("discard")
@@ -493,7 +508,8 @@ def _(trial: Trial) -> None:
 def _(trial: Trial) -> None:
     trial.run(vhost=trial.kind, description="new", limits={"max-queues": 5})
     (found,) = [row for row in trial.adapter.administration().vhosts() if row.name == trial.kind]
-    assert (found.description, found.limits) == ("new", {"max-queues": 5})
+    assert found.description == "new"
+    assert found.limits == {"max-queues": 5}
     trial.adapter.administration().delete_vhost(trial.kind)
 
 
@@ -526,7 +542,8 @@ def _(trial: Trial) -> None:
 
 @example("set-user-limits")
 def _(trial: Trial) -> None:
-    user, administration = _create_user(trial), trial.adapter.administration()
+    user = _create_user(trial)
+    administration = trial.adapter.administration()
     trial.run(user=user, limits={"max-connections": 0, "max-channels": 7})
     administration.set_user(user, tags=("monitoring",))
     refusal = rf"connection refused for user '{user}': user connection limit \(0\) is reached"
@@ -613,24 +630,25 @@ def _last_running_node(trial: Trial) -> str:
 
 @example("drain", "undrain")
 def _(trial: Trial) -> None:
-    nodes, node = trial.adapter.node_control(), _last_running_node(trial)
+    nodes = trial.adapter.node_control()
+    node = _last_running_node(trial)
     if trial.row.kind == adapters.RABBITMQ:  # The queues of earlier examples would slow the drain down.
         for queue in trial.adapter.snapshot().queues:
             trial.adapter.topology().delete_queue(queue.key)
     trial.run(node=node)
     found = nodes.drain_status(node)
-    assert (found.draining, found.leaders) == (True, 0)
+    assert found.draining is True
+    assert found.leaders == 0
     trial.run("undrain", node=node)
     assert not nodes.drain_status(node).draining
 
 
 @example("rebalance")
 def _(trial: Trial) -> None:
-    nodes, queue = trial.adapter.node_control(), trial.adapter.queue
-    first, keys = (
-        trial.adapter.snapshot().nodes[0].name,
-        [[VHOST, f"{trial.kind}-{number}"] for number in range(6)],
-    )
+    nodes = trial.adapter.node_control()
+    queue = trial.adapter.queue
+    first = trial.adapter.snapshot().nodes[0].name
+    keys = [[VHOST, f"{trial.kind}-{number}"] for number in range(6)]
     for _vhost, name in keys:
         trial.declare(name)
     until(lambda: all(queue(*key).leader for key in keys), "all queues have leaders")
@@ -663,7 +681,9 @@ def _(trial: Trial) -> None:
 @example("drill")
 def _(trial: Trial) -> None:
     done = trial.run(fault="transfer", scope="node", node=_last_running_node(trial))
-    assert (done["stopped"], done["lost"], done["unflagged"]) == ("", 0, 0)
+    assert done["stopped"] == ""
+    assert done["lost"] == 0
+    assert done["unflagged"] == 0
     assert len(done["stages"][0]["probes"]) == len(trial.adapter.snapshot().nodes)
 
 
@@ -812,7 +832,8 @@ def _create_trial(kind: str, name: str, options: dict[str, Any], port: int) -> T
 def test_operation_succeeds_or_is_unsupported(
     db: None, target_cluster: tuple[str, dict[str, Any], int], kinds: tuple[str, ...]
 ) -> None:
-    name, trial = target_cluster[0], _create_trial(kinds[0], *target_cluster)
+    name = target_cluster[0]
+    trial = _create_trial(kinds[0], *target_cluster)
     try:
         EXAMPLES[kinds](trial)
     except RequestRejected as error:
@@ -827,14 +848,18 @@ def test_kill_leader_drill_does_not_restart_nodes(
     db: None, target_cluster: tuple[str, dict[str, Any], int]
 ) -> None:
     trial = _create_trial("drill", *target_cluster)
-    before, drill = _fill_and_get_leader(trial), {"fault": "kill-leader", "vhost": VHOST, "name": trial.kind}
+    before = _fill_and_get_leader(trial)
+    drill = {"fault": "kill-leader", "vhost": VHOST, "name": trial.kind}
     if target_cluster[0] == "embedded":
         with pytest.raises(RequestRejected, match="not separate processes"):
             trial.run(**drill)
         return
     pids = {node.name: node.pid for node in trial.adapter.snapshot().nodes}
     result = trial.run(**drill)
-    assert (result["node"], result["stopped"], result["lost"], result["unflagged"]) == (before, "", 0, 0)
+    assert result["node"] == before
+    assert result["stopped"] == ""
+    assert result["lost"] == 0
+    assert result["unflagged"] == 0
     assert {node.name: node.pid for node in trial.adapter.snapshot().nodes} == pids
     assert trial.count() == COUNT
 

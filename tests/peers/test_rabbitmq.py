@@ -37,10 +37,13 @@ def channel(rabbit: RabbitCluster) -> Iterator[BlockingChannel]:
 def test_nodes_are_reported(rabbit: RabbitCluster, cluster: Cluster) -> None:
     snapshot = until(lambda: _snapshot_with_statistics(cluster), "the node has statistics")
     node = snapshot.nodes[0]
-    assert (snapshot.full, node.name, node.state) == (True, rabbit.node(0), "running")
+    assert snapshot.full
+    assert node.name == rabbit.node(0)
+    assert node.state == "running"
     assert node.amqp == f"127.0.0.1:{rabbit.ports[0]}"
     assert node.version
-    assert (sum(member.leaders or 0 for member in snapshot.nodes), node.alarms) == (len(snapshot.queues), ())
+    assert sum(member.leaders or 0 for member in snapshot.nodes) == len(snapshot.queues)
+    assert node.alarms == ()
     usage = cluster.node_control().usage(node.name)
     assert 0 < (usage.memory or 0) < (usage.memory_limit or 0)
     assert usage.memory_parts
@@ -68,8 +71,11 @@ def test_queues_are_reported(
         return current if current.messages == 3 else None
 
     reported = until(queue_if_filled, f"the {kind} queue has three messages")
-    assert (reported.type, reported.replicated, reported.state) == (kind, kind != "classic", "running")
-    assert (reported.leader, reported.max_bytes) == (rabbit.node(0), 10_000)
+    assert reported.type == kind
+    assert reported.replicated == (kind != "classic")
+    assert reported.state == "running"
+    assert reported.leader == rabbit.node(0)
+    assert reported.max_bytes == 10_000
     assert [(replica.node, replica.role) for replica in reported.replicas] == [(rabbit.node(0), "leader")]
     assert name in [queue.name for queue in cluster.snapshot().queues]
     channel.queue_delete(name)
@@ -119,9 +125,11 @@ def test_client_connection_is_reported_and_can_be_closed(cluster: Cluster, chann
         lambda: clients.consumers_of(("/", "work")).rows[0].full,
         "the consumer has reached its prefetch limit",
     )
-    assert (consumer.name, consumer.prefetch) == ("shop", 2)
+    assert consumer.name == "shop"
+    assert consumer.prefetch == 2
     client = clients.client(connection.id)
-    assert (len(client.channels), client.consumers[0].tag) == (1, consumer.tag)
+    assert len(client.channels) == 1
+    assert client.consumers[0].tag == consumer.tag
     clients.close(connection.id, "très long")
     with pytest.raises(ConnectionClosedByBroker, match="320.*très long"):
         until(lambda: channel.connection.process_data_events(1), "the connection is closed")

@@ -57,7 +57,8 @@ def test_a_classic_queue_whose_node_is_down_is_not_taken_as_deleted(
 ) -> None:
     shop.row.settings |= {"urls": rabbit.urls[:1], "amqp": [f"amqp://127.0.0.1:{rabbit.ports[0]}"]}
     shop.row.save()
-    cluster, key = shop.adapter, (shop.vhost, QUEUE)
+    cluster = shop.adapter
+    key = (shop.vhost, QUEUE)
     histories = cluster.histories()
     assert histories is not None
     last_node = replace(shop, port=rabbit.ports[2])
@@ -72,7 +73,8 @@ def test_a_classic_queue_whose_node_is_down_is_not_taken_as_deleted(
         assert cluster.queue(*key).messages is None
         run_operation(schedule.start(shop.row, [list(key)], dispatch=False))
         backup = shop.row.backups.get()
-        assert (backup.messages, backup.partial) == (20, True)
+        assert backup.messages == 20
+        assert backup.partial is True
         histories.sync_bindings()
         stream = (ResourceKind.QUEUE, f"mqconsole-history-{QUEUE}")
         assert cluster.topology().bindings(shop.vhost, destination=stream).rows

@@ -116,5 +116,6 @@ def test_dead_letters_can_be_viewed_edited_exported_discarded_and_redriven(
         == DEAD_LETTER_COUNT // 2
     )
     assert submit_operation(operator, f"{queue}redrive/")["done"] == DEAD_LETTER_COUNT // 2 - 1
-    assert (programs.count(programs.dead), programs.count(programs.orders)) == (0, DEAD_LETTER_COUNT // 2)
+    assert programs.count(programs.dead) == 0
+    assert programs.count(programs.orders) == DEAD_LETTER_COUNT // 2
     assert "edited" in {number for number, _ in programs.take(programs.orders)}

@@ -24,7 +24,9 @@ def redrive(
     switch_process: bool = False,
 ) -> list[BatchResult]:
     """Run a whole redrive in batches of seven. With ``switch_process``, no state is kept between batches."""
-    dead_letters, position, batches = cluster.dead_letters(), 0, []
+    dead_letters = cluster.dead_letters()
+    position = 0
+    batches = []
     while True:
         dead_letters = cluster.dead_letters() if switch_process else dead_letters
         done = dead_letters.redrive(
@@ -59,7 +61,9 @@ def test_one_group_is_redriven_and_the_rest_is_discarded(cluster: Cluster, progr
     assert page.resume_at is not None
     rest = cluster.browser().scan(key, MessageSelection(), count=30, max_bytes=100, resume_at=page.resume_at)
     bodies = {message["payload"] for message in (*page.messages, *rest.messages)}
-    assert (len(page.messages), len(rest.messages), len(bodies)) == (30, 10, DEAD_LETTER_COUNT)
+    assert len(page.messages) == 30
+    assert len(rest.messages) == 10
+    assert len(bodies) == DEAD_LETTER_COUNT
 
     selected = page.messages[3]
     single_page = cluster.browser().scan(
@@ -75,11 +79,9 @@ def test_one_group_is_redriven_and_the_rest_is_discarded(cluster: Cluster, progr
     ]
 
     done = cluster.dead_letters().discard(key, "run", MessageSelection(end=grouping.end), 0, 1000)
-    assert (done.count, done.next_position, programs.count(programs.dead)) == (
-        DEAD_LETTER_COUNT // 2,
-        None,
-        0,
-    )
+    assert done.count == DEAD_LETTER_COUNT // 2
+    assert done.next_position is None
+    assert programs.count(programs.dead) == 0
 
 
 def test_console_crash_during_a_batch_loses_no_message(
@@ -133,7 +135,8 @@ def test_a_confined_redrive_returns_messages_only_to_the_allowed_queues(
     cluster: Cluster, programs: FailingClients
 ) -> None:
     programs.produce_dead_letters()
-    key, onward = ("/", programs.dead), RedriveTarget(allowed_origins=frozenset({programs.orders}))
+    key = ("/", programs.dead)
+    onward = RedriveTarget(allowed_origins=frozenset({programs.orders}))
     chosen = MessageSelection(end=cluster.dead_letters().groups(key).end)
     done = cluster.dead_letters().redrive(key, "run", chosen, 0, DEAD_LETTER_COUNT, onward, watch=0)
     assert done.count == DEAD_LETTER_COUNT // 2

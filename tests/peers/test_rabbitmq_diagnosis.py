@@ -18,7 +18,8 @@ pytestmark = pytest.mark.slow
 def test_the_diagnosis_follows_the_consumers(rabbit: RabbitCluster, cluster: Cluster, kind: str) -> None:
     key = ("/", f"diagnosed-{kind}")
     with pika.BlockingConnection(pika.ConnectionParameters("127.0.0.1", rabbit.ports[0])) as connection:
-        healthy, stuck = connection.channel(), connection.channel()
+        healthy = connection.channel()
+        stuck = connection.channel()
         healthy.queue_declare(key[1], durable=True, arguments={"x-queue-type": kind})
 
         def work_and_diagnose() -> str:

@@ -128,7 +128,8 @@ def test_amqp_1_0_clients(api: Management, rabbit: RabbitCluster, cluster: Adapt
         wait_for_page(viewer, ("connections",), "<td>AMQP 1.0</td>")
         until(lambda: cluster.queue(VHOST, "orders").consumers, "the queue has statistics")
         queue = cluster.queue(VHOST, "orders")
-        assert (queue.publish_rate, queue.deliver_rate) == (None, None)
+        assert queue.publish_rate is None
+        assert queue.deliver_rate is None
 
 
 def test_mqtt_and_stream_clients(api: Management, rabbit: RabbitCluster, cluster: Adapter) -> None:
@@ -138,7 +139,8 @@ def test_mqtt_and_stream_clients(api: Management, rabbit: RabbitCluster, cluster
     subscriber.connect("127.0.0.1", rabbit.mqtt_ports[0])
     subscriber.loop_start()
     subscriber.subscribe("readings", qos=1)
-    clients, query = cluster.clients(), Query(vhost=VHOST)
+    clients = cluster.clients()
+    query = Query(vhost=VHOST)
 
     def are_listed() -> bool:
         return {row.protocol for row in clients.consumers(query).rows} == {"MQTT 3.1.1", "Stream"}
@@ -188,7 +190,9 @@ def test_disabled_statistics(
                 lambda: cluster.clients().connections(Query(vhost=VHOST)).rows, "the connection is listed"
             )
             assert cluster.clients().client(row.id).connection == row
-        assert (row.consumers, row.received_bytes, row.publish_rate) == (None, None, None)
+        assert row.consumers is None
+        assert row.received_bytes is None
+        assert row.publish_rate is None
     finally:
         rabbit.evaluate(switch % "false")
 
@@ -197,7 +201,8 @@ def test_a_partition_is_distinguished_from_a_node_that_is_down(tmp_path: Path, s
     settings.MQ_OUTGOING_ALLOWED = ["127.0.0.0/8"]
     require_rabbitmq(REFERENCE)
     with RabbitCluster(tmp_path, 2, management=True) as pair:
-        first, second = pair.node(0), pair.node(1)
+        first = pair.node(0)
+        second = pair.node(1)
         adapter = adapters.connect(
             adapters.RABBITMQ, {"urls": pair.urls, "user": "guest", "password": "guest"}
         )

@@ -23,7 +23,9 @@ pytestmark = pytest.mark.slow
 def test_an_action_affects_the_listed_messages(
     rabbit: RabbitCluster, settings: Any, tmp_path: Path, action: str, history: bool, seed: int
 ) -> None:
-    settings.MQ_OUTGOING_ALLOWED, settings.MQ_HOME, port = ["127.0.0.0/8"], tmp_path, rabbit.ports[0]
+    settings.MQ_OUTGOING_ALLOWED = ["127.0.0.0/8"]
+    settings.MQ_HOME = tmp_path
+    port = rabbit.ports[0]
     options = rabbit.options
     row = Cluster.objects.create(slug="c", name="C", kind=Cluster.Kind.RABBITMQ, settings=options)
     trial = Trial(f"selection-{action}-{history}-{seed}", row, row, port, vhost="/")

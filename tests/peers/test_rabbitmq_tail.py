@@ -16,7 +16,8 @@ from tests.timeouts import WAIT_TIMEOUT_S
 
 
 def test_tail_does_not_take_messages_from_the_alternate_exchange(cluster: Cluster) -> None:
-    topology, messages = cluster.topology(), cluster.messages()
+    topology = cluster.topology()
+    messages = cluster.messages()
     topology.declare_exchange(Exchange("/", "tailed.else", "fanout"))
     topology.declare_exchange(
         Exchange("/", "tailed", "topic", arguments={"alternate-exchange": "tailed.else"})
@@ -53,7 +54,8 @@ def test_tail_keeps_its_bindings_in_sync(cluster: Cluster, monkeypatch: pytest.M
                 topology.bind(Binding("/", "synced", ResourceKind.QUEUE, "synced", key))
             for _read in range(2):  # The tail's own bindings must not count toward the limit.
                 tail.read()
-                assert (topology.bindings("/", source="synced").total, tail.warnings) == (6, [])
+                assert topology.bindings("/", source="synced").total == 6
+                assert tail.warnings == []
             topology.delete_exchange("/", "synced")
     topology.delete_queue(("/", "synced"))
 

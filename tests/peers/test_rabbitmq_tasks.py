@@ -11,7 +11,8 @@ from tests.celery_client import dead_letter_tasks
 
 def test_tasks_are_grouped_and_found(rabbit: RabbitCluster, cluster: Cluster) -> None:
     dead_letter_tasks(rabbit.ports[0], "celery-tasks", "celery-tasks.dead")
-    key, dead_letters = ("/", "celery-tasks.dead"), cluster.dead_letters()
+    key = ("/", "celery-tasks.dead")
+    dead_letters = cluster.dead_letters()
     summary = dead_letters.groups(key)
     counts = [(group.task, group.count) for group in summary.groups]
     assert counts == [("shop.v2.charge", 3), ("shop.mail", 1)], summary
@@ -19,4 +20,5 @@ def test_tasks_are_grouped_and_found(rabbit: RabbitCluster, cluster: Cluster) ->
     (message,) = cluster.browser().scan(key, selector, count=10, max_bytes=1024).messages
     task = parse_task(message["headers"], message["payload"])
     assert task is not None
-    assert (task.arguments, task.eta is not None) == ("[4711] {'customer': 'c-42'}", True)
+    assert task.arguments == "[4711] {'customer': 'c-42'}"
+    assert task.eta is not None

@@ -19,7 +19,8 @@ def name() -> str:
 
 
 def test_predicted_routes_match_actual_routing(cluster: Cluster, name: str) -> None:
-    topology, messages = cluster.topology(), cluster.messages()
+    topology = cluster.topology()
+    messages = cluster.messages()
     queues = [f"{name}.{end}" for end in ("one", "two", "rest")]
     for queue in queues:
         topology.declare_queue("/", queue, arguments={"x-queue-type": "classic"})
@@ -53,14 +54,16 @@ def test_predicted_routes_match_actual_routing(cluster: Cluster, name: str) -> N
 
 
 def test_peek_leaves_messages_unchanged_or_is_rejected(cluster: Cluster, name: str) -> None:
-    topology, messages = cluster.topology(), cluster.messages()
+    topology = cluster.topology()
+    messages = cluster.messages()
     key = ("/", name)
     topology.declare_queue(*key, arguments={"x-delivery-limit": 1_000_000})
     for body in ("héllo", "world"):
         messages.publish("/", "", name, body.encode(), {"headers": {"n": 1}, "delivery_mode": 2})
     page = messages.peek(key, count=1, max_bytes=2)
     assert [(row["payload"], row["truncated"]) for row in page.messages] == [("h", True)]
-    assert (page.next_position, page.end) == (1, 2)
+    assert page.next_position == 1
+    assert page.end == 2
     assert b"".join(messages.body(key, 1)) == b"world"
     assert [row["payload"] for row in messages.peek(key).messages] == ["héllo", "world"]
     policy = PolicyRow(name, name.replace("~", "."), "queues", 1, {"delivery-limit": 3}, vhost="/")
@@ -81,12 +84,15 @@ def test_vhosts_users_and_permissions_can_be_set_and_removed(cluster: Cluster, n
     administration.set_limits(name, {"max-queues": None, "max-connections": 2})
     administration.set_tracing(name, True)
     (vhost,) = [row for row in administration.vhosts() if row.name == name]
-    assert (vhost.description, vhost.tags, vhost.limits) == ("for a test", ("x",), {"max-connections": 2})
+    assert vhost.description == "for a test"
+    assert vhost.tags == ("x",)
+    assert vhost.limits == {"max-connections": 2}
     assert vhost.tracing
     assert administration.set_user(name, password="a long password", tags=("monitoring",))
     assert not administration.set_user(name, tags=("management",))
     (user,) = [row for row in administration.users() if row.name == name]
-    assert (user.tags, user.has_password) == (("management",), True)
+    assert user.tags == ("management",)
+    assert user.has_password
     permission = PermissionRow(".*", "", "^a", user=name, vhost=name)
     administration.set_permission(permission)
     assert administration.permissions(user=name) == (permission,)

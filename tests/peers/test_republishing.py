@@ -30,7 +30,8 @@ from tests.timeouts import WAIT_TIMEOUT_S, until
 
 pytestmark = pytest.mark.slow
 
-SOURCE, TARGET = QUEUE, "target"
+SOURCE = QUEUE
+TARGET = "target"
 UNCONVERTIBLE: dict[str, Any] = {"body": b"x", "inferred": True, "properties": {"id": uuid.UUID(int=1)}}
 CAUSE = f"queue '{SOURCE}'.*UUID.*AMQP 1.0 client"
 
@@ -58,7 +59,8 @@ def publish_amqp10(broker: Broker, **fields: Any) -> None:
 def shop(shop: Broker, cluster: Adapter, monkeypatch: pytest.MonkeyPatch) -> Iterator[Broker]:
     """RabbitMQ with a dedicated console user that is named like the virtual host."""
     monkeypatch.setattr(to_quorum, "CONNECTION_LISTING_DELAY_S", 0.0)
-    administration, user = cluster.administration(), shop.vhost
+    administration = cluster.administration()
+    user = shop.vhost
     administration.set_user(user, password="secret", tags=["administrator"])
     administration.set_permission(PermissionRow(".*", ".*", ".*", user=user, vhost=shop.vhost))
     shop.row.settings |= {"user": user, "password": "secret"}
@@ -82,7 +84,8 @@ def test_a_replay_inspects_the_whole_selection(
     assert broker.plan("replay", to_exchange="amq.topic").risks == ()
     publish(broker, [150], priority=9, headers={"x-deduplication-header": "a"})
     plan = broker.plan("replay", to_queue=TARGET)
-    assert (plan.params.count, plan.params.priorities) == (151, [0, 9])
+    assert plan.params.count == 151
+    assert plan.params.priorities == [0, 9]
     assert any("x-deduplication-header is removed" in warning for warning in plan.warnings)
 
 
@@ -96,7 +99,9 @@ def test_a_replay_does_not_alter_a_late_amqp10_message(shop: Broker, monkeypatch
     monkeypatch.setattr(retained, "INSPECTION_TIMEOUT_S", 0.0)
     operation = run_until_finished(shop.confirm("replay", to_queue=TARGET))
     assert "Position 150: Stopped before a message that would be altered" in operation.error
-    assert (operation.state, operation.result["published"], shop.count(TARGET)) == ("failed", 150, 150)
+    assert operation.state == "failed"
+    assert operation.result["published"] == 150
+    assert shop.count(TARGET) == 150
     run_to_success(shop.confirm("replay", to_queue=TARGET, first=150, accept_risks=["alteration"]))
     assert shop.count(TARGET) == 152
 
@@ -115,7 +120,9 @@ def test_a_redrive_stops_before_an_uninspected_alteration(
     monkeypatch.setattr(dead_letter_operations, "INSPECTION_PAGE_SIZE", 2)
     operation = run_until_finished(shop.confirm("redrive", queue=TARGET))
     assert "Stopped before a message that would be altered" in operation.error
-    assert (operation.state, operation.result["done"], shop.count(TARGET)) == ("failed", 5, 5)
+    assert operation.state == "failed"
+    assert operation.result["done"] == 5
+    assert shop.count(TARGET) == 5
     until(lambda: shop.count(SOURCE) == 2, "the other messages are requeued")
     run_to_success(shop.confirm("redrive", queue=TARGET, accept_risks=["alteration"]))
     assert not any("CC" in message.properties.headers for message in shop.peek(TARGET))
@@ -173,7 +180,8 @@ def test_every_reader_names_an_unconvertible_message(
     shop: Broker, embedded: Broker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     _fill_with_unconvertible(shop, "classic")
-    adapter, key = shop.adapter, (shop.vhost, SOURCE)
+    adapter = shop.adapter
+    key = (shop.vhost, SOURCE)
     monkeypatch.setattr(RabbitMQShovels, "supports_local", lambda self: False)
     with pytest.raises(UnconvertibleMessage, match=CAUSE):
         adapter.messages().peek(key)
@@ -206,7 +214,8 @@ def test_a_local_shovel_converts_a_queue_with_an_unconvertible_message(
     assert types_of(plan.risks) == ["reordering"]
     assert any("UUID" in warning for warning in plan.warnings)
     run_to_success(shop.confirm("convert-to-quorum", accept_risks=["reordering"]))
-    assert (shop.adapter.queue(shop.vhost, SOURCE).type, shop.count(SOURCE)) == ("quorum", 7)
+    assert shop.adapter.queue(shop.vhost, SOURCE).type == "quorum"
+    assert shop.count(SOURCE) == 7
 
 
 def test_a_failed_move_names_the_conversion_and_duplicates(

@@ -50,7 +50,8 @@ def back_up(broker: Broker, priorities: int = 1) -> str:
         queues=[{"name": "orders"}],
         bindings=[binding()],
     )
-    adapter, key = broker.adapter, (broker.vhost, "orders")
+    adapter = broker.adapter
+    key = (broker.vhost, "orders")
     if (histories := adapter.histories()) is not None:
         histories.enable(key, HistoryLimits(1 << 30, 3600))
     properties = (pika.BasicProperties(delivery_mode=2, priority=9 * (n % priorities)) for n in range(COUNT))
@@ -111,7 +112,8 @@ def test_an_import_lists_missing_and_different_items_separately(broker: Broker) 
     with pytest.raises(CommandError) as raised:
         call_command("restore", name, f"--cluster={broker.row.slug}")
     assert raised.value.returncode == 3
-    output, result = str(raised.value), Operation.objects.get(kind="restore").result
+    output = str(raised.value)
+    result = Operation.objects.get(kind="restore").result
     missing = (
         "exchange 'odd'",
         "binding 'odd'",
@@ -121,11 +123,9 @@ def test_an_import_lists_missing_and_different_items_separately(broker: Broker) 
         "binding 'shop' → queue 'nowhere'",
     )
     assert [item for item in missing if f"Not created: {item}" not in output] == []
-    assert (len(result["missing"]), result["created"], len(result["problems"])) == (
-        len(missing),
-        4,
-        len(missing) + 2,
-    )
+    assert len(result["missing"]) == len(missing)
+    assert result["created"] == 4
+    assert len(result["problems"]) == len(missing) + 2
     assert "x-message-ttl" in result["missing"][f"queue 'invalid' in vhost '{broker.vhost}'"]
     assert result["conflicts"] == [f"user '{broker.vhost}'", f"queue 'old' in vhost '{broker.vhost}'"]
     assert f"was not changed: user '{broker.vhost}' (limits)" in output
@@ -134,10 +134,8 @@ def test_an_import_lists_missing_and_different_items_separately(broker: Broker) 
 
 
 def test_a_supported_import_is_done_and_can_be_repeated(broker: Broker) -> None:
-    user, policy = (
-        broker.vhost,
-        {"pattern": "^o", "priority": 0, "apply-to": "queues", "definition": {"max-length": 9}},
-    )
+    user = broker.vhost
+    policy = {"pattern": "^o", "priority": 0, "apply-to": "queues", "definition": {"max-length": 9}}
     document = in_vhost(
         broker,
         users=[{"name": user, "password_hash": "", "tags": "management", "limits": {"max-channels": 3}}],
@@ -155,20 +153,22 @@ def test_a_supported_import_is_done_and_can_be_repeated(broker: Broker) -> None:
     name = import_definitions(broker.row, json.dumps(document).encode()).name
     for created in (8, 0):
         operation = broker.run("restore", backup=name, definitions=True)
-        assert (operation.state, operation.result["created"]) == (Operation.State.DONE, created), (
-            operation.step
-        )
+        assert operation.state == Operation.State.DONE, operation.step
+        assert operation.result["created"] == created, operation.step
 
 
 def test_restoring_one_queue_creates_only_what_it_needs(broker: Broker) -> None:
     define(broker, exchanges=[{"name": "other", "type": "topic"}], queues=[{"name": "other"}])
-    name, topology = back_up(broker), broker.adapter.topology()
+    name = back_up(broker)
+    topology = broker.adapter.topology()
     for item in ("orders", "other"):
         topology.delete_queue((broker.vhost, item))
     topology.delete_exchange(broker.vhost, "other")
     params = {"backup": name, "definitions": True, "queues": [[broker.vhost, "orders"]]}
     operation = broker.run("restore", **params)
-    assert (operation.state, operation.result["created"], operation.result["written"]) == ("done", 2, COUNT)
+    assert operation.state == "done"
+    assert operation.result["created"] == 2
+    assert operation.result["written"] == COUNT
     assert "other" not in list_names(broker, "queues") | list_names(broker, "exchanges")
     # The backup itself is of one queue, so a restore of all of it does not touch other definitions either.
     assert broker.run("restore", backup=name, definitions=True).result["created"] == 0
@@ -196,10 +196,8 @@ def test_existing_content_counts_towards_a_limit(broker: Broker) -> None:
 def test_a_policy_that_appears_after_the_plan_stops_the_restore(broker: Broker) -> None:
     operation = broker.confirm("restore", backup=back_up(broker), prefix="r.")
     broker.set_policy("limit", r"^r\.", {"message-ttl": 1})
-    assert (run_until_finished(operation).state, "expire" in operation.error) == (
-        Operation.State.FAILED,
-        True,
-    )
+    assert run_until_finished(operation).state == Operation.State.FAILED
+    assert "expire" in operation.error
     assert "r.orders" not in list_names(broker, "queues")
 
 
@@ -218,7 +216,8 @@ def test_policies_that_the_restore_creates_are_checked(broker: Broker) -> None:
 def test_the_queues_own_ttl_and_priorities_are_no_risk(broker: Broker) -> None:
     broker.set_policy("limit", "orders$", {"message-ttl": 3_600_000})
     operation = broker.run("restore", backup=back_up(broker, priorities=2), prefix="r.")
-    assert (operation.state, operation.result["written"]) == (Operation.State.DONE, COUNT)
+    assert operation.state == Operation.State.DONE
+    assert operation.result["written"] == COUNT
 
 
 def test_a_streams_retention_is_checked(broker: Broker) -> None:

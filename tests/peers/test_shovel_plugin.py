@@ -27,7 +27,8 @@ OPTIONS: dict[str, dict[str, object]] = {
 @pytest.mark.parametrize("role", ["source", "destination"])
 @pytest.mark.parametrize("case", OPTIONS)
 def test_shovel_moves_every_message(rabbit: RabbitCluster, nodes: Cluster, role: str, case: str) -> None:
-    name, ports = f"shovel.{role}.{case}", (nodes.node("node1").amqp, rabbit.ports[0])
+    name = f"shovel.{role}.{case}"
+    ports = (nodes.node("node1").amqp, rabbit.ports[0])
     source_uri, target_uri = (
         f"amqp://guest:guest@127.0.0.1:{port}" for port in (ports if role == "source" else reversed(ports))
     )
@@ -37,7 +38,9 @@ def test_shovel_moves_every_message(rabbit: RabbitCluster, nodes: Cluster, role:
         pika.BlockingConnection(pika.URLParameters(source_uri)) as source,
         pika.BlockingConnection(pika.URLParameters(target_uri)) as target,
     ):
-        path, publisher, consumer = f"parameters/shovel/%2F/{name}", source.channel(), target.channel()
+        path = f"parameters/shovel/%2F/{name}"
+        publisher = source.channel()
+        consumer = target.channel()
         publisher.confirm_delivery()
 
         def publish(exchange: str) -> None:

@@ -122,7 +122,8 @@ def test_compressed_batches_make_a_backup_partial(
     append(layout)
     operation = back_up(shop)
     assert operation.state == Operation.State.PARTIAL
-    assert (operation.backup.partial, operation.backup.messages) == (True, saved)
+    assert operation.backup.partial is True
+    assert operation.backup.messages == saved
     assert operation.backup.queues.get().gaps == [[*gap, "compressed"] for gap in gaps]
     [(first, end)] = gaps
     assert f"{STREAM}: Unreadable messages: {end - first} (offsets {first}-{end - 1})" in operation.step
@@ -132,7 +133,8 @@ def test_compressed_batches_make_a_backup_partial(
 def test_tracking_entries_are_not_gaps(shop: Broker, append: Append) -> None:
     append("tpttstt")
     operation = back_up(shop)
-    assert (operation.state, operation.backup.messages) == (Operation.State.DONE, 2 * BATCH)
+    assert operation.state == Operation.State.DONE
+    assert operation.backup.messages == 2 * BATCH
     restore = shop.confirm("restore", backup=operation.backup.name, prefix="r.")
     assert run_to_success(restore).result["written"] == 2 * BATCH
 
@@ -141,7 +143,8 @@ def test_verify_and_restore_of_a_backup_with_gaps_are_partial(shop: Broker, appe
     append("pzp")
     name = back_up(shop).backup.name
     verified = run_until_finished(runner.plan_and_confirm(VerifyBackup(), shop.row, {"backup": name}))
-    assert (verified.state, "offsets 10-19" in verified.step) == (Operation.State.PARTIAL, True)
+    assert verified.state == Operation.State.PARTIAL
+    assert "offsets 10-19" in verified.step
     with pytest.raises(CommandError, match="offsets 10-19") as raised:
         call_command("restore", name, "--no-definitions", "--prefix=r.", "--cluster=shop")
     assert raised.value.returncode == 3
@@ -150,19 +153,22 @@ def test_verify_and_restore_of_a_backup_with_gaps_are_partial(shop: Broker, appe
 
 def test_history_search_and_replay_report_gaps(shop: Broker, append: Append) -> None:
     append("zptz")
-    key, retained = (shop.vhost, STREAM), shop.adapter.retained()
+    key = (shop.vhost, STREAM)
+    retained = shop.adapter.retained()
     gaps = [Gap(0, 10, "compressed"), Gap(21, 31, "compressed")]
     for search in ("", "message"):
         page = shop.adapter.browser().scan(
             key, MessageSelection(history=True, search=search), count=50, max_bytes=100, newest_first=True
         )
-        assert (len(page.messages), page.gaps) == (BATCH, gaps)
+        assert len(page.messages) == BATCH
+        assert page.gaps == gaps
     with pytest.raises(RequestRejected, match="compressed"):
         retained.message(key, 3, 100)
     shop.adapter.topology().declare_queue(shop.vhost, "copies")
     replay = shop.run("replay", STREAM, to_queue="copies", accept_risks=["loss"])
     assert replay.state == Operation.State.PARTIAL
-    assert (replay.result["published"], replay.result["unreadable"]) == (BATCH, 2 * BATCH)
+    assert replay.result["published"] == BATCH
+    assert replay.result["unreadable"] == 2 * BATCH
 
 
 @pytest.mark.usefixtures("without_stream_port")
@@ -176,12 +182,11 @@ def test_gaps_are_reported_as_unverified_without_the_stream_port(
         "the stream has statistics",
     )
     operation = back_up(shop)
-    assert (operation.state, operation.backup.messages) == (
-        Operation.State.PARTIAL,
-        layout.count("p") * BATCH,
-    )
+    assert operation.state == Operation.State.PARTIAL
+    assert operation.backup.messages == layout.count("p") * BATCH
     gaps = [Gap(*gap) for gap in operation.backup.queues.get().gaps]
-    assert ({gap.cause for gap in gaps}, count_messages(gaps)) == ({"unverified"}, layout.count("z") * BATCH)
+    assert {gap.cause for gap in gaps} == {"unverified"}
+    assert count_messages(gaps) == layout.count("z") * BATCH
 
 
 @pytest.mark.parametrize("has_stream_port", [True, False])
@@ -197,16 +202,19 @@ def test_unconvertible_messages_are_named_and_all_others_saved(
     history = (shop.vhost, "mqconsole-history-orders")
     until(lambda: shop.adapter.queue(*history).led, "the history is listed")
     operation = back_up(shop, "orders")
-    assert (operation.state, operation.backup.messages) == (Operation.State.PARTIAL, 5)
+    assert operation.state == Operation.State.PARTIAL
+    assert operation.backup.messages == 5
     assert "orders: Unreadable messages: 4 (offsets 0, 4-5, 8)" in operation.step
 
 
 def test_restoring_converted_amqp10_messages_is_a_risk(shop: Broker) -> None:
     publish_amqp10(shop, f"/queues/{STREAM}", "pv")
     operation = back_up(shop)
-    assert (operation.state, operation.result["converted"]) == (Operation.State.DONE, 1)
+    assert operation.state == Operation.State.DONE
+    assert operation.result["converted"] == 1
     plan = shop.plan("restore", backup=operation.backup.name, prefix="r.")
-    assert ([risk.type for risk in plan.risks], bool(plan.refusal)) == (["alteration"], True)
+    assert [risk.type for risk in plan.risks] == ["alteration"]
+    assert plan.refusal
 
 
 def test_the_end_of_a_stream_is_found_under_traffic(shop: Broker, append: Append) -> None:
@@ -229,7 +237,8 @@ def test_the_end_of_a_stream_is_found_under_traffic(shop: Broker, append: Append
             stop.set()
         publishing.result()
     assert BATCH <= counts[0] <= counts[-1] <= operation.backup.messages
-    assert (counts, operation.state) == (sorted(counts), Operation.State.DONE)
+    assert counts == sorted(counts)
+    assert operation.state == Operation.State.DONE
 
 
 @pytest.mark.parametrize("has_stream_port", [True, False])
@@ -245,7 +254,8 @@ def test_a_search_abandons_a_stream_of_unconvertible_messages(
     page = shop.adapter.browser().scan(
         key, MessageSelection(history=True, search="x"), count=50, max_bytes=100, newest_first=True
     )
-    assert (page.resume_at, count_messages(page.gaps)) == (None, 60)
+    assert page.resume_at is None
+    assert count_messages(page.gaps) == 60
     assert (
         count_messages(gap for gap in page.gaps if gap.cause == "unconvertible") == MAX_UNCONVERTIBLE_PER_PAGE
     )

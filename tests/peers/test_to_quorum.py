@@ -126,11 +126,9 @@ def test_classic_queue_is_converted_while_clients_publish(shop: Cluster, rabbit:
 
     adapter = shop.adapter()
     [queue] = [queue for queue in adapter.snapshot().queues if queue.vhost == VHOST]
-    assert (queue.name, queue.type, queue.arguments) == (
-        "orders",
-        "quorum",
-        {"x-queue-type": "quorum", "x-max-length": 90_000},
-    )
+    assert queue.name == "orders"
+    assert queue.type == "quorum"
+    assert queue.arguments == {"x-queue-type": "quorum", "x-max-length": 90_000}
     [vhost] = [exchange for exchange in adapter.administration().vhosts() if exchange.name == VHOST]
     assert vhost.limits == {"max-connections": 50}
     messages = drain(rabbit)
@@ -204,7 +202,8 @@ def test_second_conversion_waits_while_the_vhost_is_locked(shop: Cluster, rabbit
         channel = connection.channel()
         channel.queue_declare("mail", durable=True)
         server_named = channel.queue_declare("", durable=True).method.queue
-    adapter, kind = shop.adapter(), ConvertToQuorum()
+    adapter = shop.adapter()
+    kind = ConvertToQuorum()
     until(lambda: adapter.queue(VHOST, "mail").messages is not None, "the queue has statistics")
     plans = [
         kind.plan(shop, adapter, kind.load({"queues": [[VHOST, name], [VHOST, server_named]]}))

@@ -128,12 +128,10 @@ def test_embedded_vhost_update_preserves_other_fields(db: None, nodes: EmbeddedN
     trial.run(vhost=VHOST, limits={"max-queues": 5})
     trial.run(vhost=VHOST, tags=["b"])
     [vhost] = [vhost for vhost in trial.adapter.administration().vhosts() if vhost.name == VHOST]
-    assert (vhost.description, vhost.tags, vhost.tracing, vhost.limits) == (
-        "d",
-        ("b",),
-        True,
-        {"max-queues": 5},
-    )
+    assert vhost.description == "d"
+    assert vhost.tags == ("b",)
+    assert vhost.tracing is True
+    assert vhost.limits == {"max-queues": 5}
     trial.run(vhost=VHOST, default_queue_type="quorum")
     trial.run("delete-vhost", vhost=VHOST)
     trial.run("set-broker-user", user=VHOST, new=True, tags=["a"], password="first")

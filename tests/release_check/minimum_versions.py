@@ -41,7 +41,8 @@ def list_test_tool_pins() -> list[str]:
 
 def install(venv: Path) -> Path:
     """Create a virtual environment with the minimums and the test tools, and return its interpreter."""
-    python, pins = venv / "bin" / "python", list_minimum_pins()
+    python = venv / "bin" / "python"
+    pins = list_minimum_pins()
     print("Installing", *pins, flush=True)
     subprocess.check_call([*UV, "venv", "--seed", "--python", sys.executable, str(venv)])
     subprocess.check_call(

@@ -14,7 +14,8 @@ from tests.schema.describe import describe_product, find_undescribed
 
 def check(path: Path = SCHEMA_PATH, released: int = sources.RELEASED_FORMAT, *, write: bool = False) -> str:
     """Return what the developer has to do, or an empty string. An incompatible change is never written."""
-    schema, text = describe_product(), path.read_text() if path.exists() else ""
+    schema = describe_product()
+    text = path.read_text() if path.exists() else ""
     committed = parse(text, sources.RENAMED)
     comparison = Comparison(committed, schema, released, NEWEST_FORMAT)
     problems = [*comparison.find_problems(), *find_undescribed(schema)]

@@ -27,7 +27,8 @@ Lines = dict[Key, Line]
 
 
 def render(lines: Lines) -> str:
-    text, previous_owner = [_HEADER], ""
+    text = [_HEADER]
+    previous_owner = ""
     for (owner, name), line in sorted(lines.items(), key=lambda item: (item[0][0], item[0][1] != "")):
         if owner != previous_owner:
             text.append(f"\n[{owner}]\n")
@@ -39,7 +40,8 @@ def render(lines: Lines) -> str:
 def parse(text: str, renamed: Mapping[str, str]) -> Lines:
     for old, new in renamed.items():
         text = re.sub(rf"(?<![\w.]){re.escape(old)}\b", new, text)
-    lines, owner = {}, ""
+    lines = {}
+    owner = ""
     for line in text.splitlines():
         if line.startswith("["):
             owner = line[1:-1]

@@ -122,7 +122,8 @@ class TypeDescriber:
 
     def _describe(self, annotation: Any, key: Key, since: int, is_result: bool) -> str:
         """Return the shape of ``annotation``. Values that it permits become items of their own, below ``key``."""
-        origin, arguments = get_origin(annotation), get_args(annotation)
+        origin = get_origin(annotation)
+        arguments = get_args(annotation)
         if origin is Annotated:
             limits = [
                 repr(marker).removeprefix("msgspec.")
@@ -210,7 +211,8 @@ class TypeDescriber:
                 and name in api.Command.__struct_fields__
             ):
                 continue
-            key, field_since = (owner, name), max(since, field.since_format)
+            key = (owner, name)
+            field_since = max(since, field.since_format)
             self.schema[key] = Item("")  # The field precedes its values.
             shape = self._describe(field.annotation, key, field_since, is_informational or has_rows)
             self.schema[key] = Item(
@@ -262,7 +264,8 @@ def _is_code(value: object) -> bool:
 def describe_layouts(owner: str, module: ModuleType, source: str) -> Schema:
     """Return the ``struct`` layouts in ``source``, and the module's kinds and flags."""
     schema: Schema = {}
-    tree, named_calls = ast.parse(source), set()
+    tree = ast.parse(source)
+    named_calls = set()
     for statement in tree.body:
         if not isinstance(statement, ast.Assign | ast.AnnAssign):
             continue

@@ -23,11 +23,14 @@ from brokers.embedded.engine.core.raft.records import Entry
 
 
 def encode_samples() -> dict[str, bytes]:
-    large, runs, cursor = bytes(MAX_COPIED_BYTES + 1), [(1, 2), (5, 9)], source_entries.Cursor(1, 2, 3, 4)
+    large = bytes(MAX_COPIED_BYTES + 1)
+    runs = [(1, 2), (5, 9)]
+    cursor = source_entries.Cursor(1, 2, 3, 4)
     message = entries.message_prefix(b"r", b"\0<") + b"r\0<body"
     ends = [len(message) * count for count in range(1, 7)]
     batch = entries.encode_batch(2, 1, ends, [message] * 6, 8, 24)
-    key, reject = entries.DeduplicationKey(0, bytes(range(16)), 2, 3, 4), entries.SettleOutcome.REJECT
+    key = entries.DeduplicationKey(0, bytes(range(16)), 2, 3, 4)
+    reject = entries.SettleOutcome.REJECT
     history = {
         "publish entry": entries.encode_publish(7, batch),
         "settle entry": entries.encode_settle(reject, [(1, 2)], 4),

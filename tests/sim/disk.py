@@ -29,7 +29,9 @@ class GroupStore:
 
     def copy(self) -> GroupStore:
         other = GroupStore(self.group)
-        other.hard, other.snapshot, other.last = self.hard, self.snapshot, self.last
+        other.hard = self.hard
+        other.snapshot = self.snapshot
+        other.last = self.last
         other.entries = dict(self.entries)
         other.damaged = self.damaged
         return other

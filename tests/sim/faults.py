@@ -25,7 +25,8 @@ class Faults:
 
     def start(self) -> None:
         """Schedule the first faults."""
-        options, clock = self._world.options, self._world.clock
+        options = self._world.options
+        clock = self._world.clock
         clock.after(self._rng.uniform(0, 0.8), self._next)
         if "compact" in options.faults:
             clock.after(self._rng.uniform(0, options.compact_every), self._compact)
@@ -102,7 +103,8 @@ class Faults:
     # Networks.
 
     def _cut(self) -> None:
-        node, other = self._victim(), self._random_node()
+        node = self._victim()
+        other = self._random_node()
         if node is None or other is None or node is other:
             return
         pairs = [(node.id, other.id)]
@@ -117,7 +119,8 @@ class Faults:
         if victim is not None:
             nodes.sort(key=lambda number: number != victim.id)
         size = self._rng.randint(1, len(nodes) // 2)
-        left, right = nodes[:size], nodes[size:]
+        left = nodes[:size]
+        right = nodes[size:]
         pairs = [(a, b) for a in left for b in right]
         if self._rng.random() < 0.7:
             pairs += [(b, a) for a, b in pairs]
@@ -256,7 +259,8 @@ class Faults:
         if leader is None:
             return False
         status = leader.multi.status(group)
-        voters, learners = set(status.membership.voters), set(status.membership.learners)
+        voters = set(status.membership.voters)
+        learners = set(status.membership.learners)
         if old not in voters | learners:
             return not status.changing
         if old in learners:
@@ -282,9 +286,11 @@ class Faults:
         leader.schedule_turn()
 
     def _random_membership_change(self, leader: Node, group: int) -> Membership | None:
-        world, rng = self._world, self._rng
+        world = self._world
+        rng = self._rng
         membership = leader.multi.status(group).membership
-        voters, learners = set(membership.voters), set(membership.learners)
+        voters = set(membership.voters)
+        learners = set(membership.learners)
         intact = [n for n in world.nodes.values() if not n.destroyed]
         outside = [n.id for n in intact if n.id not in voters | learners]
         kind = rng.choice(["learner", "promote", "demote", "remove"])
@@ -326,7 +332,8 @@ class Faults:
             leader.schedule_turn()
 
     def _campaign(self) -> None:
-        group, node = self._rng.choice(self._world.groups), self._random_node()
+        group = self._rng.choice(self._world.groups)
+        node = self._random_node()
         if node is not None and group in node.machines:
             node.multi.campaign(group, self._world.clock.now)
             node.schedule_turn()

@@ -24,7 +24,8 @@ class Network:
         self._latest: dict[tuple[int, int], float] = {}
 
     def send(self, source: int, target: int, message: Message) -> None:
-        options, rng = self._world.options, self._rng
+        options = self._world.options
+        rng = self._rng
         if target not in self._world.nodes or (source, target) in self.cuts:
             return
         if not self.reliable and options.drop and rng.random() < options.drop:
@@ -36,7 +37,8 @@ class Network:
             self._schedule(source, target, message)
 
     def _schedule(self, source: int, target: int, message: Message) -> None:
-        options, rng = self._world.options, self._rng
+        options = self._world.options
+        rng = self._rng
         when = self._world.clock.now + rng.uniform(*options.delay)
         if not options.fifo and rng.random() < 0.02:
             when += rng.uniform(0, 1.0)

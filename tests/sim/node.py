@@ -59,7 +59,8 @@ class Node:
         """Start a new process that recovers from the disk."""
         world = self.world
         self.boot = self.rng.getrandbits(63) | 1
-        self.up, self.paused = True, False
+        self.up = True
+        self.paused = False
         self.multi = world.multi(self.id, self.boot, self.disk, self.rng, world.options.settings)
         self.machines = {}
         self.proposed = {}
@@ -187,7 +188,8 @@ class Node:
             self._process_ready(ready)
 
     def _process_ready(self, ready: Ready) -> None:
-        world, checks = self.world, self.world.checks
+        world = self.world
+        checks = self.world.checks
         if ready.records:
             self.disk.append(ready.token, ready.records)
             for record in ready.records:
@@ -229,7 +231,8 @@ class Node:
 
     def _apply(self, committed: Committed) -> None:
         group, low, high = committed
-        machine, checks = self.machines[group], self.world.checks
+        machine = self.machines[group]
+        checks = self.world.checks
         if low != machine.applied + 1:
             raise AssertionError(f"node {self.id}: {committed}, but {machine.applied} were applied")
         term = self.multi.status(group).term

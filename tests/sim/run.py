@@ -18,7 +18,9 @@ def main() -> int:
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--keep-going", action="store_true", help="continue after a failure")
     arguments = parser.parse_args()
-    started, events, failed = time.perf_counter(), 0, []
+    started = time.perf_counter()
+    events = 0
+    failed = []
     for seed in range(arguments.seed, arguments.seed + arguments.seeds):
         options = Options.from_seed(seed)
         world = World(options)

@@ -37,7 +37,8 @@ class Record(Site):
     """The one instance with its values (see ``_intern``). Comparing by identity makes the search much faster."""
 
     __slots__ = ()
-    __eq__, __hash__ = object.__eq__, object.__hash__
+    __eq__ = object.__eq__
+    __hash__ = object.__hash__
 
 
 class Side(NamedTuple):
@@ -99,7 +100,8 @@ def _report(site: Site, name: str) -> SiteReport:
 
 def _receive(state: State, report: SiteReport, *, is_current: bool) -> Iterator[Step]:
     own, other, is_warned = state
-    site, is_acknowledged = own.site, not own.acknowledged_age
+    site = own.site
+    is_acknowledged = not own.acknowledged_age
     changes = site_pair.react(site, own.name, report, is_current=is_current, is_acknowledged=is_acknowledged)
     after = own.change(changes)
     if (
@@ -122,7 +124,8 @@ def _receive(state: State, report: SiteReport, *, is_current: bool) -> Iterator[
 def _events(state: State) -> Iterator[Step]:
     """Yield what can happen to ``state.own`` without an operator."""
     own, other, _ = state
-    site, report = own.site, _report(other.site, other.name)
+    site = own.site
+    report = _report(other.site, other.name)
     if site.role in SOURCE_ROLES:
         yield "crashes", state._replace(own=own._replace(acknowledged_age=MAX_AGE))
     else:
@@ -164,7 +167,8 @@ def _events(state: State) -> Iterator[Step]:
 def _commands(state: State, unique: str) -> Iterator[Step]:
     """Yield the results of all commands that ``state.own`` accepts."""
     own, other, _ = state
-    site, wait_s = own.site, own.wait_s()
+    site = own.site
+    wait_s = own.wait_s()
     commands: list[tuple[str, Callable[[], Changes], bool]] = [
         ("continue-alone", lambda: site_pair.continue_alone(site), site.is_lag_enforced),
         ("detach", lambda: site_pair.detach(site), False),

@@ -64,7 +64,8 @@ def test_a_change_beyond_the_limit_fails(tmp_path: Path, added_calls: int, advic
 
 
 def test_only_calls_of_the_product_are_counted() -> None:
-    counter, confirms = CallCounter(), Confirms(1)
+    counter = CallCounter()
+    confirms = Confirms(1)
     with counter.counting():
         json.dumps(time.monotonic())
         confirms.encode_acks(1, 1)

@@ -120,7 +120,8 @@ class World:
     def _settle(self, faults: Faults) -> None:
         """Check that, after the faults, every group elects a leader and its replicas converge."""
         self.quiet = True
-        last_progress_at, before = self.clock.now, 0
+        last_progress_at = self.clock.now
+        before = 0
         end = self.clock.now + CATCH_UP_TIMEOUT_S
         while reason := self._describe_unsettled():
             if self.clock.now > min(last_progress_at + PROGRESS_TIMEOUT_S, end):
@@ -129,7 +130,8 @@ class World:
             faults.operate()
             progress = sum([self._progress(node) for node in self.running_nodes()])
             if progress != before:
-                last_progress_at, before = self.clock.now, progress
+                last_progress_at = self.clock.now
+                before = progress
         for group in self.groups:
             leader = self.leader(group)
             assert leader is not None

@@ -59,7 +59,8 @@ def test_open_pages_show_a_new_queue_and_its_failover(stack: Stack) -> None:
         wait_for_update(f"/{QUEUE}/")
     publish_confirmed(cluster, "node1")
 
-    leader, successor = cluster.leader(QUEUE), cluster.followers(QUEUE)[0]
+    leader = cluster.leader(QUEUE)
+    successor = cluster.followers(QUEUE)[0]
     queue_path = f"queues/~2F/{QUEUE}/"
     with open_live_page(stack, f"/clusters/local/{queue_path}") as wait_for_update:
         plan = stack.session.get(f"/clusters/local/{queue_path}failover/", target=successor)

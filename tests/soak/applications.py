@@ -26,7 +26,9 @@ class Applications:
 
     def run_next_event(self) -> dict[str, Any]:
         """Return the event's name, and the missing jobs and the problems so far."""
-        fleet, event, period = self._fleet, next(self._events), Period(time.time())
+        fleet = self._fleet
+        event = next(self._events)
+        period = Period(time.time())
         try:
             if not self.problems:
                 APPLICATION_EVENTS[event](fleet, period)

@@ -43,8 +43,14 @@ RECOVERY_S: Final = 30.0
 """The time from the end of a fault to the applications' next event."""
 FREEZE_S: Final = 8.0
 FAULTS: Final = (
-    *(("kill", "node2"), ("freeze", "node1"), ("kill", "node3"), ("freeze", "standby node1")),
-    *(("kill", "node2"), ("freeze", "archiver"), ("freeze", "node3"), ("freeze", "web")),
+    ("kill", "node2"),
+    ("freeze", "node1"),
+    ("kill", "node3"),
+    ("freeze", "standby node1"),
+    ("kill", "node2"),
+    ("freeze", "archiver"),
+    ("freeze", "node3"),
+    ("freeze", "web"),
 )
 KILLED: Final = frozenset(name for action, name in FAULTS if action == "kill")
 """A restart hides a leak, so all other processes must live for the entire run."""
@@ -109,7 +115,8 @@ class Soak:
             directory / "primary", (*MANAGE, "run"), PYTHONPATH=str(SOURCE), MQ_MQTT_PORT=str(self.mqtt_port)
         )
         cleanup.callback(stack.close)
-        home, port = directory / "standby", free_base_port(1)
+        home = directory / "standby"
+        port = free_base_port(1)
         self.standby = SupervisedCluster(home, 1, base=port)
         standby = RunProcess(
             home, port, free_port(), (*MANAGE, "cluster", "run"), PYTHONPATH=str(SOURCE), MQ_NODES="1"
@@ -133,7 +140,8 @@ class Soak:
 
     def _limit_stored_messages(self) -> None:
         """Limit the history and the demo's backlogs, whose own limits take days to reach, to a few minutes."""
-        call, history = self.stack.cluster.control.call, {"retention-ms": HISTORY_RETENTION_MS}
+        call = self.stack.cluster.control.call
+        history = {"retention-ms": HISTORY_RETENTION_MS}
         policy = {"name": "soak", "pattern": ".*", "apply_to": "queues", "priority": -1}
         for vhost in ("/", shop.VHOST):
             call("set_policy", {**policy, "vhost": vhost, "definition": history})
@@ -164,7 +172,8 @@ class Soak:
 
     def sample(self) -> dict[str, Any]:
         """Return each service's PID, and the values by "metric/subject". Sizes are in MB."""
-        values, processes = defaultdict[str, float](float), self.processes()
+        values = defaultdict[str, float](float)
+        processes = self.processes()
         for name, pids in processes.items():
             for pid in pids:
                 with suppress(FileNotFoundError, ProcessLookupError, PermissionError):  # It has exited.
@@ -210,7 +219,8 @@ def run(duration_s: float, data_file: Path) -> None:
     with ExitStack() as cleanup:
         output = cleanup.enter_context(data_file.open("w", encoding="utf-8", buffering=1))
         soak = Soak(data_file.parent, cleanup)
-        ports, traffic = soak.stack.ports, Traffic(VERIFIED_QUEUE)
+        ports = soak.stack.ports
+        traffic = Traffic(VERIFIED_QUEUE)
         client = RawClient(ports[0])
         with client.socket:
             client.declare(VERIFIED_QUEUE)
@@ -222,7 +232,9 @@ def run(duration_s: float, data_file: Path) -> None:
         urls = [f"amqp://guest:guest@127.0.0.1:{port}" for port in ports]
         fleet = Fleet(urls, data_file.with_name("applications"), interval_s=JOB_INTERVAL_S)
         applications = Applications(cleanup.enter_context(fleet))
-        started_at, stopped, output_lock = time.monotonic(), threading.Event(), threading.Lock()
+        started_at = time.monotonic()
+        stopped = threading.Event()
+        output_lock = threading.Lock()
 
         def elapsed_s() -> float:
             return time.monotonic() - started_at
@@ -250,7 +262,8 @@ def run(duration_s: float, data_file: Path) -> None:
         # The last fault leaves time to recover before the final checks.
         while elapsed_s() < duration_s - FAULT_INTERVAL_S / 2 and not sampling.done():
             time.sleep(2 * JOB_INTERVAL_S)  # An event ends without jobs, but a fault must meet some.
-            fault, ends_at_s = next(faults), elapsed_s() + FAULT_INTERVAL_S
+            fault = next(faults)
+            ends_at_s = elapsed_s() + FAULT_INTERVAL_S
             record(fault=fault)
             soak.inject(*fault)
             time.sleep(RECOVERY_S)
@@ -260,7 +273,8 @@ def run(duration_s: float, data_file: Path) -> None:
         stopped.set()
         sampling.result()
         jobs = {name: asdict(tally) for name, tally in applications.finish().items()}
-        problems, messages = churn.problems() + applications.problems, {}
+        problems = churn.problems() + applications.problems
+        messages = {}
         try:
             messages = traffic.finish().check()
         except AssertionError as error:

@@ -39,8 +39,13 @@ PAGE_OPEN_S: Final = 30.0
 MANAGEMENT_PORT_OFFSET: Final = 10_000
 PROMETHEUS_PORT_OFFSET: Final = 10_020
 CLIENT_ERRORS: Final = (
-    *(OSError, Empty, AMQPError, ControlError),
-    *(HTTPException, httpx.HTTPError, WebSocketException),
+    OSError,
+    Empty,
+    AMQPError,
+    ControlError,
+    HTTPException,
+    httpx.HTTPError,
+    WebSocketException,
 )
 """The errors that a fault can cause. They are counted, and the activity continues."""
 
@@ -49,9 +54,11 @@ class Churn:
     """Repeats each activity in its own thread, and counts the outcomes by activity."""
 
     def __init__(self, stack: Stack, mqtt_port: int) -> None:
-        self._stack, self._mqtt_port = stack, mqtt_port
+        self._stack = stack
+        self._mqtt_port = mqtt_port
         self._stopped = threading.Event()
-        self.completed, self.failed = Counter[str](), Counter[str]()
+        self.completed = Counter[str]()
+        self.failed = Counter[str]()
         self._threads = [
             threading.Thread(target=self._repeat, args=activity, name=activity[0], daemon=True)
             for activity in (
@@ -92,7 +99,8 @@ class Churn:
                 self.completed[label] += 1
 
     def _connect(self, name: str, vhost: str = "/") -> pika.BlockingConnection:
-        port, properties = random.choice(self._stack.ports), {"connection_name": name}
+        port = random.choice(self._stack.ports)
+        properties = {"connection_name": name}
         return pika.BlockingConnection(
             pika.ConnectionParameters("127.0.0.1", port, vhost, client_properties=properties)
         )
@@ -171,7 +179,8 @@ class Churn:
             client.get(f"http://127.0.0.1:{port + PROMETHEUS_PORT_OFFSET}/metrics").raise_for_status()
 
     def _watch_page(self, name: str) -> None:
-        session, url = self._stack.session, self._stack.url
+        session = self._stack.session
+        url = self._stack.url
         session.get(QUEUE_LIST_URL)
         with connect(
             f"{url.replace('http', 'ws', 1)}/live/?view={quote(QUEUE_LIST_URL)}&language=en",

@@ -110,7 +110,8 @@ def test_event_without_effect_voids_the_run_on_either_broker() -> None:
 
 
 def test_reader_waits_for_the_end_of_a_line(tmp_path: Path) -> None:
-    reader, (record,) = RecordReader(tmp_path / "records"), history("started")
+    reader = RecordReader(tmp_path / "records")
+    (record,) = history("started")
     append(reader.path, record)
     line = reader.path.read_bytes()
     reader.path.write_bytes(line + line[:9])

@@ -19,8 +19,14 @@ from tests.isolation.wire import AMQP_HEADER
 from tests.unit.engine.stomp.client import parse
 
 SERVER_AMQP_METHODS = {
-    *(m.ConnectionStart, m.ConnectionSecure, m.ConnectionTune, m.ConnectionBlocked, m.ConnectionUnblocked),
-    *(m.BasicReturn, m.BasicDeliver, m.BasicGetEmpty),
+    m.ConnectionStart,
+    m.ConnectionSecure,
+    m.ConnectionTune,
+    m.ConnectionBlocked,
+    m.ConnectionUnblocked,
+    m.BasicReturn,
+    m.BasicDeliver,
+    m.BasicGetEmpty,
 }
 SERVER_MQTT_PACKETS = {packets.CONNACK, packets.SUBACK, packets.UNSUBACK, packets.PINGRESP}
 

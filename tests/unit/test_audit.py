@@ -11,7 +11,8 @@ import pytest
 from tests.release_check import audit
 from tests.release_check.audit import PYTHON_CANARY, AuditNotRun, Package, audit_npm, audit_python
 
-OLD, NEW = Package("example", "1.0"), Package("example", "2.0")
+OLD = Package("example", "1.0")
+NEW = Package("example", "2.0")
 
 
 def serve_from(database: audit.Advisories, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -36,7 +36,8 @@ def point(rate: float, latency_ms: float) -> list[Run]:
 @pytest.fixture
 def wire() -> Iterator[Wire]:
     """A loop, the generator's end of a connection, and the broker's end."""
-    loop, (client, broker) = Loop(), socket.socketpair()
+    loop = Loop()
+    client, broker = socket.socketpair()
     with closing(loop.epoll), client, broker:
         yield loop, client, broker
 
@@ -52,7 +53,8 @@ def test_consumer_counts_messages_however_the_stream_is_split(wire: Wire, read_b
         broker.sendall(stream[at : at + read_bytes])
         consumer.read()
 
-    assert (loop.delivered, loop.delivered_checksum) == (2, 11)
+    assert loop.delivered == 2
+    assert loop.delivered_checksum == 11
     assert broker.recv(100) == b"".join(method(60, 80, struct.pack(">QB", tag, 0)) for tag in (1, 2))
 
 
@@ -236,7 +238,8 @@ def test_sweep_shows_losses_and_failures_and_renders_reproducibly(tmp_path: Path
 
 
 def test_rerun_replaces_only_its_own_rows_and_sweeps(tmp_path: Path) -> None:
-    old, new = result_of("rate", {COMPILED: 1}), Result(runs={COMPILED: [FAILED]})
+    old = result_of("rate", {COMPILED: 1})
+    new = Result(runs={COMPILED: [FAILED]})
     path = tmp_path / results.RESULTS_FILE
 
     results.save(results.merge({"window": old, "size/16": old, "size/1024": old}, {"size/16": new}), path)

@@ -52,7 +52,8 @@ def test_closed_output_ends_a_command_without_a_traceback(tmp_path: Path) -> Non
             stderr=subprocess.PIPE,
             timeout=WAIT_TIMEOUT_S,
         )
-    assert (command.returncode, command.stderr) == (cli.EXIT_BROKEN_PIPE, b"")
+    assert command.returncode == cli.EXIT_BROKEN_PIPE
+    assert command.stderr == b""
 
 
 def test_a_full_disk_ends_a_server_without_a_traceback(

@@ -137,18 +137,21 @@ def test_weak_credentials_get_warnings_but_the_own_settings_stay_strict(tmp_path
 def test_the_server_runs_as_the_user_that_can_read_its_files(
     tmp_path: Path, owner: tuple[int, int], mode: int, expected: users.User
 ) -> None:
-    mounted, copied = tmp_path / "key.pem", tmp_path / "rabbitmq.conf"
+    mounted = tmp_path / "key.pem"
+    copied = tmp_path / "rabbitmq.conf"
     for path, ids, permissions in ((mounted, owner, mode), (copied, users.DEFAULT, 0o400)):
         path.touch()
         path.chmod(permissions)
         os.chown(path, *ids)
     assert users.choose_user([mounted, copied, tmp_path / "missing"]) == expected
-    assert (mounted.stat().st_uid, copied.stat().st_uid) == (owner[0], expected.uid)
+    assert mounted.stat().st_uid == owner[0]
+    assert copied.stat().st_uid == expected.uid
 
 
 def test_a_configured_listener_replaces_only_its_own_default(tmp_path: Path) -> None:
     settings = derive(tmp_path, "listeners.tcp.local = 127.0.0.1:5680\nlog.console = false")
-    assert (settings["MQ_AMQP_LISTEN"], settings["MQ_AMQP_PORT"]) == ("127.0.0.1", "5680")
+    assert settings["MQ_AMQP_LISTEN"] == "127.0.0.1"
+    assert settings["MQ_AMQP_PORT"] == "5680"
     assert settings["MQ_MANAGEMENT_PORT"] == "15672"
     assert settings["MQ_MANAGEMENT_LISTEN"].startswith("0.0.0.0")  # noqa: S104
     assert settings["MQ_LOG_CONSOLE"] == "no"
@@ -244,7 +247,9 @@ def test_the_default_limit_leaves_room_for_the_console(
 
 
 def test_root_changes_no_owner_outside_the_home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    system, home, planted = tmp_path / "system", tmp_path / "home", tmp_path / "planted"
+    system = tmp_path / "system"
+    home = tmp_path / "home"
+    planted = tmp_path / "planted"
     for directory in (system, home):
         directory.mkdir()
         (directory / f"{directory.name}-file").touch()

@@ -27,7 +27,8 @@ def test_a_seed_determines_its_program() -> None:
 
 
 def test_shrinking_keeps_only_the_steps_that_cause_the_mismatch() -> None:
-    cause, effect = Step(1, m.QueuePurge("cause")), Step(1, m.QueuePurge("effect"))
+    cause = Step(1, m.QueuePurge("cause"))
+    effect = Step(1, m.QueuePurge("effect"))
     noise = Generator(1).program()
 
     def check(steps: Sequence[Step]) -> Mismatch | None:

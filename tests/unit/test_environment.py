@@ -102,7 +102,8 @@ def test_variable_is_read_at_each_access(monkeypatch: pytest.MonkeyPatch) -> Non
 
 
 def test_schema_agrees_with_the_constants_of_the_engine() -> None:
-    defaults, settings = Environment({}), amqp.ConnectionSettings(str)
+    defaults = Environment({})
+    settings = amqp.ConnectionSettings(str)
     for field in ("heartbeat", "frame_max", "channel_max"):
         assert getattr(defaults, f"MQ_{field.upper()}") == getattr(settings, field)
     assert ResourceLimits(1 << 40, 0).max_message_bytes == settings.max_message_size

@@ -17,11 +17,13 @@ def test_owner_gets_half_of_what_the_others_leave() -> None:
     budget.acquire("bob", 25)
     assert [budget.available(owner) for owner in ("anna", "bob", "carol")] == [0, 0, 13]
     budget.release("anna", 50)
-    assert (budget.used, budget.available("bob")) == (25, 25)
+    assert budget.used == 25
+    assert budget.available("bob") == 25
 
 
 def test_owners_take_turns_and_canceled_tasks_free_their_place() -> None:
-    semaphore, started = FairSemaphore(1, 9), []
+    semaphore = FairSemaphore(1, 9)
+    started = []
 
     async def work(owner: str) -> None:
         async with semaphore.slot(owner):

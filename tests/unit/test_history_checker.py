@@ -18,7 +18,9 @@ from tests.sim.system.history.records import (
     Outcome,
 )
 
-OK, FAIL, UNKNOWN = Outcome.OK, Outcome.FAIL, Outcome.UNKNOWN
+OK = Outcome.OK
+FAIL = Outcome.FAIL
+UNKNOWN = Outcome.UNKNOWN
 NO_QUEUE = "404 NOT_FOUND - no queue 'q'"
 A_ISOLATED = frozenset({("a", "b"), ("a", "c")})
 PAIR_CUT = frozenset({("a", "b"), ("b", "a")})
@@ -324,7 +326,8 @@ def test_a_node_in_the_majority_keeps_its_transient_queues(
     if symptom == "cancel":
         builder.add(Action.CONSUME, 1, OK, Flag.CANCELLED, connection=owner).cancelled = 10
     elif symptom == "close":
-        owner.closed, owner.is_closed_by_broker = 10, True
+        owner.closed = 10
+        owner.is_closed_by_broker = True
     else:
         builder.add(Action.PASSIVE, 10, FAIL, Flag.FINAL, reply=NO_QUEUE)
     builder.assert_violates(expected)
@@ -372,7 +375,9 @@ def test_every_node_serves_an_available_queue(
 ) -> None:
     builder = Builder()
     history = builder.history
-    history.probe_queue, history.probe_replicas, history.end = "q", frozenset(replicas), 13
+    history.probe_replicas = frozenset(replicas)
+    history.probe_queue = "q"
+    history.end = 13
     builder.inject(faults, 12)
     for node in "abc":
         publish = builder.publish(8, UNKNOWN if (node, missing) == ("a", "confirm") else OK, node=node)

@@ -23,8 +23,30 @@ EXPRESSIONS_PER_SEED = 1000
 MAX_INSTRUCTIONS_PER_STEP = 60
 REFERENCE_TIMEOUT_S = 0.1
 ATOMS = (
-    *("a", "b", "ab", "aba", ".", r"\.", "[ab]", "[^a]", "[]a-b-]", r"\w", r"\W", "é", r"\x61"),
-    *("^", "$", r"\b", r"\A", "(?<=ab)", "(?<!a)", "(?<=(?=ab)a)", "()", "a*", ".*", "b{1,3}"),
+    "a",
+    "b",
+    "ab",
+    "aba",
+    ".",
+    r"\.",
+    "[ab]",
+    "[^a]",
+    "[]a-b-]",
+    r"\w",
+    r"\W",
+    "é",
+    r"\x61",
+    "^",
+    "$",
+    r"\b",
+    r"\A",
+    "(?<=ab)",
+    "(?<!a)",
+    "(?<=(?=ab)a)",
+    "()",
+    "a*",
+    ".*",
+    "b{1,3}",
 )
 GROUPS = ("(%s)*", "(?:%s)+?", "(%s)?", "(%s){2}", "(%s){0,3}", "(%s){2,}", "(?=%s)", "(?!%s)", "(?is:%s)")
 FRAGMENTS = [
@@ -87,7 +109,8 @@ def test_backtracking_of_the_reference_is_interrupted() -> None:
 @pytest.mark.slow
 @pytest.mark.usefixtures("cpu_timer")
 def test_random_expressions_match_as_in_python(fuzz_seed: int) -> None:
-    random, compared = Random(fuzz_seed), 0
+    random = Random(fuzz_seed)
+    compared = 0
     for _ in range(EXPRESSIONS_PER_SEED):
         pattern = random.choice(["%s", "^%s$"]) % random_pattern(random)
         with suppress(PatternError, TimeoutError):
@@ -150,21 +173,22 @@ def test_no_match_exceeds_its_stated_work() -> None:
 @pytest.mark.parametrize(
     "pattern",
     [
-        *(
-            "(",
-            ")",
-            "[a",
-            "a\\",
-            "a**",
-            "a{2,1}",
-            "a{,2}",
-            "[b-a]",
-            r"(a)\1",
-            "(?>a)",
-            "a++",
-            "()(?(1)(a+)+b)",
-        ),
-        *("(){4000000000}", "((){60000}){60000}", "(" * 33 + ")" * 33, "a" * (MAX_PATTERN_BYTES + 1)),
+        "(",
+        ")",
+        "[a",
+        "a\\",
+        "a**",
+        "a{2,1}",
+        "a{,2}",
+        "[b-a]",
+        r"(a)\1",
+        "(?>a)",
+        "a++",
+        "()(?(1)(a+)+b)",
+        "(){4000000000}",
+        "((){60000}){60000}",
+        "(" * 33 + ")" * 33,
+        "a" * (MAX_PATTERN_BYTES + 1),
     ],
     ids=lambda pattern: pattern[:30],
 )
@@ -192,7 +216,8 @@ def test_parsing_stops_at_the_token_limit() -> None:
 def test_wildcards_match_as_in_the_shell() -> None:
     random = Random(0)
     for _ in range(1000):
-        pattern, name = random_name(random, "ab.**?"), random_name(random, "ab.\n")
+        pattern = random_name(random, "ab.**?")
+        name = random_name(random, "ab.\n")
         assert wildcards.matches_wildcard(pattern, name) is fnmatchcase(name, pattern), (pattern, name)
     assert not wildcards.matches_wildcard("*a" * 100 + "b", "a" * 255)
 

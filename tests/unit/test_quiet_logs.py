@@ -45,7 +45,8 @@ def test_the_web_server_stops_while_a_request_is_incomplete(tmp_path: Path) -> N
 @pytest.mark.parametrize("method", [b"GET", b"HEAD"])
 def test_the_management_api_rejects_a_malformed_body(method: bytes, caplog: pytest.LogCaptureFixture) -> None:
     async def scenario() -> None:
-        config, state = server_config(Response()), ServerState()
+        config = server_config(Response())
+        state = ServerState()
         async with await asyncio.get_running_loop().create_server(
             lambda: HttpConnection(config, state, Mock()), "127.0.0.1", 0
         ) as server:

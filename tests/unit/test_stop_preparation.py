@@ -18,8 +18,10 @@ from brokers.features.nodes.operations.shrink import select_nodes_to_remove
 from brokers.framework.operations.base import PreconditionFailed
 from tests.unit.snapshots import build_snapshot
 
-METADATA, ORDERS = "the cluster metadata", "queue 'orders' in vhost '/'"
-LEADER, FOLLOWER = Replica("a", "leader", 0), Replica("b", "follower", 0)
+METADATA = "the cluster metadata"
+ORDERS = "queue 'orders' in vhost '/'"
+LEADER = Replica("a", "leader", 0)
+FOLLOWER = Replica("b", "follower", 0)
 
 
 def nodes(**changes: dict[str, Any]) -> tuple[Node, ...]:
@@ -71,13 +73,15 @@ def test_queues_that_can_never_spare_the_node_do_not_delay_it() -> None:
 
 
 def test_concurrent_stops_take_turns() -> None:
-    early, late = {"stop_requested_at": 1.0}, {"stop_requested_at": 2.0}
+    early = {"stop_requested_at": 1.0}
+    late = {"stop_requested_at": 2.0}
     assert assess(a=early, b=late) == Assessment()
     assert assess(a=late, b=early).critical == (METADATA,)
 
 
 def test_stop_does_not_wait_in_vain() -> None:
-    down, stopping = {"state": "down"}, {"stop_requested_at": 1.0}
+    down = {"state": "down"}
+    stopping = {"stop_requested_at": 1.0}
     assert assess(state="no-quorum", b=down, c=down).skip_reason == "the cluster has no majority"
     assert assess(b=stopping, c=down).skip_reason == "all nodes are stopping"
 

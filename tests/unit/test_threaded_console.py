@@ -35,7 +35,8 @@ def test_a_service_that_ends_is_a_failure_unless_it_was_stopped() -> None:
 
 @pytest.mark.parametrize(("own_limit_s", "limit_s"), [(60, 60), (None, 300)])
 def test_a_task_is_a_failure_while_it_exceeds_its_limit(own_limit_s: int | None, limit_s: int) -> None:
-    services, started = Services({}), time.monotonic()
+    services = Services({})
+    started = time.monotonic()
     services.start()
     signals.task_prerun.send(None, task=Mock(time_limit=own_limit_s))
     too_late = time.monotonic() + limit_s + 1

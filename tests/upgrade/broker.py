@@ -71,7 +71,8 @@ def _publish(channel: BlockingChannel, route: dict[str, Any], body: bytes) -> No
 
 
 def _check_queue(cluster: Cluster, channel: BlockingChannel, queue: dict[str, Any]) -> None:
-    name, key = queue["name"], {"vhost": queue["vhost"], "name": queue["name"]}
+    name = queue["name"]
+    key = {"vhost": queue["vhost"], "name": queue["name"]}
     cluster.leader(name, queue["vhost"])
     if history := queue.get("history"):
         rows = cluster.control.call("history", {**key, "first": 0})["messages"]

@@ -112,7 +112,8 @@ def _store_metrics(manifest: Manifest, cluster: Any) -> None:
     from tests.console.fakes.cluster import queue
     from tests.console.series_factories import ManualCollector
 
-    collector, start = ManualCollector(cluster), int(time.time()) // 600 * 600 - 1200
+    collector = ManualCollector(cluster)
+    start = int(time.time()) // 600 * 600 - 1200
     values = [n * n % 97 for n in range(SAMPLE_COUNT)]
     collector.run(start, start + SAMPLE_COUNT, lambda at: (queue("orders", ready=values[at - start]),))
     collector.stop()
@@ -144,7 +145,9 @@ def check(manifest: Manifest) -> None:
     assert verification.last >= len(operations)
     assert_matches(verification.problems, [], "the audit log")
     metrics = manifest["metrics"]
-    start, values, name = metrics["start"], metrics["values"], metrics["metric"]
+    start = metrics["start"]
+    values = metrics["values"]
+    name = metrics["metric"]
     points = store.read(local.pk, Subject("queue", metrics["queue"]), [name], start, start + len(values))
     assert_matches(list(points[name].values)[: len(values)], values, "the stored metric")
 

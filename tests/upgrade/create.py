@@ -38,7 +38,9 @@ from tests.upgrade import console
 from tests.upgrade.releases import ENVIRONMENT, Manifest, Release, parse_version
 from tests.upgrade.workload import Workload
 
-PRIMARY_PORT, STANDBY_PORT, MQTT_PORT = 9300, 9310, 9320
+PRIMARY_PORT = 9300
+STANDBY_PORT = 9310
+MQTT_PORT = 9320
 """Outside the ranges of the test harness, because each stored site keeps calling the other one at its old port."""
 WORK_DIR: Final = Path("/tmp/mqconsole-test-data")  # noqa: S108  it is created exclusively
 """The audit log records the path of the backups, so the path must be the same on every machine."""

@@ -86,15 +86,18 @@ class Release:
         """Store ``files`` without owners and times, and without the zeros at the end of preallocated files."""
         with tarfile.open(self.folder / "data.tar.xz", "w:xz") as archive:
             for name, content in sorted(files.items()):
-                member, written = tarfile.TarInfo(name), content.rstrip(b"\0")
-                member.size, member.pax_headers = len(written), {_SIZE_HEADER: str(len(content))}
+                member = tarfile.TarInfo(name)
+                written = content.rstrip(b"\0")
+                member.size = len(written)
+                member.pax_headers = {_SIZE_HEADER: str(len(content))}
                 archive.addfile(member, io.BytesIO(written))
 
     def unpack(self, target: Path) -> Path:
         """Create the data directories ``primary`` and ``standby`` in ``target``, and return ``target``."""
         with tarfile.open(self.folder / "data.tar.xz") as archive:
             for member in archive:
-                path, content = target / member.name, archive.extractfile(member)
+                path = target / member.name
+                content = archive.extractfile(member)
                 assert content is not None
                 path.parent.mkdir(parents=True, exist_ok=True)
                 path.touch(0o600)

@@ -74,4 +74,5 @@ def test_chart_version_follows_semantic_versioning(version: str, expected: str) 
 
 def test_chart_has_the_version_of_the_release() -> None:
     chart = yaml.safe_load((SOURCE_ROOT / "deploy/helm/mqconsole/Chart.yaml").read_text())
-    assert (chart["version"], chart["appVersion"]) == (format_chart_version(RELEASE), RELEASE)
+    assert chart["version"] == format_chart_version(RELEASE)
+    assert chart["appVersion"] == RELEASE

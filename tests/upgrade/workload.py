@@ -80,14 +80,18 @@ class Workload:
     def __init__(
         self, cluster: Cluster, api: httpx.Client, vhost: str, manifest: Manifest, clients: ExitStack
     ) -> None:
-        self._api, self._vhost, self._manifest, self._clients = api, vhost, manifest, clients
+        self._api = api
+        self._vhost = vhost
+        self._manifest = manifest
+        self._clients = clients
         self._cluster = cluster
         self._put(
             f"vhosts/{vhost}", {"description": "Test data", "tags": ["test"], "default_queue_type": "classic"}
         )
         self._put(f"permissions/{vhost}/guest", FULL_ACCESS)
         connection = connect(cluster, "node1", vhost=vhost)
-        self._publisher, self._consumer = connection.channel(), connection.channel()
+        self._publisher = connection.channel()
+        self._consumer = connection.channel()
         self._publisher.confirm_delivery()
         self._consumer.tx_select()  # Only a transaction waits until its settlements are committed.
 
@@ -97,7 +101,8 @@ class Workload:
         self._declare_links()
 
     def _declare_access(self) -> None:
-        vhost, user = self._vhost, f"{self._vhost}-user"
+        vhost = self._vhost
+        user = f"{self._vhost}-user"
         self._put(
             f"users/{user}", {"password": TEST_PASSWORD, "tags": ["management"]}, {"tags": ["management"]}
         )
@@ -118,7 +123,8 @@ class Workload:
             self._put(f"{kind}/{vhost}/limits", policy)
 
     def _declare_topology(self) -> None:
-        vhost, channel = self._vhost, self._publisher
+        vhost = self._vhost
+        channel = self._publisher
         for name, own_arguments in QUEUES.items():
             arguments = own_arguments if name == "stream" else {**own_arguments, "x-retention-ms": DECADE_MS}
             channel.queue_declare(name, durable=True, arguments=arguments)
@@ -181,7 +187,8 @@ class Workload:
             "classic", [unacked, *ready], redelivered=["unacked"], history=["acked", "rejected"]
         )
 
-        requeued, second = publish("quorum", b"requeued"), publish("quorum", b"second")
+        requeued = publish("quorum", b"requeued")
+        second = publish("quorum", b"second")
         self._settle("quorum", "requeue")
         self._expect_queue("quorum", [requeued, second], delivery_counts={"requeued": 1})
 
@@ -254,7 +261,8 @@ class Workload:
     def use_mqtt(self, port: int) -> None:
         """Leave an offline session with messages, a retained message, and a connected client with a will."""
         user = f"{self._vhost}:{self._vhost}-user"
-        subscriber, sensor = Device("subscriber", is_persistent=True), Device("sensor", is_persistent=True)
+        subscriber = Device("subscriber", is_persistent=True)
+        sensor = Device("sensor", is_persistent=True)
         for device in (subscriber, sensor):
             device.client.username_pw_set(user, TEST_PASSWORD)
         with closing(subscriber.connect(port, DECADE_MS // 1000)):

@@ -94,7 +94,9 @@ class FrameSocket:
         """Close the socket and discard partially received data."""
         self.closed = True
         self._socket.close()
-        self._buffer, self._offset, self._body_parts = b"", 0, []
+        self._buffer = b""
+        self._offset = 0
+        self._body_parts = []
 
     def _handle_method_frame(self, channel: int, payload: bytes) -> Method | MethodWithContent | None:
         if self._method is not None:
@@ -104,7 +106,9 @@ class FrameSocket:
             raise ProtocolViolation(f"{method.name} on channel {channel}")
         if not method.content:
             return method
-        self._method, self._header, self._remaining_bytes = method, b"", 0
+        self._method = method
+        self._header = b""
+        self._remaining_bytes = 0
         return None
 
     def _handle_content_frame(self, frame_type: int, payload: bytes) -> MethodWithContent | None:
@@ -113,7 +117,8 @@ class FrameSocket:
             raise ProtocolViolation("unexpected content frame")
         if frame_type == FRAME_HEADER:
             check_header(payload)
-            self._header, self._remaining_bytes = payload, body_size(payload)
+            self._remaining_bytes = body_size(payload)
+            self._header = payload
             if self._remaining_bytes > MAX_BODY_BYTES:
                 raise MessageTooLarge(
                     f"message of {self._remaining_bytes:,} bytes is too large; the maximum is "
@@ -128,7 +133,8 @@ class FrameSocket:
         if self._remaining_bytes:
             return None
         received = MethodWithContent(self._method, self._header, b"".join(self._body_parts))
-        self._method, self._body_parts = None, []
+        self._method = None
+        self._body_parts = []
         return received
 
     def _read_frame(self, deadline: float) -> tuple[int, int, bytes]:

@@ -70,7 +70,8 @@ class EmbeddedBrowser(ControlCalls, MessageBrowser):
         resume_at: int | None = None,
     ) -> ScanPage:
         check_selection(selection, ALL_CRITERIA)
-        rest, is_export = remainder(selection, resume_at, newest_first), max_bytes >= WHOLE_MESSAGE_BYTES
+        rest = remainder(selection, resume_at, newest_first)
+        is_export = max_bytes >= WHOLE_MESSAGE_BYTES
         with suppress(UpgradeRequired):
             part = self._call(
                 api.ScanMessages(rest, newest_first, count, True, max_bytes, is_export, **queue_params(queue))
@@ -100,9 +101,11 @@ class EmbeddedBrowser(ControlCalls, MessageBrowser):
         return ScanPage.of_range(rows, range(page.first, page.next), span, newest_first, page.search_gaps)
 
     def count(self, queue: SourceKey, selection: MessageSelection, limit: int | None = None) -> MessageCount:
-        total, deadline = MessageCount(), clock.monotonic() + INSPECTION_TIMEOUT_S
+        total = MessageCount()
+        deadline = clock.monotonic() + INSPECTION_TIMEOUT_S
         selection = self.bound(queue, selection)
-        total.end, end = selection.first, selection.end or 0
+        total.end = selection.first
+        end = selection.end or 0
         while total.end < end and total.messages != limit:
             is_inspected = not total.messages or clock.monotonic() < deadline
             part, position = self._count_part(
@@ -146,14 +149,13 @@ class EmbeddedBrowser(ControlCalls, MessageBrowser):
 def select(command: SelectionCommand, selection: MessageSelection, first: int) -> SelectionCommand:
     """Make ``command`` select from the position ``first`` on, with the fields of format 17 if they suffice."""
     check_selection(selection, ALL_CRITERIA - {"history"})
-    command.first, command.cursor = max(first, selection.first), selection.cursor
+    command.first = max(first, selection.first)
+    command.cursor = selection.cursor
     command.until = END_POSITION if selection.end is None else selection.end
     if criteria_of(selection) <= FORMAT_17_QUEUE_CRITERIA | {"first"}:
-        command.positions, command.groups, command.search = (
-            selection.positions,
-            selection.causes,
-            selection.search,
-        )
+        command.positions = selection.positions
+        command.groups = selection.causes
+        command.search = selection.search
     else:
         command.selection = selection
     return command
@@ -163,7 +165,8 @@ def select_retained(command: ReplayCommand, selection: MessageSelection) -> Repl
     """Set the filter of a replay, with the fields of format 17 if they suffice."""
     command.cursor = selection.cursor
     if selection.history and criteria_of(selection) <= FORMAT_17_REPLAY_CRITERIA:
-        command.match_key, command.match_headers = selection.routing_key, selection.headers
+        command.match_key = selection.routing_key
+        command.match_headers = selection.headers
         command.search = selection.search
     else:
         command.selection = selection

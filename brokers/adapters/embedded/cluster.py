@@ -207,7 +207,8 @@ class EmbeddedCluster(Adapter):
     def recount_all(self, queues: Sequence[Queue]) -> list[Queue]:
         if len(queues) <= _MAX_SINGLE_COUNTS:
             return super().recount_all(queues)
-        keys, snapshot = {queue.key for queue in queues}, self.snapshot()
+        keys = {queue.key for queue in queues}
+        snapshot = self.snapshot()
         listed = {queue.key: queue for queue in snapshot.queues if queue.key in keys}
         led = [queue for queue in listed.values() if queue.led]
         rows: list[QueueStatus] = []
@@ -241,7 +242,9 @@ class EmbeddedCluster(Adapter):
 
     async def watch_adaptively(self, is_displayed: Callable[[], bool]) -> AsyncGenerator[ClusterUpdate, None]:
         # The health is read in the background, so that a node that hangs does not delay the other updates.
-        health, poll, next_poll_at = None, None, 0.0
+        health = None
+        poll = None
+        next_poll_at = 0.0
         async with aclosing(self._watch_nodes_and_queues(is_displayed)) as changes:
             async for change, has_links in changes:
                 can_change = has_links or health != Health(checks=LINK_CHECKS)
@@ -251,7 +254,9 @@ class EmbeddedCluster(Adapter):
                     poll = asyncio.get_running_loop().run_in_executor(None, self.health)
                     await asyncio.wait([poll], timeout=_FIRST_HEALTH_TIMEOUT_S if change.full else 0)
                 if poll is not None and poll.done():
-                    health, poll, next_poll_at = poll.result(), None, clock.monotonic() + _HEALTH_INTERVAL_S
+                    health = poll.result()
+                    poll = None
+                    next_poll_at = clock.monotonic() + _HEALTH_INTERVAL_S
                 yield replace(change, health=health)
 
     async def _watch_nodes_and_queues(

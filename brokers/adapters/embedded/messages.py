@@ -42,7 +42,8 @@ class EmbeddedMessages(ControlCalls, Messages):
         return MessagePage(page.messages, page.next, page.end)
 
     def body(self, queue: SourceKey, position: int) -> Iterator[bytes]:
-        offset, size = 0, 1
+        offset = 0
+        size = 1
         while offset < size:
             response = self._call(api.ReadBody(position, offset, **queue_params(queue)))
             chunk = base64.b64decode(response.data)

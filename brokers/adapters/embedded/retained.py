@@ -52,7 +52,9 @@ class EmbeddedRetained(ControlCalls, Retained):
 
 
 def _set_target(command: ReplayCommand, target: ReplayTarget) -> ReplayCommand:
-    command.to_vhost, command.to_queue = target.vhost, target.queue
-    command.to_exchange, command.to_routing_key = target.exchange, target.key
+    command.to_vhost = target.vhost
+    command.to_queue = target.queue
+    command.to_exchange = target.exchange
+    command.to_routing_key = target.key
     command.is_readdressed = target.is_readdressed
     return command

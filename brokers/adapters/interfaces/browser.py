@@ -36,7 +36,8 @@ _UNSUPPORTED: Final = gettext_noop("This action does not support these filters: 
 
 def criteria_of(selection: MessageSelection) -> set[str]:
     """Return the names of the fields that differ from their defaults."""
-    default, names = MessageSelection(), (item.name for item in fields(selection))
+    default = MessageSelection()
+    names = (item.name for item in fields(selection))
     return {name for name in names if getattr(selection, name) != getattr(default, name)}
 
 

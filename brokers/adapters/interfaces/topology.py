@@ -96,7 +96,8 @@ class Topology(ABC):
         Only the key, the type and the arguments of a queue are read, so it does not need to exist yet. If it is
         uncertain which policy applies, the strictest limits are returned.
         """
-        policies, matcher = [*self.policies(), *extra], self.policy_matcher()
+        policies = [*self.policies(), *extra]
+        matcher = self.policy_matcher()
         return {queue.key: behavior_of(queue, matcher.definition(queue, policies)) for queue in queues}
 
     def has_fixed_ttl(self) -> bool:

@@ -104,7 +104,8 @@ def _delivery_limit_error(
         "RabbitMQ can show a message only by delivering it, and queue %(name)s drops or dead-letters a message "
         "that is requeued more than %(limit)s times."
     ) % {"name": repr(queue.name), "limit": f"{limit:,}"}
-    advised, minimum = {"delivery-limit": ADVISED_DELIVERY_LIMIT}, f"{MIN_SAFE_DELIVERY_LIMIT:,}"
+    advised = {"delivery-limit": ADVISED_DELIVERY_LIMIT}
+    minimum = f"{MIN_SAFE_DELIVERY_LIMIT:,}"
     policy = PolicyRow("advised", ".*", definition=advised, vhost=queue.vhost)
     if _is_delivery_limit_too_low(delivery_limit(queue, [policy], version)):
         remedy = _(

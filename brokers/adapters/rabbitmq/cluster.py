@@ -322,7 +322,8 @@ class RabbitMQCluster(Adapter):
             return None
 
     def transfer_leadership(self, vhost: str, name: str, target: str | None) -> LeadershipTransfer:
-        queue, commands = self.queue(vhost, name), self._settings.commands
+        queue = self.queue(vhost, name)
+        commands = self._settings.commands
         reason = self.unsupported_capabilities_for(queue).get("transfer_leadership")
         if reason or commands is None:
             raise RequestRejected(reason or TRANSFER_UNSUPPORTED)
@@ -511,7 +512,8 @@ class RabbitMQCluster(Adapter):
                 await asyncio.sleep(retry_delay * random.uniform(0.5, 1.0))  # noqa: S311  jitter, not a secret
                 retry_delay = min(2 * retry_delay, _MAX_RETRY_DELAY_S)
                 continue
-            retry_delay, elapsed = _INITIAL_RETRY_DELAY_S, clock.monotonic() - started_at
+            retry_delay = _INITIAL_RETRY_DELAY_S
+            elapsed = clock.monotonic() - started_at
             yield replace(change, health=await asyncio.to_thread(self.health))
             await asyncio.sleep(max(POLL_INTERVAL_S, min(POLL_BACKOFF_FACTOR * elapsed, _MAX_RETRY_DELAY_S)))
 

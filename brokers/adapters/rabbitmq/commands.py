@@ -48,7 +48,8 @@ class Commands:
     @classmethod
     def parse(cls, options: Mapping[str, Any]) -> Self:
         """Parse the stored JSON settings. Raises ``ValueError``."""
-        by, to = options.get("by"), options.get("to") or ""
+        by = options.get("by")
+        to = options.get("to") or ""
         if by not in TRANSPORTS:
             raise ValueError(
                 _("the method for running RabbitMQ CLI commands must be one of %s") % ", ".join(TRANSPORTS)

@@ -87,8 +87,16 @@ TIME_INDEX_RESOLUTIONS: Final = ((60, 120), (600, 288), (3600, 24 * 31), (86_400
 Each indexed time costs RabbitMQ one search of the stream.
 """
 IMPORT_ORDER: Final = (
-    *("vhosts", "users", "permissions", "exchanges", "topic_permissions", GLOBAL_PARAMETERS),
-    *("policies", "parameters", "queues", "bindings"),
+    "vhosts",
+    "users",
+    "permissions",
+    "exchanges",
+    "topic_permissions",
+    GLOBAL_PARAMETERS,
+    "policies",
+    "parameters",
+    "queues",
+    "bindings",
 )
 _CREDENTIALS: Final = re.compile(r"[^\s\"/]+@")
 """Matches the credentials in a URI. RabbitMQ's errors quote a rejected URI, including the password."""
@@ -347,7 +355,9 @@ def _read_chunk(stream: Stream, first: int, end: int) -> Chunk:
     blocks: list[bytes] = []
     gaps: list[Gap] = []
     block = _BlockBuilder(first)
-    next_offset, size, converted = first, 0, 0
+    next_offset = first
+    size = 0
+    converted = 0
     deadline = clock.monotonic() + MAX_CHUNK_READ_S
     with closing(stream.read(first, end)) as items:
         for item in items:
@@ -367,7 +377,8 @@ def _read_chunk(stream: Stream, first: int, end: int) -> Chunk:
                 break
         else:
             next_offset = end
-    data, gone = b"".join((*blocks, block.encode())), max(0, stream.first - first) if first else 0
+    data = b"".join((*blocks, block.encode()))
+    gone = max(0, stream.first - first) if first else 0
     return Chunk(
         data, next_offset >= end, next_offset, skip=0, gone=gone, gaps=merge(gaps), converted=converted
     )

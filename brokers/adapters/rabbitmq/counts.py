@@ -151,7 +151,8 @@ class QueueCounts:
             try:
                 if batch.client is None or batch.client.closed or batch.vhost != vhost:
                     batch.close()
-                    batch.client, batch.vhost = self._connect(vhost), vhost
+                    batch.client = self._connect(vhost)
+                    batch.vhost = vhost
                 started_at = clock.monotonic()
                 ready, consumers = batch.client.count(name)
                 if ready or consumers or queue_type != "quorum":

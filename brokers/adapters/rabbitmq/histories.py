@@ -111,7 +111,8 @@ class RabbitMQHistories(Histories):
             raise errors[0]
 
     def _sync_queue_bindings(self, queue: QueueKey) -> None:
-        vhost, stream = queue[0], self.stream_name(queue)
+        vhost = queue[0]
+        stream = self.stream_name(queue)
         # A deleted queue has no bindings. Remove the history's too, so that publishers learn that messages
         # are unroutable.
         expected = [replace(binding, destination=stream) for binding in self.sources(queue).included]
@@ -133,6 +134,7 @@ class RabbitMQHistories(Histories):
 
 
 def _parse_limits(arguments: responses.Table) -> HistoryLimits:
-    size, age = arguments.get("x-max-length-bytes"), str(arguments.get("x-max-age", ""))
+    size = arguments.get("x-max-length-bytes")
+    age = str(arguments.get("x-max-age", ""))
     seconds = age.removesuffix("s")
     return HistoryLimits(size if isinstance(size, int) else 0, int(seconds) if seconds.isdecimal() else 0)

@@ -117,7 +117,8 @@ def _add_marker(value: Row, signature: str) -> Row:
 def _split_marker(uri: str) -> tuple[str, re.Match[str]] | None:
     """Return the original of a paused URI and the parts of its option, or None for any other URI."""
     head, _option, tail = uri.rpartition(_OPTION)
-    parts, marker = _URI.fullmatch(head[:-1]), _ORIGINAL.fullmatch(tail)
+    parts = _URI.fullmatch(head[:-1])
+    marker = _ORIGINAL.fullmatch(tail)
     if not (parts and marker and parts["address"] == PAUSED_HOST):
         return None
     return f"{parts['start']}{unquote(marker['address'])}{parts['rest']}", marker

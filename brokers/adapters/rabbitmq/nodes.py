@@ -217,7 +217,8 @@ def _compute_balance(snapshot: ClusterUpdate) -> Balance:
     leaders = Counter(dict.fromkeys(running_nodes, 0))
     leaders.update(queue.leader for queue in queues if queue.leader is not None)
     share = -(-len(queues) // len(running_nodes)) if running_nodes else 0
-    after, moves = leaders.copy(), []
+    after = leaders.copy()
+    moves = []
     for queue in queues:
         source = queue.leader or ""
         candidates = [

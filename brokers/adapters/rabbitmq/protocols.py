@@ -58,7 +58,8 @@ class ProtocolCache:
     def __init__(self, management: Management) -> None:
         self._api = management
         self._protocols: dict[str, str] = {}
-        self._latest, self._latest_at = NO_UNCOUNTED_CLIENTS, -math.inf
+        self._latest = NO_UNCOUNTED_CLIENTS
+        self._latest_at = -math.inf
 
     def recent(
         self, list_connections: Callable[[], Sequence[responses.ListedConnection]], release: str
@@ -79,7 +80,8 @@ class ProtocolCache:
                 row.name: protocol_of(row) for row in rows if row.protocol is not None
             }
         version = parse_release(release)
-        any_queue, streams_only = set(), set()
+        any_queue = set()
+        streams_only = set()
         for row in connections:
             protocol = protocols.get(row.name, "")
             if protocol == STREAM:

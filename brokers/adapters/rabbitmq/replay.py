@@ -90,7 +90,8 @@ class ActiveReplay:
 
     def advance(self) -> Replay:
         """Replay messages for ``STEP_DURATION_S`` and wait for all confirms. A ``ClusterError`` ends the replay."""
-        started_at, read_count = clock.monotonic(), 0
+        started_at = clock.monotonic()
+        read_count = 0
         rate = self._options.rate
         try:
             # Raised one call late, so that the caller has recorded the messages that were published before.
@@ -200,7 +201,8 @@ class ActiveReplay:
         ]
 
     def _send(self, message: StreamMessage) -> int:
-        (vhost, queue), target = self._options.queue, self._options.target
+        vhost, queue = self._options.queue
+        target = self._options.target
         origin = {"vhost": vhost, "queue": queue, "position": message.position, "replay": self._options.job}
         field = {REPLAYED_FROM: encode_field(REPLAYED_FROM, origin)}
         header = rewrite_header(

@@ -109,7 +109,8 @@ class RabbitMQRetained(Retained):
         resume_at: int | None = None,
     ) -> ScanPage:
         """Return a page of messages. A search covers only as much as can be read in ``SEARCH_TIMEOUT_S``."""
-        examine, gaps = _build_matcher(selection), dict[int, str]()
+        examine = _build_matcher(selection)
+        gaps = dict[int, str]()
         with self._open_history(queue) as stream:
             stream.max_unconvertible = MAX_UNCONVERTIBLE_PER_PAGE
             span = _find_offsets(stream, remainder(selection, resume_at, newest_first))
@@ -164,7 +165,8 @@ class RabbitMQRetained(Retained):
             ) from error
 
     def count(self, queue: QueueKey, selection: MessageSelection) -> MessageCount:
-        examine, is_contiguous = _build_matcher(selection), criteria_of(selection) <= RANGE_CRITERIA
+        examine = _build_matcher(selection)
+        is_contiguous = criteria_of(selection) <= RANGE_CRITERIA
         with self._open_history(queue) as stream:
             offsets = _find_offsets(stream, selection)
             if not is_contiguous and len(offsets) > MAX_COUNTED_MESSAGES:
@@ -175,7 +177,8 @@ class RabbitMQRetained(Retained):
                     )
                     % {"count": f"{len(offsets):,}", "max": f"{MAX_COUNTED_MESSAGES:,}"}
                 )
-            total, deadline = MessageCount(), clock.monotonic() + INSPECTION_TIMEOUT_S
+            total = MessageCount()
+            deadline = clock.monotonic() + INSPECTION_TIMEOUT_S
             with closing(stream.read(offsets.start, offsets.stop)) as items:
                 for item in items:
                     if isinstance(item, Gap):
@@ -240,7 +243,8 @@ class RabbitMQRetained(Retained):
 
 
 def _build_matcher(selection: MessageSelection) -> Matcher:
-    content, positions = build_filter(selection, STREAM_CRITERIA), selection.positions
+    content = build_filter(selection, STREAM_CRITERIA)
+    positions = selection.positions
     return lambda item: (
         content.examine(item.route, item.header, item.body)
         if positions is None or item.position in positions
@@ -276,7 +280,8 @@ def _scan(
     that was not fully searched, with the reason.
     """
     items: list[StreamMessage | Gap] = []
-    matches, deadline = 0, clock.monotonic() + SEARCH_TIMEOUT_S
+    matches = 0
+    deadline = clock.monotonic() + SEARCH_TIMEOUT_S
     with closing(stream.read(positions.start, positions.stop)) as stream_items:
         for item in stream_items:
             if isinstance(item, Gap):
@@ -317,7 +322,9 @@ def _search_backward(
             chunk = max(1, min((reached - start) // 2, chunk // 8))
             continue
         older, skipped = _split_messages_and_gaps(items)
-        matches, gaps, first = older + matches, skipped + gaps, start
+        matches = older + matches
+        gaps = skipped + gaps
+        first = start
     if len(matches) > count:
         matches = matches[-count:]
         first = matches[0].position

@@ -108,11 +108,13 @@ class _TimeSpan(NamedTuple):
 
     def split(self, first_offsets: Iterable[tuple[int, int]]) -> Iterator[_TimeSpan]:
         """Split the time range at (timestamp, first offset) pairs, and yield the parts with messages."""
-        low, remaining = self.low, self.positions
+        low = self.low
+        remaining = self.positions
         for second, first in first_offsets:
             if earlier := [position for position in remaining if position < first]:
                 yield _TimeSpan(low, second, earlier)
-            low, remaining = second, remaining[len(earlier) :]
+            low = second
+            remaining = remaining[len(earlier) :]
         if remaining:
             yield _TimeSpan(low, self.high, remaining)
 
@@ -194,8 +196,10 @@ class Stream:
 
         All other offsets are RabbitMQ's consumer offset tracking entries, or were removed by retention.
         """
-        at, end = max(first, self.first), min(end, self.end)
-        suspect_end, crashes = at, 0
+        at = max(first, self.first)
+        end = min(end, self.end)
+        suspect_end = at
+        crashes = 0
         while at < end:
             if self.is_abandoned:
                 yield Gap(at, end, "abandoned")
@@ -206,7 +210,8 @@ class Stream:
             client = self._client  # outside the try block, so that an outage is not blamed on a message
             try:
                 for item in self._consume(client, at, stop, 1 if is_suspect else min(PREFETCH, end - at)):
-                    at, crashes = offset_after(item), 0
+                    at = offset_after(item)
+                    crashes = 0
                     yield item
                 at = stop
             except ClusterUnavailable:
@@ -223,7 +228,9 @@ class Stream:
                 if bad_offset < end:
                     self.unconvertible += 1
                     yield Gap(bad_offset, bad_offset + 1, "unconvertible")
-                at, suspect_end, crashes = bad_offset + 1, 0, 0
+                at = bad_offset + 1
+                suspect_end = 0
+                crashes = 0
 
     def _consume(
         self, client: AmqpClient, at: int, end: int, prefetch: int
@@ -245,7 +252,8 @@ class Stream:
                     message.body,
                     is_converted(properties.type, properties.headers),
                 )
-                at, unacked = position + 1, unacked + 1
+                at = position + 1
+                unacked += 1
                 if at < end and unacked >= min(prefetch, PREFETCH // 2):
                     client.ack_all()
                     unacked = 0
@@ -329,7 +337,8 @@ class Stream:
 
         If the search times out, a time may be up to ``MAX_TIME_ERROR_S`` too early, or omitted.
         """
-        now, deadline = int(time.time()), clock.monotonic() + TIME_SEARCH_TIMEOUT_S
+        now = int(time.time())
+        deadline = clock.monotonic() + TIME_SEARCH_TIMEOUT_S
         spans = [_TimeSpan(0, MAX_TIMESTAMP, sorted(positions))]
         cuts = [[now - ago for ago in INITIAL_PROBE_AGES_S]]
         while any(cuts) and clock.monotonic() < deadline:
@@ -389,14 +398,16 @@ class Stream:
 
     def _search_end(self, low: int) -> int:
         """Binary-search for the end offset of a stream whose last chunk crashes the connection."""
-        step, high = 1, None
+        step = 1
+        high = None
         for _attempt in range(MAX_END_PROBES):
             offset = low + step - 1 if high is None else (low + high) // 2
             position = self._probe(offset, on_crash=offset)
             if position is None:
                 high = offset
             else:
-                low, step = position + 1, 2 * step
+                low = position + 1
+                step = 2 * step
             if high is not None and low >= high:
                 break
         return low
@@ -424,7 +435,8 @@ class Stream:
                 return self._first_deliveries(starts)
             except ClusterUnavailable:
                 self._client.count(self._name)  # raises unless the stream is available
-        offsets, offset = {}, self.first
+        offsets = {}
+        offset = self.first
         for start in sorted(starts):
             if offset < self.end:
                 # A crash does not reveal the offset, so the nearest known earlier one is used.

@@ -153,7 +153,8 @@ class StreamIndex:
             for item in ranges:
                 if item.first < end:
                     yield MessageRange(max(item.first, first), min(item.end, end), item.is_compressed)
-            first, chunks = ranges[-1].end, min(2 * chunks, MAX_CHUNKS_PER_REQUEST)
+            first = ranges[-1].end
+            chunks = min(2 * chunks, MAX_CHUNKS_PER_REQUEST)
 
     def ranges(self, start: OffsetSpec, chunks: int = 1, *, must_exist: bool = False) -> list[MessageRange]:
         """Return the ranges of messages in up to ``chunks`` chunks, from the one that contains ``start``.
@@ -226,7 +227,8 @@ def parse_chunk(chunk: memoryview) -> list[MessageRange]:
             flags, messages, size = _SUB_BATCH_HEADER.unpack_from(chunk, cursor)
             cursor += _SUB_BATCH_HEADER.size + size
         else:
-            flags, messages = 0, 1
+            flags = 0
+            messages = 1
             cursor += 4 + struct.unpack_from(">I", chunk, cursor)[0]
         is_compressed = bool(flags & _COMPRESSION)
         first = ranges.pop().first if ranges and ranges[-1].is_compressed == is_compressed else offset

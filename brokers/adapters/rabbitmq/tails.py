@@ -87,7 +87,8 @@ class RabbitMQTail(Tail):
     def close(self) -> None:
         if self._client is not None:
             self._client.close()
-        self._client, self._sync_due_at = None, 0.0
+        self._client = None
+        self._sync_due_at = 0.0
 
     def _open(self) -> AmqpClient:
         check_tailable(self._topology.exchange(self._source.vhost, self._source.name))
@@ -99,7 +100,8 @@ class RabbitMQTail(Tail):
         return client
 
     def _sync_bindings(self, client: AmqpClient) -> None:
-        vhost, exchange = self._source.vhost, self._source.name
+        vhost = self._source.vhost
+        exchange = self._source.name
         # RabbitMQ is the source of truth for the tail's own bindings too: deleting an exchange removes them.
         current: dict[str, Binding] = {}
         available: dict[str, Binding] = {}
@@ -131,7 +133,8 @@ class RabbitMQTail(Tail):
             self.warnings = [_("The exchange has no bindings, so there are no messages to show.")]
 
     def _receive(self, client: AmqpClient) -> TailBatch:
-        deadline, size = clock.monotonic() + RECEIVE_TIME_S, 0
+        deadline = clock.monotonic() + RECEIVE_TIME_S
+        size = 0
         is_drained = False
         while size < MAX_BUFFERED_BYTES and clock.monotonic() < deadline:
             delivery = client.next(IDLE_TIMEOUT_S)

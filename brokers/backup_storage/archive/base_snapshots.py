@@ -24,7 +24,10 @@ class BaseSnapshotReader:
     ) -> None:
         if base.listing is None:
             raise ValueError(f"group {base.group} is archived from its declaration and has no snapshot files")
-        self._store, self._keys, self._archive, self._encrypted = store, keys, archive, encrypted
+        self._store = store
+        self._keys = keys
+        self._archive = archive
+        self._encrypted = encrypted
         try:
             listing = json.loads(self._get(base.listing))
             self._state = msgspec.convert(listing["state"], File)

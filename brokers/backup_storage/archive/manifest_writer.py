@@ -87,7 +87,8 @@ class ManifestWriter:
         if verify_archive_identity(store, keys, name) != head:
             raise BackupError(f"archive {name} changed while it was opened; is another archiver running?")
         if loaded is None:
-            archived_logs, empty = ArchivedLogs(), ArchiveHead(name, 1, 0, INITIAL_CHAIN_HASH, 0.0)
+            archived_logs = ArchivedLogs()
+            empty = ArchiveHead(name, 1, 0, INITIAL_CHAIN_HASH, 0.0)
             segment = _new_segment(store, keys, ("", cluster_name), empty, archived_logs)
         else:
             segment, archived_logs = loaded
@@ -131,19 +132,22 @@ class ManifestWriter:
 
         A round without changes only advances the head. ``lagging`` are the queues that the round did not archive.
         """
-        head, moment = self.head, round_.moment
+        head = self.head
+        moment = round_.moment
         previous = head.moment or moment
         gaps = (*head.gaps, Gap(previous, moment, "timeline")) if is_new_timeline else head.gaps
         gaps = advance(gaps, previous, moment, lagging)
         earliest = head.earliest
         if earliest is None and not lagging:
-            earliest, gaps = moment, tuple(gap for gap in gaps if gap.reason == "damage")
+            earliest = moment
+            gaps = tuple(gap for gap in gaps if gap.reason == "damage")
         head = replace(head, moment=moment, earliest=earliest, gaps=gaps, behind=len(round_.behind))
         if self._is_idle(round_):
             self.update_head(head)
             return
         apply_round(self.archived_logs, round_)
-        segment, files = self.segment, [round_.definitions, *(base.listing for base in round_.bases)]
+        segment = self.segment
+        files = [round_.definitions, *(base.listing for base in round_.bases)]
         self.segment = replace(
             segment, rounds=(*segment.rounds, round_), deletions=(*segment.deletions, *deletions)
         )
@@ -209,7 +213,8 @@ class ManifestWriter:
 
     def _roll_segment(self) -> None:
         """Close the current manifest segment, merge its log entry files into one, and start the next segment."""
-        store, closed = self._store, self.segment
+        store = self._store
+        closed = self.segment
         rounds = merge_chunks(store, closed.archive, closed.rounds)
         write_segment(store, self._keys, replace(closed, rounds=rounds))
         self.start_segment(closed.cluster_id)

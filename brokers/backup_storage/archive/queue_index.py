@@ -65,14 +65,13 @@ class ArchivedLogs:
                     f"round {round_.number} contains entries {frame.first} to {frame.last} of group "
                     f"{frame.group}, which is archived up to {archived_log.end}"
                 )
-            archived_log.end, archived_log.checksum = frame.last, frame.checksum
+            archived_log.end = frame.last
+            archived_log.checksum = frame.checksum
         behind = set(round_.behind)
         for group, archived_log in self.queues.items():
             if group not in behind:
-                archived_log.verified, archived_log.cut = (
-                    archived_log.end,
-                    round_.settled.get(str(group), archived_log.end),
-                )
+                archived_log.verified = archived_log.end
+                archived_log.cut = round_.settled.get(str(group), archived_log.end)
         for base in round_.bases:
             self.queues[base.group].base = base
         if round_.definitions is not None:

@@ -218,7 +218,8 @@ class ArchiveReader:
                     if entry.index > base.index:
                         if recovered is None and entry.index > archived_log.cut:
                             recovered = RecoveredQueue(self.entries, state, start, reader, frames)
-                        first, body_bytes = state.next_position, state.bytes
+                        first = state.next_position
+                        body_bytes = state.bytes
                         # A settlement after the cut removes no recovered message, but frees deduplication keys.
                         _apply_entry(state, entry)
                         if recovered is not None and state.next_position > first:
@@ -271,7 +272,8 @@ class ArchiveReader:
             segments = map(self._read_segment, range(middle, high + 1))
             segment = next((segment for segment in segments if segment and segment.rounds), None)
             if segment is not None and segment.rounds[0].moment <= timestamp:
-                best, low = segment, segment.number + 1
+                best = segment
+                low = segment.number + 1
             else:
                 high = middle - 1
         if best is None or not (timestamp < best.rounds[-1].moment or self._is_continued(best)):

@@ -131,7 +131,9 @@ class IntegrityScan:
     """Compares the files in the store with the manifest, a little in each round."""
 
     def __init__(self, store: ArchiveStore, keys: Keys, manifest: ManifestWriter) -> None:
-        self._store, self._keys, self._manifest = store, keys, manifest
+        self._store = store
+        self._keys = keys
+        self._manifest = manifest
         self._name = manifest.head.archive
         self._sizes: dict[int, bytes] = {}
         """The expected file records of the closed segments that have been read."""
@@ -139,7 +141,8 @@ class IntegrityScan:
         self._known: set[tuple[int, str]] = set()
         """The damaged files, with their segments, that have been handled."""
         self._new_damage: dict[int, _Damage] = {}
-        self._listing, self._verification = self._compare_sizes(), self._verify_checksums()
+        self._listing = self._compare_sizes()
+        self._verification = self._verify_checksums()
         self._next_listing_at = self._next_read_at = 0.0
 
     def check(self) -> None:
@@ -164,7 +167,8 @@ class IntegrityScan:
 
     def _compare_sizes(self) -> Iterator[None]:
         while True:
-            head, listed = self._manifest.head, _Listing()
+            head = self._manifest.head
+            listed = _Listing()
             for path, size in self._store.walk(self._name):
                 listed.add(path, size)
                 yield
@@ -216,7 +220,8 @@ class IntegrityScan:
             return []
         segment, carry = loaded
         start = segment.rounds[0].moment if segment.rounds else head.moment
-        files, extents = [(segment.carry, start)], []
+        files = [(segment.carry, start)]
+        extents = []
         # Snapshots and definitions belong to the segment that recorded them, as long as that one is usable.
         if number == head.pivot or (
             number > head.pivot and (number - 1, segment_path(number - 1)) in self._known

@@ -83,7 +83,8 @@ class ArchiveStore(Store):
         Raises BackupError if a site with a higher epoch has written the fence file or the head. The head alone is
         not enough, because every round of a former primary replaces it.
         """
-        self._fence, stored = fence, self._read_fence(name)
+        stored = self._read_fence(name)
+        self._fence = fence
         check_epoch(name, max(stored.epoch, head_epoch), fence.epoch)
         if stored != fence:
             self.write(name, FENCE_FILE, f"{fence.epoch} {fence.token}\n".encode())
@@ -190,7 +191,8 @@ class ArchiveStore(Store):
         The store is listed on demand, so files that are created or deleted meanwhile may or may not appear.
         """
         self._folder(name, folder)  # Rejects links.
-        root, prefix = f"{self._folder(name)}/", f"{folder}/" if folder else ""
+        root = f"{self._folder(name)}/"
+        prefix = f"{folder}/" if folder else ""
         try:
             if self._is_local:
                 yield from _walk_local(root, prefix)

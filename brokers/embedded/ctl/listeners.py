@@ -63,7 +63,8 @@ def read_listeners(cli: Invocation) -> list[Listener]:
 
     The HTTP ports belong to another process, and are known only for the nodes of this machine.
     """
-    node, rows = cli.node, cli.call(api.GetOverview()).local.listeners
+    node = cli.node
+    rows = cli.call(api.GetOverview()).local.listeners
     sockets = [(row.protocol, row.ip_address, row.port) for row in rows]
     is_local = node in cli.config.local_nodes
     if is_local:

@@ -33,17 +33,15 @@ _SHORT_OPTIONS: Final = {
     "m": "minimal",
 }
 _GENERAL_OPTIONS: Final = (
-    *(
-        "node=",
-        "vhost=",
-        "timeout=",
-        "formatter=",
-        "quiet",
-        "silent",
-        "table-headers",
-        "no-table-headers",
-        "help",
-    ),
+    "node=",
+    "vhost=",
+    "timeout=",
+    "formatter=",
+    "quiet",
+    "silent",
+    "table-headers",
+    "no-table-headers",
+    "help",
     "erlang-cookie=",
     "longnames",  # It has no effect, because hosts are always used as they are written.
 )
@@ -82,7 +80,8 @@ def _format_commands(program: str, registry: Registry) -> str:
 def _dispatch(program: str, registry: Registry, argv: Sequence[str], home: Path) -> None:
     options, words = _parse(registry, argv)
     if words[:1] == ["help"]:
-        options, words = {"help": ""}, words[1:]
+        options = {"help": ""}
+        words = words[1:]
     if not words:
         if "help" not in options:
             raise CommandError(ExitCode.USAGE, _format_commands(program, registry))

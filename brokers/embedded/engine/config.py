@@ -35,8 +35,10 @@ DEFAULT_NODES = 3
 DEFAULT_AMQP_PORT = 5672
 LOOPBACK = hosts.LOOPBACK
 SECRET_BYTES = 32
-RECOVERIES, INVITATIONS = "recoveries", "invitations"
-ROTATIONS, REMOVALS = "rotations", "removals"
+RECOVERIES = "recoveries"
+INVITATIONS = "invitations"
+ROTATIONS = "rotations"
+REMOVALS = "removals"
 SITE_OPERATIONS = "site-operations"
 REPORT_KINDS = (RECOVERIES, INVITATIONS, ROTATIONS, REMOVALS, SITE_OPERATIONS)
 
@@ -70,7 +72,8 @@ class NodeConfig:
     @classmethod
     def from_amqp_port(cls, amqp: int, number: int, name: str, host: str, certificate: str = "") -> Self:
         """Return a node whose other ports are derived from its AMQP port."""
-        peer, management = default_cluster_port(amqp), offset_port(amqp, _MANAGEMENT_OFFSET)
+        peer = default_cluster_port(amqp)
+        management = offset_port(amqp, _MANAGEMENT_OFFSET)
         return cls(number, name, host, amqp, peer, management, certificate)
 
     @property
@@ -254,7 +257,8 @@ class ClusterConfig:
         config = cls.load(home)
         config.require_local_nodes()
         config.secret()
-        local, remote = config.local_nodes, [node for node in config.nodes if node.host != config.host]
+        local = config.local_nodes
+        remote = [node for node in config.nodes if node.host != config.host]
         count = len(local) if nodes is None else nodes
         if count < len(local):
             raise ConfigError(
@@ -357,7 +361,8 @@ class ClusterConfig:
         """
         with _members_lock(home):
             config = cls.load(home)
-            number, base = config.next_free_id, min(node.amqp for node in config.local_nodes)
+            number = config.next_free_id
+            base = min(node.amqp for node in config.local_nodes)
             used_ports = {node.amqp for node in config.local_nodes}
             port = next(port for port in range(base, base + MAX_NODES + 1) if port not in used_ports)
             node = NodeConfig.from_amqp_port(
@@ -408,10 +413,8 @@ class ClusterConfig:
         """
         with _members_lock(home):
             config = cls.load(home)
-            local, removed_ids = (
-                {node.id for node in config.local_nodes},
-                {*removed_ids, *config.lost.values()},
-            )
+            local = {node.id for node in config.local_nodes}
+            removed_ids = {*removed_ids, *config.lost.values()}
             nodes = {node.id: node for node in config.nodes if node.id not in removed_ids}
             nodes |= {
                 node.id: node for node in remote_nodes if node.id not in local and node.id not in removed_ids

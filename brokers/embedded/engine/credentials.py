@@ -37,7 +37,8 @@ class Keyring:
 
     def update(self, source: Keyring) -> None:
         """Copy the values of ``source`` in place, so that running handshakes reject a retired credential."""
-        self.current, self.others = source.current, source.others
+        self.current = source.current
+        self.others = source.others
 
 
 @dataclass(frozen=True, slots=True)

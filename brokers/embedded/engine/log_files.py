@@ -72,7 +72,8 @@ class RunRecord:
 def read_node_log(home: Path, node: str, query: LogQuery) -> NodeLog:
     """Return the matching entries of the local ``node``, and its last exit. Raises ``OSError``."""
     entries: list[LogEntry] = []
-    older, chars = "", 0
+    older = ""
+    chars = 0
     with closing(_entries(log_dir(home) / f"{node}.log", query.before)) as scan:
         for entry, is_last in scan:
             if query.matches(entry):
@@ -153,12 +154,14 @@ def _parse_line(position: str, line: str) -> LogEntry:
     """Parse a line of either format. One file has both if ``MQ_LOG_FORMAT`` was changed."""
     at = None
     if (fields := _json_fields(line)) is not None:
-        at, line = _parse_time(fields.get("time", "")), fields.get("message", "")
+        at = _parse_time(fields.get("time", ""))
+        line = fields.get("message", "")
         if (level := fields.get("level", "").lower()) in LEVELS:
             text = "\n".join(filter(None, (escape(line), fields.get("exception"), fields.get("stack"))))
             return LogEntry(position, at, level, fields.get("logger", ""), text)
     elif stamp := _SUPERVISOR_STAMP.match(line):
-        at, line = _parse_time(stamp[1]), line[stamp.end() :]
+        at = _parse_time(stamp[1])
+        line = line[stamp.end() :]
     if record := _RECORD.match(line):
         return LogEntry(
             position, at or _parse_time(record[1]), record[2].lower(), record[3], line[record.end() :]

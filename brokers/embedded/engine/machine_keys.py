@@ -63,12 +63,10 @@ class TlsContexts:
 
         New contexts are needed because an ``SSLContext`` cannot distrust a certificate.
         """
-        self.trusted, self.own_certificate, self.server, self.client = (
-            source.trusted,
-            source.own_certificate,
-            source.server,
-            source.client,
-        )
+        self.trusted = source.trusted
+        self.own_certificate = source.own_certificate
+        self.server = source.server
+        self.client = source.client
 
 
 @lru_cache(maxsize=1)

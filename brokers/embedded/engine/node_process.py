@@ -76,15 +76,23 @@ class Node:
             run_with_token=lambda *call: management.console_tokens.run(*call),
         )
         self.clients = clients = MessagingAssembly(base, self.memory, listener_config)
-        cluster, messaging = base.components, clients.components
+        cluster = base.components
+        messaging = clients.components
         self.mqtt = MqttSessions(cluster, messaging, clients.listener, clients.lost_nodes)
         self.maintenance = maintenance = MaintenanceAssembly(base, clients, default_access, scan_interval_s)
         self.links = LinksApi(cluster, messaging, clients.listener, clients.lost_nodes)
         self.sites = SiteApi(cluster, messaging, base.credentials, maintenance.snapshots)
-        self.metadata, self.replication, self.peers = cluster.metadata, cluster.replication, cluster.peers
-        self.clock, self.lease, self.calls = cluster.clock, cluster.lease, cluster.calls
-        self.queues, self.sockets, self.alarms = messaging.queues, messaging.sockets, messaging.alarms
-        self.service, self.listener = base.service, clients.listener
+        self.metadata = cluster.metadata
+        self.replication = cluster.replication
+        self.peers = cluster.peers
+        self.clock = cluster.clock
+        self.lease = cluster.lease
+        self.calls = cluster.calls
+        self.queues = messaging.queues
+        self.sockets = messaging.sockets
+        self.alarms = messaging.alarms
+        self.service = base.service
+        self.listener = clients.listener
         self.broker: NodeBroker = messaging.broker
         self.applier: Applier = maintenance.applier
 
@@ -92,7 +100,9 @@ class Node:
         management: ManagementAssembly = ManagementAssembly(
             base, clients, maintenance, self.sites.lookup_secret, request_shutdown
         )
-        self.view, self.api, self.control = management.view, management.api, management.control
+        self.view = management.view
+        self.api = management.api
+        self.control = management.control
         self.shutdown = Shutdown(cluster, messaging, maintenance.draining, self.view.report_shutdown)
         self.peers.handler = PeerDispatcher(
             cluster,
@@ -181,7 +191,8 @@ class Node:
 
     def _process(self, deadline: float) -> None:
         """Run Raft and the queues until ``deadline``, and write to the sockets."""
-        replication, peers = self.replication, self.peers
+        replication = self.replication
+        peers = self.peers
         # Commits go first, so that one run of a queue's leader handles them together with new publishes.
         replication.turn(peers, self.applier, deadline)
         self.queues.dispatch_local()

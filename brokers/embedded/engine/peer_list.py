@@ -46,7 +46,8 @@ class PeerList:
 def configured_peers(environment: Mapping[str, str] = os.environ) -> PeerList | None:
     """Return the peer list, or None if ``MQ_PEERS`` is unset. Raise ``ConfigError`` if it is invalid."""
     env = Environment(environment)
-    peers, size = tuple(map(parse_peer, env.MQ_PEERS)), env.MQ_CLUSTER_SIZE
+    peers = tuple(map(parse_peer, env.MQ_PEERS))
+    size = env.MQ_CLUSTER_SIZE
     if not peers:
         if size:
             raise ConfigError("MQ_CLUSTER_SIZE requires MQ_PEERS; set it to the DNS name of the machines")

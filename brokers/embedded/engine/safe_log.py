@@ -82,12 +82,14 @@ class RateLimit(logging.Filter):
         if not 0 <= record.created - window.start < WINDOW_S:
             if window.count > MAX_RECORDS_PER_WINDOW:
                 note = f" ({window.count - MAX_RECORDS_PER_WINDOW} similar messages were suppressed)"
-            window.start, window.count = record.created, 0
+            window.start = record.created
+            window.count = 0
         window.count += 1
         if window.count == MAX_RECORDS_PER_WINDOW:
             note = f" (similar messages are suppressed for up to {WINDOW_S:g} s)"
         if note:
-            record.msg, record.args = record.getMessage() + note, None
+            record.msg = record.getMessage() + note
+            record.args = None
         return window.count <= MAX_RECORDS_PER_WINDOW
 
 

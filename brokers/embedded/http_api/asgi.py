@@ -74,7 +74,8 @@ class ManagementApp:
         self._budget = budget or ProcessBudget(max_body_bytes)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        incoming, client = requests.Request(scope, receive), client_of(scope)
+        incoming = requests.Request(scope, receive)
+        client = client_of(scope)
         http = _read_head(incoming)
         try:
             if self._is_for_console(http.path):
@@ -118,7 +119,9 @@ class ManagementApp:
             return _encode(await self._run_anonymous_check(call.route), http)
         log_in = partial(dispatch.authenticate, http, self._cluster, call)
         user = await self._logins.run(http.host, call.user, log_in)
-        budget, route, client = self._budget, call.route, client_of(incoming.scope)
+        budget = self._budget
+        route = call.route
+        client = client_of(incoming.scope)
         budget.requests.acquire(user.name)
         resources.callback(budget.requests.release, user.name)
         reservation = resources.enter_context(closing(Reservation(budget.buffers, user.name)))
@@ -130,7 +133,8 @@ class ManagementApp:
             )
             http = replace(http, body=await _read_body(incoming, limit, reservation))
         cluster = RequestGateway(self._cluster, client.has_left, dispatch.required_login(user, call))
-        request, is_read = Request(http, user, cluster), route.method == "GET"
+        request = Request(http, user, cluster)
+        is_read = route.method == "GET"
         threads = budget.reads if is_read and not route.is_health_check else budget.commands
         async with (budget.fetches if route.fetches_messages else threads).slot(user.name):
             if route.fetches_messages:
@@ -169,7 +173,8 @@ def _read_head(request: requests.Request) -> HttpRequest:
 
 async def _read_body(request: requests.Request, max_bytes: int, reservation: Reservation) -> bytes:
     """Read the body, and reserve the memory for parsing it. Raises ``ApiError`` 400 or ``BudgetExceeded``."""
-    body, values = bytearray(), 0
+    body = bytearray()
+    values = 0
     declared_bytes = int(request.headers.get("content-length", 0))
 
     def reserve(size: int) -> None:

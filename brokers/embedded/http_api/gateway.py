@@ -66,7 +66,9 @@ class RequestGateway(Gateway):
     def __init__(
         self, shared: Gateway, has_left: Callable[[], bool], login: api.RequiredLogin | None = None
     ) -> None:
-        self.node, self.listeners, self._cache = shared.node, shared.listeners, shared._cache
+        self.node = shared.node
+        self.listeners = shared.listeners
+        self._cache = shared._cache
         self.names = shared.names
         self._shared = shared
         self._has_left = has_left

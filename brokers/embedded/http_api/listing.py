@@ -68,10 +68,8 @@ def list_response(
 def _page_parameters(request: Request) -> tuple[int, int]:
     size_text = request.query.get("page_size")
     try:
-        page, page_size = (
-            int(request.query["page"]),
-            DEFAULT_PAGE_SIZE if size_text is None else int(size_text),
-        )
+        page = int(request.query["page"])
+        page_size = DEFAULT_PAGE_SIZE if size_text is None else int(size_text)
     except ValueError:
         raise bad_request(_INVALID_PAGINATION) from None
     if page < 1 or not 1 <= page_size <= MAX_PAGE_SIZE:

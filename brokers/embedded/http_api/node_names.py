@@ -17,9 +17,20 @@ from brokers.embedded.engine.hosts import LOOPBACK, is_ip_address
 
 _NODE_FIELDS: Final = frozenset(
     {
-        *("node", "leader", "members", "online", "Node Name", "Node name"),
+        "node",
+        "leader",
+        "members",
+        "online",
+        "Node Name",
+        "Node name",
         # Objects that contain such fields. Others are not searched, because they can hold an application's data.
-        *("items", "listeners", "contexts", "alarms", "expired", "consumer_details", "channel_details"),
+        "items",
+        "listeners",
+        "contexts",
+        "alarms",
+        "expired",
+        "consumer_details",
+        "channel_details",
     }
 )
 

@@ -125,7 +125,9 @@ def _hash_atom(name: str) -> int:
 
 def _hash_bytes(data: bytes, seed: int) -> int:
     """Return the lookup2 hash of ``data``."""
-    a, b, c = _GOLDEN_RATIO, _GOLDEN_RATIO, seed
+    a = _GOLDEN_RATIO
+    b = _GOLDEN_RATIO
+    c = seed
     blocks_end = len(data) - len(data) % 12
     for x, y, z in struct.iter_unpack("<III", data[:blocks_end]):
         a, b, c = _mix(a + x, b + y, c + z)
@@ -135,7 +137,9 @@ def _hash_bytes(data: bytes, seed: int) -> int:
 
 def _mix(a: int, b: int, c: int) -> tuple[int, int, int]:
     """Run the mixing step of the lookup2 hash on three 32-bit integers."""
-    a, b, c = a & _MASK, b & _MASK, c & _MASK
+    a = a & _MASK
+    b = b & _MASK
+    c = c & _MASK
     for first, second, third in ((13, 8, 13), (12, 16, 5), (3, 10, 15)):
         a = ((a - b - c) ^ (c >> first)) & _MASK
         b = ((b - c - a) ^ (a << second)) & _MASK

@@ -69,13 +69,16 @@ class QueueStatistics:
 
     def lengths(self, rows: Collection[Queue]) -> dict[str, Any]:
         """Return the summed lengths of queues. As in RabbitMQ, the rates are 0 until there is an older sample."""
-        current, keys = _sum(map(QueueSample.from_queue, rows)), [row.key for row in rows]
+        current = _sum(map(QueueSample.from_queue, rows))
+        keys = [row.key for row in rows]
         # A new queue is briefly "electing". That alone must not hide a backlog from monitoring.
         if any(row.messages is None and (row.state != "electing" or not current.messages) for row in rows):
             return {}
-        before, seconds = current, 1.0
+        before = current
+        seconds = 1.0
         if self._baseline is not None:
-            before, seconds = _sum_of(self._baseline[1], keys), self._now - self._baseline[0]
+            before = _sum_of(self._baseline[1], keys)
+            seconds = self._now - self._baseline[0]
         document = with_rates(
             {name: (current[i], (current[i] - before[i]) / seconds) for i, name in enumerate(_LENGTHS)}
         )
@@ -118,7 +121,8 @@ def _select_samples(
     if texts[0] is None or texts[1] is None:
         return None
     try:
-        age_s, step_s = int(texts[0]), int(texts[1])
+        age_s = int(texts[0])
+        step_s = int(texts[1])
     except ValueError:
         age_s = step_s = 0
     if not (0 < age_s < 2**31 and 0 < step_s < 2**31):
@@ -189,7 +193,8 @@ def vhost_statistics(request: Request, vhosts: Iterable[str]) -> dict[str, dict[
     queues: defaultdict[str, list[Queue]] = defaultdict(list)
     for row in request.cluster.snapshot().application_queues:
         queues[row.vhost].append(row)
-    traffic, statistics = request.cluster.call(api.GetTraffic()), QueueStatistics.for_request(request)
+    traffic = request.cluster.call(api.GetTraffic())
+    statistics = QueueStatistics.for_request(request)
     documents = {}
     for name in vhosts:
         counters = _vhost_counters(traffic, [name])

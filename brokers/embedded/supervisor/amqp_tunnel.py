@@ -94,9 +94,11 @@ class AmqpTunnel:
     async def _serve(self, client: Streams) -> None:
         try:
             async with asyncio.timeout(auth.HANDSHAKE_TIMEOUT_S):
-                received, name = await client[0].readexactly(1), ""
+                received = await client[0].readexactly(1)
+                name = ""
                 if received == _NODE_PREFIX:
-                    received, name = b"", (await client[0].readline()).decode().strip()
+                    name = (await client[0].readline()).decode().strip()
+                    received = b""
         except (EOFError, OSError, ValueError):
             return  # The client has left, or is not one of the console's.
         node = await self._connect(name) if self.is_enabled else None
@@ -137,7 +139,8 @@ async def _open(config: ClusterConfig, endpoint: Endpoint) -> Streams:
 
 
 async def _open_address(config: ClusterConfig, address: str, endpoint: Endpoint) -> Streams:
-    key, tls = config.secret(), client_tls(config)
+    key = config.secret()
+    tls = client_tls(config)
     async with asyncio.timeout(CONNECT_TIMEOUT_S):
         reader, writer = await asyncio.open_connection(address, endpoint.port, ssl=tls)
         try:

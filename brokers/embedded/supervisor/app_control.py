@@ -131,7 +131,9 @@ class AppControl:
 
     async def _listen(self, stack: AsyncExitStack) -> None:
         host = self._host
-        path, secret, number = LocalAccess.path(self._home), secrets.token_bytes(SECRET_BYTES), 0
+        path = LocalAccess.path(self._home)
+        secret = secrets.token_bytes(SECRET_BYTES)
+        number = 0
         if host != LOOPBACK:
             self._tls = machine_keys.TlsContexts(path.parent, [machine_keys.certificate(path.parent)])
             number = app_requests.configured_port()
@@ -203,7 +205,8 @@ class AppControl:
     async def call(self, method: str, params: dict[str, Any]) -> object:
         if method != protocol.APP_METHOD:
             raise protocol.bad_request("this is not a node's cluster port")
-        request, notes = protocol.validate(params, AppRequest), list[str]()
+        request = protocol.validate(params, AppRequest)
+        notes = list[str]()
         deadline = asyncio.get_running_loop().time() + request.timeout_s
         try:
             if request.action != "locate":
@@ -245,7 +248,8 @@ class AppControl:
         )
 
     def _start(self) -> None:
-        layout, config = self._layout, self._load_config()
+        layout = self._layout
+        config = self._load_config()
         # A container may get another host name whenever it is created. An address was the user's choice.
         is_named = config is None or config.host == LOOPBACK or not is_ip_address(config.host)
         if layout.host is None and self._host != LOOPBACK and is_named and configured_peers() is None:
@@ -398,7 +402,8 @@ class AppControl:
 
     async def _apply(self, seed: Endpoint, previous: ClusterConfig | None, deadline: float) -> None:
         """Apply for admission in a separate directory, so that the node's data stays in place if that fails."""
-        node, staging = self._new_node(), self._home / "joining"
+        node = self._new_node()
+        staging = self._home / "joining"
         shutil.rmtree(staging, ignore_errors=True)
         # The list lacks this machine, so it never founds a cluster.
         discovery = Discovery(PeerList((Peer(seed.host, seed.port),), 1), self._secret, node.host, node.peer)

@@ -84,7 +84,8 @@ class Application:
         self._discovery = discovery
         self._report = report
         self._rejoin_delay_s = env.MQ_REJOIN_DELAY if rejoin_delay_s is None else rejoin_delay_s
-        self.status, self._reported_at = "", 0.0
+        self.status = ""
+        self._reported_at = 0.0
         self._poll_interval_s = MIN_POLL_INTERVAL_S
         self._state: EmptyMachine
 
@@ -133,7 +134,9 @@ class Application:
                     self._state, await discovery.ask_transitively()
                 )
             else:
-                me, size, answers = self._state, discovery.peers.size, await discovery.ask_all()
+                me = self._state
+                size = discovery.peers.size
+                answers = await discovery.ask_all()
             action = formation.decide(
                 me=me,
                 size=size,
@@ -176,7 +179,8 @@ class Application:
 
     async def _join(self, address: str) -> bool:
         """Ask the member at ``address`` to admit this machine, and return whether it did."""
-        member, node = self._discovery.endpoints[address], node_config(self._state.machine)
+        member = self._discovery.endpoints[address]
+        node = node_config(self._state.machine)
         try:
             response = await in_daemon_thread(
                 partial(request_admission, member, node, self._discovery.secret.key())
@@ -195,7 +199,8 @@ class Application:
             self._poll_interval_s = MIN_POLL_INTERVAL_S
         elif now - self._reported_at < REMINDER_INTERVAL_S:
             return
-        self.status, self._reported_at = reason, now
+        self.status = reason
+        self._reported_at = now
         self._report(reason)
 
     # -- durable state --------------------------------------------------------------------------------

@@ -31,7 +31,8 @@ from brokers.system.environment import VARIABLES, env
 def check_configuration(home: Path, write: Callable[[str], None]) -> bool:
     """Print the configuration files, settings, warnings and errors. Return whether the broker can start."""
     rabbitmq_conf.undo(os.environ)
-    files, file_errors = {}, []
+    files = {}
+    file_errors = []
     try:
         files = secret_files.apply()
     except ConfigError as error:

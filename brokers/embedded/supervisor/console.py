@@ -134,9 +134,17 @@ class ConsoleProcesses:
         web = await self._supervisor.start(
             self._spec(
                 "web",
-                *(module, "-b", host, "-p", str(port), "-v", "0"),
+                module,
+                "-b",
+                host,
+                "-p",
+                str(port),
+                "-v",
+                "0",
                 # After a restart, all open pages reconnect at once, and some wait longer than 5 s.
-                *("--websocket_connect_timeout", "60", "mqconsole.asgi:application"),
+                "--websocket_connect_timeout",
+                "60",
+                "mqconsole.asgi:application",
             )
         )
         loop = asyncio.get_running_loop()

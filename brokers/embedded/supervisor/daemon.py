@@ -123,7 +123,8 @@ def run_nodes(
         if invitation is not None:
             config = join(home, invitation, host, amqp_port)
             report(f"joined the cluster; starting {', '.join(node.name for node in config.local_nodes)}")
-            nodes, host = None, config.host
+            nodes = None
+            host = config.host
         asyncio.run(run_machine(Layout(home, nodes, amqp_port, host), _print, _check_and_serve))
     finally:
         lock.release()

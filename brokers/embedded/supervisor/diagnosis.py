@@ -32,7 +32,8 @@ def diagnose(control: ControlClient, snapshot: api.Snapshot) -> list[str]:
     """
     if snapshot.metadata.state == "running" and not _leaderless_queues(snapshot):
         return []
-    responses, unreachable = [], set()
+    responses = []
+    unreachable = set()
     for node in snapshot.nodes:
         if node.state == "down":
             unreachable.add(node.id)
@@ -62,7 +63,8 @@ def explain(
         if cause := _cause(survivors, queue.members, names, down):
             queues_by_cause.setdefault(cause, []).append(f"{queue.name!r} in {queue.vhost!r}")
     for cause, queues in queues_by_cause.items():
-        listed, unlisted = ", ".join(queues[:MAX_LISTED_QUEUES]), len(queues[MAX_LISTED_QUEUES:])
+        listed = ", ".join(queues[:MAX_LISTED_QUEUES])
+        unlisted = len(queues[MAX_LISTED_QUEUES:])
         subject = f"Queue {listed} has" if len(queues) == 1 else f"Queues {listed}"
         if len(queues) > 1:
             subject += f" and {unlisted} more have" if unlisted else " have"

@@ -91,7 +91,8 @@ class Discovery:
 
     async def ask_transitively(self) -> dict[str, Answer]:
         """Like ``ask_all``, but also ask the members that have called, and the peers that empty machines list."""
-        callers, self._callers = [*self._callers], set()
+        callers = [*self._callers]
+        self._callers = set()
         for caller, answer in zip(callers, await asyncio.gather(*map(self.ask, callers)), strict=True):
             if isinstance(answer, Member):
                 self._unlisted_members.add(caller)  # If it falls silent, it still prevents a new cluster.

@@ -314,10 +314,8 @@ class ForcedRecovery:
     def _describe_queue_loss(self, survivors: Sequence[Survivor]) -> str:
         if not any(survivor.last for survivor in survivors):
             return "has no readable replica: all its messages are lost, and it resumes empty"
-        best, complete_until = (
-            most_complete(survivors),
-            max(survivor.complete_until for survivor in survivors),
-        )
+        best = most_complete(survivors)
+        complete_until = max(survivor.complete_until for survivor in survivors)
         last = max(complete_until, self._last_message.get((self._surviving_nodes[best.node], best.group), 0))
         if not last:
             return (
@@ -397,7 +395,8 @@ class ForcedRecovery:
             deadline = time.monotonic() + STEP_TIMEOUT_S
             while True:
                 try:
-                    responses[name], detail = await self._call(name, command), "see its log"
+                    responses[name] = await self._call(name, command)
+                    detail = "see its log"
                     if is_done is None or is_done(name, responses[name]):
                         break
                 except ControlError as error:

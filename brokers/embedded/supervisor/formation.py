@@ -149,7 +149,8 @@ class _Machine:
             elif self._peers.is_partial:
                 # The host name of a container can change, so a member keeps a stored name that the list contains.
                 # A name with this machine's address comes first, because it exposes a copied volume.
-                listed, stored_host = [peer.host for peer in self._peers.peers], self._read_stored_host()
+                listed = [peer.host for peer in self._peers.peers]
+                stored_host = self._read_stored_host()
                 names = [name for name in listed if is_own_host(name)]
                 host = stored_host if stored_host in (names or listed) else next(iter(names), own_name)
             else:

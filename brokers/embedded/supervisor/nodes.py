@@ -78,10 +78,8 @@ async def start_nodes(supervisor: Supervisor, config: ClusterConfig) -> None:
     """
     children = [await supervisor.start(node_process_spec(config, node.name)) for node in config.local_nodes]
     loop = asyncio.get_running_loop()
-    has_remote_nodes, local_names = (
-        len(config.local_nodes) < len(config.nodes),
-        {node.name for node in config.local_nodes},
-    )
+    has_remote_nodes = len(config.local_nodes) < len(config.nodes)
+    local_names = {node.name for node in config.local_nodes}
     deadline = loop.time() + (3 * STRAGGLER_TIMEOUT_S if has_remote_nodes else QUORUM_TIMEOUT_S)
     straggler_deadline = None
     status = "no node responded"

@@ -59,7 +59,8 @@ def format_log(entries: Iterable[LogEntry], is_complete: bool) -> Iterator[str]:
     ``is_complete`` means that they begin at the start of the log. The result still needs ``redact``.
     """
     # An uncaught exception's text follows its traceback as plain output, of any number of lines.
-    is_in_traceback, previous_at = not is_complete, None
+    is_in_traceback = not is_complete
+    previous_at = None
     for entry in entries:
         if entry.at and previous_at and entry.at - previous_at > MAX_TRACEBACK_PAUSE_S:
             is_in_traceback = False
@@ -67,7 +68,8 @@ def format_log(entries: Iterable[LogEntry], is_complete: bool) -> Iterator[str]:
         text, *traceback = entry.text.split("\n")
         is_in_traceback = not entry.logger and (is_in_traceback or "Traceback (" in text or bool(traceback))
         if is_in_traceback or (entry.logger and entry.logger.partition(".")[0] not in OWN_LOGGERS):
-            text, traceback = "[omitted]", [text, *traceback]
+            traceback = [text, *traceback]
+            text = "[omitted]"
         time = format_timestamp(entry.at) if entry.at else "-"
         parts = (match[1].replace('"', "") for line in traceback if (match := _TRACEBACK_PART.match(line)))
         source = f"{entry.level.upper()} {entry.logger}" if entry.logger else "OUTPUT"

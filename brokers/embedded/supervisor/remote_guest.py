@@ -25,7 +25,8 @@ async def warn_about_remote_guest(supervisor: Supervisor, config: ClusterConfig)
     """
     if "guest" in env.MQ_LOOPBACK_USERS:
         return
-    control, node = ControlClient.from_config(config), config.local_nodes[0].name
+    control = ControlClient.from_config(config)
+    node = config.local_nodes[0].name
     try:
         if await asyncio.to_thread(control.call, "allows_remote_guest", node=node):
             supervisor.report(WARNING)

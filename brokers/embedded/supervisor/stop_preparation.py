@@ -75,7 +75,8 @@ def prepare_stop(home: Path, timeout_s: float, report: Callable[[str], None]) ->
     """
     try:
         config = ClusterConfig.load(home)
-        control, names = ControlClient.from_config(config), {node.name for node in config.local_nodes}
+        control = ControlClient.from_config(config)
+        names = {node.name for node in config.local_nodes}
         reason = _wait_until_safe(control, names, timeout_s, report) if names else "this machine has no node"
         if reason:
             report(f"not waiting: {reason}")
@@ -96,7 +97,8 @@ def _wait_until_safe(
     control: ControlClient, names: Set[str], timeout_s: float, report: Callable[[str], None]
 ) -> str | None:
     """Wait until no majority depends on the nodes ``names``. Return None, or the reason why waiting cannot help."""
-    deadline, reported = time.monotonic() + timeout_s, ""
+    deadline = time.monotonic() + timeout_s
+    reported = ""
     while True:
         try:
             _announce(control, names)

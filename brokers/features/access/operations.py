@@ -169,7 +169,8 @@ class SetVHost(AccessOperation[SetVHostParameters, SetVHostResult]):
         return Plan(tuple(lines), tuple(warnings), {"exists": before is not None}, params, effects=effects)
 
     def run(self, cluster: Cluster, params: SetVHostParameters, report: Report) -> SetVHostResult:
-        administration, name = cluster.administration(), params.vhost
+        administration = cluster.administration()
+        name = params.vhost
         before = find_vhost(cluster, name)
         current = before or VHost(name)
         changes = _vhost_changes(current, params)
@@ -380,7 +381,8 @@ class SetBrokerUser(AccessOperation[SetBrokerUserParameters, SetBrokerUserResult
         return () if params.password is None else _temporary_queue_losses(cluster, params.user)
 
     def run(self, cluster: Cluster, params: SetBrokerUserParameters, report: Report) -> SetBrokerUserResult:
-        administration, name = cluster.administration(), params.user
+        administration = cluster.administration()
+        name = params.user
         password = current_secret() if params.has_password else None
         before = find_user(cluster, name)
         replaces_password = before is not None and password is not None
@@ -479,7 +481,8 @@ class SetUserLimits(AccessOperation[SetUserLimitsParameters, UserLimitsResult]):
     ) -> Plan[SetUserLimitsParameters]:
         user = require_user(cluster, params.user)
         after = {**user.limits, **params.changes()}
-        labels, unlimited = (_("Max connections"), _("Max channels")), _("no limit")
+        labels = (_("Max connections"), _("Max channels"))
+        unlimited = _("no limit")
         lines = tuple(
             f"{label}: {unlimited if after.get(limit) is None else format(after[limit], ',')}"
             for label, limit in zip(labels, USER_LIMITS, strict=True)
@@ -495,7 +498,8 @@ class SetUserLimits(AccessOperation[SetUserLimitsParameters, UserLimitsResult]):
         return Plan(lines, tuple(warnings), {"before": dict(user.limits)}, params, effects=effects)
 
     def run(self, cluster: Cluster, params: SetUserLimitsParameters, report: Report) -> UserLimitsResult:
-        name, limits = params.user, params.changes()
+        name = params.user
+        limits = params.changes()
         before = require_user(cluster, name).limits
         changes = {limit: value for limit, value in limits.items() if value != before.get(limit)}
         if changes:
@@ -605,7 +609,8 @@ class DisableBrokerUser(AccessOperation[UserParameters, DisableUserResult]):
         return Plan(lines, warnings, {"user": user.name}, params, effects=effects)
 
     def run(self, cluster: Cluster, params: UserParameters, report: Report) -> DisableUserResult:
-        before, connections = require_user(cluster, params.user), _connection_ids(cluster, params.user)
+        before = require_user(cluster, params.user)
+        connections = _connection_ids(cluster, params.user)
         cluster.administration().clear_password(before.name)
         expected = UserSettings(tags=list(before.tags), has_password=False, limits=dict(before.limits))
         return DisableUserResult(user=before.name, connections=connections, settings=expected)

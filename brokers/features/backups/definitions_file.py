@@ -61,7 +61,9 @@ def import_definitions(cluster: Cluster, raw: bytes) -> Backup:
             )
             % {"path": error.json_path.removeprefix("$."), "error": error.message[:200]}
         )
-    store, keys, now = Store(), Keys.load(), timezone.now()
+    store = Store()
+    keys = Keys.load()
+    now = timezone.now()
     name = f"{cluster.slug}-{now:%Y%m%d-%H%M%S}-{secrets.token_hex(2)}"
     manifest = Manifest(
         name=name,

@@ -45,7 +45,8 @@ def list_unregistered() -> list[str]:
 
 def read_manifests(names: Sequence[str]) -> Iterator[StoredBackup]:
     """Yield each backup's manifest. An invalid manifest yields an error and does not stop the rest."""
-    store, keys = Store(), Keys.load()
+    store = Store()
+    keys = Keys.load()
     for name in names:
         try:
             yield StoredBackup(name, read_manifest(store, name, keys))

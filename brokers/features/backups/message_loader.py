@@ -152,7 +152,8 @@ def restore_remaining_messages(
     same reason, a run that resumes after a rejection must not have ``may_write``.
     """
     origin = batch_origin_id(f"{backup.manifest.name}@{backup.manifest.began}", target.saved.key, target.key)
-    serial, is_query = start.serial, True
+    serial = start.serial
+    is_query = True
     for part in range(start.part, len(target.saved.parts)):
         blocks = clip_blocks(backup.read_part(target.saved.parts[part]), *target.position_range)
         groups = enumerate(batch_message_blocks(blocks, MAX_BATCH_BYTES, REPEATABLE_BATCH_MESSAGES), 1)
@@ -163,12 +164,11 @@ def restore_remaining_messages(
                     target.key, _encode(group), BatchPosition(origin, serial, True), target.mark
                 )
                 if is_query := any(counts):
-                    repeated, serial, group = (
-                        repeated + counts[0],
-                        serial + 1,
-                        _skip_messages(group, counts[0]),
-                    )
-            data, refused = _encode(group), sum(len(block.ends) for block in group)
+                    repeated = repeated + counts[0]
+                    serial += 1
+                    group = _skip_messages(group, counts[0])
+            data = _encode(group)
+            refused = sum(len(block.ends) for block in group)
             if group and may_write:
                 written, refused = content.write(target.key, data, BatchPosition(origin, serial), target.mark)
                 serial += 1

@@ -162,7 +162,8 @@ class BackupWriter:
                 unavailable_queue_entry(row.key, max(0, row.depth - row.messages), reason)
             )
             if row.parts:
-                row.done, row.runs = True, b""
+                row.done = True
+                row.runs = b""
                 row.save(update_fields=["done", "runs"])
             else:
                 row.delete()
@@ -215,7 +216,8 @@ class BackupWriter:
         )
         backup.definitions = asdict(file)
         backup.cluster_uid = uid
-        backup.encrypted, backup.key_id = self._keys.encrypting is not None, self._keys.id
+        backup.encrypted = self._keys.encrypting is not None
+        backup.key_id = self._keys.id
         backup.cut = datetime.fromtimestamp(result.time, UTC)
         backup.save()
 
@@ -263,7 +265,8 @@ class BackupWriter:
                     part = next(parts, None)
                 except _QueueUnreadable as error:
                     # Record the pending parts first: a retry would otherwise write to the same paths.
-                    part, failure = None, error
+                    part = None
+                    failure = error
                 if part is None:
                     is_exhausted = True
                     break
@@ -278,7 +281,8 @@ class BackupWriter:
                 pending.append((storing, part))
             if pending:
                 future, stored = pending.popleft()
-                file, size = future.result(), sum(block.body_bytes for block in stored.blocks)
+                file = future.result()
+                size = sum(block.body_bytes for block in stored.blocks)
                 row.parts.append(asdict(file))
                 row.runs = _pack(stored.remaining_ranges)
                 row.removed_messages += stored.gone
@@ -304,7 +308,8 @@ class BackupWriter:
     def _read_parts(self, row: BackupQueue, fetcher: ThreadPoolExecutor) -> Iterator[_Part]:
         """Yield the queue's messages one file at a time, and an empty ``_Part`` as a heartbeat when slow."""
         reader = BlockReader()
-        part, size = _Part(), 0
+        part = _Part()
+        size = 0
         remaining_ranges = _unpack(row.runs)
         last_heartbeat = clock.monotonic()
         for chunk in self._read_chunks(row, fetcher):
@@ -320,9 +325,11 @@ class BackupWriter:
                 if size >= TARGET_PART_BYTES:
                     end = block.first + len(block.ends)
                     remaining_ranges = part.remaining_ranges = _ranges_from(remaining_ranges, end)
-                    later, part.gaps = clip(part.gaps, end, MAX_POSITION), clip(part.gaps, 0, end)
+                    later = clip(part.gaps, end, MAX_POSITION)
+                    part.gaps = clip(part.gaps, 0, end)
                     yield part
-                    part, size = _Part(gaps=later), 0
+                    part = _Part(gaps=later)
+                    size = 0
         reader.finish()
         if part:
             yield part
@@ -335,7 +342,8 @@ class BackupWriter:
         while prefetch is not None:
             self._renew_holds()
             chunk = prefetch.result()
-            runs, skip = _ranges_from(runs, chunk.at), chunk.skip
+            runs = _ranges_from(runs, chunk.at)
+            skip = chunk.skip
             prefetch = None if chunk.done else fetcher.submit(self._read_chunk, row, runs, skip)
             yield chunk
 
@@ -403,9 +411,11 @@ def finish(
     )
     manifest.write(store, keys)
     backup.messages = manifest.messages
-    backup.size, backup.stored = manifest.bytes, manifest.stored
+    backup.size = manifest.bytes
+    backup.stored = manifest.stored
     backup.removed_messages = sum(queue.removed_messages for queue in queues)
-    backup.partial, backup.key_id = manifest.partial, keys.id
+    backup.partial = manifest.partial
+    backup.key_id = keys.id
     backup.completed = timezone.now()
     backup.save()
 

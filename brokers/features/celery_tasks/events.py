@@ -88,7 +88,8 @@ class RunReceiver(EventReceiver):
                     self.ignored_count += 1
 
     def _on_announced(self, event: Mapping[str, Any]) -> None:
-        task_id, retries = _read_name(event, "uuid"), event.get("retries")
+        task_id = _read_name(event, "uuid")
+        retries = event.get("retries")
         earlier = self._open.pop(task_id, TaskRun(task_id))
         self._open[task_id] = TaskRun(
             task_id,
@@ -102,7 +103,8 @@ class RunReceiver(EventReceiver):
             self._open.popitem(last=False)
 
     def _on_finished(self, event: Mapping[str, Any]) -> None:
-        task_id, outcome = _read_name(event, "uuid"), event["type"].removeprefix("task-")
+        task_id = _read_name(event, "uuid")
+        outcome = event["type"].removeprefix("task-")
         run = self._open.get(task_id, TaskRun(task_id))
         if outcome == "succeeded":  # Otherwise another worker may have announced the next attempt already.
             self._open.pop(task_id, None)

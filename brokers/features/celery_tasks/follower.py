@@ -67,7 +67,9 @@ class Follower:
     """Follows one virtual host until ``stop`` is set or the lease ``token`` is lost."""
 
     def __init__(self, subscription: TaskSubscription, token: str, stop: threading.Event) -> None:
-        self._subscription, self._token, self._stop = subscription, token, stop
+        self._subscription = subscription
+        self._token = token
+        self._stop = stop
         self._cluster = subscription.cluster.adapter()
         self._receiver = RunReceiver()
         self._finder = QueueFinder(self._cluster, subscription.vhost)
@@ -96,7 +98,8 @@ class Follower:
 
     def subscribe(self, client: AmqpClient) -> str:
         """Declare and consume an event queue, and return its name."""
-        queue, exchange = TASK_EVENT_QUEUE_PREFIX + secrets.token_hex(6), self._receiver.exchange
+        queue = TASK_EVENT_QUEUE_PREFIX + secrets.token_hex(6)
+        exchange = self._receiver.exchange
         client.declare_exchange(exchange.name, exchange.type, {})
         # The queue ends with this connection and drops its oldest events, so it never holds up a worker.
         limits = {"x-max-length": MAX_QUEUE_MESSAGES, "x-max-length-bytes": MAX_QUEUE_BYTES}
@@ -117,14 +120,17 @@ class Follower:
 
     def _read_batch(self, client: AmqpClient) -> tuple[int, int]:
         """Read events for ``SAVE_INTERVAL_S``. Return the number of messages and their size in bytes."""
-        deadline, count, size = clock.monotonic() + SAVE_INTERVAL_S, 0, 0
+        deadline = clock.monotonic() + SAVE_INTERVAL_S
+        count = 0
+        size = 0
         tags: list[int] = []
         while (remaining_s := deadline - clock.monotonic()) > 0 and not self._stop.is_set():
             if size >= MAX_BATCH_BYTES or len(self._receiver.runs) >= MAX_BATCH_RUNS:
                 self._stop.wait(remaining_s)
             elif message := client.next(min(1.0, remaining_s)):
                 self._receiver.feed(message.properties.content_type, message.body)
-                count, size = count + 1, size + len(message.body)
+                count += 1
+                size = size + len(message.body)
                 tags.append(message.tag)
                 if len(tags) >= PREFETCH // 2:
                     client.ack(tags)
@@ -174,7 +180,8 @@ class Follower:
 
     def _build_failure(self, run: TaskRun, queues: Sequence[str]) -> FailedTask:
         if (len(queues) > 1 or not run.args) and (original := self._finder.search(run, queues)):
-            queues, task = [original.queue], original.task
+            queues = [original.queue]
+            task = original.task
             run = replace(run, name=task.name, args=task.args or "", kwargs=task.kwargs or "")
         fields = ("name", "args", "kwargs", "retries", "worker", "exception_type", "exception", "traceback")
         return FailedTask(

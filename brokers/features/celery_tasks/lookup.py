@@ -75,7 +75,8 @@ def _search_backward(
     selection = browser.bound(
         queue, MessageSelection(history=True, search=search, until=at if at < time.time() else None)
     )
-    end, length = selection.end or 0, MIN_SEARCH_MESSAGES
+    end = selection.end or 0
+    length = MIN_SEARCH_MESSAGES
     while end > selection.first:
         part = replace(selection, first=max(selection.first, end - length), end=end)
         page = browser.scan(
@@ -84,7 +85,8 @@ def _search_backward(
         for message in page.messages:
             if (task := parse_task(message["headers"], message["payload"])) and task.id == task_id:
                 yield TaskMessage(queue[1], message, task)
-        end, length = page.resume_at or part.first, min(4 * length, MAX_SEARCH_MESSAGES)
+        end = page.resume_at or part.first
+        length = min(4 * length, MAX_SEARCH_MESSAGES)
         if end > selection.first:
             yield None
 
@@ -93,7 +95,8 @@ class QueueFinder:
     """Assigns task runs to the queues of one virtual host, without sending anything to the workers."""
 
     def __init__(self, cluster: Cluster, vhost: str) -> None:
-        self._cluster, self._vhost = cluster, vhost
+        self._cluster = cluster
+        self._vhost = vhost
         self._queues: list[str] = []
         """All queues that can hold tasks, the most likely first."""
         self._consumed_queues: set[str] = set()
@@ -135,8 +138,10 @@ class QueueFinder:
                 if queue.vhost == self._vhost and queue.expects_consumers and not queue.is_helper
             )
             self._queues = sorted(names, key=lambda name: (name not in likely, name != "celery", name))
-            self._consumed_queues, self._refreshed_at = likely, clock.monotonic()
-        by_connection, by_worker = defaultdict[str, set[str]](set), defaultdict[str, set[str]](set)
+            self._consumed_queues = likely
+            self._refreshed_at = clock.monotonic()
+        by_connection = defaultdict[str, set[str]](set)
+        by_worker = defaultdict[str, set[str]](set)
         for consumer in consumers:
             by_connection[consumer.connection].add(consumer.queue)
         # A worker consumes its control queue, which has its name, on the same connection as its tasks.

@@ -250,7 +250,8 @@ class RetryTasks(
     def _build_plan(
         self, row: models.Cluster, cluster: Cluster, params: RetryTasksParameters
     ) -> Plan[RetryTasksParameters]:
-        requested, params = params.selection, _resolve_search(row, params.replace(cluster=row.slug))
+        requested = params.selection
+        params = _resolve_search(row, params.replace(cluster=row.slug))
         if not (failures := list(params.select_failures())):
             raise PreconditionFailed(_("No failed tasks match. They may have been retried already."))
         summary = MessageSummary()

@@ -169,7 +169,8 @@ class TaskRecords:
 
     def list_groups(self, queue: str | None = None) -> Iterator[FailureGroup]:
         """Yield the failures by queue, task name and exception type, the largest groups first."""
-        is_open, mask = Q(state=FailedTask.State.FAILED), self.cluster.masking.mask_for(self.vhost)
+        is_open = Q(state=FailedTask.State.FAILED)
+        mask = self.cluster.masking.mask_for(self.vhost)
         groups = (
             self._select(queue)
             .values("queue", "name", "exception_type")
@@ -196,7 +197,8 @@ class TaskRecords:
         """Return up to ``count`` failures with IDs below ``before``, newest first. Search the masked texts."""
         selection = selection or MessageSelection()
         check_selection(selection, FAILURE_CRITERIA)
-        failures, mask = in_group(self._select(queue), group), self.cluster.masking.mask_for(self.vhost)
+        failures = in_group(self._select(queue), group)
+        mask = self.cluster.masking.mask_for(self.vhost)
         failures = in_selection(failures, replace(selection, search=""))
         if before is not None:
             failures = failures.filter(pk__lt=before)

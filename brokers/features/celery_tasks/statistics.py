@@ -86,7 +86,8 @@ class TaskStatistics:
                 self.gaps[-1].end = now
             else:
                 self.gaps = [*self.gaps, EventGap(self.updated_at, now, gap_cause)][-MAX_GAPS:]
-        self.started_at, self.updated_at = self.started_at or now, now
+        self.started_at = self.started_at or now
+        self.updated_at = now
         for queue, tasks in list(self.buckets.items()):
             for name, buckets in list(tasks.items()):
                 tasks[name] = [bucket for bucket in buckets if self._window_start <= bucket.start <= now]
@@ -100,7 +101,8 @@ class TaskStatistics:
         return (self.updated_at - WINDOW_S) // BUCKET_S * BUCKET_S + BUCKET_S
 
     def add(self, queue: str, run: TaskRun) -> None:
-        tasks, start = self.buckets.setdefault(queue, {}), self.updated_at // BUCKET_S * BUCKET_S
+        tasks = self.buckets.setdefault(queue, {})
+        start = self.updated_at // BUCKET_S * BUCKET_S
         has_room = run.name in tasks or sum(map(len, self.buckets.values())) < MAX_TASK_NAMES
         buckets = tasks.setdefault(run.name if has_room else "", [])
         if not buckets or buckets[-1].start != start:

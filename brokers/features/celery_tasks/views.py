@@ -58,8 +58,10 @@ def task_sections(cluster: Cluster, state: State, key: QueueKey | None = None) -
             }
             for records in loaded
         ]
-    records, queue = TaskRecords.load(cluster, key[0]), state.queues.get(key)
-    groups, has_events = list(records.list_groups(key[1])), key[1] in records.statistics.buckets
+    records = TaskRecords.load(cluster, key[0])
+    queue = state.queues.get(key)
+    groups = list(records.list_groups(key[1]))
+    has_events = key[1] in records.statistics.buckets
     if not (groups or has_events or (queue and not queue.is_helper and _reveals_celery(queue))):
         return []
     return [

@@ -626,11 +626,14 @@ def resolve_selection(
     Return the resolved parameters, the queues that the summary of causes names as origins, and the filters. Raises
     ``PreconditionFailed`` if the selection cannot be processed.
     """
-    queue, unmasked = (params.vhost, params.name), cluster.unmasked()
+    queue = (params.vhost, params.name)
+    unmasked = cluster.unmasked()
     resolved = bind_selection(row, cluster, params, params.oldest).replace(
         run=params.run or secrets.token_hex(8)
     )
-    selection, count, origin_queues = resolved.selection, None, set[str]()
+    selection = resolved.selection
+    count = None
+    origin_queues = set[str]()
     if criteria_of(selection) <= {"end", "cursor", "causes"}:
         grouping = unmasked.dead_letters().groups(queue)
         # The count of a queue that cannot be browsed comes from statistics, and does not prove that it is empty.
@@ -737,8 +740,11 @@ def _inspect(
 
     The summary is grouped by original queue, or by routing key for a redrive to an exchange.
     """
-    summary, origins, publisher = MessageSummary(), set(origin_queues), cluster.client_publisher()
-    group_by, edit = "queue" if params.exchange is None else "routing_key", params.edit
+    summary = MessageSummary()
+    origins = set(origin_queues)
+    publisher = cluster.client_publisher()
+    group_by = "queue" if params.exchange is None else "routing_key"
+    edit = params.edit
     for message in _first_messages(cluster.unmasked().browser(), params):
         origins.add(message["cause"]["queue"])
         size = message["payload_bytes"]
@@ -751,7 +757,8 @@ def _inspect(
 
 def _first_messages(browser: MessageBrowser, params: SelectionParameters) -> Iterator[Message]:
     """Yield the selected messages without their bodies, until ``INSPECTION_TIMEOUT_S`` has passed."""
-    left, deadline = params.count, clock.monotonic() + INSPECTION_TIMEOUT_S
+    left = params.count
+    deadline = clock.monotonic() + INSPECTION_TIMEOUT_S
     for page in browser.pages(
         params.source, params.selection, count=min(left, INSPECTION_PAGE_SIZE), max_bytes=0
     ):
@@ -783,7 +790,8 @@ def describe_skipped_messages(result: RemovalResult) -> str:
 
 
 def _describe_destination(params: RedriveParameters, origin_queues: list[str]) -> str:
-    exchange, key = params.exchange, params.routing_key
+    exchange = params.exchange
+    key = params.routing_key
     if params.queue is not None:
         return _("moved to queue %r") % params.queue
     if exchange is None:

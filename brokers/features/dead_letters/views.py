@@ -212,7 +212,8 @@ def dead_letter_links(key: QueueKey, queues: Iterable[DeadLetterQueue]) -> dict[
 class DeadLetterMessagesView(MessageBrowserView):
     template = "dead_letters/messages.html"
     section = "dead-letters"
-    list_url_name, message_url_name = "dead-letter-messages", "dead-letter-message"
+    list_url_name = "dead-letter-messages"
+    message_url_name = "dead-letter-message"
     status_heading = gettext_lazy("Cause")
     actions = (Action(gettext_lazy("Redrive…"), "redrive", "primary"), EXPORT, DISCARD)
 

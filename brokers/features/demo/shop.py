@@ -139,7 +139,8 @@ def set_up(client: AmqpClient) -> None:
 @contextmanager
 def running(connect: Connect, first_order: int = SEEDED_ORDERS.stop) -> Iterator[None]:
     """Run the shop's applications for the duration of the ``with`` block. They reconnect after any failure."""
-    stop, warehouse = threading.Event(), _Warehouse()
+    stop = threading.Event()
+    warehouse = _Warehouse()
 
     def consumer(queue: str, handle: Handler, work_s: float) -> Callable[[AmqpClient], None]:
         return partial(_consume, queue, handle, work_s, stop)

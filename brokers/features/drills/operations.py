@@ -88,7 +88,8 @@ class Drill(BackgroundOperation[DrillParameters, DrillResult, DrillCursor]):
         if objective is not None:
             lines.append(_("Objective: %s.") % objective.describe())
         resolved = params.replace(nodes=nodes, node=", ".join(nodes))
-        warnings, basis = stages.plan_warnings(snapshot, target), stages.plan_basis(snapshot, target)
+        warnings = stages.plan_warnings(snapshot, target)
+        basis = stages.plan_basis(snapshot, target)
         effects = [Effect("create", "message", count=UNKNOWN), Effect("move", "leader", count=UNKNOWN)]
         if params.fault != "transfer":
             effects += [

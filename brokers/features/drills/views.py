@@ -53,7 +53,14 @@ class DrillsPage(Page):
     permission = "brokers.view_operation"
     section = "drills"
     csv_columns = (
-        *("created", "target", "fault", "node", "state", "user", "reason", "objective"),
+        "created",
+        "target",
+        "fault",
+        "node",
+        "state",
+        "user",
+        "reason",
+        "objective",
         *RESULT_METRICS,
     )
     partials = ("drills/_drills.html",)
@@ -142,7 +149,8 @@ class DrillView(OperationView):
 
     def extra_context(self, form: QueryDict) -> dict[str, Any]:
         objective_values = form if "lost" in form else self._previous_objective.as_json()
-        adapter, faults = self.cluster.adapter(), dict(FAULTS)
+        adapter = self.cluster.adapter()
+        faults = dict(FAULTS)
         if self.scope != "queue" or "kill_leader" in adapter.unsupported_capabilities:
             del faults["kill-leader"]
         nodes = [node.name for node in adapter.status().nodes]

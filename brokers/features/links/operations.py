@@ -274,10 +274,8 @@ class ExistingLinkOperation(LinkOperation[LinkParameters]):
         self, row: models.Cluster, cluster: Cluster, params: LinkParameters
     ) -> Plan[LinkParameters]:
         stored = _require_definition(cluster, params)
-        warnings, effects = (
-            tuple(self.warnings(cluster, params, stored)),
-            tuple(self.effects(cluster, params, stored)),
-        )
+        warnings = tuple(self.warnings(cluster, params, stored))
+        effects = tuple(self.effects(cluster, params, stored))
         return Plan((_(self.plan_line) % params.name,), warnings, params=params, effects=effects)
 
     def effects(

@@ -73,9 +73,12 @@ def store_upload(
     """
     cluster.authorize(Access(writes=(Resource(queue),)))
     cluster.adapter().queue(*queue)
-    store, keys, now = _store(), Keys.load(), time.time()
+    store = _store()
+    keys = Keys.load()
+    now = time.time()
     delete_expired()
-    names, owner = store.folders(), _owner_tag(cluster)
+    names = store.folders()
+    owner = _owner_tag(cluster)
     own_count = sum(f"-{owner}" in name for name in names)
     # A user gets at most half of what the others leave, and so cannot block their imports.
     if cluster.principal is not None and own_count and own_count >= MAX_STORED_UPLOADS - len(names):
@@ -90,7 +93,8 @@ def store_upload(
         )
     name = f"{int(now)}-{owner}{secrets.token_hex(5)}"
     try:
-        parts, body_bytes = [], 0
+        parts = []
+        body_bytes = 0
         for number, blocks in enumerate(split_into_parts(_blocks(_messages(file, max_bytes))), 1):
             if not cluster.allows(WRITES_CLUSTER) and any(map(block_has_routing_headers, blocks)):
                 cluster.authorize(WRITES_CLUSTER)  # The import would stop at this message.
@@ -132,7 +136,8 @@ def delete_upload(name: str) -> None:
 
 def delete_expired() -> int:
     """Delete the uploads that were imported or have expired, unless they are in use. Return their number."""
-    store, deleted = _store(), 0
+    store = _store()
+    deleted = 0
     for name in store.folders():
         if (match := NAME_PATTERN.fullmatch(name)) is None:
             continue
@@ -160,7 +165,8 @@ def _lines(file: IO[bytes], max_bytes: int | None) -> Iterator[tuple[int, bytes]
     is_compressed = file.read(len(GZIP_MAGIC)) == GZIP_MAGIC
     file.seek(0)
     stream = gzip.GzipFile(fileobj=file, mode="rb") if is_compressed else file
-    max_line_bytes, total = MAX_LINE_BYTES if max_bytes is None else MAX_UPLOAD_LINE_BYTES, 0
+    max_line_bytes = MAX_LINE_BYTES if max_bytes is None else MAX_UPLOAD_LINE_BYTES
+    total = 0
     deadline = time.thread_time() + MAX_UPLOAD_CPU_S
     for number in count(1):
         try:
@@ -212,7 +218,8 @@ def _invalid_line(number: int, reason: str) -> InvalidExport:
 def _blocks(messages: Iterator[bytes]) -> Iterator[MessageBlock]:
     first = 0
     while True:
-        batch, length = [], 0
+        batch = []
+        length = 0
         while length < BLOCK_BYTES and (message := next(messages, None)) is not None:
             batch.append(message)
             length += len(message)

@@ -125,7 +125,8 @@ class Assessment:
     """Reads both clusters once, for ``vhosts`` or all virtual hosts. Raises ``ClusterError``."""
 
     def __init__(self, rabbitmq: Cluster, embedded: Cluster, vhosts: Sequence[str] | None = None) -> None:
-        self._rabbitmq, self._content = rabbitmq, embedded.content()
+        self._rabbitmq = rabbitmq
+        self._content = embedded.content()
         self.items = select_items(rabbitmq.content().definitions()[1], vhosts)
         self.vhosts = sorted(item.name for item in self.items if item.section == "vhosts")
         if unknown := sorted(set(vhosts or ()) - set(self.vhosts)):
@@ -139,11 +140,13 @@ class Assessment:
         self.unavailable_reason = ""
         """Why the embedded cluster could not be read. Its settings are then assessed instead."""
         try:
-            self._target, self._present = embedded.snapshot(), self._content.definitions()[1]
+            self._target = embedded.snapshot()
+            self._present = self._content.definitions()[1]
             self._installation = embedded.installation()
         except ClusterUnavailable as error:
             self.unavailable_reason = str(error)
-            self._target, self._present = ClusterUpdate(), {}
+            self._target = ClusterUpdate()
+            self._present = {}
             self._installation = configured_installation()
         self._node_count = len(self._target.nodes) or env.MQ_NODES or DEFAULT_REPLICAS
         self.absent, self._different = compare(self.items, self._present)
@@ -217,7 +220,8 @@ class Assessment:
         yield from _if_any("difference", "unknown", text, names)
 
     def _states(self) -> Iterator[Finding]:
-        health, nodes = self._rabbitmq.health() or Health(), self._source.nodes
+        health = self._rabbitmq.health() or Health()
+        nodes = self._source.nodes
         text = _(
             "These nodes, virtual hosts and queues are not running normally, so their definitions and messages "
             "may be missed. Repair them, and check again."
@@ -243,7 +247,8 @@ class Assessment:
             values = {"protocol": protocol, "plugin": plugin}
             level: Level = "blocker"
             if protocol.startswith("AMQP 0") or plugin in self._installation.plugins:
-                level, text = "ok", _("%(protocol)s clients need only the new address.")
+                level = "ok"
+                text = _("%(protocol)s clients need only the new address.")
             elif plugin in SUPPORTED_PLUGINS:
                 text = _(
                     "%(protocol)s is not enabled on the embedded cluster. Add %(plugin)s to enabled_plugins."
@@ -422,7 +427,8 @@ class Assessment:
         )
         yield from self._message_sizes()
         yield self._rates()
-        backlog, free = count_bytes(self._queues).known_part, self._free_bytes_per_replica()
+        backlog = count_bytes(self._queues).known_part
+        free = self._free_bytes_per_replica()
         max_connections = self._node_count * self._installation.max_connections_per_node
         limits = (
             ("disk", _("Backlog and free disk space per replica"), backlog, free, size),

@@ -128,8 +128,10 @@ def transfer_links(
     point. A link that only one side defines, whose pause is invalid, or whose access is not approved, stays as it
     is. Raises ``ClusterError``.
     """
-    old, new = _Side(source, not to_rabbitmq), _Side(target, to_rabbitmq)
-    old_items, new_items = _read_links(old.cluster, vhosts), _read_links(new.cluster, vhosts)
+    old = _Side(source, not to_rabbitmq)
+    new = _Side(target, to_rabbitmq)
+    old_items = _read_links(old.cluster, vhosts)
+    new_items = _read_links(new.cluster, vhosts)
     rabbitmq = target if to_rabbitmq else source
     transfers = {
         key: _LinkTransfer(key, item, old, new).steps()
@@ -163,7 +165,10 @@ class _LinkTransfer:
     """The transfer of one shovel, or of all links of one upstream."""
 
     def __init__(self, key: LinkKey, item: Item, old: _Side, new: _Side) -> None:
-        self._key, self._item, self._old, self._new = key, item, old, new
+        self._key = key
+        self._item = item
+        self._old = old
+        self._new = new
         self._definition = _parse(item)
         self._backlog_ends: dict[tuple[str, str], int] = {}
         """By source and destination, the value of ``Link.forwarded`` at which the backlog will be gone."""
@@ -215,7 +220,9 @@ class _LinkTransfer:
             yield _("starting")
 
     def _start_then_stop(self) -> Iterator[str]:
-        key, old, new = self._key, self._old, self._new
+        key = self._key
+        old = self._old
+        new = self._new
         self._refuse_shared_queue()
         new.cluster.shovels().set_paused(key, False)
         yield _("starting")
@@ -250,7 +257,8 @@ class _LinkTransfer:
             )
 
     def _describe_missing_successor(self) -> str | None:
-        key, new = self._key, self._new
+        key = self._key
+        new = self._new
         if failure := new.describe_failure(key):
             return _("waiting for the new link to run (%s)") % failure
         is_incomplete = any(link.is_paused for link in new.links_of(key)) or (
@@ -326,8 +334,10 @@ class _LinkTransfer:
         return total
 
     def _count_upstream_queues(self, upstream: UpstreamDefinition, links: Sequence[Link]) -> int | None:
-        cluster, uri = self._old.cluster, upstream.uris[0]
-        vhost, cluster_name = uri.vhost or self._key.vhost, cluster.snapshot().cluster_name
+        cluster = self._old.cluster
+        uri = upstream.uris[0]
+        vhost = uri.vhost or self._key.vhost
+        cluster_name = cluster.snapshot().cluster_name
         urls = [uri.redacted for uri in upstream.uris]
         try:
             client = (
@@ -354,7 +364,8 @@ def link_risks(
     source: Cluster, target: Cluster, vhosts: Sequence[str], *, to_rabbitmq: bool
 ) -> Iterator[Effect]:
     """Yield the risks that a link of ``vhosts`` stops before it has caught up, or gains access by its move."""
-    old, new = _Side(source, not to_rabbitmq), _Side(target, to_rabbitmq)
+    old = _Side(source, not to_rabbitmq)
+    new = _Side(target, to_rabbitmq)
     items = _read_links(source, vhosts)
     yield from federation_risks(target if to_rabbitmq else source, parameters=list(items))
     if to_rabbitmq:
@@ -381,7 +392,8 @@ def describe_link_problems(
     source: Cluster, target: Cluster, vhosts: Sequence[str], *, to_rabbitmq: bool
 ) -> Iterator[str]:
     """Yield a sentence for each link of ``vhosts`` that does not run on exactly ``target``."""
-    old, new = _Side(source, not to_rabbitmq), _Side(target, to_rabbitmq)
+    old = _Side(source, not to_rabbitmq)
+    new = _Side(target, to_rabbitmq)
     old_name, new_name = (name_side(is_rabbitmq=side.is_rabbitmq) for side in (old, new))
     new_items = _read_links(new.cluster, vhosts)
     for key, item in _read_links(old.cluster, vhosts).items():

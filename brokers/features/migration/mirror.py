@@ -44,7 +44,8 @@ class VHostView:
     """The queues, exchanges and bindings of a virtual host on one side, as of one poll. Raises ``ClusterError``."""
 
     def __init__(self, cluster: Cluster, vhost: str, queues: Collection[Queue]) -> None:
-        self.cluster, self.topology = cluster, cluster.topology()
+        self.cluster = cluster
+        self.topology = cluster.topology()
         self.queues = {
             queue.name: queue
             for queue in queues

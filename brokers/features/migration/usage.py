@@ -37,7 +37,8 @@ def list_clients(cluster: Cluster, vhosts: Sequence[str] | None = None) -> list[
             return True
         if (match := _LINK_CONNECTION.match(client.name)) is None:
             return client.product == "mqconsole"
-        name, shovels = match["shovel"] or match["upstream"], cluster.shovels()
+        name = match["shovel"] or match["upstream"]
+        shovels = cluster.shovels()
         keys = [
             LinkKey("shovel" if match["shovel"] else "federation-upstream", vhost, name)
             for vhost in vhosts or [client.vhost]

@@ -80,7 +80,8 @@ def describe_stream_risks(rabbitmq: Cluster, embedded: Cluster, state: Migration
     for stream in rabbitmq.snapshot().queues:
         if stream.type != "stream" or stream.name.startswith(CONSOLE_PREFIXES):
             continue
-        offsets, copy = rabbitmq.stream_offsets(stream.key), copies.get(stream.key)
+        offsets = rabbitmq.stream_offsets(stream.key)
+        copy = copies.get(stream.key)
         if offsets is not None and not offsets:
             continue
         if offsets is None or copy is None or copy.end != offsets.stop or not embedded.has_queue(stream.key):

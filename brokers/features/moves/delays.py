@@ -65,7 +65,8 @@ def inspect_delays(cluster: Cluster, queue: Queue) -> bool:
 def find_feeders(cluster: Cluster, vhost: str, names: Iterable[str], router: Router) -> list[Queue]:
     """Return the other delay queues that release into the queues ``names``, directly or through a chain."""
     candidates = [queue for queue in cluster.snapshot().queues if queue.vhost == vhost and may_delay(queue)]
-    reached, feeders = set(names), []
+    reached = set(names)
+    feeders = []
     while level := [
         queue
         for queue in candidates

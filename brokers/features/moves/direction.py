@@ -135,7 +135,8 @@ def choose_source(
     """
     if history.failure or history.is_settling(now):
         return None
-    on_old, on_new = history.has_consumers("old", now), history.has_consumers("new", now)
+    on_old = history.has_consumers("old", now)
+    on_new = history.has_consumers("new", now)
     if on_old or on_new:
         return None if on_old and on_new else "new" if on_old else "old"
     if not old.messages:

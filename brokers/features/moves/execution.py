@@ -97,11 +97,9 @@ def describe_transfers(
     """
     # A stream keeps its messages, so a copy cannot lose any.
     pairs = [pair for pair in pairs if pair[0].type != "stream"]
-    source_topology, target_topology, created = (
-        link.source.topology(),
-        link.target.topology(),
-        set(new_exchanges),
-    )
+    source_topology = link.source.topology()
+    target_topology = link.target.topology()
+    created = set(new_exchanges)
     sources = source_topology.behaviors([source for source, _destination in pairs])
     destinations = target_topology.behaviors([destination for _source, destination in pairs], new_policies)
 
@@ -120,7 +118,8 @@ def describe_transfers(
 
     transfers = {}
     for source, destination in pairs:
-        behavior, contents = destinations[destination.key], params.inspection_of(source.name)
+        behavior = destinations[destination.key]
+        contents = params.inspection_of(source.name)
         is_full = destination.messages == behavior.settings.max_length
         transfers[source.name] = Transfer(
             destination,

@@ -97,7 +97,8 @@ def inspect_queues(cluster: Cluster, queues: Sequence[Queue]) -> dict[str, Inspe
     filled = [queue for queue in queues if queue.ready]
     if not filled:
         return contents
-    behaviors, deadline = cluster.topology().behaviors(filled), clock.monotonic() + PLAN_TIMEOUT_S
+    behaviors = cluster.topology().behaviors(filled)
+    deadline = clock.monotonic() + PLAN_TIMEOUT_S
     for queue in filled:
         if clock.monotonic() > deadline:
             break
@@ -166,7 +167,8 @@ def _consume_and_requeue(client: AmqpClient, queue: Queue, contents: InspectionR
     while contents.inspected < ready:
         prefetch = max(1, min(BATCH_SIZE, BATCH_BYTES // size, ready - contents.inspected))
         # Cancelling a consumer keeps its deliveries unacknowledged, so the next consumer receives the next batch.
-        tag, received = client.consume(queue.name, prefetch), 0
+        tag = client.consume(queue.name, prefetch)
+        received = 0
         while received < prefetch and (delivery := client.next(DELIVERY_TIMEOUT_S)):
             contents.add(properties_of(delivery.header), len(delivery.body))
             received += 1

@@ -169,7 +169,8 @@ class QueueClients:
         has_publishers = any(queue.publish_rate for queue in queues)
         if not consumed and not has_publishers:
             return cls()
-        clients, vhost_query = cluster.clients(), replace(ALL, vhost=queues[0].vhost)
+        clients = cluster.clients()
+        vhost_query = replace(ALL, vhost=queues[0].vhost)
         queue_filter = queues[0].name if len(queues) == 1 else ""
         consumers = [
             item
@@ -450,7 +451,8 @@ def retry_risks(
         rows = source.administration().permissions(vhost=vhost)
         rows += target.administration().permissions(vhost=to_vhost or vhost)
         for user, row in {row.user: row for row in rows}.items():
-            write, read = compile_stored(row.write or "^$"), compile_stored(row.read or "^$")
+            write = compile_stored(row.write or "^$")
+            read = compile_stored(row.read or "^$")
             if not write.search(f"{MOVE_PREFIX}0") and any(
                 write.search(exchange) and read.search(name) for exchange, name in routes
             ):

@@ -77,8 +77,10 @@ class ShovelBridge:
 
     def __init__(self, source: Cluster, target_row: models.Cluster, params: MoveParameters) -> None:
         self.target_name = target_row.name
-        self.source, self.target = source, target_row.adapter()
-        self.source_vhost, self.target_vhost = params.vhost, params.to_vhost
+        self.source = source
+        self.target = target_row.adapter()
+        self.source_vhost = params.vhost
+        self.target_vhost = params.to_vhost
         self.name = MOVE_PREFIX + params.move
         self.runs_in_destination: bool = params.runs_in_destination
         self.shovel_cluster, self._remote_cluster = (
@@ -185,7 +187,8 @@ class ShovelBridge:
             (_("the shovel"), self.stop_shovels),
             (_("the user"), lambda: self._remote_cluster.administration().delete_user(self.name)),
         )
-        leftovers, error_type = [], RequestRejected
+        leftovers = []
+        error_type = RequestRejected
         for resource, remove in cleanups:
             try:
                 remove()
@@ -243,7 +246,8 @@ class QueueShovel:
 
     def _prepare_route(self) -> ShovelRoute:
         """Return the shovel's route, and declare its exchange if it needs one."""
-        link, topology = self._link, self._link.target.topology()
+        link = self._link
+        topology = self._link.target.topology()
         exchange = "" if link.keeps_routes and link.runs_in_destination else self.name
         if exchange:
             topology.declare_exchange(Exchange(link.target_vhost, exchange, "fanout", auto_delete=True))
@@ -254,7 +258,9 @@ class QueueShovel:
         )
 
     def _bind_exchange(self) -> None:
-        target, vhost, queue = self._link.target, self._link.target_vhost, self._target_queue
+        target = self._link.target
+        vhost = self._link.target_vhost
+        queue = self._target_queue
         if queue == self.queue:
             target.topology().bind(Binding(vhost, self.name, ResourceKind.QUEUE, queue))
             return

@@ -105,7 +105,8 @@ class SessionView(MqttView):
     """One session, in a dialog or as a page."""
 
     def get(self, request: HttpRequest, **kwargs: str) -> HttpResponse:
-        vhost, client_id = self.names["vhost"], self.names["client_id"]
+        vhost = self.names["vhost"]
+        client_id = self.names["client_id"]
         self.cluster.authorize(_session_requirements(VIEW, vhost))
         context: dict[str, Any] = {"title": client_id, "vhost": vhost, "active_section": "mqtt"}
         try:
@@ -133,11 +134,14 @@ class RetainedView(MqttView):
         """Record nothing, because only ``get`` knows the queue."""
 
     def get(self, request: HttpRequest, **kwargs: str) -> HttpResponse:
-        state, params = get_state(self.cluster), parse_filters(request.GET, "vhost", "q")
+        state = get_state(self.cluster)
+        params = parse_filters(request.GET, "vhost", "q")
         vhosts = [
             name for name in state.mqtt_vhosts if self.cluster.read_scope.includes(name, RETAINED_QUEUE)
         ]
-        vhost, topic_filter, status = params.get("vhost") or next(iter(vhosts), "/"), params.get("q", ""), 200
+        vhost = params.get("vhost") or next(iter(vhosts), "/")
+        topic_filter = params.get("q", "")
+        status = 200
         queue = vhost, RETAINED_QUEUE
         context: dict[str, Any] = {"cluster": self.cluster, "active_section": "mqtt", "name": RETAINED_QUEUE}
         context |= {"vhost": vhost, "vhosts": sorted({*vhosts, vhost}), "topic_filter": topic_filter}

@@ -153,10 +153,8 @@ class Purge(BulkOperation[QueuesParameters]):
             resolved = params.with_queues([queue.key for queue in queues])
         queues = with_current_counts(cluster, queues)
         ready_count = Count.total(queue.ready_count for queue in queues)
-        ready, unacked = (
-            ready_count.known_part,
-            Count.total(queue.unacked_count for queue in queues).known_part,
-        )
+        ready = ready_count.known_part
+        unacked = Count.total(queue.unacked_count for queue in queues).known_part
         if not queues:
             raise PreconditionFailed(_("None of the selected queues exist anymore."))
         if not ready:
@@ -289,7 +287,8 @@ class DeleteQueue(BulkOperation[DeleteQueueParameters]):
             )
 
     def prepare_action(self, cluster: Cluster, params: DeleteQueueParameters) -> Action:
-        topology, histories = cluster.topology(), cluster.histories()
+        topology = cluster.topology()
+        histories = cluster.histories()
         with_history = histories.limits_by_queue() if histories is not None else {}
 
         def delete(key: QueueKey) -> QueueActionResult:
@@ -430,7 +429,8 @@ class TransferLeaders(BulkOperation[TransferLeadershipParameters]):
     def _build_plan(
         self, row: models.Cluster, cluster: Cluster, params: TransferLeadershipParameters
     ) -> Plan[TransferLeadershipParameters]:
-        keys, target = queue_keys(params), params.target or None
+        keys = queue_keys(params)
+        target = params.target or None
         queues, missing = lookup_queues(cluster, keys)
         nodes = cluster.status().nodes
         moving = [queue for queue in queues if can_transfer(nodes, queue, target)]

@@ -88,7 +88,8 @@ class _Failure:
 
     def spares(self, place: Place) -> bool:
         """Return whether data at ``place`` survives."""
-        origin, scenario = self.origin, self.scenario
+        origin = self.origin
+        scenario = self.scenario
         if scenario in ("process", "purge"):
             return True
         if place.declared:
@@ -128,7 +129,8 @@ class _Failure:
         )
 
     def _group_outcome(self, group: _Group, queue_count: int, spared: set[str]) -> _Outcome:
-        survivors, is_purge = len(group.online & spared), self.scenario == "purge"
+        survivors = len(group.online & spared)
+        is_purge = self.scenario == "purge"
         has_majority = 2 * survivors > len(group.voters)
         if has_majority and not is_purge:
             return _Outcome(True, "failover", 0.0, 0)

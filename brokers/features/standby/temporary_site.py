@@ -57,7 +57,8 @@ def temporary_site() -> AbstractContextManager[ScratchCluster]:
 
 def wait_until_promotable(site: Cluster) -> Iterator[str]:
     """Yield progress notes until ``site`` has a complete copy. Raises ``RequestRejected`` if the copy stalls."""
-    last_state, progress_at = None, clock.monotonic()
+    last_state = None
+    progress_at = clock.monotonic()
     poller = Poller(POLL_INTERVAL_S)
     while not (status := site.standby().status()).promotable:
         progress = status.progress
@@ -66,7 +67,8 @@ def wait_until_promotable(site: Cluster) -> Iterator[str]:
             sum(queue.copied_messages for queue in progress.behind),
         )
         if state != last_state:
-            last_state, progress_at = state, clock.monotonic()
+            last_state = state
+            progress_at = clock.monotonic()
         elif clock.monotonic() - progress_at > STALL_TIMEOUT_S:
             raise RequestRejected(
                 _("The copy has stalled: %s") % (progress.problem or progress.promotion_blocker)
@@ -81,7 +83,8 @@ def promote_and_publish(scratch: ScratchCluster, queue: QueueKey | None) -> floa
     A second message is delivered through a new queue, because ``queue`` would deliver its backlog first. Without
     ``queue``, that message is timed. Raises ``RequestRejected`` if a message is not confirmed or not delivered.
     """
-    site, started_at = scratch.cluster, clock.monotonic()
+    site = scratch.cluster
+    started_at = clock.monotonic()
     scratch.run_command("standby", "promote", "--yes", timeout_s=PROMOTION_TIMEOUT_S)
     try:
         confirmed_at = None if queue is None else _publish(site, queue)

@@ -158,7 +158,8 @@ def _find_exchange(cluster: Cluster, params: ExchangeParameters) -> ExchangeRow 
 
 
 def _find_binding(cluster: Cluster, params: BindingParameters) -> Binding | None:
-    binding, topology = params.binding, cluster.topology()
+    binding = params.binding
+    topology = cluster.topology()
     to = (binding.kind, binding.destination)
     try:
         bindings = all_rows(

@@ -169,11 +169,13 @@ def _pause_lines(queues: Sequence[Queue], params: PauseParameters) -> Iterator[s
 
 
 def _pause_effects(cluster: Cluster, queues: Sequence[Queue], params: PauseParameters) -> Iterator[Effect]:
-    behaviors, text = cluster.topology().behaviors(queues), _("%s can drop messages while it is paused.")
+    behaviors = cluster.topology().behaviors(queues)
+    text = _("%s can drop messages while it is paused.")
     route = create_router(cluster)
     for queue in queues:
         yield Effect("pause", "queue", *queue.key)
-        behavior, duration_s = behaviors[queue.key], None if params.resume_rate else params.duration
+        behavior = behaviors[queue.key]
+        duration_s = None if params.resume_rate else params.duration
         if can_lose_while_waiting(queue.vhost, behavior, route) and (
             behavior.is_bounded or _can_expire(queue, behavior.ttl, duration_s)
         ):
@@ -184,9 +186,11 @@ def _rate_effects(cluster: Cluster, queues: Sequence[Queue], rate: float | None)
     """Yield the loss of each backlog that would expire before it has been delivered at ``rate`` per second."""
     if rate is None:
         return
-    behaviors, route = cluster.topology().behaviors(queues), create_router(cluster)
+    behaviors = cluster.topology().behaviors(queues)
+    route = create_router(cluster)
     for queue in queues:
-        behavior, ready = behaviors[queue.key], queue.ready_count.value
+        behavior = behaviors[queue.key]
+        ready = queue.ready_count.value
         duration_s = None if ready is None else int(ready / rate)
         if _can_expire(queue, behavior.ttl, duration_s) and can_lose_while_waiting(
             queue.vhost, behavior, route

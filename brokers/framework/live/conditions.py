@@ -106,7 +106,8 @@ class DeadLetters:
         return queue.expects_consumers and not is_parked
 
     def count_for(self, queue: Queue) -> DeadLetterCount:
-        messages, tasks = self._count_messages(queue), self.failed_tasks.get(queue.key, 0)
+        messages = self._count_messages(queue)
+        tasks = self.failed_tasks.get(queue.key, 0)
         total = replace(messages, count=messages.count + Count.exact(tasks))
         return (
             replace(total, queue=queue.key, url_name="failed-tasks")
@@ -136,7 +137,8 @@ def _stores_failures(queue: Queue, row: DeadLetterQueue, queues: Mapping[QueueKe
 
 def find_dead_letters(page: Page, state: State) -> DeadLetters:
     """Combine the cached dead letter routes with the live message counts."""
-    key, adapter = (page.cluster.pk, "dead-letter-routes"), page.cluster.adapter()
+    key = (page.cluster.pk, "dead-letter-routes")
+    adapter = page.cluster.adapter()
 
     def fetch() -> Sequence[DeadLetterQueue]:
         return adapter.dead_letters().queues()

@@ -124,7 +124,8 @@ def connected_to(edges: Sequence[Edge], center: VertexKey) -> set[VertexKey]:
 
 
 def _reachable(start: VertexKey, successors: Mapping[VertexKey, Sequence[VertexKey]]) -> set[VertexKey]:
-    seen, stack = {start}, [start]
+    seen = {start}
+    stack = [start]
     while stack:
         for key in successors.get(stack.pop(), ()):
             if key not in seen:
@@ -227,7 +228,8 @@ def _assign_coordinates(columns: list[list[VertexKey]], graph: Graph) -> None:
     tallest_index = columns.index(tallest) if tallest else 0
     # Work outward from the tallest column, aligning each vertex with its neighbors as space permits.
     for number in sorted(range(len(columns)), key=lambda n: abs(n - tallest_index))[1:]:
-        column, y = columns[number], float(MARGIN)
+        column = columns[number]
+        y = float(MARGIN)
         slack = _column_height(tallest, vertices) - _column_height(column, vertices)
         for key in column:
             vertex = vertices[key]
@@ -263,10 +265,13 @@ def _route_edges(graph: Graph, incoming: Mapping[VertexKey, Sequence[Edge]]) -> 
             end = y + row / 2 + (3 if edge.labels else 0)
             y += row
             source = vertices[edge.source]
-            x1, y1, x2 = source.x + VERTEX_WIDTH, starts[id(edge)], vertex.x - 7
+            x1 = source.x + VERTEX_WIDTH
+            y1 = starts[id(edge)]
+            x2 = vertex.x - 7
             # Backward and same-column edges need a wide curve to be visible.
             bend = max(abs(x2 - x1) / 2, 40) if x2 > x1 else 110
             edge.path = (
                 f"M{x1:.0f} {y1:.1f}C{x1 + bend:.0f} {y1:.1f} {x2 - bend:.0f} {end:.1f} {x2:.0f} {end:.1f}"
             )
-            edge.label_x, edge.label_y = x2 - 8, end - 4
+            edge.label_x = x2 - 8
+            edge.label_y = end - 4

@@ -83,7 +83,9 @@ class RecentSamples:
             (last - SPARKLINE_POINTS + 2 + step) * SPARKLINE_STEP_S for step in range(SPARKLINE_POINTS)
         ]
         values = [0] * SPARKLINE_POINTS
-        index, depth, first = 0, 0, 0
+        index = 0
+        depth = 0
+        first = 0
         for number, sample in enumerate(sample for sample in samples if sample.has_depth):
             while index < SPARKLINE_POINTS and bucket_ends[index] <= sample.at:
                 values[index] = depth

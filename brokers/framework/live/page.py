@@ -394,7 +394,8 @@ class Renderer:
 
     def _render_changes(self, *, is_resync: bool = False) -> list[str]:
         context = self.page.full_context(self.page.state)
-        parts, tables = [], []
+        parts = []
+        tables = []
         for part in self.page.all_parts(context):
             if isinstance(part, Rows):
                 tables.append(self._render_rows(part, context))

@@ -128,7 +128,8 @@ def leader_distribution(state: State) -> LeaderDistribution:
 def _compute_leader_distribution(state: State) -> LeaderDistribution:
     nodes = tuple(state.nodes.copy().values())
     leaders = dict.fromkeys((node.name for node in nodes), 0)
-    movable, replica_counts = dict(leaders), dict(leaders)
+    movable = dict(leaders)
+    replica_counts = dict(leaders)
     for (leader, is_movable, replica_nodes), count in state.queue_index.count_by(
         "placement", _placement
     ).items():

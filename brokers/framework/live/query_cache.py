@@ -86,7 +86,8 @@ class QueryCache:
         with self._lock:
             for key, entry in self._entries.items():
                 if isinstance(key, tuple) and key[0] == cluster:
-                    entry.fetched_at, entry.invalidated_at = float("-inf"), clock.monotonic()
+                    entry.fetched_at = float("-inf")
+                    entry.invalidated_at = clock.monotonic()
 
     def _pool_of(self, key: Hashable) -> ThreadPoolExecutor:
         cluster = key[0] if isinstance(key, tuple) else key
@@ -121,7 +122,8 @@ class QueryCache:
         with self._lock:
             entry = self._entry(key)
             if started_at >= max(entry.fetched_at, entry.invalidated_at):
-                entry.result, entry.fetched_at = result, started_at
+                entry.result = result
+                entry.fetched_at = started_at
         return result
 
     def _fetch_in_background(self, key: Hashable, fetch: Callable[[], T]) -> None:

@@ -72,7 +72,8 @@ class QueueIndex:
     def get_page(self, sort: Sort, queue_filter: QueueFilter, start: int, limit: int) -> Sequence[Queue]:
         """Return up to ``limit`` matching queues in sort order, from the zero-based offset ``start``."""
         with self._lock:
-            members, order = self._members(queue_filter), self._order(sort)
+            members = self._members(queue_filter)
+            order = self._order(sort)
             name = sort.name, sort.descending, queue_filter.name, start, limit
             revision = members.revision, order.revision
             cached = self._pages.get(name)

@@ -211,17 +211,21 @@ class State:
     def _apply(self, change: ClusterUpdate) -> Delta:
         if change.lost is not None:
             if self._connection_error is None:
-                self._unreachable_since, self._unreachable_at = time.time(), self._clock()
+                self._unreachable_since = time.time()
+                self._unreachable_at = self._clock()
             self._connection_error = change.lost
             self.is_initialized.set()
             return Delta(affects_all=True)
-        has_reconnected, self._connection_error = self._connection_error is not None, None
+        has_reconnected = self._connection_error is not None
+        self._connection_error = None
         self.answered_by = change.answered_by or self.answered_by
         self.cluster_name = change.cluster_name or self.cluster_name
         self.rates = change.rates
-        is_role_new, self.site_role = change.site_role != self.site_role, change.site_role
+        is_role_new = change.site_role != self.site_role
+        self.site_role = change.site_role
         self._updated_at = self._clock()
-        is_health_new, self.health = change.health != self.health, change.health
+        is_health_new = change.health != self.health
+        self.health = change.health
         internal = self._apply_internal(change)
         change = replace(
             change,
@@ -335,11 +339,9 @@ class State:
         }
         for name in ("cluster_name", "answered_by", "site_role", "sampled", "sampled_at", "_epoch"):
             setattr(scoped_state, name, getattr(self, name))
-        scoped_state._connection_error, scoped_state._unreachable_since, scoped_state._unreachable_at = (
-            self._connection_error,
-            self._unreachable_since,
-            self._unreachable_at,
-        )
+        scoped_state._connection_error = self._connection_error
+        scoped_state._unreachable_since = self._unreachable_since
+        scoped_state._unreachable_at = self._unreachable_at
         return scoped_state
 
     def changed_since(self, last_sequence: int) -> tuple[int, set[QueueKey] | None]:
@@ -348,7 +350,8 @@ class State:
         The set is None if any queue may have changed. Call this before reading ``queues``, so that a
         concurrent change is reported again by the next call.
         """
-        sequence, log = self._sequence, tuple(self._change_log)
+        sequence = self._sequence
+        log = tuple(self._change_log)
         if last_sequence == sequence:
             return sequence, set()
         if not log or log[0][0] > last_sequence + 1 or log[-1][0] < sequence:

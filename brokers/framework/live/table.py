@@ -135,7 +135,8 @@ class Table(Generic[Row]):
 
     @staticmethod
     def _heading(page: Page, column: Column[Row], current_sort: str) -> dict[str, Any]:
-        up, down = column.name, f"-{column.name}"
+        up = column.name
+        down = f"-{column.name}"
         start, other = (down, up) if column.numeric else (up, down)
         query = (
             page.query_with(sort=other if current_sort == start else start, page=None) if column.key else ""

@@ -124,7 +124,8 @@ def _edges(vhost_topology: VHostTopology, queues: dict[str, Queue]) -> Iterator[
         if exchange.alternate:
             yield Edge(("exchange", exchange.name), ("exchange", exchange.alternate), "alternate")
     for queue in sorted(queues.values(), key=lambda queue: queue.name):
-        dead_letter_exchange, key = queue.dead_letter_exchange, queue.dead_letter_key
+        dead_letter_exchange = queue.dead_letter_exchange
+        key = queue.dead_letter_key
         if dead_letter_exchange:
             yield Edge(
                 ("queue", queue.name),
@@ -139,7 +140,8 @@ def _edges(vhost_topology: VHostTopology, queues: dict[str, Queue]) -> Iterator[
 def _mark_route(edges: list[Edge], routed: RoutingResult) -> None:
     edges_by_key = {(edge.source, edge.target, edge.kind): edge for edge in edges}
     for step in routed.steps:
-        source, target = ("exchange", step.source), (step.kind, step.destination)
+        source = ("exchange", step.source)
+        target = (step.kind, step.destination)
         kind = _kind(step)
         edge = edges_by_key.get((source, target, kind))
         if edge is None and step.via != "delay":
@@ -178,10 +180,8 @@ def _collapse(edges: list[Edge]) -> tuple[list[Edge], dict[VertexKey, str]]:
         replacements.update(dict.fromkeys(rest, fold))
     merged: dict[tuple[VertexKey, VertexKey, str], Edge] = {}
     for edge in edges:
-        source, target = (
-            replacements.get(edge.source, edge.source),
-            replacements.get(edge.target, edge.target),
-        )
+        source = replacements.get(edge.source, edge.source)
+        target = replacements.get(edge.target, edge.target)
         if source != edge.source or target != edge.target:
             merged.setdefault((source, target, edge.kind), Edge(source, target, edge.kind))
         else:

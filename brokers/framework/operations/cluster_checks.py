@@ -62,7 +62,8 @@ def check_can_transfer(queue: Queue) -> None:
 
 def leadership_problem(cluster: Cluster, key: QueueKey, source: str | None, target: str | None) -> str | None:
     """Return an error unless the leadership of a queue has moved from ``source`` to ``target`` (None: any node)."""
-    queue, name = cluster.queue(*key), queue_name(*key)
+    queue = cluster.queue(*key)
+    name = queue_name(*key)
     if queue.leader is None:
         return _("%s has no leader.") % name
     if queue.leader == source:

@@ -196,8 +196,11 @@ def compare_destination_depth(
     on the preflight's prediction. ``is_upper_bound`` means that fewer messages may have been sent, ``is_locked``
     that no client could connect. A shortfall is not reported if consumers or an unchanged TTL explain it.
     """
-    queue, behavior, sent = transfer.destination, transfer.behavior, transfer.messages
-    name, depth = queue_name(*queue.key), _depth(queue).value
+    queue = transfer.destination
+    behavior = transfer.behavior
+    sent = transfer.messages
+    name = queue_name(*queue.key)
+    depth = _depth(queue).value
     if sent is None:
         return CountComparison(name, baseline.depth, None)
     conserved = CountComparison(name, sent, sent)
@@ -269,7 +272,8 @@ def reconcile(comparison: CountComparison) -> Iterator[str]:
 
 def exceeded_limit(transfer: Transfer) -> str | None:
     """Return the length limit that the transfer could exceed, as ``name: value``, or None."""
-    settings, queue = transfer.behavior.settings, transfer.destination
+    settings = transfer.behavior.settings
+    queue = transfer.destination
     max_bytes = settings.retention_bytes if settings.stream else settings.max_bytes
     # Unacknowledged messages count, because a consumer can return them at any time.
     for name, limit, present, added in (
@@ -341,7 +345,8 @@ def _deduplication_risk(transfer: Transfer) -> str | None:
 
 
 def _delivery_limit_risk(transfer: Transfer) -> str | None:
-    settings, source = transfer.behavior.settings, transfer.source
+    settings = transfer.behavior.settings
+    source = transfer.source
     # RabbitMQ's default limit applies to every quorum queue, so the plans mention it as a warning instead.
     if source is None or not transfer.behavior.has_explicit_delivery_limit:
         return None
@@ -396,7 +401,8 @@ def _fan_out_risk(transfer: Transfer) -> str | None:
 
 
 def _priority_risk(transfer: Transfer) -> str | None:
-    source, destination = transfer.source, transfer.behavior
+    source = transfer.source
+    destination = transfer.behavior
     # A FIFO destination keeps the order in which the source delivers.
     if source is None or destination.priorities in (source.priorities, Priorities()):
         return None

@@ -82,8 +82,10 @@ class Sample:
     """
 
     def __init__(self, total: int, summary: MessageSummary, total_bytes: int | None = None) -> None:
-        self.total, self.summary = total, summary
-        self.counts, self.sizes = summary.counts, summary.sizes
+        self.total = total
+        self.summary = summary
+        self.counts = summary.counts
+        self.sizes = summary.sizes
         projected_bytes = self.sizes.total() * total // max(1, self.counts.total())
         self._total_bytes = projected_bytes if total_bytes is None else total_bytes
 
@@ -107,7 +109,8 @@ class Sample:
 
     def with_key(self, key: str) -> Sample:
         """Return a copy in which all messages, inspected or not, have the routing key or destination ``key``."""
-        volume, merged = self.max_volume(self.counts), MessageSummary()
+        volume = self.max_volume(self.counts)
+        merged = MessageSummary()
         merged.counts[key] = volume.messages
         merged.sizes[key] = volume.bytes
         return Sample(self.total, merged, volume.bytes)
@@ -187,7 +190,10 @@ def _keys_by_queue(
 
 def _reachable(topology: Topology, vhost: str, start: str) -> tuple[set[str], set[str]]:
     """Return the queues behind an exchange, and the types of the exchanges on the way."""
-    queues, types, seen, pending = set[str](), set[str](), {start}, [start]
+    queues = set[str]()
+    types = set[str]()
+    seen = {start}
+    pending = [start]
     while pending:
         try:
             exchange = topology.exchange(vhost, pending.pop())
@@ -260,12 +266,14 @@ class Destinations:
             return []
         source = self._cluster.queue(self._params.vhost, self._params.name)
         behaviors = self._cluster.topology().behaviors([source, *queues])
-        transfers, priorities = [], self._params.priorities
+        transfers = []
+        priorities = self._params.priorities
         copies = sum(volume.messages for volume in self._volumes.values())
         for queue in recount_length_limited_queues(
             self._cluster, queues, behaviors, waits_for_sizes=waits_for_sizes
         ):
-            volume, behavior = self._volumes[queue.name], behaviors[queue.key]
+            volume = self._volumes[queue.name]
+            behavior = behaviors[queue.key]
             transfers.append(
                 Transfer(
                     queue,
@@ -289,7 +297,8 @@ class Destinations:
         if started < self._next_check:
             return
         # After the first check, the run's own messages keep the statistics out of date.
-        transfers, handled = self.transfers(waits_for_sizes=not self._next_check), count_handled()
+        transfers = self.transfers(waits_for_sizes=not self._next_check)
+        handled = count_handled()
         for queue in (transfer.destination for transfer in transfers):
             if queue.name in self.baselines:
                 self.baselines[queue.name] = record_consumer_presence(self.baselines[queue.name], queue)

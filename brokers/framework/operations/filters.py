@@ -26,7 +26,10 @@ def filter_lines(filters: Iterable[Filter], *, with_content: bool = False) -> li
 
 def message_filters(selection: MessageSelection) -> Iterator[Filter]:
     """Yield the filters of a selection as it was requested, before a plan has bounded it."""
-    positions, search, since, until = selection.positions, selection.search, selection.since, selection.until
+    positions = selection.positions
+    search = selection.search
+    since = selection.since
+    until = selection.until
     for cause in selection.causes:
         yield Filter(text=_("Only the cause with ID %s") % cause)
     if selection.outcomes:

@@ -87,7 +87,8 @@ def check_database(restored_from: str = "") -> None:
         # The retention limits may have been raised since, so only an operator deletes these backups.
         Backup.objects.update(scheduled=False)
     # The time also exceeds the generations that other consoles have seen, so they do not handle the restore again.
-    row.location, row.generation = location, max(row.generation + 1, seen_generation + 1, time.time_ns())
+    row.location = location
+    row.generation = max(row.generation + 1, seen_generation + 1, time.time_ns())
     row.save()
     # With a full disk, the error is logged and operators can still act.
     transaction.on_commit(lambda: _write_generation_file(row.generation, last_id), robust=True)
@@ -139,7 +140,8 @@ def _stop_operations(operations: QuerySet[Operation]) -> None:
             if not guard.is_deletion(operation):
                 continue
             operation.result = kind.stored_partial_result(operation)
-        operation.state, operation.finished = Operation.State.FAILED, timezone.now()
+        operation.state = Operation.State.FAILED
+        operation.finished = timezone.now()
         operation.control_request = operation.lease = ""
         operation.error = _(
             "The console's database was restored, so this operation may already have run. Check its result, "

@@ -113,7 +113,8 @@ def allows_alteration(params: Parameters) -> bool:
 
 def is_accepted(effect: Effect, params: Parameters) -> bool:
     """Return whether the user accepts a side effect: by its type in a plan, and later only as planned."""
-    risk_type, confirmed = RISK_TYPES[effect.action], params.confirmed_risks
+    risk_type = RISK_TYPES[effect.action]
+    confirmed = params.confirmed_risks
     # For the texts and the types, see ``guard.confirmed_params``.
     is_planned = confirmed is None or not {risk_id(effect), effect.text, risk_type}.isdisjoint(confirmed)
     return is_planned and risk_type in params.accept_risks

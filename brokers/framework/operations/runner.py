@@ -86,7 +86,8 @@ def confirm(
     guard.authorize_effects(principal, plan.effects)
     if principal is not None and not principal.scope(OPERATE, cluster.slug).is_whole_cluster:
         plan = replace(plan, params=plan.params.replace(is_confined=True))
-    names, kind = Operation.kinds_of(kind.name), kind.executor_for(plan.params)
+    names = Operation.kinds_of(kind.name)
+    kind = kind.executor_for(plan.params)
     with translation.override("en"):  # stored in English; ``format_target`` translates it
         target = kind.target(plan.params)
     cluster_uid = identity.read_cluster_uid(cluster)
@@ -204,36 +205,44 @@ def run(operation: Operation) -> Operation:
 
 
 def _run(operation: Operation, span: trace_context.Span) -> Operation:
-    operation.state, operation.started = Operation.State.RUNNING, timezone.now()
+    operation.state = Operation.State.RUNNING
+    operation.started = timezone.now()
     operation.save()
     kind = OPERATION_TYPES[operation.kind]
 
     def report(percent: int, step: str) -> None:
-        operation.progress, operation.step = percent, step
+        operation.progress = percent
+        operation.step = step
         operation.leased_until = timezone.now() + worker.LEASE_DURATION  # ``keep_alive`` has a time limit.
         operation.save(update_fields=["progress", "step", "leased_until", "changed"])
         span.add_event("step", step=step, percent=percent)
 
     try:
         identity.check_cluster(operation)
-        cluster, params = adapter_for(operation), kind.load(operation.params)
+        cluster = adapter_for(operation)
+        params = kind.load(operation.params)
         with forbid_statistics():
             outcome = verify_outcome(kind, cluster, params, kind.run(cluster, params, report))
     except ClusterError as error:
-        operation.state, operation.error = Operation.State.FAILED, str(error)
+        operation.error = str(error)
+        operation.state = Operation.State.FAILED
         span.set_error(str(error))
     except KeyboardInterrupt:
         fail(operation, _("The operation was interrupted. The change may or may not have been applied."))
         raise
     except BaseException:
-        operation.state, operation.error = Operation.State.FAILED, _("internal error; see the console log")
+        operation.error = _("internal error; see the console log")
+        operation.state = Operation.State.FAILED
         _finish(operation)
         raise
     else:
         if kind.secret_result:
             operation.secret_result = {kind.secret_result: outcome.result.pop(kind.secret_result)}
-        operation.state, operation.result, operation.progress = outcome.state, outcome.result, 100
-        operation.step, operation.error = outcome.step, outcome.error
+        operation.state = outcome.state
+        operation.result = outcome.result
+        operation.progress = 100
+        operation.step = outcome.step
+        operation.error = outcome.error
         if outcome.error:
             span.set_error(outcome.error)
     _finish(operation)
@@ -243,7 +252,8 @@ def _run(operation: Operation, span: trace_context.Span) -> Operation:
 
 
 def fail(operation: Operation, reason: str) -> None:
-    operation.state, operation.error = Operation.State.FAILED, reason
+    operation.state = Operation.State.FAILED
+    operation.error = reason
     _finish(operation)
 
 

@@ -174,7 +174,8 @@ def bind_selection(
 
     The result selects the same messages without masking, as in the run. ``limit`` can end a masked search early.
     """
-    browser, mask = cluster.browser(), row.masking.mask_for(params.vhost)
+    browser = cluster.browser()
+    mask = row.masking.mask_for(params.vhost)
     try:
         check_selection(params.selection, params.criteria)
         params = params.with_selection(browser.bound(params.source, params.selection))
@@ -194,7 +195,8 @@ def bind_selection(
 
 def _resolve_masked_search(browser: MessageBrowser, params: Selecting, limit: int | None) -> Selecting:
     """Replace a search with the positions that match after masking, so that it cannot match hidden values."""
-    gaps, deadline = Counter[str](), clock.monotonic() + MASKED_SEARCH_TIMEOUT_S
+    gaps = Counter[str]()
+    deadline = clock.monotonic() + MASKED_SEARCH_TIMEOUT_S
     positions: list[int] = []
     for page in browser.pages(params.source, params.selection, count=COUNT_PAGE_SIZE, max_bytes=0):
         positions = [*positions, *(row["position"] for row in page.messages)][:limit]
@@ -223,11 +225,9 @@ def preview_selection(
     row: models.Cluster, cluster: Cluster, resolved: MessageParameters
 ) -> Sequence[Message]:
     """Return the first messages of a counted selection, if the user may read them."""
-    queue, count, rows = (
-        (resolved.vhost, resolved.name),
-        min(resolved.preview, resolved.count),
-        list[Message](),
-    )
+    queue = (resolved.vhost, resolved.name)
+    count = min(resolved.preview, resolved.count)
+    rows = list[Message]()
     if count and row.allows(Access(reads=(Resource(queue),))):
         pages = (
             cluster.unmasked()

@@ -60,7 +60,8 @@ def policy_risks(
     if not (changed := [*added, *filter(None, [removed])]):
         return
     topology = cluster.topology()
-    matcher, before = topology.policy_matcher(), topology.policies()
+    matcher = topology.policy_matcher()
+    before = topology.policies()
     key_of = attrgetter("vhost", "name", "operator")
     replaced = set(map(key_of, changed))
     after = [*(policy for policy in before if key_of(policy) not in replaced), *added]
@@ -72,7 +73,8 @@ def policy_risks(
         if any(matcher.applies(policy, queue) is not False for policy in changed)
         and predict(queue.without_counts())
     ]
-    losses, has_fixed_ttl = defaultdict(list), topology.has_fixed_ttl()
+    losses = defaultdict(list)
+    has_fixed_ttl = topology.has_fixed_ttl()
     for queue in cluster.recount_all(affected):
         for key, count in predict(queue, has_fixed_ttl=has_fixed_ttl).items():
             losses[key].append((queue, count))
@@ -150,7 +152,8 @@ def displacement_risks(
     and the ``policies`` do not exist yet.
     """
     route = route or create_router(cluster)
-    checked, reached = set[str](), set(names)
+    checked = set[str]()
+    reached = set(names)
     while pending := sorted(reached - checked):
         checked |= reached
         targets = {name: planned[vhost, name] for name in pending if (vhost, name) in planned}
@@ -209,7 +212,8 @@ def _link_removal_risks(cluster: Cluster, changed: Sequence[PolicyRow]) -> Itera
         "If this change ends the federation of %s, the messages that wait at its upstream are deleted. Wait until "
         "the link has forwarded them."
     )
-    health, read_policies = cluster.health(), cache(cluster.topology().policies)
+    health = cluster.health()
+    read_policies = cache(cluster.topology().policies)
     for policy in changed if health and health.unreadable else ():  # An unknown backlog is not empty.
         if any(key.startswith("federation-upstream") for key in policy.definition):
             yield side_effect("drop", "federation", text % policy.name)
@@ -229,7 +233,8 @@ def _link_removal_risks(cluster: Cluster, changed: Sequence[PolicyRow]) -> Itera
 
 def import_risks(cluster: Cluster, items: Iterable[Item]) -> list[Effect]:
     """Return the risks to existing queues and links of creating ``items``."""
-    policies, parameters = [], []
+    policies = []
+    parameters = []
     for item in items:
         if policy := item.policy:
             policies.append(policy)

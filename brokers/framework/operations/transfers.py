@@ -100,7 +100,8 @@ def dead_letter_risks(
     by_destination = {transfer.destination.key: transfer for transfer in transfers if transfer.messages != 0}
     feeders: defaultdict[QueueKey, list[QueueKey]] = defaultdict(list)
     for key, transfer in by_destination.items():
-        vhost, settings = transfer.destination.vhost, transfer.behavior.settings
+        vhost = transfer.destination.vhost
+        settings = transfer.behavior.settings
         if can_dead_letter_unconsumed(transfer.behavior) or overflow_risks(transfer):
             for name in route(vhost, settings.dead_letter_exchange, settings.dead_letter_key):
                 feeders[vhost, name].append(key)

@@ -58,7 +58,8 @@ def _read_back(kind: OperationType[P, R], cluster: Cluster, params: P, result: R
     poller = Poller(POLL_INTERVAL_S)
     while True:
         try:
-            problems, timeout = list(kind.verify_result(cluster, params, result)), kind.verify_timeout_s
+            problems = list(kind.verify_result(cluster, params, result))
+            timeout = kind.verify_timeout_s
         except ClusterError as error:
             problems = [
                 _("The result could not be verified (%s). Check the cluster before retrying.") % error

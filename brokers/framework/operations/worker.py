@@ -253,7 +253,8 @@ class _Attempt:
                 self._was_interrupted = True
                 now = clock.monotonic()
                 if stuck_since is None or operation.cursor != previous_cursor:
-                    stuck_since, backoff = now, 0.0
+                    stuck_since = now
+                    backoff = 0.0
                 if now - stuck_since > RETRY_TIMEOUT_S:
                     self._fail(
                         _("%(error)s (for more than %(time)s s)")
@@ -292,7 +293,8 @@ class _Attempt:
                     identity.check_database()
                     self._write()  # A restore has ended the lease.
                     identity.check_cluster(operation)
-                started_at, rate = clock.monotonic(), operation.rate
+                started_at = clock.monotonic()
+                rate = operation.rate
                 with trace_context.span("step") as span:
                     try:
                         step = next(steps)
@@ -456,7 +458,8 @@ class _Attempt:
     def _write(self, *, release: bool = False, **changes: Any) -> None:
         """Save ``changes`` and renew or release the lease. Raises ``_LeaseLost`` if it is no longer held."""
         now = timezone.now()
-        queryset, token = Operation.objects.filter(pk=self._operation.pk), self._operation.lease
+        queryset = Operation.objects.filter(pk=self._operation.pk)
+        token = self._operation.lease
         changes["changed"] = now
         holds_lease = (
             leases.release(queryset, token, **changes)

@@ -60,7 +60,8 @@ class MessageOperationView(QueueOperationView):
         self, template: str, context: Mapping[str, Any], status: int = 200, *, page: str = "dialog.html"
     ) -> HttpResponse:
         # Not in ``extra_context``, which can fail: a form without its selection would select all messages.
-        form, queue = context["form"], (self.names["vhost"], self.names["name"])
+        form = context["form"]
+        queue = (self.names["vhost"], self.names["name"])
         inputs = selection_inputs(
             form, () if "listed" in form or "position" in form else self.editable_criteria
         )

@@ -121,7 +121,8 @@ def _column_values(row: Message, decoded: DecodedBody, columns: Sequence[str]) -
     try:
         body = json.loads(decoded.text or "", parse_int=str, parse_float=str) if decoded.is_json else None
     except (ValueError, RecursionError):
-        body, missing = None, "?"
+        body = None
+        missing = "?"
     route = {"exchange": row["exchange"], "routing_key": row["routing_key"]}
     sources = route, row["properties"], row["headers"], body
     return [

@@ -316,7 +316,8 @@ def _risk_choices(plan: Plan, form: QueryDict) -> list[tuple[str, str, bool]]:
 
     A value includes a digest of the risks, so that an acceptance does not carry over to another destination.
     """
-    accepted, choices = form.getlist("accept_risks"), []
+    accepted = form.getlist("accept_risks")
+    choices = []
     for risk_type in types_of(plan.risks):
         ids = {
             risk_id(effect)

@@ -85,7 +85,8 @@ def inputs_of(
     inputs = []
     for name in names:
         field = model.model_fields[name]
-        value_type, schema = _value_type(field), TypeAdapter(field.rebuild_annotation()).json_schema()
+        value_type = _value_type(field)
+        schema = TypeAdapter(field.rebuild_annotation()).json_schema()
         schema = schema.get("anyOf", [schema])[0]
         options = (choices or {}).get(name, schema.get("enum", ()))
         widgets: dict[object, Widget] = {bool: "checkbox", int: "number", SecretStr: "password"}
@@ -109,7 +110,8 @@ def inputs_of(
 
 
 def _submitted_value(name: str, field: FieldInfo, form: QueryDict) -> object:
-    value_type, text = _value_type(field), form.get(name, "")
+    value_type = _value_type(field)
+    text = form.get(name, "")
     if value_type is bool:
         return bool(text.strip())
     if value_type is list:

@@ -362,7 +362,8 @@ def _add_shared_options(parser: ArgumentParser) -> None:
 
 
 def _format_status(status: SiteStatus) -> str:
-    other, progress = status.other_site, status.progress
+    other = status.other_site
+    progress = status.progress
     serves = "yes" if status.is_active else "no"
     if status.role == "primary" and status.is_lag_enforced and not status.is_active:
         serves += ": blocked by the lag limit. If the standby is lost, 'continue-alone' resumes."

@@ -44,7 +44,8 @@ class Section:
     """A group of environment variables, parsed from ``values`` at each access. An invalid one raises ``error``."""
 
     def __init__(self, values: Mapping[str, str] = os.environ, error: type[Exception] = ConfigError) -> None:
-        self.values, self.error = values, error
+        self.values = values
+        self.error = error
 
     def text(self, name: str) -> str:
         """Return the unparsed value of a declared variable, or an empty string if it is unset."""
@@ -68,8 +69,12 @@ class Variable(Generic[T, D]):
         keeps_empty: bool = False,
         is_internal: bool = False,
     ) -> None:
-        self.kind, self.default, self.unset = kind, default, unset
-        self.is_secret, self.keeps_empty, self.is_internal = is_secret, keeps_empty, is_internal
+        self.kind = kind
+        self.default = default
+        self.unset = unset
+        self.is_secret = is_secret
+        self.keeps_empty = keeps_empty
+        self.is_internal = is_internal
 
     def __set_name__(self, owner: type[Section], name: str) -> None:
         self.name = name

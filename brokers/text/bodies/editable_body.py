@@ -142,7 +142,8 @@ def _restore_line_endings(edited: str, original: str) -> str:
     If lines were added or removed, the lines between the first and the last change get the most common ending.
     """
     endings = _LINE_ENDING.findall(original)
-    old_lines, lines = _LINE_ENDING.split(original), edited.split("\n")
+    old_lines = _LINE_ENDING.split(original)
+    lines = edited.split("\n")
     if len(lines) != len(old_lines):
         shared = min(len(lines), len(old_lines)) - 1
         head = min(shared, _count_equal(old_lines, lines))

@@ -24,7 +24,8 @@ MASK: Final = "[masked]"
 MAX_PATH_CHARS: Final = 255
 _MAX_ROUTING_KEY_CHARS: Final = 255
 _SWAP_SEPARATORS: Final = str.maketrans("/.", "./")
-MIN_CARD_DIGITS, MAX_CARD_DIGITS = 13, 19
+MIN_CARD_DIGITS = 13
+MAX_CARD_DIGITS = 19
 _MAX_PARTIAL_TOKEN_CHARS: Final = len(r"\ud83d\ude00")
 
 _USER_PROPERTIES: Final = "x-mqtt-user-properties"
@@ -232,14 +233,19 @@ class Mask:
     def _json_pieces(self, text: str) -> Iterator[str]:
         """Yield the masked form of valid JSON, or of its beginning, in pieces."""
         parents: list[str] = []
-        path, last_string, end = "", "", 0
+        path = ""
+        last_string = ""
+        end = 0
         tokens = JSON_TOKEN.finditer(text)
         is_hidden = False
         for match in tokens:
             yield text[end : match.start()]
-            token, end = match[0], match.end()
+            token = match[0]
+            end = match.end()
             if is_hidden:
-                end, token, is_hidden = _skip_value(match, tokens), f'"{MASK}"', False
+                end = _skip_value(match, tokens)
+                token = f'"{MASK}"'
+                is_hidden = False
             elif token in ("{", "["):
                 parents.append(path)
             elif token in ("}", "]") and parents:
@@ -263,7 +269,8 @@ class Mask:
 
 def _skip_value(first: re.Match[str], tokens: Iterator[re.Match[str]]) -> int:
     """Consume the JSON value that starts with the token ``first``, and return the offset of its end."""
-    depth, last = int(first[0] in ("{", "[")), first
+    depth = int(first[0] in ("{", "["))
+    last = first
     while depth and (token := next(tokens, None)):
         if token[0] in ("{", "["):
             depth += 1

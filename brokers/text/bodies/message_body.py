@@ -77,7 +77,8 @@ class DecodedBody(NamedTuple):
 
 def decode_bodies(bodies: Sequence[Body]) -> list[DecodedBody]:
     """Decode ``bodies`` for display. Return one result per body, in order."""
-    results, requests = [], {}
+    results = []
+    requests = {}
     for number, original in enumerate(bodies):
         try:
             body, encoding = _decompress(original)

@@ -146,7 +146,10 @@ def repeat(body: Matcher, minimum: int, maximum: int | None) -> Matcher:
 def _repeat_byte_set(table: ByteTable, minimum: int, maximum: int) -> Matcher:
     def advance(positions: Positions, text: Text, visited: Visited) -> Positions:
         # ``runs`` has the positions that are followed by ``width`` members. Both counts are sums of such widths.
-        runs, width, required, optional = text[table], 1, minimum, maximum - minimum
+        runs = text[table]
+        width = 1
+        required = minimum
+        optional = maximum - minimum
         while runs and (required or optional):
             if required & 1:
                 positions = (positions & runs) << width
@@ -155,7 +158,9 @@ def _repeat_byte_set(table: ByteTable, minimum: int, maximum: int) -> Matcher:
                 positions |= (positions & runs) << width
                 optional -= 1
             runs &= runs >> width
-            width, required, optional = width * 2, required // 2, optional // 2
+            width = width * 2
+            required = required // 2
+            optional = optional // 2
         return 0 if required else positions
 
     return Matcher(advance, 1 + 4 * maximum.bit_length(), SCAN_STEPS)

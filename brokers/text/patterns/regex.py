@@ -162,13 +162,16 @@ class _Parser:
         parts: list[Matcher] = []
         can_repeat = False
         while token := _TOKEN.match(self._source, self._offset):
-            self._offset, text, kind = token.end(), token[0], token.lastgroup
+            self._offset = token.end()
+            text = token[0]
+            kind = token.lastgroup
             self._token_count += 1
             if self._token_count > MAX_TOKENS:
                 raise PatternError(f"too many operators and literals; use fewer than {MAX_TOKENS}")
             if kind == "end":
                 branches.append(matchers.sequence(parts[::-1] if is_reversed else parts))
-                parts, can_repeat = [], False
+                parts = []
+                can_repeat = False
                 if text == "|":
                     continue
                 if (text == ")") != (depth > 0):
@@ -177,9 +180,11 @@ class _Parser:
             if kind == "quantifier":
                 if not can_repeat:
                     raise PatternError(f"nothing to repeat at position {token.start()}")
-                parts[-1], can_repeat = matchers.repeat(parts[-1], *_parse_counts(token)), False
+                parts[-1] = matchers.repeat(parts[-1], *_parse_counts(token))
+                can_repeat = False
             elif kind == "flags" and text.endswith(")"):
-                flags, can_repeat = _apply_flags(flags, token), False
+                flags = _apply_flags(flags, token)
+                can_repeat = False
             else:
                 parts.append(self._parse_item(token, depth, flags, is_reversed))
                 can_repeat = kind != "anchor"

@@ -22,7 +22,8 @@ def matches_parts(parts: Sequence[AnyStr], text: AnyStr) -> bool:
     if len(parts) == 1:
         return text == parts[0]
     first, last = parts[0], parts[-1]
-    position, end = len(first), len(text) - len(last)
+    position = len(first)
+    end = len(text) - len(last)
     if position > end or not text.startswith(first) or not text.endswith(last):
         return False
     for part in parts[1:-1]:
@@ -73,7 +74,8 @@ def matcher(pattern: str, excluded: str = "") -> Callable[[str], bool]:
         return lambda name: True
     if max(len(pattern), len(excluded)) > MAX_PATTERN_CHARS:
         return lambda name: False
-    included_regex, excluded_regex = _compile(pattern, is_list=True), _compile(excluded, is_list=True)
+    included_regex = _compile(pattern, is_list=True)
+    excluded_regex = _compile(excluded, is_list=True)
     return lambda name: included_regex.fullmatch(name) is not None and not excluded_regex.fullmatch(name)
 
 

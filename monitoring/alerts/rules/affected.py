@@ -51,7 +51,8 @@ def _advance_lifecycles(
         started = {name: lifecycle.started for name, lifecycle in lifecycles.items()}
         return {name: AlertLifecycle("firing", started.get(name, now)) for name in failing}, False
     is_muted = alert.silenced or alert.cause_id is not None
-    affected, has_new_failure = {}, False
+    affected = {}
+    has_new_failure = False
     for name in {*lifecycles, *failing}:
         before = lifecycles.get(name)
         if before is not None and before.state == "resolved":

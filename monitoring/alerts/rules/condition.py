@@ -214,7 +214,8 @@ def find_trend_start(rule: Rule, points: Points, now: float) -> float | None:
     time. It ends after one window without an earlier turning point, or at a gap (the subject may be new).
     """
     sign = 1 if rule.comparison == "above" else -1
-    turn, lowest = None, math.inf
+    turn = None
+    lowest = math.inf
     for at, value in zip(reversed(points.at), reversed(points.values), strict=True):
         if turn is not None and (value is None or turn - at > rule.window):
             break
@@ -223,7 +224,8 @@ def find_trend_start(rule: Rule, points: Points, now: float) -> float | None:
             and at <= now
             and (excess := sign * (value - rule.threshold * (at - now))) < lowest
         ):
-            turn, lowest = at, excess
+            turn = at
+            lowest = excess
     if turn is None or len(points.at) < 2:
         return None
     # A point has the start time of its bucket. Only the end of the next bucket is certain to follow the change.

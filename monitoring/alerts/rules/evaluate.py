@@ -147,7 +147,8 @@ def _finding_for_unmatched(
 def _evaluate_threshold(
     rule: Rule, subjects: Mapping[str, Values], open_alerts: OpenAlerts
 ) -> Iterator[tuple[str, Finding]]:
-    metric, matches = rule.metric, rule.matches
+    metric = rule.metric
+    matches = rule.matches
     for subject, values in subjects.items():
         value = values.get(metric)
         if value is None:

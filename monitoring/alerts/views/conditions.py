@@ -67,7 +67,8 @@ def _read_alerts(cluster: Cluster) -> dict[QueueKey, Alert]:
 def _build_growth_alerts(
     cluster: Cluster, rates: dict[QueueKey, float], routes: dict[QueueKey, list[DeadLetterQueue]]
 ) -> dict[QueueKey, Alert]:
-    rule, now = BUILTIN_RULES["queue-growing"].rule, timezone.now()
+    rule = BUILTIN_RULES["queue-growing"].rule
+    now = timezone.now()
     silences = (
         Silence.objects.visible_in(cluster).filter(starts__lte=now, ends__gt=now).select_related("rule")
     )

@@ -146,7 +146,8 @@ def link_to_messages(alert: Alert, slug: str) -> list[SuggestedAction]:
     """Return the link to the lost or dead-lettered messages that ``alert`` is about, if they can be listed."""
     if alert.subject_kind != SubjectKind.QUEUE:
         return []
-    queue, report = queue_of_subject(alert.subject), Report.from_json(alert.diagnosis)
+    queue = queue_of_subject(alert.subject)
+    report = Report.from_json(alert.diagnosis)
     if alert.rule.metric == "dead_letter_rate" and report and (names := report.diagnosis.dead_letter_queues):
         return [
             SuggestedAction(

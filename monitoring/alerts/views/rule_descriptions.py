@@ -168,7 +168,8 @@ def scope(rule: Rule) -> str:
 
 
 def _describe_main_condition(rule: Rule) -> str:
-    title, time = metric_title(rule.metric), duration(rule.window)
+    title = metric_title(rule.metric)
+    time = duration(rule.window)
     match rule.kind:
         case Rule.Kind.ABSENCE:
             return _("no data for {metric} for {time}").format(metric=title, time=time)

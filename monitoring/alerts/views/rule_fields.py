@@ -47,7 +47,8 @@ class DurationField(forms.CharField):
 
 def parse_duration(text: str) -> float | None:
     """Return the duration in ``text`` in seconds, or None if it is invalid."""
-    rest, total = text.strip().lower(), 0.0
+    rest = text.strip().lower()
+    total = 0.0
     if not rest:
         return None
     while rest:

@@ -103,7 +103,8 @@ class RuleForm(forms.ModelForm):
 
     def _clean_kind(self, cleaned: dict[str, Any]) -> None:
         is_above = cleaned.get("comparison") == Rule.Comparison.ABOVE
-        threshold, clear = cleaned.get("threshold"), cleaned.get("clear_threshold")
+        threshold = cleaned.get("threshold")
+        clear = cleaned.get("clear_threshold")
         match cleaned.get("kind"):
             case Rule.Kind.FORECAST:
                 cleaned["comparison"] = Rule.Comparison.BELOW
@@ -127,7 +128,8 @@ class RuleForm(forms.ModelForm):
         """Return the rule with the form's values, without saving it."""
         rule: Rule = self.save(commit=False)
         cleaned = self.cleaned_data
-        rule.subject_kind, rule.metric = cleaned["subject_kind"], cleaned["metric"]
+        rule.subject_kind = cleaned["subject_kind"]
+        rule.metric = cleaned["metric"]
         rule.comparison = cleaned["comparison"]
         rule.cluster = self.current_cluster if cleaned["cluster"] == "this" else None
         if not rule.slug:

@@ -75,7 +75,8 @@ def preview(cluster: Cluster, rule: Rule) -> Preview:
 def backtest_last_day(cluster: Cluster, rule: Rule) -> tuple[list[SimulatedAlert], float | None]:
     """Return the alerts ``rule`` would have raised in the last day, and when the data starts."""
     end = time.time()
-    start, step = end - DAY_S, DAY_S / BACKTEST_POINTS
+    start = end - DAY_S
+    step = DAY_S / BACKTEST_POINTS
     read_from = start - (rule.window if rule.needs_history or rule.kind == "absence" else 0)
     series = store.window(cluster.pk, rule.subject_kind, required_metrics(rule), read_from, end, step)
     cluster_series = store.window(cluster.pk, "cluster", ["reachable"], read_from, end, step, names=[""])

@@ -123,7 +123,8 @@ class DeleteRuleView(DeletionView, RuleActionView):
     """Deletes a custom rule and its alerts."""
 
     def confirmation(self) -> dict[str, Any]:
-        alert_count, firing = self.rule.alerts.visible_to(self.request.user).count(), self.firing_count
+        alert_count = self.rule.alerts.visible_to(self.request.user).count()
+        firing = self.firing_count
         warnings = [
             ngettext(
                 "The rule will be deleted, along with its %(count)s alert and the alert history.",

@@ -138,7 +138,9 @@ class MaintenanceWindowForm(SuppressionForm):
 
     def clean(self) -> dict[str, Any]:
         cleaned = super().clean() or self.cleaned_data
-        starts, ends, zone = cleaned.get("starts"), cleaned.get("ends"), cleaned.get("zone")
+        starts = cleaned.get("starts")
+        ends = cleaned.get("ends")
+        zone = cleaned.get("zone")
         if starts is None or ends is None or zone is None:
             return cleaned
         # Interpret the entered times in the window's time zone, not in the user's.

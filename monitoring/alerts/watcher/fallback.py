@@ -53,7 +53,8 @@ class Watcher:
         """None if the watcher has no evaluation scheduled."""
         self._running_nodes: dict[int, float] = {}
         self._last_heartbeat: datetime | None = None
-        self._period, self._period_read_at = timedelta(seconds=check_period_s()), now
+        self._period = timedelta(seconds=check_period_s())
+        self._period_read_at = now
 
     def poll(self, now: datetime) -> None:
         """Evaluate the rules if Celery is late or a node has just failed. Raises ``django.db.Error``."""
@@ -65,7 +66,8 @@ class Watcher:
             heartbeats.record(heartbeats.WATCHER, now)
             self._last_heartbeat = now
         if now - self._period_read_at >= PERIOD_CACHE_TTL:
-            self._period, self._period_read_at = timedelta(seconds=check_period_s()), now
+            self._period = timedelta(seconds=check_period_s())
+            self._period_read_at = now
         cutoff = now - TAKEOVER_PERIODS * self._period
         if self._last_evaluation < cutoff and (recorded := heartbeats.last_time(heartbeats.CHECKS, now)):
             self._last_evaluation = max(self._last_evaluation, recorded)

@@ -32,7 +32,8 @@ DELIVERY_GRACE: Final = timedelta(seconds=0.5)
 delivery task may be waiting for the node that hangs.
 """
 MAX_MESSAGES_PER_RUN: Final = 50
-_MIN_BACKOFF_S, _MAX_BACKOFF_S = 1.0, 30.0
+_MIN_BACKOFF_S = 1.0
+_MAX_BACKOFF_S = 30.0
 HEARTBEAT_INTERVAL_S: Final = 60.0
 """The time between requests to ``MQ_HEARTBEAT_URL``."""
 HEARTBEAT_RETRY_S: Final = 15.0
@@ -55,7 +56,8 @@ class DeadMansSwitch:
     """Requests a URL periodically, but only while Celery or the watcher is evaluating the rules."""
 
     def __init__(self, url: SecretUrl, send: HttpGet = http_get) -> None:
-        self._url, self._send = url, send
+        self._url = url
+        self._send = send
         self._is_failing = False
 
     def ping(self, now: datetime) -> float:

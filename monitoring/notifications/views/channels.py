@@ -77,7 +77,8 @@ class ChannelFormView(FormView):
     template = "notifications/channel.html"
 
     def form(self, data: QueryDict | None = None) -> ChannelForm:
-        pk, kind = self.names.get("pk"), self.names.get("kind", "")
+        pk = self.names.get("pk")
+        kind = self.names.get("kind", "")
         if pk is None and kind not in CHANNEL_FORMS:
             raise Http404("no such kind of channel")
         channel = Channel(kind=kind) if pk is None else get_object_or_404(Channel, pk=pk)
@@ -124,7 +125,8 @@ class ToggleChannelView(ChannelView):
     """Disabling a channel suppresses its notifications."""
 
     def post(self, request: HttpRequest, **kwargs: str) -> HttpResponse:
-        channel, enabled = self.channel(), "on" in request.POST
+        channel = self.channel()
+        enabled = "on" in request.POST
         actions.set_channel_enabled(channel, enabled=enabled)
         message = _("Channel %s enabled.") if enabled else _("Channel %s disabled.")
         return self.redirect_with_message(message % channel, "alert-channels", self.cluster.slug)

@@ -83,7 +83,8 @@ class ChannelForm(forms.Form):
 
     def apply(self) -> Channel:
         """Return the updated channel without saving it."""
-        self.channel.name, self.channel.settings = self.cleaned_data["name"], self.settings
+        self.channel.name = self.cleaned_data["name"]
+        self.channel.settings = self.settings
         return self.channel
 
 

@@ -50,7 +50,8 @@ class RoutesPage(NotificationsPart):
         except ValidationError as error:
             return {"is_tested": True, "error_message": error.messages[0]}
         labels = {"cluster": self.cluster.slug, **entered_labels}
-        routes, severity = outbox.enabled_routes(), self.params["severity"]
+        routes = outbox.enabled_routes()
+        severity = self.params["severity"]
         escalations = routing.escalation_routes(routes, severity, labels, float("inf"))
         return {
             "is_tested": True,

@@ -35,7 +35,8 @@ class _Traffic:
     dead_lettered: float = 0.0
 
     def advance(self, at: float) -> _Traffic:
-        factor, self.at = math.exp(min(0.0, self.at - at) / DECAY_S), at
+        factor = math.exp(min(0.0, self.at - at) / DECAY_S)
+        self.at = at
         self.arrived *= factor
         self.delivered *= factor
         self.dead_lettered *= factor
@@ -90,7 +91,8 @@ class ErrorQueues:
                 self._last_arrivals[queue.key] = at, origins
         if self._updated_at is not None and 0 <= at - self._updated_at < UPDATE_INTERVAL_S:
             return dict(changed)
-        self._updated_at, earlier = at, self.failures
+        self._updated_at = at
+        earlier = self.failures
         self._last_arrivals = {
             key: last for key, last in self._last_arrivals.items() if at - last[0] < MAX_QUIET_S
         }
@@ -129,7 +131,8 @@ class ErrorQueues:
 
 def _guess(target: _Traffic, queues: Mapping[str, _Traffic]) -> tuple[_Traffic | None, list[_Traffic]]:
     """Return the evident source of the messages that have no recorded origin, if any, and all possible ones."""
-    stem, framework = error_queue_stem(target.queue.name), target.queue.evidence.framework
+    stem = error_queue_stem(target.queue.name)
+    framework = target.queue.evidence.framework
     candidates = [
         item
         for item in queues.values()

@@ -108,7 +108,8 @@ def _record_outage(cluster: Cluster, outage: Outage) -> None:
     event = Event.objects.filter(**lookup, started=started).first() or Event(**lookup, started=started)
     # Do not overwrite the effects that a previous collector may have recorded.
     if event.pk is None or (event.text != text and (outage.failed_over or outage.leaderless)):
-        event.severity, event.text = Event.Severity.WARNING, text
+        event.severity = Event.Severity.WARNING
+        event.text = text
         event.save()
     if outage.until is not None:
         text = _("%(node)s is back up after %(time)s.") % {
@@ -172,7 +173,8 @@ def _refusal_event(cluster: Cluster, refusal: Refusal) -> Event:
     started = _to_datetime(refusal.first_at) + timedelta(microseconds=1)
     event = Event(cluster=cluster, severity=severity, text=describe_refusal(refusal), started=started)
     if refusal.resource == "queue":
-        event.vhost, event.queue = refusal.vhost, refusal.target
+        event.vhost = refusal.vhost
+        event.queue = refusal.target
         event.subject = queue_name(refusal.vhost, refusal.target)
     return event
 

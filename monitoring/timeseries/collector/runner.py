@@ -141,7 +141,8 @@ class Collector:
                 self._stopping.set()
 
     def _write_loop(self, writer: SeriesWriter) -> None:
-        last_flush, flush_interval_s = time.monotonic(), FLUSH_INTERVAL_S
+        last_flush = time.monotonic()
+        flush_interval_s = FLUSH_INTERVAL_S
         while not self._stopping.is_set():
             # Write immediately after each sample, because alert rules read the latest values.
             self._sampled.wait(SAMPLE_TIMEOUT_S)
@@ -185,7 +186,8 @@ class Collector:
     def _maintenance_loop(self, changes: ClusterChanges) -> None:
         """Run the less urgent work: metrics from other sources, downsampling and retention."""
         downsampler = Downsampler(self._cluster.pk, self._lease_token, self._stopping)
-        last_downsample, last_cleanup = float("-inf"), time.monotonic()
+        last_downsample = float("-inf")
+        last_cleanup = time.monotonic()
         dead_letters = _DeadLetterCounter(self._cluster)
         while not self._stopping.is_set():
             try:

@@ -350,7 +350,8 @@ class ClusterChanges:
         if (connection_error := state.connection_error) is not None:
             self._on_change(Delta(affects_all=True))
             return ClusterSample(connection_error=connection_error)
-        nodes, queues = state.nodes.copy(), state.queues | state.internal_queues
+        nodes = state.nodes.copy()
+        queues = state.queues | state.internal_queues
         health = state.health
         affected = affected_objects(nodes.values(), health)
         cluster_metrics = {

@@ -60,7 +60,8 @@ class SeriesWriter:
         self._series.clear()
 
     def _write_latest(self, latest_rows: Iterable[LatestValues], known_at: dict[str, float]) -> None:
-        rows, unchanged = list(latest_rows), dict(known_at)
+        rows = list(latest_rows)
+        unchanged = dict(known_at)
         for row in rows:
             row.cluster_id = self._cluster_id
             unchanged.pop(row.kind, None)

@@ -51,7 +51,8 @@ class SubjectsView(ClusterView):
     permission_required = VIEW
 
     def get(self, request: HttpRequest, **kwargs: str) -> JsonResponse:
-        kind, text = request.GET.get("kind", "queue"), request.GET.get("q", "").strip()[:200]
+        kind = request.GET.get("kind", "queue")
+        text = request.GET.get("q", "").strip()[:200]
         return JsonResponse({"names": store.subjects(self.cluster.pk, kind, text, 20)})
 
 

@@ -37,11 +37,9 @@ class SignInMiddleware(LoginRequiredMiddleware):
         if login_redirect is None or not getattr(request, "htmx", False):
             return login_redirect
         response = render(request, "accounts/login/_session_expired.html", status=401)
-        response["HX-Retarget"], response["HX-Reswap"], response["HX-Reselect"] = (
-            "#sign-in",
-            "innerHTML",
-            "form",
-        )
+        response["HX-Retarget"] = "#sign-in"
+        response["HX-Reswap"] = "innerHTML"
+        response["HX-Reselect"] = "form"
         return response
 
 

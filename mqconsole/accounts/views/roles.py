@@ -124,7 +124,8 @@ def limit_role(editor: Any, role: Group, vhosts: str) -> RoleForm:
         raise forms.ValidationError(
             _("Role %s manages users or is already limited. Select another role.") % role
         )
-    name, permissions = f"{role.name} ({vhosts})", _optional_permissions(role)
+    name = f"{role.name} ({vhosts})"
+    permissions = _optional_permissions(role)
     data = QueryDict(urlencode({"name": name, "vhosts": vhosts, "permissions": permissions}, doseq=True))
     # Reuse only an identical copy. Saving any other role of that name would change the access of its users.
     scope = {"limit__clusters": EVERYTHING, "limit__vhosts": vhosts, "limit__queues": EVERYTHING}

@@ -200,6 +200,8 @@ def _mark_completed(manifest: Manifest) -> None:
     backup = Backup.objects.select_related("operation").get(name=manifest.name)
     record_manifest(backup, manifest)
     if (operation := backup.operation) is not None:
-        operation.state, operation.progress, operation.finished = Operation.State.DONE, 100, timezone.now()
+        operation.state = Operation.State.DONE
+        operation.progress = 100
+        operation.finished = timezone.now()
         operation.step = operation.lease = ""
         operation.save()

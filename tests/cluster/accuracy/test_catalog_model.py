@@ -43,7 +43,8 @@ TOLERANCES: Final = {
 
 
 def subscribe(channel: Any, spec: QueueSpec, is_hung: bool) -> None:
-    load, busy_until = spec.load(0), 0.0
+    load = spec.load(0)
+    busy_until = 0.0
 
     def handle(_: object, method: Any, properties: object, body: bytes) -> None:
         nonlocal busy_until
@@ -81,7 +82,8 @@ def summarize(queue: Queue, consumers: list[Consumer]) -> tuple[object, ...]:
 def test_the_model_agrees_with_the_broker(cluster: Cluster) -> None:
     # A leader change would restart the statistics.
     cluster.control.call("set_automatic_balance", {"on": False})
-    adapter, models = EmbeddedCluster(cluster.config.home), create_models("/", SPECS)
+    adapter = EmbeddedCluster(cluster.config.home)
+    models = create_models("/", SPECS)
     with channel_on(cluster, "node1") as channel:
         for spec in SPECS:
             declare(channel, spec)

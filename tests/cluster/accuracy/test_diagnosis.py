@@ -61,7 +61,8 @@ SCENARIOS: Final = {
 
 
 def publish(cluster: Cluster, name: str, rise: threading.Event, stop: threading.Event) -> None:
-    scenario, properties = SCENARIOS[name], pika.BasicProperties(headers={"customer": "secret-customer"})
+    scenario = SCENARIOS[name]
+    properties = pika.BasicProperties(headers={"customer": "secret-customer"})
     with channel_on(cluster, "node1") as channel:
         for _ in range(scenario.initial_messages):
             channel.basic_publish("", name, b"", properties)
@@ -89,7 +90,8 @@ def consume(cluster: Cluster, name: str, index: int, stop: threading.Event) -> N
 @pytest.fixture
 def rise(cluster: Cluster) -> Iterator[threading.Event]:
     """Run all scenarios. Setting the event starts the rise in publishing."""
-    rise, stop = threading.Event(), threading.Event()
+    rise = threading.Event()
+    stop = threading.Event()
     # A leader change would restart the statistics from which the causes are derived.
     cluster.control.call("set_automatic_balance", {"on": False})
     with channel_on(cluster, "node1") as channel:
@@ -134,9 +136,11 @@ def alerting(
 
 
 def test_each_cause_is_diagnosed_everywhere(alerting: AlertHarness, rise: threading.Event) -> None:
-    began, user = timezone.now(), User.objects.get(username=OPERATOR)
+    began = timezone.now()
+    user = User.objects.get(username=OPERATOR)
     _, key = ApiToken.issue(user, "diagnosis", "read", began + timedelta(days=1))
-    api, browser = Client(headers={"Authorization": f"Bearer {key}"}), Client()
+    api = Client(headers={"Authorization": f"Bearer {key}"})
+    browser = Client()
     browser.force_login(user)
 
     def diagnosis_of(name: str) -> Any:
@@ -176,7 +180,8 @@ def test_each_cause_is_diagnosed_everywhere(alerting: AlertHarness, rise: thread
     emails = "".join(str(mail["Subject"]) for mail in alerting.mail.messages)
     for notification in alerting.hook.notifications:
         alert = notification["alert"]
-        name, diagnosis = alert["subject"]["name"], alert["diagnosis"]
+        name = alert["subject"]["name"]
+        diagnosis = alert["diagnosis"]
         assert diagnosis["cause"] == name, diagnosis
         assert diagnosis["summary"] in notification["text"]
         assert diagnosis["summary"][:30] in emails

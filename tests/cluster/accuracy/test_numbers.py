@@ -89,7 +89,8 @@ class Reports:
         ]
 
     def check(self, measure: str, bounds: Bounds) -> None:
-        name, unit = f"mqconsole_queue_{measure}", "bytes" if measure == "message_size" else "seconds"
+        name = f"mqconsole_queue_{measure}"
+        unit = "bytes" if measure == "message_size" else "seconds"
         for summary in (self.rest()[measure], self.management()["percentiles"][measure]):
             assert summary is not None
             assert summary["count"] == len(bounds)
@@ -149,9 +150,13 @@ def target(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Target]:
 
 
 def test_latencies_sizes_and_counts_match_the_clients(target: Target) -> None:
-    cluster, reports, now = target.stack.cluster, Reports(target, "payments"), time.monotonic
+    cluster = target.stack.cluster
+    reports = Reports(target, "payments")
+    now = time.monotonic
     sizes = [20_000 if number % 10 == 0 else 300 for number in range(40)]
-    published, delivered, processing = [], [], []
+    published = []
+    delivered = []
+    processing = []
     with channel_on(cluster, "node1") as publisher, channel_on(cluster, "node2") as consumer:
         publisher.queue_declare("payments", durable=True)
         publisher.confirm_delivery()
@@ -160,7 +165,8 @@ def test_latencies_sizes_and_counts_match_the_clients(target: Target) -> None:
             publisher.basic_publish("", "payments", bytes(size))
             published.append((started_at, now()))
         consumer.basic_qos(prefetch_count=1)
-        requested_at, deliveries = now(), consumer.consume("payments", inactivity_timeout=WAIT_TIMEOUT_S)
+        requested_at = now()
+        deliveries = consumer.consume("payments", inactivity_timeout=WAIT_TIMEOUT_S)
         for number in range(len(sizes)):
             tag = next(deliveries)[0].delivery_tag
             delivered.append((requested_at, received_at := now()))
@@ -186,7 +192,8 @@ def test_latencies_sizes_and_counts_match_the_clients(target: Target) -> None:
     eventually(lambda: reports.check("confirm_latency", [(0, end - start) for start, end in published]))
     eventually(lambda: reports.check("time_in_queue", waits))
     eventually(lambda: reports.check("processing_time", processing))
-    counts, statistics = reports.rest()["counts"], reports.management()["message_stats"]
+    counts = reports.rest()["counts"]
+    statistics = reports.management()["message_stats"]
     assert counts["acked"] == statistics["ack"] == 35
     assert (
         counts["published"] == counts["delivered"] == statistics["publish"] == statistics["deliver_get"] == 40
@@ -208,7 +215,8 @@ def test_burst_is_averaged_and_its_unacked_messages_name_their_consumer(target: 
             assert max(reports.stored("publish_rate"), default=0) == 30 / 5
             assert max(reports.rates()) <= 30 / 5
             assert "Messages 30 Ready 28 Unacked 2" in reports.text()
-            assert (reports.rest()["ready"], reports.management()["messages_unacknowledged"]) == (28, 2)
+            assert reports.rest()["ready"] == 28
+            assert reports.management()["messages_unacknowledged"] == 2
             for samples in reports.scrapes("/metrics/per-object"):
                 assert samples["rabbitmq_queue_messages_ready", ""] == 28
 
@@ -223,7 +231,8 @@ def test_burst_is_averaged_and_its_unacked_messages_name_their_consumer(target: 
 
 
 def test_steady_rate_matches_the_publisher(target: Target) -> None:
-    reports, stop = Reports(target, "steady"), threading.Event()
+    reports = Reports(target, "steady")
+    stop = threading.Event()
     sent_at: list[float] = []
 
     def publish() -> None:
@@ -248,7 +257,9 @@ def test_steady_rate_matches_the_publisher(target: Target) -> None:
 
 
 def test_latencies_include_an_outage_and_the_failover_that_ends_it(target: Target) -> None:
-    cluster, reports, now = target.stack.cluster, Reports(target, "failover"), time.monotonic
+    cluster = target.stack.cluster
+    reports = Reports(target, "failover")
+    now = time.monotonic
     target.management.put("queues/%2F/failover", json={"durable": True}).raise_for_status()
     leader = cluster.leader("failover")
     with channel_on(cluster, "node2" if leader == "node1" else "node1") as channel:
@@ -266,7 +277,8 @@ def test_latencies_include_an_outage_and_the_failover_that_ends_it(target: Targe
             os.kill(pid, signal.SIGCONT)
         channel.basic_ack(tag)
         channel.basic_qos(prefetch_count=1)
-        processing, outage_s = (confirmed_at - received_at, now() - requested_at), confirmed_at - sent_at
+        processing = (confirmed_at - received_at, now() - requested_at)
+        outage_s = confirmed_at - sent_at
     eventually(lambda: reports.check("confirm_latency", [(outage_s / 2, outage_s)]))
     eventually(lambda: reports.check("processing_time", [processing]))
 

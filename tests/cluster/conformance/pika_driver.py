@@ -243,7 +243,8 @@ def pattern(size: int) -> bytes:
 
 
 def error_fields(error: Exception) -> dict[str, object]:
-    code, text = getattr(error, "reply_code", 0), getattr(error, "reply_text", repr(error))
+    code = getattr(error, "reply_code", 0)
+    text = getattr(error, "reply_text", repr(error))
     return {"error": "error", "code": code, "text": text}
 
 

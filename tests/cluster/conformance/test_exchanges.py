@@ -87,10 +87,8 @@ def test_headers(place: ClientPlacement, match: str, bodies: list[str]) -> None:
 def test_exchange_to_exchange(place: ClientPlacement) -> None:
     queue = place.queue()
     channel = place.channel()
-    source, destination = (
-        declare_exchange(place, channel, "topic"),
-        declare_exchange(place, channel, "fanout", internal=True),
-    )
+    source = declare_exchange(place, channel, "topic")
+    destination = declare_exchange(place, channel, "fanout", internal=True)
     channel("exchange_bind", destination=destination, source=source, key="a.#")
     channel("queue_bind", queue=queue, exchange=destination, key="")
     place.fail_over(queue)
@@ -120,8 +118,11 @@ def test_unroutable_message_is_confirmed_and_returned_if_mandatory(place: Client
     channel.publish("nowhere", "lost", mandatory=True)
     channel.publish("nowhere", "forgotten")
     returned = channel.event("return")
-    assert (returned["code"], returned["text"]) == ("312", "NO_ROUTE")
-    assert (returned["exchange"], returned["key"], returned["body"]) == ("", "nowhere", "lost")
+    assert returned["code"] == "312"
+    assert returned["text"] == "NO_ROUTE"
+    assert returned["exchange"] == ""
+    assert returned["key"] == "nowhere"
+    assert returned["body"] == "lost"
     assert channel.confirmed()
     assert channel.is_quiet()
 
@@ -144,10 +145,8 @@ def test_missing_inequivalent_or_in_use_exchange_is_rejected(place: ClientPlacem
     channel("exchange_delete", name=name)
     with pytest.raises(CommandError) as exc_info:
         place.channel()("exchange_declare", name=name, type="direct", passive=True)
-    assert (exc_info.value.code, exc_info.value.text) == (
-        404,
-        f"NOT_FOUND - no exchange '{name}' in vhost '/'",
-    )
+    assert exc_info.value.code == 404
+    assert exc_info.value.text == f"NOT_FOUND - no exchange '{name}' in vhost '/'"
     with pytest.raises(CommandError) as exc_info:
         place.channel()("exchange_declare", name="amq.mine", type="direct")
     assert exc_info.value.code == 403
@@ -158,7 +157,8 @@ def test_publishing_to_missing_exchange_closes_channel(place: ClientPlacement) -
     name = place.name("exchange")
     channel.publish("key", "body", name)
     closed = channel.event("closed")
-    assert (closed["code"], closed["text"]) == ("404", f"NOT_FOUND - no exchange '{name}' in vhost '/'")
+    assert closed["code"] == "404"
+    assert closed["text"] == f"NOT_FOUND - no exchange '{name}' in vhost '/'"
 
 
 def test_auto_delete_exchange_is_deleted_with_its_last_binding(place: ClientPlacement) -> None:

@@ -58,7 +58,9 @@ def test_message_ttl(place: ClientPlacement) -> None:
     publish_all(channel, queue, "late")
     place.fail_over(queue)
     message = next_dead_letter(place, dlq)
-    assert (message["body"], message["exchange"], message["key"]) == ("late", "", dlq)
+    assert message["body"] == "late"
+    assert message["exchange"] == ""
+    assert message["key"] == dlq
     assert_x_death(message, "expired", queue)
     assert channel.count(queue) == 0
 
@@ -108,7 +110,9 @@ def test_dead_letter_on_reject(place: ClientPlacement) -> None:
     place.fail_over(queue)
     channel("reject", delivery=unacked["delivery"], requeue=False)
     message = next_dead_letter(place, dlq)
-    assert (message["body"], message["redelivered"], message["h.mine"]) == ("bad", "0", "kept")
+    assert message["body"] == "bad"
+    assert message["redelivered"] == "0"
+    assert message["h.mine"] == "kept"
     assert_x_death(message, "rejected", queue)
 
 
@@ -199,7 +203,9 @@ def test_priorities(place: ClientPlacement) -> None:
 
 def test_single_active_consumer(place: ClientPlacement) -> None:
     queue = place.queue(**{"x-single-active-consumer": True})
-    first, second, publisher = place.channel(), place.channel(), place.channel(confirm=True)
+    first = place.channel()
+    second = place.channel()
+    publisher = place.channel(confirm=True)
     for channel in (first, second):
         channel("consume", queue=queue, no_ack=True)
     publish_all(publisher, queue, "a", "b")
@@ -258,7 +264,8 @@ def test_reading_from_an_offset(place: ClientPlacement) -> None:
         reader("ack", delivery=2, multiple=True)
     assert readers[0].bodies(2) == ["c", "d"]
     last = readers[1].event("deliver")
-    assert (last["body"], last["h.x-stream-offset"]) == ("d", "3")
+    assert last["body"] == "d"
+    assert last["h.x-stream-offset"] == "3"
     assert drain_bodies(channel, queue) == ["d"]
 
 
@@ -312,12 +319,15 @@ def test_cc_and_bcc_headers(place: ClientPlacement) -> None:
         message = channel("get", queue=name, no_ack=True)
         headers = {key: value for key, value in message.items() if key.startswith("h.")}
         assert headers == {"h.CC.0": copy, "h.CC.1": "nowhere", "h.mine": "kept"}
-        assert (message["body"], message["key"], message["messages"]) == ("m", queue, "0")
+        assert message["body"] == "m"
+        assert message["key"] == queue
+        assert message["messages"] == "0"
 
 
 def test_direct_reply_to(place: ClientPlacement) -> None:
     queue = place.queue()
-    client, server = place.channel(), place.channel(confirm=True, connection=place.connection())
+    client = place.channel()
+    server = place.channel(confirm=True, connection=place.connection())
     client("consume", queue=REPLY_TO, no_ack=True)
     client.publish(queue, "ask", reply_to=REPLY_TO)
     server("consume", queue=queue, no_ack=True)
@@ -336,7 +346,8 @@ def test_direct_reply_to(place: ClientPlacement) -> None:
 
 def test_transactions(place: ClientPlacement) -> None:
     queue = place.queue()
-    channel, other = place.channel(), place.channel()
+    channel = place.channel()
+    other = place.channel()
     channel("tx_select")
     channel.publish(queue, "kept")
     assert other.count(queue) == 0
@@ -353,7 +364,8 @@ def test_transactions(place: ClientPlacement) -> None:
     channel("nack", delivery=unacked["delivery"], requeue=True)
     channel("tx_commit")
     redelivery = channel("get", queue=queue)
-    assert (redelivery["body"], redelivery["redelivered"]) == ("kept", "1")
+    assert redelivery["body"] == "kept"
+    assert redelivery["redelivered"] == "1"
     channel("ack", delivery=redelivery["delivery"])
     channel("tx_commit")
     channel("close_channel")
@@ -362,7 +374,8 @@ def test_transactions(place: ClientPlacement) -> None:
 
 def test_deduplication(place: ClientPlacement) -> None:
     dedup_arguments = {"x-message-deduplication": True, "x-cache-size": 100}
-    plain, queue = place.queue(), place.queue(**dedup_arguments)
+    plain = place.queue()
+    queue = place.queue(**dedup_arguments)
     channel = place.channel(confirm=True)
     name = place.name("exchange")
     channel("exchange_declare", dedup_arguments, name=name, type="fanout", durable=True)

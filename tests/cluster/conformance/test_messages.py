@@ -29,8 +29,12 @@ def test_get(place: ClientPlacement) -> None:
     channel.publish(queue, "one", table={"colour": "blue"})
     channel.publish(queue, "two")
     first = channel("get", queue=queue)
-    assert (first["body"], first["redelivered"], first["messages"]) == ("one", "0", "1")
-    assert (first["exchange"], first["key"], first["h.colour"]) == ("", queue, "blue")
+    assert first["body"] == "one"
+    assert first["redelivered"] == "0"
+    assert first["messages"] == "1"
+    assert first["exchange"] == ""
+    assert first["key"] == queue
+    assert first["h.colour"] == "blue"
     place.fail_over(queue)
     assert channel("get", queue=queue, no_ack=True)["body"] == "two"
     channel("ack", delivery=first["delivery"])
@@ -74,7 +78,8 @@ def test_recover(place: ClientPlacement) -> None:
 
 def test_unacked_messages_are_redelivered_after_channel_close(place: ClientPlacement) -> None:
     queue = place.queue()
-    first, second = place.channel(), place.channel()
+    first = place.channel()
+    second = place.channel()
     for body in "ab":
         first.publish(queue, body)
     first("consume", queue=queue)
@@ -93,7 +98,8 @@ def test_unknown_delivery_tag(place: ClientPlacement) -> None:
     channel = place.channel()
     channel("ack", delivery=99)
     closed = channel.event("closed")
-    assert (closed["code"], closed["text"]) == ("406", "PRECONDITION_FAILED - unknown delivery tag 99")
+    assert closed["code"] == "406"
+    assert closed["text"] == "PRECONDITION_FAILED - unknown delivery tag 99"
 
 
 def test_per_consumer_prefetch(place: ClientPlacement) -> None:
@@ -142,7 +148,8 @@ def test_cancel_does_not_requeue_unacked_messages(place: ClientPlacement) -> Non
     channel.publish(queue, "held")
     channel.publish(queue, "left")
     unacked = channel.event("deliver")
-    assert (unacked["body"], unacked["tag"]) == ("held", tag)
+    assert unacked["body"] == "held"
+    assert unacked["tag"] == tag
     channel("cancel", tag=tag)
     place.fail_over(queue)
     assert channel.count(queue) == 1

@@ -16,7 +16,9 @@ def test_redeclare_and_passive_declare(place: ClientPlacement) -> None:
     assert channel.confirmed()
     place.fail_over(queue)
     declared = channel("queue_declare", name=queue, passive=True)
-    assert (declared["name"], declared["messages"], declared["consumers"]) == (queue, "1", "0")
+    assert declared["name"] == queue
+    assert declared["messages"] == "1"
+    assert declared["consumers"] == "0"
 
 
 def test_inequivalent_declare_is_rejected(place: ClientPlacement) -> None:
@@ -36,7 +38,8 @@ def test_passive_declare_of_missing_queue_is_rejected(place: ClientPlacement) ->
     name = place.name()
     with pytest.raises(CommandError) as exc_info:
         place.channel()("queue_declare", name=name, passive=True)
-    assert (exc_info.value.code, exc_info.value.text) == (404, f"NOT_FOUND - no queue '{name}' in vhost '/'")
+    assert exc_info.value.code == 404
+    assert exc_info.value.text == f"NOT_FOUND - no queue '{name}' in vhost '/'"
 
 
 def test_server_named_and_exclusive(place: ClientPlacement) -> None:

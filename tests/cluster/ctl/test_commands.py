@@ -62,16 +62,32 @@ def test_every_command_is_documented() -> None:
 @pytest.mark.parametrize("formatter", ["table", "json"])
 def test_healthy_node_passes_all_checks(ctl: Ctl, node: Cluster, formatter: str) -> None:
     for line in (
-        *("ping", "is_running", "is_booting", "check_running", "node_health_check", "check_virtual_hosts"),
-        *("check_local_alarms", "check_alarms", "alarms", "listeners", "check_port_connectivity", "status"),
-        *("cluster_status", "server_version", "await_online_nodes 1", "check_if_node_is_quorum_critical"),
-        *("await_online_quorum_plus_one", "check_protocol_listener amqp091", "-n rabbit@localhost ping"),
-        *(
-            f"wait --pid {node.pid('node1')}",
-            f"check_port_listener {node.node('node1').amqp}",
-            "rebalance all",
-        ),
-        *("start_app", "post_upgrade", "memory_breakdown", "check_certificate_expiration"),
+        "ping",
+        "is_running",
+        "is_booting",
+        "check_running",
+        "node_health_check",
+        "check_virtual_hosts",
+        "check_local_alarms",
+        "check_alarms",
+        "alarms",
+        "listeners",
+        "check_port_connectivity",
+        "status",
+        "cluster_status",
+        "server_version",
+        "await_online_nodes 1",
+        "check_if_node_is_quorum_critical",
+        "await_online_quorum_plus_one",
+        "check_protocol_listener amqp091",
+        "-n rabbit@localhost ping",
+        f"wait --pid {node.pid('node1')}",
+        f"check_port_listener {node.node('node1').amqp}",
+        "rebalance all",
+        "start_app",
+        "post_upgrade",
+        "memory_breakdown",
+        "check_certificate_expiration",
     ):
         output = ctl(f"{line} --formatter {formatter}")
         if formatter == "json":
@@ -108,7 +124,8 @@ def test_healthy_node_passes_all_checks(ctl: Ctl, node: Cluster, formatter: str)
 )
 def test_failures_have_an_exit_code_and_a_message(ctl: Ctl, line: str, code: int) -> None:
     result = ctl.run(line)
-    assert (result.code, bool(result.stderr)) == (code, True)
+    assert result.code == code
+    assert result.stderr
 
 
 def test_checks_fail_while_the_node_is_down(make_cluster: Callable[..., Cluster], tmp_path: Path) -> None:
@@ -272,7 +289,8 @@ def test_a_missing_plugin_is_ignored_unless_it_affects_authentication(tmp_path: 
     ctl = Ctl(tmp_path)
     assert ctl.run("enable --offline rabbitmq_management", "rabbitmq-plugins").code == 0
     ignored = ctl.run("enable rabbitmq_stomp rabbitmq_stream", "rabbitmq-plugins")
-    assert (ignored.code, "does not provide rabbitmq_stream" in ignored.stderr) == (0, True)
+    assert ignored.code == 0
+    assert "does not provide rabbitmq_stream" in ignored.stderr
     assert ctl.run("is_enabled --offline rabbitmq_stomp", "rabbitmq-plugins").code == 0
     assert ctl.run("is_enabled --offline rabbitmq_stream", "rabbitmq-plugins").code == 69
     for plugin in ("rabbitmq_auth_backend_ldap", "rabbitmq_trust_store"):
@@ -282,7 +300,8 @@ def test_a_missing_plugin_is_ignored_unless_it_affects_authentication(tmp_path: 
 
 
 def test_protocol_plugins_are_stored_for_the_next_start(tmp_path: Path) -> None:
-    ctl, file = Ctl(tmp_path), tmp_path / "enabled_plugins"
+    ctl = Ctl(tmp_path)
+    file = tmp_path / "enabled_plugins"
     assert "next start" in ctl.run("enable --offline rabbitmq_web_mqtt", "rabbitmq-plugins").stdout
     assert file.read_text() == "[rabbitmq_management,rabbitmq_prometheus,rabbitmq_web_mqtt].\n"
     assert (

@@ -20,9 +20,14 @@ def test_an_init_job_resets_a_node_and_learns_of_its_messages(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("ERL_EPMD_PORT", str(free_port()))
-    home, amqp_port, job = tmp_path / "node", free_base_port(1), Ctl(tmp_path / "job")
+    home = tmp_path / "node"
+    amqp_port = free_base_port(1)
+    job = Ctl(tmp_path / "job")
     server = RunProcess(
-        *(home, amqp_port, free_port(), (sys.executable, "-m", "mqconsole", "cluster", "run")),
+        home,
+        amqp_port,
+        free_port(),
+        (sys.executable, "-m", "mqconsole", "cluster", "run"),
         **{"MQ_CONTAINER": "yes", "MQ_NODES": "1", "RABBITMQ_ERLANG_COOKIE": COOKIE},
         **{
             "RABBITMQ_NODENAME": "rabbit@mq1",

@@ -31,7 +31,8 @@ def run_report(home: Path, path: Path, *options: str) -> subprocess.CompletedPro
 
 def test_report_has_status_and_logs_but_no_secrets(tmp_path: Path) -> None:
     with Cluster(tmp_path / "home", 1) as cluster:
-        home, port = cluster.start().config.home, cluster.node("node1").amqp
+        home = cluster.start().config.home
+        port = cluster.node("node1").amqp
         (home / "logs").mkdir(exist_ok=True)
         if not (log := home / "logs" / "node1.log").exists():
             log.symlink_to(cluster.log_path("node1"))

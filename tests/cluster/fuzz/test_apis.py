@@ -34,33 +34,42 @@ MUTATIONS: Final = 8
 MAX_GROWTH_BYTES: Final = 200 << 20
 """The growth of one process after the first round. It leaves room for caches, and is the same for any run."""
 QUERY_PARAMETERS: Final = (
-    *("sort", "columns", "page", "page=1&page_size", "page=1&name", "page=1&use_regex=true&name", "download"),
-    *("lengths_incr=1&lengths_age", "msg_rates_age=60&msg_rates_incr", "disable_stats", "memory"),
+    "sort",
+    "columns",
+    "page",
+    "page=1&page_size",
+    "page=1&name",
+    "page=1&use_regex=true&name",
+    "download",
+    "lengths_incr=1&lengths_age",
+    "msg_rates_age=60&msg_rates_incr",
+    "disable_stats",
+    "memory",
 )
 QUERY_VALUES: Final = {"queue": "shop/orders"}
 """Valid values for the REST API's required query parameters."""
 EXECUTED_OPERATIONS: Final = {
-    *(
-        "bind",
-        "unbind",
-        "declare-exchange",
-        "declare-queue",
-        "publish",
-        "purge",
-        "export",
-        "discard",
-        "redrive",
-    ),
-    *(
-        "replay",
-        "keep-history",
-        "pause-queue",
-        "resume-queue",
-        "import-messages",
-        "set-policy",
-        "delete-policy",
-    ),
-    *("set-broker-user", "set-permission", "set-topic-permission", "set-user-limits", "set-vhost"),
+    "bind",
+    "unbind",
+    "declare-exchange",
+    "declare-queue",
+    "publish",
+    "purge",
+    "export",
+    "discard",
+    "redrive",
+    "replay",
+    "keep-history",
+    "pause-queue",
+    "resume-queue",
+    "import-messages",
+    "set-policy",
+    "delete-policy",
+    "set-broker-user",
+    "set-permission",
+    "set-topic-permission",
+    "set-user-limits",
+    "set-vhost",
 }
 """All other types are only planned, because they may stop nodes, start processes or contact other machines."""
 MESSAGE: Final = {
@@ -179,7 +188,8 @@ def test_rest_api(target: Target, seeds: list[int]) -> None:
         for path, methods in inline(document["paths"], document).items()
         for method, endpoint in methods.items()
     ]
-    expected, reached = set(), set()
+    expected = set()
+    reached = set()
     for random in rounds(target, seeds):
         known = create_resources(target)
         for method, template, endpoint in endpoints:
@@ -203,7 +213,8 @@ def test_rest_api(target: Target, seeds: list[int]) -> None:
                         reached.add(case)
                 target.read_tails()
             for parameter in endpoint["parameters"] * MUTATIONS:
-                name, text = parameter["name"], url_text(random)
+                name = parameter["name"]
+                text = url_text(random)
                 url = (
                     template.format(**names | {name: text})
                     if parameter["in"] == "path"

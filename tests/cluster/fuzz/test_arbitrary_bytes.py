@@ -124,7 +124,9 @@ def test_ctl(target: Target, formatter: str) -> None:
 
 
 def test_definitions_round_trip(target: Target, tmp_path: Path) -> None:
-    ctl, before, after = Ctl(target.stack.home), tmp_path / "before.json", tmp_path / "after.json"
+    ctl = Ctl(target.stack.home)
+    before = tmp_path / "before.json"
+    after = tmp_path / "after.json"
     ctl(f"export_definitions {before}")
     operate(target, "unbind", BINDING | {"arguments": {TEXT: TEXT}})
     ctl(f"import_definitions {before}")

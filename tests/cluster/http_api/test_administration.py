@@ -133,7 +133,8 @@ def test_max_bytes_is_exported_and_survives_limits_that_omit_it(api: httpx.Clien
 def test_vhost_metadata_and_deletion_protection(api: httpx.Client) -> None:
     assert put(api, "vhosts/shop", {"description": "Shop", "tags": "a,b", "tracing": "true"}) == 201
     vhost = api.get("vhosts/shop").json()
-    assert (vhost["metadata"]["tags"], vhost["tracing"]) == (["a", "b"], True)
+    assert vhost["metadata"]["tags"] == ["a", "b"]
+    assert vhost["tracing"] is True
     assert vhost["cluster_state"] == dict.fromkeys(("node1", "node2", "node3"), "running")
     assert api.get("vhosts/shop/permissions").json() == [{"user": "guest", "vhost": "shop", **FULL_ACCESS}]
     assert api.post("vhosts/shop/start/node2").status_code == 204
@@ -166,7 +167,8 @@ def test_policymaker_is_confined_to_permitted_vhosts_and_cannot_lift_limits(api:
     api.auth = ("maker", "secret")
     assert names(api.get("vhosts").json()) == ["/"]
     assert [api.get(path).json() for path in ("policies", "parameters", "vhost-limits")] == [[], [], []]
-    assert (put(api, "policies/%2F/p", POLICY), put(api, "policies/other/p", POLICY)) == (201, 401)
+    assert put(api, "policies/%2F/p", POLICY) == 201
+    assert put(api, "policies/other/p", POLICY) == 401
     assert put(api, "parameters/operator_policy/%2F/p", {"value": POLICY}) == 401
     assert failure(api.get("definitions/%2F")) == (401, "Not administrator user")
 
@@ -183,7 +185,8 @@ def test_cluster_name_is_a_replicated_global_parameter(api: httpx.Client, cluste
 def test_missing_plugins_have_empty_lists_and_refuse_creation(api: httpx.Client) -> None:
     assert api.get("stream/connections").json() == []
     status, reason = failure(api.put("parameters/unknown/%2F/s", json={"value": {}}))
-    assert (status, "the component must be one of" in reason) == (400, True)
+    assert status == 400
+    assert "the component must be one of" in reason
     assert [put(api, f"feature-flags/{name}/enable") for name in ("stream_queue", "unknown")] == [204, 400]
     assert api.get("auth", auth=None).json() == {"oauth_enabled": False}
 
@@ -199,8 +202,10 @@ def test_rabbitmq_3_export_is_imported_and_survives_a_round_trip(api: httpx.Clie
     assert api.get("whoami", auth=("plain", "secret")).status_code == 200
     assert names(api.get("deprecated-features/used").json()) == ["transient_nonexcl_queues"]
     exported = api.get("definitions/shop").json()
-    assert (exported["description"], exported["limits"]) == ("Shop", {"max-queues": 9})
-    assert (names(exported["queues"]), len(exported["bindings"])) == (["orders", "cache"], 1)
+    assert exported["description"] == "Shop"
+    assert exported["limits"] == {"max-queues": 9}
+    assert names(exported["queues"]) == ["orders", "cache"]
+    assert len(exported["bindings"]) == 1
     put(api, "vhosts/copy")
     assert api.post("definitions/copy", json=exported).status_code == 204
     copy = api.get("definitions/copy").json()
@@ -216,7 +221,9 @@ def test_import_replaces_policies_keeps_queues_and_reports_unsupported_items(api
         "queues": [{"name": "q", "arguments": {"x-max-length": 1}}],
     }
     status, reason = failure(api.post("definitions/%2F", json=changed))
-    assert (status, "import 1 of" in reason, "'mover'" in reason) == (400, True, True)
+    assert status == 400
+    assert "import 1 of" in reason
+    assert "'mover'" in reason
     exported = api.get("definitions").json()
     assert exported["policies"][0]["priority"] == 3
     assert exported["queues"][0]["arguments"] == {"x-queue-type": "classic"}

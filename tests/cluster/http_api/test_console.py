@@ -85,7 +85,9 @@ def container(tmp_path_factory: pytest.TempPathFactory, migrated: Path) -> Itera
     console_port = free_port()
     (folder / "password").write_text(f"{LOCAL_PASSWORD}\n")
     run = RunProcess(
-        *(folder / "home", free_base_port(1), console_port),
+        folder / "home",
+        free_base_port(1),
+        console_port,
         MQ_NODES="1",
         MQ_CONSOLE_URL=f"http://127.0.0.1:{console_port}",
         MQ_ALLOWED_HOSTS="*",
@@ -237,7 +239,8 @@ def test_large_upload_of_a_signed_in_user_is_forwarded(container: Container) -> 
 
 def test_https_port_of_another_process_serves_the_console_url(container: Container, tmp_path: Path) -> None:
     (pem := tmp_path / "server.pem").write_text(machine_keys.generate())
-    spec, port = http_api.process_spec(ClusterConfig.load(container.home)), free_port()
+    spec = http_api.process_spec(ClusterConfig.load(container.home))
+    port = free_port()
     settings = {
         "MQ_CONSOLE_URL": f"http://localhost:{container.console_port}",
         "MQ_MANAGEMENT_PORT": "0",

@@ -34,13 +34,11 @@ def test_messages_are_counted_by_exchange_and_publisher(cluster: Cluster, api: h
             .exchanges_with_statistics(Query(sort="published", descending=True, count=1))
             .rows
         )
-        assert (row.name, row.published, row.published_out, row.dropped, row.returned) == (
-            "counted",
-            6,
-            6,
-            1,
-            1,
-        )
+        assert row.name == "counted"
+        assert row.published == 6
+        assert row.published_out == 6
+        assert row.dropped == 1
+        assert row.returned == 1
         publishers = adapter.clients().exchange_publishers("/", "counted").listing.rows
         assert {(p.node, p.published, p.unroutable) for p in publishers} == {(first, 5, 1), (last, 1, 1)}
         publishers = adapter.clients().queue_publishers(("/", "counted.new")).listing.rows

@@ -33,7 +33,8 @@ def test_only_an_export_has_passwords(cluster: Cluster, api: httpx.Client) -> No
     output += [api.get(path).raise_for_status().text for path in ("parameters", PATH, "shovels/vhost/%2F/s")]
     assert "hunter2" not in str(output)
     [exported] = api.get("definitions").json()["parameters"]
-    assert (exported["value"], exported["owner"]) == (SHOVEL, "guest")
+    assert exported["value"] == SHOVEL
+    assert exported["owner"] == "guest"
     ctl("clear_parameter shovel s")
     assert api.delete(PATH).status_code == 404
 
@@ -106,7 +107,8 @@ def test_import_keeps_an_ordinary_queue_with_the_name_of_a_session(
     api: httpx.Client, is_deleted: bool
 ) -> None:
     queue = "mqtt-subscription-plainqos1"
-    path, bindings = f"queues/%2F/{queue}", f"bindings/%2F/e/amq.topic/q/{queue}"
+    path = f"queues/%2F/{queue}"
+    bindings = f"bindings/%2F/e/amq.topic/q/{queue}"
     api.put(path, json={"durable": True}).raise_for_status()
     api.post(bindings, json={"routing_key": "plain"}).raise_for_status()
     export = api.get("definitions/%2F").json()

@@ -98,7 +98,8 @@ def test_raft_indexes_follow_the_log(cluster: Cluster) -> None:
         }
 
     cluster.control.call("declare_queue", {"name": "log"})
-    leader, followers = cluster.leader("log"), cluster.followers("log")
+    leader = cluster.leader("log")
+    followers = cluster.followers("log")
     with connect(cluster, leader) as connection:
         channel = connection.channel()
         channel.confirm_delivery()

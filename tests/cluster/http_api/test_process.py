@@ -30,8 +30,10 @@ def test_process_follows_the_state_and_the_credentials_of_its_node(
     monkeypatch.setenv("MQ_MANAGEMENT_TLS_KEY", str(pem))
     monkeypatch.setenv("MQ_MANAGEMENT_PATH_PREFIX", "mq/")
     base = free_base_port(3) + 1
-    cluster, port = make_cluster(nodes=1, base=base), base + 10_000
-    home, whoami = cluster.config.home, f"http://127.0.0.1:{port}/mq/api/whoami"
+    cluster = make_cluster(nodes=1, base=base)
+    port = base + 10_000
+    home = cluster.config.home
+    whoami = f"http://127.0.0.1:{port}/mq/api/whoami"
     with socket.create_server(("127.0.0.1", base + 10_020)) as occupied, running_api(cluster) as client:
         assert client.get(whoami).status_code == 503
         assert client.get(f"http://127.0.0.1:{port}/").status_code == 200

@@ -92,7 +92,10 @@ def test_detailed_endpoint_exports_only_the_requested_families(cluster: Cluster)
         cluster, "node1", "/metrics/detailed?family=unknown&family=vhost_status&family=exchange_names"
     )
     assert {sample.name.removeprefix("rabbitmq_") for sample in samples} == {
-        *("identity_info", "build_info", "cluster_vhost_status", "cluster_exchange_name")
+        "identity_info",
+        "build_info",
+        "cluster_vhost_status",
+        "cluster_exchange_name",
     }
     assert {sample.labels.get("vhost") for sample in samples} == {None, "/"}
     assert get(cluster, "node1", "/metrics/other").status_code == 404
@@ -108,7 +111,8 @@ def test_stopped_node_fails_its_scrape_and_is_reported_by_its_peers(cluster: Clu
 def test_default_endpoint_can_return_per_object_metrics(
     make_cluster: Callable[..., Cluster], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    cluster, port = make_cluster(1).start(), free_port()
+    cluster = make_cluster(1).start()
+    port = free_port()
     cluster.control.call("declare_queue", {"name": "orders"})
     monkeypatch.setenv("MQ_PROMETHEUS_PER_OBJECT", "yes")
     monkeypatch.setenv("MQ_PROMETHEUS_PORT", str(port))

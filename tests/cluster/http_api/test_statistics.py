@@ -24,10 +24,19 @@ from tests.cluster.test_tls import Authority
 QUORUM = {"x-queue-type": "quorum"}
 LEADERLESS = "quorum-queues-without-elected-leaders"
 CHECKS = (
-    *("alarms", "local-alarms", "virtual-hosts", "is-in-service", "ready-to-serve-clients"),
-    *("below-node-connection-limit", "node-is-quorum-critical", "protocol-listener/amqp091,clustering"),
-    *("metadata-store/initialized", "metadata-store/initialized/with-data", "certificate-expiration/1/years"),
-    *(f"{LEADERLESS}/all-vhosts/", f"{LEADERLESS}/vhost/%2F/pattern/x"),
+    "alarms",
+    "local-alarms",
+    "virtual-hosts",
+    "is-in-service",
+    "ready-to-serve-clients",
+    "below-node-connection-limit",
+    "node-is-quorum-critical",
+    "protocol-listener/amqp091,clustering",
+    "metadata-store/initialized",
+    "metadata-store/initialized/with-data",
+    "certificate-expiration/1/years",
+    f"{LEADERLESS}/all-vhosts/",
+    f"{LEADERLESS}/vhost/%2F/pattern/x",
 )
 
 
@@ -76,7 +85,8 @@ def test_queue_has_declared_type_effective_policy_and_current_counts(
     with channel_on(cluster, "node2") as channel:
         channel.queue_declare("kept", durable=True, arguments=QUORUM)
         kept = get(api, "queues/%2F/kept")
-        assert (kept["delivery_limit"], kept["policy"]) == ("unlimited", "keep")
+        assert kept["delivery_limit"] == "unlimited"
+        assert kept["policy"] == "keep"
         assert kept["effective_policy_definition"] == {"delivery-limit": -1}
         assert sorted(kept["members"]) == cluster.names
         channel.queue_declare("limited", durable=True, arguments=QUORUM)
@@ -86,15 +96,19 @@ def test_queue_has_declared_type_effective_policy_and_current_counts(
         for count in (1, 2, 3):
             channel.basic_publish("", "plain", b"body")
             plain = get(api, "queues/%2F/plain")
-            assert (plain["messages"], plain["message_stats"]["publish"]) == (count, count)
+            assert plain["messages"] == count
+            assert plain["message_stats"]["publish"] == count
         roles = sorted(replica["Raft State"] for replica in get(api, "queues/quorum/%2F/plain/status"))
-        assert (len(roles), roles.count("leader")) == (3, 1)
+        assert len(roles) == 3
+        assert roles.count("leader") == 1
         assert plain["message_stats"]["publish_details"]["rate"] > 0
-        assert (plain["type"], plain["arguments"]) == ("classic", {"x-queue-type": "classic"})
+        assert plain["type"] == "classic"
+        assert plain["arguments"] == {"x-queue-type": "classic"}
         channel.queue_declare("own", exclusive=True)
         assert get(api, "queues/%2F/own")["owner_pid_details"]["name"] == get(api, "connections")[0]["name"]
         page = get(api, "queues/%2F?page=1&page_size=1&use_regex=true&name=%5E(kept|plain)$")
-        assert (page["page_count"], page["items"][0]["name"]) == (2, "kept")
+        assert page["page_count"] == 2
+        assert page["items"][0]["name"] == "kept"
     assert "messages" not in get(api, "queues/detailed?disable_stats=true")[0]
     assert get(api, "queues?disable_stats=true&enable_queue_totals=true")[0]["messages"] == 0
 
@@ -115,12 +129,14 @@ def test_totals_include_closed_connections_and_only_visible_vhosts(
         lambda: get(api, "overview")["queue_totals"].get("messages") == 2, "the totals are reported"
     )
     overview = get(api, "overview", auth=monitor)
-    assert (overview["message_stats"]["publish"], overview["message_stats"]["drop_unroutable"]) == (3, 1)
+    assert overview["message_stats"]["publish"] == 3
+    assert overview["message_stats"]["drop_unroutable"] == 1
     assert overview["object_totals"]["queues"] == 1
     amqp_ports = {listener["port"] for listener in overview["listeners"] if listener["protocol"] == "amqp"}
     assert amqp_ports == {node.amqp for node in cluster.config.nodes}
     limited = get(api, "overview", auth=outsider)
-    assert (limited["message_stats"]["publish"], limited["object_totals"]["queues"]) == (0, 0)
+    assert limited["message_stats"]["publish"] == 0
+    assert limited["object_totals"]["queues"] == 0
     assert "listeners" not in limited
     assert get(api, "queues", auth=outsider) == get(api, "queues", auth=monitor) == []
     assert api.get("nodes", auth=outsider).status_code == 401
@@ -149,10 +165,8 @@ def test_nodes_report_their_resources(api: httpx.Client, cluster: Cluster) -> No
 def test_clients_are_visible_to_their_user_and_closed_with_a_reason(
     api: httpx.Client, cluster: Cluster
 ) -> None:
-    owner, stranger = (
-        add_user(cluster, "app", "management", "/"),
-        add_user(cluster, "other", "management", "/"),
-    )
+    owner = add_user(cluster, "app", "management", "/")
+    stranger = add_user(cluster, "other", "management", "/")
     monitor = add_user(cluster, "monitor", "monitoring")
     connection = connect(cluster, "node2", owner)
     channel = connection.channel()
@@ -225,7 +239,8 @@ def test_health_checks_fail_as_the_cluster_degrades(api: httpx.Client, cluster: 
 def test_health_checks_report_alarms_limits_and_certificates(
     make_cluster: Callable[..., Cluster], tmp_path: Path
 ) -> None:
-    authority, port = Authority(tmp_path / "authority"), free_port()
+    authority = Authority(tmp_path / "authority")
+    port = free_port()
     cert, key = authority.issue("/CN=node")
     tls = {"MQ_TLS_CERT": str(cert), "MQ_TLS_KEY": str(key), "MQ_AMQPS_PORT": str(port)}
     cluster = make_cluster(1, {"MQ_MEMORY_LIMIT": str(1 << 20), "MQ_MAX_CONNECTIONS": "1", **tls}).start()

@@ -22,8 +22,20 @@ from tests.timeouts import WAIT_TIMEOUT_S, until
 pytestmark = pytest.mark.slow
 
 LISTED_KINDS = (
-    *("connections", "channels", "consumers", "exchanges", "queues", "bindings", "users", "vhosts"),
-    *("permissions", "nodes", "parameters", "policies", "operator_policies", "vhost_limits"),
+    "connections",
+    "channels",
+    "consumers",
+    "exchanges",
+    "queues",
+    "bindings",
+    "users",
+    "vhosts",
+    "permissions",
+    "nodes",
+    "parameters",
+    "policies",
+    "operator_policies",
+    "vhost_limits",
 )
 
 
@@ -94,14 +106,21 @@ def test_rabbitmqadmin_manages_a_virtual_host(rabbitmqadmin: Callable[[str], str
 
 
 def test_flower_shows_queue_lengths(node: Cluster, tmp_path: Path) -> None:
-    ports, flower_port = node.node("node1"), free_port()
+    ports = node.node("node1")
+    flower_port = free_port()
     broker_url = f"amqp://guest:guest@127.0.0.1:{ports.amqp}//"
     with Celery(broker=broker_url, set_as_current=False) as app:
         for _ in range(3):
             app.send_task("waiting", ignore_result=True)
     command = [
-        *(sys.executable, "-m", "celery", f"--broker={broker_url}", "flower"),
-        *("--address=127.0.0.1", f"--port={flower_port}", "--basic-auth=user:secret"),
+        sys.executable,
+        "-m",
+        "celery",
+        f"--broker={broker_url}",
+        "flower",
+        "--address=127.0.0.1",
+        f"--port={flower_port}",
+        "--basic-auth=user:secret",
         f"--broker-api=http://guest:guest@127.0.0.1:{ports.management}/api/",
     ]
     with (

@@ -37,16 +37,20 @@ def add_user(cluster: Cluster, pattern: str | None, tag: str = "management") -> 
 
 
 def test_exchange_is_declared_listed_and_deleted(api: httpx.Client, cluster: Cluster) -> None:
-    path, body = "exchanges/%2F/x", {"type": "topic", "durable": "true", "arguments": {"a": [1.5]}}
+    path = "exchanges/%2F/x"
+    body = {"type": "topic", "durable": "true", "arguments": {"a": [1.5]}}
     assert [api.put(path, json=body).status_code for _ in range(2)] == [201, 204]
     assert api.put(path, json={}).json()["reason"].startswith("inequivalent arg 'type'")
     cluster.control.call(
         "set_policy", {"name": "p", "pattern": "x", "definition": {"alternate-exchange": "y"}}
     )
     exchange = api.get(path).json()
-    assert (exchange["durable"], exchange["arguments"], exchange["policy"]) == (True, {"a": [1.5]}, "p")
+    assert exchange["durable"] is True
+    assert exchange["arguments"] == {"a": [1.5]}
+    assert exchange["policy"] == "p"
     names = [item["name"] for item in api.get("exchanges").json()]
-    assert (names[0], names[-1]) == ("", "x")
+    assert names[0] == ""
+    assert names[-1] == "x"
     assert api.get("exchanges/%2F/amq.default").json()["name"] == ""
     api.post("bindings/%2F/e/x/e/amq.topic", json={}).raise_for_status()
     assert api.delete(f"{path}?if-unused=true").json()["reason"] == "exchange 'x' in vhost '/' in use"
@@ -63,7 +67,9 @@ def test_binding_is_found_and_deleted_at_its_location(api: httpx.Client) -> None
     document = api.get(location).json()
     assert document.items() >= binding.items()
     default, listed = api.get(f"{QUEUE}/bindings").json()
-    assert (default["source"], default["properties_key"], listed) == ("", "q", document)
+    assert default["source"] == ""
+    assert default["properties_key"] == "q"
+    assert listed == document
     assert api.get("bindings").json() == [default, document]
     assert api.get("exchanges/%2F/amq.default/bindings/source").json() == [default]
     assert api.get("exchanges/%2F/amq.topic/bindings/source").json() == [document]
@@ -110,10 +116,14 @@ def test_properties_and_large_payloads_are_preserved(api: httpx.Client) -> None:
     publish(api, payload, properties={**properties, "unknown": 1}).raise_for_status()
     publish(api, "/w==", payload_encoding="base64").raise_for_status()
     text, binary = fetch(api)
-    assert (text["payload"], text["properties"]) == (payload, properties)
-    assert (binary["payload"], binary["payload_encoding"], binary["properties"]) == ("/w==", "base64", [])
+    assert text["payload"] == payload
+    assert text["properties"] == properties
+    assert binary["payload"] == "/w=="
+    assert binary["payload_encoding"] == "base64"
+    assert binary["properties"] == []
     text, _ = fetch(api, truncate="2", encoding="base64")
-    assert (text["payload"], text["payload_bytes"]) == ("w6k=", 400_000)
+    assert text["payload"] == "w6k="
+    assert text["payload_bytes"] == 400_000
 
 
 def test_publish_follows_the_rules_for_amqp_clients(api: httpx.Client) -> None:
@@ -203,7 +213,8 @@ def test_replicas_are_added_and_removed(api: httpx.Client, cluster: Cluster) -> 
         )
 
     api.put(QUEUE, json=DURABLE).raise_for_status()
-    path, member = "queues/quorum/%2F/q/replicas", {"node": "node3"}
+    path = "queues/quorum/%2F/q/replicas"
+    member = {"node": "node3"}
     assert api.request("DELETE", f"{path}/delete", json=member).status_code == 204
     wait_for_replicas("node1", "node2")
     assert [api.post(f"{path}/add", json=member).status_code for _ in range(2)] == [204, 204]

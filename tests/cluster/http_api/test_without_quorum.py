@@ -19,7 +19,10 @@ CHANGES: dict[str, dict[str, object]] = {
     "policies/%2F/limit": {"pattern": "", "definition": {"max-length": 1}},
 }
 FAILING_CHECKS = (
-    *("is-in-service", "ready-to-serve-clients", "virtual-hosts", "metadata-store/initialized"),
+    "is-in-service",
+    "ready-to-serve-clients",
+    "virtual-hosts",
+    "metadata-store/initialized",
     "quorum-queues-without-elected-leaders/all-vhosts",
 )
 READS = (

@@ -42,7 +42,8 @@ def _database(migrated: Path, tmp_path: Path, django_db_blocker: DjangoDbBlocker
 
 @pytest.fixture
 def site(_database: None, tmp_path: Path, settings: Any, monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
-    settings.MQ_HOME, settings.MQ_BACKUPS = tmp_path / "home", str(tmp_path / "backups")
+    settings.MQ_HOME = tmp_path / "home"
+    settings.MQ_BACKUPS = str(tmp_path / "backups")
     settings.MQ_OUTGOING_ALLOWED = ["127.0.0.0/8"]
     settings.MQ_API_RATE = settings.MQ_PROOF_SECONDS = 100_000
     monkeypatch.setenv("MQ_BACKUP_KEY", "a backup key for tests alone")
@@ -57,10 +58,12 @@ def site(_database: None, tmp_path: Path, settings: Any, monkeypatch: pytest.Mon
         Cluster(tmp_path / "remote", 1) as remote,
         management_api(remote.start()) as api,
     ):
-        cluster.program, cluster.first_mqtt_port = stale_node.PROGRAM, free_base_port(4)
+        cluster.first_mqtt_port = free_base_port(4)
+        cluster.program = stale_node.PROGRAM
         login = {"urls": [f"http://127.0.0.1:{api.base_url.port}"], "user": "guest", "password": "guest"}
         models.Cluster.objects.create(slug="remote", name="Remote", kind="rabbitmq", settings=login)
-        lock, site = HomeLock.acquire(settings.MQ_HOME, "run"), Site(cluster.start(), remote)
+        lock = HomeLock.acquire(settings.MQ_HOME, "run")
+        site = Site(cluster.start(), remote)
         yield site
         for vhost in site.vhosts.values():
             vhost.disconnect()

@@ -131,7 +131,8 @@ class VirtualHost:
 
     def _create_client(self) -> None:
         self.disconnect()
-        port, login = self._site.cluster.node("node3").amqp, pika.PlainCredentials(self.name, PASSWORD)
+        port = self._site.cluster.node("node3").amqp
+        login = pika.PlainCredentials(self.name, PASSWORD)
         self._client = pika.BlockingConnection(
             pika.ConnectionParameters("127.0.0.1", port, self.name, login, heartbeat=0)
         )

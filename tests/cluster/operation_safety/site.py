@@ -163,5 +163,6 @@ class Site:
     def finish(self, attempt: Attempt) -> Attempt:
         if attempt.pk is not None:
             operation = run_until_finished(models.Operation.objects.get(pk=attempt.pk))
-            attempt.state, attempt.text = operation.state, operation.error
+            attempt.state = operation.state
+            attempt.text = operation.error
         return attempt

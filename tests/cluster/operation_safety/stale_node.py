@@ -27,8 +27,10 @@ PROGRAM: Final = ("-m", __name__, node_main.__name__)
 
 
 def inject_faults(home: Path) -> None:
-    on_statistics, on_frame = ClusterRows._on_statistics, PeerDispatcher.on_frame
-    stale_statistics, stale_metadata = home / STALE_STATISTICS_FILE, home / STALE_METADATA_FILE
+    on_statistics = ClusterRows._on_statistics
+    on_frame = PeerDispatcher.on_frame
+    stale_statistics = home / STALE_STATISTICS_FILE
+    stale_metadata = home / STALE_METADATA_FILE
 
     def receive_statistics(self: ClusterRows, node: int, report: StatisticsReport) -> None:
         if stale_statistics.exists():
@@ -46,7 +48,8 @@ def inject_faults(home: Path) -> None:
 
 def shorten_refusals() -> None:
     """Let an isolated node refuse requests without waiting for a majority, because it receives hundreds."""
-    tick, timeout_s = Isolation.tick, Command.MAJORITY_TIMEOUT_S
+    tick = Isolation.tick
+    timeout_s = Command.MAJORITY_TIMEOUT_S
 
     def set_timeout(self: Isolation) -> None:
         tick(self)

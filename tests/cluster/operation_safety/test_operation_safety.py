@@ -97,7 +97,8 @@ class Matrix:
                 self.compare([self.last_attempts[example.name] for example in examples])
 
     def run(self) -> None:
-        site, examples = self.site, [example for example in self.examples if example in VHOST_EXAMPLES]
+        site = self.site
+        examples = [example for example in self.examples if example in VHOST_EXAMPLES]
         self.run_batch(examples)
         if CLUSTER_VHOST not in site.vhosts:
             return

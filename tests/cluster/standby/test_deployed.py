@@ -98,7 +98,8 @@ def finish_switchover(old: Cluster, new: Cluster, epoch: int) -> None:
     """Wait until the roles are reversed. Start the switchover again if the sites have canceled it."""
 
     def is_finished() -> bool:
-        former, successor = status(old), status(new)
+        former = status(old)
+        successor = status(new)
         if (former.role, former.epoch) == ("primary", epoch):
             old.control.send(api.StandbySwitchover(epoch))
         return (former.role, former.epoch, successor.is_active) == ("standby", epoch + 1, True)
@@ -113,7 +114,8 @@ def switch_over(old: Cluster, new: Cluster) -> None:
 
 def wait_for_step(primary: Cluster, node: str, role: str) -> None:
     """Wait until a switchover has taken ``primary`` to ``role`` or beyond. A step can take milliseconds."""
-    deadline, roles = time.monotonic() + WAIT_TIMEOUT_S, SWITCHOVER_ROLES[SWITCHOVER_ROLES.index(role) :]
+    deadline = time.monotonic() + WAIT_TIMEOUT_S
+    roles = SWITCHOVER_ROLES[SWITCHOVER_ROLES.index(role) :]
     while (current := primary.control.call("site_status_here", node=node)["role"]) not in roles:
         assert time.monotonic() < deadline, f"the primary is still {current}, and not {role}"
     print(f"the kill at the step {role} follows the role {current}")
@@ -128,7 +130,8 @@ def test_switchover_survives_a_kill_at_each_step(
     for role in SWITCHOVER_ROLES[1:]:
         wait_for_progress(traffic)
         site = (old if victim == "primary" else new).cluster
-        node, observer = find_coordinator(site), find_coordinator(old.cluster)
+        node = find_coordinator(site)
+        observer = find_coordinator(old.cluster)
         client = old.cluster.connect(old.cluster.node(observer).amqp)
         with client.socket:
             client.consume("held", 1)  # The primary drains for a second, because this message is not acked.
@@ -151,11 +154,9 @@ def test_rolling_restart_of_each_site(sites: Sites, ports: list[int], traffic: T
             wait_for_round(standby)
             site.restart(node)
             site.wait_until_caught_up(traffic.queue)
-    assert (status(primary).role, status(primary).epoch, status(primary).is_lag_enforced) == (
-        "primary",
-        1,
-        True,
-    )
+    assert status(primary).role == "primary"
+    assert status(primary).epoch == 1
+    assert status(primary).is_lag_enforced
     switch_over(primary, standby)
     wait_for_progress(traffic)
 
@@ -168,7 +169,8 @@ def test_first_sync_of_many_queues_under_traffic(sites: Sites, ports: list[int],
         for name in names:
             channel.queue_declare(name, durable=True)
             channel.basic_publish("", name, name.encode())
-    started_at, confirmed = time.monotonic(), traffic.confirmed()
+    started_at = time.monotonic()
+    confirmed = traffic.confirmed()
     pair(sites, ports)
     print(f"the first sync took {time.monotonic() - started_at:.1f} s")
     assert traffic.confirmed() > confirmed
@@ -185,7 +187,8 @@ def test_rejoin_survives_a_kill_at_each_step(
     sites: Sites, victim: str, db: None, settings: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     first, second = sites
-    settings.MQ_HOME, settings.MQ_BACKUPS = first.home, str(tmp_path / "backups")
+    settings.MQ_HOME = first.home
+    settings.MQ_BACKUPS = str(tmp_path / "backups")
     monkeypatch.setenv("MQ_BACKUP_KEY", "the key of both sites")
     confirmed = first.publish("orders", range(100))
     follow(first.cluster, second.cluster)
@@ -200,7 +203,8 @@ def test_rejoin_survives_a_kill_at_each_step(
     until(lambda: not temporary_obstacle(first.adapter), "the former primary can rejoin")
 
     operation = runner.plan_and_confirm(Rejoin(), ClusterRow.objects.get(slug="local"), {})
-    site, steps = (first if victim == "former primary" else second).cluster, set[str]()
+    site = (first if victim == "former primary" else second).cluster
+    steps = set[str]()
 
     def kill_once_per_step(current: Operation) -> None:
         if current.state in Operation.OPEN_STATES and current.step not in steps:

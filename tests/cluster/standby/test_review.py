@@ -37,7 +37,8 @@ def wait_for_round(standby: Cluster) -> None:
     started_at = time.monotonic()
 
     def is_synced() -> bool:
-        elapsed_s, age_s = time.monotonic() - started_at, status(standby).full_recovery_point_s
+        elapsed_s = time.monotonic() - started_at
+        age_s = status(standby).full_recovery_point_s
         return age_s is not None and age_s < elapsed_s
 
     standby.wait_for(is_synced, "a complete round")
@@ -77,7 +78,8 @@ def test_invitation_of_a_primary_reads_nothing(make_cluster: MakeCluster, creden
 
 
 def test_node_serves_only_after_a_poll_that_the_standby_has_received(make_cluster: MakeCluster) -> None:
-    primary, standby = make_cluster(1).start(), make_cluster(1).start()
+    primary = make_cluster(1).start()
+    standby = make_cluster(1).start()
     follow(primary, standby, max_lag_s=6)  # The last polls and their check must fit into this time.
     primary.wait_for(lambda: status(primary).is_lag_enforced, "the lag limit")
     standby.close()
@@ -97,7 +99,8 @@ def test_node_serves_only_after_a_poll_that_the_standby_has_received(make_cluste
 
 @pytest.mark.slow
 def test_full_standby_does_not_make_the_primary_retain_messages(make_cluster: MakeCluster) -> None:
-    primary, standby = make_cluster(1).start(), make_cluster(1, {"MQ_DISK_FREE_LIMIT": str(1 << 60)}).start()
+    primary = make_cluster(1).start()
+    standby = make_cluster(1, {"MQ_DISK_FREE_LIMIT": str(1 << 60)}).start()
     primary.control.send(api.DeclareQueue(vhost="/", name="long"))
     publish(primary, "long", MAX_FULL_LOG_ENTRIES + 1)
     follow(primary, standby)
@@ -112,7 +115,8 @@ def test_full_standby_does_not_make_the_primary_retain_messages(make_cluster: Ma
 
 @pytest.mark.slow
 def test_standby_reports_an_idle_queue_that_it_has_lost(make_cluster: MakeCluster) -> None:
-    primary, standby = make_cluster(1).start(), make_cluster(3).start()
+    primary = make_cluster(1).start()
+    standby = make_cluster(3).start()
     follow(primary, standby)
     for name in "abc":
         primary.control.send(api.DeclareQueue(vhost="/", name=name, arguments=ONE_REPLICA))
@@ -133,7 +137,8 @@ def coordinator(site: Cluster) -> str:
 
 @pytest.mark.slow
 def test_switchover_waits_for_an_idle_queue_that_the_standby_has_lost(make_cluster: MakeCluster) -> None:
-    primary, standby = make_cluster(1).start(), make_cluster(3).start()
+    primary = make_cluster(1).start()
+    standby = make_cluster(3).start()
     follow(primary, standby)
     for name in "abc":
         primary.control.send(api.DeclareQueue(vhost="/", name=name, arguments=ONE_REPLICA))
@@ -150,12 +155,14 @@ def test_switchover_waits_for_an_idle_queue_that_the_standby_has_lost(make_clust
 
     primary.wait_for(is_started_or_refused, "an answer to the switchover")
     primary.wait_for(lambda: status(primary).role in ("primary", "standby"), "the end of the switchover")
-    assert (status(primary).role, status(standby).role) == ("primary", "standby")
+    assert status(primary).role == "primary"
+    assert status(standby).role == "standby"
 
 
 @pytest.mark.slow
 def test_rolled_back_queue_without_a_leader_is_not_deleted(make_cluster: MakeCluster) -> None:
-    primary, standby = make_cluster(1).start(), make_cluster(3).start()
+    primary = make_cluster(1).start()
+    standby = make_cluster(3).start()
     follow(primary, standby)
     wait_for_round(standby)
     home = primary.config.home
@@ -179,7 +186,8 @@ def test_rolled_back_queue_without_a_leader_is_not_deleted(make_cluster: MakeClu
 @pytest.mark.slow
 def test_largest_messages_on_two_nodes_do_not_stop_the_replication(make_cluster: MakeCluster) -> None:
     memory = {"MQ_MEMORY_LIMIT": str(4 << 30)}
-    primary, standby = make_cluster(2, memory).start(), make_cluster(1, memory).start()
+    primary = make_cluster(2, memory).start()
+    standby = make_cluster(1, memory).start()
     follow(primary, standby)
     for node in primary.names:
         with channel_on(primary, node) as channel:
@@ -198,7 +206,8 @@ def test_largest_messages_on_two_nodes_do_not_stop_the_replication(make_cluster:
 
 
 def test_standby_in_a_disk_alarm_still_reads_settlements(make_cluster: MakeCluster, tmp_path: Path) -> None:
-    primary, standby = make_cluster(1).start(), make_cluster(1).start()
+    primary = make_cluster(1).start()
+    standby = make_cluster(1).start()
     follow(primary, standby)
     primary.control.send(api.DeclareQueue(vhost="/", name="orders"))
     publish(primary, "orders")
@@ -216,7 +225,8 @@ def test_standby_in_a_disk_alarm_still_reads_settlements(make_cluster: MakeClust
 def test_forced_promotion_of_a_fenced_site_marks_its_messages_as_redelivered(
     make_cluster: MakeCluster,
 ) -> None:
-    first, second = make_cluster(1).start(), make_cluster(1).start()
+    first = make_cluster(1).start()
+    second = make_cluster(1).start()
     follow(first, second)
     first.control.send(api.DeclareQueue(vhost="/", name="orders"))
     publish(first, "orders")

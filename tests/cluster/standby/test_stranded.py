@@ -67,8 +67,10 @@ def test_stranded_messages_are_restored_once(make_cluster: Callable[..., Cluster
 
     with second.start_command(*restore, "--json") as process:
         output, errors = process.communicate(timeout=4 * WAIT_TIMEOUT_S)
-    assert (process.returncode, json.loads(output)["refused"]) == (3, 2 + 4), errors
-    assert (b"".join(second.consume("rejecting")), b"".join(second.consume("dropping"))) == (b"xyzab", b"xyz")
+    assert process.returncode == 3, errors
+    assert json.loads(output)["refused"] == 2 + 4, errors
+    assert b"".join(second.consume("rejecting")) == b"xyzab"
+    assert b"".join(second.consume("dropping")) == b"xyz"
     with connected(ports[1], "subscriber") as device:
         assert device.payloads(1) == [b"stranded"]
     with connected(ports[1], "reader", "replaced", "kept", is_persistent=False) as device:
@@ -108,5 +110,6 @@ def test_a_rehearsal_after_a_rollback_includes_the_wait(
     until(lambda: standby.standby.status().rolled_back_queues, "the standby has retained its queue")
     until(lambda: standby.standby.status().promotion_wait_s, "the standby knows the lag limit")
     result = standby.command("standby", "rehearse")
-    assert (result["state"], result["messages"]) == ("done", 5)
+    assert result["state"] == "done"
+    assert result["messages"] == 5
     assert result["promotion_s"] > result["lag_limit_wait_s"] > 10

@@ -89,7 +89,9 @@ def test_disable_clears_the_password(admin: Client, fake: FakeCluster) -> None:
     confirm_action(admin, "disable", "shop", "ci")
     assert "shop" not in fake.administration().passwords
     operation = Operation.objects.get()
-    assert (operation.kind, operation.target, operation.reason) == ("disable-broker-user", "shop", "leaked")
+    assert operation.kind == "disable-broker-user"
+    assert operation.target == "shop"
+    assert operation.reason == "leaked"
     assert Event.objects.filter(operation=operation.pk, kind="operation.done").exists()
 
 
@@ -136,7 +138,9 @@ def test_added_user_is_limited_to_one_virtual_host(admin: Client, row: Cluster, 
     assert admin.post(f"{LIST_URL}add/", {**NEW_USER, "cluster": row.pk}).headers["Location"] == LIST_URL
     assert fake.administration().passwords["app"] == " a secret "
     (permission,) = fake.administration().permissions(user="app")
-    assert (permission.vhost, permission.configure, permission.read) == ("/", "", "^app")
+    assert permission.vhost == "/"
+    assert permission.configure == ""
+    assert permission.read == "^app"
     assert set(Operation.objects.values_list("kind", flat=True)) == {"set-broker-user", "set-permission"}
     assert "a secret" not in str([*Operation.objects.values(), *Event.objects.values()])
 

@@ -67,7 +67,8 @@ def test_unavailable_cluster_is_reported(admin: Client, fake: FakeCluster) -> No
     fake.unavailable_reason = "gone"
     for name in ("settings-vhosts", "settings-users"):
         response = admin.get(url(name))
-        assert (response.status_code, "notice bad" in response.content.decode()) == (200, True)
+        assert response.status_code == 200
+        assert "notice bad" in response.content.decode()
 
 
 def test_create_edit_and_delete_virtual_host(admin: Client, fake: FakeCluster) -> None:
@@ -77,7 +78,8 @@ def test_create_edit_and_delete_virtual_host(admin: Client, fake: FakeCluster) -
     assert '<input type="hidden" name="vhost" value="shop">' in rejected
     assert admin.post(url("vhost-set"), form).status_code == 302
     created = fake.administration().all_vhosts["shop"]
-    assert (created.description, dict(created.limits)) == ("Orders", {"max-queues": 10})
+    assert created.description == "Orders"
+    assert dict(created.limits) == {"max-queues": 10}
     assert 'value="10"' in admin.get(url("vhost-set") + "?vhost=shop").content.decode()
     admin.post(url("vhost-set"), {**form, "max-queues": "", "tracing": "on"})
     assert not fake.administration().all_vhosts["shop"].limits
@@ -121,7 +123,8 @@ def test_password_is_sent_to_the_broker_but_never_stored(admin: Client, fake: Fa
 
 
 def test_user_limits_are_set_shown_and_removed(admin: Client, fake: FakeCluster) -> None:
-    dialog, users = url("user-limits-set", "guest"), fake.administration().all_users
+    dialog = url("user-limits-set", "guest")
+    users = fake.administration().all_users
     assert admin.post(dialog, {"max-connections": "0", "max-channels": "731"}).status_code == 302
     assert users["guest"].limits == {"max-connections": 0, "max-channels": 731}
     assert 'name="max-connections" value="0"' in admin.get(dialog).content.decode()
@@ -217,7 +220,9 @@ def test_a_cluster_is_added_and_changed(admin: Client) -> None:
     without_password = {**form, "password": "", "name": "Home"}
     assert admin.post(change, without_password).status_code == 302
     saved.refresh_from_db()
-    assert (saved.name, saved.slug, saved.settings["password"]) == ("Home", "far-away", SECRET)
+    assert saved.name == "Home"
+    assert saved.slug == "far-away"
+    assert saved.settings["password"] == SECRET
     # A second cluster with the same name gets a different slug.
     assert admin.post(add, form).status_code == 302
     assert Cluster.objects.filter(slug="far-away-2").exists()
@@ -292,8 +297,11 @@ def test_admin_revokes_another_users_token(admin: Client, create_user: Callable[
 
 
 def test_profile_lists_and_ends_the_users_sessions(row: Cluster, create_user: Callable[[str], User]) -> None:
-    user, other = create_user("viewer"), create_user("operator")
-    current, phone, other_client = Client(), Client(headers={"User-Agent": "A telephone"}), Client()
+    user = create_user("viewer")
+    other = create_user("operator")
+    current = Client()
+    phone = Client(headers={"User-Agent": "A telephone"})
+    other_client = Client()
     for client, account in ((current, user), (phone, user), (other_client, other)):
         client.post(reverse("login"), {"username": account.username, "password": "a long password"})
     html = current.get(reverse("profile")).content.decode()
@@ -310,7 +318,8 @@ def test_profile_lists_and_ends_the_users_sessions(row: Cluster, create_user: Ca
 
 def test_sign_out_all_other_sessions(row: Cluster, create_user: Callable[[str], User]) -> None:
     user = create_user("viewer")
-    current, other = Client(), Client()
+    current = Client()
+    other = Client()
     for client in (current, other):
         client.post(reverse("login"), {"username": user.username, "password": "a long password"})
     current.post(reverse("profile"), {"end": "others"})

@@ -31,7 +31,8 @@ class Provider:
 
         self.url = url
         self.secret = uuid.uuid4().hex
-        self._app, self._backend = app, Backend.instance
+        self._app = app
+        self._backend = Backend.instance
         self._user: Any = None
         app.before_request(self._attach_session)
 

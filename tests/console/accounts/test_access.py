@@ -82,7 +82,8 @@ def test_get_request_does_not_sign_out(viewer: Client) -> None:
 
 
 def test_sign_in_and_sign_out(row: Cluster, create_user: Callable[[str], User]) -> None:
-    user, client = create_user("viewer"), Client()
+    user = create_user("viewer")
+    client = Client()
     client.get(reverse("login"))
     failed = client.post(reverse("login"), {"username": user.username, "password": "not it"})
     assert b"username or password is incorrect" in failed.content
@@ -99,9 +100,11 @@ def test_sign_in_and_sign_out(row: Cluster, create_user: Callable[[str], User]) 
 def test_expired_session_shows_an_inline_sign_in_form(
     row: Cluster, create_user: Callable[[str], User]
 ) -> None:
-    user, client = create_user("operator"), Client(headers={"HX-Request": "true"})
+    user = create_user("operator")
+    client = Client(headers={"HX-Request": "true"})
     rejected = client.post(page_url("queue-declare", ()), {"name": "typed"})
-    assert (rejected.status_code, rejected.headers["HX-Retarget"]) == (401, "#sign-in")
+    assert rejected.status_code == 401
+    assert rejected.headers["HX-Retarget"] == "#sign-in"
     form = {"username": user.username, "password": "not it"}
     assert b"username or password is incorrect" in client.post(reverse("login"), form).content
     assert "HX-Trigger" not in client.get(reverse("login")).headers
@@ -118,7 +121,8 @@ def test_sign_in_has_no_open_redirect(row: Cluster, create_user: Callable[[str],
 
 
 def test_disabled_user_loses_access_immediately(row: Cluster, create_user: Callable[[str], User]) -> None:
-    user, client = create_user("viewer"), Client()
+    user = create_user("viewer")
+    client = Client()
     client.force_login(user)
     User.objects.filter(pk=user.pk).update(is_active=False)
     assert client.get(page_url("overview", ())).status_code == 302
@@ -136,7 +140,8 @@ def test_django_admin_requires_the_admin_role(
 def test_admin_can_search_and_disable_users(
     login_as: Callable[[str], Client], create_user: Callable[[str], User]
 ) -> None:
-    client, viewer = login_as("admin"), create_user("viewer")
+    client = login_as("admin")
+    viewer = create_user("viewer")
     assert b"the-viewer" in client.get("/admin/accounts/user/?q=the-view").content
     client.post("/admin/accounts/user/", {"action": "disable", "_selected_action": [viewer.pk]})
     viewer.refresh_from_db()

@@ -122,7 +122,8 @@ def test_every_url_declares_who_may_use_it() -> None:
 def test_an_operation_without_a_declaration_is_denied_even_to_commands(
     row: Cluster, fake: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    kind, params = OPERATION_TYPES["failover"], {"vhost": "/", "name": "hello"}
+    kind = OPERATION_TYPES["failover"]
+    params = {"vhost": "/", "name": "hello"}
     monkeypatch.setattr(kind, "access", Access())
     with pytest.raises(AccessDenied):
         kind.plan(row, fake, params)
@@ -262,7 +263,8 @@ def test_the_original_of_an_edited_message_needs_read_access(
     operation = run_latest()
     user = grant(OPERATE)
     Operation.objects.update(created_by=user, request="key")
-    api, url = api_of(user), f"/clusters/local/operations/{operation.pk}"
+    api = api_of(user)
+    url = f"/clusters/local/operations/{operation.pk}"
     for response in (api.get(f"/api/v1{url}"), browser_of(user).get(f"{url}/")):
         assert response.status_code == 200
         assert SECRET not in response.content.decode()
@@ -279,7 +281,8 @@ def test_the_original_of_an_edited_message_needs_read_access(
 
 
 def test_an_idempotency_key_does_not_return_an_operation_of_another_type_or_cluster(grant: Grant) -> None:
-    api, params = api_of(grant(OPERATE)), {"vhost": "/", "name": "hello"}
+    api = api_of(grant(OPERATE))
+    params = {"vhost": "/", "name": "hello"}
     assert start(api, "failover", params, "key").status_code == 201
     assert start(api, "failover", params, "key").status_code == 200
     assert start(api, "rebalance", {}, "key").status_code == 422
@@ -333,7 +336,8 @@ def test_a_token_for_one_cluster_changes_nothing_beyond_it(
 def test_a_backup_of_another_cluster_needs_access_to_that_cluster(
     grant: Grant, backup: Backup, kind: str
 ) -> None:
-    api, params = api_of(grant(OPERATE, READ, clusters="local")), {"backup": backup.name}
+    api = api_of(grant(OPERATE, READ, clusters="local"))
+    params = {"backup": backup.name}
     assert start(api, kind, params, dry_run=True).status_code == 200
     Backup.objects.update(cluster=Cluster.objects.create(slug="prod", name="prod"))
     assert start(api, kind, params, dry_run=True).status_code == 403
@@ -408,7 +412,8 @@ def test_the_django_admin_neither_shows_nor_searches_message_contents(
 ) -> None:
     stored = {key: {"payload": SECRET} for key in ("params", "plan", "result", "cursor")}
     operation = Operation.objects.create(cluster=row, kind="publish", target="hello", **stored)
-    admin, url = login_as("admin"), "/admin/brokers/operation/"
+    admin = login_as("admin")
+    url = "/admin/brokers/operation/"
     response = admin.get(f"{url}{operation.pk}/change/")
     assert response.status_code == 200
     assert SECRET not in response.content.decode()
@@ -434,7 +439,8 @@ def test_the_django_admin_filters_only_by_the_offered_fields(
 def test_a_queue_page_lists_only_operations_within_the_users_scope(grant: Grant, row: Cluster) -> None:
     params = {"vhost": "/", "name": "hello", "to_queue": "payroll"}
     operation = Operation.objects.create(cluster=row, kind="replay", target="hello", params=params)
-    url, link = "/clusters/local/queues/~2F/hello/", f"/operations/{operation.pk}/"
+    url = "/clusters/local/queues/~2F/hello/"
+    link = f"/operations/{operation.pk}/"
     assert link not in browser_of(grant(queues="hello")).get(url).content.decode()
     assert link in browser_of(grant(queues="payroll")).get(url).content.decode()
 

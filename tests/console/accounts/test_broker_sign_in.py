@@ -18,7 +18,8 @@ from mqconsole.accounts import broker_users, client_ip, revalidation
 def test_form_explains_that_no_node_is_available(
     client: Client, settings: Any, tmp_path: Path, is_enabled: bool
 ) -> None:
-    settings.MQ_BROKER_SIGN_IN, settings.MQ_HOME = is_enabled, tmp_path
+    settings.MQ_BROKER_SIGN_IN = is_enabled
+    settings.MQ_HOME = tmp_path
     page = client.post("/login/", {"username": "guest", "password": "guest"}).content.decode()
     assert "Sign-in failed." in page
     assert ("No node of the broker is available" in page) == is_enabled

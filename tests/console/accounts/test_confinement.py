@@ -25,7 +25,8 @@ from brokers.models import Cluster, RoleLimit
 from mqconsole.accounts.models import User
 from mqconsole.accounts.roles import permissions_named
 
-OWN, OTHER = ("/", "own"), ("/", "other")
+OWN = ("/", "own")
+OTHER = ("/", "other")
 
 
 @pytest.fixture
@@ -37,7 +38,8 @@ def adapter(row: Cluster, monkeypatch: pytest.MonkeyPatch) -> Mock:
 
 @pytest.fixture
 def limited(adapter: Mock) -> Cluster:
-    user, role = User.objects.create_user("alice"), Group.objects.create(name="limited")
+    user = User.objects.create_user("alice")
+    role = Group.objects.create(name="limited")
     role.permissions.set(permissions_named((VIEW, OPERATE)))
     RoleLimit.objects.create(role=role, queues="own")
     user.groups.add(role)

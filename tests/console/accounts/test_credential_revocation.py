@@ -68,14 +68,25 @@ def revoke(method: str, user: User, admin: Client) -> None:
 @pytest.mark.parametrize(
     "method",
     [
-        *("page sign-out", "page password", "page factor", "page deactivate"),
-        *("admin end_sessions", "admin reset_password", "admin reset_second_factor", "admin disable"),
-        *("admin password", "own password", "own sign-out", "command"),
+        "page sign-out",
+        "page password",
+        "page factor",
+        "page deactivate",
+        "admin end_sessions",
+        "admin reset_password",
+        "admin reset_second_factor",
+        "admin disable",
+        "admin password",
+        "own password",
+        "own sign-out",
+        "command",
     ],
 )
 def test_all_credentials_are_revoked(row: Cluster, create_user: Callable[[str], User], method: str) -> None:
-    user, admin = create_user("operator"), browser_of(create_user("admin"))
-    session, socket_rights = browser_of(user), permission_fingerprints({user.pk})
+    user = create_user("operator")
+    admin = browser_of(create_user("admin"))
+    session = browser_of(user)
+    socket_rights = permission_fingerprints({user.pk})
     _, key = ApiToken.issue(user, "deploy", "read", timezone.now() + timedelta(days=1))
     link = password_link(RequestFactory().get("/"), user)
     assert Client().get(link).status_code == 302
@@ -89,7 +100,8 @@ def test_all_credentials_are_revoked(row: Cluster, create_user: Callable[[str], 
 
 
 def test_a_sign_in_that_waits_for_its_second_factor_is_revoked(create_user: Callable[[str], User]) -> None:
-    user, waiting = create_user("viewer"), Client()
+    user = create_user("viewer")
+    waiting = Client()
     set_up_second_factor(browser_of(user))
     cache.clear()
     waiting.post("/login/", {"username": user.username, "password": PASSWORD})
@@ -154,7 +166,8 @@ def test_a_manager_assigns_only_permissions_that_they_hold(manager: User) -> Non
 def test_a_manager_cannot_take_over_a_stronger_account(
     manager: User, create_user: Callable[[str], User]
 ) -> None:
-    client, admin = browser_of(manager), create_user("admin")
+    client = browser_of(manager)
+    admin = create_user("admin")
     assert (
         client.post(f"{SETTINGS_URL}/console-users/of/{admin.pk}/", {"command": "password"}).status_code
         == 403
@@ -165,11 +178,9 @@ def test_a_manager_cannot_take_over_a_stronger_account(
 
 
 def test_a_manager_cannot_widen_a_role(manager: User) -> None:
-    client, shop, observer = (
-        browser_of(manager),
-        Group.objects.get(name="shop"),
-        Group.objects.get(name="observer"),
-    )
+    client = browser_of(manager)
+    shop = Group.objects.get(name="shop")
+    observer = Group.objects.get(name="observer")
     assert (
         client.post(
             f"{SETTINGS_URL}/roles/of/{shop.pk}/", {"name": "shop", "permissions": [READ]}

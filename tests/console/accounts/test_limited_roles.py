@@ -181,7 +181,8 @@ def test_operations_require_their_own_permission(
 def test_no_operation_touches_another_queue(
     limited_user: User, row: Cluster, fake: FakeCluster, name: str
 ) -> None:
-    kind, cluster = OPERATION_TYPES[name], scoped_cluster(row, limited_user)
+    kind = OPERATION_TYPES[name]
+    cluster = scoped_cluster(row, limited_user)
     with pytest.raises(PermissionDenied):
         kind.plan(cluster, fake, OTHER_QUEUE_PARAMS)
     with pytest.raises(PermissionDenied):
@@ -189,7 +190,8 @@ def test_no_operation_touches_another_queue(
 
 
 def test_messages_are_sent_to_no_other_queue(limited_user: User, row: Cluster) -> None:
-    cluster, own = scoped_cluster(row, limited_user), {"vhost": "/", "name": OWN_QUEUE}
+    cluster = scoped_cluster(row, limited_user)
+    own = {"vhost": "/", "name": OWN_QUEUE}
     into_own = {**own, "exchange": "", "routing_key": OWN_QUEUE, "payload": "", "properties": {}}
     cluster.authorize(PublishMessage().requirements(cluster, PublishMessage().load(into_own)))
     cluster.authorize(ReplayOperation().requirements(cluster, ReplayOperation().load(own)))

@@ -102,7 +102,8 @@ def test_distributed_guessing_blocks_only_unknown_clients(victim: User) -> None:
 def test_device_cookie_is_for_one_user_and_has_its_own_limit(
     victim: User, create_user: Callable[[str], User]
 ) -> None:
-    own, foreign = Client(), Client()
+    own = Client()
+    foreign = Client()
     assert can_sign_in(victim.username, PASSWORD, ATTACKER_ADDRESS, own)
     assert can_sign_in(create_user("observer").username, PASSWORD, ATTACKER_ADDRESS, foreign)
     guess(victim.username, ATTACKER_ADDRESS)
@@ -123,7 +124,8 @@ def test_spelling_headers_and_ipv6_hosts_give_no_further_guesses(victim: User) -
 @pytest.mark.django_db(transaction=True)
 def test_parallel_guesses_do_not_exceed_the_limit(victim: User) -> None:
     threads = 3 * LIMIT
-    start, all_decided = Barrier(threads), Event()
+    start = Barrier(threads)
+    all_decided = Event()
     outcomes: list[str] = []
 
     def record(outcome: str) -> None:

@@ -233,7 +233,8 @@ def test_the_second_factor_does_not_renew_the_providers_login_time(
     assert sign_in(client).headers["Location"] == reverse("mfa_authenticate")
     client.post(reverse("mfa_authenticate"), {"code": totp_code_for_user(User.objects.get())})
     response = client.post(reverse("tokens"), {"name": "x", "scope": "read", "days": 1})
-    assert (response.status_code != 409, ApiToken.objects.exists()) == (is_recent, is_recent)
+    assert (response.status_code != 409) == is_recent
+    assert ApiToken.objects.exists() == is_recent
 
 
 def test_a_verified_email_address_is_no_reauthentication_method(identity_provider: Provider) -> None:
@@ -248,7 +249,8 @@ def test_a_verified_email_address_is_no_reauthentication_method(identity_provide
 
 def test_the_session_contains_no_provider_token(identity_provider: Provider) -> None:
     identity_provider.sign_in("ada", "mq-admins")
-    signed_in, awaiting_code = Client(), Client()
+    signed_in = Client()
+    awaiting_code = Client()
     sign_in(signed_in)
     set_up_totp(signed_in)
     assert sign_in(awaiting_code).headers["Location"] == reverse("mfa_authenticate")
@@ -297,9 +299,11 @@ def test_a_check_is_cached_and_then_updates_roles(identity_provider: Provider, s
     settings.MQ_OIDC_CHECK_PERIOD = 600
     member = SignedInUser(identity_provider, "promoted")
     identity_provider.sign_in("promoted", "mq-admins")
-    assert (member.page_status(), roles_of("promoted")) == (200, ["operator"])
+    assert member.page_status() == 200
+    assert roles_of("promoted") == ["operator"]
     age_grants(601)
-    assert (member.page_status(), roles_of("promoted")) == (200, ["admin"])
+    assert member.page_status() == 200
+    assert roles_of("promoted") == ["admin"]
 
 
 @pytest.mark.parametrize("is_expired", [False, True])
@@ -310,7 +314,8 @@ def test_deleted_account_loses_session_and_tokens(identity_provider: Provider, i
     age_grants(60)
     if is_expired:
         change_tokens(expires=1)
-    assert (member.page_status(), member.api_status()) == (302, 403)
+    assert member.page_status() == 302
+    assert member.api_status() == 403
 
 
 @pytest.mark.parametrize("changes", [{"expires": 1}, {"access_token": "rejected"}], ids=str)
@@ -332,7 +337,8 @@ def test_roles_that_are_only_in_the_id_token_need_a_new_one(
     change_tokens(has_roles_in_userinfo=False)
     age_grants(86_400)
     assert member.page_status() == 302  # Canaille issues no ID token on a refresh
-    subject, post = ProviderGrant.objects.get().tokens["subject"], requests.Session.post
+    subject = ProviderGrant.objects.get().tokens["subject"]
+    post = requests.Session.post
 
     def post_with_id_token(*args: Any, **kwargs: Any) -> requests.Response:
         response = post(*args, **kwargs)
@@ -344,7 +350,8 @@ def test_roles_that_are_only_in_the_id_token_need_a_new_one(
     monkeypatch.setattr(requests.Session, "post", post_with_id_token)
     monkeypatch.setattr(revalidation._ProviderClient, "_fetch_userinfo", lambda self: {"sub": subject})
     age_grants(60)
-    assert (member.page_status(), roles_of("id.token")) == (200, ["admin"])
+    assert member.page_status() == 200
+    assert roles_of("id.token") == ["admin"]
 
 
 def test_periodic_check_closes_open_pages(identity_provider: Provider) -> None:
@@ -363,13 +370,16 @@ def test_unreachable_provider_fails_closed_after_the_grace_period(
     app = settings.SOCIALACCOUNT_PROVIDERS["openid_connect"]["APPS"][0]
     app["settings"]["server_url"] = "http://127.0.0.1:1"
     age_grants(60)
-    assert (member.page_status(), member.api_status()) == (200, 200)
+    assert member.page_status() == 200
+    assert member.api_status() == 200
     age_grants(settings.MQ_OIDC_GRACE_PERIOD)
-    assert (member.page_status(), member.api_status()) == (302, 401)
+    assert member.page_status() == 302
+    assert member.api_status() == 401
     assert not permission_fingerprints({member.user.pk})
     app["settings"]["server_url"] = identity_provider.url
     age_grants(60)
-    assert (member.page_status(), member.api_status()) == (200, 200)
+    assert member.page_status() == 200
+    assert member.api_status() == 200
 
 
 def test_without_a_refresh_token_expiry_suspends_until_the_next_sign_in(identity_provider: Provider) -> None:

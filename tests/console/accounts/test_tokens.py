@@ -149,7 +149,8 @@ def test_token_use_is_recorded(api: Callable[..., ApiClient]) -> None:
     assert api_client.token.last_address == "127.0.0.1"
     api_client.post(OPERATIONS_URL, FAILOVER)
     operation = Operation.objects.get()
-    assert (operation.reason, operation.created_by) == ("because", api_client.token.owner)
+    assert operation.reason == "because"
+    assert operation.created_by == api_client.token.owner
     event = Event.objects.filter(operation=operation.pk).first()
     assert event is not None
     assert event.token.startswith("deploy (mqc_")
@@ -158,7 +159,8 @@ def test_token_use_is_recorded(api: Callable[..., ApiClient]) -> None:
 def test_read_endpoints(api: Callable[..., ApiClient], fake: FakeCluster) -> None:
     api_client = api("read")
     queues = api_client.get("/api/v1/clusters/local/queues?limit=1&offset=1").json()
-    assert (queues["total"], [q["name"] for q in queues["queues"]]) == (3, ["orders"])
+    assert queues["total"] == 3
+    assert [q["name"] for q in queues["queues"]] == ["orders"]
     assert api_client.get("/api/v1/clusters/local/queues/~2F/hello").json()["leader"] == "node1"
     assert api_client.get("/api/v1/clusters/local/queues/~2F/none").status_code == 404
     assert api_client.get("/api/v1/clusters/local/queues?limit=-1").status_code == 400
@@ -183,7 +185,8 @@ def test_a_dry_run_does_nothing(api: Callable[..., ApiClient], fake: FakeCluster
 def test_operations_are_started_read_and_canceled(api: Callable[..., ApiClient], fake: FakeCluster) -> None:
     api_client = api("operate")
     created = api_client.post(OPERATIONS_URL, FAILOVER)
-    assert (created.status_code, created.json()["state"]) == (201, "done")
+    assert created.status_code == 201
+    assert created.json()["state"] == "done"
     path = f"{OPERATIONS_URL}/{created.json()['id']}"
     assert api_client.get(path).json() == created.json()
     assert api_client.post(f"{path}/control", {"action": "cancel"}).status_code == 409
@@ -253,7 +256,8 @@ def test_invalid_json_body_is_rejected(api: Callable[..., ApiClient]) -> None:
 
 
 def test_requests_are_rate_limited(api: Callable[..., ApiClient], settings: Any) -> None:
-    settings.MQ_API_RATE, settings.API_FAILURES_PER_MINUTE = 5, 3
+    settings.MQ_API_RATE = 5
+    settings.API_FAILURES_PER_MINUTE = 3
     api_client = api("read")
     codes = [api_client.get("/api/v1/clusters").status_code for _ in range(20)]
     assert codes[:5] == [200] * 5

@@ -49,7 +49,8 @@ def test_new_user_sets_a_password_and_signs_in(admin: Client) -> None:
 
 
 def test_admin_resets_second_factor_and_password(admin: Client, create_user: Callable[[str], User]) -> None:
-    user, user_client = create_user("viewer"), Client()
+    user = create_user("viewer")
+    user_client = Client()
     Authenticator.objects.create(user=user, type=Authenticator.Type.TOTP, data={})
     user_client.force_login(user)
     url_path = url("settings-console-user", user.pk)
@@ -73,7 +74,8 @@ def test_admin_cannot_escalate_or_deactivate_own_account(admin: Client) -> None:
     )
     assert response.status_code == 409
     admin_user.refresh_from_db()
-    assert (admin_user.is_active, admin_user.is_superuser) == (True, False)
+    assert admin_user.is_active is True
+    assert admin_user.is_superuser is False
 
 
 def test_changes_require_reauthentication(admin: Client, create_user: Callable[[str], User]) -> None:
@@ -115,6 +117,7 @@ def test_builtin_roles_keep_their_name_and_permissions(admin: Client) -> None:
     url_path = url("settings-role", role.pk)
     assert admin.post(url_path, {"name": "boss", "permissions": [], "clusters": "local"}).status_code == 302
     role.refresh_from_db()
-    assert (role.name, set(role.permissions.all())) == ("operator", before)
+    assert role.name == "operator"
+    assert set(role.permissions.all()) == before
     assert role.limit.clusters == "local"
     assert admin.post(url_path, {"delete": "1"}).status_code == 409

@@ -257,7 +257,8 @@ def test_create_and_end_silence(operator: Client, row: Cluster) -> None:
     response = operator.post(f"{ALERTS_URL}silences/new/", {**form_data, "reason": "moving disks"})
     assert response.headers["Location"] == f"{ALERTS_URL}silences/"
     silence = Silence.objects.get()
-    assert (silence.cluster, silence.labels) == (row, {})
+    assert silence.cluster == row
+    assert silence.labels == {}
     assert timedelta(minutes=59) < silence.ends - timezone.now() <= timedelta(hours=1)
     text = operator.get(f"{ALERTS_URL}silences/").content.decode()
     assert "moving disks" in text
@@ -283,7 +284,8 @@ def test_silence_matches_labels_on_all_clusters(operator: Client, row: Cluster) 
     assert operator.post(f"{ALERTS_URL}silences/new/", {**form_data, "labels": "shop"}).status_code == 409
     assert operator.post(f"{ALERTS_URL}silences/new/", form_data).status_code == 302
     silence = Silence.objects.get()
-    assert (silence.cluster, silence.labels) == (None, {"team": "shop"})
+    assert silence.cluster is None
+    assert silence.labels == {"team": "shop"}
     text = operator.get(f"{ALERTS_URL}silences/").content.decode()
     assert "any subject, team=shop, on all clusters" in text
 
@@ -472,7 +474,8 @@ def test_link_of_the_diagnosis_is_not_suggested_again(viewer: Client, row: Clust
     diagnosis = {"cause": "no_consumers", "at": timezone.now().timestamp()}
     alert = create_alert(row, "queue-backlog", "orders", "queue", "orders waits.", diagnosis=diagnosis)
     text = viewer.get(f"{ALERTS_URL}of/{alert.pk}/").content.decode()
-    assert (text.count("View consumers"), text.count("View queue")) == (1, 1)
+    assert text.count("View consumers") == 1
+    assert text.count("View queue") == 1
 
 
 @pytest.mark.parametrize("slug", ["redelivery-storm", "messages-discarded"])

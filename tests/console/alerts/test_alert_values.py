@@ -63,7 +63,9 @@ def notified(clock: Clock) -> list[str]:
 @pytest.mark.parametrize("ready", [80, 3], ids=["still firing", "clearing"])
 def test_the_value_is_current(clock: Clock, fake: FakeCluster, viewer: Client, ready: int) -> None:
     alert = set_depth(fake, clock, ready)
-    assert (alert.state, alert.value, alert.fired_value) == ("firing", ready, 500)
+    assert alert.state == "firing"
+    assert alert.value == ready
+    assert alert.fired_value == 500
     assert alert.text.startswith("orders: Deep: 80" if ready > 10 else "Recovering: Deep (orders) ended")
     assert "500" not in alert.text
     html = viewer.get(f"/clusters/local/alerts/of/{alert.pk}/").content.decode()
@@ -82,7 +84,8 @@ def test_a_resolved_alert_describes_the_problem(clock: Clock, fake: FakeCluster)
     set_depth(fake, clock, 3)
     clock.evaluate(601)
     alert = Alert.objects.get()
-    assert (alert.state, alert.value) == ("resolved", 3)
+    assert alert.state == "resolved"
+    assert alert.value == 3
     assert "500" in alert.text
 
 
@@ -92,7 +95,8 @@ def test_an_escalation_has_the_current_value(clock: Clock, fake: FakeCluster) ->
     outbox.enqueue_due_escalations(clock.now)
     payload = Notification.objects.get().payload
     assert payload["text"] == alert.text
-    assert (payload["alert"]["value"], payload["alert"]["fired_value"]) == (80, 500)
+    assert payload["alert"]["value"] == 80
+    assert payload["alert"]["fired_value"] == 500
 
 
 def test_growth_is_dated_from_its_start(row: Cluster, fake: FakeCluster) -> None:
@@ -140,16 +144,21 @@ def test_an_alert_outlasts_a_failed_diagnosis(
     monkeypatch.setattr("monitoring.diagnosis.sources.list_consumers", lambda *_: 1 / 0)
     alert = set_depth(fake, clock, 600)
     assert alert.diagnosis is not None
-    assert (alert.state, alert.value, alert.diagnosis["cause"]) == ("firing", 600, "no_consumers")
+    assert alert.state == "firing"
+    assert alert.value == 600
+    assert alert.diagnosis["cause"] == "no_consumers"
     clock.evaluate(MAX_DIAGNOSIS_AGE_S)
     alert.refresh_from_db()
-    assert (alert.state, alert.value, alert.diagnosis["cause"]) == ("firing", 600, "unknown")
+    assert alert.state == "firing"
+    assert alert.value == 600
+    assert alert.diagnosis["cause"] == "unknown"
 
 
 def test_the_text_follows_a_slowing_growth(row: Cluster, fake: FakeCluster) -> None:
     Rule.objects.exclude(slug="queue-growing").update(enabled=False)
     Rule.objects.update(duration=0)
-    clock, collecting = Clock(), ManualCollector(row)
+    clock = Clock()
+    collecting = ManualCollector(row)
     clock.now -= timedelta(seconds=600)
     start = int(clock.now.timestamp())
 
@@ -249,7 +258,8 @@ def test_a_further_failing_shovel_is_notified(
 ) -> None:
     alert = fail_shovels(fake, shovel_clock, *names)
     shovel_clock.evaluate(100)
-    assert (alert.state, alert.acknowledged_by) == ("firing", None)
+    assert alert.state == "firing"
+    assert alert.acknowledged_by is None
     assert sent_texts() == [
         "Shovels that are not forwarding messages: 1. Affected: first.",
         f"Shovels that are not forwarding messages: {len(names)}. Affected: {', '.join(names)}.",
@@ -263,7 +273,8 @@ def test_a_brief_failure_or_recovery_keeps_the_acknowledgement(
     text = fail_shovels(fake, shovel_clock, seconds=5).text
     assert text.startswith("Recovering: Shovel down (first) ended after ")
     alert = fail_shovels(fake, shovel_clock, "first")
-    assert (alert.state, [alert.text]) == ("acknowledged", sent_texts())
+    assert alert.state == "acknowledged"
+    assert [alert.text] == sent_texts()
     assert fail_shovels(fake, shovel_clock).state == "resolved"
     assert sent_texts()[-1].startswith("Resolved: Shovel down (first) ended after ")
 

@@ -204,7 +204,9 @@ def test_alert_stays_acknowledged_until_resolved(
         actions.acknowledge(alert, user)
     clock.evaluate()
     alert.refresh_from_db()
-    assert (alert.state, alert.acknowledged_by, alert.note) == ("acknowledged", user, "on it")
+    assert alert.state == "acknowledged"
+    assert alert.acknowledged_by == user
+    assert alert.note == "on it"
     actions.unacknowledge(alert, user)
     with pytest.raises(ValueError, match="not acknowledged"):
         actions.unacknowledge(alert, user)
@@ -324,7 +326,8 @@ def test_redis_alert_lasts_until_it_returns_or_is_removed(
     assert open_alerts() == []
     clock.evaluate(20)
     assert open_alerts() == [("redis-unavailable", "redis", "firing")]
-    settings.REDIS_URL, broadcaster.redis_status = url, status
+    settings.REDIS_URL = url
+    broadcaster.redis_status = status
     clock.evaluate()
     clock.evaluate()
     assert open_alerts() == []
@@ -395,9 +398,12 @@ def test_unedited_builtin_rules_follow_new_defaults(row: Cluster) -> None:
     slower.update(duration=2, applied_defaults={"duration": 2})
     Rule.objects.filter(slug="no-quorum").update(severity="warning")
     assert builtin.sync_rules() == 0
-    updated, edited = Rule.objects.get(slug="node-down"), Rule.objects.get(slug="no-quorum")
-    assert (updated.duration, builtin.is_edited(updated)) == (1, False)
-    assert (edited.duration, edited.severity) == (2, "warning")
+    updated = Rule.objects.get(slug="node-down")
+    edited = Rule.objects.get(slug="no-quorum")
+    assert updated.duration == 1
+    assert not builtin.is_edited(updated)
+    assert edited.duration == 2
+    assert edited.severity == "warning"
     # Simulate a future change of a default: the row records the defaults it was created with.
     Rule.objects.filter(slug="node-down").update(
         threshold=7, applied_defaults={**updated.applied_defaults, "threshold": 7}

@@ -88,14 +88,16 @@ def test_a_refusal_explains_only_the_symptoms_of_its_client() -> None:
 def test_an_expected_exchange_does_not_hide_others(
     row: Cluster, fake: FakeCluster, operator: Client, slug: str, prefix: str
 ) -> None:
-    names, clock = ("in*", "invoices"), Clock()
+    names = ("in*", "invoices")
+    clock = Clock()
     fake.put(node(1, refusals=tuple(map(refusal, names)), unroutable_rate=1.0, unroutable_exchanges=names))
     assert "in*" in firing_text(clock, slug)
     path = f"{URL}/alerts/of/{Alert.objects.get(rule__slug=slug).pk}/expect/"
     assert operator.post(path, {"target": "other", "note": "test"}).status_code == 409
     operator.post(path, {"target": f"{prefix}in*", "note": "test"})
     text = firing_text(clock, slug)
-    assert ("in*" in text, "invoices" in text) == (False, True)
+    assert "in*" not in text
+    assert "invoices" in text
     operator.post(path, {"target": f"{prefix}invoices", "note": "test"})
     assert not firing_text(clock, slug)
     assert Event.objects.filter(kind="alerts.marked-expected").count() == 2
@@ -108,12 +110,14 @@ def test_a_limited_operator_marks_lists_and_undoes_only_own_queues(
 ) -> None:
     Rule.objects.create(name="Deep", slug="deep", subject_kind="queue", metric="ready", threshold=10)
     fake.put(*(queue(name, ready=50, messages=50) for name in ("shop", "vault")))
-    clock, user = Clock(), create_user("operator")
+    clock = Clock()
+    user = create_user("operator")
     clock.evaluate()
     own, other = Alert.objects.filter(rule__slug="deep").order_by("subject")
     hidden = actions.mark_expected(other, user, "", "archive")
     RoleLimit.objects.create(role=Group.objects.get(name="operator"), queues="shop")
-    api, url = ApiClient(user, "operate"), f"/api/v1{URL}"
+    api = ApiClient(user, "operate")
+    url = f"/api/v1{URL}"
     assert api.post(f"{url}/alerts/{other.pk}/expect", {"reason": "batch"}).status_code == 404
     silence = api.post(f"{url}/alerts/{own.pk}/expect", {"reason": "batch"}).json()
     assert not firing_text(clock, "deep")

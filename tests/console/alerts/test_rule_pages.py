@@ -64,12 +64,10 @@ def test_create_rule(admin: Client, row: Cluster) -> None:
     assert "rule-form" in admin.get(f"{RULES_URL}new/").content.decode()
     assert admin.post(f"{RULES_URL}new/", FORM).headers["Location"] == RULES_URL
     created = Rule.objects.get(slug="orders-pile-up")
-    assert (created.subject_kind, created.metric, created.duration, created.keep_firing) == (
-        "queue",
-        "ready",
-        300,
-        30,
-    )
+    assert created.subject_kind == "queue"
+    assert created.metric == "ready"
+    assert created.duration == 300
+    assert created.keep_firing == 30
     assert created.labels == {"team": "payments"}
     assert created.cluster is None
     text = admin.get(RULES_URL).content.decode()
@@ -88,7 +86,9 @@ def test_edit_rule(admin: Client, row: Cluster) -> None:
     )
     assert response.status_code == 302
     changed = Rule.objects.get(slug="orders-pile-up")
-    assert (changed.threshold, changed.cluster, changed.enabled) == (20_000, row, False)
+    assert changed.threshold == 20_000
+    assert changed.cluster == row
+    assert changed.enabled is False
 
 
 @pytest.mark.parametrize(

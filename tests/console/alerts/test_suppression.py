@@ -24,7 +24,8 @@ from tests.console.fakes.cluster import FakeCluster, queue
 __all__ = ["channel", "clock"]
 pytestmark = pytest.mark.usefixtures("channel")
 
-FIRING, RESOLVED = ("node-down", "node3", "firing"), ("node-down", "node3", "resolved")
+FIRING = ("node-down", "node3", "firing")
+RESOLVED = ("node-down", "node3", "resolved")
 
 
 def set_state(fake: FakeCluster, *, is_node_down: bool, is_leaderless: bool) -> None:
@@ -144,7 +145,8 @@ def test_waiting_notification_survives_on_a_route_without_resolutions(
     set_state(fake, is_node_down=False, is_leaderless=False)
     clock.evaluate()
     clock.evaluate()
-    assert (open_alerts(), queued_notifications()) == ([], [FIRING])
+    assert open_alerts() == []
+    assert queued_notifications() == [FIRING]
 
 
 @pytest.mark.usefixtures("outage")

@@ -95,7 +95,8 @@ def test_pending_alert_fires_when_due(start: datetime, fake: FakeCluster) -> Non
 
 
 def test_node_failure_triggers_an_immediate_evaluation(row: Cluster, start: datetime) -> None:
-    collector, second = ManualCollector(row), int(start.timestamp())
+    collector = ManualCollector(row)
+    second = int(start.timestamp())
     collector.sample(second)
     collector.write(second)
     watcher = Watcher(start)

@@ -57,7 +57,8 @@ def test_alerts_are_listed_and_filtered(api: Callable[..., ApiClient], row: Clus
     for invalid in ("state=loud", "severity=x", "before=x", "limit=5000"):
         assert reader.get(f"{API_URL}/alerts?{invalid}").status_code == 400, invalid
     detail = reader.get(f"{API_URL}/alerts/{second.pk}").json()
-    assert (detail["subject"], detail["cause"]) == ("orders", first.pk)
+    assert detail["subject"] == "orders"
+    assert detail["cause"] == first.pk
     assert [change["state"] for change in detail["changes"]] == ["firing"]
     assert reader.get(f"{API_URL}/alerts/99999").status_code == 404
 
@@ -73,7 +74,8 @@ def test_acknowledge_and_unacknowledge(api: Callable[..., ApiClient], row: Clust
     client = api("operate")
     response = client.post(f"{path}/acknowledge", {"note": "restarting it"})
     assert response.status_code == 200
-    assert (response.json()["state"], response.json()["acknowledged_by"]) == ("acknowledged", "the-operator")
+    assert response.json()["state"] == "acknowledged"
+    assert response.json()["acknowledged_by"] == "the-operator"
     assert client.post(f"{path}/acknowledge", {}).status_code == 409
     assert client.post(f"{path}/acknowledge", {"note": 1}).status_code == 422
     assert client.post(f"{path}/unacknowledge", {}).json()["state"] == "firing"

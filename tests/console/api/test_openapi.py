@@ -109,7 +109,8 @@ def test_interactive_docs_load_only_local_files(row: Cluster, login_as: Callable
 def test_head_is_supported_and_other_methods_are_rejected(api: Client) -> None:
     assert api.head("/api/v1/clusters").status_code == 200
     response = api.delete(f"{CLUSTER_URL}/operations")
-    assert (response.status_code, response["Allow"]) == (405, "GET, HEAD, POST")
+    assert response.status_code == 405
+    assert response["Allow"] == "GET, HEAD, POST"
     assert response.json()["error"]["code"] == "method-not-allowed"
 
 

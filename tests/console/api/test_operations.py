@@ -222,7 +222,8 @@ def test_destructive_operation_requires_reauthentication(
 )
 def test_operation_completes(send: Callable[..., tuple[int, dict[str, Any]]], kind: str) -> None:
     status, response = send(kind, SAMPLE_PARAMS[kind], reason="a test")
-    assert (status, response["state"]) == (201, "done"), response
+    assert status == 201, response
+    assert response["state"] == "done", response
     assert Operation.objects.get().target == response["target"]
 
 
@@ -230,7 +231,8 @@ def test_password_is_sent_to_the_broker_but_never_stored(
     send: Callable[..., tuple[int, dict[str, Any]]], fake: FakeCluster
 ) -> None:
     status, response = send("set-broker-user", SAMPLE_PARAMS["set-broker-user"])
-    assert (status, response["state"]) == (201, "done")
+    assert status == 201
+    assert response["state"] == "done"
     assert fake.administration().passwords["new"] == "canary-1"
     assert "canary" not in str(list(Operation.objects.values())) + str(list(Event.objects.values()))
     assert "canary" not in str(response)
@@ -262,11 +264,9 @@ def test_large_selection_runs_as_a_background_operation(
 ) -> None:
     fake.put(*(queue(f"q{n}", ready=1, messages=1) for n in range(201)))
     response = send("purge", {"queues": [["/", f"q{n}"] for n in range(201)]})[1]
-    assert (response["type"], response["target"], response["state"]) == (
-        "purge-many",
-        "201 queues",
-        "confirmed",
-    )
+    assert response["type"] == "purge-many"
+    assert response["target"] == "201 queues"
+    assert response["state"] == "confirmed"
 
 
 @pytest.mark.parametrize(

@@ -162,7 +162,8 @@ def test_fully_rewritten_chain_is_detected(row: Cluster) -> None:
     chain.export_head()
     previous = chain.GENESIS_DIGEST
     for event in Event.objects.order_by("seq"):
-        event.actor, event.previous = "another user", previous
+        event.actor = "another user"
+        event.previous = previous
         previous = event.compute_digest()
         execute_sql(
             "UPDATE audit_event SET actor = %s, previous = %s, digest = %s WHERE seq = %s",
@@ -207,10 +208,12 @@ def test_sign_in_and_sign_out_are_recorded(row: Cluster, create_user: Callable[[
 def test_user_changes_record_the_actor(
     login_as: Callable[[str], Client], create_user: Callable[[str], User]
 ) -> None:
-    client, anna = login_as("admin"), create_user("viewer")
+    client = login_as("admin")
+    anna = create_user("viewer")
     client.post("/admin/accounts/user/", {"action": "disable", "_selected_action": [anna.pk]})
     event = Event.objects.get(kind="users.changed", subject="the-viewer", details__contains="is_active")
-    assert (event.actor, event.parsed_details["is_active"]) == ("the-admin", [True, False])
+    assert event.actor == "the-admin"
+    assert event.parsed_details["is_active"] == [True, False]
     anna.groups.add(Group.objects.get(name="operator"))
     anna.set_password("another long password")
     anna.save()

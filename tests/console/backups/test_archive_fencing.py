@@ -50,7 +50,8 @@ def open_archiver(tmp_path: Path, virtual_clock: VirtualClock) -> Iterator[OpenA
 
 def create_site(cluster: str, epoch: int, body: bytes) -> FakeLogs:
     logs = FakeLogs()
-    logs.cluster, logs.epoch = cluster, epoch
+    logs.cluster = cluster
+    logs.epoch = epoch
     logs.declare("orders").publish(body)
     return logs
 
@@ -72,12 +73,14 @@ def read_files(folder: Path) -> dict[Path, bytes]:
 def test_former_primary_cannot_change_the_archive(
     open_archiver: OpenArchiver, tmp_path: Path, lost_file: str
 ) -> None:
-    site_a, site_b = create_site("a", 1, b"from a"), create_site("b", 2, b"from b")
+    site_a = create_site("a", 1, b"from a")
+    site_b = create_site("b", 2, b"from b")
     former = open_archiver(site_a)
     before = catch_up(former)
     after = catch_up(open_archiver(site_b))
     reader = ArchiveReader(ArchiveStore(str(tmp_path)), NAME, KEYS)
-    assert (reader.head.epoch, reader.head.timeline) == (2, 2)
+    assert reader.head.epoch == 2
+    assert reader.head.timeline == 2
     assert recover_contents(reader, before) == {"orders": [b"from a"]}
     assert recover_contents(reader, after) == {"orders": [b"from b"]}
 
@@ -100,7 +103,8 @@ def test_round_in_progress_is_fenced(
     former = open_archiver(site_a)
     catch_up(former)
     site_a.queues["orders"].publish(b"stranded")
-    poll, files = site_a.poll, {}
+    poll = site_a.poll
+    files = {}
 
     def promote_then_poll(node: str, positions: Any, max_bytes: int) -> Any:
         if max_bytes and node == "node1":
@@ -139,20 +143,27 @@ def test_writer_that_is_replaced_while_it_opens_the_archive_changes_nothing(
 
 
 def test_only_a_promotion_starts_a_timeline(open_archiver: OpenArchiver, tmp_path: Path) -> None:
-    site, store = create_site("a", 0, b"first"), ArchiveStore(str(tmp_path))
+    site = create_site("a", 0, b"first")
+    store = ArchiveStore(str(tmp_path))
     catch_up(open_archiver(site))
     site.epoch = 1  # The cluster gets a standby.
     archiver = open_archiver(site)
     catch_up(archiver)
     head = read_head(store, KEYS, NAME)
-    assert (head.epoch, head.timeline, head.gaps) == (1, 1, ())
+    assert head.epoch == 1
+    assert head.timeline == 1
+    assert head.gaps == ()
 
-    site.is_writable, site.topology = False, site.topology + 1
+    site.topology += 1
+    site.is_writable = False
     with pytest.raises(SiteChanged):
         archiver.write_round(SETTINGS)
     assert read_head(store, KEYS, NAME) == head
 
-    site.is_writable, site.epoch = True, 3  # The switch back.
+    # The switch back.
+    site.is_writable = True
+    site.epoch = 3
     catch_up(open_archiver(site))
     head = read_head(store, KEYS, NAME)
-    assert (head.epoch, head.timeline) == (3, 2)
+    assert head.epoch == 3
+    assert head.timeline == 2

@@ -99,7 +99,10 @@ class ArchiverHarness:
     def __init__(
         self, cluster: FakeCluster, logs: FakeLogs, store: ArchiveStore, keys: Keys, clock: RoundClock
     ) -> None:
-        self.logs, self.store, self.keys, self.clock = logs, store, keys, clock
+        self.logs = logs
+        self.store = store
+        self.keys = keys
+        self.clock = clock
         self._cluster = cluster
         self.settings = ARCHIVE_SETTINGS
         self.expected: dict[float, Contents] = {}
@@ -204,21 +207,24 @@ def test_idle_round_writes_nothing(harness: ArchiverHarness, tmp_path: Path) -> 
     before = sorted(p for p in tmp_path.rglob("*") if p.name != "head.json")
     first = harness.round()
     again = harness.round()
-    assert (again.round, again.written) == (first.round, first.written)
+    assert again.round == first.round
+    assert again.written == first.written
     assert again.complete == harness.clock.now
     assert sorted(p for p in tmp_path.rglob("*") if p.name != "head.json") == before
     harness.check()
 
 
 def test_leaderless_queue_holds_back_the_recovery_point(harness: ArchiverHarness) -> None:
-    orders, other = harness.logs.declare("orders"), harness.logs.declare("other")
+    orders = harness.logs.declare("orders")
+    other = harness.logs.declare("other")
     orders.publish(b"a")
     complete_at = harness.round().complete
     harness.logs.leaderless.add("orders")
     orders.publish(b"b")
     other.publish(b"c")
     status = harness.round()
-    assert (status.complete, status.behind) == (complete_at, 1)
+    assert status.complete == complete_at
+    assert status.behind == 1
     late = harness.clock.now
     point = ArchiveReader(harness.store, ARCHIVE_NAME, harness.keys).point_at(late)
     assert [gap.queue for gap in point.gaps] == [("/", "orders")]
@@ -236,7 +242,8 @@ def test_round_uses_first_poll_for_settlements_and_second_for_publishes(
     harness: ArchiverHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A message that a consumer moves during a round is archived in both queues rather than in neither."""
-    source, target = harness.logs.declare("source"), harness.logs.declare("target")
+    source = harness.logs.declare("source")
+    target = harness.logs.declare("target")
     source.publish(b"moves", b"stays")
     harness.round()
     poll = Archiver._poll
@@ -337,7 +344,8 @@ def test_retention_keeps_the_last_data_of_a_lost_cluster(
     harness.settings = ArchiveSettings(snapshot_interval_s=60.0, retention_s=10.0)
     harness.logs.declare("orders").publish(b"a")
     harness.round()
-    harness.logs.cluster, harness.logs.boot = "another", "second"
+    harness.logs.cluster = "another"
+    harness.logs.boot = "second"
     for _ in range(8):
         harness.round()
     harness.check()
@@ -347,7 +355,8 @@ def test_retention_keeps_the_last_data_of_a_lost_cluster(
 def test_another_cluster_starts_a_new_timeline(harness: ArchiverHarness) -> None:
     harness.logs.declare("orders").publish(b"a")
     harness.round()
-    harness.logs.cluster, harness.logs.boot = "another", "second"
+    harness.logs.cluster = "another"
+    harness.logs.boot = "second"
     assert harness.round().timeline == 2
     reader = ArchiveReader(harness.store, ARCHIVE_NAME, harness.keys)
     assert [reader.point_at(at).cluster_id for at in harness.expected] == ["cafe", "another"]
@@ -370,13 +379,16 @@ def test_rollback_starts_a_new_timeline(
 
     fill("orders", b"old", 2)
     harness.round()
-    harness.logs.queues, harness.logs.topology, harness.logs.boot = {}, 1, "second"
+    harness.logs.queues = {}
+    harness.logs.topology = 1
+    harness.logs.boot = "second"
     fill(name, b"newer", count)
     if is_archiver_restarted:
         harness.restart()
     harness.round()
     status = harness.round()
-    assert (status.timeline, status.complete) == (2, harness.clock.now)
+    assert status.timeline == 2
+    assert status.complete == harness.clock.now
     harness.check()
 
 
@@ -398,7 +410,8 @@ def test_unreadable_entry_is_a_gap_until_a_new_base_snapshot(harness: ArchiverHa
     queue.publish(b"a")
     queue.damaged_index = len(queue.entries)
     statuses = [harness.round() for _ in range(7)]
-    assert (statuses[0].complete, statuses[-1].complete) == (complete_at, harness.clock.now)
+    assert statuses[0].complete == complete_at
+    assert statuses[-1].complete == harness.clock.now
     assert [(gap.start, gap.reason, gap.queue) for gap in statuses[-1].gaps] == [
         (complete_at, "restart", ("/", "orders"))
     ]
@@ -515,7 +528,8 @@ def test_retention_prunes_old_rounds_and_keeps_the_last_base(
     monkeypatch.setattr(retention, "PRUNE_INTERVAL_S", 30.0)
     monkeypatch.setattr(writer, "MAX_FULL_LOG_ENTRIES", 0)
     harness.settings = ArchiveSettings(snapshot_interval_s=60.0, retention_s=300.0)
-    busy, idle = harness.logs.declare("busy"), harness.logs.declare("idle")
+    busy = harness.logs.declare("busy")
+    idle = harness.logs.declare("idle")
     idle.publish(b"for ever")
     sizes = []
     for number in range(100):
@@ -732,7 +746,8 @@ def test_base_snapshot_with_another_history_is_not_used(
     harness: ArchiverHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     harness.settings = replace(ARCHIVE_SETTINGS, snapshot_interval_s=30.0)
-    queue, open_snapshot = harness.logs.declare("orders"), harness.logs.open_snapshot
+    queue = harness.logs.declare("orders")
+    open_snapshot = harness.logs.open_snapshot
 
     def open_divergent_replica(node: str, group: int, index: int) -> Any:
         identity, dump = open_snapshot(node, group, index)
@@ -763,12 +778,15 @@ def test_times_that_the_clock_repeats_are_a_gap(harness: ArchiverHarness) -> Non
 
 
 def test_the_archiver_forgets_the_failures_of_deleted_queues(harness: ArchiverHarness) -> None:
-    archiver, logs = harness.archiver, harness.logs
-    released, damaged = logs.declare("released"), logs.declare("damaged")
+    archiver = harness.archiver
+    logs = harness.logs
+    released = logs.declare("released")
+    damaged = logs.declare("damaged")
     harness.round()
     for queue in (released, damaged):
         queue.publish(b"unreadable")
-    released.first_retained_index, damaged.damaged_index = len(released.entries) + 1, len(damaged.entries)
+    released.first_retained_index = len(released.entries) + 1
+    damaged.damaged_index = len(damaged.entries)
     harness.round()
     archiver._retry_at[released.group] = harness.clock.now + HOUR_S
     assert archiver._needs_snapshot
@@ -776,7 +794,9 @@ def test_the_archiver_forgets_the_failures_of_deleted_queues(harness: ArchiverHa
     logs.delete("released")
     logs.delete("damaged")
     harness.round()
-    assert (archiver._needs_snapshot, archiver._unreadable_since, archiver._retry_at) == (set(), {}, {})
+    assert archiver._needs_snapshot == set()
+    assert archiver._unreadable_since == {}
+    assert archiver._retry_at == {}
 
 
 def test_unchanged_definitions_are_stored_once(harness: ArchiverHarness) -> None:
@@ -808,8 +828,10 @@ def test_message_that_moves_to_a_new_queue_during_a_round_is_restored(
     harness: ArchiverHarness, monkeypatch: pytest.MonkeyPatch, step: int, has_changed_before: bool
 ) -> None:
     """The queue is declared before the poll with the number ``step``. Nodes answer one after another."""
-    logs, steps = harness.logs, itertools.count()
-    source, poll = logs.declare("source"), logs.poll
+    logs = harness.logs
+    steps = itertools.count()
+    source = logs.declare("source")
+    poll = logs.poll
     source.publish(b"moves")
     harness.round()
     if has_changed_before:
@@ -831,7 +853,8 @@ def test_message_that_moves_to_a_new_queue_during_a_round_is_restored(
 def test_a_queue_that_elects_its_first_leader_during_a_round_does_not_lag(
     harness: ArchiverHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    logs, read_topology = harness.logs, harness.logs.topology_snapshot
+    logs = harness.logs
+    read_topology = harness.logs.topology_snapshot
     harness.round()
     logs.declare("new")
     logs.leaderless.add("new")
@@ -847,7 +870,8 @@ def test_a_queue_that_elects_its_first_leader_during_a_round_does_not_lag(
 def test_constant_declarations_do_not_hold_back_the_recovery_point(
     harness: ArchiverHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    logs, poll = harness.logs, harness.logs.poll
+    logs = harness.logs
+    poll = harness.logs.poll
     queue = logs.declare("orders")
 
     def poll_and_declare(*arguments: Any) -> Any:
@@ -923,7 +947,8 @@ def test_pruning_can_be_interrupted_at_every_step(
     (folder / "chunks" / "0000000001-0000000099.mqa.part").write_bytes(b"half")
     (folder / "bases" / "9-9-00000000").mkdir()
     harness.settings = ArchiveSettings(snapshot_interval_s=HOUR_S, retention_s=30.0)
-    remove, deleted = harness.store.remove, []
+    remove = harness.store.remove
+    deleted = []
 
     def remove_and_fail(name: str, files: list[str]) -> None:
         remove(name, files)
@@ -1019,7 +1044,8 @@ def test_a_full_disk_recovers_when_the_retention_is_shortened(
     limit_disk(monkeypatch, tmp_path, 3_000_000)
     harness.store.node_disk = NodeDisk(tmp_path, 500_000)
     harness.settings = ArchiveSettings(snapshot_interval_s=30.0, retention_s=HOUR_S)
-    queue, rng = harness.logs.declare("orders"), random.Random(1)
+    queue = harness.logs.declare("orders")
+    rng = random.Random(1)
     with suppress(StoreFull):
         for position in range(40):
             queue.publish(rng.randbytes(100_000))
@@ -1069,7 +1095,8 @@ def test_a_base_snapshot_that_does_not_fit_is_deleted_and_reported(
     monkeypatch.setattr(parts, "TARGET_PART_BYTES", 1)
     limit_disk(monkeypatch, tmp_path, 2_200_000)
     harness.settings = replace(ARCHIVE_SETTINGS, snapshot_interval_s=10.0)
-    queue, rng = harness.logs.declare("orders"), random.Random(1)
+    queue = harness.logs.declare("orders")
+    rng = random.Random(1)
     for _ in range(10):
         queue.publish(rng.randbytes(100_000))
     for _ in range(4):
@@ -1101,7 +1128,8 @@ def test_a_store_without_free_space_opens_and_gets_no_partial_file(
 def test_a_settlement_after_the_cut_frees_its_deduplication_key(
     harness: ArchiverHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    queue, keys = harness.logs.declare("jobs"), [DeduplicationKey(0, b"k" * 16, IN_QUEUE, 0, 0)]
+    queue = harness.logs.declare("jobs")
+    keys = [DeduplicationKey(0, b"k" * 16, IN_QUEUE, 0, 0)]
     queue.publish(b"first", keys=keys)
     queue.settle(0)
     queue.publish(b"second", keys=keys)
@@ -1119,5 +1147,6 @@ def test_the_dead_letters_of_a_deleted_queue_are_archived(harness: ArchiverHarne
     queue.name = "amq.deleted.1"
     harness.logs.topology += 1
     head = harness.round()
-    assert (head.timeline, head.complete) == (1, harness.clock.now)
+    assert head.timeline == 1
+    assert head.complete == harness.clock.now
     harness.check()

@@ -78,7 +78,9 @@ def test_enable_disable_and_replace_archive(row: Cluster, logs: FakeLogs, operat
     )
     operator.post(SETTINGS_URL, {"enabled": "on", "base_hours": "2", "keep_days": "3"})
     archive_row = Archive.objects.get()
-    assert (archive_row.enabled, archive_row.base_hours, archive_row.keep_days) == (True, 2, 3)
+    assert archive_row.enabled is True
+    assert archive_row.base_hours == 2
+    assert archive_row.keep_days == 3
     assert "none yet: the first base snapshots" in operator.get(BACKUPS_URL).content.decode()
     runner.disable(row)
     operator.post(SETTINGS_URL, {"enabled": "on", "base_hours": "2", "keep_days": "3", "new": "on"})
@@ -120,7 +122,8 @@ def test_archive_stays_usable_after_a_release_raises_its_version(
     row: Cluster, logs: FakeLogs, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     archive_row = create_archive(row)
-    name, keys = archive_row.name, runner.archive_keys(archive_row)
+    name = archive_row.name
+    keys = runner.archive_keys(archive_row)
     before = read_head(ArchiveStore(), keys, name), manifest.identity_file_content(keys, name)
     monkeypatch.setattr(manifest, "FORMAT_VERSION", manifest.FORMAT_VERSION + 1)
     assert (read_head(ArchiveStore(), keys, name), manifest.identity_file_content(keys, name)) == before
@@ -136,7 +139,8 @@ def test_recovery_works_for_an_archive_shorter_than_one_second(
     monkeypatch.setattr(recovery, "read_head", lambda *args: short)
     at = operator.get(RECOVER_URL).content.decode().split('name="at"')[1].split('value="')[1].split('"')[0]
     response = operator.post(RECOVER_URL, {"at": at, "scope": "all", "dry_run": "1"})
-    assert (response.status_code, "The state of 2 queues" in response.content.decode()) == (200, True)
+    assert response.status_code == 200
+    assert "The state of 2 queues" in response.content.decode()
 
 
 def test_point_in_time_recovery_creates_a_backup(
@@ -171,7 +175,8 @@ def test_point_in_time_recovery_creates_a_backup(
     operation.refresh_from_db()
     assert operation.state == Operation.State.DONE, operation.error
     backup = Backup.objects.get()
-    assert (backup.messages, backup.queues.get().name) == (2, "orders")
+    assert backup.messages == 2
+    assert backup.queues.get().name == "orders"
     assert backup.name in operator.get(BACKUPS_URL).content.decode()
     assert operator.get(f"{BACKUPS_URL}of/{backup.name}/restore/").status_code == 200
 
@@ -215,7 +220,8 @@ def test_a_recovery_that_an_older_database_resumes_keeps_its_backup(row: Cluster
     shutil.rmtree(Path(ArchiveStore().url) / archive_row.name)
     assert not worker.run_slice(operation.pk)
     operation.refresh_from_db()
-    assert (operation.state, operation.result) == (Operation.State.DONE, result)
+    assert operation.state == Operation.State.DONE
+    assert operation.result == result
     assert Backup.objects.get(completed__isnull=False).messages == 3
 
 
@@ -280,7 +286,10 @@ def test_newer_settings_are_copied_in_either_direction(row: Cluster, logs: FakeL
     Archive.objects.all().delete()  # The console has lost its database.
     runner.refresh(row)
     archive = Archive.objects.get()
-    assert (archive.name, archive.enabled, archive.queues, archive.problem) == (name, True, 1, "")
+    assert archive.name == name
+    assert archive.enabled is True
+    assert archive.queues == 1
+    assert archive.problem == ""
     assert [deletion.name for deletion in row.deleted_queues()] == ["orders"]
 
 
@@ -307,7 +316,8 @@ def test_status_explains_why_nothing_is_archived(
 
 
 def test_rounds_of_the_new_primary_do_not_count_for_the_former_one(row: Cluster, logs: FakeLogs) -> None:
-    before, store = create_archive(row), ArchiveStore()
+    before = create_archive(row)
+    store = ArchiveStore()
     keys = runner.archive_keys(before)
     head = read_head(store, keys, before.name)
     write_head(store, keys, replace(head, epoch=2, moment=head.moment + 5))
@@ -372,7 +382,8 @@ def test_archive_commands(row: Cluster, logs: FakeLogs, capsys: pytest.CaptureFi
     status = json.loads(capsys.readouterr().out)["archives"][0]
     assert status["name"] == archive_row.name
     assert status["recovery_point_seconds"] >= 0
-    assert (status["queues"], status["behind"]) == (2, 0)
+    assert status["queues"] == 2
+    assert status["behind"] == 0
     call_command("archive", "recover", "--json")
     assert json.loads(capsys.readouterr().out)["messages"] == 3
     call_command("archive", "off")
@@ -405,7 +416,8 @@ def test_time_in_an_outage_is_refused_unless_the_risk_is_accepted(
             call_command(*command, "--at", at)
     call_command("archive", "recover", "--at", at, "--accept-risk", "loss")
     output = capsys.readouterr()
-    assert ("3 messages" in output.out, "Warning: The archive does not cover" in output.err) == (True, True)
+    assert "3 messages" in output.out
+    assert "Warning: The archive does not cover" in output.err
     call_command("archive", "status")
     status = capsys.readouterr().out
     assert "all queues: archiving was interrupted" in status
@@ -470,10 +482,12 @@ def test_damage_is_reported_in_the_status_and_as_a_metric(row: Cluster, logs: Fa
     next((Path(ArchiveStore().url) / archive_row.name / "chunks").iterdir()).unlink()
     logs.leaderless.add("orders")
     archive_row = create_archive(row)
-    assert (archive_row.complete, "missing or corrupt" in archive_row.problem) == (None, True)
+    assert archive_row.complete is None
+    assert "missing or corrupt" in archive_row.problem
     logs.leaderless.clear()
     archive_row = create_archive(row)
-    assert (archive_row.complete is not None, archive_row.problem) == (True, "")
+    assert archive_row.complete is not None
+    assert archive_row.problem == ""
     assert backups.backup_metrics(row, time.time())["backups_damaged"] == 1
     assert backups.backup_metrics(row, time.time() + 2 * 86_400)["backups_damaged"] == 0
 
@@ -499,10 +513,8 @@ def test_recovery_without_a_base_for_one_queue_is_partial(
     operation = plan_and_confirm(Recovery(), row, params)
     worker.run_slice(operation.pk)
     operation.refresh_from_db()
-    assert (operation.outcome, operation.result["unavailable"]) == (
-        Operation.State.PARTIAL,
-        [["/", "letters"]],
-    )
+    assert operation.outcome == Operation.State.PARTIAL
+    assert operation.result["unavailable"] == [["/", "letters"]]
     assert Backup.objects.get().partial
 
 
@@ -517,7 +529,9 @@ def test_queue_that_is_missing_after_a_rollback_is_reported_as_a_gap(
     row: Cluster, logs: FakeLogs, kind: Any, selection: dict[str, Any]
 ) -> None:
     archive_row = create_archive(row)
-    logs.queues["orders"].uid, logs.boot, logs.leaderless = "another", "second", {"orders"}
+    logs.queues["orders"].uid = "another"
+    logs.boot = "second"
+    logs.leaderless = {"orders"}
     with closing(open_archiver(archive_row)) as archiver:
         at = archiver.write_round(SETTINGS).moment
     params = {"store": "", "archive": archive_row.name, "at": at}

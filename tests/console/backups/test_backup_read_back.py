@@ -38,7 +38,8 @@ def test_a_store_that_damages_a_file_fails_the_backup(
     write = Store.write
     monkeypatch.setattr(Store, "write", lambda self, name, file, data: write(self, name, file, data[::-1]))
     operation = run_until_finished(schedule.start(row, dispatch=False))
-    assert (operation.state, operation.backup.completed) == (Operation.State.FAILED, None)
+    assert operation.state == Operation.State.FAILED
+    assert operation.backup.completed is None
     assert "SHA-256" in operation.error
 
 
@@ -72,7 +73,8 @@ def test_retention_keeps_the_last_intact_backup(
     if is_deleted:
         path.unlink()
     deletion.prune(BackupSchedule.objects.create(cluster=row, keep_last=1))
-    assert (list(row.backups.all()), list(row.complete_backups())) == ([newest, intact], [intact])
+    assert list(row.backups.all()) == [newest, intact]
+    assert list(row.complete_backups()) == [intact]
 
 
 def test_a_file_that_disappears_is_found(row: Cluster, content: FakeContent, settings: Any) -> None:
@@ -95,7 +97,8 @@ def test_the_backup_page_shows_gaps(
 
     monkeypatch.setattr(content, "read", read_with_gap)
     backup = run_until_finished(schedule.start(row, dispatch=False)).backup
-    assert (backup.partial, schedule.recovery_point(row)) == (True, None)
+    assert backup.partial is True
+    assert schedule.recovery_point(row) is None
     html = viewer.get(f"/clusters/local/backups/of/{backup.name}/").content.decode()
     assert GAP_TEXT in html
     assert "4 converted from AMQP 1.0" in html
@@ -124,7 +127,8 @@ def test_settings_that_are_not_stored_fail(row: Cluster, monkeypatch: pytest.Mon
     ):
         operation = runner.plan_and_confirm(kind, row, params)
         runner.run(operation)
-        assert (operation.state, "The stored value" in operation.error) == (Operation.State.FAILED, True)
+        assert operation.state == Operation.State.FAILED
+        assert "The stored value" in operation.error
 
 
 def test_a_backup_that_was_not_adopted_is_named(row: Cluster) -> None:

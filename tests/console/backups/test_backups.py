@@ -36,7 +36,9 @@ BACKUPS_URL = "/clusters/local/backups/"
 
 
 def test_backup_list_and_detail_pages(backup: Backup, operator: Client) -> None:
-    assert (backup.messages, backup.queues.count(), backup.removed_messages) == (30, 3, 0)
+    assert backup.messages == 30
+    assert backup.queues.count() == 3
+    assert backup.removed_messages == 0
     listed = operator.get(BACKUPS_URL).content.decode()
     assert backup.name in listed
     assert "Latest complete backup" in listed
@@ -171,7 +173,8 @@ def test_only_an_admin_can_restore_deleted_users(
     form_data = {"scope": "all", "definitions": "on", "typed": backup.cluster.name, "reason": "lost"}
     content.current_definitions = {**content.current_definitions, "users": []}
     response = confirm(operator, url, form_data)
-    assert (response.status_code, "requires an administrator" in response.content.decode()) == (409, True)
+    assert response.status_code == 409
+    assert "requires an administrator" in response.content.decode()
     assert not Operation.objects.filter(kind="restore").exists()
     confirm(login_as("admin"), url, form_data)
     run_to_success(Operation.objects.get(kind="restore"))
@@ -222,10 +225,8 @@ def test_restore_plans_validates_and_applies_renames(
     imported = content.imported[0]
     assert [row["name"] for row in imported["queues"]] == ["orders.copy", "hello", "invoices"]
     assert imported["queues"][0]["arguments"] == {"x-dead-letter-exchange": "archive"}
-    assert (imported["bindings"][0]["source"], imported["bindings"][0]["destination"]) == (
-        "archive",
-        "orders.copy",
-    )
+    assert imported["bindings"][0]["source"] == "archive"
+    assert imported["bindings"][0]["destination"] == "orders.copy"
 
 
 def test_resumed_restore_sends_the_same_batches(backup: Backup, content: FakeContent) -> None:
@@ -382,7 +383,8 @@ def test_only_encrypted_backups_have_link_passwords(
 def test_definitions_file_is_imported_as_a_backup(
     row: Cluster, content: FakeContent, login_as: Callable[[str], Client]
 ) -> None:
-    admin, url = login_as("admin"), f"{BACKUPS_URL}definitions/file/"
+    admin = login_as("admin")
+    url = f"{BACKUPS_URL}definitions/file/"
     exported = b'{"rabbit_version": "3.10.8", "queues": [{"vhost": "/", "name": "mail", "arguments": {}}]}'
     response = admin.post(url, {"file": SimpleUploadedFile("theirs.json", exported)})
     backup = Backup.objects.get()
@@ -426,7 +428,9 @@ def test_schedule_recovers_from_a_clock_that_was_ahead(row: Cluster, content: Fa
     schedule.tick()
     backup_schedule.refresh_from_db()
     assert backup_schedule.due == now + timedelta(hours=1)
-    assert (Operation.objects.count(), Backup.objects.count(), row.complete_backups().count()) == (2, 2, 1)
+    assert Operation.objects.count() == 2
+    assert Backup.objects.count() == 2
+    assert row.complete_backups().count() == 1
 
 
 def test_schedule_starts_and_prunes_backups(row: Cluster, content: FakeContent) -> None:

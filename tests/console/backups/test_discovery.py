@@ -37,12 +37,10 @@ def test_adopted_backup_is_listed_and_can_be_restored(
     assert "30 messages" in html
     operator.post(ADOPT_URL, {"backup": unlisted_backup, "reason": "a new machine"})
     adopted = Backup.objects.get()
-    assert (adopted.name, adopted.messages, adopted.queues.count(), adopted.scheduled) == (
-        unlisted_backup,
-        30,
-        3,
-        False,
-    )
+    assert adopted.name == unlisted_backup
+    assert adopted.messages == 30
+    assert adopted.queues.count() == 3
+    assert adopted.scheduled is False
     assert (adopted.completed, adopted.operation) != (None, None)
     assert BackupQueue.objects.get(backup=adopted, name="orders").messages == 10
     assert Operation.objects.get(kind="adopt-backups").reason == "a new machine"

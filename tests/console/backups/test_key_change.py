@@ -16,7 +16,8 @@ from brokers.models import Backup, Cluster
 from monitoring.timeseries.backups import backup_metrics
 from tests.console.fakes.content import FakeContent, run_to_success
 
-KEY, OTHER_KEY = "the first key for tests", "the second key for tests"
+KEY = "the first key for tests"
+OTHER_KEY = "the second key for tests"
 
 
 @pytest.mark.slow
@@ -34,7 +35,8 @@ def test_backup_with_another_key_does_not_count(
     monkeypatch.setenv("MQ_BACKUP_KEY", KEY)
     call_command("backup", "list", "--json")
     (listed,) = json.loads(capsys.readouterr().out)
-    assert (listed["complete"], listed["needs_other_key"]) == (False, True)
+    assert listed["complete"] is False
+    assert listed["needs_other_key"] is True
     assert "with MQ_BACKUP_KEY unset" in listed["problem"]
     assert "needs another key" in viewer.get("/clusters/local/backups/").content.decode()
     assert "MQ_BACKUP_KEY unset" in viewer.get(f"/clusters/local/backups/of/{backup.name}/").content.decode()

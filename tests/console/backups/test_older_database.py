@@ -74,7 +74,8 @@ def test_a_canceled_backup_without_a_manifest_is_pruned(
     (Path(settings.MQ_BACKUPS) / operation.params["name"] / "manifest.json").unlink()
     worker.cancel(operation)
     deletion.prune(BackupSchedule.objects.create(cluster=row))
-    assert (read_store(settings), row.backups.count()) == ({}, 0)
+    assert read_store(settings) == {}
+    assert row.backups.count() == 0
 
 
 def test_backups_of_a_new_cluster_do_not_displace_those_of_the_lost_one(

@@ -61,9 +61,12 @@ def manifest_of(backup: Backup) -> manifest.Manifest:
 
 def test_available_queues_are_saved(partial: Backup) -> None:
     stored = manifest_of(partial)
-    assert (stored.partial, stored.unavailable, stored.messages) == (True, [ORDERS], 20)
+    assert stored.partial is True
+    assert stored.unavailable == [ORDERS]
+    assert stored.messages == 20
     operation = Operation.objects.get()
-    assert (operation.result["partial"], operation.result["unavailable"]) == (True, [list(ORDERS)])
+    assert operation.result["partial"] is True
+    assert operation.result["unavailable"] == [list(ORDERS)]
     assert operation.problems == [NOTICE, "orders: The queue had no reachable leader."]
     assert NOTICE in operation.step
 
@@ -90,7 +93,8 @@ def test_commands_report_that_the_backup_is_partial(
     assert json.loads(capsys.readouterr().out)["partial"]
     call_command("backup", "list", "--json")
     (listed,) = json.loads(capsys.readouterr().out)
-    assert (listed["complete"], listed["partial"]) == (False, True)
+    assert listed["complete"] is False
+    assert listed["partial"] is True
 
 
 def test_restore_and_verify_name_the_missing_queues(partial: Backup, row: Cluster) -> None:
@@ -100,7 +104,8 @@ def test_restore_and_verify_name_the_missing_queues(partial: Backup, row: Cluste
     everything = run_until_finished(
         runner.plan_and_confirm(Restore(), row, {"definitions": False, "backup": partial.name})
     )
-    assert (everything.outcome, everything.result["written"]) == (Operation.State.PARTIAL, 20)
+    assert everything.outcome == Operation.State.PARTIAL
+    assert everything.result["written"] == 20
     one_queue = run_to_success(
         runner.plan_and_confirm(
             Restore(), row, {"definitions": False, "backup": partial.name, "queues": [["/", "hello"]]}
@@ -151,7 +156,9 @@ def test_backup_is_partial_when_a_queue_fails_during_reading(
 ) -> None:
     fail_reads(content, monkeypatch, position=position, times=1000)
     stored = manifest_of(back_up(row))
-    assert (stored.partial, stored.unavailable, stored.messages) == (True, [ORDERS], 20 + position)
+    assert stored.partial is True
+    assert stored.unavailable == [ORDERS]
+    assert stored.messages == 20 + position
 
 
 def test_queue_that_recovers_in_time_is_saved_completely(
@@ -159,4 +166,5 @@ def test_queue_that_recovers_in_time_is_saved_completely(
 ) -> None:
     fail_reads(content, monkeypatch, position=4, times=1)
     stored = manifest_of(back_up(row))
-    assert (stored.partial, stored.messages) == (False, 30)
+    assert stored.partial is False
+    assert stored.messages == 30

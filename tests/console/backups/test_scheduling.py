@@ -63,7 +63,9 @@ def test_schedule_times_are_in_the_users_zone(operator: Client) -> None:
     assert operator.post(SCHEDULE_URL, HOURLY_FORM).status_code == 302
     saved = BackupSchedule.objects.get()
     assert saved.due == datetime(2029, 12, 31, 19, tzinfo=UTC)
-    assert (saved.every, saved.keep_weekly, saved.enabled) == (60, 4, True)
+    assert saved.every == 60
+    assert saved.keep_weekly == 4
+    assert saved.enabled is True
     assert 'value="2030-01-01T03:00:00"' in operator.get(SCHEDULE_URL).content.decode()
     assert "every 60 minutes" in operator.get(BACKUPS_URL).content.decode()
     assert Event.objects.filter(subject__startswith="set-backup-schedule").exists()
@@ -134,7 +136,9 @@ def test_schedule_command(row: Cluster, capsys: pytest.CaptureFixture[str]) -> N
     assert "are disabled" in capsys.readouterr().out
     call_command("backup", "schedule", "--every", "60", "--next", "2030-01-01T03:00:00+02:00", "--json")
     output = json.loads(capsys.readouterr().out)
-    assert (output["enabled"], output["every"], output["keep_last"]) == (True, 60, 7)
+    assert output["enabled"] is True
+    assert output["every"] == 60
+    assert output["keep_last"] == 7
     assert output["due"] == "2030-01-01T01:00:00+00:00"
     call_command("backup", "schedule", "--off", "--json")
     assert not json.loads(capsys.readouterr().out)["enabled"]
@@ -152,7 +156,9 @@ def test_disabling_the_archive_requires_name_and_reason(
     assert operator.post(ARCHIVE_URL, {**ARCHIVE_FORM, "base_hours": "0"}).status_code == 409
     assert operator.post(ARCHIVE_URL, ARCHIVE_FORM).status_code == 302
     archive = Archive.objects.get()
-    assert (archive.enabled, archive.base_hours, archive.keep_days) == (True, 2, 3)
+    assert archive.enabled is True
+    assert archive.base_hours == 2
+    assert archive.keep_days == 3
     assert operator.post(ARCHIVE_URL, {**ARCHIVE_FORM, "keep_days": "", "dry_run": "1"}).status_code == 200
     off = {"base_hours": "2", "keep_days": "3"}
     assert operator.post(ARCHIVE_URL, off).status_code == 409

@@ -50,24 +50,25 @@ def store(row: Cluster, statistics: TaskStatistics) -> TaskSubscription:
 
 
 def test_malformed_messages_are_counted() -> None:
-    receiver, event = RunReceiver(), b'{"type": "task-failed", "uuid": "1"}'
+    receiver = RunReceiver()
+    event = b'{"type": "task-failed", "uuid": "1"}'
     bodies = (b"\xff", b"[" * 100_000, b"9" * 10_000, b'{"type": [], "uuid": "1"}', event + b" " * 2**20)
     for body in bodies:
         receiver.feed(JSON, body)
     receiver.feed("application/x-python-serialize", event)
-    assert (receiver.runs, receiver.ignored_count) == ([], len(bodies) + 1)
+    assert receiver.runs == []
+    assert receiver.ignored_count == len(bodies) + 1
 
 
 @pytest.mark.parametrize("value", [None, {}, [1], -1, 10**400, float("nan"), "\0\ud800" * 5000], ids=type)
 def test_hostile_fields_are_bounded(value: object) -> None:
-    receiver, fields = (
-        RunReceiver(),
-        dict.fromkeys(("name", "args", "retries", "runtime", "exception"), value),
-    )
+    receiver = RunReceiver()
+    fields = dict.fromkeys(("name", "args", "retries", "runtime", "exception"), value)
     for event_type in ("task-received", "task-failed"):
         receiver.feed(JSON, json.dumps([{"type": event_type, "uuid": "1", **fields}]).encode())
     (failure,) = receiver.runs
-    assert (failure.retries, failure.runtime_s) == (None, None)
+    assert failure.retries is None
+    assert failure.runtime_s is None
     for text in (failure.name, failure.args, failure.exception):
         assert text.isprintable()
         assert len(text) <= events.MAX_VALUE_CHARS
@@ -105,7 +106,8 @@ def test_an_outage_is_a_gap_and_not_zero(row: Cluster, operator: Client) -> None
 
 @pytest.mark.parametrize("interval_s", [1, 10, 60])
 def test_occasional_failures_stay_below_the_threshold(interval_s: int) -> None:
-    statistics, generator = TaskStatistics(), random.Random(1)
+    statistics = TaskStatistics()
+    generator = random.Random(1)
     for now in range(1, 3600, interval_s):
         statistics.advance(now)
         statistics.add("q", run("a", fails=generator.random() < 0.05))
@@ -116,12 +118,10 @@ def test_occasional_failures_stay_below_the_threshold(interval_s: int) -> None:
 def test_a_rare_broken_task_notifies_once(row: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     Route.objects.create(channel=Channel.objects.create(name="all", kind="webhook", settings={}))
     Rule.objects.exclude(slug="tasks-failing").update(enabled=False)
-    statistics, sampler, subject, start = (
-        TaskStatistics(),
-        Sampler(),
-        Subject("queue", "hello"),
-        int(time.time()),
-    )
+    statistics = TaskStatistics()
+    sampler = Sampler()
+    subject = Subject("queue", "hello")
+    start = int(time.time())
     sampler.tick(start - 1, ClusterSample(queues={subject: queue("hello")}))
 
     def read_collected(cluster: Cluster, at: float) -> MetricsSnapshot:
@@ -175,7 +175,8 @@ def test_a_retry_by_search_selects_the_listed_failures(
     failures.create(queue="hello", task_id="a", name="shop.pay", args="(4711,)")
     failures.create(queue="hello", task_id="b", name="shop.pay", args="(47110, 'canary@example.com')")
     MaskingRule.objects.create(kind="pattern", value="email")
-    client, find_original = login_as(role), Mock(return_value="missing")
+    client = login_as(role)
+    find_original = Mock(return_value="missing")
     page = client.get(reverse("failed-tasks", args=(row.slug, "/", "hello")), {"search": query})
     assert [failure["task_id"] for failure in page.context["rows"]] == expected
     monkeypatch.setattr("brokers.features.celery_tasks.operations._find_original", find_original)
@@ -184,7 +185,8 @@ def test_a_retry_by_search_selects_the_listed_failures(
 
 
 def test_failures_are_masked_and_scoped(row: Cluster, login_as: Callable[[str], Client]) -> None:
-    statistics, secret = TaskStatistics(), "visible canary@example.com"
+    statistics = TaskStatistics()
+    secret = "visible canary@example.com"
     statistics.advance(time.time())
     statistics.add("hello", run(secret, fails=True))
     failures = store(row, statistics).failures

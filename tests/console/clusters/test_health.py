@@ -171,11 +171,14 @@ def test_an_alert_does_not_fire_on_an_unknown_value(row: Cluster, fake: FakeClus
 def test_totals_distinguish_unknown_partial_and_exact() -> None:
     state = State()
     state.apply(ClusterUpdate(full=True, queues=[without_statistics("a")]))
-    assert (state.totals.ready, state.totals.publish_rate) == (None, None)
+    assert state.totals.ready is None
+    assert state.totals.publish_rate is None
     state.apply(ClusterUpdate(queues=[queue("b", ready=3)]))
-    assert (state.totals.ready, state.totals.lower_bounds) == (3, {"ready"})
+    assert state.totals.ready == 3
+    assert state.totals.lower_bounds == {"ready"}
     state.apply(ClusterUpdate(queues=[queue("a", type="stream", ready=None)]))
-    assert (state.totals.ready, state.totals.lower_bounds) == (3, set())
+    assert state.totals.ready == 3
+    assert state.totals.lower_bounds == set()
 
 
 def test_the_collector_drops_a_metric_that_becomes_unknown() -> None:
@@ -230,7 +233,8 @@ def test_metrics_omit_unknown_ages_and_terms(viewer: Client, fake: FakeCluster) 
 
 
 def test_the_collector_passes_on_the_affected_objects(row: Cluster) -> None:
-    sampler, affected = Sampler(), UNHEALTHY["shovel-down"].affected_objects()
+    sampler = Sampler()
+    affected = UNHEALTHY["shovel-down"].affected_objects()
     sampler.tick(1, ClusterSample(affected=affected))
     collector = Collector(row, threading.Event())
     collector._sampler = sampler

@@ -47,10 +47,8 @@ def test_other_clusters_are_still_monitored_and_administered(
         WAIT_TIMEOUT_S
     )  # /readyz waits only briefly for the first state
     response = admin.get("/readyz")
-    assert (response.status_code, response.json()["clusters"]) == (
-        200,
-        {"abroad": "unknown kind", "local": "ok"},
-    )
+    assert response.status_code == 200
+    assert response.json()["clusters"] == {"abroad": "unknown kind", "local": "ok"}
     for page in ("/metrics", "/metrics/per-object", "/metrics/detailed?family=connection_metrics"):
         assert 'cluster="local"' in admin.get(page).content.decode()
     users = admin.get("/admin/brokers/brokeruser/").content.decode()
@@ -64,7 +62,8 @@ def test_cluster_can_be_renamed_but_keeps_its_kind(
     page = f"/clusters/local/settings/clusters/of/{unknown_cluster.slug}/"
     assert login_as("admin").post(page, {"name": "Far away", "kind": "embedded"}).status_code == 302
     unknown_cluster.refresh_from_db()
-    assert (unknown_cluster.name, unknown_cluster.kind) == ("Far away", "pigeons")
+    assert unknown_cluster.name == "Far away"
+    assert unknown_cluster.kind == "pigeons"
 
 
 def test_form_offers_only_kinds_that_can_be_added(row: Cluster) -> None:

@@ -20,12 +20,18 @@ LIST_PAGES = ("connections", "channels", "consumers")
 @pytest.fixture
 def clients(fake: FakeCluster) -> FakeCluster:
     """Add a busy connection, a stuck one, and one of another user."""
-    busy, stuck = connection(1, name="shop"), connection(2, name="mailer", state="blocked")
+    busy = connection(1, name="shop")
+    stuck = connection(2, name="mailer", state="blocked")
     other = connection(3, name="<b>report</b>", user="reports", unacked=70)
     fake.clients().add(
-        *(busy, stuck, other),
-        *(channel(busy, confirms=True), channel(stuck), channel(other)),
-        *(consumer(busy, "orders"), consumer(stuck, "hello", oldest_age=90.0, outstanding=10)),
+        busy,
+        stuck,
+        other,
+        channel(busy, confirms=True),
+        channel(stuck),
+        channel(other),
+        consumer(busy, "orders"),
+        consumer(stuck, "hello", oldest_age=90.0, outstanding=10),
     )
     return fake
 
@@ -113,7 +119,9 @@ def test_close_sends_the_reason_to_the_client_and_is_recorded(operator: Client, 
     assert _close(operator) == 302
     assert clients.clients().closed == [("c2", "it is stuck")]
     operation = Operation.objects.get()
-    assert (operation.kind, operation.state, operation.reason) == ("close-connection", "done", "it is stuck")
+    assert operation.kind == "close-connection"
+    assert operation.state == "done"
+    assert operation.reason == "it is stuck"
     assert "mailer" not in _rows(_page(operator, "connections"))
 
 

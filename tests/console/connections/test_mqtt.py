@@ -28,7 +28,8 @@ from tests.timeouts import until
 pytestmark = pytest.mark.slow
 
 CLUSTER: Final = "/clusters/local"
-SESSIONS, RETAINED = f"{CLUSTER}/mqtt/", f"{CLUSTER}/mqtt/retained/"
+SESSIONS = f"{CLUSTER}/mqtt/"
+RETAINED = f"{CLUSTER}/mqtt/retained/"
 LAMP: Final = f"{SESSIONS}sessions/~2F/lamp/"
 QUEUES: Final = [
     queue(name, ready=5, messages=5, oldest_age=9000.0) for name in ("mqtt-retained", "mqtt-sessions-1")
@@ -96,7 +97,8 @@ def test_role_limits_apply(
 def test_session_is_deleted_after_a_plan(operator: Client, fake: FakeCluster) -> None:
     assert "will message will be published" in text_of(operator, f"{LAMP}delete/")
     confirm(operator, f"{LAMP}delete/", {"typed": "delete", "reason": "retired"})
-    assert (Operation.objects.get().state, fake.mqtt().all_sessions) == ("done", [])
+    assert Operation.objects.get().state == "done"
+    assert fake.mqtt().all_sessions == []
     assert operator.get(LAMP).status_code == 404
 
 

@@ -163,7 +163,8 @@ def test_redrive_all(operator: Client, dead_letters: FakeDeadLetters) -> None:
     operation = run_operation(
         operator, "redrive", {"end": "8", "to": "back", "reason": "fixed", "stop_after": "10"}
     )
-    assert (operation.state, operation.reason) == ("done", "fixed")
+    assert operation.state == "done"
+    assert operation.reason == "fixed"
     assert operation.step == "Redrove 8 messages."
     assert list(dead_letters.messages) == [8]  # it arrived after the plan was created
     assert dead_letters.calls[0]["onward"] == RedriveTarget()
@@ -283,7 +284,8 @@ def test_message_dead_lettered_again_is_reported(
 
 
 def test_redrive_with_a_stop_limit_starts_with_small_batches() -> None:
-    done, steps = 0, []
+    done = 0
+    steps = []
     while (batch := dead_letter_operations._next_batch(done, 10))[1]:
         steps.append(batch[0])
         done += batch[0]
@@ -324,7 +326,8 @@ def test_a_large_body_is_edited_as_a_file(operator: Client, dead_letters: FakeDe
     )
     assert response.status_code == 204
     edit = Operation.objects.get().params["edit"]
-    assert (len(edit["payload"]), edit["payload_encoding"]) == (4_000_000, "base64")
+    assert len(edit["payload"]) == 4_000_000
+    assert edit["payload_encoding"] == "base64"
 
 
 def test_editing_headers_keeps_the_body(operator: Client, dead_letters: FakeDeadLetters) -> None:
@@ -402,7 +405,8 @@ def test_rate_limit_pause_resume_and_cancel(
     operator.post(url, {"command": "limit", "rate": "500"}, headers=HTMX)
     operator.post(url, {"command": "pause"}, headers=HTMX)
     operation.refresh_from_db()
-    assert (operation.state, operation.rate) == ("paused", 500)
+    assert operation.state == "paused"
+    assert operation.rate == 500
     assert "Resume" in operator.get(url, headers=HTMX).content.decode()
     operator.post(url, {"command": "resume"}, headers=HTMX)
     assert operator.post(url, {"command": "explode"}, headers=HTMX).status_code == 409
@@ -495,7 +499,8 @@ def test_record_names_the_cause(operator: Client, dead_letters: FakeDeadLetters)
 def test_an_incomplete_count_of_causes_is_reported(
     viewer: Client, dead_letters: FakeDeadLetters, counted: int, is_counting: bool, text: str
 ) -> None:
-    dead_letters.max_classified, dead_letters.is_counting = counted, is_counting
+    dead_letters.max_classified = counted
+    dead_letters.is_counting = is_counting
     html = viewer.get(QUEUE_URL).text
     assert text in html
     assert ("Counting causes" in html) == is_counting
@@ -507,10 +512,12 @@ def test_the_list_command_waits_for_the_count_and_reports_omissions(
 ) -> None:
     summaries = []
     for counted, is_counting in ((2, True), (7, False)):
-        dead_letters.max_classified, dead_letters.is_counting = counted, is_counting
+        dead_letters.max_classified = counted
+        dead_letters.is_counting = is_counting
         summaries.append(dead_letters.groups(("/", "orders.dead")))
     monkeypatch.setattr(dead_letters, "groups", lambda queue: summaries.pop(0))
-    output, errors = StringIO(), StringIO()
+    output = StringIO()
+    errors = StringIO()
     call_command("redrive", "orders.dead", "--list", "--json", stdout=output, stderr=errors)
     assert [group["count"] for group in json.loads(output.getvalue())["groups"]] == [5, 2]
     assert "only 7 of 8 messages" in errors.getvalue()
@@ -524,6 +531,7 @@ def test_the_list_command_does_not_ignore_a_filter(dead_letters: FakeDeadLetters
 def test_a_plan_names_the_origins_of_uncounted_messages(
     operator: Client, dead_letters: FakeDeadLetters
 ) -> None:
-    dead_letters.max_classified, dead_letters.is_counting = 4, True
+    dead_letters.max_classified = 4
+    dead_letters.is_counting = True
     dead_letters.messages[7]["cause"] = {**dead_letters.messages[7]["cause"], "queue": "refunds"}
     assert "original queues (orders, refunds)" in operator.get(f"{QUEUE_URL}redrive/", headers=HTMX).text

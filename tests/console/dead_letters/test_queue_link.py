@@ -33,7 +33,8 @@ def test_no_links_when_dead_letters_are_unsupported(
 
     monkeypatch.setattr(fake, "dead_letters", reject)
     response = viewer.get(LINK_URL.format("orders"))
-    assert (response.status_code, response.content.strip()) == (200, b"")
+    assert response.status_code == 200
+    assert response.content.strip() == b""
 
 
 def test_queue_of_the_same_name_in_another_vhost_is_ignored() -> None:

@@ -17,7 +17,8 @@ from mqconsole.celery import app
 def test_the_delivery_task_is_sent_only_with_work(work: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Scheduler, "apply_async", send := Mock())
     monkeypatch.setattr(Scheduler, "sync", Mock())
-    scheduler, entry = Scheduler(app, lazy=True), Mock(task=tasks.deliver_notifications.name)
+    scheduler = Scheduler(app, lazy=True)
+    entry = Mock(task=tasks.deliver_notifications.name)
     channel = Channel.objects.create(name="hook", kind="webhook")
     scheduler.apply_entry(entry)
     send.assert_not_called()

@@ -47,7 +47,8 @@ def test_rule_evaluation_continues(now: datetime, fake: FakeCluster) -> None:
 
 
 def test_alert_with_future_timestamps_fires_and_resolves(row: Cluster, fake: FakeCluster) -> None:
-    now, up = timezone.now(), fake.nodes[3]
+    now = timezone.now()
+    up = fake.nodes[3]
     fake.nodes[3] = node(3, state="down")
     evaluation.run(heartbeats.CHECKS, now + CLOCK_ERROR)
     assert Alert.objects.get().state == "pending"

@@ -50,7 +50,8 @@ def test_one_beat_sends_until_its_lease_expires_or_sending_fails(
 
 
 def test_collector_that_sees_a_quorum_takes_over(row: Cluster, fake: FakeCluster) -> None:
-    first, second = ManualCollector(row), leases.new_token()
+    first = ManualCollector(row)
+    second = leases.new_token()
     first.sample(START)
     first.write(START)
     assert not lease.acquire(row, second)

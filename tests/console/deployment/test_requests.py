@@ -20,7 +20,8 @@ from tests.timeouts import WAIT_TIMEOUT_S
 
 @pytest.mark.parametrize("content", ["short", "longer than it was when the server started"])
 def test_replaced_static_file_is_sent_completely(tmp_path: Path, settings: Any, content: str) -> None:
-    settings.STATICFILES_DIRS, settings.WHITENOISE_AUTOREFRESH = [tmp_path], False
+    settings.STATICFILES_DIRS = [tmp_path]
+    settings.WHITENOISE_AUTOREFRESH = False
     file = tmp_path / "script.js"
     file.write_text("as it was at the start")
     client = Client()
@@ -33,7 +34,8 @@ def test_replaced_static_file_is_sent_completely(tmp_path: Path, settings: Any, 
 
 def test_page_is_rendered_while_the_event_loop_is_blocked(monkeypatch: pytest.MonkeyPatch) -> None:
     """A request that has started continues while the loop is busy with other work."""
-    busy, rendered = threading.Event(), threading.Event()
+    busy = threading.Event()
+    rendered = threading.Event()
     outermost = RequestMiddleware.__call__
 
     def handle(self: RequestMiddleware, request: HttpRequest) -> HttpResponseBase:

@@ -159,7 +159,8 @@ def test_no_password_is_generated_if_broker_users_sign_in(
 
 
 def test_plain_management_port_redirects_to_the_https_url(client: Client, settings: Any) -> None:
-    settings.MQ_HTTPS, settings.MQ_BASE_URL = True, "https://mq.example"
+    settings.MQ_HTTPS = True
+    settings.MQ_BASE_URL = "https://mq.example"
     response = client.get("/login/?next=/", headers={SIGNATURE_HEADER: "any"})
     assert response["Location"] == "https://mq.example/login/?next=/"
 
@@ -249,7 +250,8 @@ def test_health_and_readiness_endpoints(row: Cluster, fake: FakeCluster) -> None
     anonymous = Client()
     assert anonymous.get("/healthz").content == b"ok\n"
     response = anonymous.get("/readyz")
-    assert (response.status_code, response.json()) == (200, {"database": "ok", "clusters": {"local": "ok"}})
+    assert response.status_code == 200
+    assert response.json() == {"database": "ok", "clusters": {"local": "ok"}}
     assert anonymous.post("/readyz").status_code == 405
 
 
@@ -257,11 +259,13 @@ def test_not_ready_without_a_quorum(row: Cluster, fake: FakeCluster) -> None:
     for number in (2, 3):
         fake.nodes[number] = Node(number, f"node{number}", "", "down")
     response = Client().get("/readyz")
-    assert (response.status_code, response.json()["clusters"]) == (503, {"local": "no quorum"})
+    assert response.status_code == 503
+    assert response.json()["clusters"] == {"local": "no quorum"}
 
 
 def test_not_ready_when_the_cluster_is_unreachable(row: Cluster, fake: FakeCluster) -> None:
     fake.unavailable_reason = "connection refused"
     response = Client().get("/readyz")
-    assert (response.status_code, response.json()["clusters"]) == (503, {"local": "unreachable"})
+    assert response.status_code == 503
+    assert response.json()["clusters"] == {"local": "unreachable"}
     assert b"refused" not in response.content

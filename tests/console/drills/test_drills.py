@@ -160,7 +160,8 @@ def test_transfer_drill_is_planned_confirmed_and_sent_to_a_worker(
     operation = Operation.objects.get()
     assert response.headers["Location"] == f"/clusters/local/operations/{operation.pk}/"
     assert started_ids == [operation.pk]
-    assert (operation.params["nodes"], operation.reason) == (["node1"], "audit")
+    assert operation.params["nodes"] == ["node1"]
+    assert operation.reason == "audit"
     assert operation.params["objective"] == OBJECTIVE
     Operation.objects.update(state="cancelled")
     # The previous objective is prefilled next time.
@@ -285,7 +286,8 @@ def test_cluster_drill_runs_one_node_at_a_time(
     assert runs == 4
     assert [stage["node"] for stage in operation.result["stages"]] == ["node1", "node2", "node3"]
     assert operation.result["confirmed"] == 2700
-    assert (operation.result["unavailable_ms"], operation.result["other_nodes_ms"]) == (700.0, 12.0)
+    assert operation.result["unavailable_ms"] == 700.0
+    assert operation.result["other_nodes_ms"] == 12.0
     assert operation.result["verdict"]["met"]
     assert operation.result["versions"]["nodes"]["node1"] == "0.1.0"
     assert operation.step.startswith("Objective met.")
@@ -400,7 +402,9 @@ def test_evidence_export(viewer: Client, row: Cluster) -> None:
     response = viewer.get(f"{DRILLS_URL}{drill.pk}/evidence.json")
     assert f'filename="local-drill-{drill.pk}.json"' in response["Content-Disposition"]
     (record,) = json.loads(response.content)["drills"]
-    assert (record["verdict"], record["reason"], record["target"]) == ("met", "the audit of May", "hello")
+    assert record["verdict"] == "met"
+    assert record["reason"] == "the audit of May"
+    assert record["target"] == "hello"
     assert record["result"]["stages"][0]["probes"][0]["unavailable_ms"] == 700.0
     page = viewer.get(f"{DRILLS_URL}{drill.pk}/evidence/").content.decode()
     assert sha256(response.content).hexdigest() in page

@@ -25,7 +25,8 @@ if TYPE_CHECKING:
 
 
 def is_selected(selection: MessageSelection, row: Message) -> bool:
-    position, at = row["position"], row.get("at") or 0
+    position = row["position"]
+    at = row.get("at") or 0
     fields = {"exchange": row["exchange"], "routing_key": row["routing_key"], **row["properties"]}
     return (
         (selection.history or row["state"] != "settled")
@@ -96,7 +97,8 @@ class FakeBrowser(MessageBrowser):
         selection = remainder(selection, resume_at, newest_first)
         rows = [row for row in self._rows(queue) if is_selected(selection, row)]
         rows.sort(key=lambda row: row["position"], reverse=newest_first)
-        page, rest = [truncate(row, max_bytes) for row in rows[:count]], rows[count:]
+        page = [truncate(row, max_bytes) for row in rows[:count]]
+        rest = rows[count:]
         return ScanPage(
             page,
             (rest[0]["position"] + 1 if newest_first else rest[0]["position"]) if rest else None,

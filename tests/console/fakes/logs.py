@@ -131,7 +131,8 @@ class FakeLogs(Logs):
         for queue in self.queues.values():
             if queue.name in self.leaderless or NODES[queue.group % 3] != node:
                 continue
-            index, data = read.get(queue.group, len(queue.entries)), b""
+            index = read.get(queue.group, len(queue.entries))
+            data = b""
             can_continue = index + 1 >= queue.first_retained_index
             for entry in queue.entries[index:]:
                 if not can_continue or entry.index == queue.damaged_index or len(data) >= max_bytes:

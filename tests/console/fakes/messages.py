@@ -33,9 +33,11 @@ def message(position: int, payload: str | bytes = "hello", **fields: Any) -> Mes
     raw = payload.encode() if isinstance(payload, str) else payload
     encoding: Literal["string", "base64"]
     try:
-        text, encoding = raw.decode(), "string"
+        text = raw.decode()
+        encoding = "string"
     except UnicodeDecodeError:
-        text, encoding = base64.b64encode(raw).decode(), "base64"
+        text = base64.b64encode(raw).decode()
+        encoding = "base64"
     return {
         "position": position,
         "at": time.time() - 60,
@@ -88,7 +90,8 @@ class FakeMessages(Messages):
         matches = [row for row in self.stored.get(queue, []) if row["position"] == position]
         if not matches:
             raise NotFound(f"there is no message at position {position}")
-        payload, encoding = matches[0]["payload"], matches[0]["payload_encoding"]
+        payload = matches[0]["payload"]
+        encoding = matches[0]["payload_encoding"]
         raw = base64.b64decode(payload) if encoding == "base64" else payload.encode()
         for first in range(0, len(raw), BODY_CHUNK_BYTES):
             yield raw[first : first + BODY_CHUNK_BYTES]

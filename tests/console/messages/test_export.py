@@ -83,14 +83,17 @@ def test_export_is_planned_run_and_downloaded(operator: Client, dead_letters: Fa
     assert "3 messages in orders.dead (27 B)" in operator.get(f"{QUEUE_URL}export/?group=bb").content.decode()
     assert not Operation.objects.exists()
     operation = run_to_end(start_export(operator, group="bb", reason="for the shop"))
-    assert (operation.state, operation.finished_units, operation.total_units) == ("done", 3, 3)
+    assert operation.state == "done"
+    assert operation.finished_units == 3
+    assert operation.total_units == 3
     assert operation.step.startswith("Exported 3 messages (27 B)")
     assert len(dead_letters.messages) == 8
     url = f"/clusters/local/operations/{operation.pk}/"
     assert f"{url}messages.jsonl" in operator.get(url).content.decode()
     assert [line["position"] for line in download_lines(operator, operation)] == [5, 6, 7]
     download_event = Event.objects.get(kind="exports.downloaded")
-    assert (download_event.actor, download_event.operation) == ("the-operator", operation.pk)
+    assert download_event.actor == "the-operator"
+    assert download_event.operation == operation.pk
     assert verify().problems == []
 
 
@@ -138,7 +141,8 @@ def test_large_body_is_exported_in_chunks(
     assert "1 message left the queue before" in operation.step
     records = download_lines(operator, operation)
     assert [line["position"] for line in records] == [0, 1, 3, 4, 5, 6, 7]
-    assert (records[2]["payload"], records[2]["payload_encoding"]) == ("c2l4dGVlbiBsZXR0ZXJzLg==", "base64")
+    assert records[2]["payload"] == "c2l4dGVlbiBsZXR0ZXJzLg=="
+    assert records[2]["payload_encoding"] == "base64"
     assert not records[2]["truncated"]
 
 
@@ -185,7 +189,9 @@ def test_export_command(dead_letters: FakeDeadLetters, tmp_path: Path) -> None:
 
     assert command("--group", "aa", "--dry-run") == {"until": 8, "count": 5}
     output = command("--position", "3", "--output", str(tmp_path / "one"))
-    assert (output["state"], output["done"], output["file"]) == ("done", 1, str(tmp_path / "one"))
+    assert output["state"] == "done"
+    assert output["done"] == 1
+    assert output["file"] == str(tmp_path / "one")
     assert json.loads((tmp_path / "one").read_text())["position"] == 3
     with pytest.raises(CommandError, match="None of the selected messages"):
         command("--position", "99")

@@ -49,7 +49,8 @@ def written(fake: FakeCluster, settings: Any, tmp_path: Path, monkeypatch: pytes
     bodies: list[bytes] = []
 
     class Content(FakeContent):
-        max_concurrent_batches, max_batch_messages = 1, 2
+        max_concurrent_batches = 1
+        max_batch_messages = 2
 
         def write(
             self, queue: SourceKey, data: bytes, place: BatchPosition, mark: str | None
@@ -106,7 +107,8 @@ def test_an_invalid_line_rejects_the_whole_file(
     (tmp_path / "in.jsonl").write_bytes(FILE + line)
     with pytest.raises(CommandError, match="Line 6 is not an exported message"):
         call_command("import", "hello", tmp_path / "in.jsonl")
-    assert (written, list(tmp_path.glob("backups/uploads/*"))) == ([], [])
+    assert written == []
+    assert list(tmp_path.glob("backups/uploads/*")) == []
 
 
 def test_command_imports_a_compressed_file(row: Cluster, written: list[bytes], tmp_path: Path) -> None:
@@ -114,7 +116,8 @@ def test_command_imports_a_compressed_file(row: Cluster, written: list[bytes], t
     call_command("import", "hello", tmp_path / "in.gz", "--dry-run")
     assert written == []
     call_command("import", "hello", tmp_path / "in.gz")
-    assert (written, list(tmp_path.glob("backups/uploads/*"))) == (BODIES, [])
+    assert written == BODIES
+    assert list(tmp_path.glob("backups/uploads/*")) == []
 
 
 def test_the_decompressed_size_is_limited(row: Cluster, written: list[bytes]) -> None:
@@ -145,7 +148,8 @@ def test_import_resumes_after_every_step(row: Cluster, written: list[bytes]) -> 
     while worker.run_slice(operation.pk, seconds=0):
         assert uploads.delete_expired() == 0
     operation.refresh_from_db()
-    assert (operation.state, written) == (Operation.State.DONE, BODIES)
+    assert operation.state == Operation.State.DONE
+    assert written == BODIES
     assert uploads.delete_expired() == 1
 
 
@@ -189,7 +193,8 @@ def test_api_uploads_and_imports(
     _token, key = ApiToken.issue(
         create_user("operator"), "test", "operate", timezone.now() + timedelta(days=1)
     )
-    client, url = Client(headers={"Authorization": f"Bearer {key}"}), "/api/v1/clusters/local"
+    client = Client(headers={"Authorization": f"Bearer {key}"})
+    url = "/api/v1/clusters/local"
     assert (
         client.post(f"{url}/queues/~2F/hello/uploads", b"[]", "application/octet-stream").status_code == 422
     )

@@ -54,7 +54,8 @@ def test_only_an_operator_starts_a_tail_that_binds_a_queue(
     row: Cluster, fake: FakeCluster, create_user: Callable[[str], User]
 ) -> None:
     fake.tail_binds_queue = True
-    viewer, operator = create_user("viewer"), create_user("operator")
+    viewer = create_user("viewer")
+    operator = create_user("operator")
 
     def start_url(user: User) -> str:
         page = resolve_live_page(EXCHANGE_URL, user)
@@ -91,7 +92,9 @@ def test_an_invalid_search_is_explained(row: Cluster, viewer: Client) -> None:
 def test_tail_runs_while_it_has_a_subscriber(
     row: Cluster, fake: FakeCluster, create_user: Callable[[str], User], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    tail, hub, received = OneMessageTail(), Hub(), SimpleQueue[str]()
+    tail = OneMessageTail()
+    hub = Hub()
+    received = SimpleQueue[str]()
     monkeypatch.setattr(fake, "tail", lambda source: tail)
     page = resolve_live_page(QUEUE_URL, create_user("viewer"))
     view, subscription = hub.subscribe(page, received.put)

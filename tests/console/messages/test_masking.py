@@ -58,7 +58,8 @@ def test_every_adapter_method_that_returns_content_is_masked() -> None:
 
 
 def test_rules_are_validated_and_audited(login_as: Callable[[str], Client]) -> None:
-    admin, url = login_as("admin"), "/admin/brokers/maskingrule/add/"
+    admin = login_as("admin")
+    url = "/admin/brokers/maskingrule/add/"
     login_as("operator").post(url, {"kind": "pattern", "value": "email", "vhosts": "*"})
     for kind, value in (("pattern", "iban"), ("path", "$"), ("pattern", "card")):
         admin.post(url, {"kind": kind, "value": value, "vhosts": "*"})
@@ -74,12 +75,14 @@ def test_unmasking_counts_for_entire_virtual_hosts(
     create_user: CreateUser, queues: str, is_masked: bool
 ) -> None:
     MaskingRule.objects.create(kind="pattern", value="card")
-    user, role = create_user("operator"), Group.objects.create(name="billing")
+    user = create_user("operator")
+    role = Group.objects.create(name="billing")
     role.permissions.set(permissions_named([UNMASK]))
     RoleLimit.objects.create(role=role, vhosts="billing", queues=queues)
     user.groups.add(role)
     masking = cluster_of(user).masking
-    assert (bool(masking.mask_for("/")), bool(masking.mask_for("billing"))) == (True, is_masked)
+    assert masking.mask_for("/")
+    assert bool(masking.mask_for("billing")) == is_masked
 
 
 def test_messages_cannot_be_copied_away_from_their_rules(create_user: CreateUser) -> None:
@@ -110,7 +113,8 @@ def test_the_placeholder_is_not_published(create_user: CreateUser) -> None:
     ],
 )
 def test_message_group_names_are_masked(rule: str, original: str, name: str) -> None:
-    adapter, groups = Mock(), (MessageGroup(original, 1, 0, "ready", 0, 0),)
+    adapter = Mock()
+    groups = (MessageGroup(original, 1, 0, "ready", 0, 0),)
     adapter.traffic_control().message_groups.return_value = MessageGroups(
         "user", largest=groups, blocked=groups
     )
@@ -142,7 +146,9 @@ def test_masked_users_share_no_live_view_with_others(create_user: CreateUser) ->
 def test_a_new_rule_reconnects_open_sockets(viewer: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(guard, "close_old_connections", Mock())
     monkeypatch.setattr(guard.SocketGuard, "_run", Mock())
-    pk, revoke, sockets = User.objects.get().pk, Mock(), guard.SocketGuard()
+    pk = User.objects.get().pk
+    revoke = Mock()
+    sockets = guard.SocketGuard()
     fingerprint = guard.permission_fingerprints({pk})[pk]
     sockets.register(guard.SocketAuthorization(pk, viewer.session.session_key or "", fingerprint, revoke))
     sockets.check_all()
@@ -160,12 +166,14 @@ def test_the_id_of_a_cause_cannot_verify_a_guess(
     letters = FakeDeadLetters(make_dead_letter(0, secret, error=secret), make_dead_letter(1))
     monkeypatch.setattr(fake, "dead_letters", lambda: letters)
     row = cluster_of(create_user("operator"))
-    adapter, kind = row.adapter(), Discard()
+    adapter = row.adapter()
+    kind = Discard()
     cause = adapter.dead_letters().groups(KEY).groups[0].id
     (listed,) = adapter.browser().scan(KEY, MessageSelection(causes=(cause,)), count=9, max_bytes=99).messages
     assert secret not in str((cause, listed))
     plan = kind.plan(row, adapter, kind.load({"vhost": KEY[0], "name": KEY[1], "groups": [cause]}))
-    assert (plan.params.count, plan.params.groups) == (1, [secret])
+    assert plan.params.count == 1
+    assert plan.params.groups == [secret]
     for guess in (secret, "wrong"):
         with pytest.raises(RequestRejected, match="no longer listed"):
             adapter.browser().count(KEY, MessageSelection(causes=(guess,)))

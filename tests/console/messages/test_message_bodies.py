@@ -44,7 +44,8 @@ def test_body_is_decoded_with_the_schema_of_its_queue(
 
 
 def test_uploaded_descriptor_set_survives_an_edit(row: Cluster, login_as: Callable[[str], Client]) -> None:
-    admin, schema = login_as("admin"), as_protobuf()
+    admin = login_as("admin")
+    schema = as_protobuf()
     form = {
         "format": "protobuf",
         "content_type": "application/x-protobuf",
@@ -59,7 +60,8 @@ def test_uploaded_descriptor_set_survives_an_edit(row: Cluster, login_as: Callab
     changed = admin.post(f"/admin/brokers/messageschema/{stored.pk}/change/", {**form, "queues": "orders"})
     assert changed.status_code == 302
     stored.refresh_from_db()
-    assert (stored.queues, stored.decoder_schema) == ("orders", schema)
+    assert stored.queues == "orders"
+    assert stored.decoder_schema == schema
 
 
 def test_typed_headers_and_timestamps_are_formatted(viewer: Client, fake: FakeCluster) -> None:

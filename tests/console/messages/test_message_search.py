@@ -33,7 +33,8 @@ PUBLISH_TIMES: dict[str, list[float | None]] = {
 @pytest.fixture
 def searchable_cluster(fake: FakeCluster, row: Cluster, monkeypatch: pytest.MonkeyPatch) -> FakeCluster:
     """Every message matches "id", and each request scans at most two."""
-    stored, scan = fake.messages().stored, FakeBrowser.scan
+    stored = fake.messages().stored
+    scan = FakeBrowser.scan
     for name, times in PUBLISH_TIMES.items():
         fake.put(queue(name))
         stored["/", name] = [
@@ -140,7 +141,8 @@ def test_no_match_is_reported_only_if_everything_was_searched(
 
 def test_an_action_carries_the_listed_selection(operator: Client, searchable_cluster: FakeCluster) -> None:
     rows = searchable_cluster.messages().stored["/", "b"]
-    rows[2]["outcome"], rows[5]["outcome"] = "rejected", "expired"
+    rows[2]["outcome"] = "rejected"
+    rows[5]["outcome"] = "expired"
     html = operator.get(f"{HISTORY_URL}?outcome=rejected&outcome=expired&search=id").text
     rows.append(retained_message(9, outcome="rejected", payload="id m-b9"))
     (link,) = re.findall(r'href="([^"]*/replay/[^"]*)"', html)

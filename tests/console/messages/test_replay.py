@@ -254,7 +254,8 @@ def test_a_viewer_may_not_replay(viewer: Client, retained: FakeRetained) -> None
 
 def test_replay_runs_to_completion(operator: Client, retained: FakeRetained) -> None:
     operation = run_to_end(confirm_replay(operator, to="exchange", to_exchange="again", rate="200"))
-    assert (operation.state, operation.error) == ("done", "")
+    assert operation.state == "done"
+    assert operation.error == ""
     assert operation.result["published"] == 50
     assert operation.reason == "a bug"
     assert retained.started == [(10, 60, ReplayTarget("/", exchange="again"), 200)]
@@ -352,7 +353,9 @@ def test_command_replays_and_prints_json(row: Cluster, retained: FakeRetained) -
     out = StringIO()
     call_command("replay", "hello", first=10, end=60, to_queue="orders", rate=500, json=True, stdout=out)
     output = json.loads(out.getvalue())
-    assert (output["state"], output["published"], output["error"]) == ("done", 50, "")
+    assert output["state"] == "done"
+    assert output["published"] == 50
+    assert output["error"] == ""
     assert retained.started == [(10, 60, ReplayTarget("/", queue="orders"), 500)]
 
 

@@ -42,7 +42,8 @@ def test_the_api_lists_several_queues_and_replays_the_listed_messages(
     create_user: Callable[[str], User], fake: FakeCluster
 ) -> None:
     api = api_of(create_user("operator"), "operate")
-    queries, results = ["queue=%252F/hello&queue=%252F/other&history=1&outcome=rejected&limit=2"], []
+    queries = ["queue=%252F/hello&queue=%252F/other&history=1&outcome=rejected&limit=2"]
+    results = []
     while queries:
         response = api.get(f"{URL}/messages?{queries.pop(0)}").json()
         results += response["queues"]
@@ -64,7 +65,8 @@ def test_the_api_requires_the_permission_to_read(create_user: Callable[[str], Us
 
 
 def test_commands_list_and_replay_by_outcome() -> None:
-    listed, planned = StringIO(), StringIO()
+    listed = StringIO()
+    planned = StringIO()
     call_command("messages", "hello", "other", "--history", "--outcome=rejected", "--limit=4", stdout=listed)
     assert [line.split()[1] for line in listed.getvalue().splitlines()] == ["4", "2", "0", "4"]
     call_command(
@@ -94,7 +96,8 @@ def test_stored_operations_keep_their_meaning_and_type(
 ) -> None:
     kind = OPERATION_TYPES[name]
     params = kind.load(HELLO | stored)
-    assert (params.selection, kind.executor_for(params)) == (expected, kind)
+    assert params.selection == expected
+    assert kind.executor_for(params) == kind
 
 
 def test_a_new_criterion_is_stored_under_a_type_that_older_workers_do_not_run(row: Cluster) -> None:
@@ -140,4 +143,5 @@ def test_a_page_frees_its_browser_which_may_hold_messages(
     reference = weakref.ref(browsers[0])
     monkeypatch.setattr(fake, "browser", browsers.pop)
     response = operator.get(f"/clusters/local/queues/~2F/hello/messages/{path}")
-    assert (response.status_code, reference()) == (200, None)
+    assert response.status_code == 200
+    assert reference() is None

@@ -396,7 +396,9 @@ def test_nothing_runs_without_a_confirmation(rabbit: Side, embedded: Side) -> No
     assert "Next step: Prepare migration" in output
     assert "--finish needs all virtual hosts migrated" in output
     assert "canary" not in output
-    assert (Cluster.objects.count(), Operation.objects.count(), embedded.stored.imported) == (1, 0, [])
+    assert Cluster.objects.count() == 1
+    assert Operation.objects.count() == 0
+    assert embedded.stored.imported == []
 
 
 def test_an_interrupted_preparation_is_resumed(
@@ -573,7 +575,8 @@ def test_the_report_prints_no_terminal_commands(registered: Cluster, rabbit: Sid
 def test_a_migration_reports_missing_definitions_and_a_client_that_has_returned(
     registered: Cluster, rabbit: Side
 ) -> None:
-    kind, params = MigrateVHost(), plan_migration(registered).params
+    kind = MigrateVHost()
+    params = plan_migration(registered).params
     rabbit.declare("rejected")
     rabbit.connect()
     cursor = MigrationCursor(started_at=1, is_finished=True)
@@ -669,7 +672,8 @@ def test_a_queue_that_expires_with_messages_is_reported(
     cluster = rabbit if side == "old" else embedded
     cluster.declare("brief", messages=messages, arguments={"x-expires": 15_000})
     prepare(registered)
-    kind, params = MigrateVHost(), plan_migration(registered).params
+    kind = MigrateVHost()
+    params = plan_migration(registered).params
     cursor = MigrationCursor()
     for step in islice(kind.steps(rabbit, kind.new_job(params, 9)), earlier_steps):
         cursor = kind.load_cursor(step.cursor.as_json())
@@ -930,7 +934,8 @@ def test_a_restore_that_loses_the_owner_of_a_link_needs_an_approval(
     is_from_rabbitmq: bool, is_to_rabbitmq: bool
 ) -> None:
     link = {"component": "shovel", "vhost": "tenant", "name": "s", "value": SHOVEL}
-    content, renaming = FakeContent() if is_to_rabbitmq else ValidatingContent(), Mock(apply=dict)
+    content = FakeContent() if is_to_rabbitmq else ValidatingContent()
+    renaming = Mock(apply=dict)
     definitions = DefinitionsToRestore(
         content,
         {"parameters": [link]},
@@ -1010,7 +1015,8 @@ def test_a_shovel_forwards_its_own_queue_before_it_stops(
 def test_a_failed_count_or_a_single_zero_does_not_end_the_wait_for_an_upstream(
     rabbit: Side, embedded: Side, monkeypatch: pytest.MonkeyPatch, counts: list[int | None]
 ) -> None:
-    key, value = LinkKey("federation-upstream", "/", "partner"), {"uri": "amqp://partner"}
+    key = LinkKey("federation-upstream", "/", "partner")
+    value = {"uri": "amqp://partner"}
     for side in (rabbit, embedded):
         side.define("parameters", component=key.component, name=key.name, value=value)
         side.health_report = Health(federation_links=(Link("/", key.name, "exchange", "running", "node1"),))
@@ -1081,7 +1087,8 @@ def test_the_dialog_can_skip_the_wait_for_delayed_messages(
 ) -> None:
     rabbit.declare("work", messages=5, dead_letter_exchange="failed")
     record(registered, PREPARE)
-    admin, url = login_as("admin"), reverse("migration-start", args=["old", "/"])
+    admin = login_as("admin")
+    url = reverse("migration-start", args=["old", "/"])
     assert 'name="accept_risks" value="delay">' in admin.get(url).content.decode()
     preview = admin.post(url, {"dry_run": "1", "accept_risks": "delay"}).content.decode()
     assert 'value="delay" checked' in preview
@@ -1091,7 +1098,8 @@ def test_the_dialog_can_skip_the_wait_for_delayed_messages(
 def test_the_pages_lead_to_the_next_step(
     registered: Cluster, rabbit: Side, login_as: Callable[[str], Client]
 ) -> None:
-    admin, url = login_as("admin"), "/clusters/old/migration/"
+    admin = login_as("admin")
+    url = "/clusters/old/migration/"
 
     def primary_buttons() -> list[str]:
         return re.findall(r'class="button primary"[^>]*>([^<]+)</a>', admin.get(url).content.decode())

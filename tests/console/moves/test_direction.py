@@ -30,7 +30,9 @@ class Poller:
     """Polls one queue, whose old side is RabbitMQ and has a backlog."""
 
     def __init__(self, **old_fields: Any) -> None:
-        self.history, self.now, self._old_fields = QueueHistory(), START, old_fields
+        self.history = QueueHistory()
+        self.now = START
+        self._old_fields = old_fields
         self.shovel: Side | None = None
         self.cutover_at: float | None = None
 

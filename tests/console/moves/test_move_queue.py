@@ -84,7 +84,8 @@ def test_plan_lists_new_definitions_clients_and_missing_policies(
     fake.clients().all_connections.append(worker)
     fake.clients().all_consumers.append(consumer(worker, "orders"))
     move_plan = plan(row)
-    lines, warnings = "\n".join(move_plan.lines), "\n".join(move_plan.warnings)
+    lines = "\n".join(move_plan.lines)
+    warnings = "\n".join(move_plan.warnings)
     assert not move_plan.refusal
     for expected in (
         "will be declared in Shop",
@@ -109,7 +110,8 @@ def test_vhost_plan_lists_new_definitions_and_unmovable_messages(
 ) -> None:
     for source_queue in (queue("orders", messages=10), queue("events", type="stream")):
         fake.put(source_queue)
-    source, destination = FakeContent(), FakeContent()
+    source = FakeContent()
+    destination = FakeContent()
     empty: dict[str, list[dict[str, Any]]] = {section: [] for section in SECTIONS}
     permissions = [{"user": "ann", "vhost": "/"}, {"user": "bob", "vhost": "other"}]
     users = [{"name": "ann", "password_hash": ""}, {"name": "bob", "password_hash": ""}]
@@ -337,7 +339,8 @@ def test_messages_moved_before_the_first_poll_count_as_done(
     for cluster in (fake, shop):
         cluster.put(queue("orders", messages=0), queue("hello", messages=100))
     first_poll = next(step for step in steps if step.cursor.has_polled)
-    assert (first_poll.done, first_poll.total) == (900, 1000)
+    assert first_poll.done == 900
+    assert first_poll.total == 1000
 
 
 @pytest.fixture(params=[MoveQueue(), MoveVHost()], ids=lambda kind: kind.name)
@@ -444,7 +447,8 @@ def test_flapping_shovel_is_abandoned_before_the_delivery_limit_is_reached(
     shop: FakeCluster, polls: Iterator[Step[MoveCursor]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     [route] = shop.shovels().definitions.values()
-    started_at, tries = time.time(), 0
+    started_at = time.time()
+    tries = 0
 
     def poll(second: int) -> None:
         nonlocal tries

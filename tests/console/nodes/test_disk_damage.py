@@ -51,9 +51,11 @@ def test_alert_metrics_distinguish_loss_from_repaired_damage(damaged: FakeCluste
 
 def test_loss_of_the_metadata_fires_its_own_alert_although_the_node_is_not_running() -> None:
     values = node_values(node(1, state="starting", data_loss={"0": "the metadata is lost"}))
-    assert (values["data_loss"], is_known("node", values, "data_loss")) == (1, True)
+    assert values["data_loss"] == 1
+    assert is_known("node", values, "data_loss")
     assert not is_known("node", node_values(node(1, state="down")), "data_loss")
-    down, loss = GroupMember(1, "node", "node1", "up"), GroupMember(2, "node", "node1", "data_loss")
+    down = GroupMember(1, "node", "node1", "up")
+    loss = GroupMember(2, "node", "node1", "data_loss")
     assert not find_causes([down, loss], 0)
 
 
@@ -72,7 +74,8 @@ def test_queue_fenced_by_an_internal_error_offers_no_salvage(damaged: FakeCluste
 def test_salvage_requires_accepting_the_loss(row: Cluster, damaged: FakeCluster) -> None:
     assert "--accept-risk loss" in refusal_of(plan("salvage-queue", row, **ORDERS))
     operation = run_operation("salvage-queue", row, **ORDERS, accept_risks=["loss"])
-    assert (operation.state, operation.step) == ("done", "Messages salvaged: 197. Messages lost: 3.")
+    assert operation.state == "done"
+    assert operation.step == "Messages salvaged: 197. Messages lost: 3."
 
 
 def test_salvage_plan_records_when_the_lost_messages_were_published(

@@ -130,7 +130,8 @@ def test_a_failure_is_shown_and_recorded(operator: Client, fake: FakeCluster, er
     html = confirm(operator, FAILOVER_URL, {"target": "node2"}, headers=HTMX).content.decode()
     assert str(error) in html
     operation = Operation.objects.get()
-    assert (operation.state, operation.error) == ("failed", str(error))
+    assert operation.state == "failed"
+    assert operation.error == str(error)
     assert operation.finished is not None
 
 

@@ -70,7 +70,8 @@ def test_drain_transfers_all_leaders_and_reports_its_impact(row: Cluster, fake: 
     assert "3 connections stay" in operation_plan.lines[3]
     assert "code 320" in plan("drain", row, node="node1", clients=True).lines[3]
     operation = run_operation("drain", row, node="node1")
-    assert (operation.state, operation.result["moved"]) == ("done", 2)
+    assert operation.state == "done"
+    assert operation.result["moved"] == 2
     assert fake.nodes[1].state == "draining"
     assert {q.leader for q in fake.queues.values()} == {"node2"}
     assert "already drained" in refusal_of(plan("drain", row, node="node1"))
@@ -376,12 +377,14 @@ def test_upgrade_fails_only_after_it_has_returned_its_machine_to_service(
     worker.run_slice(operation.pk, 0)
     fake.set_unavailable("no node responds")
     worker.run_slice(operation.pk, 0)
-    assert (worker.unclaimed_operations(), fake.nodes[1].state) == ([operation.pk], "draining")
+    assert worker.unclaimed_operations() == [operation.pk]
+    assert fake.nodes[1].state == "draining"
 
     fake.set_unavailable(None)
     monkeypatch.setattr(fake.node_control(), "drain_status", Mock(side_effect=[RequestRejected("no"), None]))
     worker.run_slice(operation.pk, 0)
-    assert (Operation.objects.get().state, fake.nodes[1].state) == ("failed", "running")
+    assert Operation.objects.get().state == "failed"
+    assert fake.nodes[1].state == "running"
 
 
 def _with_lag(fake: FakeCluster, name: str, lag: int) -> Queue:
@@ -403,7 +406,9 @@ def test_upgrade_can_be_canceled_and_rolled_back(row: Cluster, fake: FakeCluster
     worker.cancel(operation)
     worker.run_slice(operation.pk)
     operation.refresh_from_db()
-    assert (operation.state, operation.step) == ("cancelled", "")  # no instruction remains
+    # no instruction remains
+    assert operation.state == "cancelled"
+    assert operation.step == ""
     assert {item.state for item in fake.nodes.values()} == {"running"}
 
     assert "Choose the target version: 2, 0.1.0" in refusal_of(plan("upgrade", row))
@@ -417,7 +422,8 @@ def test_upgrade_can_be_canceled_and_rolled_back(row: Cluster, fake: FakeCluster
 
 @pytest.mark.slow
 def test_pages_show_an_upgrade_and_ask_for_the_version(operator: Client, fake: FakeCluster) -> None:
-    url, nodes = f"{CLUSTER_URL}nodes/upgrade/", f"{CLUSTER_URL}nodes/"
+    url = f"{CLUSTER_URL}nodes/upgrade/"
+    nodes = f"{CLUSTER_URL}nodes/"
     assert "one machine" in operator.get(url).content.decode()
     fake.put(
         *(node(number, amqp=f"10.0.0.{number}:5672", version=f"0.{number // 2}") for number in (1, 2, 3))
@@ -488,7 +494,8 @@ def test_hung_node_is_killed_and_restarted(row: Cluster, fake: FakeCluster) -> N
     assert operation_plan.lines[0] == "Its process (1002) started 2 h ago and was stopped by a signal."
     assert "temporary" in operation_plan.warnings[0]
     operation = run_operation("kill", row, node="node2")
-    assert (operation.state, operation.result) == ("done", {"node": "node2", "pid": 1003})
+    assert operation.state == "done"
+    assert operation.result == {"node": "node2", "pid": 1003}
 
 
 def test_node_that_responds_again_is_not_killed(row: Cluster, fake: FakeCluster) -> None:
@@ -516,15 +523,16 @@ def test_destructive_node_operation_requires_the_name_and_a_reason(
         ({"typed": "node2", "fingerprint": "x"}, "has changed"),
     ):
         response = operator.post(CLUSTER_URL + path, form | extra, headers=HTMX)
-        assert (response.status_code, message in response.content.decode()) == (409, True)
+        assert response.status_code == 409
+        assert message in response.content.decode()
     assert not Operation.objects.exists()
     response = operator.post(CLUSTER_URL + path, form | {"typed": "node2", "reason": "disk"}, headers=HTMX)
     operation = Operation.objects.get()
-    assert (response.status_code, response.headers["HX-Redirect"]) == (
-        204,
-        f"{CLUSTER_URL}operations/{operation.pk}/",
-    )
-    assert (operation.state, operation.reason, operation.target) == ("confirmed", "disk", "node2")
+    assert response.status_code == 204
+    assert response.headers["HX-Redirect"] == f"{CLUSTER_URL}operations/{operation.pk}/"
+    assert operation.state == "confirmed"
+    assert operation.reason == "disk"
+    assert operation.target == "node2"
     again = get_form_data(operator, path, typed="node2", reason="disk")
     assert "already in progress" in operator.post(CLUSTER_URL + path, again, headers=HTMX).content.decode()
 
@@ -548,7 +556,8 @@ def test_unsupported_operation_shows_the_reason(row: Cluster, fake: FakeCluster,
 def test_join_invitation_is_shown_once_and_not_stored(
     row: Cluster, fake: FakeCluster, login_as: Callable[[str], Client]
 ) -> None:
-    client, url = login_as("admin"), CLUSTER_URL + "nodes/invite/"
+    client = login_as("admin")
+    url = CLUSTER_URL + "nodes/invite/"
     page = client.post(url, headers=HTMX).content.decode()
     invitation = fake.node_control().invite()
     assert f"make nodes JOIN={invitation}" in page

@@ -77,12 +77,13 @@ def test_hung_node_can_be_killed_from_its_page_and_the_overview(operator: Client
     fake.node_control().processes["node3"] = Process("node3", 1003, 0.5)  # still starting
     kill = f'hx-get="{CLUSTER_URL}nodes/%s/kill/"'
     html = get_html(operator, "nodes/node2/")
-    assert ("data-unresponsive" in html, "running but unresponsive" in html, kill % "node2" in html) == (
-        True,
-    ) * 3
+    assert "data-unresponsive" in html
+    assert "running but unresponsive" in html
+    assert kill % "node2" in html
     assert "data-unresponsive" not in get_html(operator, "nodes/node3/")
     html = get_html(operator, "")
-    assert (kill % "node2" in html, kill % "node3" in html) == (True, False)
+    assert kill % "node2" in html
+    assert kill % "node3" not in html
 
 
 def test_overview_offers_kill_when_the_whole_cluster_hangs(row: Cluster, fake: FakeCluster) -> None:
@@ -142,7 +143,9 @@ def test_ten_thousand_queues_are_paged(row: Cluster, fake: FakeCluster) -> None:
     page = ReplicasPage(row, f"{CLUSTER_URL}replicas/", {}, QueryDict("page=200"))
     page.state.is_initialized.wait(10)
     context = page.context(page.state)
-    assert (len(context["rows"]), context["slice"].last, context["rows"][-1].name) == (50, 10_000, "q09999")
+    assert len(context["rows"]) == 50
+    assert context["slice"].last == 10_000
+    assert context["rows"][-1].name == "q09999"
 
 
 def test_matrix_row_ignores_changes_that_it_does_not_show() -> None:

@@ -172,10 +172,8 @@ def test_metrics_by_virtual_host(busy: FakeCluster, viewer: Client) -> None:
 def test_max_bytes_is_shown_and_changed_only_when_edited(busy: FakeCluster, admin: Client) -> None:
     assert "4.0 MiB of 4.0 MiB" in page(admin, "settings/vhosts/")
     assert 'value="4 MiB"' in page(admin, "settings/vhosts/set/?vhost=crm")
-    form, vhosts = (
-        {"vhost": "crm", "description": "", "initial-max-bytes": "1"},
-        busy.administration().all_vhosts,
-    )
+    form = {"vhost": "crm", "description": "", "initial-max-bytes": "1"}
+    vhosts = busy.administration().all_vhosts
     admin.post(SET_VHOST_URL, {**form, "max-bytes": "1", "max-queues": "5"})
     assert vhosts["crm"].limits == {"max-bytes": 4 * MIB, "max-queues": 5}
     admin.post(SET_VHOST_URL, {**form, "max-bytes": "2 GiB"})

@@ -80,8 +80,10 @@ def test_add_test_and_edit_webhook(admin: Client, hook: Webhook) -> None:
     channel = Channel.objects.get()
     changed = {"name": "operators", "language": "zh-hans", "url_password": "", "secret_password": ""}
     assert admin.post(url("channel", channel.pk), changed).status_code == 302
-    before, channel = channel.settings, Channel.objects.get()
-    assert (channel.name, channel.settings) == ("operators", {**before, "language": "zh-hans"})
+    before = channel.settings
+    channel = Channel.objects.get()
+    assert channel.name == "operators"
+    assert channel.settings == {**before, "language": "zh-hans"}
     hook.answers.append((503, {}))
     assert "503" in admin.post(url("channel-test", channel.pk), follow=True).content.decode()
     log = get_html(admin, "deliveries", query=f"?channel={channel.pk}&state=failed")
@@ -198,11 +200,9 @@ def test_create_edit_and_preview_route(admin: Client) -> None:
     assert admin.post(url("alert-route-add"), {**form, "minutes": "-1"}).status_code == 409
     assert admin.post(url("alert-route-add"), {**form, "enabled": "on"}).status_code == 302
     route = Route.objects.get()
-    assert (route.labels, route.after, route.send_resolved) == (
-        {"team": "pay*", "cluster": "local"},
-        0,
-        False,
-    )
+    assert route.labels == {"team": "pay*", "cluster": "local"}
+    assert route.after == 0
+    assert route.send_resolved is False
 
     def preview_recipients(query: str) -> list[str]:
         html = get_html(admin, "alert-routes", query=query).partition('id="routing-test-title"')[2]

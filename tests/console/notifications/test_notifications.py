@@ -61,7 +61,9 @@ def mailbox(settings: Any) -> Iterator[Mailbox]:
     """Yield a local SMTP server and configure Django to use it."""
     with Mailbox() as box:
         settings.EMAIL_BACKEND = SMTP_BACKEND
-        settings.EMAIL_HOST, settings.EMAIL_PORT, settings.EMAIL_TIMEOUT = "127.0.0.1", box.port, 10
+        settings.EMAIL_PORT = box.port
+        settings.EMAIL_HOST = "127.0.0.1"
+        settings.EMAIL_TIMEOUT = 10
         settings.EMAIL_USE_TLS = settings.EMAIL_USE_SSL = False
         settings.DEFAULT_FROM_EMAIL = "mqconsole@example.com"
         yield box
@@ -103,11 +105,9 @@ def test_webhook_payload_and_signature(hook: Webhook) -> None:
     assert abs(int(stamp) - timezone.now().timestamp()) < 600
     assert request.headers["Idempotency-Key"] == request.json["key"] == str(Notification.objects.get().key)
     notification = request.json["notifications"][0]
-    assert (request.json["version"], notification["event"], notification["text"]) == (
-        1,
-        "firing",
-        "node2 does not run.",
-    )
+    assert request.json["version"] == 1
+    assert notification["event"] == "firing"
+    assert notification["text"] == "node2 does not run."
     alert = notification["alert"]
     assert alert["subject"] == {"kind": "node", "name": "node2"}
     assert alert["labels"] == {"team": "payments", "cluster": "local", "rule": "node-down", "kind": "node"}
@@ -155,7 +155,8 @@ def test_routes_match_by_severity_and_labels(hook: Webhook) -> None:
 def test_suppressed_alert_is_notified_when_its_cause_clears(hook: Webhook) -> None:
     create_webhook_channel(hook)
     cause = fire_alert("node1")
-    effect, silenced = fire_alert("queue", cause=cause.alert), fire_alert("node3", silenced=True)
+    effect = fire_alert("queue", cause=cause.alert)
+    silenced = fire_alert("node3", silenced=True)
     assert outbox.enqueue([cause, effect, silenced]) == 1
     Alert.objects.filter(pk=effect.alert_id).update(cause=None)
     assert outbox.enqueue([AlertChange.objects.get(pk=effect.pk)]) == 1
@@ -185,7 +186,8 @@ def test_alert_resolved_before_delivery_sends_one_notification(hook: Webhook) ->
     sender.deliver_due()
     assert states() == [State.DROPPED, State.DELIVERED]
     notification = hook.notifications[-1]
-    assert (notification["event"], notification["firing_undelivered"]) == ("resolved", True)
+    assert notification["event"] == "resolved"
+    assert notification["firing_undelivered"] is True
 
 
 def test_notification_of_a_rolled_back_transaction_is_not_sent(hook: Webhook) -> None:
@@ -239,7 +241,8 @@ def test_waiting_escalation_is_dropped_on_acknowledgment(hook: Webhook) -> None:
     Alert.objects.update(state=Alert.State.ACKNOWLEDGED)
     make_waiting_due()
     sender.deliver_due()
-    assert (states(), len(hook.requests)) == ([State.DROPPED], 1)
+    assert states() == [State.DROPPED]
+    assert len(hook.requests) == 1
 
 
 # --- failures -----------------------------------------------------------------------------------------
@@ -295,9 +298,9 @@ def test_slow_unreachable_and_blocked_receivers_are_logged(
     make_waiting_due()
     sender.deliver_due()
     details = list(Delivery.objects.order_by("pk").values_list("detail", flat=True))
-    assert ["timed out" in details[0], "refused" in details[1], "MQ_OUTGOING_ALLOWED" in details[2]] == [
-        True
-    ] * 3
+    assert "timed out" in details[0]
+    assert "refused" in details[1]
+    assert "MQ_OUTGOING_ALLOWED" in details[2]
     assert SECRET not in str(details) + str(channel)
 
 
@@ -393,7 +396,9 @@ def test_invalid_payload_does_not_block_other_notifications(
 
 def test_retention_deletes_old_records_but_keeps_waiting_notifications(hook: Webhook) -> None:
     create_webhook_channel(hook)
-    recent, expired, waiting = fire_alert("a"), fire_alert("b"), fire_alert("c")
+    recent = fire_alert("a")
+    expired = fire_alert("b")
+    waiting = fire_alert("c")
     outbox.enqueue([recent, expired, waiting])
     sender.deliver_due()
     old = timezone.now() - timedelta(days=91)

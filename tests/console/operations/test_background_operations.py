@@ -145,7 +145,8 @@ def test_outdated_process_leaves_its_operation_to_the_new_release(
         assert len(operation_type.jobs) == 1
         assert "mqconsole was upgraded" in refresh(operation).step
     worker.run_slice(operation.pk)
-    assert (refresh(operation).state, operation_type.counted) == ("done", [1, 2, 3, 4, 5])
+    assert refresh(operation).state == "done"
+    assert operation_type.counted == [1, 2, 3, 4, 5]
 
 
 def test_lease_is_taken_from_an_earlier_release_that_refuses_the_format(
@@ -204,8 +205,11 @@ def test_all_steps_run_and_are_saved(operation: Operation, operation_type: Count
     assert progress[0] == (20, "at 1")
     assert progress[-1] == (100, "Counted to 5.")
     refresh(operation)
-    assert (operation.state, operation.result, operation.progress) == ("done", {"number": 5}, 100)
-    assert (operation.finished_units, operation.total_units) == (5, 5)
+    assert operation.state == "done"
+    assert operation.result == {"number": 5}
+    assert operation.progress == 100
+    assert operation.finished_units == 5
+    assert operation.total_units == 5
     assert operation.started is not None
     assert operation.finished is not None
     assert not worker.run_slice(operation.pk)
@@ -249,7 +253,8 @@ def test_another_worker_resumes_after_a_crash(
 def test_lease_is_renewed_during_a_long_step(
     operation: Operation, operation_type: CountingOperation, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    renewed, renew = list[str](), leases.renew
+    renewed = list[str]()
+    renew = leases.renew
 
     def record_renewal(queryset: Any, duration: timedelta, lease_token: str, **changes: Any) -> bool:
         if threading.current_thread() is threading.main_thread():
@@ -276,7 +281,9 @@ def test_worker_that_lost_its_lease_stops_writing(
     operation_type.before_step = taken_over
     assert not worker.run_slice(operation.pk)
     refresh(operation)
-    assert (operation.cursor, operation.step, operation.state) == ({"number": 2}, "the other's", "running")
+    assert operation.cursor == {"number": 2}
+    assert operation.step == "the other's"
+    assert operation.state == "running"
 
 
 def test_command_prints_the_steps_that_another_process_runs(
@@ -318,7 +325,8 @@ def test_idle_operation_can_be_paused_and_canceled(
     assert refresh(operation).state == "paused"
     worker.cancel(operation)
     refresh(operation)
-    assert (operation.state, operation.result) == ("cancelled", {"number": 1})
+    assert operation.state == "cancelled"
+    assert operation.result == {"number": 1}
     assert operation.finished is not None
     assert not worker.run_slice(operation.pk)
 
@@ -327,7 +335,8 @@ def test_cancel(operation: Operation, operation_type: CountingOperation) -> None
     operation_type.before_step = run_at_step(2, lambda: worker.cancel(operation))
     assert not worker.run_slice(operation.pk)
     refresh(operation)
-    assert (operation.state, operation.result) == ("cancelled", {"number": 3})
+    assert operation.state == "cancelled"
+    assert operation.result == {"number": 3}
     assert operation_type.closed == 1
 
 
@@ -419,7 +428,8 @@ def test_rejection_fails_the_operation(operation: Operation, operation_type: Cou
 
     operation_type.before_step = reject
     assert not worker.run_slice(operation.pk)
-    assert (refresh(operation).state, operation.error) == ("failed", "it is not allowed")
+    assert refresh(operation).state == "failed"
+    assert operation.error == "it is not allowed"
 
 
 def test_unexpected_exception_fails_the_operation_and_propagates(
@@ -537,7 +547,8 @@ def test_failure_reports_work_that_could_not_be_stopped(
     monkeypatch.setattr(operation_type, "halt", reject)
     worker.run_slice(operation.pk)
     refresh(operation)
-    assert (operation.state, operation.error) == ("failed", "The shovel is left.")
+    assert operation.state == "failed"
+    assert operation.error == "The shovel is left."
 
 
 @pytest.mark.parametrize("cursor", [{"number": "three"}, {"renamed": 3}])

@@ -24,7 +24,8 @@ def test_an_operation_cannot_read_statistics(
 ) -> None:
     fake.put(queue("orders"))
     monkeypatch.setattr(fake, method, lambda *_args: fake.latest_snapshot())
-    kind, params = OPERATION_TYPES["failover"], {"vhost": "/", "name": "orders"}
+    kind = OPERATION_TYPES["failover"]
+    params = {"vhost": "/", "name": "orders"}
     with pytest.raises(RuntimeError, match="read statistics"):
         run_operation(runner.plan_and_confirm(kind, Cluster.objects.get(), params))
     assert fake.latest_snapshot().queues

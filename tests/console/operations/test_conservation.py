@@ -114,7 +114,8 @@ def test_the_stricter_of_argument_policy_and_operator_policy_applies() -> None:
     operator = PolicyRow("cap", ".*", "queues", 0, {"max-length": 100}, vhost="/", operator=True)
     elsewhere = PolicyRow("cap", ".*", "queues", 9, {"max-length": 1}, vhost="other")
     settings = behavior(queue(max_length=1000), regular, operator, elsewhere).settings
-    assert (settings.max_length, settings.ttl) == (100, 5)
+    assert settings.max_length == 100
+    assert settings.ttl == 5
 
 
 def test_quorum_queues_of_rabbitmq_3_are_fifo_and_have_no_default_delivery_limit() -> None:

@@ -47,7 +47,8 @@ def purge(row: Cluster, owner: User) -> Operation:
 def post(owner: User, scope: str, path: str = "", **body: Any) -> int:
     key = ApiToken.issue(owner, "test", scope, timezone.now() + timedelta(days=1))[1]
     ApiToken.objects.update(reauthenticated=timezone.now())
-    url, headers = f"/api/v1/clusters/local/operations{path}", {"Authorization": f"Bearer {key}"}
+    url = f"/api/v1/clusters/local/operations{path}"
+    headers = {"Authorization": f"Bearer {key}"}
     return Client().post(url, body, content_type="application/json", headers=headers).status_code
 
 
@@ -89,7 +90,8 @@ def test_acceptance_covers_only_the_planned_risk(row: Cluster, owner: User, is_f
     plan = kind.plan(
         row, row.adapter(), kind.load({**POLICY, "definition": {"max-length": 1}, "accept_risks": ["loss"]})
     )
-    operation, risk = runner.confirm(kind, row, plan), plan.effects[1]
+    operation = runner.confirm(kind, row, plan)
+    risk = plan.effects[1]
     if is_from_rc1:
         del operation.params["confirmed_risks"]
     params = kind.load(guard.confirmed_params(operation))
@@ -129,7 +131,8 @@ def test_revocation_pauses_an_operation(
     assert post(owner, "admin", f"/{purge.pk}/control", action="resume") == 200
     revoke(owner)
     worker.run_slice(purge.pk)
-    assert (Operation.objects.get().state, fake.queue("/", "full").ready) == ("paused", 3)
+    assert Operation.objects.get().state == "paused"
+    assert fake.queue("/", "full").ready == 3
     worker.resume(purge, dispatch=False)
     worker.run_slice(purge.pk)
     assert fake.queue("/", "full").ready == 0
@@ -146,7 +149,8 @@ def test_operation_stops_if_its_effects_have_grown(owner: User, fake: FakeCluste
 def test_a_transfer_checks_the_dead_letter_queue_of_its_destination(
     row: Cluster, owner: User, monkeypatch: pytest.MonkeyPatch, source: str, risk_count: int
 ) -> None:
-    kind, retry = Redrive(), queue("retry")
+    kind = Redrive()
+    retry = queue("retry")
     behavior = behavior_of(
         retry, {"message-ttl": 1000, "dead-letter-exchange": "", "dead-letter-routing-key": "full"}
     )

@@ -55,7 +55,8 @@ def test_restore_is_paused_and_resumed(
 ) -> None:
     interrupt_after(restore, "restore_messages")
     operation = run_interrupted("restore", backup.name, match="is paused at .*\n.*--resume .*--cancel")
-    assert (operation.state, sum(content.written.values())) == (Operation.State.PAUSED, 10)
+    assert operation.state == Operation.State.PAUSED
+    assert sum(content.written.values()) == 10
     assert not worker.unclaimed_operations()
     with pytest.raises(CommandError, match=f"already in progress.*\n.*--cancel {operation.pk}"):
         call_command("restore", backup.name)
@@ -80,7 +81,8 @@ def test_restore_stays_paused_if_it_is_resumed_with_another_key(
     response = admin_client.post(
         reverse("operation-control", args=["local", operation.pk]), {"command": "resume"}
     )
-    assert (response.status_code, "another key" in response.content.decode()) == (409, True)
+    assert response.status_code == 409
+    assert "another key" in response.content.decode()
     monkeypatch.delenv("MQ_BACKUP_KEY")
     call_command("operate", "--resume", operation.pk)
     assert list(content.written.values()) == [10, 10, 10]

@@ -95,7 +95,8 @@ def test_a_restore_ends_all_sessions(restore: Callable[[], None]) -> None:
 
 def test_the_first_start_after_a_restore_revokes_all_tokens(restore: Callable[[], None]) -> None:
     restore()
-    owner, expires = User.objects.create(username="admin"), timezone.now() + timedelta(days=1)
+    owner = User.objects.create(username="admin")
+    expires = timezone.now() + timedelta(days=1)
     for name in ("restored", "new"):
         ApiToken.issue(owner, name, "read", expires)
         call_command("ensure_admin")

@@ -34,13 +34,15 @@ def test_requests_cannot_set_internal_fields(name: str) -> None:
 
 def test_null_selects_the_default_unless_the_field_is_nullable() -> None:
     params = parse_parameters(OPERATION_TYPES["redrive"], {**QUEUE, "search": None, "stop_after": None})
-    assert (params.search, params.stop_after) == ("", None)
+    assert params.search == ""
+    assert params.stop_after is None
 
 
 def test_a_secret_is_neither_serialized_nor_shown() -> None:
     kind = OPERATION_TYPES["set-broker-user"]
     params = parse_parameters(kind, {"user": "app", "password": "canary"}).replace(tags=[])
-    assert (params.reveal_secret(), params.as_json()["password"]) == ("canary", True)
+    assert params.reveal_secret() == "canary"
+    assert params.as_json()["password"] is True
     assert "canary" not in repr(params) + params.model_dump_json()
     assert kind.load(params.as_json()).has_password
     with pytest.raises(ValueError, match=r"params\.password") as raised:
@@ -86,7 +88,8 @@ def test_form_errors_name_the_field_and_the_bound(query: str, message: str) -> N
 
 
 def test_verbatim_inputs_keep_whitespace_and_may_be_empty() -> None:
-    model, form = OPERATION_TYPES["bind"].parameter_model, QueryDict("destination=+q&routing_key=")
+    model = OPERATION_TYPES["bind"].parameter_model
+    form = QueryDict("destination=+q&routing_key=")
     assert read_form(model, form) == {"destination": "q"}
     verbatim = ("source", "destination", "routing_key")
     assert read_form(model, form, verbatim=verbatim) == {"destination": " q", "routing_key": ""}
@@ -114,5 +117,9 @@ def test_inputs_are_derived_from_the_model() -> None:
     name, keep, size = inputs_of(
         OPERATION_TYPES["keep-history"].parameter_model, ("name", "keep", "bytes"), {}
     )
-    assert (name.widget, name.is_required, name.attributes) == ("text", True, {"maxlength": 255})
-    assert (keep.widget, size.widget, size.attributes) == ("checkbox", "number", {"min": 0})
+    assert name.widget == "text"
+    assert name.is_required
+    assert name.attributes == {"maxlength": 255}
+    assert keep.widget == "checkbox"
+    assert size.widget == "number"
+    assert size.attributes == {"min": 0}

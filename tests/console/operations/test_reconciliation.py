@@ -36,7 +36,9 @@ def test_tied_policies_combine_to_the_strictest_behavior() -> None:
     rejecting = policy("^o", {"max-length": 10, "overflow": "reject-publish", "dead-letter-exchange": "dead"})
     dropping = policy("s$", {"max-length": 99, "message-ttl": 5})
     settings = behavior(queue(), rejecting, dropping, policy(".*", {"max-length": 1}, -1)).settings
-    assert (settings.max_length, settings.ttl, settings.dead_letter_exchange) == (10, 5, None)
+    assert settings.max_length == 10
+    assert settings.ttl == 5
+    assert settings.dead_letter_exchange is None
     assert settings.overflow is Overflow.DROP_HEAD
 
 

@@ -49,7 +49,8 @@ def fail_over(row: Cluster, **params: Any) -> Operation:
 def test_a_discrepancy_fails_the_operation(row: Cluster, verify_with: Callable[[Verifier], None]) -> None:
     verify_with(lambda: PROBLEMS[:1])
     operation = fail_over(row)
-    assert (operation.state, operation.error) == (Operation.State.FAILED, PROBLEMS[0])
+    assert operation.state == Operation.State.FAILED
+    assert operation.error == PROBLEMS[0]
 
 
 def test_a_partial_operation_lists_every_problem(
@@ -61,7 +62,8 @@ def test_a_partial_operation_lists_every_problem(
         call_command("operate", "failover", "--vhost=/", "--name=orders")
     operation = Operation.objects.get()
     page = viewer.get(f"/clusters/local/operations/{operation.pk}/").content.decode()
-    assert (operation.state, raised.value.returncode) == (Operation.State.PARTIAL, PARTIAL_EXIT_STATUS)
+    assert operation.state == Operation.State.PARTIAL
+    assert raised.value.returncode == PARTIAL_EXIT_STATUS
     assert all(problem in str(raised.value) and problem in page for problem in PROBLEMS)
 
 
@@ -93,7 +95,8 @@ def test_every_type_of_risk_must_be_accepted(row: Cluster) -> None:
         fail_over(row, accept_risks=["reordering"])
     assert not Operation.objects.exists()
     operation = fail_over(row, accept_risks=["loss", "reordering"])
-    assert (operation.state, operation.params["accept_risks"]) == ("done", ["loss", "reordering"])
+    assert operation.state == "done"
+    assert operation.params["accept_risks"] == ["loss", "reordering"]
 
 
 @pytest.mark.usefixtures("risky")

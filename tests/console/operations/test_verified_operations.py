@@ -269,7 +269,8 @@ class _Form(HTMLParser):
 
     def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
         attributes = dict(attrs)
-        name, value = attributes.get("name") or "", attributes.get("value") or ""
+        name = attributes.get("name") or ""
+        value = attributes.get("value") or ""
         if tag in ("select", "textarea"):
             self._control = name
         elif tag == "option" and ("selected" in attributes or self._control not in self.fields):
@@ -281,7 +282,8 @@ class _Form(HTMLParser):
 
     def handle_data(self, data: str) -> None:
         if self._control == "definition":
-            self.fields["definition"], self._control = data, ""
+            self.fields["definition"] = data
+            self._control = ""
 
 
 @pytest.fixture

@@ -166,7 +166,8 @@ def test_prometheus_alerts_match_the_builtin_rules() -> None:
     alerts = {rule["labels"]["rule"]: rule for rule in rules() if "rule" in rule.get("labels", {})}
     assert sorted(alerts) == sorted(BUILTIN_RULES)
     for slug, default in BUILTIN_RULES.items():
-        spec, alert = default.rule, alerts[slug]
+        spec = default.rule
+        alert = alerts[slug]
         assert alert["labels"]["severity"] == spec.severity, slug
         assert abs(_seconds(alert.get("for", "0s")) - spec.duration) <= SCRAPE_INTERVAL_S, slug
         assert abs(_seconds(alert.get("keep_firing_for", "0s")) - spec.keep_firing) <= SCRAPE_INTERVAL_S, slug

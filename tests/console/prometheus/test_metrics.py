@@ -349,5 +349,6 @@ def test_invalid_token_is_rejected_from_an_allowed_network(row: Cluster) -> None
 def test_allowed_networks_need_no_token(
     row: Cluster, settings: Any, allowed: list[str], proxies: list[str], options: dict[str, Any], status: int
 ) -> None:
-    settings.MQ_METRICS_ALLOWED, settings.MQ_TRUSTED_PROXIES = allowed, proxies
+    settings.MQ_METRICS_ALLOWED = allowed
+    settings.MQ_TRUSTED_PROXIES = proxies
     assert Client().get(AGGREGATED_URL, **options).status_code == status

@@ -76,7 +76,9 @@ def test_large_selection_runs_in_a_worker(client: Client, fake: FakeCluster) -> 
     assert not fake.topology().purged
     assert not worker.run_slice(operation.pk)
     operation.refresh_from_db()
-    assert (operation.kind, operation.state, operation.finished_units) == ("purge-many", "done", 260)
+    assert operation.kind == "purge-many"
+    assert operation.state == "done"
+    assert operation.finished_units == 260
     assert operation.step == "Discarded 520 messages."
     assert {name for _vhost, name in fake.topology().purged} == {f"jobs-{n:03d}" for n in range(260)}
 
@@ -130,10 +132,8 @@ def test_operation_resumes_at_the_same_queue_after_an_outage(fake: FakeCluster) 
             raise ClusterUnavailable("no node responded")
         return 1
 
-    kind, params = (
-        BackgroundBulkOperation(_StubPurge(purge_queue)),
-        {"queues": [["/", name] for name in "abc"]},
-    )
+    kind = BackgroundBulkOperation(_StubPurge(purge_queue))
+    params = {"queues": [["/", name] for name in "abc"]}
     steps = kind.steps(fake, kind.new_job(kind.load(params)))
     first = next(steps)
     assert first.cursor.at == 1
@@ -158,7 +158,8 @@ class _StubPurge(Purge):
 
 
 def _run_steps(kind: BackgroundBulkOperation, cluster: FakeCluster, job: Job) -> list[Any]:
-    steps, cursors = kind.steps(cluster, job), []
+    steps = kind.steps(cluster, job)
+    cursors = []
     while True:
         try:
             cursors.append(next(steps).cursor)

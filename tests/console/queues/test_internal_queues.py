@@ -21,10 +21,14 @@ TASKS = queue("mqconsole", CONSOLE_VHOST, messages=5, ready=5, publish_rate=2.0)
 def test_the_live_state_lists_only_application_queues() -> None:
     state = State()
     state.apply(ClusterUpdate(full=True, nodes=NODES, queues=[TASKS]))
-    assert (state.queues, state.totals.messages, dict(state.vhosts)) == ({}, 0, {})
+    assert state.queues == {}
+    assert state.totals.messages == 0
+    assert dict(state.vhosts) == {}
     assert placement.leader_distribution(state).is_balanced
     delta = state.apply(ClusterUpdate(removed_queues=[TASKS.key]))
-    assert (delta.queues, delta.internal_queues, state.internal_queues) == (set(), {TASKS.key}, {})
+    assert delta.queues == set()
+    assert delta.internal_queues == {TASKS.key}
+    assert state.internal_queues == {}
 
 
 def test_api_lists_and_bulk_selections_omit_internal_queues(row: Cluster, fake: FakeCluster) -> None:
@@ -34,7 +38,9 @@ def test_api_lists_and_bulk_selections_omit_internal_queues(row: Cluster, fake: 
 
 def test_internal_queues_do_not_count_toward_cluster_metrics() -> None:
     metrics = compute_metrics(NODES, [TASKS])[CLUSTER]
-    assert (metrics["queues"], metrics["depth"], metrics["publish_rate"]) == (0, 0, 0)
+    assert metrics["queues"] == 0
+    assert metrics["depth"] == 0
+    assert metrics["publish_rate"] == 0
 
 
 def test_a_lost_quorum_raises_an_alert(row: Cluster) -> None:

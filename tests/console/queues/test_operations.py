@@ -64,7 +64,8 @@ def test_purge_shows_its_plan_and_requires_the_name_and_a_reason(
     operation = assert_done(submit_dialog(reauthenticated, url, typed="hello", reason="a test"))
     assert fake.topology().purged == [HELLO]
     assert operation.step == "Discarded 1,200 messages."
-    assert (operation.target, operation.reason) == ("hello", "a test")
+    assert operation.target == "hello"
+    assert operation.reason == "a test"
     assert operation.title in plain_text(reauthenticated.get(url_for("queue", *HELLO)).content.decode())
 
 
@@ -164,7 +165,10 @@ def test_publish_reports_the_receiving_queues(reauthenticated: Client, fake: Fak
     operation = assert_done(submit_dialog(reauthenticated, url, **fields, content_type="application/json"))
     assert operation.step == "Published and confirmed by hello."
     vhost, exchange, key, body, properties = fake.messages().published[-1]
-    assert (vhost, exchange, key, body) == ("/", "", "hello", b'{"a": 1}')
+    assert vhost == "/"
+    assert exchange == ""
+    assert key == "hello"
+    assert body == b'{"a": 1}'
     assert properties == {"delivery_mode": 2, "content_type": "application/json", "headers": {"who": "me"}}
     assert "The message is unroutable" in str(
         submit_dialog(reauthenticated, url, **{**fields, "routing_key": "nowhere"})
@@ -196,7 +200,8 @@ def test_peek_that_requeues_messages_needs_an_operators_request(
     login_as: Callable[[str], Client], fake: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     fake.messages().stored[HELLO] = [message(n, XSS_PAYLOAD if n == 3 else f"body {n}") for n in range(60)]
-    url, peek_url = url_for("queue-messages", *HELLO), url_for("queue-fetch-messages", *HELLO)
+    url = url_for("queue-messages", *HELLO)
+    peek_url = url_for("queue-fetch-messages", *HELLO)
     operator = login_as("operator")
     # no request is needed: the page already shows them
     assert operator.post(peek_url).headers["Location"] == url

@@ -153,7 +153,8 @@ def test_consumer_page_identifies_stuck_consumers(viewer: Client, fake: FakeClus
 
 
 def test_setup_page_shows_bindings_policies_and_setting_sources(viewer: Client, fake: FakeCluster) -> None:
-    high, low = PolicyRow("high", "^hel", vhost="/", priority=5), PolicyRow("low", ".*", vhost="/")
+    high = PolicyRow("high", "^hel", vhost="/", priority=5)
+    low = PolicyRow("low", ".*", vhost="/")
     fake.topology().all_bindings.append(Binding("/", "amq.topic", ResourceKind.QUEUE, "hello", "a.*.b"))
     fake.topology().policies_in_force["/", "hello"] = EffectiveSettings(
         high,
@@ -205,7 +206,8 @@ def test_growth_is_computed_from_the_depth_30_seconds_ago() -> None:
     assert growth_rate(Queue("/", "q", messages=400), history, 60.0) == pytest.approx((400 - 600) / 30)
     assert growth_rate(Queue("/", "q", messages=400, publish_rate=3.0), None, 60.0) == 3.0
     drained = Lag(Queue("/", "q", messages=400), -8.0)
-    assert (drained.trend, drained.drains_in) == ("draining", 50.0)
+    assert drained.trend == "draining"
+    assert drained.drains_in == 50.0
 
 
 def test_lag_page_empty_state(row: Cluster, fake: FakeCluster) -> None:

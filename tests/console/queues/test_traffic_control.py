@@ -64,9 +64,12 @@ def plan(row: Cluster, operation: str, *names: str, **params: Any) -> Plan:
 def test_pause_passes_the_user_and_the_reason_to_the_broker(client: Client, fake: FakeCluster) -> None:
     form = {"duration": "900", "resume_rate": "2.5", "reason": "deploy"}
     assert confirm(client, url("queue-pause", "hello"), form).status_code == 302
-    gate, user = gate_of(fake, "hello"), Operation.objects.get().created_by
+    gate = gate_of(fake, "hello")
+    user = Operation.objects.get().created_by
     assert user is not None
-    assert (gate.paused_by, gate.pause_reason, gate.resume_rate) == (user.get_username(), "deploy", 2.5)
+    assert gate.paused_by == user.get_username()
+    assert gate.pause_reason == "deploy"
+    assert gate.resume_rate == 2.5
     assert gate.paused_until is not None
 
 
@@ -92,7 +95,8 @@ def test_commands_select_queues_by_pattern(fake: FakeCluster) -> None:
         "mail-2",
     }
     call_command("operate", "resume-queue", "--pattern", "mail-*", "--delivery-rate", "5")
-    assert (gate_of(fake, "mail-1").paused, gate_of(fake, "mail-1").resume_rate) == (None, 5)
+    assert gate_of(fake, "mail-1").paused is None
+    assert gate_of(fake, "mail-1").resume_rate == 5
     assert fake.queue("other", "mail-3").gate is None
     with pytest.raises(CommandError, match="Specify queues or a pattern"):
         call_command("operate", "pause-queue")
@@ -133,7 +137,8 @@ def test_resuming_too_slowly_for_the_ttl_is_a_risk(row: Cluster, fake: FakeClust
 def test_resume_resets_the_breaker_and_skips_other_queues(fake: FakeCluster) -> None:
     call_command("operate", "resume-queue", "--pattern", "*")
     assert Operation.objects.get().params["queues"] == [["/", "held"], ["/", "tripped"]]
-    assert (gate_of(fake, "held").paused, gate_of(fake, "tripped").breaker) == (None, "closed")
+    assert gate_of(fake, "held").paused is None
+    assert gate_of(fake, "tripped").breaker == "closed"
 
 
 @pytest.mark.parametrize(

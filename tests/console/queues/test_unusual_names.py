@@ -65,7 +65,8 @@ def test_nul_is_escaped_in_the_database_and_restored_on_read(
     assert "a\u2400b" in stored_texts()
     assert not [text for text in stored_texts() if "\0" in text or "\\u0000" in text]
     operation.refresh_from_db()
-    assert (operation.target, operation.params["name"]) == (NUL_NAME, NUL_NAME)
+    assert operation.target == NUL_NAME
+    assert operation.params["name"] == NUL_NAME
     assert RecentActivity(row, ("/", NUL_NAME)).operations == [operation]
     for route in (("queue", "/", NUL_NAME), ("alert", alert.pk), ("operation", operation.pk), ("alerts",)):
         assert operator.get(reverse(route[0], args=(row.slug, *route[1:]))).status_code == 200

@@ -96,7 +96,8 @@ def test_a_copy_counts_only_where_it_survives(place: Place, survived: list[str])
 )
 def test_weaknesses(scenario: str, changes: dict[str, Any], verdict: str, loss_s: float | None) -> None:
     result = answer(scenario, **changes)
-    assert (result.verdict, result.loss_s) == (verdict, loss_s)
+    assert result.verdict == verdict
+    assert result.loss_s == loss_s
     assert result.findings
 
 
@@ -111,9 +112,13 @@ def test_weaknesses(scenario: str, changes: dict[str, Any], verdict: str, loss_s
     ],
 )
 def test_missing_replicas(changes: dict[str, Any]) -> None:
-    process, disk = answer("process", **changes), answer("disk", **changes)
-    assert (process.keeps_serving, process.loss_s, process.recovery_s) == (False, 0, None)
-    assert (disk.keeps_serving, disk.method) == (False, "archive")
+    process = answer("process", **changes)
+    disk = answer("disk", **changes)
+    assert process.keeps_serving is False
+    assert process.loss_s == 0
+    assert process.recovery_s is None
+    assert disk.keeps_serving is False
+    assert disk.method == "archive"
 
 
 def test_fixes_are_listed_once_and_ranked_by_impact() -> None:

@@ -79,7 +79,9 @@ def test_only_readable_whole_backups_count(row: Cluster, content: FakeContent, s
     assert [copy.method for copy in collect_facts(row).copies] == ["replay"]
     whole = run_to_success(schedule.start(row, dispatch=False)).backup
     facts = collect_facts(row)
-    assert (facts.copies[0].problem, facts.evidence, facts.database_backup) == ("", {}, None)
+    assert facts.copies[0].problem == ""
+    assert facts.evidence == {}
+    assert facts.database_backup is None
     for state in ("done", "failed"):
         row.operations.create(kind="verify", state=state, params={"backup": whole.name})
         assert collect_facts(row).evidence["backup"].has_passed == (state == "done")
@@ -118,7 +120,8 @@ def test_the_history_covers_only_a_backlog_within_the_retention(
     fake.put(queue("disabled", arguments={"x-retention-bytes": 0}))
     fake.put(queue("limited", policy="short", oldest_age=60.0))
     (history,) = collect_facts(row).copies
-    assert (history.queues, history.problem) == ({("/", "covered")}, "")
+    assert history.queues == {("/", "covered")}
+    assert history.problem == ""
     fake.nodes[1] = node(1, disk_used=30, disk_free=70)
     assert "disk space" in collect_facts(row).copies[0].problem
 

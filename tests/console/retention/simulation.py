@@ -141,7 +141,8 @@ class ConsoleSimulation:
 
     def _collect(self, *, has_backlog: bool, is_idle: bool) -> None:
         """Sample a cluster in which each day has a new queue with a backlog, and a node restarts."""
-        now, job_queue = time.time(), f"jobs.{self._day}"
+        now = time.time()
+        job_queue = f"jobs.{self._day}"
         # The backlog of "orders" clears for only one evaluation, so its flapping alert never resolves.
         queues = [queue("orders", ready=100 if has_backlog else 0)]
         if not is_idle:
@@ -176,7 +177,9 @@ class ConsoleSimulation:
         return client
 
     def _use_console(self) -> None:
-        client, admin, now = self._sign_in(PASSWORD), self._admin, self._clock.now
+        client = self._sign_in(PASSWORD)
+        admin = self._admin
+        now = self._clock.now
         cache.add(f"used one-time code {self._day}", "y", 90)
         client.post(reverse("admin:auth_group_change", args=(self._role.pk,)), {"name": self._role.name})
         ApiToken.issue(admin, "expires", ApiToken.Scope.READ, now + timedelta(days=1))

@@ -125,7 +125,8 @@ def test_open_alert_keeps_a_notification_of_each_cause(row: Cluster) -> None:
         notifications, ("no_consumers", "stuck_consumer", "stuck_consumer"), strict=True
     ):
         notification.payload["alert"]["diagnosis"] = {"cause": cause}
-        notification.state, notification.created = Notification.State.DELIVERED, first.at
+        notification.state = Notification.State.DELIVERED
+        notification.created = first.at
         notification.save()
     delete_expired_records()
     assert list(Notification.objects.order_by("pk")) == notifications[::2]

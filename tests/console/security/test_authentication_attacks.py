@@ -154,7 +154,8 @@ def test_viewer_is_denied_before_reauthentication(viewer: Client, dead_letters: 
 def test_django_admin_requires_reauthentication(
     login_as: Callable[[str], Client], create_user: Callable[[str], User]
 ) -> None:
-    client, anna = login_as("admin"), create_user("viewer")
+    client = login_as("admin")
+    anna = create_user("viewer")
     age_authentication(client, 301)
     form = {"action": "disable", "_selected_action": [anna.pk]}
     assert b"Re-authenticate" in client.post("/admin/accounts/user/", form).content
@@ -213,7 +214,8 @@ def test_login_is_throttled_per_ip_address(create_user: Callable[[str], User], s
 
 
 def test_login_does_not_reveal_which_usernames_exist(create_user: Callable[[str], User]) -> None:
-    known, disabled = create_user("viewer"), create_user("operator")
+    known = create_user("viewer")
+    disabled = create_user("operator")
     User.objects.filter(pk=disabled.pk).update(is_active=False)
     responses = {
         normalize_response(attempt_login(name, "wrong"))
@@ -255,7 +257,8 @@ def test_client_address_behind_proxies(settings: Any, peer: str, forwarded: str,
 
 
 def test_login_prevents_session_fixation(create_user: Callable[[str], User], row: Cluster) -> None:
-    name, client = create_user("viewer").username, Client()
+    name = create_user("viewer").username
+    client = Client()
     client.get(reverse("login"))
     session = client.session
     session["planted"] = 1
@@ -272,7 +275,8 @@ def test_login_prevents_session_fixation(create_user: Callable[[str], User], row
 def test_admin_ends_all_sessions_of_a_user(
     login_as: Callable[[str], Client], create_user: Callable[[str], User], row: Cluster
 ) -> None:
-    admin, anna = login_as("admin"), create_user("viewer")
+    admin = login_as("admin")
+    anna = create_user("viewer")
     user_client = Client()
     user_client.force_login(anna)
     assert user_client.get("/clusters/local/").status_code == 200
@@ -283,7 +287,8 @@ def test_admin_ends_all_sessions_of_a_user(
 def test_password_reset_link_works_once(
     login_as: Callable[[str], Client], create_user: Callable[[str], User]
 ) -> None:
-    admin, anna = login_as("admin"), create_user("viewer")
+    admin = login_as("admin")
+    anna = create_user("viewer")
     page = admin.post("/admin/accounts/user/", {"action": "reset_password", "_selected_action": [anna.pk]})
     link = re.findall(r"<code>http://testserver(/account/reset/[^<]+)</code>", page.content.decode())[0]
     # the old password stops working immediately
@@ -301,7 +306,9 @@ def test_password_reset_link_works_once(
 def test_database_backup_contains_no_usable_session_or_reset_secret(
     create_user: Callable[[str], User], tmp_path: Path
 ) -> None:
-    anna, client, copy = create_user(""), Client(), tmp_path / "copy"
+    anna = create_user("")
+    client = Client()
+    copy = tmp_path / "copy"
     client.force_login(anna)
     anna.refresh_from_db()
 
@@ -343,7 +350,8 @@ def set_up_second_factor(client: Client) -> str:
 def test_second_factor_is_required_and_stored_encrypted(
     create_user: Callable[[str], User], row: Cluster, settings: Any
 ) -> None:
-    anna, client = create_user("viewer"), Client()
+    anna = create_user("viewer")
+    client = Client()
     client.force_login(anna)
     secret = set_up_second_factor(client)
     codes = re.findall(r"<code>(\w+)</code>", client.get(reverse("mfa_view_recovery_codes")).content.decode())
@@ -399,7 +407,8 @@ def test_websocket_enforces_the_second_factor(operator: Client, settings: Any) -
 def test_an_admin_resets_a_lost_factor(
     login_as: Callable[[str], Client], create_user: Callable[[str], User]
 ) -> None:
-    admin, anna = login_as("admin"), create_user("viewer")
+    admin = login_as("admin")
+    anna = create_user("viewer")
     client = Client()
     client.force_login(anna)
     set_up_second_factor(client)
@@ -448,9 +457,11 @@ def test_cluster_secrets_never_leak_and_survive_key_rotation(
     form = {"slug": "rabbit", "name": "renamed", "urls": secrets["urls"][0], "user": "me", "password": ""}
     assert client.post(f"/admin/brokers/cluster/{row.pk}/change/", form).status_code == 302
     row.refresh_from_db()
-    assert (row.name, row.settings) == ("renamed", secrets)
+    assert row.name == "renamed"
+    assert row.settings == secrets
     before = read_stored_settings()
-    settings.SECRET_KEY, settings.SECRET_KEY_FALLBACKS = "another key", [settings.SECRET_KEY]
+    settings.SECRET_KEY = "another key"
+    settings.SECRET_KEY_FALLBACKS = [settings.SECRET_KEY]
     call_command("secrets", "rotate")
     settings.SECRET_KEY_FALLBACKS = []
     row.refresh_from_db()

@@ -34,7 +34,8 @@ def test_download(operator: Client, headers: dict[str, str], is_allowed: bool) -
 @pytest.mark.parametrize("page", ["queue-messages", "dead-letter-queue", "queue-resume"])
 def test_only_rabbitmq_needs_a_confirmation_to_read(operator: Client, fake: FakeCluster, page: str) -> None:
     fake.put(queue("orders"))
-    url, headers = reverse(page, args=["local", "/", "orders"]), {"Sec-Fetch-Site": "cross-site"}
+    url = reverse(page, args=["local", "/", "orders"])
+    headers = {"Sec-Fetch-Site": "cross-site"}
     assert "Open this link?" not in operator.get(url, headers=headers).text
     Cluster.objects.update(kind="rabbitmq")
     assert "Open this link?" in operator.get(url, headers=headers).text

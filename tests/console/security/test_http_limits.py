@@ -77,7 +77,8 @@ class Server:
         framing = "Transfer-Encoding: chunked" if is_chunked else f"Content-Length: {size}"
         cookie = f"Cookie: sessionid={self.sessions.get(role, role)}\r\n" if role else ""
         token = f"Authorization: Bearer {self.tokens[scope]}\r\n" if scope else ""
-        block, sent = b"x" * (64 << 10), 0
+        block = b"x" * (64 << 10)
+        sent = 0
         with self.connect() as client:
             client.sendall(
                 f"POST {prefix}/api/v1/{path} HTTP/1.1\r\nHost: localhost\r\n"

@@ -52,7 +52,8 @@ def test_split_path(
 def test_budgets_and_exemptions_see_the_path_without_the_prefix(
     settings: Any, monkeypatch: pytest.MonkeyPatch, path: str, status: int
 ) -> None:
-    settings.CONSOLE_BASE_PATH, settings.SECURE_SSL_REDIRECT = "/mq", True
+    settings.CONSOLE_BASE_PATH = "/mq"
+    settings.SECURE_SSL_REDIRECT = True
     settings.SECURE_REDIRECT_EXEMPT = ["^healthz$"]
     monkeypatch.setattr(web_budgets, "threads_for", {path: web_budgets.threads_for(path)}.__getitem__)
 

@@ -51,7 +51,8 @@ def test_internal_addresses_are_rejected(address: str) -> None:
 def test_public_addresses_are_allowed(address: str) -> None:
     target = safe_http.check_url("https://hooks.example/x?y=1", resolver_for(address))
     assert target.addresses == (address,)
-    assert (target.port, target.path) == (443, "/x?y=1")
+    assert target.port == 443
+    assert target.path == "/x?y=1"
 
 
 @pytest.mark.parametrize(
@@ -278,7 +279,8 @@ def test_only_admins_can_set_cluster_urls(
         assert client.post(_add_cluster_url(), {**form, **extra}).status_code == 403
         assert client.post("/admin/brokers/cluster/add/", {**form, **extra}).status_code in (302, 403)
     assert client.post(reverse("settings-cluster-test", args=("local", "local"))).status_code == 403
-    assert (server.requests, Cluster.objects.count()) == ([], 1)
+    assert server.requests == []
+    assert Cluster.objects.count() == 1
 
 
 def test_cluster_url_must_pass_the_outgoing_allowlist(

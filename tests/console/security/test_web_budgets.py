@@ -38,7 +38,10 @@ def test_sessions_and_tokens_count_for_their_user(client: Client, rf: RequestFac
 def test_an_abandoned_request_keeps_its_slot_or_never_starts(
     rf: RequestFactory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    handler, paths, started, finish = RequestHandler(), [], threading.Event(), threading.Event()
+    handler = RequestHandler()
+    paths = []
+    started = threading.Event()
+    finish = threading.Event()
 
     def view(request: HttpRequest) -> HttpResponse:
         paths.append(request.path)
@@ -69,7 +72,8 @@ def test_an_abandoned_request_keeps_its_slot_or_never_starts(
 def test_anonymous_clients_with_many_addresses_leave_a_user_its_share(
     rf: RequestFactory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    handler, request = RequestHandler(), rf.get("/", headers={"Cookie": "sessionid=alice"})
+    handler = RequestHandler()
+    request = rf.get("/", headers={"Cookie": "sessionid=alice"})
 
     async def find_user(token: str, session: str) -> int | None:
         return 1 if session == "alice" else None
@@ -103,7 +107,9 @@ def test_anonymous_clients_with_many_addresses_leave_a_user_its_share(
 
 
 def test_unread_responses_are_counted(monkeypatch: pytest.MonkeyPatch) -> None:
-    handler, statuses, budget = RequestHandler(), [], FairBudget(400_000)
+    handler = RequestHandler()
+    statuses = []
+    budget = FairBudget(400_000)
 
     async def send(message: dict[str, Any]) -> None:
         if "status" in message:
@@ -115,7 +121,8 @@ def test_unread_responses_are_counted(monkeypatch: pytest.MonkeyPatch) -> None:
 
     monkeypatch.setattr(web_budgets, "_anonymous_bytes", budget)
     asyncio.run(scenario())
-    assert (statuses, budget.used) == ([200, 200, 429], 0)
+    assert statuses == [200, 200, 429]
+    assert budget.used == 0
 
 
 def test_a_download_reads_its_lines_on_demand() -> None:

@@ -39,7 +39,8 @@ class FlakyQueue:
     """Accepts a random part of each new batch, and sometimes loses the answer."""
 
     def __init__(self, rng: random.Random) -> None:
-        self.rng, self.data = rng, b""
+        self.rng = rng
+        self.data = b""
         self.accepted: list[int] = []
 
     def write(self, queue: SourceKey, data: bytes, place: BatchPosition, mark: str | None) -> tuple[int, int]:
@@ -59,12 +60,14 @@ class FlakyQueue:
 @pytest.mark.parametrize("seed", range(10))
 def test_each_message_is_restored_once_and_in_order(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(message_loader, "REPEATABLE_BATCH_MESSAGES", 5)
-    queue, backup = FlakyQueue(random.Random(seed)), Mock(read_part=lambda part: part)
+    queue = FlakyQueue(random.Random(seed))
+    backup = Mock(read_part=lambda part: part)
     target = RestoreTarget(Mock(parts=[BLOCKS[:2], BLOCKS[2:]], key=("/", "q")), ("/", "q"), None)
     for run in range(60):
         before = queue.data
         with suppress(TimeoutError):
-            content, may_write = Mock(write=queue.write), bool(run % 3)
+            content = Mock(write=queue.write)
+            may_write = bool(run % 3)
             results: list[BatchResult] = []
             # The run is resumed from its cursor after every batch.
             while result := next(

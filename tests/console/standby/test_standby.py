@@ -75,14 +75,16 @@ def test_promotion_states_the_loss_and_the_risk_of_two_active_sites(row: Cluster
 
     fake.set_site(standby_site(other_site=LOST, max_lag_s=10.0, promotion_wait_s=7.0))
     text = format_plan(plan_of(row, "standby-promote"))
-    assert ("waits 7 s" in text, "Two active sites" in text) == (True, False)
+    assert "waits 7 s" in text
+    assert "Two active sites" not in text
     assert "Two active sites" in format_plan(plan_of(row, "standby-promote", skip_wait=True))
 
 
 def test_promotion_of_a_detached_standby_promises_no_fence(row: Cluster, fake: FakeCluster) -> None:
     fake.set_site(standby_site(other_site=replace(LOST, has_detached=True)))
     text = format_plan(plan_of(row, "standby-promote"))
-    assert ("Two active sites are possible" in text, "fenced at first contact" in text) == (True, False)
+    assert "Two active sites are possible" in text
+    assert "fenced at first contact" not in text
 
 
 def test_only_continuing_alone_lifts_the_limit_without_the_standby(row: Cluster, fake: FakeCluster) -> None:
@@ -108,8 +110,10 @@ def test_page_offers_the_rejoin_and_shows_the_last_rehearsal(
         row.operations.create(kind="standby-rehearse", state=Operation.State.DONE, step=step)
     fake.set_site(FENCED)
     page = admin.get(reverse("standby", args=[row.slug])).content.decode()
-    assert ("the latest result" in page, "an earlier result" in page) == (True, False)
-    assert ("standby/rejoin/" in page, "standby/rehearse/" in page) == (True, False)
+    assert "the latest result" in page
+    assert "an earlier result" not in page
+    assert "standby/rejoin/" in page
+    assert "standby/rehearse/" not in page
     assert (
         "No messages are stranded" in admin.get(reverse("standby-rejoin", args=[row.slug])).content.decode()
     )
@@ -172,7 +176,8 @@ def test_switchover_warns_about_transient_queues(row: Cluster, fake: FakeCluster
 def test_canceled_switchover_fails(row: Cluster, fake: FakeCluster) -> None:
     fake.set_site(PRIMARY)
     operation = run(row, "standby-switchover")
-    assert (operation.state, "canceled the switchover" in operation.error) == ("failed", True)
+    assert operation.state == "failed"
+    assert "canceled the switchover" in operation.error
     assert fake.standby().calls == [("switch_over", 1)]
 
 
@@ -194,7 +199,8 @@ def test_invitation_is_shown_once_and_never_stored(admin: Client, fake: FakeClus
     assert INVITATION in confirm(admin, url, form).text
     assert fake.standby().calls == [("invite", 5.0, ["a:1", "b:2"])]
     assert INVITATION not in confirm(admin, url, form, follow=True).text
-    assert (Operation.objects.get().state, INVITATION in stored_text()) == ("done", False)
+    assert Operation.objects.get().state == "done"
+    assert INVITATION not in stored_text()
 
 
 def test_followed_invitation_is_never_stored(admin: Client, fake: FakeCluster) -> None:
@@ -207,7 +213,8 @@ def test_followed_invitation_is_never_stored(admin: Client, fake: FakeCluster) -
         {"typed": fake.name, "reason": "test", "invitation": invitation},
     )
     assert fake.standby().calls == [("follow", invitation)]
-    assert (Operation.objects.get().state, INVITATION in stored_text()) == ("done", False)
+    assert Operation.objects.get().state == "done"
+    assert INVITATION not in stored_text()
 
 
 @pytest.mark.parametrize(
@@ -231,7 +238,8 @@ def test_page_offers_the_actions_of_the_role(
 
 
 def test_banner_follows_the_role(admin: Client, row: Cluster, fake: FakeCluster) -> None:
-    url, banner = reverse("queues", args=("local",)), "This site is a standby."
+    url = reverse("queues", args=("local",))
+    banner = "This site is a standby."
     renderer = Renderer(resolve_live_page(url, User.objects.get()))
     assert banner not in "".join(renderer.render_all())
     fake.set_site(standby_site())

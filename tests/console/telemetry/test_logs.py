@@ -66,8 +66,12 @@ def test_json_log_has_one_object_per_line(
         logger.exception("it failed")
     first, second = lines.objects
     assert first["message"] == f"{hostile} is gone"
-    assert (first["level"], first["logger"], first["program"]) == ("WARNING", "tests.logs", "worker")
-    assert (first["vhost"], "thing" in first, "request" in first) == ("/", False, False)
+    assert first["level"] == "WARNING"
+    assert first["logger"] == "tests.logs"
+    assert first["program"] == "worker"
+    assert first["vhost"] == "/"
+    assert "thing" not in first
+    assert "request" not in first
     assert re.fullmatch(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{3}Z", first["time"])
     assert second["exception"].startswith("Traceback")
     assert "ValueError" in second["exception"]
@@ -84,7 +88,8 @@ def test_log_includes_request_and_operation_ids(
     logger.warning("after")
     trace_context.request_id.reset(token)
     within, after = lines.objects
-    assert (within["request"], within["operation"]) == ("abc-123-def", 7)
+    assert within["request"] == "abc-123-def"
+    assert within["operation"] == 7
     assert "operation" not in after
 
 

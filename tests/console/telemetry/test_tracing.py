@@ -166,7 +166,8 @@ def test_steps_are_spans_and_a_failure_sets_the_span_status(
     tracing.stop()
     good, bad = (span for span in span_collector.spans if span.name == "run count")
     assert [attributes(good)["operation.state"], attributes(bad)["operation.state"]] == ["done", "failed"]
-    assert (bad.status.code, bad.status.message) == (2, "three is too many")
+    assert bad.status.code == 2
+    assert bad.status.message == "three is too many"
     steps = [
         span for span in span_collector.spans if span.name == "step" and span.parent_span_id == good.span_id
     ]
@@ -188,7 +189,8 @@ def test_task_continues_the_trace_of_its_request(span_collector: SpanCollector, 
 
     look.apply(headers=headers)
     tracing.stop()
-    request, task = span_collector.get_span("request"), span_collector.get_span("task tests.look")
+    request = span_collector.get_span("request")
+    task = span_collector.get_span("task tests.look")
     assert task.trace_id == request.trace_id
     assert task.parent_span_id == request.span_id
     assert observed == [("request-0001", request.trace_id.hex())]

@@ -108,6 +108,7 @@ def test_node_outage_is_recorded_with_its_failovers(row: Cluster, viewer: Client
 
 def test_minor_events_are_collapsed() -> None:
     minor = [Event(severity="info", subject=name, text=name) for name in "abcd"]
-    stopped, restarted = Event(severity="warning", node="n", text="stopped"), Event(severity="info", node="n")
+    stopped = Event(severity="warning", node="n", text="stopped")
+    restarted = Event(severity="info", node="n")
     lines = collapse_minor_events([*minor, restarted, minor[0], stopped])
     assert lines == [CollapsedEvents(minor), restarted, minor[0], stopped]

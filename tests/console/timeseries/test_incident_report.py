@@ -56,7 +56,8 @@ def create_operation(row: Cluster, name: str, **fields: Any) -> Operation:
 
 
 def test_lists_records_that_overlap_the_range(row: Cluster, read: Read) -> None:
-    now, user = timezone.now(), User.objects.create_user("ann")
+    now = timezone.now()
+    user = User.objects.create_user("ann")
     old = now - timedelta(hours=3)
     create_lagging_alert(row, "ongoing", fired=old, acknowledged_by=user, note="on it")
     create_lagging_alert(row, "outside", fired=old, resolved=old)

@@ -74,7 +74,8 @@ def test_series_include_times_extremes_and_annotations(
     Operation.objects.create(kind="purge", cluster=row, target="orders", state="done")
     data = get_series(viewer, kind="queue", of="orders", metric=["ready", "publish_rate"])
     ready = data["series"][0]
-    assert (ready["name"], ready["unit"]) == ("Ready", "messages")
+    assert ready["name"] == "Ready"
+    assert ready["unit"] == "messages"
     assert [value for value in ready["values"] if value is not None][:3] == [10, 11, 12]
     assert len(data["times"]) == len(ready["values"]) == len(ready["worst"])
     assert {mark["text"]: mark["tone"] for mark in data["marks"]} == {

@@ -301,7 +301,8 @@ def test_a_clock_that_was_ahead_does_not_erase_downsampled_values(row: Cluster) 
     collector.downsample(START + 2000)
     block = Block.objects.get(series__name="orders", tier=10, start=START)
     values = decode(block.data, START, 10).means["ready"]
-    assert (values[1], values[14]) == (5, 9)
+    assert values[1] == 5
+    assert values[14] == 9
 
 
 @pytest.mark.parametrize("jump_s", [-20, -DAY_S, DAY_S])
@@ -309,7 +310,8 @@ def test_a_clock_jump_ends_the_block_in_progress(row: Cluster, jump_s: int) -> N
     collector = ManualCollector(row)
     collector.run(START + 30, START + 40, lambda at: (ready("orders", at - START),))
     block = Block.objects.filter(series__name="orders", start=START + 29).values_list("end", "data")
-    before, at = block.get(), START + 40 + jump_s
+    before = block.get()
+    at = START + 40 + jump_s
     collector.write(at)
     assert block.get() == before
     collector.run(at, at + 2, lambda at: (ready("orders", 1),))
@@ -318,7 +320,8 @@ def test_a_clock_jump_ends_the_block_in_progress(row: Cluster, jump_s: int) -> N
 
 @pytest.mark.usefixtures("no_pause")
 def test_roll_up_decodes_one_series_at_a_time(row: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    collector, queue_count = ManualCollector(row), 20
+    collector = ManualCollector(row)
+    queue_count = 20
     collector.run(START, START + 2, lambda at: tuple(ready(f"q{n}", at - START) for n in range(queue_count)))
     columns: list[weakref.ref[Any]] = []
     retained_counts = []

@@ -33,9 +33,20 @@ def test_queue_csv_is_filtered_and_sorted(viewer: Client, fake: FakeCluster) -> 
 @pytest.mark.parametrize(
     "path",
     [
-        *("queues/", "lag/", "replicas/", "nodes/", "topology/exchanges/", "topology/policies/"),
-        *("connections/", "connections/channels/", "connections/consumers/"),
-        *("dead-letters/", "queues/~2F/hello/consumers/", "backups/", "drills/", "alerts/rules/"),
+        "queues/",
+        "lag/",
+        "replicas/",
+        "nodes/",
+        "topology/exchanges/",
+        "topology/policies/",
+        "connections/",
+        "connections/channels/",
+        "connections/consumers/",
+        "dead-letters/",
+        "queues/~2F/hello/consumers/",
+        "backups/",
+        "drills/",
+        "alerts/rules/",
     ],
 )
 def test_every_table_links_to_its_csv_export(viewer: Client, fake: FakeCluster, path: str) -> None:

@@ -21,7 +21,8 @@ pytestmark = pytest.mark.slow
 @pytest.fixture
 def admin(row: Cluster, create_user: Callable[[str], User]) -> tuple[User, Client]:
     """An administrator who has just entered the password, which the pages for second factors require."""
-    user, client = create_user("admin"), Client()
+    user = create_user("admin")
+    client = Client()
     client.force_login(user)
     client.post(reverse("account_reauthenticate"), {reauthentication.PASSWORD_FIELD: "a long password"})
     return user, client

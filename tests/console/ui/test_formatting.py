@@ -106,7 +106,8 @@ def sample(at: float, ready: float) -> Sample:
 
 
 def test_sample_count_is_one_when_idle_and_bounded_when_busy() -> None:
-    idle, busy = RecentSamples(), RecentSamples()
+    idle = RecentSamples()
+    busy = RecentSamples()
     for number in range(1000):
         idle.add(sample(number * SAMPLE_INTERVAL_S, 7))
         busy.add(sample(number * SAMPLE_INTERVAL_S, number))
@@ -139,7 +140,10 @@ def test_a_value_holds_until_the_next_sample() -> None:
     (_, first), (before, still), (at, fallen), (_, last) = points(
         charts.build_chart("t", "", charts.DEPTH_CURVES, history, now=150).lines[0]
     )
-    assert (first, still, fallen, last) == (0, 0, 100, 100)
+    assert first == 0
+    assert still == 0
+    assert fallen == 100
+    assert last == 100
     assert 0 < at - before < charts.WIDTH * 2 * SAMPLE_INTERVAL_S / WINDOW_S
 
 
@@ -167,7 +171,8 @@ def test_flat_line_spans_the_whole_chart() -> None:
     (left, _), (right, _) = points(
         charts.build_chart("t", "", charts.DEPTH_CURVES, history, now=10 * WINDOW_S).lines[0]
     )
-    assert (left, right) == (0, charts.WIDTH)
+    assert left == 0
+    assert right == charts.WIDTH
 
 
 def test_state_drops_history_of_deleted_queues() -> None:

@@ -192,14 +192,12 @@ def test_table_sorts_and_paginates() -> None:
     assert TABLE.sorted(rows, {}) == ["a", "bb", "ccc"]
     assert TABLE.sorted(rows, {"sort": "-size"}) == ["ccc", "bb", "a"]
     part = paginate(rows, {"page": "9"}, 7, size=2)
-    assert (part.rows, part.number, part.pages, part.first, part.last, part.total_count) == (
-        ["ccc"],
-        2,
-        2,
-        3,
-        3,
-        7,
-    )
+    assert part.rows == ["ccc"]
+    assert part.number == 2
+    assert part.pages == 2
+    assert part.first == 3
+    assert part.last == 3
+    assert part.total_count == 7
 
 
 # --- components

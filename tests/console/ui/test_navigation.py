@@ -99,7 +99,8 @@ def test_common_tasks_are_two_clicks_from_the_overview(
     if kind == Cluster.Kind.RABBITMQ:
         # Without its CLI tools, RabbitMQ cannot fail over a queue.
         fake.unsupported_capabilities = dict(unsupported_for_release("4.2", commands=True))
-    client, can_operate = login_as(role), role in ("operator", "admin")
+    client = login_as(role)
+    can_operate = role in ("operator", "admin")
     hidden = set() if can_operate else {"operators-only"}
     first = links_of(client, reverse("overview", args=("local",)), hidden)
     reached = set(first)

@@ -45,7 +45,8 @@ def get_html(client: Client, url: str, language: str) -> str:
 @pytest.mark.parametrize("stored_language", ["en", "zh-hans"])
 def test_operation_is_shown_in_the_users_language(row: Cluster, viewer: Client, stored_language: str) -> None:
     url = f"/clusters/local/operations/{run_failover(row, stored_language).pk}/"
-    english, chinese = get_html(viewer, url, "en"), get_html(viewer, url, "zh-hans")
+    english = get_html(viewer, url, "en")
+    chinese = get_html(viewer, url, "zh-hans")
     assert ENGLISH in english
     assert "No confirmed messages will be lost" in english
     assert CHINESE in chinese
@@ -93,14 +94,18 @@ def test_plain_text_is_shown_unchanged(row: Cluster, viewer: Client) -> None:
 def test_search_matches_rendered_text_and_not_its_template(row: Cluster) -> None:
     run_failover(row, "zh-hans")
     count_matches: Callable[[str], int] = lambda words: filter_operations(row, {"q": words}).count()  # noqa: E731  for brevity
-    assert (count_matches("NOW the leader"), count_matches("before)s"), count_matches("with")) == (1, 0, 0)
+    assert count_matches("NOW the leader") == 1
+    assert count_matches("before)s") == 0
+    assert count_matches("with") == 0
 
 
 def test_name_cannot_impersonate_a_translatable_text(row: Cluster) -> None:
     name = f'orders{SOURCE_SEPARATOR}{{"text":"Purge"}}'
     Operation.objects.create(kind="purge", cluster=row, target="x", error=name, params={"name": name})
     stored = Operation.objects.get()
-    assert (stored.error, stored.params["name"], type(stored.error)) == (name, name, str)
+    assert stored.error == name
+    assert stored.params["name"] == name
+    assert type(stored.error) is str
 
 
 def test_composed_text_keeps_its_translatable_parts() -> None:

@@ -32,7 +32,8 @@ def test_any_zone_can_be_chosen(viewer: Client, row: Cluster, typed: str, zone: 
     viewer.post("/preferences/", {"zone": typed, "next": "/account/"})
     # The page's script would read surrounding quotes as part of the value.
     cookie = viewer.cookies["zone"].OutputString().partition(";")[0]
-    assert (cookie, viewer.cookies["clock"].value) == (f"zone={quote(zone, safe='')}", "zone")
+    assert cookie == f"zone={quote(zone, safe='')}"
+    assert viewer.cookies["clock"].value == "zone"
     page = viewer.get("/account/").content.decode()
     assert f'data-zone="{zone}"' in page
     assert f'aria-pressed="true">{zone}<' in page

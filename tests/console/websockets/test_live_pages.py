@@ -287,7 +287,8 @@ def test_a_page_that_cannot_be_rendered_does_not_stop_the_others(
     broken = queue_page(row, "orders")
     monkeypatch.setattr(broken, "context", lambda state: 1 / 0)
     hub = Hub()
-    bad, good = FakeSocket(hub, broken), FakeSocket(hub, queue_page(row))
+    bad = FakeSocket(hub, broken)
+    good = FakeSocket(hub, queue_page(row))
     wait_for(lambda: bool(good.received))
     assert bad.received == []
     bad.unsubscribe()
@@ -486,7 +487,8 @@ def test_failed_permission_check_closes_with_a_retryable_code(
 
 def test_views_and_subscriptions_are_compared_by_identity() -> None:
     """Two sockets of one user remain distinct even with the same delivery callback."""
-    first, second = Subscription(print), Subscription(print)
+    first = Subscription(print)
+    second = Subscription(print)
     assert len({first, second}) == 2
     assert View.__hash__ is object.__hash__
 
@@ -494,7 +496,8 @@ def test_views_and_subscriptions_are_compared_by_identity() -> None:
 def test_the_pages_of_one_user_do_not_delay_other_users(
     row: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    hub, rendered = Hub(), list[Renderer]()
+    hub = Hub()
+    rendered = list[Renderer]()
     monkeypatch.setattr("monitoring.websockets.hub._update", lambda renderer, *_: rendered.append(renderer))
     monkeypatch.setattr("time.thread_time", lambda: len(rendered))
     renderers = [Renderer(queue_page(row, f"quiet{number}")) for number in range(4)]
@@ -539,7 +542,8 @@ def test_a_user_gets_only_a_share_of_the_sockets(
 def test_the_feed_is_polled_more_often_after_an_operation_starts(
     row: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    hub, changes = Hub(), list[Delta]()
+    hub = Hub()
+    changes = list[Delta]()
     monkeypatch.setattr(hub, "_views", {"any": None})
     monkeypatch.setattr(hub, "_on_change", lambda cluster, delta: changes.append(delta))
     monkeypatch.setattr(hub_module, "close_old_connections", lambda: None)
@@ -555,7 +559,8 @@ def test_the_feed_is_polled_more_often_after_an_operation_starts(
 
 
 def test_no_page_starves_under_continuous_ticks(row: Cluster) -> None:
-    hub, waiting = Hub(), set()
+    hub = Hub()
+    waiting = set()
     for number in range(20):
         page = queue_page(row, f"quiet{number}")
         view = View(

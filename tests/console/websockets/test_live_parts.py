@@ -76,7 +76,8 @@ def test_lazy_rendering_matches_full_rendering(
 
 
 def test_every_live_page_renders_its_updates(row: Cluster, create_user: Callable[[str], User]) -> None:
-    admin, values = create_user("admin"), {**NAMES, "cluster": "local", "node": "node1"}
+    admin = create_user("admin")
+    values = {**NAMES, "cluster": "local", "node": "node1"}
     rendered = set()
     for pattern, names in patterns():
         try:
@@ -91,7 +92,8 @@ def test_every_live_page_renders_its_updates(row: Cluster, create_user: Callable
 def _apply_random_change(state: State, row: Cluster, rng: random.Random) -> Delta:
     """Randomly change the cluster state, or add an operation, event or alert."""
     name = rng.choice(("hello", "old", "new", "gone"))
-    ready, leader = rng.randrange(3), rng.choice(("node1", "node2", None))
+    ready = rng.randrange(3)
+    leader = rng.choice(("node1", "node2", None))
     changed_queue = queue(
         name, leader=leader, ready=ready, messages=ready, publish_rate=rng.choice((0.0, 2.5))
     )

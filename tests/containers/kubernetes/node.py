@@ -197,6 +197,7 @@ def _tar(files: Mapping[str, bytes]) -> bytes:
     with tarfile.open(fileobj=buffer, mode="w") as archive:
         for name, content in files.items():
             member = tarfile.TarInfo(name)
-            member.size, member.mode = len(content), 0o755
+            member.size = len(content)
+            member.mode = 0o755
             archive.addfile(member, io.BytesIO(content))
     return buffer.getvalue()

@@ -39,8 +39,11 @@ class Sandbox:
         """Return the command line that runs ``argv`` in the sandbox."""
         return _in_cgroups(
             self.cgroups,
-            *("nsenter", f"--target={self.init_pid}", *NAMESPACES),
-            *("setpriv", "--bounding-set=-sys_module,-sys_boot,-sys_time"),
+            "nsenter",
+            f"--target={self.init_pid}",
+            *NAMESPACES,
+            "setpriv",
+            "--bounding-set=-sys_module,-sys_boot,-sys_time",
             *argv,
         )
 
@@ -84,9 +87,17 @@ def open_sandbox(directory: Path) -> Iterator[Sandbox]:
         unshare = subprocess.Popen(
             _in_cgroups(
                 list(cgroups.values()),
-                *("setpriv", "--pdeathsig=KILL"),
-                *("unshare", *NAMESPACES, "--mount-proc", "--kill-child"),
-                *("sh", str(SETUP_SCRIPT), str(directory), f"{ADDRESS}/24", *cgroups),
+                "setpriv",
+                "--pdeathsig=KILL",
+                "unshare",
+                *NAMESPACES,
+                "--mount-proc",
+                "--kill-child",
+                "sh",
+                str(SETUP_SCRIPT),
+                str(directory),
+                f"{ADDRESS}/24",
+                *cgroups,
             )
         )
         cleanup.callback(unshare.wait)

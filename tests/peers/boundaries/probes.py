@@ -35,8 +35,11 @@ EXPIRES_MS: Final = 5000
 POLL_INTERVAL_S: Final = 0.2
 QUORUM: Final[dict[str, object]] = {"x-queue-type": "quorum"}
 
-_HEADERS_FLAG, _REPLY_TO_FLAG, _EXPIRATION_FLAG = b"\x20\0", b"\x02\0", b"\x01\0"
-_TOPIC_ALIAS, _USER_PROPERTY = b"\x23", b"\x26"
+_HEADERS_FLAG = b"\x20\0"
+_REPLY_TO_FLAG = b"\x02\0"
+_EXPIRATION_FLAG = b"\x01\0"
+_TOPIC_ALIAS = b"\x23"
+_USER_PROPERTY = b"\x26"
 
 # Timeouts
 

@@ -20,7 +20,8 @@ from tests.peers.boundaries.clients import Ports
 from tests.timeouts import WAIT_TIMEOUT_S
 
 PAGE: Final = Path(__file__).parents[3] / "docs/reference/boundaries.md"
-KIB, MIB = 1 << 10, 1 << 20
+KIB = 1 << 10
+MIB = 1 << 20
 TEN_YEARS_MS: Final = 315_360_000_000
 CLOCK_RESOLUTION_S: Final = MAX_TICK_GAP_S
 """A node reads the time once per event loop iteration, so input during a long one gets an earlier timestamp."""

@@ -79,7 +79,8 @@ def _find_quorum_queues(mismatch: Mismatch) -> dict[str, m.QueueDeclare]:
 
 
 def _rejects_at_max_length(mismatch: Mismatch) -> bool:
-    ours, theirs = mismatch.ours, mismatch.rabbitmq
+    ours = mismatch.ours
+    theirs = mismatch.rabbitmq
     overshot = {
         name: ours.queues[name]
         for name, declaration in _find_quorum_queues(mismatch).items()
@@ -94,7 +95,8 @@ def _rejects_at_max_length(mismatch: Mismatch) -> bool:
 
 def _count_fewer_quorum_consumers(mismatch: Mismatch) -> Observation:
     quorum_queues = _find_quorum_queues(mismatch)
-    ours, theirs = mismatch.ours, mismatch.rabbitmq
+    ours = mismatch.ours
+    theirs = mismatch.rabbitmq
     adjusted = {
         name: (messages, min(consumers, ours.queues[name][1]))
         if name in quorum_queues and name in ours.queues

@@ -124,7 +124,8 @@ class Generator:
         return Publish(method, properties, b"%d" % self._published)
 
     def _settle(self, channel: int) -> Settle:
-        multiple, requeue = self._chance(0.3), self._chance(0.5)
+        multiple = self._chance(0.3)
+        requeue = self._chance(0.5)
         methods = (m.BasicAck(0, multiple), m.BasicReject(0, requeue), m.BasicNack(0, multiple, requeue))
         return Settle(self._random.choice(methods), self._random.randrange(4))
 

@@ -56,12 +56,14 @@ def run_seed(seed: int, seconds: float, log: bool, bug: str) -> int:
     with tempfile.TemporaryDirectory(dir=find_disk_folder()) as home:
         world = World(loop, network, rng, Path(home) / "cluster", seconds, rng.choice([1, 1, 3]))
         run = Run(world, Path(home))
-        status, outcome = 0, "all held"
+        status = 0
+        outcome = "all held"
         try:
             loop.run(run.run())
         except Exception as error:
             logging.getLogger(__name__).error("seed %d failed at %.3f s", seed, loop.now, exc_info=error)
-            status, outcome = 1, f"{type(error).__name__}: {str(error)[:300]}"
+            outcome = f"{type(error).__name__}: {str(error)[:300]}"
+            status = 1
         print(
             f"seed {seed}: {loop.now:.3f} s, {len(world.names)} nodes, network checksum {network.checksum:08x},"
             f" {dict(run.counts)}: {outcome}",

@@ -94,7 +94,8 @@ class Source:
         process = world.processes[name]
         if not process.alive or name not in world.nodes or not world.nodes[name].local.ready.is_set():
             raise ClusterUnavailable(f"{name} is down")
-        context, done = copy_context(), threads.Event()
+        context = copy_context()
+        done = threads.Event()
         context.run(owner.set, process)
         task = asyncio.create_task(
             world.apis[name].call(command.method, json.loads(json.dumps(command.to_params()))),
@@ -136,4 +137,5 @@ class FaultyStore(ArchiveStore, _FaultyWrites):
 
     def __init__(self, url: str, rng: random.Random, faults: list[str]) -> None:
         super().__init__(url)
-        self.rng, self.faults = rng, faults
+        self.rng = rng
+        self.faults = faults

@@ -41,9 +41,11 @@ class Run:
     """Archives the cluster of ``world`` into a store in ``folder``."""
 
     def __init__(self, world: World, folder: Path) -> None:
-        self._world, self._folder = world, folder
+        self._world = world
+        self._folder = folder
         rng = self._rng = world.rng
-        self._workload, self._source = Workload(world, folder), Source(world)
+        self._workload = Workload(world, folder)
+        self._source = Source(world)
         self._root = folder / "store"
         self._settings = writer.ArchiveSettings(rng.choice([5, 30, 3600]), rng.choice([40, 3600]))
         self._write_faults: list[str] = []
@@ -77,7 +79,8 @@ class Run:
 
     async def run(self) -> None:
         """Run the faults and all checks. Raise ``Violation`` if a guarantee is violated."""
-        world, workload = self._world, self._workload
+        world = self._world
+        workload = self._workload
         create_archive(ArchiveStore(str(self._root)), KEYS, NAME)
         await workload.start()
         archiver = world.loop.run_in_executor(None, self._run_archiver)
@@ -185,7 +188,8 @@ class Run:
     def _check_all_times(self) -> None:
         head = ArchiveReader(ArchiveStore(str(self._root)), NAME, KEYS).head
         assert head.earliest is not None
-        self.counts["timelines"], self.counts["gaps"] = head.timeline, len(head.gaps)
+        self.counts["timelines"] = head.timeline
+        self.counts["gaps"] = len(head.gaps)
         for second in range(int(head.earliest) + 1, int(head.moment), 2):
             self._check(second)
         # Only damage and the merging of gaps may take away a recovery point. A new timeline does not.
@@ -233,7 +237,8 @@ class Run:
         path = rng.choice(rng.choice([files, [path for path in files if "bases" not in path.parts]]))
         if path.parent.name == NAME and not (self._known_round and self._is_damage_noticed()):
             return  # without both its identity and its head, an archive must not be continued
-        data, position = path.read_bytes(), rng.randrange(path.stat().st_size or 1)
+        data = path.read_bytes()
+        position = rng.randrange(path.stat().st_size or 1)
         flipped = (
             data[:position] + bytes(byte ^ 1 for byte in data[position : position + 1]) + data[position + 1 :]
         )

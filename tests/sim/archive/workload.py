@@ -21,7 +21,9 @@ class Workload:
     """Runs one operation or one fault at a time, so that the contents are known between any two of them."""
 
     def __init__(self, world: World, folder: Path) -> None:
-        self._world, self._rng, self._image = world, world.rng, folder / "image"
+        self._world = world
+        self._rng = world.rng
+        self._image = folder / "image"
         self._numbers = count()
         self.contents: Contents = {}
         self._saved: Contents | None = None
@@ -71,9 +73,11 @@ class Workload:
 
     async def change(self) -> None:
         """Declare or delete a queue, or publish or acknowledge messages."""
-        rng, world = self._rng, self._world
+        rng = self._rng
+        world = self._world
         client = await Client.connect(world.config.node(rng.choice(world.names)).amqp)
-        queue, choice = rng.choice(QUEUES), rng.random()
+        queue = rng.choice(QUEUES)
+        choice = rng.random()
         bodies = self.contents.get(queue)
         if bodies is None:
             self._begin({**self.contents, queue: ()})

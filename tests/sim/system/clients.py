@@ -21,7 +21,8 @@ from tests.bench.rawclient import (
     split,
 )
 
-HEADER, BODY = 2, 3
+HEADER = 2
+BODY = 3
 START_OK = methods.ConnectionStartOk(
     {"capabilities": {"consumer_cancel_notify": True}}, response=b"\0guest\0guest"
 )
@@ -85,7 +86,8 @@ class Client(asyncio.Protocol):
     def _mark_closed(self, close_reason: str) -> None:
         if self.is_closed:
             return
-        self.is_closed, self.close_reason = True, close_reason
+        self.is_closed = True
+        self.close_reason = close_reason
         for _, future in self._waiting:
             if not future.done():
                 future.set_exception(ConnectionClosed(close_reason))

@@ -58,8 +58,12 @@ class FaultInjector:
     """
 
     def __init__(self, world: World, queues: Sequence[str], features: Collection[str]) -> None:
-        self._world, self._loop, self._network, self._rng = world, world.loop, world.network, world.rng
-        self._names, self._queues = world.names, queues
+        self._world = world
+        self._loop = world.loop
+        self._network = world.network
+        self._rng = world.rng
+        self._names = world.names
+        self._queues = queues
         self.features = {*features} & {*(FAULTS if len(world.names) > 1 else SINGLE_NODE_FAULTS)}
         self.history: list[Period] = []
         self.external: dict[str, Callable[[str], Awaitable[None]]] = {}
@@ -83,7 +87,8 @@ class FaultInjector:
             await asyncio.sleep(self._rng.choice([0.05, 0.5, 1.5]))
 
     async def inject(self, fault: str) -> None:
-        period, name = Period(fault, self._loop.now), self._rng.choice(self._names)
+        period = Period(fault, self._loop.now)
+        name = self._rng.choice(self._names)
         self.history.append(period)
         await (self.external.get(fault) or getattr(self, f"_{fault.replace('-', '_')}"))(name)
         period.end = self._loop.now
@@ -98,7 +103,8 @@ class FaultInjector:
 
     async def _restart(self, name: str) -> None:
         """Stop one node or all of them gracefully."""
-        world, names = self._world, self._rng.choice([self._names, [name]])
+        world = self._world
+        names = self._rng.choice([self._names, [name]])
         await world.until(world.is_ready, "all nodes are ready")
         await asyncio.gather(*map(world.shut_down, names))
         for name in names:
@@ -115,7 +121,8 @@ class FaultInjector:
         def receive_without_metadata(peer: int, channel: int, frame: bytes, rest: bytes) -> None:
             if channel == RAFT:
                 kept = [m for m in decode(frame, rest) if getattr(m, "group", None) != METADATA_GROUP]
-                frame, rest = encode_message(kept), b""
+                frame = encode_message(kept)
+                rest = b""
             handler.on_frame(peer, channel, frame, rest)
 
         async def transfer_queues(node: Node) -> None:
@@ -193,7 +200,8 @@ class FaultInjector:
 
     async def _fence(self, name: str) -> None:
         """Fence one replica of a queue or all of them, as an internal error does. A restart lifts the fence."""
-        world, queue = self._world, self._rng.choice(self._queues)
+        world = self._world
+        queue = self._rng.choice(self._queues)
         await world.until(world.is_ready, "all nodes are ready")
         names = self._names if self._rng.random() < 0.8 else [name]
 

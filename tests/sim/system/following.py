@@ -36,7 +36,9 @@ async def run_traffic(world: World, queue: str, node: str, received: list[tuple[
     """Publish and consume on ``node`` at a steady rate. The queue ``backlog`` never becomes empty."""
     from tests.sim.system.clients import Client
 
-    client, numbers, unacked = await Client.connect(world.config.node(node).amqp), count(), list[int]()
+    client = await Client.connect(world.config.node(node).amqp)
+    numbers = count()
+    unacked = list[int]()
 
     def on_message(tag: int, redelivered: bool, body: bytes) -> None:
         received.append((int(body), redelivered))

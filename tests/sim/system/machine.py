@@ -82,7 +82,8 @@ def override_methods(target: Target, **methods: Callable[..., object]) -> Target
 
 def _make_hash_deterministic(cls: type) -> None:
     """Hash instances by creation order, so that set order does not depend on memory addresses."""
-    original_init, numbers = cast(Any, cls).__init__, count(1)
+    original_init = cast(Any, cls).__init__
+    numbers = count(1)
 
     def init(self: Any, *arguments: Any, **keywords: Any) -> None:
         self.number = next(numbers)

@@ -256,10 +256,12 @@ class Network:
         """Return the client's and the server's side of a new connection. Without ``listener``, a socket pair."""
         listener = listener or Listener(self, 0, asyncio.Protocol)
         self._port += 1
-        client_address, server_address = ("127.0.0.1", self._port), ("127.0.0.1", listener.port)
+        client_address = ("127.0.0.1", self._port)
+        server_address = ("127.0.0.1", listener.port)
         client = Endpoint(self, owner.get(), copy_context(), (client_address, server_address))
         server = Endpoint(self, listener.process, listener.context.copy(), (server_address, client_address))
-        client.other, server.other = server, client
+        client.other = server
+        server.other = client
         self.endpoints |= {client, server}
         return client, server
 

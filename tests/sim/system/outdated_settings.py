@@ -46,7 +46,8 @@ async def run(world: World, scenario: str) -> None:
     (leader,) = (name for name, node in world.nodes.items() if any(node.queues.leaders.all()))
     assert all(queue.limits.settings.max_length == 5 for _, queue in world.nodes[leader].queues.leaders.all())
     other = next(name for name in world.names if name != leader)
-    node, withheld = world.nodes[leader], list[Callable[[], None]]()
+    node = world.nodes[leader]
+    withheld = list[Callable[[], None]]()
 
     def withhold_metadata(applier: Any) -> None:
         apply = applier.on_entries

@@ -60,7 +60,9 @@ class Run:
     """One scenario against the node ``victim``, with a worker on each node for ``work`` and two other queues."""
 
     def __init__(self, world: World) -> None:
-        self._world, self._loop, self._rng = world, world.loop, world.rng
+        self._world = world
+        self._loop = world.loop
+        self._rng = world.rng
         self._victim, *self._others = self._rng.sample(world.names, len(world.names))
         self._queues = ["work", *self._rng.sample(list(QUEUES)[1:], 2)]
         self._workers: list[Worker] = []
@@ -192,7 +194,8 @@ class Run:
         self._world.network.heal()
 
     async def _slow_link(self) -> None:
-        slow_s, others_s = self._rng.choice([0.37, 0.45, 0.7, 1.5]), self._rng.choice([0.0, 0.1, 0.2])
+        slow_s = self._rng.choice([0.37, 0.45, 0.7, 1.5])
+        others_s = self._rng.choice([0.0, 0.1, 0.2])
 
         def get_latency(sender: Process | None, receiver: Process | None) -> float:
             if sender is None or receiver is None:
@@ -205,13 +208,15 @@ class Run:
         slow_s = others_s = 0.0
 
     async def _crash(self) -> None:
-        self._lost_at, jobs = self._loop.now, self._find_victims_jobs()
+        self._lost_at = self._loop.now
+        jobs = self._find_victims_jobs()
         self._world.kill(self._victim)
         await asyncio.sleep(2)
         self._check_released(jobs)
 
     async def _long_pause(self) -> None:
-        self._lost_at, jobs = self._loop.now + env.MQ_ISOLATION_TIMEOUT, self._find_victims_jobs()
+        self._lost_at = self._loop.now + env.MQ_ISOLATION_TIMEOUT
+        jobs = self._find_victims_jobs()
         workers = [worker for worker in self._holders.values() if worker.node == self._victim]
         await self._pause(env.MQ_ISOLATION_TIMEOUT + RECOVERY_S)
         self._check_released(jobs)

@@ -27,7 +27,9 @@ ENDINGS = ("crash", "consumer timeout", "forced close", "shutdown")
 
 async def fill(world: World, exchange: str, key: str, size: int) -> int:
     """Publish more than a socket's buffers hold, and return the number of messages."""
-    publisher, count, confirmed = await Client.connect(PORT), BACKLOG_BYTES // size, set[int]()
+    publisher = await Client.connect(PORT)
+    count = BACKLOG_BYTES // size
+    confirmed = set[int]()
     publisher.on_confirm = lambda tag, multiple, is_acked: confirmed.add(tag)
     await publisher.confirm()
     for number in range(count):
@@ -38,7 +40,9 @@ async def fill(world: World, exchange: str, key: str, size: int) -> int:
 
 async def check_slow_consumer(world: World, protocol: type[Client]) -> None:
     """Check that a consumer stays connected during a task, and gets each message once."""
-    rng, name, received = world.rng, protocol.__name__, list[tuple[int, bool]]()
+    rng = world.rng
+    name = protocol.__name__
+    received = list[tuple[int, bool]]()
     client = await protocol.connect(PORTS[protocol] + rng.randrange(len(world.names)))
 
     def on_message(tag: int, is_redelivered: bool, body: bytes) -> None:

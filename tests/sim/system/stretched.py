@@ -84,8 +84,11 @@ class StretchedCluster:
 
     async def _publish(self, client: Client, queue: str, count: int = 1, size: int = 0) -> float:
         """Publish ``count`` numbered messages with up to ``WINDOW`` unconfirmed. Return the duration in seconds."""
-        loop, done = self._world.loop, asyncio.Event()
-        started_at, end, unconfirmed = loop.now, self._published[queue] + count, list[int]()
+        loop = self._world.loop
+        done = asyncio.Event()
+        started_at = loop.now
+        end = self._published[queue] + count
+        unconfirmed = list[int]()
 
         def fill_window() -> None:
             while len(unconfirmed) < WINDOW and self._published[queue] < end:
@@ -109,7 +112,9 @@ class StretchedCluster:
 
     async def _publish_until(self, name: str, queue: str, deadline: float) -> list[float]:
         """Publish through node ``name``, and return the time of each confirm."""
-        client, loop, confirmed_at = await self._connect(name), self._world.loop, []
+        client = await self._connect(name)
+        loop = self._world.loop
+        confirmed_at = []
         while True:
             await self._publish(client, queue)
             confirmed_at.append(loop.now)
@@ -138,7 +143,8 @@ class StretchedCluster:
 
     async def measure_healthy(self, seconds: float) -> dict[str, float]:
         """Measure under load and while idle. No election may happen, and no lease may lapse."""
-        terms, watching = self._terms(), asyncio.create_task(self._watch_leases())
+        terms = self._terms()
+        watching = asyncio.create_task(self._watch_leases())
         queue = QUEUES[0]
         leader = self._leader(queue)
         remote = next(name for name, zone in self._zones.items() if zone != self._zones[leader])
@@ -183,7 +189,8 @@ class StretchedCluster:
         return {"failover_ms": (max(gaps_s) - PUBLISH_INTERVAL_S) * 1000}
 
     async def _drain(self, name: str, queue: str) -> None:
-        client, received = await self._connect(name), list[int]()
+        client = await self._connect(name)
+        received = list[int]()
 
         def on_message(tag: int, redelivered: bool, body: bytes) -> None:
             received.append(int(body))

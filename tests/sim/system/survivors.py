@@ -46,7 +46,8 @@ class Application(Client):
         self.has_auto_ack = True
         self.published_count = 0
         self.confirms: dict[int, bool] = {}
-        self.on_message, self.on_confirm = self._on_message, self._on_confirm
+        self.on_message = self._on_message
+        self.on_confirm = self._on_confirm
 
     def _on_message(self, tag: int, redelivered: bool, body: bytes) -> None:
         self.bodies.append(body)
@@ -86,7 +87,9 @@ def require(condition: bool, failure: str) -> None:
 
 class Run:
     def __init__(self, world: World) -> None:
-        self._world, self._loop, self._rng = world, world.loop, world.rng
+        self._world = world
+        self._loop = world.loop
+        self._rng = world.rng
         self._victim, self._survivor, self._third = self._rng.sample(world.names, 3)
 
     async def execute(self, scenario: str) -> None:
@@ -154,7 +157,8 @@ class Run:
 
     def _delay_start(self, node: str) -> asyncio.Event:
         """Let the next process of ``node`` connect to its peers, but not register until the event is set."""
-        may_join, join = asyncio.Event(), Startup.join
+        may_join = asyncio.Event()
+        join = Startup.join
 
         async def join_late(startup: Startup) -> None:
             if current_process().name == node:
@@ -168,7 +172,8 @@ class Run:
 
     async def killed_machine(self) -> None:
         """Publishers continue, canceled consumers learn of it, and a reconnecting client gets its names back."""
-        private, shared = m.QueueDeclare(queue="private", exclusive=True), m.QueueDeclare(queue="shared")
+        private = m.QueueDeclare(queue="private", exclusive=True)
+        shared = m.QueueDeclare(queue="shared")
         await self._subscribe(self._victim, private, "events")
         await self._subscribe(self._victim, shared)
         server = await self._subscribe(self._third, shared)
@@ -347,7 +352,8 @@ class Run:
 
     async def reset_link(self) -> None:
         """A firewall that resets the link to the metadata leader looks like an exit, but deletes no queue."""
-        world, network = self._world, self._world.network
+        world = self._world
+        network = self._world.network
         leader = next(
             name for name, node in world.nodes.items() if node.replication.multi.is_leader(METADATA_GROUP)
         )
@@ -355,7 +361,8 @@ class Run:
         subscriber = await self._subscribe(victim, m.QueueDeclare(queue="private", exclusive=True), "events")
         publisher = await self._connect(leader)
         blocked = {(leader, world.config.node(victim).peer), (victim, world.config.node(leader).peer)}
-        connect, can_relay = network.connect, Peers._can_relay
+        connect = network.connect
+        can_relay = Peers._can_relay
 
         async def refuse(factory: Callable[[], asyncio.Protocol], port: int) -> object:
             if (process := owner.get()) is not None and (process.name, port) in blocked:
@@ -378,7 +385,8 @@ class Run:
         flooded = await self._subscribe(self._victim, m.QueueDeclare(queue="flooded"), "events")
         quiet = await self._subscribe(self._victim, m.QueueDeclare(queue="quiet"))
         observer = await self._subscribe(self._third, m.QueueDeclare(queue="all", durable=True), "events")
-        publisher, bodies = await self._connect(), numbered(400, 20_000)
+        publisher = await self._connect()
+        bodies = numbered(400, 20_000)
         bystander = await self._subscribe(self._survivor, m.QueueDeclare(queue="local"))
         self._pause()
         await asyncio.sleep(MAX_WAIT_AFTER_CUT_S)
@@ -406,7 +414,8 @@ class Run:
 
     async def delayed_messages(self) -> None:
         """An unavailable subscriber delays no other subscriber's messages, and later gets each of its own once."""
-        publisher, bodies = await self._connect(), numbered(1500)
+        publisher = await self._connect()
+        bodies = numbered(1500)
         arguments: dict[str, object] = {"x-delayed-type": "fanout"}
         await publisher.request(
             m.ExchangeDeclare(exchange="later", type="x-delayed-message", arguments=arguments)
@@ -468,7 +477,8 @@ class Run:
 
     async def slow_start(self) -> None:
         """A node that is still starting gets no leaders: by balancing, placement, a drain or a failover."""
-        world, client = self._world, await self._connect()
+        world = self._world
+        client = await self._connect()
         queues = [f"queue-{number}" for number in range(9)]
         for queue in queues:
             await client.declare(queue, {})
@@ -536,7 +546,8 @@ class Run:
 
     async def _stop_under_load(self, nodes: list[str], skew_s: float) -> None:
         """Also check that only the messages that a consumer has received are marked as redelivered."""
-        world, jobs = self._world, numbered(150)
+        world = self._world
+        jobs = numbered(150)
         queues: dict[str, Arguments] = {
             "classic": {},
             "quorum": {"x-queue-type": "quorum"},

@@ -108,7 +108,8 @@ class World:
         previous = self.processes.get(name)
         process = self.processes[name] = Process(name, str(self.config.data_dir(name)), self.site)
         if previous is not None:  # the machine's state survives a restart
-            process.clock_offset_s, process.free_bytes = previous.clock_offset_s, previous.free_bytes
+            process.clock_offset_s = previous.clock_offset_s
+            process.free_bytes = previous.free_bytes
         context = copy_context()
         context.run(owner.set, process)
         self.loop.call_soon(self._boot, name, context=context)

@@ -100,7 +100,8 @@ def test_a_rise_is_the_cause_only_if_the_consumers_could_handle_the_earlier_rate
 
 def test_a_single_acknowledgment_supports_no_estimate() -> None:
     diagnosis = run([worker()] * 2, messages=22, ready=2, publish_rate=0, deliver_rate=0.2, ack_rate=0.2)
-    assert (diagnosis.cause, diagnosis.estimated_drain_s) == ("too_few_consumers", None)
+    assert diagnosis.cause == "too_few_consumers"
+    assert diagnosis.estimated_drain_s is None
 
 
 def test_estimates_are_labeled() -> None:
@@ -177,7 +178,8 @@ def test_queues_without_consumers(cause: str, fields: dict[str, Any]) -> None:
 @pytest.mark.parametrize("messages", [0, 2])
 def test_a_queue_that_discards_messages_is_not_keeping_up(reason: str, messages: int) -> None:
     report = Report(run([worker()] * 2, messages=messages, ready=messages, unacked=0, discarded={reason: 3}))
-    assert (report.diagnosis.cause, report.diagnosis.is_fault) == ("discarding", True)
+    assert report.diagnosis.cause == "discarding"
+    assert report.diagnosis.is_fault is True
     assert report.summary
     assert report.advice
     assert ("queue argument" in report.advice) == (reason in ("maxlen", "refused", "expired"))
@@ -196,7 +198,8 @@ def test_history_tells_a_delay_queue_from_a_work_queue(had_consumers: bool, caus
     )
     diagnosis = diagnose(queue, [], History(had_consumers=had_consumers), 0.0)
     assert "backlog" in queue_values(queue, 0)
-    assert (diagnosis.cause, diagnosis.is_fault) == (cause, had_consumers)
+    assert diagnosis.cause == cause
+    assert diagnosis.is_fault == had_consumers
 
 
 def test_intended_discards_do_not_hide_a_stuck_consumer() -> None:
@@ -209,4 +212,5 @@ def test_consumer_name_can_be_stored() -> None:
 
 def test_deliveries_to_a_stuck_consumer_do_not_count_as_consumed() -> None:
     diagnosis = run([worker(prefetch=0, oldest_age=600)], deliver_rate=2, ack_rate=0)
-    assert (diagnosis.cause, diagnosis.consume_rate) == ("stuck_consumer", 0)
+    assert diagnosis.cause == "stuck_consumer"
+    assert diagnosis.consume_rate == 0

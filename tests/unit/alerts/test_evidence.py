@@ -44,7 +44,8 @@ def test_cause_and_lag(
 ) -> None:
     queue = replace(QUEUE, evidence=evidence, **fields)
     diagnosis = diagnose(queue, [consumer] if consumer else [], History(deliver_rate=queue.ack_rate or 0), 0)
-    assert (diagnosis.cause, queue.lag) == (cause, lag)
+    assert diagnosis.cause == cause
+    assert queue.lag == lag
     assert diagnosis.is_fault == (cause not in ("scheduled", "none", "delayed"))
     assert diagnosis.estimated_extra_consumers is None
 

@@ -61,4 +61,5 @@ def test_queue_names() -> None:
     for name in ("a@b.celery.pidbox", "celeryev.1", "celery_delayed_27", "jobs.DQ", "delay_jobs__1000_retry"):
         assert is_helper_name(name)
     for name in ("celery", "deadlines", "terrors"):
-        assert (error_queue_stem(name), is_helper_name(name)) == (None, False)
+        assert error_queue_stem(name) is None
+        assert not is_helper_name(name)

@@ -32,7 +32,8 @@ def test_one_node_down_explains_all_of_its_queues() -> None:
 
 @pytest.mark.parametrize("metric", ["has_leader", "quorum", "replica_lag_seconds", "replicas_missing"])
 def test_node_down_explains_replication_alerts(metric: str) -> None:
-    cause, effect = node_down(), member("queue", metric, "q")
+    cause = node_down()
+    effect = member("queue", metric, "q")
     assert find_causes([cause, effect], NOW) == {effect.key: cause.key}
 
 
@@ -60,7 +61,9 @@ def test_node_down_does_not_explain_traffic_alerts(metric: str) -> None:
 
 
 def test_a_lost_majority_explains_queues_and_the_nodes_that_are_down() -> None:
-    lost, first, second = member("cluster", "quorum"), node_down("node1"), node_down("node2")
+    lost = member("cluster", "quorum")
+    first = node_down("node1")
+    second = node_down("node2")
     queue = member("queue", "has_leader", "q")
     assert find_causes([queue, first, second, lost], NOW) == dict.fromkeys(
         (queue.key, first.key, second.key), lost.key
@@ -88,7 +91,8 @@ def test_home_cluster_outage_explains_missing_task_heartbeats() -> None:
 
 
 def test_missing_heartbeat_explains_dependent_alerts() -> None:
-    beat, checks = member("console", "heartbeat_age", "beat"), member("console", "heartbeat_age", "checks")
+    beat = member("console", "heartbeat_age", "beat")
+    checks = member("console", "heartbeat_age", "checks")
     assert find_causes([checks, beat], NOW) == {checks.key: beat.key}
     collector = member("console", "heartbeat_age", "collector")
     absent = member("queue", "publish_rate", "q", rule_kind="absence")
@@ -96,7 +100,8 @@ def test_missing_heartbeat_explains_dependent_alerts() -> None:
 
 
 def test_leaderless_queue_explains_its_old_messages() -> None:
-    leaderless, old = member("queue", "has_leader", "q"), member("queue", "oldest_age", "q")
+    leaderless = member("queue", "has_leader", "q")
+    old = member("queue", "oldest_age", "q")
     other = member("queue", "oldest_age", "p")
     assert find_causes([leaderless, old, other], NOW) == {old.key: leaderless.key}
 
@@ -182,7 +187,8 @@ def test_only_a_present_root_cause_suppresses_and_never_a_loss(members: list[Gro
     by_key = {item.key: item for item in members}
     causes = find_causes(members, NOW)
     for key, cause_key in causes.items():
-        effect, cause = by_key[key], by_key[cause_key]
+        effect = by_key[key]
+        cause = by_key[cause_key]
         assert cause_key not in causes
         assert effect.metric not in LOSS_METRICS
         assert effect.severity <= cause.severity
@@ -193,7 +199,8 @@ def test_only_a_present_root_cause_suppresses_and_never_a_loss(members: list[Gro
 
 def test_backlog_explains_its_effects_in_same_queue() -> None:
     growing = member("queue", "ready", "q", rule_kind="rate")
-    old, full = member("queue", "oldest_age", "q"), member("queue", "limit_share", "q", rule_kind="forecast")
+    old = member("queue", "oldest_age", "q")
+    full = member("queue", "limit_share", "q", rule_kind="forecast")
     other = member("queue", "oldest_age", "other")
     assert find_causes([old, full, other, growing], NOW) == {old.key: growing.key, full.key: growing.key}
     storm = member("queue", "redeliver_share", "q")

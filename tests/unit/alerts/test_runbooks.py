@@ -135,16 +135,19 @@ def test_every_runbook_has_chinese_translation() -> None:
 @pytest.mark.parametrize("slug", sorted(CHINESE_RUNBOOKS))
 def test_chinese_runbook_matches_english(slug: str) -> None:
     """Compare the structure, commands, numbers, links and UI labels."""
-    chinese, english = CHINESE_RUNBOOKS[slug], RUNBOOKS[slug]
+    chinese = CHINESE_RUNBOOKS[slug]
+    english = RUNBOOKS[slug]
     assert chinese.startswith("# ")
     assert "\n**紧急程度**" in chinese
     assert tuple(re.findall(r"^## (.+)$", chinese, re.MULTILINE)) == CHINESE_SECTIONS
     assert CJK_LINE_BREAK.search(chinese) is None, CJK_LINE_BREAK.search(chinese)
     assert sorted(FENCE.findall(chinese)) == sorted(FENCE.findall(english))
-    chinese, english = FENCE.sub("", chinese), FENCE.sub("", english)
+    chinese = FENCE.sub("", chinese)
+    english = FENCE.sub("", english)
     assert sorted(CODE.findall(chinese)) == sorted(CODE.findall(english))
     assert sorted(LINK.findall(chinese)) == sorted(LINK.findall(english))
-    chinese, english = LINK.sub("]", CODE.sub("", chinese)), LINK.sub("]", CODE.sub("", english))
+    chinese = LINK.sub("]", CODE.sub("", chinese))
+    english = LINK.sub("]", CODE.sub("", english))
     assert set(re.findall(r"\d+", chinese)) == set(re.findall(r"\d+", english))
     labels = {" ".join(label.split()) for label in UI_LABEL.findall(english)}
     assert set(UI_LABEL.findall(chinese)) == {_translate_label(label) for label in labels}
@@ -183,7 +186,8 @@ def test_runbook_uses_active_language_with_english_fallback() -> None:
     with translation.override("zh-hans"):
         runbook = runbooks.find("node-down")
     assert runbook is not None
-    assert (runbook.language, "<h2>含义</h2>" in runbook.html) == ("zh-hans", True)
+    assert runbook.language == "zh-hans"
+    assert "<h2>含义</h2>" in runbook.html
     with translation.override("de"):
         runbook = runbooks.find("node-down")
     assert runbook is not None

@@ -33,13 +33,15 @@ NAME = "local-20260101-000000-abcd"
 
 
 def message(body: bytes) -> bytes:
-    route, header = b"\0\x01q", b"\0\x3c" + bytes(12)
+    route = b"\0\x01q"
+    header = b"\0\x3c" + bytes(12)
     return struct.pack(">HI", len(route), len(header)) + route + header + body
 
 
 def block(first: int, *bodies: bytes) -> MessageBlock:
     messages = [message(body) for body in bodies]
-    ends, size = [], 0
+    ends = []
+    size = 0
     for item in messages:
         size += len(item)
         ends.append(size)
@@ -97,7 +99,8 @@ def test_message_bodies_are_not_stored_in_plaintext(
 def test_encrypted_backup_manifest_does_not_expose_plaintext_digest(
     store: Store, keys: Keys, manifest: Manifest
 ) -> None:
-    digest, (part,) = MessageDigest(BLOCKS), manifest.queues[0].parts
+    digest = MessageDigest(BLOCKS)
+    (part,) = manifest.queues[0].parts
     assert digest.hexdigest().encode() not in store.read(NAME, "manifest.json", 1 << 20)
     assert digest.for_manifest(keys) != part.digest
     assert digest.matches(part, keys)

@@ -134,7 +134,8 @@ def test_another_replica_is_opened_if_the_follower_is_unreachable() -> None:
 def test_delayed_messages_are_included_in_cut() -> None:
     broker = TwoQueueBroker()
     broker.exchanges = [DelayedExchange("/", name, 9, "n1", ["n1", "n3"]) for name in ("later", "other")]
-    broker.unsettled["later"], broker.next["later"] = {3, 4}, 5
+    broker.unsettled["later"] = {3, 4}
+    broker.next["later"] = 5
     assert saved_positions(broker)["later"] == {3, 4}
     assert ("open", "n3") in broker.calls
 

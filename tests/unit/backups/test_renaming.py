@@ -72,9 +72,11 @@ def test_all_references_are_renamed() -> None:
     ]
     assert new["queues"][0]["arguments"] == {"x-dead-letter-exchange": "archive"}
     assert new["queues"][1]["arguments"]["x-dead-letter-routing-key"] == "old"
-    assert (new["bindings"][0]["source"], new["bindings"][0]["destination"]) == ("archive", "old")
+    assert new["bindings"][0]["source"] == "archive"
+    assert new["bindings"][0]["destination"] == "old"
     assert new["bindings"][0]["arguments"] == {"news": "orders"}
-    assert (new["bindings"][1]["source"], new["bindings"][1]["destination"]) == ("other", "archive")
+    assert new["bindings"][1]["source"] == "other"
+    assert new["bindings"][1]["destination"] == "archive"
 
 
 def test_messages_are_restored_to_renamed_queues() -> None:

@@ -47,4 +47,5 @@ def test_only_outages_are_retried(
         store.write("backup", "manifest.json", b"{}")
     with pytest.raises(StoreFailed) as listing:
         store.names()
-    assert (writing.type, listing.type) == (expected, expected)
+    assert writing.type == expected
+    assert listing.type == expected

@@ -51,7 +51,8 @@ def test_a_write_does_not_follow_a_link(
 def test_only_intact_chunks_are_merged(
     tmp_path: Path, secret_file: Path, keys: Keys, is_linked: bool
 ) -> None:
-    store, rounds = ArchiveStore(str(tmp_path)), []
+    store = ArchiveStore(str(tmp_path))
+    rounds = []
     create_archive(store, keys, "archive")
     for number in (1, 2):
         file = RoundFile.empty("archive", keys)
@@ -71,7 +72,8 @@ def test_a_signature_with_a_surrogate_is_invalid(keys: Keys) -> None:
 
 @pytest.mark.parametrize("folder", ["archive", "archive/chunks"])
 def test_a_link_to_a_folder_is_not_followed(tmp_path: Path, keys: Keys, folder: str) -> None:
-    store, file = ArchiveStore(str(tmp_path / "store")), chunk_path(1)
+    store = ArchiveStore(str(tmp_path / "store"))
+    file = chunk_path(1)
     create_archive(store, keys, "archive")
     store.write("archive", file, SECRET)
     link = tmp_path / "store" / folder

@@ -57,12 +57,14 @@ def test_protobuf_without_its_schema_is_not_shown_as_text() -> None:
 def test_a_cause_reveals_no_shortened_or_normalized_value() -> None:
     headers = {"error": f"Declined {base64.b64encode(CARD.encode()).decode()}"}
     body = json.dumps({"canary.with.a.long.name@a-long-company-name.example": 1, "order": 2})
-    cause, cluster = cause_from_headers(headers, "", body.encode()), Mock()
+    cause = cause_from_headers(headers, "", body.encode())
+    cluster = Mock()
     cluster.dead_letters().groups.return_value = group_by_cause(
         {0: (cause, 0)}, {cause: cause.exception}, 1, 1
     )
     [group] = MASKER.wrap(cluster).dead_letters().groups(QUEUE).groups
-    assert (group.exception, group.shape) == (f"Declined {MASK}==", f"JSON {{{MASK}, order}}")
+    assert group.exception == f"Declined {MASK}=="
+    assert group.shape == f"JSON {{{MASK}, order}}"
 
 
 def test_the_rest_of_a_slow_page_is_masked_entirely(
@@ -70,7 +72,8 @@ def test_the_rest_of_a_slow_page_is_masked_entirely(
 ) -> None:
     monkeypatch.setattr(virtual_clock, "monotonic", itertools.count(step=0.1).__next__)
     rows = MASKER.mask_messages(QUEUE, [message(str(number)) for number in range(100)])
-    assert (rows[30]["payload"], rows[99]["payload"]) == ("30", MASK)
+    assert rows[30]["payload"] == "30"
+    assert rows[99]["payload"] == MASK
     assert CARD not in str(rows)
 
 
@@ -89,7 +92,9 @@ def test_rules_apply_to_the_properties_of_mqtt(rule: str, properties: Any) -> No
     stored = to_json(asdict(decode_properties(to_header(1, properties, {}, 0, 0))))
     for table in (stored, {"properties": stored}):  # A firehose copy nests them.
         text = str(Mask(frozenset({rule})).apply_to_value(table))
-        assert (MASK in text, "canary" in text, "Y2FuYXJ5" in text) == (True, False, False)
+        assert MASK in text
+        assert "canary" not in text
+        assert "Y2FuYXJ5" not in text
 
 
 def test_rules_apply_to_the_copies_in_a_dead_letter() -> None:
@@ -98,4 +103,6 @@ def test_rules_apply_to_the_copies_in_a_dead_letter() -> None:
     dead = build_dead_letter(b"\0\0", header, queue="q", reason="expired", seconds=0, exchange="", key="k")
     mask = Mask(frozenset({"header:amqp-message-id", "header:expiration", "header:CC"}))
     text = str(mask.apply_to_value(to_json(asdict(decode_properties(dead.header)))))
-    assert ("canary" in text, "4711" in text, "expired" in text) == (False, False, True)
+    assert "canary" not in text
+    assert "4711" not in text
+    assert "expired" in text

@@ -15,7 +15,8 @@ def count_instructions(action: Callable[[], object]) -> int:
     def trace(frame: FrameType, event: str, _: Any) -> Any:
         nonlocal count
         frame.f_trace = trace  # Without it, Python 3.13 and later skip the first call of each function.
-        frame.f_trace_opcodes, frame.f_trace_lines = True, False
+        frame.f_trace_opcodes = True
+        frame.f_trace_lines = False
         count += 1
         return trace
 

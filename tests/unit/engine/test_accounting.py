@@ -56,14 +56,19 @@ def test_a_virtual_host_keeps_its_guarantee_when_another_has_exceeded_the_capaci
     account.guaranteed = {"queue": 1000}
     account.create_owner("a", "queue").resize(2 * CAPACITY)
     small = account.create_owner("b", "queue")
-    assert (small.is_over_share(1000), small.is_over_share(1001)) == (False, True)
+    assert not small.is_over_share(1000)
+    assert small.is_over_share(1001)
 
 
 def test_the_largest_connection_is_evicted_when_a_smaller_one_needs_the_room() -> None:
     account = create_account()
-    large, small = create_connection(account, "a", 600_000), create_connection(account, "a", 1000)
+    large = create_connection(account, "a", 600_000)
+    small = create_connection(account, "a", 1000)
     growing = create_connection(account, "a", 340_000)
-    assert (large.size, small.size, growing.size, account.eviction_count) == (0, 1000, 340_000, 1)
+    assert large.size == 0
+    assert small.size == 1000
+    assert growing.size == 340_000
+    assert account.eviction_count == 1
 
 
 def test_pending_logins_get_a_third_and_are_evicted_oldest_first() -> None:
@@ -84,13 +89,15 @@ def test_the_totals_follow_any_sequence_of_changes(changes: list[tuple[int, int,
         assert account.used == sum(owner.size for owner in owners)
     for owner in owners:
         owner.resize(0)
-        assert (owner.reserved_size, owner in owner.group.owners) == (0, False)
+        assert owner.reserved_size == 0
+        assert owner not in owner.group.owners
     assert [usage.size for usage in account.vhosts.values()] == [0, 0]
 
 
 def test_the_guarantees_of_a_full_virtual_host_do_not_restrict_another() -> None:
     account = ResourceAccount(1700)
-    account.has_several_vhosts, account.guaranteed = True, {"topology": 300, "queue": 10}
+    account.has_several_vhosts = True
+    account.guaranteed = {"topology": 300, "queue": 10}
     small = account.create_owner("small", "queue")
     small.resize(100)
     account.create_owner("full", "queue").resize(1400)

@@ -21,7 +21,8 @@ from tests.unit.engine.test_rabbitmq_conf import TLS, load, values, write
 
 def remote_listeners(environment: dict[str, str], home: Path) -> set[str]:
     node = NodeConfig.from_amqp_port(5672, 1, "node1", LOOPBACK)
-    config, amqp = ClusterConfig(home, "", "", (node,), ()), parse_listen_addresses(environment)
+    config = ClusterConfig(home, "", "", (node,), ())
+    amqp = parse_listen_addresses(environment)
     ports = [(amqp.plain, node.amqp, False)]
     if settings := tls.from_environment(config, node, environment):
         ports.append((amqp.tls, settings.port, True))
@@ -38,7 +39,9 @@ def remote_listeners(environment: dict[str, str], home: Path) -> set[str]:
 @pytest.mark.parametrize("is_image", [True, False])
 @pytest.mark.parametrize("name", DEPLOYMENTS)
 def test_nothing_is_open_that_rabbitmq_closes(name: str, is_image: bool, tmp_path: Path) -> None:
-    deployment, recorded, etc = DEPLOYMENTS[name], read_expected(name), tmp_path / "etc"
+    deployment = DEPLOYMENTS[name]
+    recorded = read_expected(name)
+    etc = tmp_path / "etc"
     write(tmp_path, dict.fromkeys(("ca.pem", "_CN=app.pem", "_CN=app.key"), ""))
     environment = {
         "MQ_CONTAINER": "yes" if is_image else "",
@@ -51,7 +54,8 @@ def test_nothing_is_open_that_rabbitmq_closes(name: str, is_image: bool, tmp_pat
         assert deployment.refusal in "".join(errors) or not is_image
         return
     assert errors == []
-    listeners, env = remote_listeners(environment, tmp_path), Environment(environment)
+    listeners = remote_listeners(environment, tmp_path)
+    env = Environment(environment)
     assert listeners == set(recorded) if is_image else listeners <= set(recorded)
     users = set(PASSWORDS if env.MQ_DEFINITIONS else [env.MQ_DEFAULT_USER]) - set(env.MQ_LOOPBACK_USERS)
     for listener in listeners:

@@ -24,13 +24,16 @@ def test_failure_keeps_the_previous_file(tmp_path: Path) -> None:
 
 
 def test_links_and_modes_are_kept(tmp_path: Path) -> None:
-    link, path = tmp_path / "link", tmp_path / "file"
+    link = tmp_path / "link"
+    path = tmp_path / "file"
     link.symlink_to("file")
     write(link, "old")
     assert path.stat().st_mode & 0o777 == 0o600
     path.chmod(0o664)
     write(link, "new")
-    assert (link.is_symlink(), path.read_text(), path.stat().st_mode & 0o777) == (True, "new", 0o664)
+    assert link.is_symlink()
+    assert path.read_text() == "new"
+    assert path.stat().st_mode & 0o777 == 0o664
 
 
 def test_redirected_standard_output_is_not_replaced(capfd: pytest.CaptureFixture[str]) -> None:

@@ -59,7 +59,8 @@ def test_waiting_machine_names_the_obstacle() -> None:
 
 
 def test_empty_machine_joins_only_a_cluster_with_a_majority() -> None:
-    me, survivor = empty("a"), member("c", is_serving=False)
+    me = empty("a")
+    survivor = member("c", is_serving=False)
     assert decide(me, b=UnresponsivePeer("down"), c=member("c")) == Join(("c",))
     assert "to have a majority" in reason(decide(me, b=UnresponsivePeer("down"), c=survivor))
     assert "on c, run 'mqconsole cluster recover --lost a b'" in reason(decide(me, b=empty("b"), c=survivor))
@@ -82,7 +83,8 @@ def test_membership_review() -> None:
     def review(me: Member, **answers: Answer) -> object:
         return formation.review_membership(me, {3}, SIZE, answers)
 
-    me, without_me = member("c", is_serving=False), member("a", hosts="ab")
+    me = member("c", is_serving=False)
+    without_me = member("a", hosts="ab")
     assert review(me, a=member("a"), b=UnresponsivePeer("down")) is None
     assert review(me, a=without_me) == Removed("a")
     assert review(me, a=replace(without_me, next_id=3)) is None, "a lagging member has not seen the join yet"
@@ -98,7 +100,8 @@ def test_membership_review() -> None:
 
 
 def test_a_first_machine_that_started_alone_does_not_stop_the_members() -> None:
-    me, stray = member("c", is_serving=False), member("a", "y", hosts="a")
+    me = member("c", is_serving=False)
+    stray = member("a", "y", hosts="a")
     verdict = formation.review_membership(me, {3}, 1, {"a": stray})
     assert isinstance(verdict, Conflict)
     assert not verdict.is_outsider
@@ -191,7 +194,8 @@ class World:
     def run(self, steps: int, volume_loss: float = 0.0) -> None:
         for _ in range(steps):
             host = self.random.choice(list(self.machines))
-            machine, chance = self.machines[host], self.random.random() if self.has_faults else 1.0
+            machine = self.machines[host]
+            chance = self.random.random() if self.has_faults else 1.0
             if chance < volume_loss:
                 self.machines[host] = SimulatedMachine(self._new_volume(host))
             elif chance < volume_loss + 0.02:
@@ -208,7 +212,8 @@ class World:
         if machine.action is not None:
             self._act(host, machine, me)
         elif machine.unasked is None:
-            machine.unasked, machine.answers = self._look_up(host), {}
+            machine.unasked = self._look_up(host)
+            machine.answers = {}
         elif machine.unasked:
             peer = machine.unasked.pop()
             machine.answers[peer] = self._ask(host, peer)
@@ -302,7 +307,8 @@ def test_machines_behind_one_unreliable_dns_name_form_exactly_one_cluster(hosts:
 def test_machines_with_partial_lists_form_exactly_one_cluster(lists: str, volume_loss: float) -> None:
     for seed in range(30):
         world = World(seed, "abc")
-        world.lists, world.merges_lists = dict(zip("abc", lists.split(), strict=True)), True
+        world.lists = dict(zip("abc", lists.split(), strict=True))
+        world.merges_lists = True
         world.run(world.random.randrange(600), volume_loss)
         world.settle()
         assert volume_loss or len(world.clusters) == 1, seed

@@ -48,11 +48,13 @@ def test_a_name_binds_all_addresses_and_is_advertised() -> None:
     assert cluster_bind_addresses("mq1")[0] == "0.0.0.0"  # noqa: S104
     assert local_address("mq1") == "127.0.0.1"
     amqp = parse_listen_addresses({}, "mq1")
-    assert (amqp.plain[0], amqp.address(5672, None)) == ("0.0.0.0", "mq1:5672")  # noqa: S104
+    assert amqp.plain[0] == "0.0.0.0"  # noqa: S104
+    assert amqp.address(5672, None) == "mq1:5672"
 
 
 def test_cluster_listen_replaces_the_default_and_keeps_loopback(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert (cluster_bind_addresses("10.0.0.1"), local_address("10.0.0.1")) == (("10.0.0.1",), "10.0.0.1")
+    assert cluster_bind_addresses("10.0.0.1") == ("10.0.0.1",)
+    assert local_address("10.0.0.1") == "10.0.0.1"
     monkeypatch.setenv("MQ_CLUSTER_LISTEN", "192.168.0.5")
     assert cluster_bind_addresses("10.0.0.1") == ("127.0.0.1", "192.168.0.5")
     assert local_address("10.0.0.1") == "127.0.0.1"

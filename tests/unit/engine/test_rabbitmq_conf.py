@@ -92,7 +92,8 @@ def test_a_port_without_an_address_listens_on_all(tmp_path: Path) -> None:
 )
 def test_client_certificates_follow_both_keys(tmp_path: Path, options: str, verify: str) -> None:
     settings = values(load(tmp_path, f"{TLS}listeners.tcp = none\nssl_options.cacertfile = a.pem\n{options}"))
-    assert (settings["TLS_VERIFY"], settings["AMQP_PLAIN"]) == (verify, "no")
+    assert settings["TLS_VERIFY"] == verify
+    assert settings["AMQP_PLAIN"] == "no"
     assert settings["AMQP_LISTEN"] == "amqps://10.0.0.5"
     assert settings.get("AUTH_MECHANISMS") == (None if verify == "none" else "PLAIN,AMQPLAIN")
 
@@ -147,7 +148,8 @@ def test_the_documented_syntax_is_valid(tmp_path: Path) -> None:
     )
     write(tmp_path, {"tls/a.conf": "default_vhost = $(default_user)"})
     settings = values(load(tmp_path, example, DEPLOYMENT="eu"))
-    assert (settings["CLUSTER_NAME"], settings["DEFAULT_VHOST"]) == ("shop-eu", "shop")
+    assert settings["CLUSTER_NAME"] == "shop-eu"
+    assert settings["DEFAULT_VHOST"] == "shop"
 
 
 def test_erlang_terms_are_treated_like_keys(tmp_path: Path) -> None:
@@ -388,7 +390,8 @@ def test_static_shovels_are_refused(tmp_path: Path) -> None:
     shovels = '[{rabbitmq_shovel, [{shovels, [{s, [{source, [{uris, ["amqp://ann:hunter2@h"]}]}]}]}]}].'
     write(tmp_path, {"advanced.config": shovels, "enabled_plugins": "[rabbitmq_shovel,rabbitmq_federation]."})
     result = run_cli(tmp_path, "config", "check")
-    assert (result.returncode, "static shovels" in result.stdout) == (1, True)
+    assert result.returncode == 1
+    assert "static shovels" in result.stdout
     assert not re.search("hunter2|not available", result.stdout)
 
 
@@ -405,7 +408,8 @@ def test_an_error_prevents_starting_but_not_stopping(tmp_path: Path) -> None:
     write(tmp_path, {"data/rabbitmq.conf": "auth_backends.1 = ldap"})
     data = ("--data", str(tmp_path / "data"))
     start = run_cli(tmp_path / "home", "cluster", *data, "start", "--nodes", "0")
-    assert (start.returncode, "auth_backends.1" in start.stderr) == (1, True)
+    assert start.returncode == 1
+    assert "auth_backends.1" in start.stderr
     assert run_cli(tmp_path / "home", "cluster", "stop", *data).returncode == 0
 
 
@@ -457,7 +461,8 @@ def test_cluster_nodes_replaces_the_node_list(tmp_path: Path, term: str) -> None
             values(load(tmp_path, CLASSIC_NODES, **{variable: f"-rabbit cluster_nodes {term}"})) == expected
         )
     configuration = load(tmp_path, f"[{{rabbit, [{{cluster_nodes, {term}}}]}}].", "advanced.config")
-    assert (values(configuration), configuration.warnings) == (expected, [])
+    assert values(configuration) == expected
+    assert configuration.warnings == []
 
 
 def test_an_explicit_peer_list_stays_strict(tmp_path: Path) -> None:
@@ -485,7 +490,8 @@ def test_kubernetes_discovery_uses_the_headless_service(
     backend = "cluster_formation.peer_discovery_backend = rabbit_peer_discovery_k8s\n"
     expected = {"PEERS": "nodes.shop.svc", "HOST": "mq-1.nodes.shop.svc"}
     operator = load(tmp_path, backend + SIZE_HINT, RABBITMQ_NODENAME="rabbit@mq-1.nodes.shop")
-    assert (values(operator), operator.warnings) == (expected | {"CLUSTER_SIZE": "3"}, [])
+    assert values(operator) == expected | {"CLUSTER_SIZE": "3"}
+    assert operator.warnings == []
     chart = backend + "cluster_formation.k8s.hostname_suffix = .nodes.shop.svc\nloopback_users.app = false"
     derived = values(load(tmp_path, chart, HOSTNAME="mq-1", MQ_DEFAULT_USER="app"))
     assert derived == expected | {"LOOPBACK_USERS": "none"}
@@ -499,7 +505,8 @@ def test_erlang_cookie_is_the_default_join_secret(tmp_path: Path) -> None:
     derived = values(load(tmp_path, CLASSIC_NODES, HOME=str(tmp_path)))
     assert derived["JOIN_SECRET_FILE"] == str(tmp_path / ".erlang.cookie")
     explicit = load(tmp_path, CLASSIC_NODES, HOME=str(tmp_path), MQ_JOIN_SECRET_FILE="/run/secret")
-    assert (values(explicit), explicit.warnings) == (CLASSIC_PEERS, [])
+    assert values(explicit) == CLASSIC_PEERS
+    assert explicit.warnings == []
 
 
 @pytest.mark.parametrize(

@@ -70,7 +70,8 @@ def test_a_hanging_server_occupies_one_thread_per_name(dns: Dns, monkeypatch: py
 
 def test_limited_lookups_wait_for_a_thread_and_do_not_delay_peers(dns: Dns) -> None:
     dns.is_up.clear()
-    limited, threads = resolver.Lookups(2), set(threading.enumerate())
+    limited = resolver.Lookups(2)
+    threads = set(threading.enumerate())
     lookups = [limited.current(f"remote{number}") for number in range(20)]
     assert sum(thread.name == "resolver" for thread in set(threading.enumerate()) - threads) == 2
     lookups.append(resolver._lookups.current("mq1"))

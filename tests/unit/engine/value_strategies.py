@@ -32,27 +32,37 @@ NUMBERS = (
 _INTEGERS = dict(zip("bBsuIilLT", "bBhHiIqQQ", strict=True))
 _FLOATS = ("0", "-0.0", "1", "1.5", "-1", "1e10", "3e38", "nan", "inf", "-inf")
 TEXTS = (
-    *(
-        "",
-        "0",
-        "-1",
-        "+5",
-        " 7",
-        "5.0",
-        "1e3",
-        "0x10",
-        "1_000",
-        "²",
-        "٣",
-        "true",
-        "null",
-        "NaN",
-        "1,2",
-        "0,0",
-        "²,0",
-    ),
-    *("9" * 20, "9" * 5000, "1," * 400 + "1", "é" * 127, "k" * 255, "k" * 256, "é" * 128, "k" * 300),
-    *("$table", "{}", "line\r\nend", "\0", "*.#", "#.#.#.#.*"),
+    "",
+    "0",
+    "-1",
+    "+5",
+    " 7",
+    "5.0",
+    "1e3",
+    "0x10",
+    "1_000",
+    "²",
+    "٣",
+    "true",
+    "null",
+    "NaN",
+    "1,2",
+    "0,0",
+    "²,0",
+    "9" * 20,
+    "9" * 5000,
+    "1," * 400 + "1",
+    "é" * 127,
+    "k" * 255,
+    "k" * 256,
+    "é" * 128,
+    "k" * 300,
+    "$table",
+    "{}",
+    "line\r\nend",
+    "\0",
+    "*.#",
+    "#.#.#.#.*",
 )
 _OCTETS = (*(text.encode() for text in TEXTS), b"\xff", b"\xed\xb3\xbf", b"a\xc3", b"\xff" * 255)
 DEPTHS = (2, 15, 16, 17, 30, 32, 100)
@@ -86,7 +96,8 @@ def encode_value(value: object) -> bytes:
 
 def nested(depth: int, wrap: Iterable[bytes] = (b"F",)) -> bytes:
     """Encode a value nested ``depth`` levels deep, cycling through the container tags in ``wrap``."""
-    value, tags = b"V", list(wrap)
+    value = b"V"
+    tags = list(wrap)
     for level in range(depth):
         tag = tags[level % len(tags)]
         value = long_string(field(b"d", value) if tag == b"F" else value, tag)

@@ -83,13 +83,15 @@ async def serve(app: ASGIApp) -> AsyncIterator[Clients]:
     server = await ConnectionLimiter("HTTP", 20, 20).listen(factory, "127.0.0.1", 0)
     async with server, asyncio.timeout(WAIT_TIMEOUT_S):
         with Clients() as clients:
-            clients.port, clients.state = server.sockets[0].getsockname()[1], state
+            clients.port = server.sockets[0].getsockname()[1]
+            clients.state = state
             yield clients
         await until(lambda: not state.tasks and not state.connections)
 
 
 def test_bodies_need_authorization_and_a_share_of_the_budget() -> None:
-    budget, size = ProcessBudget(), 18_000_000
+    budget = ProcessBudget()
+    size = 18_000_000
     first, second = (ManagementApp(Mock(call=answer, names=NodeNames({})), budget=budget) for _ in range(2))
 
     async def scenario() -> None:
@@ -125,7 +127,8 @@ def test_unread_responses_use_the_budget(monkeypatch: pytest.MonkeyPatch) -> Non
 
 @pytest.mark.parametrize("pipelined", [1, 2])
 def test_abandoned_scrape_does_not_run(pipelined: int, caplog: pytest.LogCaptureFixture) -> None:
-    budget, gateway = ProcessBudget(), Mock()
+    budget = ProcessBudget()
+    gateway = Mock()
     budget.scrapes = FairSemaphore(1, 10)
 
     async def scenario() -> None:

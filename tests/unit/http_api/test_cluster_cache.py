@@ -52,7 +52,8 @@ def test_snapshot_waits_for_the_sequence_and_a_lost_stream_is_reopened() -> None
 
 
 def test_stream_is_opened_on_first_use_and_closed_when_idle() -> None:
-    opened, closed = threading.Event(), threading.Event()
+    opened = threading.Event()
+    closed = threading.Event()
 
     async def open_stream() -> AsyncGenerator[StatusChange, None]:
         opened.set()

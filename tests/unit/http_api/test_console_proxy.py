@@ -67,7 +67,8 @@ async def management_port(
     target = proxy.ConsoleProxy(
         home, ConsoleAddress(*console.sockets[0].getsockname()), is_local_only=is_local_only
     )
-    app, state = ManagementApp(cast(Gateway, None), prefix, console=target), ServerState()
+    app = ManagementApp(cast(Gateway, None), prefix, console=target)
+    state = ServerState()
     factory = partial(connection.HttpConnection, connection.server_config(app), state)
     server = await ConnectionLimiter("HTTP", 20, 20).listen(factory, "127.0.0.1", 0)
     try:

@@ -77,9 +77,11 @@ def test_body_is_read_only_after_authentication_and_is_limited() -> None:
         client = client_of(node := StubNode(), max_body_bytes=250)
         node.throttle_ended.set()
         refused = await client.put("/api/users/ada", content=endless_body(), auth=("eve", "x"))
-        assert (refused.status_code, chunks_read) == (401, 0)
+        assert refused.status_code == 401
+        assert chunks_read == 0
         too_large = await client.put("/api/users/ada", content=endless_body(), auth=GUEST)
-        assert (too_large.status_code, chunks_read) == (400, 3)
+        assert too_large.status_code == 400
+        assert chunks_read == 3
 
     asyncio.run(scenario())
 
@@ -113,7 +115,8 @@ def test_unexpected_exception_is_logged_and_not_disclosed(
 ) -> None:
     monkeypatch.setattr(dispatch, "run", lambda request, call: Response({"canary": object()}))
     response = asyncio.run(client_of(StubNode()).get("/api/whoami", auth=GUEST))
-    assert (response.status_code, response.json()["error"]) == (500, "internal_server_error")
+    assert response.status_code == 500
+    assert response.json()["error"] == "internal_server_error"
     assert "not JSON serializable" in caplog.text
     assert "serializable" not in response.text
 
@@ -128,17 +131,16 @@ def test_large_response_is_compressed(
     response = asyncio.run(
         client_of(StubNode()).get("/api/whoami", auth=GUEST, headers={"accept-encoding": accepted})
     )
-    assert (response.headers.get("content-encoding"), response.json()) == (encoding, ["queue"] * 1000)
+    assert response.headers.get("content-encoding") == encoding
+    assert response.json() == ["queue"] * 1000
 
 
 def test_client_that_does_not_finish_its_headers_is_disconnected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connection, "FIRST_REQUEST_TIMEOUT_S", 0.05)
 
     async def scenario() -> None:
-        config, limiter = (
-            connection.server_config(ManagementApp(StubNode())),
-            ConnectionLimiter("HTTP", 2, 2),
-        )
+        config = connection.server_config(ManagementApp(StubNode()))
+        limiter = ConnectionLimiter("HTTP", 2, 2)
         server = await limiter.listen(
             partial(connection.HttpConnection, config, ServerState()), "127.0.0.1", 0
         )

@@ -54,11 +54,9 @@ def test_tls_options_follow_amqp_unless_they_are_set() -> None:
     amqp = {"MQ_TLS_VERSIONS": "tlsv1.3", "MQ_TLS_CIPHERS": "AES256-SHA", "MQ_TLS_KEY_PASSWORD": "secret"}
     tls = Settings.parse({**TLS, **amqp, "MQ_MANAGEMENT_TLS_VERSIONS": "tlsv1.2"}, LOOPBACK).tls
     assert tls is not None
-    assert (tls.versions, tls.ciphers, tls.key_password) == (
-        (ssl.TLSVersion.TLSv1_2,),
-        ("AES256-SHA",),
-        "secret",
-    )
+    assert tls.versions == (ssl.TLSVersion.TLSv1_2,)
+    assert tls.ciphers == ("AES256-SHA",)
+    assert tls.key_password == "secret"
 
 
 @pytest.mark.parametrize(

@@ -21,7 +21,8 @@ def test_queue_that_is_deleted_and_declared_in_one_change_stays_in_the_state() -
     state.apply(ClusterUpdate(full=True, queues=old))
     state.apply(ClusterUpdate(queues=new, removed_queues=[queue.key for queue in old]))
     assert [*state.queues.values(), *state.internal_queues.values()] == new
-    assert (state.totals.queues, state.totals.ready) == (1, 1)
+    assert state.totals.queues == 1
+    assert state.totals.ready == 1
 
 
 def test_follower_reopens_a_failed_stream_until_it_is_stopped(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -11,7 +11,8 @@ from tests.virtual_clock import VirtualClock
 
 
 def test_unused_rows_are_evicted(monkeypatch: pytest.MonkeyPatch, virtual_clock: VirtualClock) -> None:
-    cache, rendered = page.RowCache(), list[str]()
+    cache = page.RowCache()
+    rendered = list[str]()
 
     def render_template(template: str, context: dict[str, str]) -> str:
         rendered.append(context["queue"])

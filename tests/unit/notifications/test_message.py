@@ -54,7 +54,8 @@ def test_single_alert_message() -> None:
     assert "https://console.example.com/alerts/1/" in composed.text
     assert "a <b> & c" in composed.text
     assert "a &lt;b&gt; &amp; c" in composed.html
-    assert (composed.tone, composed.thread_id) == ("critical", "alert-1")
+    assert composed.tone == "critical"
+    assert composed.thread_id == "alert-1"
 
 
 def test_digest_message() -> None:
@@ -62,7 +63,8 @@ def test_digest_message() -> None:
     composed = message.compose(KEY, payloads, "en")
     assert composed.subject == "60 alerts firing, 1 resolved"
     assert "And 11 more." in composed.text
-    assert (composed.tone, composed.thread_id) == ("warning", "")
+    assert composed.tone == "warning"
+    assert composed.thread_id == ""
 
 
 def test_message_is_translated_and_unknown_language_falls_back_to_english() -> None:
@@ -239,7 +241,8 @@ def test_hostname_resolving_to_private_address_is_blocked(
     monkeypatch.setattr(socket, "getaddrinfo", resolve)
     request = ChatRequest("ntfys://ntfy.example.com/topic", ChatMessage("a", "b", "info"))
     result = chat_process.handle_request(request)
-    assert (result.ok, resolved_hosts) == (False, ["ntfy.example.com"])
+    assert result.ok is False
+    assert resolved_hosts == ["ntfy.example.com"]
     with pytest.raises(socket.gaierror, match="not a public IP address"):
         socket.create_connection(("rebound.example.com", 443), 1)
 

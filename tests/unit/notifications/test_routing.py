@@ -37,7 +37,9 @@ def test_route_matches_by_severity_and_labels(route: Route, severity: str, is_ma
 
 
 def test_escalations_are_due_after_their_delay() -> None:
-    immediate, soon, late = Route(), Route(after=60), Route(after=600, send_resolved=False)
+    immediate = Route()
+    soon = Route(after=60)
+    late = Route(after=600, send_resolved=False)
     routes = [immediate, soon, late]
     assert routing.immediate_routes(routes, "critical", {}) == [immediate]
     assert routing.escalation_routes(routes, "critical", {}, 59.9) == []
@@ -79,7 +81,8 @@ def test_notifications_above_rate_limit_are_batched() -> None:
 
 
 def test_existing_batch_is_retried_together() -> None:
-    first, second = uuid.uuid4(), uuid.uuid4()
+    first = uuid.uuid4()
+    second = uuid.uuid4()
     due = [Notification(batch=first), Notification(batch=second), Notification(batch=first), Notification()]
     assert sorted(batch_sizes(due)) == [1, 1, 2]
     assert sorted(batch_sizes([*due, *(Notification() for _ in range(9))])) == [1, 2], (

@@ -84,7 +84,8 @@ class Server:
 def test_a_standalone_node_with_messages_refuses_to_join_until_its_data_is_moved_aside(
     tmp_path: Path,
 ) -> None:
-    config, server = ClusterConfig.ensure(tmp_path, 1, host="mq2"), Server(tmp_path)
+    config = ClusterConfig.ensure(tmp_path, 1, host="mq2")
+    server = Server(tmp_path)
 
     async def scenario() -> None:
         async with server.running():
@@ -109,7 +110,8 @@ def test_a_standalone_node_with_messages_refuses_to_join_until_its_data_is_moved
 def test_a_message_that_arrives_before_the_clients_are_disconnected_prevents_the_join(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    config, server = ClusterConfig.ensure(tmp_path, 1, host="mq2"), Server(tmp_path)
+    config = ClusterConfig.ensure(tmp_path, 1, host="mq2")
+    server = Server(tmp_path)
     monkeypatch.setattr(
         app_control, "_find_messages", lambda config, is_final: "holds messages" if is_final else ""
     )
@@ -120,7 +122,8 @@ def test_a_message_that_arrives_before_the_clients_are_disconnected_prevents_the
                 await server.send("join_cluster", "mq1")
 
     asyncio.run(scenario())
-    assert (ClusterConfig.load(tmp_path), len(server.starts)) == (config, 1)
+    assert ClusterConfig.load(tmp_path) == config
+    assert len(server.starts) == 1
 
 
 def test_a_member_asks_a_machine_that_started_alone_to_join_until_it_agrees(
@@ -155,7 +158,8 @@ def test_a_member_asks_a_machine_that_started_alone_to_join_until_it_agrees(
 def test_a_member_keeps_its_data_until_another_one_confirms_its_removal(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    config, server = ClusterConfig.ensure(tmp_path, 1, host="mq2"), Server(tmp_path)
+    config = ClusterConfig.ensure(tmp_path, 1, host="mq2")
+    server = Server(tmp_path)
     replace(config, nodes=(*config.nodes, NodeConfig.from_amqp_port(5672, 2, "mq1", "mq1"))).save()
     answers: dict[str, Member] = {}
     monkeypatch.setattr(Discovery, "ask_all", AsyncMock(return_value=answers))
@@ -180,7 +184,8 @@ def test_a_member_keeps_its_data_until_another_one_confirms_its_removal(
 def test_a_failed_join_leaves_the_data_in_place(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fault: str
 ) -> None:
-    config, server = ClusterConfig.ensure(tmp_path, 1, host="mq2"), Server(tmp_path)
+    config = ClusterConfig.ensure(tmp_path, 1, host="mq2")
+    server = Server(tmp_path)
 
     def find_cluster(host: str, key: bytes) -> tuple[Endpoint, str]:
         if fault == "joined":
@@ -202,7 +207,9 @@ def test_a_failed_join_leaves_the_data_in_place(
 
 
 def test_repeated_resets_delete_no_data(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    contents, server, cluster_ids = ["", "", "holds messages", "", "", "", ""], Server(tmp_path), []
+    contents = ["", "", "holds messages", "", "", "", ""]
+    server = Server(tmp_path)
+    cluster_ids = []
     monkeypatch.setattr(app_control, "_find_messages", lambda config, is_final: contents.pop(0))
 
     async def scenario() -> None:

@@ -33,5 +33,7 @@ def test_attached_home_can_be_loaded(tmp_path: Path, monkeypatch: pytest.MonkeyP
 
     config = attach.attach(tmp_path)
 
-    assert (config.nodes, config.pinned, config.secret().hex()) == (nodes, ("certificate",), answer.key)
+    assert config.nodes == nodes
+    assert config.pinned == ("certificate",)
+    assert config.secret().hex() == answer.key
     assert attach.is_attached(tmp_path)

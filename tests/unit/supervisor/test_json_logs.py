@@ -23,7 +23,8 @@ def test_json_lines_pass_through_and_text_lines_are_wrapped(tmp_path: Path) -> N
     first, second, third = log.path.read_text().splitlines()
     assert first == written
     assert json.loads(second)["message"] == "Fatal Python error: \ufffd"
-    assert (json.loads(third)["program"], json.loads(third)["message"]) == ("node1", "started")
+    assert json.loads(third)["program"] == "node1"
+    assert json.loads(third)["message"] == "started"
     assert list(log.tail)[-1] == "started"
 
 

@@ -48,7 +48,9 @@ def test_entries_are_filtered_with_their_tracebacks(tmp_path: Path, write: Write
     write("cannot sync", logging.ERROR, OSError("Disk\nfull"))
     write("client\n--- exited with 0\x1b", logging.WARNING)
     forged, error = read_node_log(tmp_path, "node1", LogQuery("warning")).entries
-    assert (forged.level, forged.logger, forged.text.isprintable()) == ("warning", "raft", True)
+    assert forged.level == "warning"
+    assert forged.logger == "raft"
+    assert forged.text.isprintable() is True
     assert error.at is not None
     assert error.text.split() == ["cannot", "sync", "OSError:", "Disk", "full"]
     assert read_node_log(tmp_path, "node1", LogQuery(search="disk")).entries == (error,)
@@ -136,4 +138,6 @@ def test_a_start_without_a_recorded_exit_is_a_loss(tmp_path: Path, has_rebooted:
     asyncio.run(ExitRecorder(tmp_path, "node1").on_start(pytest.fail))
     last_exit = RunRecord.load(tmp_path, "node1").last_exit
     assert last_exit is not None
-    assert (last_exit.reason, last_exit.started_at, last_exit.at) == (reason, record.started_at, None)
+    assert last_exit.reason == reason
+    assert last_exit.started_at == record.started_at
+    assert last_exit.at is None

@@ -30,19 +30,22 @@ def mode(path: Path) -> int:
 
 
 def test_existing_and_new_files_are_private(tmp_path: Path) -> None:
-    home, outside = tmp_path / "home", create(tmp_path / "outside" / "file")
+    home = tmp_path / "home"
+    outside = create(tmp_path / "outside" / "file")
     old = create(home / "cluster" / "node1" / "file")
     (home / "cluster").chmod(0o700)
     (home / "link").symlink_to(outside.parent)
     make_home_private(home)
     new = create(home / "exports" / "file")
     assert [mode(path) for path in (home, old.parent, new.parent, old, new)] == [0o700] * 3 + [0o600] * 2
-    assert (mode(outside.parent), mode(outside)) == (0o755, 0o644)
+    assert mode(outside.parent) == 0o755
+    assert mode(outside) == 0o644
 
 
 def test_a_static_root_inside_stays_readable(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     home = tmp_path / "home"
-    stylesheet, database = create(home / "public" / "app.css"), create(home / "console.sqlite3")
+    stylesheet = create(home / "public" / "app.css")
+    database = create(home / "console.sqlite3")
     monkeypatch.setenv("MQ_STATIC_ROOT", str(stylesheet.parent))
     make_home_private(home)
     assert [mode(path) for path in (home, stylesheet.parent, stylesheet, database)] == [

@@ -210,7 +210,8 @@ class FakeCollection:
     """The attributes of ``Collection`` that the read plan uses."""
 
     def __init__(self, rolled: dict[str, int], dropped: dict[str, int]) -> None:
-        self.rolled_up_until, self.deleted_until = rolled, dropped
+        self.rolled_up_until = rolled
+        self.deleted_until = dropped
 
 
 def test_read_plan_spans_tiers() -> None:

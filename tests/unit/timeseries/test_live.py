@@ -36,11 +36,9 @@ def nodes(*skews: float) -> list[Node]:
 def test_queue_metrics() -> None:
     metrics = queue_values(QUEUE, 3)
     assert metrics["replicas_missing"] == 1
-    assert (metrics["replica_lag"], metrics["replica_lag_bytes"], metrics["replica_lag_seconds"]) == (
-        4,
-        100,
-        2.0,
-    )
+    assert metrics["replica_lag"] == 4
+    assert metrics["replica_lag_bytes"] == 100
+    assert metrics["replica_lag_seconds"] == 2.0
     assert metrics["redeliver_share"] == 0.4
     assert "utilisation" not in metrics
     assert "oldest_age" not in metrics
@@ -75,7 +73,9 @@ def test_effective_limits_override_arguments() -> None:
 
 def test_node_metrics() -> None:
     metrics = node_values(NODE)
-    assert (metrics["memory_share"], metrics["disk_left_share"], metrics["alarm"]) == (0.25, 0.75, 0.0)
+    assert metrics["memory_share"] == 0.25
+    assert metrics["disk_left_share"] == 0.75
+    assert metrics["alarm"] == 0.0
     assert node_values(replace(NODE, disk_free=50))["disk_left_share"] == 0.0
     assert node_values(replace(NODE, state="down")) == {"up": 0.0}
 
@@ -93,12 +93,10 @@ def test_clock_skew_is_reported_as_absolute_value() -> None:
 def test_cluster_metrics() -> None:
     metrics = compute_metrics(nodes(0, 0, 0), [QUEUE, replace(QUEUE, name="b", leader=None, oldest_age=9.0)])
     cluster_metrics = metrics[Subject("cluster", "")]
-    assert (
-        cluster_metrics["ready"],
-        cluster_metrics["queues"],
-        cluster_metrics["queues_without_leader"],
-        cluster_metrics["oldest_age"],
-    ) == (10, 2, 1, 9.0)
+    assert cluster_metrics["ready"] == 10
+    assert cluster_metrics["queues"] == 2
+    assert cluster_metrics["queues_without_leader"] == 1
+    assert cluster_metrics["oldest_age"] == 9.0
     assert cluster_metrics["quorum"] == cluster_metrics["reachable"] == 1.0
     assert compute_metrics([], [], "no node responded") == {Subject("cluster", ""): {"reachable": 0.0}}
     for subject, subject_metrics in metrics.items():

@@ -16,7 +16,8 @@ def test_unobserved_restart_is_detected_from_uptime() -> None:
     assert outages.update_effects(101, {}) == []
     outages.observe(104, {"node1": node(1, uptime=1.0)})
     (outage,) = outages.update_effects(104, {})
-    assert (outage.since, outage.until) == (101, 103)
+    assert outage.since == 101
+    assert outage.until == 103
 
 
 @pytest.mark.parametrize(("uptime", "expected"), [(3600.0, None), (20.0, (1000, 1480))])
@@ -42,7 +43,8 @@ def test_affected_queues_are_counted_without_failover_events() -> None:
     outages.update_effects(100, led_by("node1", "node1", "node2"))
     outages.observe(101, {"node1": node(1, state="down")})
     (outage,) = outages.update_effects(110, led_by("node2", None, "node2"))
-    assert (outage.failed_over, outage.leaderless) == ({("/", "q0")}, {("/", "q1")})
+    assert outage.failed_over == {("/", "q0")}
+    assert outage.leaderless == {("/", "q1")}
 
 
 def test_an_outdated_uptime_after_a_restart_is_not_a_second_outage() -> None:

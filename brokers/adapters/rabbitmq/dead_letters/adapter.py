@@ -181,7 +181,8 @@ class RabbitMQDeadLetters(DeadLetters):
             # Chosen rows have no cutoff, and identical messages inherit each other's IDs. The matches could be
             # messages that were never selected, which is worth reporting only after an interruption.
             return 0
-        end, scan = QueueEnd.parse(selection.end), self._start_scan(run, queue, selection)
+        end = QueueEnd.parse(selection.end)
+        scan = self._start_scan(run, queue, selection)
         try:
             if removed is None:
                 scan.reader.confirm_empty()
@@ -208,8 +209,10 @@ class RabbitMQDeadLetters(DeadLetters):
         edit: Mapping[str, Any] | None = None,
     ) -> BatchResult:
         with self._batch(queue, run, selection, first) as scan:
-            has_restarted, deadline = scan.next_position is None, clock.monotonic() + MAX_SKIP_TIME_S
-            options, skipped = SendOptions(queue[1], run, target, is_possible_duplicate, edit), Counter[str]()
+            has_restarted = scan.next_position is None
+            deadline = clock.monotonic() + MAX_SKIP_TIME_S
+            options = SendOptions(queue[1], run, target, is_possible_duplicate, edit)
+            skipped = Counter[str]()
             originals: list[Message] = []
             reachable: set[str] = set()
             settled = arrived = 0

@@ -118,7 +118,8 @@ class Republisher:
 
     def _publish(self, message: UnackedMessage, options: SendOptions, skipped: Counter[str]) -> int:
         """Publish a message and return its sequence number, or 0 if it is skipped."""
-        header, body = message.delivery.header, message.delivery.body
+        header = message.delivery.header
+        body = message.delivery.body
         headers = decode_properties(header).headers or {}
         origin = last_death(headers)
         if options.target.is_return and (origin is None or not origin.queue):
@@ -170,7 +171,8 @@ def _unroutable_reason(message: UnackedMessage, options: SendOptions) -> str:
 
 def _next_batch(messages: Sequence[UnackedMessage], start: int) -> Sequence[UnackedMessage]:
     """Return the batch of messages that starts at index ``start``."""
-    size, end = 0, start
+    size = 0
+    end = start
     while end < min(len(messages), start + MAX_BATCH_MESSAGES):
         size += len(messages[end].delivery.body)
         if size > MAX_BATCH_BYTES and end > start:

@@ -45,7 +45,8 @@ def summarize_dead_letters(reader: QueueReader) -> DeadLetterSummary:
     causes: dict[Cause, Cause] = {}
     exceptions: dict[Cause, str] = {}
     labels: dict[int, tuple[Cause, int]] = {}
-    latest, are_all_dated = 0, True
+    latest = 0
+    are_all_dated = True
     for message in iter(reader.next, None):
         labels[message.position] = causes.setdefault(message.cause, message.cause), (message.at or 0) * 1000
         headers = decode_properties(message.delivery.header).headers or {}

@@ -152,7 +152,8 @@ def close_connection(cli: Invocation) -> None:
 @commands.add("close_all_connections", "[--vhost <vhost>] [--global] [--limit <count>] <explanation>")
 def close_all_connections(cli: Invocation) -> Message:
     """Close the node's connections in one virtual host or in all."""
-    reason, limit = cli.arguments[0], max(cli.integer_option("limit", 0), 0)
+    reason = cli.arguments[0]
+    limit = max(cli.integer_option("limit", 0), 0)
     query = replace(ALL, node=cli.node.name)
     if "global" in cli.options:
         cli.announce(

@@ -75,7 +75,8 @@ def report_wait_for_peers(cli: Invocation) -> Message | None:
     """
     path = ClusterConfig.path(cli.home).with_name(FORMATION_STATUS_FILE)
     try:
-        reason, age_s = path.read_text().strip(), time.time() - path.stat().st_mtime
+        reason = path.read_text().strip()
+        age_s = time.time() - path.stat().st_mtime
         if (
             cli.remote_host is not None
             or age_s < PEER_WAIT_GRACE_PERIOD_S
@@ -205,7 +206,8 @@ def list_listeners(cli: Invocation) -> Message:
 @commands.add("check_port_connectivity", "[--address <address>]", timeout_s=30)
 def check_port_connectivity(cli: Invocation) -> Message:
     """Fail unless all of the node's listeners accept TCP connections."""
-    name, address = cli.node_name, cli.options.get("address")
+    name = cli.node_name
+    address = cli.options.get("address")
     method = f"{address} for node IP address" if address else "hostname resolution"
     cli.announce(f"Testing TCP connections to all active listeners on node {name} using {method} ...")
     listeners = read_listeners(cli)
@@ -241,7 +243,8 @@ def check_port_connectivity(cli: Invocation) -> Message:
 @commands.add("check_port_listener", "<port>")
 def check_port_listener(cli: Invocation) -> Message:
     """Fail unless the node listens on a port."""
-    name, port = cli.node_name, parse_positive_integer(cli.arguments[0])
+    name = cli.node_name
+    port = parse_positive_integer(cli.arguments[0])
     cli.announce(f"Asking node {name} if there's an active listener on port {port} ...")
     ports = sorted({listener.port for listener in read_listeners(cli)})
     if port not in ports:
@@ -259,7 +262,8 @@ def check_port_listener(cli: Invocation) -> Message:
 @commands.add("check_protocol_listener", "<protocol>")
 def check_protocol_listener(cli: Invocation) -> Message:
     """Fail unless the node has a listener for a protocol."""
-    name, requested = cli.node_name, cli.arguments[0]
+    name = cli.node_name
+    requested = cli.arguments[0]
     cli.announce(f"Asking node {name} if there's an active listener for protocol {requested} ...")
     protocol = PROTOCOL_ALIASES.get(requested.lower(), requested.lower())
     protocols = sorted({listener.protocol for listener in read_listeners(cli)})
@@ -279,7 +283,8 @@ def check_protocol_listener(cli: Invocation) -> Message:
 @commands.add("check_certificate_expiration", "[--unit <unit>] [--within <period>]")
 def check_certificate_expiration(cli: Invocation) -> Message:
     """Fail if the certificate of a listener expires within a period, by default 4 weeks."""
-    unit, within = cli.options.get("unit", "weeks").lower(), cli.integer_option("within", 4)
+    unit = cli.options.get("unit", "weeks").lower()
+    within = cli.integer_option("within", 4)
     if unit not in DAYS_PER_UNIT:
         raise invalid_arguments(
             f"unit '{unit}' is not supported. Please use one of: {', '.join(DAYS_PER_UNIT)}"
@@ -318,7 +323,8 @@ def await_startup(cli: Invocation) -> None:
 @commands.add("await_online_nodes", "<count>", timeout_s=STARTUP_TIMEOUT_S)
 def await_online_nodes(cli: Invocation) -> None:
     """Wait until a number of nodes is running."""
-    name, count = cli.node_name, parse_positive_integer(cli.arguments[0])
+    name = cli.node_name
+    count = parse_positive_integer(cli.arguments[0])
     cli.announce(
         f"Will wait for at least {count} nodes to join the cluster of {name}. Timeout: {cli.timeout_s} seconds."
     )

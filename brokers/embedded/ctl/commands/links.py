@@ -13,12 +13,31 @@ from brokers.embedded.engine.control.link_documents import link_document
 from brokers.embedded.engine.core.metadata.parameters import SHOVEL, UPSTREAM
 
 _SHOVEL_COLUMNS: Final = (
-    *("name", "vhost", "type", "state", "source", "source_queue", "source_exchange"),
-    *("destination", "destination_queue", "destination_exchange", "forwarded", "termination_reason"),
+    "name",
+    "vhost",
+    "type",
+    "state",
+    "source",
+    "source_queue",
+    "source_exchange",
+    "destination",
+    "destination_queue",
+    "destination_exchange",
+    "forwarded",
+    "termination_reason",
 )
 _FEDERATION_COLUMNS: Final = (
-    *("id", "vhost", "type", "status", "upstream", "uri"),
-    *("exchange", "upstream_exchange", "queue", "upstream_queue", "error"),
+    "id",
+    "vhost",
+    "type",
+    "status",
+    "upstream",
+    "uri",
+    "exchange",
+    "upstream_exchange",
+    "queue",
+    "upstream_queue",
+    "error",
 )
 _COLUMN_BY_FIELD: Final = {
     "timestamp": "last_changed",

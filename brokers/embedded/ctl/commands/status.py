@@ -94,8 +94,10 @@ def status(cli: Invocation) -> Message:
         return waiting
     size = _size_formatter(cli)
     cli.announce(f"Status of node {cli.node_name} ...")
-    node, listeners = cli.cluster_status().own_node, read_listeners(cli)
-    is_drained, (queue_count, vhost_count) = node.state == "draining", _count_objects(cli, node)
+    node = cli.cluster_status().own_node
+    listeners = read_listeners(cli)
+    is_drained = node.state == "draining"
+    queue_count, vhost_count = _count_objects(cli, node)
     plugins = active_plugins(listener.protocol for listener in listeners)
     watermark = size(node.memory_limit)
     data_directory = str(cli.config.data_dir(node.name))
@@ -176,7 +178,8 @@ def memory_breakdown(cli: Invocation) -> Message:
 def cluster_status(cli: Invocation) -> Message:
     """Show the cluster's members, versions and alarms."""
     cli.announce(f"Cluster status of node {cli.node_name} ...")
-    cluster, listeners = cli.cluster_status(), read_listeners(cli)
+    cluster = cli.cluster_status()
+    listeners = read_listeners(cli)
     public = cli.names.public
     name = cluster.cluster.name
     members = [public(node.name) for node in cluster.nodes]

@@ -120,7 +120,8 @@ def delete_queue(cli: Invocation) -> Message:
     conditions = [f"if queue is {state} " for state in ("empty", "unused") if f"if-{state}" in cli.options]
     cli.announce(f"Deleting queue '{name}' on vhost '{cli.vhost}' {'and '.join(conditions)}...")
     try:
-        if_unused, if_empty = "if-unused" in cli.options, "if-empty" in cli.options
+        if_unused = "if-unused" in cli.options
+        if_empty = "if-empty" in cli.options
         deleted = cli.change(
             api.DeleteQueue(name, if_unused, if_empty, "force" in cli.options, vhost=cli.vhost)
         )

@@ -224,7 +224,8 @@ def set_topic_permissions(cli: Invocation) -> None:
 @commands.add("clear_topic_permissions", "[--vhost <vhost>] <username> [<exchange>]")
 def clear_topic_permissions(cli: Invocation) -> None:
     """Remove a user's topic permissions for one exchange or for all."""
-    name, exchange = cli.arguments[0], (*cli.arguments, None)[1]
+    name = cli.arguments[0]
+    exchange = (*cli.arguments, None)[1]
     scope = "" if exchange is None else f' on "{exchange}"'
     cli.announce(f'Clearing topic permissions{scope} for user "{name}" in vhost "{cli.vhost}" ...')
     _require_user_and_vhost(cli, name)

@@ -49,7 +49,8 @@ def update_vhost_metadata(cli: Invocation) -> None:
 
 
 def _set_vhost(cli: Invocation, existing: VHost) -> None:
-    description, tags = cli.options.get("description", existing.description), list(existing.tags)
+    description = cli.options.get("description", existing.description)
+    tags = list(existing.tags)
     if "tags" in cli.options:
         tags = [tag.strip() for tag in cli.options["tags"].split(",") if tag.strip()]
     cli.change(api.SetVhost(existing.name, description, tags, cli.options.get("default-queue-type")))

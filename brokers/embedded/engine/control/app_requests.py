@@ -79,7 +79,8 @@ def remote_client(host: str, key: bytes) -> ControlClient:
 
 def send(client: ControlClient, request: AppRequest) -> AppResponse:
     """Run ``request`` on a supervisor. Raises ``ControlError``."""
-    params, timeout_s = msgspec.to_builtins(request), request.timeout_s + STOP_TIMEOUT_S
+    params = msgspec.to_builtins(request)
+    timeout_s = request.timeout_s + STOP_TIMEOUT_S
     return validate(client.call(APP_METHOD, params, timeout=timeout_s), AppResponse)
 
 

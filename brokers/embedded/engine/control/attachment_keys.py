@@ -20,7 +20,8 @@ class AttachmentKeys:
     """Derives keys from the cluster secret, the join secret and the time, so that a key ends with each of them."""
 
     def __init__(self, secrets: Keyring, join_secret: JoinSecret, cluster_format: int) -> None:
-        self._secrets, self._join_secret = secrets, join_secret
+        self._secrets = secrets
+        self._join_secret = join_secret
         # Nodes of earlier releases know only the permanent key.
         self.issues_permanent_key = self._accepts_permanent_key = cluster_format < EXPIRING_KEYS_FORMAT
 

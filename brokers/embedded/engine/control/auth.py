@@ -164,7 +164,8 @@ class ServerHandshake:
                 if invitation_secret
                 else "the client does not know this cluster's secret (MQ_HOME/cluster/secret)",
             )
-        self.client_hello, self.secret = hello, secret
+        self.client_hello = hello
+        self.secret = secret
         return _encode_line(ServerProof(_mac(secret, f"{self._role} server", transcript)))
 
     @staticmethod

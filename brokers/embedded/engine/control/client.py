@@ -191,7 +191,8 @@ class ControlClient:
         skip_unavailable: bool = False,
     ) -> Result:
         """Run ``command`` and return its validated result. See ``call`` for the options and errors."""
-        params, timeout = command.to_params(), timeout or command.timeout_s
+        params = command.to_params()
+        timeout = timeout or command.timeout_s
         return command.parse_result(
             self.call(command.method, params, node=node, timeout=timeout, skip_unavailable=skip_unavailable)
         )
@@ -410,7 +411,9 @@ async def watch(
         try:
             async with aclosing(_watch_node(endpoint, secret, tls, params)) as changes:
                 async for change in changes:
-                    backoff, is_reported, failures = _MIN_BACKOFF_S, False, []
+                    backoff = _MIN_BACKOFF_S
+                    is_reported = False
+                    failures = []
                     yield change
             raise NodeUnreachable(endpoint, "the node shut down", sent=True)
         except NodeUnreachable as failure:
@@ -424,7 +427,8 @@ async def watch(
             is_reported = True
             yield Disconnected("; ".join(str(failure) for failure in failures))
         await asyncio.sleep(backoff * random.uniform(0.5, 1.0))  # noqa: S311  jitter, not a secret
-        backoff, failures = min(2 * backoff, _MAX_BACKOFF_S), []
+        backoff = min(2 * backoff, _MAX_BACKOFF_S)
+        failures = []
 
 
 async def _open_connection(endpoint: Endpoint, secret: bytes, tls: SSLContext | None) -> LineStream:

@@ -157,7 +157,9 @@ def _latest_x_death(headers: Mapping[str, object]) -> LastDeath | None:
     latest = deaths[0] if isinstance(deaths, list) and deaths else None
     if not isinstance(latest, dict):
         return None
-    queue, exchange, keys = latest.get("queue"), latest.get("exchange"), latest.get("routing-keys")
+    queue = latest.get("queue")
+    exchange = latest.get("exchange")
+    keys = latest.get("routing-keys")
     if not isinstance(queue, str):
         return None
     key = keys[0] if isinstance(keys, list) and keys else ""
@@ -272,7 +274,8 @@ def group_by_cause(
 def _histogram(stamps: list[int]) -> Iterator[Bucket]:
     if not stamps:
         return
-    oldest, newest = min(stamps), max(stamps)
+    oldest = min(stamps)
+    newest = max(stamps)
     width = max(1000.0, (newest - oldest + 1) / HISTOGRAM_BUCKETS)
     counts = Counter(int((stamp - oldest) / width) for stamp in stamps)
     for bucket in range(max(counts) + 1):

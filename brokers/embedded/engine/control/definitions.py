@@ -91,7 +91,8 @@ def _flatten_vhost(row: Row) -> Row:
 
 
 def _read_parameter(row: Row) -> Row:
-    component, value = row.get("component"), row.get("value")
+    component = row.get("component")
+    value = row.get("value")
     if component == OPERATOR_POLICY and isinstance(value, Mapping):
         return {**row, "value": Item("policies", value).fields}
     return {**row, "value": _to_table(value)} if component == VHOST_LIMITS else row
@@ -186,7 +187,8 @@ class Item:
     @cached_property
     def fields(self) -> Row:
         """The fields that the item specifies, in their usual notation."""
-        variants, row = self.declaration.variants, self.declaration.reshape(without_nulls(self.row))
+        variants = self.declaration.variants
+        row = self.declaration.reshape(without_nulls(self.row))
         return {name: variants[name](value) if name in variants else value for name, value in row.items()}
 
     def _read(self, name: str) -> object:
@@ -506,7 +508,8 @@ def without_link_resources(definitions: Definitions) -> dict[str, list[Row]]:
 
 def compare(saved: Iterable[Item], present: Definitions) -> tuple[list[Item], dict[Item, list[str]]]:
     """Return the ``saved`` items that are not ``present``, and the differing fields of those that differ."""
-    items, existing = dict.fromkeys(saved), {item: item for item in items_of(present)}
+    items = dict.fromkeys(saved)
+    existing = {item: item for item in items_of(present)}
     different = {
         item: fields
         for item in items

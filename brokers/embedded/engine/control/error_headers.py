@@ -13,7 +13,9 @@ from urllib.parse import unquote
 
 MAX_QUEUE_NAME_BYTES: Final = 255
 MAX_TEXT_CHARS: Final = 16_000
-_MASSTRANSIT, _NSERVICEBUS, _SPRING = "MT-Fault-Message", "NServiceBus.FailedQ", "x-original-exchange"
+_MASSTRANSIT = "MT-Fault-Message"
+_NSERVICEBUS = "NServiceBus.FailedQ"
+_SPRING = "x-original-exchange"
 ENCODED_MARKERS: Final = tuple(
     bytes([len(name)]) + name.encode() + b"S" for name in (_MASSTRANSIT, _NSERVICEBUS, _SPRING)
 )
@@ -21,8 +23,12 @@ ENCODED_MARKERS: Final = tuple(
 ORIGIN_HEADERS: Final = frozenset({"MT-Fault-InputAddress", _NSERVICEBUS, _SPRING})
 """``recorded_failure`` finds a queue, exchange or routing key only in a message with one of these headers."""
 SUMMARY_HEADERS: Final = (
-    *(_MASSTRANSIT, "MT-Fault-ExceptionType", "x-exception-message", "x-exception-stacktrace"),
-    *("NServiceBus.ExceptionInfo.ExceptionType", "NServiceBus.ExceptionInfo.Message"),
+    _MASSTRANSIT,
+    "MT-Fault-ExceptionType",
+    "x-exception-message",
+    "x-exception-stacktrace",
+    "NServiceBus.ExceptionInfo.ExceptionType",
+    "NServiceBus.ExceptionInfo.Message",
 )
 """The headers that ``Failure.summary`` may quote."""
 
@@ -68,9 +74,11 @@ def recorded_failure(headers: Mapping[str, object]) -> Failure | None:
     )
     if (queue := _as_short_string(text(_NSERVICEBUS))) or kind or message:
         return Failure("NServiceBus", kind, message, stack_trace, queue, "", queue)
-    message, stack_trace = text("x-exception-message"), text("x-exception-stacktrace")
+    message = text("x-exception-message")
+    stack_trace = text("x-exception-stacktrace")
     if isinstance(headers.get(_SPRING), str) and (message or stack_trace):
-        exchange, key = _as_short_string(text(_SPRING)), _as_short_string(text("x-original-routingKey"))
+        exchange = _as_short_string(text(_SPRING))
+        key = _as_short_string(text("x-original-routingKey"))
         # Spring wraps the listener's exception, and x-exception-message is the message of the wrapped one.
         sections = stack_trace.split("\nCaused by: ", 2)[:2]
         classes = [match[0] for match in map(_JAVA_CLASS.match, sections) if match]

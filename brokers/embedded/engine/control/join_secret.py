@@ -54,14 +54,17 @@ def is_secret_weak() -> bool:
 def _read_secret() -> bytes | None:
     if path := env.MQ_JOIN_SECRET_FILE:
         try:
-            source, secret = f"MQ_JOIN_SECRET_FILE: {path}", Path(path).read_bytes().strip()
+            source = f"MQ_JOIN_SECRET_FILE: {path}"
+            secret = Path(path).read_bytes().strip()
         except OSError as error:
             raise ConfigError(f"MQ_JOIN_SECRET_FILE: cannot read {path}: {error.strerror}") from error
     elif env.MQ_PEERS and (variable := env.values.get("RABBITMQ_ERLANG_COOKIE")):
-        source, secret = "RABBITMQ_ERLANG_COOKIE", variable.encode().strip()
+        source = "RABBITMQ_ERLANG_COOKIE"
+        secret = variable.encode().strip()
     # Outside the image, ~/.erlang.cookie may belong to any Erlang program.
     elif env.MQ_CONTAINER and env.MQ_ACCEPT_COOKIE is not False and (cookie := read_cookie()):
-        source, secret = "the Erlang cookie", cookie
+        source = "the Erlang cookie"
+        secret = cookie
     else:
         return None
     # RabbitMQ accepts any cookie. The broker's own settings are strict.
@@ -128,4 +131,5 @@ class JoinSecret:
                 continue
             if key != self.current:
                 _log.info("the join secret has changed")
-            self.current, last_problem = key, ""
+            self.current = key
+            last_problem = ""

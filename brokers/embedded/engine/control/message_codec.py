@@ -35,9 +35,11 @@ def message_to_json(route: bytes, header: bytes, body: bytes, max_body_bytes: in
     truncated = body[:max_body_bytes]
     encoding: Literal["string", "base64"]
     try:
-        payload, encoding = truncated.decode(), "string"
+        payload = truncated.decode()
+        encoding = "string"
     except UnicodeDecodeError:
-        payload, encoding = base64.b64encode(truncated).decode("ascii"), "base64"
+        payload = base64.b64encode(truncated).decode("ascii")
+        encoding = "base64"
     return {
         "exchange": _sanitize(exchange),
         "routing_key": _sanitize(key),

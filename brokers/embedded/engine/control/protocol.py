@@ -120,7 +120,8 @@ class ControlError(Exception):
     def from_wire(cls, data: object) -> ControlError:
         """Decode an error from another process. A malformed one becomes an ``internal`` error."""
         if isinstance(data, dict):
-            code, text = data.get("code"), data.get("text")
+            code = data.get("code")
+            text = data.get("text")
             if isinstance(code, str) and isinstance(text, str):
                 return cls(code, with_code(text, data))
         return cls(INTERNAL, f"the node sent a malformed error: {data!r:.200}")
@@ -158,7 +159,8 @@ def validate(data: object, kind: type[T], name: str = "") -> T:
     except (msgspec.ValidationError, UnicodeEncodeError) as error:
         # Show only the invalid field, because another one may hold a password.
         if (field := re.search(r" - at `\$\.(\w+)[^`]*`$", str(error))) and isinstance(data, Mapping):
-            name, data = field[1], data.get(field[1])
+            name = field[1]
+            data = data.get(field[1])
         subject = f"invalid value {data!r:.200} for {name!r}" if name else "invalid parameters"
         raise bad_params(f"{subject}: {error!s:.200}") from None
 

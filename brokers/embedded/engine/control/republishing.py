@@ -31,12 +31,10 @@ from brokers.embedded.engine.core.routing.router import BCC, CC
 
 MAX_EDITABLE_BYTES = 4 << 20
 """Maximum size of a body that can be edited, because the original is stored in full."""
-REDRIVEN_FROM_HEADER, REDRIVEN_POSITION_HEADER, REDRIVE_ID_HEADER, DUPLICATE_HEADER = (
-    "x-redriven-from",
-    "x-redriven-position",
-    "x-redrive-id",
-    "x-redrive-duplicate",
-)
+REDRIVEN_FROM_HEADER = "x-redriven-from"
+REDRIVEN_POSITION_HEADER = "x-redriven-position"
+REDRIVE_ID_HEADER = "x-redrive-id"
+DUPLICATE_HEADER = "x-redrive-duplicate"
 """The headers of a redriven message: its dead-letter queue, its position there, the ID of the redrive operation,
 and a flag that it may have been redriven before.
 """

@@ -300,7 +300,8 @@ class ControlServer:
         is_attached: bool,
     ) -> None:
         try:
-            method, params = message.get("method"), message.get("params", {})
+            method = message.get("method")
+            params = message.get("params", {})
             if not isinstance(method, str) or not isinstance(params, dict):
                 raise bad_request(
                     f"a request needs a string 'method' and an object 'params', not {message!r:.200}"

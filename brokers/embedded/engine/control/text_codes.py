@@ -142,7 +142,8 @@ def code_fields(text: str) -> dict[str, Any]:
 
 def with_code(text: str, fields: Mapping[str, Any]) -> str:
     """Attach the code in ``fields`` to ``text``. Return ``text`` as it is if the fields are absent or malformed."""
-    code, values = fields.get("text_code"), fields.get("values")
+    code = fields.get("text_code")
+    values = fields.get("values")
     if isinstance(code, str) and isinstance(values, dict):
         return CodedText(text, code, values)
     return text

@@ -7,8 +7,14 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 EXCHANGE_STATISTICS: Final = (
-    *("published", "published_out", "dropped", "returned"),
-    *("publish_rate", "publish_out_rate", "drop_rate", "return_rate"),
+    "published",
+    "published_out",
+    "dropped",
+    "returned",
+    "publish_rate",
+    "publish_out_rate",
+    "drop_rate",
+    "return_rate",
 )
 """The statistics among the fields of ``Exchange``."""
 ExchangeTraffic = tuple[str, str, int, int, int, int, float, float, float, float]

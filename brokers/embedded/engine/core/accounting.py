@@ -153,7 +153,8 @@ class VhostUsage:
         Call this only where any connection may be closed. Clients that have not logged in are all small, and are
         closed oldest first.
         """
-        group, account = self.get_group("connection"), self.account
+        group = self.get_group("connection")
+        account = self.account
         if not group.is_over_share(self, group.size, EVICTION_FACTOR, 0):
             return
         owners = list(group.owners)
@@ -185,7 +186,8 @@ class OwnerGroup:
 
     def is_over_share(self, usage: VhostUsage, size: int, factor: int, added: int) -> bool:
         """Return whether a member of ``size`` would exceed its share if it grew by ``added``."""
-        guaranteed, room = usage.account.guaranteed.get(self.kind, 0), usage.room
+        guaranteed = usage.account.guaranteed.get(self.kind, 0)
+        room = usage.room
         if self.size - self.reserved_size + added <= guaranteed:
             return False
         if self.kind in ("connections", "topology"):
@@ -254,7 +256,8 @@ class Owner:
         message. The reservation does not count toward an eviction until ``end_reservation``, or until it expires.
         """
         self.end_reservation()
-        usage, group = self.usage, self.group
+        usage = self.usage
+        group = self.group
         if group.reservations and usage.room - size < min(OWNER_FACTOR * size, usage.account.capacity // 3):
             return False
         self.resize(self.size + size)
@@ -275,7 +278,8 @@ class Owner:
 
 def measure_table(table: object) -> int:
     """Return the memory of a decoded field table, which can be 30 times its encoded size."""
-    size, pending = 0, [table]
+    size = 0
+    pending = [table]
     while pending:
         value = pending.pop()
         size += getsizeof(value)

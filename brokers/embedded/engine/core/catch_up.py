@@ -23,5 +23,6 @@ class CatchUp:
     def observe(self, now: float, *, filling: int, leaderless: int) -> None:
         """Record the numbers of non-voting replicas that are catching up (``filling``) and that have no leader."""
         if filling or leaderless != self._leaderless:
-            self._leaderless, self._changed_at = leaderless, now
+            self._leaderless = leaderless
+            self._changed_at = now
         self.is_done |= not filling and (not leaderless or now - self._changed_at >= LEADER_WAIT_S)

@@ -154,7 +154,8 @@ def decide(
             f"waiting for a member: the number of {me.machine.host} shows that it was added to a cluster of "
             f"{size}. To found a new cluster with it, list all hosts in MQ_PEERS"
         )
-    plan, obstacle = me.promise, _reason_not_to_create(me, size, answers, empty)
+    plan = me.promise
+    obstacle = _reason_not_to_create(me, size, answers, empty)
     if plan is not None and plan.settings != me.settings:
         return Promise(None)
     if plan is not None and plan.founders[0] != me.machine:

@@ -102,10 +102,14 @@ class PackedHistogram:
     __slots__ = ("_counts", "_indexes", "_totals")
 
     def __init__(self) -> None:
-        self._indexes, self._counts, self._totals = array("H"), array("Q"), array("d")
+        self._indexes = array("H")
+        self._counts = array("Q")
+        self._totals = array("d")
 
     def merge(self, buckets: Iterable[tuple[int, Sequence[float]]]) -> None:
-        indexes, counts, totals = self._indexes, self._counts, self._totals
+        indexes = self._indexes
+        counts = self._counts
+        totals = self._totals
         for index, (count, total) in buckets:
             at = bisect_left(indexes, index)
             if at < len(indexes) and indexes[at] == index:
@@ -142,7 +146,8 @@ class RecentHistogram(Generic[Generation]):
         if now >= self._rotates_at:
             self._previous, self._current = self._current, type(self._current)()
             self._previous_expires_at = self._rotates_at + WINDOW_S / 2
-            self._rotates_at, self._expires_at = now + WINDOW_S / 2, now + WINDOW_S
+            self._rotates_at = now + WINDOW_S / 2
+            self._expires_at = now + WINDOW_S
         if now + 2 * processing_time_s > self._expires_at:
             self._expires_at = now + 2 * processing_time_s
         return self._current

@@ -305,11 +305,13 @@ class TopologyLease:
         if not status.term:
             self._checkpoint = None
         elif self._applied >= status.last:
-            self._decided_at, self._checkpoint = now, None
+            self._decided_at = now
+            self._checkpoint = None
         elif self._checkpoint is None or self._checkpoint[1].term != status.term:
             self._checkpoint = now, status
         elif self._applied >= self._checkpoint[1].last:
-            self._decided_at, self._checkpoint = self._checkpoint[0], (now, status)
+            self._decided_at = self._checkpoint[0]
+            self._checkpoint = (now, status)
 
     def _renew(self, node: int, now: float) -> None:
         # Without voters, the peer only notes the clock. A grant to a starting node would delay all barriers.
@@ -359,7 +361,8 @@ class TopologyLease:
 
     def receive(self, node: int, frame: bytes) -> None:
         """Handle a lease message from a peer. Raise ``ValueError`` if it is malformed."""
-        now, trailer = self._clock(), frame[_HEADER.size :]
+        now = self._clock()
+        trailer = frame[_HEADER.size :]
         try:
             code, number, index = _HEADER.unpack_from(frame)
             kind = FrameType(code)
@@ -498,7 +501,8 @@ class TopologyLease:
         barrier = self._barrier
         if barrier is None or not self._is_barrier_complete(barrier, now):
             return
-        self._barrier, self._completed_index = None, barrier.index
+        self._barrier = None
+        self._completed_index = barrier.index
         if self._next_barrier_waiters:
             waiters, self._next_barrier_waiters = self._next_barrier_waiters, []
             self._start_barrier(waiters)

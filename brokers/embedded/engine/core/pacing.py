@@ -64,10 +64,12 @@ class FairQueue(Generic[Item]):
     def take(self, clock: Callable[[], float], duration_s: float) -> Iterator[Item]:
         """Pop items for ``duration_s``: at least one, and at most as many as are waiting now."""
         now = share_end = clock()
-        end, vhost = now + duration_s, ""
+        end = now + duration_s
+        vhost = ""
         for _ in range(self.count):
             if now >= share_end or vhost not in self._vhosts:
-                vhost, share_end = next(iter(self._vhosts)), now + duration_s / len(self._vhosts)
+                vhost = next(iter(self._vhosts))
+                share_end = now + duration_s / len(self._vhosts)
             yield self._pop(vhost)
             now = clock()
             if now >= end:
@@ -96,7 +98,8 @@ class WorkList(Generic[Item]):
         return (self.items.popleft(),) if self.items else ()
 
     def _pop_until(self, deadline: float) -> Iterator[Item]:
-        items, clock = self.items, self._clock
+        items = self.items
+        clock = self._clock
         for _ in range(len(items)):
             yield items.popleft()
             if clock() >= deadline:
@@ -174,7 +177,8 @@ class TimeSlice:
         self._restart()
         if not self._deferred.count:
             return False
-        self._reserved_s, started_at = 0.0, self.clock()
+        started_at = self.clock()
+        self._reserved_s = 0.0
         for callback, vhost in self._deferred.take(lambda: self.clock() + self._reserved_s, TIME_SLICE_S):
             callback()
             started_at = self.record(started_at, callback, vhost)
@@ -195,5 +199,7 @@ class TimeSlice:
         if duration_s > self.slowest_s and (
             self._slowest_ended_at <= started_at or duration_s > 2 * self.slowest_s
         ):
-            self.slowest_s, self.slowest, self._slowest_ended_at = duration_s, (work, vhost), now
+            self.slowest_s = duration_s
+            self.slowest = (work, vhost)
+            self._slowest_ended_at = now
         return now

@@ -272,7 +272,8 @@ class Outbox:
                 out += parts
                 self._small_frame_budget -= size
             else:
-                channel, size = self._large_frames[0].channel, self._large_frames[0].take(out)
+                channel = self._large_frames[0].channel
+                size = self._large_frames[0].take(out)
                 self._small_frame_budget = FRAGMENT_BYTES
                 if not self._large_frames[0].remaining:
                     self._finish(self._large_frames.popleft().lane)
@@ -320,7 +321,8 @@ class Inbox:
             offset = end
             whole, self._partial_frame = self._partial_frame, b""
             yield from self._handle_frame(whole, 0, len(whole))
-        size, unpack = len(data), _HEADER.unpack_from
+        size = len(data)
+        unpack = _HEADER.unpack_from
         while size - offset >= _HEADER.size:
             length, channel = unpack(data, offset)
             end = offset + 4 + length
@@ -343,7 +345,8 @@ class Inbox:
 
     def _handle_frame(self, data: bytes, offset: int, end: int) -> Iterator[Frame]:
         """Process ``data[offset:end]``, and yield a frame if that completes one."""
-        channel, start = data[offset + 4], offset + _HEADER.size
+        channel = data[offset + 4]
+        start = offset + _HEADER.size
         if channel < FIRST_FRAGMENT:
             yield channel, data[start:end], b""
             return
@@ -369,8 +372,10 @@ class Inbox:
             )
         self._reassembly_buffer.write(memoryview(data)[start:end])
         if channel != MIDDLE_FRAGMENT:
-            first, rest = self._first_part, self._reassembly_buffer.getvalue()
-            self._first_part, self._reassembly_buffer = b"", None
+            first = self._first_part
+            rest = self._reassembly_buffer.getvalue()
+            self._first_part = b""
+            self._reassembly_buffer = None
             yield (
                 (channel & ~LAST_FRAGMENT_FLAG, first, rest)
                 if first
@@ -389,7 +394,8 @@ class Loopback:
     """A node's stream to itself, which copies large frames over several event loop iterations."""
 
     def __init__(self) -> None:
-        self._outbox, self._inbox = Outbox(), Inbox()
+        self._outbox = Outbox()
+        self._inbox = Inbox()
 
     def __bool__(self) -> bool:
         return self._outbox.waiting[0] > 0

@@ -12,7 +12,8 @@ V2_SIGNATURE: Final = b"\r\n\r\n\0\r\nQUIT\n"
 MAX_V1_BYTES: Final = 107
 
 _V2_PREFIX: Final = struct.Struct("!12sBBH")
-_V2_LOCAL, _V2_PROXY = 0x20, 0x21
+_V2_LOCAL = 0x20
+_V2_PROXY = 0x21
 _V2_ADDRESSES: Final = {0x11: struct.Struct("!4s4sHH"), 0x21: struct.Struct("!16s16sHH")}
 """The layouts for TCP over IPv4 and over IPv6."""
 

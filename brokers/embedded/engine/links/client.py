@@ -72,7 +72,8 @@ class Client:
         owner: Owner | None = None,
         max_message_bytes: int = MAX_MESSAGE_BYTES,
     ) -> None:
-        self._transport, self._sanitize = writer.transport, uri.redact
+        self._transport = writer.transport
+        self._sanitize = uri.redact
         self._pacer = Pacer()
         self._frames = FrameReader(max_message_bytes)
         self._owner = owner or ResourceAccount().create_owner("/", "link")
@@ -97,7 +98,8 @@ class Client:
         self.may_read = asyncio.Event()
         self.may_read.set()
         self.unsent: deque[bytes | memoryview] = deque()
-        self._has_output, self._has_failed = asyncio.Event(), asyncio.Event()
+        self._has_output = asyncio.Event()
+        self._has_failed = asyncio.Event()
         self._replies: dict[int, asyncio.Future[m.Method | None]] = {}
         self._lock = asyncio.Lock()
         self._open_channels = {0}
@@ -202,7 +204,8 @@ class Client:
     async def _send_and_await_reply(self, channel: int, data: bytes, reply_type: type[_Method]) -> _Method:
         if self.error:
             raise LinkError(self.error)
-        self._replies[channel], self._reply_wait_s = asyncio.Future(), 0.0
+        self._replies[channel] = asyncio.Future()
+        self._reply_wait_s = 0.0
         self.write([data])
         reply = await asyncio.shield(self._replies[channel])
         if isinstance(reply, m.ChannelClose):
@@ -232,7 +235,8 @@ class Client:
                 self.on_progress()
 
     def _take_chunk(self) -> bytes:
-        parts, size = [], 0
+        parts = []
+        size = 0
         while self.unsent and size < CHUNK_BYTES:
             parts.append(part := self.unsent.popleft())
             size += len(part)
@@ -300,7 +304,8 @@ class Client:
 
     async def _run_heartbeats(self) -> None:
         """Send heartbeats and detect silence. Time is counted in steps, so a stall of this node is left out."""
-        step_s, idle_s = 0.5, 0.0
+        step_s = 0.5
+        idle_s = 0.0
         while True:
             await asyncio.sleep(step_s)
             idle_s += step_s

@@ -80,9 +80,12 @@ def find_federation_links(vhost: VHost) -> Iterator[LinkSpec | None]:
 def _find_links_of(vhost: VHost, resource: Exchange | QueueInfo) -> Iterator[LinkSpec | None]:
     yield None
     if isinstance(resource, Exchange):
-        kinds, group, is_excluded = ["exchanges"], None, resource.internal
+        kinds = ["exchanges"]
+        group = None
+        is_excluded = resource.internal
     else:
-        kinds, group = list(apply_to_kinds(resource.type)), resource.group
+        kinds = list(apply_to_kinds(resource.type))
+        group = resource.group
         is_excluded = resource.type == STREAM or INTERNAL_PURPOSE in resource.arguments
     policy = None if is_excluded else select_policy(vhost.policies.values(), resource.name, *kinds)
     for name, overrides in _select_upstreams(vhost, policy) if policy else ():
@@ -116,7 +119,8 @@ def _build_spec(
     parameter: Parameter, overrides: tuple[tuple[str, object], ...], name: str, group: int | None
 ) -> LinkSpec:
     """Describe the link to the queue ``name`` with the Raft ``group``, or without one to the exchange."""
-    (upstream, uris), vhost = _parse(parameter, overrides), parameter.vhost
+    upstream, uris = _parse(parameter, overrides)
+    vhost = parameter.vhost
     kind: Literal["exchange", "queue"] = "exchange" if group is None else "queue"
     source_name = getattr(upstream, kind) or name
     source = LinkEnd(uris[0].redacted, **{kind: source_name})
@@ -153,7 +157,8 @@ class FederatedExchangeLink(_FederationLink):
 
     async def prepare_source(self, source: Client) -> str:
         self._upstream = None
-        definition, own_name = self.spec.definition, self.host.cluster_name
+        definition = self.spec.definition
+        own_name = self.host.cluster_name
         exchange = self.host.metadata.state.exchange(self.vhost, self.row.destination.exchange or "")
         upstream_name = string_argument(source.server_properties, "cluster_name")
         self._hop = hop = ExchangeHop(
@@ -192,9 +197,11 @@ class FederatedExchangeLink(_FederationLink):
                 )
 
     async def _propagate_bindings(self, upstream: UpstreamExchange) -> None:
-        metadata, exchange = self.host.metadata, self._hop.downstream.exchange
+        metadata = self.host.metadata
+        exchange = self._hop.downstream.exchange
         propagated: tuple[Binding, ...] | None = None
-        generation, check_at = -1, 0.0
+        generation = -1
+        check_at = 0.0
 
         def is_due() -> bool:
             return not self.is_stopping and (
@@ -208,7 +215,8 @@ class FederatedExchangeLink(_FederationLink):
             if bindings != propagated:
                 propagate = upstream.rebuild if propagated is None else upstream.update
                 await propagate(await self._merge_bindings(bindings))
-                propagated, self._upstream = bindings, upstream
+                propagated = bindings
+                self._upstream = upstream
             if time.monotonic() >= check_at:
                 if check_at:
                     await upstream.check()
@@ -216,7 +224,8 @@ class FederatedExchangeLink(_FederationLink):
 
     async def _merge_bindings(self, bindings: tuple[Binding, ...]) -> Bindings:
         """Merge the bindings that differ only in their destination, and omit those that must not propagate."""
-        merged, pacer = {}, Pacer()
+        merged = {}
+        pacer = Pacer()
         for binding in bindings:
             if self._hop.propagate_binding(binding.arguments, "") is not None:
                 merged[binding.routing_key, canonical_json(binding.arguments)] = binding.arguments
@@ -230,7 +239,8 @@ class FederatedExchangeLink(_FederationLink):
             return False
         message.route = join_route(self._hop.downstream.exchange, split_route(message.route)[1])
         # A copy is unroutable only if its binding was removed, so no queue is waiting for it.
-        message.header, message.is_mandatory = header, False
+        message.header = header
+        message.is_mandatory = False
         return True
 
     def _find_state(self, now: float) -> tuple[LinkState, str]:
@@ -247,9 +257,11 @@ class FederatedExchangeLink(_FederationLink):
         definition: UpstreamDefinition = self.spec.definition
         if definition.resource_cleanup_mode == "never" or not self.checkpoint:
             return
-        vhost, pacer = self.host.metadata.state.vhosts.get(self.vhost), Pacer()
+        vhost = self.host.metadata.state.vhosts.get(self.vhost)
+        pacer = Pacer()
         exchange = vhost and vhost.exchanges.get(self.row.destination.exchange or "")
-        queue, is_edited = self.checkpoint["queue"], False
+        queue = self.checkpoint["queue"]
+        is_edited = False
         for successor in _find_links_of(vhost, exchange) if vhost and exchange else ():
             if successor is not None and successor.row.source == self.spec.row.source:
                 return
@@ -308,7 +320,8 @@ class FederatedQueueLink(_FederationLink):
             await self.cancel(source)
 
     def transform(self, message: Message) -> bool:
-        source, route = self.row.source, split_route(message.route)
+        source = self.row.source
+        route = split_route(message.route)
         message.header = record_queue_hop(
             self._prepare_header(message), source.uri, source.queue or "", route, message.is_redelivered
         )

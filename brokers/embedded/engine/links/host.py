@@ -56,8 +56,11 @@ class LinkHost(Component):
         self._dial_lock = asyncio.Lock()
         self._lookups = Lookups(MAX_DNS_THREADS)
         self._tls_loader = ThreadPoolExecutor(1, "link-tls")  # Snapshots and repairs need the default pool.
-        self.metadata, self.local, self.queues = cluster.metadata, cluster.local, messaging.queues
-        self.events, self.memory = messaging.broker.events, messaging.broker.memory
+        self.metadata = cluster.metadata
+        self.local = cluster.local
+        self.queues = messaging.queues
+        self.events = messaging.broker.events
+        self.memory = messaging.broker.memory
         # A link between two remote brokers is not bound by a lower limit for this node's publishers.
         default_limit = ResourceLimits(self._alarms.memory_limit, 0).max_message_bytes
         self._max_message_bytes = max(default_limit, self._listener_config.connection.max_message_size)
@@ -113,7 +116,8 @@ class LinkHost(Component):
         }
         if has_local_source and uri.is_local:
             properties[EXEMPT_PUBLISHES] = True
-        vhost, owner = uri.vhost or default_vhost(parameter.component, parameter.vhost), parameter.owner
+        vhost = uri.vhost or default_vhost(parameter.component, parameter.vhost)
+        owner = parameter.owner
         if vhost.startswith(CONSOLE_VHOST):
             raise LinkError(f"access to vhost '{vhost}' refused")
         if not uri.is_local:
@@ -122,7 +126,8 @@ class LinkHost(Component):
         memory = self.memory.create_owner(parameter.vhost, "link", parameter.name)
         if memory.is_over_share(CLIENT_BYTES):
             raise LinkError("the links of the virtual host use their share of this node's memory")
-        release_socket, client = self._reserve_socket(parameter.vhost), None
+        release_socket = self._reserve_socket(parameter.vhost)
+        client = None
         try:
             async with asyncio.timeout(
                 (int(uri.options.get("connection_timeout", 0)) or CONNECT_TIMEOUT_MS) / 1000
@@ -132,7 +137,8 @@ class LinkHost(Component):
                     if uri.is_local
                     else self._dial(uri, owner, memory)
                 )
-                client.vhost, client.on_abort = vhost, release_socket
+                client.vhost = vhost
+                client.on_abort = release_socket
                 if not uri.is_local:
                     heartbeat_s = int(uri.options.get("heartbeat", HEARTBEAT_S))
                     await client.log_in(_build_login(uri, properties), heartbeat_s)
@@ -172,7 +178,8 @@ class LinkHost(Component):
             server = self._listener.accept(admission)
             await asyncio.shield(self._scheduler.loop.connect_accepted_socket(lambda: server, theirs))
             connection = server.connection
-            connection.peer, connection.client_properties = f"<link.{server.id}>", properties
+            connection.peer = f"<link.{server.id}>"
+            connection.client_properties = properties
             principal: Account | str = owner or CONSOLE_USER
             if self._is_trusted(owner):
                 # The owner's permissions still apply, and any change of the user closes the connection.
@@ -250,7 +257,8 @@ def get_tls_context(uri: AmqpUri) -> ssl.SSLContext:
 def _create_tls_context(_file_versions: object, /, **options: str) -> ssl.SSLContext:
     context = create_client_context(options.get("cacertfile"))
     if options.get("verify") == "verify_none":
-        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+        context.check_hostname = False
+        context.verify_mode = ssl.CERT_NONE
     if "certfile" in options:
         # Without a password argument, OpenSSL would prompt on the terminal.
         context.load_cert_chain(options["certfile"], options.get("keyfile"), options.get("password", ""))

@@ -83,7 +83,9 @@ class Link(ABC):
     """Keeps both ends connected, independently of each other. An exception in a hook reconnects its end."""
 
     def __init__(self, host: LinkHost, spec: LinkSpec) -> None:
-        self.host, self.spec, self.vhost = host, spec, spec.parameter.vhost
+        self.host = host
+        self.spec = spec
+        self.vhost = spec.parameter.vhost
         self.checkpoint = host.metadata.state.vhosts[self.vhost].link_checkpoints.get(spec.key, {})
         self.forwarder = ForwardingWindow(uses_confirms=spec.definition.ack_mode == "on-confirm")
         self.row = replace(spec.row, node=host.local.me.name)
@@ -103,7 +105,8 @@ class Link(ABC):
         """The deliveries of the current source connection."""
         self._discarded = 0
         """The part of ``_delivered`` that an eviction or a stop has discarded."""
-        self._resubscribe_delay_s, self._consume_at = 0.0, -inf
+        self._resubscribe_delay_s = 0.0
+        self._consume_at = -inf
         self._has_redelivery = False
         self._failed_deliveries = 0
         """The consecutive source connections that may have used a delivery attempt of the same message."""
@@ -185,7 +188,8 @@ class Link(ABC):
         self._max_unacked = prefetch if is_safe else min(prefetch, self.safe_prefetch)
         await source.request(m.BasicQos(0, self._max_unacked), m.BasicQosOk)
         method = m.BasicConsume(queue, tag, arguments={**_CONSUMER_TIMEOUT, **arguments})
-        self._subscribed_at, self._is_source_responsive = time.monotonic(), False
+        self._subscribed_at = time.monotonic()
+        self._is_source_responsive = False
         self._has_delivery_limit = not (source.is_mqconsole or OFFSET_ARGUMENT in arguments)
         self._is_subscribing = True
         self.consumer_tag = (await source.request(method, m.BasicConsumeOk)).consumer_tag
@@ -374,11 +378,13 @@ class Link(ABC):
         await self.prepare_destination(client)
         if self.spec.definition.ack_mode == "on-confirm":
             await client.request(m.ConfirmSelect(), m.ConfirmSelectOk)
-            client.on_message, client.on_confirm = self.on_return, self._on_confirm
+            client.on_message = self.on_return
+            client.on_confirm = self._on_confirm
         else:
             await client.request(m.BasicQos(), m.BasicQosOk)  # This only opens the channel.
         self.forwarder.is_ordered = client.is_mqconsole
-        self.destination, client.on_progress = client, self.pump
+        self.destination = client
+        client.on_progress = self.pump
         self.row = replace(self.row, destination=replace(self.row.destination, uri=client.uri))
         try:
             self.pump()
@@ -404,7 +410,8 @@ class Link(ABC):
             )
         )
         client = await self._connect("source", uri)
-        client.on_message, client.on_progress = self._on_message, self.pump
+        client.on_message = self._on_message
+        client.on_progress = self.pump
         self.row = replace(self.row, source=replace(self.row.source, uri=client.uri))
         try:
             if client.is_mqconsole:
@@ -498,7 +505,10 @@ class Link(ABC):
 
     def pump(self) -> None:
         """Publish and acknowledge as much as is possible now."""
-        forwarder, source, destination, now = self.forwarder, self.source, self.destination, time.monotonic()
+        forwarder = self.forwarder
+        source = self.source
+        destination = self.destination
+        now = time.monotonic()
         self._progress.set()
         if self.is_stopping:
             return
@@ -556,7 +566,9 @@ class Link(ABC):
         self.pump()
         if self.is_stopping:
             return
-        before, forwarder, now = self.row, self.forwarder, time.monotonic()
+        before = self.row
+        forwarder = self.forwarder
+        now = time.monotonic()
         if self.destination is not None and not forwarder.has_failed_publish:
             self._errors.pop("destination", None)
         state, error = self._find_state(now)
@@ -564,7 +576,8 @@ class Link(ABC):
         if now - self._measured_at >= POLL_INTERVAL_S:
             rate = (forwarder.forwarded - self._measured_count) / (now - self._measured_at)
             self.row = replace(self.row, rate=round(rate, 1))
-            self._measured_at, self._measured_count = now, forwarder.forwarded
+            self._measured_at = now
+            self._measured_count = forwarder.forwarded
         if error and (state, error) != (before.state, before.error):
             self.row = replace(self.row, error=error, error_at=time.time())
             if error != before.error:

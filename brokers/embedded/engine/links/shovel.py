@@ -72,14 +72,16 @@ def find_shovels(vhost: VHost) -> Iterator[LinkSpec]:
 @lru_cache(MAX_PARAMETERS)
 def _build_spec(parameter: Parameter) -> LinkSpec:
     shovel = parse_shovel(parameter.value)
-    sources, destinations = shovel.src_uris, shovel.dest_uris
+    sources = shovel.src_uris
+    destinations = shovel.dest_uris
     source_key = None if shovel.src_exchange is None else shovel.src_exchange_key
     source = LinkEnd(sources[0].redacted, shovel.src_queue, shovel.src_exchange, source_key)
     destination = LinkEnd(
         destinations[0].redacted, shovel.dest_queue, shovel.dest_exchange, shovel.dest_exchange_key
     )
     row = LinkRow(parameter.vhost, "shovel", parameter.name, "stopped", source, destination)
-    key, delay_s = f"{SHOVEL}:{parameter.name}", shovel.reconnect_delay or inf
+    key = f"{SHOVEL}:{parameter.name}"
+    delay_s = shovel.reconnect_delay or inf
     return LinkSpec(
         key, Shovel, parameter, shovel, row, sources, destinations, delay_s, direct_queue=shovel.direct_queue
     )
@@ -203,7 +205,8 @@ class Shovel(Link):
         return {"source": identity, "uris": [uri.redacted for uri in self.spec.source_uris]}
 
     def _load_copy_checkpoint(self, queue: str) -> None:
-        state, source = self.host.metadata.state, self._describe_source()
+        state = self.host.metadata.state
+        source = self._describe_source()
         self._copy_group = state.queue(self._copy_vhost, queue).group
         saved = state.vhost(self._copy_vhost).link_checkpoints.get(stream_copy_key(queue), {})
         self.checkpoint = next(
@@ -312,14 +315,17 @@ class Shovel(Link):
 
     async def _resume_from_checkpoint(self, source: Client) -> None:
         """Continue from the checkpoint, unless an edit has changed the source or the limit."""
-        shovel, saved, limit = self._shovel, self.checkpoint, self._shovel.src_delete_after
+        shovel = self._shovel
+        saved = self.checkpoint
+        limit = self._shovel.src_delete_after
         progress: dict[str, Any] = {key: saved[key] for key in ("queue", "binding") if key in saved}
         stream = self._describe_source() | {"source": [self._queue, None, True]}
         if not self._is_stream and has_same_source(saved.get("former_stream", saved), stream):
             # The shovel declares a deleted stream as a queue, which the user may then replace with a stream again.
             progress["former_stream"] = stream
         if self._is_checkpointed:
-            origin, start = self._describe_source(), shovel.src_consumer_args.get(OFFSET_ARGUMENT)
+            origin = self._describe_source()
+            start = shovel.src_consumer_args.get(OFFSET_ARGUMENT)
             if has_same_source(saved.get("former_stream", {}), origin):
                 progress["since"] = 0
             if "is_restored" in saved and self._is_stream and isinstance(start, str | None):
@@ -346,7 +352,8 @@ class Shovel(Link):
 
     def on_delivery(self, message: Message) -> None:
         if self._is_stream:
-            message.stream_header, self._idle_polls = message.header, 0
+            message.stream_header = message.header
+            self._idle_polls = 0
             if self._expected_offset and not message.problem:
                 self._report_rewind(_read_offset(message.header))
         if self._counted and message.is_redelivered and (checksum := crc32(message.body)) in self._counted:
@@ -398,7 +405,8 @@ class Shovel(Link):
             await super().acknowledge_last(source)
 
     async def _run_checkpoint_loop(self, source: Client) -> None:
-        unacked, is_source_waiting = self.forwarder.unacked, False
+        unacked = self.forwarder.unacked
+        is_source_waiting = False
 
         def is_due() -> bool:
             is_full = len(unacked) >= self._max_unacked or not self._quota or not source.may_read.is_set()
@@ -479,11 +487,14 @@ async def _is_remote_stream(client: Client, queue: str) -> bool:
 def _build_stream_progress(source: Client, message: Message, *, is_forwarded: bool) -> dict[str, Any]:
     """Return the checkpoint's keys for resuming at ``message``, or after it if it ``is_forwarded``."""
     offset = _read_offset(message.stream_header)
-    cursor, last, read_before = None, None, None
+    cursor = None
+    last = None
+    read_before = None
     if source.is_mqconsole:
         cursor = decode_selected_headers(message.stream_header, [CURSOR_ARGUMENT]).get(CURSOR_ARGUMENT)
     else:
-        last, read_before = [offset, crc32(message.body)], int(time.time()) + 1
+        last = [offset, crc32(message.body)]
+        read_before = int(time.time()) + 1
     return {
         "offset": offset + 1 if is_forwarded else offset,
         "cursor": cursor,

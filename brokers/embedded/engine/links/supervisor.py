@@ -69,14 +69,16 @@ class LinkSupervisor(LinkHost):
     async def find_specs(self) -> dict[LinkKey, LinkSpec]:
         async with self._specs_lock:
             if (generation := self.metadata.generation) != self._generation:
-                specs, pacer = {}, Pacer()
+                specs = {}
+                pacer = Pacer()
                 for vhost in [vhost for vhost in self.metadata.state.vhosts.values() if vhost.parameters]:
                     # The metadata can change at each pause, so both functions iterate over copies.
                     for spec in chain(find_shovels(vhost), find_federation_links(vhost)):
                         if spec is not None:
                             specs[vhost.name, spec.key] = spec
                         await pacer.pace()
-                self._specs, self._generation = specs, generation
+                self._specs = specs
+                self._generation = generation
         return self._specs
 
     async def reconcile(self) -> None:
@@ -84,7 +86,8 @@ class LinkSupervisor(LinkHost):
         # Claims are listed first: one that is newer than the specs would look like that of a deleted link.
         vhosts = self.metadata.state.vhosts.values()
         claimed = [(vhost.name, link) for vhost in vhosts for link in vhost.link_holders]
-        specs, pacer = await self.find_specs(), Pacer()
+        specs = await self.find_specs()
+        pacer = Pacer()
         max_changes = len(self._changes) + MAX_CHANGES_PER_PASS
         for key in {*specs, *self._links, *self._stopped, *claimed}:
             can_change = key not in self._changes and len(self._changes) < max_changes
@@ -94,8 +97,11 @@ class LinkSupervisor(LinkHost):
 
     def _find_change(self, key: LinkKey, spec: LinkSpec | None) -> Coroutine[Any, Any, None] | None:
         # A pause of the machine must not restart its links, which costs their messages a delivery attempt.
-        state, now, me = self.metadata.state, self._scheduler.running_time(), self.local.me.id
-        holder, link = self.find_holder(*key), self._links.get(key)
+        state = self.metadata.state
+        now = self._scheduler.running_time()
+        me = self.local.me.id
+        holder = self.find_holder(*key)
+        link = self._links.get(key)
         vacant_since = self._vacant_since.pop(key, now)
         is_leader = spec is not None and self._leads_active_queue(spec)
         if spec is not None and spec.group is not None and not (is_leader or holder or link):

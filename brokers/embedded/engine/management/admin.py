@@ -46,7 +46,9 @@ class DefinitionsApi(Api, ABC):
     # -- users and permissions ------------------------------------------------------------------------
 
     async def do_set_user(self, command: api.SetUser) -> api.Created:
-        name, password, password_hash = command.name, command.password, command.password_hash
+        name = command.name
+        password = command.password
+        password_hash = command.password_hash
         if not name or "\0" in name or name == CONSOLE_USER:
             raise bad_params(f"{name!r} is not a valid user name")
         if password is not None:
@@ -78,13 +80,16 @@ class DefinitionsApi(Api, ABC):
         return [permission for permission in permissions if _matches(permission, command)]
 
     async def do_set_permissions(self, command: api.SetPermissions) -> api.Created:
-        user, vhost, granted = command.user, command.vhost, command.permission
+        user = command.user
+        vhost = command.vhost
+        granted = command.permission
         is_new = vhost not in self._state.permissions.get(user, {})
         await self._commit(commands.SetPermissions(user, vhost, granted))
         return api.Created(created=is_new)
 
     async def do_delete_permissions(self, command: api.DeletePermissions) -> api.Existed:
-        user, vhost = command.user, command.vhost
+        user = command.user
+        vhost = command.vhost
         existed = vhost in self._state.permissions.get(user, {})
         # Commit in any case: this node may not have applied the grant yet.
         await self._commit(commands.ClearPermissions(user, vhost))
@@ -97,13 +102,16 @@ class DefinitionsApi(Api, ABC):
         return [permission for permission in permissions if _matches(permission, command)]
 
     async def do_set_topic_permissions(self, command: api.SetTopicPermissions) -> api.Created:
-        user, vhost, granted = command.user, command.vhost, command.permission
+        user = command.user
+        vhost = command.vhost
+        granted = command.permission
         is_new = vhost not in self._state.topic_permissions.get(user, {})
         await self._commit(commands.SetTopicPermissions(user, vhost, command.exchange, granted))
         return api.Created(created=is_new)
 
     async def do_delete_topic_permissions(self, command: api.DeleteTopicPermissions) -> api.Existed:
-        user, vhost = command.user, command.vhost
+        user = command.user
+        vhost = command.vhost
         existed = vhost in self._state.topic_permissions.get(user, {})
         await self._commit(commands.ClearTopicPermissions(user, vhost, command.exchange))
         return api.Existed(existed=existed)
@@ -326,7 +334,9 @@ def _binding_method(
     queue: type[m.QueueBind] | type[m.QueueUnbind],
     exchange: type[m.ExchangeBind] | type[m.ExchangeUnbind],
 ) -> m.Method:
-    source, destination, key = binding.source, binding.destination, binding.routing_key
+    source = binding.source
+    destination = binding.destination
+    key = binding.routing_key
     binding_arguments = parse_table(binding.arguments, "arguments")
     if binding.kind is ResourceKind.QUEUE:
         return queue(queue=destination, exchange=source, routing_key=key, arguments=binding_arguments)

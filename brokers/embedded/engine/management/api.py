@@ -166,7 +166,8 @@ class NodeApi(ManagementApi):
                 self._queues.leaders.schedule(queue.replica)
 
     async def _transfer(self, command: api.TransferLeadership, queue: LeaderQueue) -> api.Transferred:
-        info, target = queue.info, command.target
+        info = queue.info
+        target = command.target
         if not info.replicas:
             raise conflict(f"queue {info.name!r} is transient and has no replicas")
         if command.if_empty:
@@ -238,7 +239,8 @@ class NodeApi(ManagementApi):
     async def _empty_for_transfer(self, queue: LeaderQueue) -> None:
         """Withhold publishes until the consumers have emptied the queue. Raise ``conflict`` if they do not."""
         info, replica, leader = queue
-        publishes, end = leader.publishes, replica.state.next_position
+        publishes = leader.publishes
+        end = replica.state.next_position
         settings = leader.limits.settings
         # The withheld publishes reach the next leader in one burst, however well the consumers keep up.
         has_short_ttl = settings.ttl is not None and settings.ttl < MIN_PAUSABLE_TTL_MS
@@ -260,7 +262,8 @@ class NodeApi(ManagementApi):
 
         # Publishers are paused only if the consumers have just shown that the pause will be short.
         await wait_until(lambda: replica.state.settled.floor >= end)
-        publishes.withheld, leader.recorder.is_urgent = [], True
+        publishes.withheld = []
+        leader.recorder.is_urgent = True
         try:
             await wait_until(
                 lambda: (

@@ -37,7 +37,8 @@ class RecordedCalls:
         event = api.COMMANDS[method].event if method in api.COMMANDS else None
         if params.get("actor") is None or event is None:
             return await self._calls.call(method, params)
-        command, generation = api.COMMANDS[method].from_params(params), self._metadata.generation
+        command = api.COMMANDS[method].from_params(params)
+        generation = self._metadata.generation
         result = await self._calls.call(method, params)
         # Provisioning tools repeat their requests. A request that changed nothing is not an event.
         if command.actor and (not event.is_metadata or self._metadata.generation != generation):

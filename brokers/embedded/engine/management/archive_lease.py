@@ -47,10 +47,13 @@ class ArchiveLeaseApi(ManagementApi):
     async def do_archiver_heartbeat(self, command: api.ArchiverHeartbeat) -> ArchiveState:
         if (forwarded := await self._forward_to_leader(command)) is not None:
             return forwarded
-        now, report = self._scheduler.now(), command.report
+        now = self._scheduler.now()
+        report = command.report
         if self._term != (term := self._replication.multi.status(METADATA_GROUP).term):
             # The previous leader may have just renewed the lease, and has seen later rounds.
-            self._term, self._renewed_at, self._last_round = term, now, ("", 0)
+            self._term = term
+            self._renewed_at = now
+            self._last_round = ("", 0)
         self._reports[report.token] = now, report
         state = self._describe()
         if state.writer == report.token:
@@ -83,7 +86,9 @@ class ArchiveLeaseApi(ManagementApi):
         return bool((await self._committer.commit(command))["is_updated"])
 
     def _describe(self) -> ArchiveState:
-        record, site, since = self._state.archive, self._state.site, self._scheduler.now() - ARCHIVER_LEASE_S
+        record = self._state.archive
+        site = self._state.site
+        since = self._scheduler.now() - ARCHIVER_LEASE_S
         self._reports = {
             token: (at, report)
             for token, (at, report) in self._reports.items()

@@ -61,8 +61,12 @@ class ManagementAssembly:
         shutdown: Callable[[], None],
     ) -> None:
         layers = cluster, messaging = base.components, clients.components
-        queues, credentials, machines = messaging.queues, base.credentials, maintenance.machines
-        draining, repairs, disk_scan = maintenance.draining, maintenance.repairs, maintenance.disk_scan
+        queues = messaging.queues
+        credentials = base.credentials
+        machines = maintenance.machines
+        draining = maintenance.draining
+        repairs = maintenance.repairs
+        disk_scan = maintenance.disk_scan
         usage = UsageMeter(*layers)
         statistics = Statistics(
             *layers,
@@ -77,7 +81,8 @@ class ManagementAssembly:
         self.view = view = ClusterRows(*layers, statistics, QueueRows(*layers))
         self.console_tokens = ConsoleTokens(*layers)
         cluster.scheduler.on_tick(Phase.CONSOLE_TOKENS, self.console_tokens.tick)
-        client_rows, traffic = ClientRows(*layers, view.row_of_queue), TrafficApi(*layers)
+        client_rows = ClientRows(*layers, view.row_of_queue)
+        traffic = TrafficApi(*layers)
         nodes = NodesApi(*layers, machines, draining, Balancer(cluster, queues, base.disks), view)
         scrub = Scrub(cluster, queues, maintenance.replica_store, maintenance.memberships)
         surplus = SurplusReplicas(cluster, queues, maintenance.replica_store)
@@ -92,18 +97,16 @@ class ManagementAssembly:
         attachments = AttachmentsApi(*layers, credentials)
         reading = ReadingComponents()
         for api in (
-            *(
-                self.api,
-                base.locator,
-                repairs,
-                disk_scan,
-                machines,
-                attachments,
-                nodes,
-                scrub,
-                surplus,
-                traffic,
-            ),
+            self.api,
+            base.locator,
+            repairs,
+            disk_scan,
+            machines,
+            attachments,
+            nodes,
+            scrub,
+            surplus,
+            traffic,
             AdminApi(*layers, view.connections),
             ArchiveLeaseApi(*layers),
             AuthenticationApi(*layers),

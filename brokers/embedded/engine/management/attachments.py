@@ -39,12 +39,14 @@ class AttachmentsApi(ManagementApi):
         """The loop times of the last two ``attach`` calls of each running console."""
 
     async def do_attach(self, command: api.Attach) -> api.Attachment:
-        config, tls = self._local.config, self._credentials.tls
+        config = self._local.config
+        tls = self._credentials.tls
         if tls is None:
             raise conflict("this cluster listens on loopback only; start it with MQ_HOST or MQ_PEERS")
         if console := command.console:
             self._record_call(console)
-        keys, password = self._credentials.attachment_keys, self._credentials.console_passwords.current
+        keys = self._credentials.attachment_keys
+        password = self._credentials.console_passwords.current
         return api.Attachment(
             is_current=self._local.ready.is_set() and self._lease.is_valid(),
             cluster_id=config.cluster_id,
@@ -85,7 +87,8 @@ class AttachmentsApi(ManagementApi):
             await asyncio.sleep(_POLL_INTERVAL_S)
 
     async def do_reports(self, command: api.ListReports) -> dict[str, Any]:
-        kind, known = command.kind, command.known
+        kind = command.kind
+        known = command.known
         if kind not in REPORT_KINDS:
             raise bad_params(f"'kind' must be one of {', '.join(REPORT_KINDS)}, not {kind!r:.80}")
         directory = ClusterConfig.reports_dir(self._local.config.home, kind)

@@ -36,7 +36,8 @@ class AuthenticationApi(ManagementApi):
         self._require_ready()
         if not command.allows_outdated:
             await self._await_current_users()
-        name, host = command.user, command.host
+        name = command.user
+        host = command.host
         with as_bad_params():
             is_loopback = ip_address(host.partition("%")[0]).is_loopback
         client = _HttpClient(f"{host}:{command.port}", is_loopback)
@@ -47,7 +48,8 @@ class AuthenticationApi(ManagementApi):
             command.password,
             lambda error: None if outcome.done() else outcome.set_result(error),
         )
-        refusal, account = await outcome, client.account
+        refusal = await outcome
+        account = client.account
         login = self._describe(name, account.backend, account.tags) if account else self._describe(name)
         if refusal is not None or login is None:
             raise access_refused("the login was refused; see the node's log")
@@ -61,7 +63,8 @@ class AuthenticationApi(ManagementApi):
         return login
 
     async def _accessible_vhosts(self, account: Account, vhosts: Sequence[str]) -> list[str]:
-        remaining, accessible = iter(vhosts), []
+        remaining = iter(vhosts)
+        accessible = []
 
         async def check_remaining() -> None:
             for vhost in remaining:
@@ -121,7 +124,8 @@ class AuthenticationApi(ManagementApi):
             if (user := self._state.users.get(name)) is None:
                 return None
             if backend == "internal":
-                identity, tags = user.password_hash, user.tags
+                identity = user.password_hash
+                tags = user.tags
             else:
                 identity = f"{backend}:{user.password_hash}:{user.tags}"
         credentials = f"{identity}:{self._broker.logins.is_loopback_only(name)}"

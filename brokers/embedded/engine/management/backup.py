@@ -82,7 +82,8 @@ class BackupApi(ManagementApi):
 
     async def do_backup_write(self, command: api.BackupWrite) -> api.Restored:
         info = queue_of(self._state, command)
-        origin, serial = _parse_origin(command.origin), command.serial
+        origin = _parse_origin(command.origin)
+        serial = command.serial
         if command.is_query and self._readable_replica(info.group).state.origins.get(origin, 0) < serial:
             return api.Restored(written=0, refused=0)
         due_from = self._clock.now() if info.type == DELAY_QUEUE else None

@@ -65,9 +65,11 @@ class BrowseApi(ReadingApi):
             totals = page = await scanner.fill(page, MAX_ROW_DELAY_S)
             rows = await self._describe(queue, page)
         elif not command.with_summary:
-            totals, rows = Totals(count=(await scanner.fill(Sink(command.limit or Sink.limit))).count), []
+            totals = Totals(count=(await scanner.fill(Sink(command.limit or Sink.limit))).count)
+            rows = []
         else:
-            totals, rows = await scanner.fill(Totals(command.limit or Totals.limit)), []
+            totals = await scanner.fill(Totals(command.limit or Totals.limit))
+            rows = []
         if not scanner.is_done:
             first, end = (scanner.end, end) if command.newest_first else (first, scanner.first)
         return api.Scanned(
@@ -93,8 +95,11 @@ class BrowseApi(ReadingApi):
 
     async def _describe(self, queue: LeaderQueue, page: Rows, *, with_traces: bool = True) -> list[Message]:
         """Return the rows with their states. Except in an export, add their traces and consumers."""
-        replica, source, pacer = queue.replica, self._source(queue.replica), Pacer()
-        deadline, is_traced = perf_counter() + TRACES_TIME_LIMIT_S, with_traces and not page.has_wire_headers
+        replica = queue.replica
+        source = self._source(queue.replica)
+        pacer = Pacer()
+        deadline = perf_counter() + TRACES_TIME_LIMIT_S
+        is_traced = with_traces and not page.has_wire_headers
         for _, group in groupby(page.rows, lambda row: row["position"] // TRACED_SPAN_POSITIONS):
             rows = {row["position"]: row for row in group}
             traces = MessageTraces(sorted(rows))
@@ -135,7 +140,9 @@ class BrowseApi(ReadingApi):
         proxy = self._queues.proxies.get(command.group)
         if proxy is None:
             return []
-        deliveries, positions, pacer = [], set(command.positions[:MAX_PAGE_SIZE]), Pacer()
+        deliveries = []
+        positions = set(command.positions[:MAX_PAGE_SIZE])
+        pacer = Pacer()
         for proxied in list(proxy.consumers.by_number.values()):
             for position in proxied.delivered_at.keys() & positions:
                 age_s = proxy.measurements.clock() - proxied.delivered_at[position]
@@ -170,7 +177,8 @@ class BrowseApi(ReadingApi):
         )
 
     async def do_history(self, command: api.ReadHistory, queue: LeaderQueue) -> api.HistoryPage:
-        oldest, end = oldest_position(queue.replica.state), queue.replica.state.next_position
+        oldest = oldest_position(queue.replica.state)
+        end = queue.replica.state.next_position
         start = command.first if command.at is None else position_at(queue.replica, command.at)
         selection = MessageSelection(
             history=True,
@@ -206,7 +214,8 @@ def _create_rows(count: int, max_bytes: int, has_wire_headers: bool) -> Rows:
 
 
 def summarize(totals: Totals) -> api.ReplaySummary:
-    counts, sizes = Counter[str](), Counter[str]()
+    counts = Counter[str]()
+    sizes = Counter[str]()
     for route, count in totals.counts.items():
         key = split_route(route)[1].encode("utf-8", "surrogateescape").decode("utf-8", "replace")
         counts[key] += count

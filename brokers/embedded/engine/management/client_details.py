@@ -72,12 +72,16 @@ class ClientDetailsApi(ManagementApi):
         )
 
     async def do_client_details_here(self, command: api.ClientDetailsHere) -> api.LocalClientBatch:
-        kind, cursor, me = command.kind, command.after, str(self._local.me.id)
+        kind = command.kind
+        cursor = command.after
+        me = str(self._local.me.id)
         if cursor and me not in cursor:
             return api.LocalClientBatch([], None)
         if kind == "consumers":
             return await self._consumer_batch(command, cursor.get(me, 0))
-        batch, size, last = [], 0, None
+        batch = []
+        size = 0
+        last = None
         async for socket in self._iter_matching_sockets(command, cursor.get(me, 0)):
             if row_count := len(socket.connection.channels) if kind == "channels" else 1:
                 batch.append(socket)

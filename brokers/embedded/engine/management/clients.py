@@ -62,7 +62,8 @@ class ConnectionRates:
         self._measure(connection, 0.0)
 
     def sample(self, connection: Connection, now: float) -> None:
-        seconds, self.at = now - self.at, now
+        seconds = now - self.at
+        self.at = now
         self.rates.sample(_counts(connection), seconds)
         self._measure(connection, seconds)
 
@@ -426,11 +427,13 @@ class ClientsApi(ManagementApi):
         connections = await self._rows.connections(query)
         if not connections:
             raise _connection_not_found(connection_id)
-        channels, consumers = await self._rows.channels(query), await self._rows.consumers(query, active)
+        channels = await self._rows.channels(query)
+        consumers = await self._rows.consumers(query, active)
         return rows.Client(connections[0], tuple(channels), tuple(consumers))
 
     async def do_close_connection(self, command: api.CloseConnection) -> None:
-        connection_id, reason = command.id, command.reason
+        connection_id = command.id
+        reason = command.reason
         owner = self._find_owner_node(connection_id)
         if owner != self._local.me.id:
             await self._calls.call_node(owner, command)
@@ -448,7 +451,8 @@ class ClientsApi(ManagementApi):
         )
 
     async def do_client_acts_here(self, command: api.ClientActionsHere) -> list[rows.ClientAction]:
-        activity, since = self._broker.activity, command.since
+        activity = self._broker.activity
+        since = command.since
         return [*activity.since(since), *activity.api_changes_since(since)]
 
     def _find_owner_node(self, connection_id: str) -> int:

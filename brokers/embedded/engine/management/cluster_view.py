@@ -79,11 +79,13 @@ With thousands of busy queues, statistics are delayed instead of messages.
 """
 MAX_QUEUES_PER_PASS = 500
 """Maximum number of queues checked for changes per refresh. If more remain, the next refresh starts early."""
-FULL_SCAN_PASSES, SCANNED_QUEUES_PER_PASS = 20, 25
+FULL_SCAN_PASSES = 20
+SCANNED_QUEUES_PER_PASS = 25
 """Queues without a reported change are checked at most once in 20 refreshes, and 25 in each refresh."""
 MAX_MEASUREMENTS_PER_PASS = 600
 """Maximum number of histograms that one refresh passes on. The others keep collecting values."""
-MEASUREMENTS_PER_STEP, CONNECTIONS_PER_STEP = 60, 500
+MEASUREMENTS_PER_STEP = 60
+CONNECTIONS_PER_STEP = 500
 STEP_PAUSE_S = 0.005
 """A refresh of many queues runs in steps of about 2 ms, because a confirm can wait for a step on each node."""
 JOIN_TIMEOUT_S = 60.0
@@ -136,7 +138,9 @@ class ClusterRows(Component):
         self._site_role = self._metadata.state.site.role
         self._status_version = 0
         """The last version that watchers must receive even if no node or queue has changed."""
-        self._has_links, self._links_checked_index, self._poll_links_until = False, -1, 0.0
+        self._has_links = False
+        self._links_checked_index = -1
+        self._poll_links_until = 0.0
         self._changed = asyncio.Event()
         self._watchers = 0
         self._peer_has_watchers: dict[int, bool] = {}
@@ -189,7 +193,8 @@ class ClusterRows(Component):
         report = StatisticsReport(row, self._broker.counters.clients(), self._watchers > 0)
         is_due = self._reports.check_due(report, self._scheduler.now()) or bool(changed)
         if is_due or not is_periodic:
-            self._node_reports[self._local.me.id], self._clients[self._local.me.id] = row, report.clients
+            self._node_reports[self._local.me.id] = row
+            self._clients[self._local.me.id] = report.clients
         if is_due:
             self._reports.send(report, changed)
         self._record_rows(changed)
@@ -330,7 +335,8 @@ class ClusterRows(Component):
 
     def _must_poll_links(self) -> bool:
         """Return whether shovels or federation are configured. Consoles poll their state as updates arrive."""
-        state, now = self._metadata.state, self._scheduler.now()
+        state = self._metadata.state
+        now = self._scheduler.now()
         applied = self._replication.multi.status(METADATA_GROUP).applied
         if self._links_checked_index != applied:
             self._links_checked_index = applied

@@ -75,7 +75,8 @@ class DeadLetterSummaryApi(ReadingApi):
 
     async def do_dead_letter_heads(self, command: api.DeadLetterHeads) -> list[tuple[str, str]]:
         queue_keys: list[tuple[str, str]] = []
-        reads, pacer = 0, Pacer()
+        reads = 0
+        pacer = Pacer()
         await self._prune_indexes()
         by_group = self._state.by_group
         for replica, leader in self._queues.leaders.all():
@@ -112,7 +113,8 @@ class DeadLetterSummaryApi(ReadingApi):
         self, command: api.GroupDeadLetters, queue: LeaderQueue
     ) -> DeadLetterSummary:
         index = self._index_of(queue.replica)
-        index.requested_at, running = monotonic(), index.task
+        index.requested_at = monotonic()
+        running = index.task
         update = index.start_update()
         await asyncio.wait([update], timeout=COUNT_WAIT_S / 10 if update is running else COUNT_WAIT_S)
         if update.done():

@@ -127,7 +127,8 @@ async def import_definitions(
     command: api.ImportDefinitions,
 ) -> api.Imported:
     """Import definitions by running, through ``call``, the control command that validates and creates each item."""
-    definitions, overwrite = command.definitions, command.overwrite
+    definitions = command.definitions
+    overwrite = command.overwrite
     created: Counter[str] = Counter()
     unchanged: Counter[str] = Counter()
     rejected: list[tuple[str, int, str]] = []
@@ -255,7 +256,9 @@ def _password_hash(user: Row) -> str:
 
 
 def _parameter_call(parameter: Row) -> MethodCall:
-    component, vhost, name = parameter.get("component"), parameter.get("vhost"), parameter.get("name")
+    component = parameter.get("component")
+    vhost = parameter.get("vhost")
+    name = parameter.get("name")
     if component == VHOST_LIMITS:
         limits = dict.fromkeys(RABBITMQ_VHOST_LIMITS) | _table(parameter.get("value"), "value")
         return "set_vhost_limits", {"vhost": vhost, "limits": limits}

@@ -77,13 +77,16 @@ class TrafficApi(ManagementApi):
         sampled_at = now()
         while True:
             await asyncio.sleep(SAMPLE_INTERVAL_S)
-            previous, sampled_at, pacer = sampled_at, now(), Pacer()
+            previous = sampled_at
+            sampled_at = now()
+            pacer = Pacer()
             for _ in self._traffic.sample(self._state, sampled_at - previous):
                 await pacer.pace()
 
     async def do_exchange_traffic_here(self, command: api.ExchangeTrafficHere) -> list[ExchangeTraffic]:
         keys = command.exchanges
-        rows, pacer = [], Pacer()
+        rows = []
+        pacer = Pacer()
         for vhost, name in self._traffic.exchange_keys() if keys is None else keys:
             counters = self._traffic.find(self._state, vhost, name)
             if counters is not None and vhost != CONSOLE_VHOST:
@@ -101,10 +104,12 @@ class TrafficApi(ManagementApi):
         )
 
     async def do_publishers_here(self, command: api.PublishersHere) -> api.PublisherList:
-        vhost, queue = self._vhost(command.vhost), command.queue
+        vhost = self._vhost(command.vhost)
+        queue = command.queue
         counters = None if queue else self._traffic.find(self._state, vhost.name, command.exchange)
         info = vhost.queues.get(queue) if queue else None
-        rows, pacer = [], Pacer()
+        rows = []
+        pacer = Pacer()
         for publisher in self._traffic.publishers():
             by_exchange = defaultdict(list)
             for flow in self._traffic.flows_of(publisher) if publisher.vhost == vhost.name else ():
@@ -124,10 +129,13 @@ class TrafficApi(ManagementApi):
         self, publisher: ClientConnection | ClosedConnections, exchange: str, flows: Sequence[PublishFlow]
     ) -> Publisher:
         if isinstance(publisher, ClosedConnections):
-            connection_id, peer, name = "", publisher.host, ""
+            connection_id = ""
+            peer = publisher.host
+            name = ""
         else:
             connection_id = self._connection_ids.get(publisher, "")
-            peer, name = publisher.peer.partition(" -> ")[0], connection_name(publisher)
+            peer = publisher.peer.partition(" -> ")[0]
+            name = connection_name(publisher)
         return Publisher(
             connection=connection_id,
             node=self._local.me.name,

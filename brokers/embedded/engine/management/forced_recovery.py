@@ -42,7 +42,8 @@ class ForcedRecoveryApi(ManagementApi):
         self._replica_store = replica_store
 
     async def do_verify_log(self, command: api.VerifyLog) -> list[tuple[int, int]]:
-        multi, last_stamps = self._replication.multi, []
+        multi = self._replication.multi
+        last_stamps = []
         for group in filter(multi.has, multi.groups):
             status = multi.status(group)
             last_stamps.append(
@@ -85,7 +86,8 @@ class ForcedRecoveryApi(ManagementApi):
         )
 
     def _describe_survivor(self, group: int, has_lost_entry: bool) -> Survivor:
-        status, replica = self._replication.multi.status(group), self._queues.replicas.get(group)
+        status = self._replication.multi.status(group)
+        replica = self._queues.replicas.get(group)
         # Use the applied state, not the end of the log, which may come from a deposed leader while others
         # continued.
         complete_until = max((mark.stamp for mark in replica.state.marks), default=0) if replica else 0
@@ -106,7 +108,8 @@ class ForcedRecoveryApi(ManagementApi):
 
         Return the state, and the index of the damaged entry at which the replay has stopped, if any.
         """
-        log, metadata = self._replication.log, Metadata()
+        log = self._replication.log
+        metadata = Metadata()
         last = self._replication.multi.status(METADATA_GROUP).last
         if not last:
             return metadata.state, None
@@ -128,7 +131,8 @@ class ForcedRecoveryApi(ManagementApi):
         return metadata.state, lost_index
 
     async def do_declare_lost(self, command: api.DeclareLost) -> None:
-        lost, report = dict(command.lost), dict(command.report)
+        lost = dict(command.lost)
+        report = dict(command.report)
         if running := set(self._directory.live_nodes()).intersection(lost.values()):
             raise conflict(
                 f"{self._directory.node_name(min(running))} is running, so it cannot be declared lost"
@@ -165,7 +169,8 @@ class ForcedRecoveryApi(ManagementApi):
 
     async def do_force_single_voter(self, command: api.ForceSingleVoter) -> None:
         multi = self._replication.multi
-        group, term = command.group, command.term
+        group = command.group
+        term = command.term
         self._require_recovery()
         info = self._state.by_group.get(group)
         if info is None and group != METADATA_GROUP:

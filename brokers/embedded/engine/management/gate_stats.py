@@ -11,14 +11,18 @@ def gate_row(gate: Gate) -> DeliveryGate | None:
     """Return the status of a queue's pause, rate limit and circuit breaker, or None if it has none of them."""
     if not gate.is_restricting and gate.breaker is None:
         return None
-    record, rules, probes = gate.record, gate.rules, gate.probes
+    record = gate.record
+    rules = gate.rules
+    probes = gate.probes
     is_by_operator = gate.paused == "operator"
     breaker: BreakerState | None = None
     failure_percent = None
     if isinstance(gate.breaker, FailureWindow):
-        breaker, failure_percent = "closed", gate.breaker.failure_percent
+        breaker = "closed"
+        failure_percent = gate.breaker.failure_percent
     elif probes is not None:
-        breaker, failure_percent = "half-open" if probes.in_flight else "open", record.failure_percent
+        breaker = "half-open" if probes.in_flight else "open"
+        failure_percent = record.failure_percent
     return DeliveryGate(
         paused=gate.paused,
         paused_by=record.paused_by if is_by_operator else "",

@@ -81,7 +81,8 @@ async def _build_timeline_buckets(replica: QueueReplica) -> list[TimelineBucket]
     if first >= end:
         return []
     try:
-        started_at, ended_at = stamp_at(replica, first), stamp_at(replica, end - 1) + 1
+        started_at = stamp_at(replica, first)
+        ended_at = stamp_at(replica, end - 1) + 1
     except EntryLost:
         return []  # The chart has no time range. The other messages can still be searched.
     step = max(1.0, (ended_at - started_at) / TIMELINE_BUCKETS)

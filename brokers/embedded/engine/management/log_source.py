@@ -95,7 +95,8 @@ class LogSource(ConfirmedReadsApi):
             for info in table.values()
             if info.replicas
         ]
-        nodes, site = [*map(self._directory.node_name, state.nodes)], state.site
+        nodes = [*map(self._directory.node_name, state.nodes)]
+        site = state.site
         return TopologySnapshot(
             state.cluster, index, definitions, nodes, queues, site.epoch, site.is_writable
         )
@@ -124,9 +125,12 @@ class LogSource(ConfirmedReadsApi):
         if reader is None:
             return api.NodePollData(poll=poll, data=b"")
         for change in changes:
-            reader.positions[change.group], reader.read_indexes[change.group] = change, change.index
+            reader.positions[change.group] = change
+            reader.read_indexes[change.group] = change.index
         self._snapshots.retain_unread(reader.name, reader.read_indexes, self._scheduler.now())
-        groups, unread, is_full = [], [], reader.led_groups is None
+        groups = []
+        unread = []
+        is_full = reader.led_groups is None
         async for replica, info in self._confirmed_leaders(
             self._queues.replicas.values(), is_local=reader.includes_local_vhosts
         ):
@@ -156,7 +160,8 @@ class LogSource(ConfirmedReadsApi):
         self, replica: QueueReplica, position: ReadPosition, max_entries: int, max_bytes: int
     ) -> tuple[LogHead, bytes]:
         """Return the end of a queue's log, and the entries after ``position``, as far as they fit."""
-        group, state = replica.group, replica.state
+        group = replica.group
+        state = replica.state
         head = LogHead(group, state.applied, state.checksum, promotion=state.promotion)
         if position.checksum is None:
             return head, b""
@@ -166,7 +171,8 @@ class LogSource(ConfirmedReadsApi):
         if has_diverged or (not position.index and head.index > MAX_FULL_LOG_ENTRIES):
             return structs.replace(head, can_continue=False), b""
         parts: list[bytes] = []
-        index, last = position.index + 1, min(head.index, position.index + max_entries)
+        index = position.index + 1
+        last = min(head.index, position.index + max_entries)
         while index <= last and max_bytes > 0:
             if parts:
                 await asyncio.sleep(0)
@@ -179,7 +185,8 @@ class LogSource(ConfirmedReadsApi):
             if any(map(is_tombstone, entries)):
                 return structs.replace(head, can_continue=False), b""
             parts.append(b"".join(map(encode_entry, entries)))
-            index, max_bytes = entries[-1].index + 1, max_bytes - len(parts[-1])
+            index = entries[-1].index + 1
+            max_bytes = max_bytes - len(parts[-1])
         return structs.replace(head, size=sum(map(len, parts))), b"".join(parts)
 
     async def do_open_log(self, command: api.OpenLog) -> api.OpenedLog:
@@ -238,8 +245,10 @@ class LogSource(ConfirmedReadsApi):
                 self._hold(replica, position)
 
     async def do_backup_read(self, command: api.BackupRead) -> api.BackupChunk:
-        identity, requested = _parse_identity(command.identity), _parse_runs(command.runs)
-        skip, limit = command.skip, min(command.max_bytes, api.MAX_CHUNK_BYTES)
+        identity = _parse_identity(command.identity)
+        requested = _parse_runs(command.runs)
+        skip = command.skip
+        limit = min(command.max_bytes, api.MAX_CHUNK_BYTES)
         if not requested:
             return api.BackupChunk(data=b"", done=True, at=0, skip=0, gone=0)
         if (info := self._find_queue(identity)) is None:
@@ -369,7 +378,8 @@ def _iter_blocks(replica: QueueReplica, requested: list[tuple[int, int]]) -> Ite
 
 def _slice_block(block: _EncodedBlock, offset: int, max_bytes: int) -> tuple[list[bytes | memoryview], int]:
     """Return up to ``max_bytes`` of a serialized block from ``offset``, and its total length."""
-    head, end = block.head, offset + max_bytes
+    head = block.head
+    end = offset + max_bytes
     data = block.data[max(0, offset - len(head)) : max(0, end - len(head))]
     return [head[offset:end], data], len(head) + len(block.data)
 

@@ -34,8 +34,10 @@ class MessageGroupCounter:
 
     def steps(self) -> Iterator[None]:
         """Count the messages, and yield after each bounded step. The queue may change between steps."""
-        state, index = self._state, self._index
-        position, stop = 0, state.next_position
+        state = self._state
+        index = self._index
+        position = 0
+        stop = state.next_position
         while (position := state.settled.next_gap(position, stop)[0]) < stop:
             if position >= index.end or len(self.heads) > MAX_COUNTED_GROUPS:
                 return
@@ -46,7 +48,8 @@ class MessageGroupCounter:
         self.is_complete = True
 
     def _count(self, base: int, stop: int) -> None:
-        keys, dying = self._index.keys(base, stop), self._state.dying
+        keys = self._index.keys(base, stop)
+        dying = self._state.dying
         for first, end in self._state.settled.gaps(base, stop):
             if isinstance(keys, int) and not dying:
                 self.sizes[keys] += end - first
@@ -63,11 +66,14 @@ class MessageGroupsApi(ManagementApi):
     """Lists a queue's message groups on request. Their names are message data, so queue statistics omit them."""
 
     async def do_message_groups(self, command: api.GetMessageGroups, queue: LeaderQueue) -> MessageGroups:
-        state, dispatcher = queue.replica.state, queue.leader.dispatcher
+        state = queue.replica.state
+        dispatcher = queue.leader.dispatcher
         index = state.groups
         if index is None:
             return MessageGroups()
-        counter, pacer, deadline = MessageGroupCounter(state, index), Pacer(), monotonic() + TIME_LIMIT_S
+        counter = MessageGroupCounter(state, index)
+        pacer = Pacer()
+        deadline = monotonic() + TIME_LIMIT_S
 
         async def pace() -> None:
             await pacer.pace()
@@ -78,8 +84,10 @@ class MessageGroupsApi(ManagementApi):
             await pace()
             if monotonic() > deadline:
                 break
-        sizes, heads = counter.sizes, counter.heads
-        examined, ungrouped = sizes.total(), sizes.pop(NO_GROUP, 0)
+        sizes = counter.sizes
+        heads = counter.heads
+        examined = sizes.total()
+        ungrouped = sizes.pop(NO_GROUP, 0)
         blocked = []
         for key, head in heads.items():
             if sizes[key] > 1 and (head in dispatcher.held or head in dispatcher.parked):
@@ -107,7 +115,8 @@ def _describe(
     queue: LeaderQueue, index: GroupIndex, key: int, position: int, size: int
 ) -> MessageGroup | None:
     """Describe a group by its first message, which was at ``position``. Return None if the group is gone."""
-    replica, dispatcher = queue.replica, queue.leader.dispatcher
+    replica = queue.replica
+    dispatcher = queue.leader.dispatcher
     if position in replica.state.settled:  # The message was acked during the count.
         head = None if dispatcher.groups is None else dispatcher.groups.find_head(key)
         if head is None or head in replica.state.settled:

@@ -109,10 +109,13 @@ class OutcomeLabels:
     def __init__(
         self, first: int, end: int, times: tuple[float, float], consumer: str, node_names: Mapping[int, str]
     ) -> None:
-        self.first, self.end, self.complete = first, end, True
+        self.first = first
+        self.end = end
+        self.complete = True
         self.received = bytearray(end - first if consumer else 0)
         self._since, self._until = times
-        self._consumer, self._node_names = consumer, node_names
+        self._consumer = consumer
+        self._node_names = node_names
         self._events = bytes(end - first)
         """The last final event of each message, or 0."""
 
@@ -276,7 +279,8 @@ class MessageOutcomes:
     def describe(self, position: int, published: int, steps: list[TraceStep]) -> Message:
         """Return the state, outcome and trace of a message that was ``published`` at that time (ms)."""
         steps = clamp_times(steps, published)
-        state, holder = self._state, self._holder(position)
+        state = self._state
+        holder = self._holder(position)
         returned = state.counts.get(position)
         row: Message = {
             "reason": None,

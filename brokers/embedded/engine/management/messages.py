@@ -59,7 +59,8 @@ class MessagesApi(ManagementApi):
     async def do_publish(self, command: api.Publish) -> api.Published:
         if command.actor is not None:
             return await self._publish_as_user(command)
-        vhost, exchange = self._vhost(command.vhost), command.exchange
+        vhost = self._vhost(command.vhost)
+        exchange = command.exchange
         body = parse_payload(command.payload, command.payload_encoding)
         properties = parse_properties(command.properties)
         check_exists(vhost, exchange=exchange or None)
@@ -111,7 +112,8 @@ class MessagesApi(ManagementApi):
                 ) from None
 
     async def do_get_messages(self, command: api.GetMessages) -> api.Fetched:
-        queue, outcome = command.name, command.outcome
+        queue = command.name
+        outcome = command.outcome
         count = min(command.count, MAX_GET_COUNT)
         max_body_bytes = (
             self._listener_config.connection.max_message_size
@@ -137,7 +139,8 @@ class MessagesApi(ManagementApi):
     async def _connect(self, command: api.VhostCommand[Any]) -> AsyncIterator[DirectConnection]:
         if (actor := command.actor) is None:
             raise bad_params(f"{command.method!r} needs an 'actor'")
-        vhost, settings = self._vhost(command.vhost).name, self._listener_config.connection
+        vhost = self._vhost(command.vhost).name
+        settings = self._listener_config.connection
         connection = DirectConnection(self._broker, self._scheduler, settings, actor.peer)
         with closing(connection):
             await connection.open(self._principal(actor, command.required_login), vhost)
@@ -147,7 +150,8 @@ class MessagesApi(ManagementApi):
         self, connection: DirectConnection, queue: str, count: int, max_body_bytes: int, started_at: float
     ) -> _Fetched:
         fetched: _Fetched = []
-        total_bytes, pacer = 0, Pacer()
+        total_bytes = 0
+        pacer = Pacer()
         while len(fetched) < count and total_bytes < MAX_RESPONSE_BYTES:
             reply = await connection.call(m.BasicGet(queue))
             if not isinstance(reply, m.BasicGetOk):

@@ -56,7 +56,8 @@ class MqttApi(ManagementApi):
         info = self._vhost(command.vhost).queues.get(topics.RETAINED_QUEUE)
         if info is None or (proxy := self._queues.proxies.get(info.group)) is None:
             return True
-        publishes, deadline = proxy.publishes, self._scheduler.now() + AWAIT_RETAINED_TIMEOUT_S
+        publishes = proxy.publishes
+        deadline = self._scheduler.now() + AWAIT_RETAINED_TIMEOUT_S
         end = publishes.committed_batches + len(publishes.unconfirmed)
         if publishes.ends:
             end += 1
@@ -65,8 +66,10 @@ class MqttApi(ManagementApi):
         return publishes.committed_batches >= end
 
     async def do_list_mqtt_sessions(self, command: api.ListMqttSessions) -> Listing[MqttSession]:
-        query, pacer = command.query, Pacer()
-        vhost, is_by_backlog = self._vhost(query.vhost), query.sort == "queued"
+        query = command.query
+        pacer = Pacer()
+        vhost = self._vhost(query.vhost)
+        is_by_backlog = query.sort == "queued"
         backlogs: dict[str, tuple[int, int]] = {}
         if is_by_backlog:
             transient = (topics.get_transient_queue(node.name) for node in self._state.nodes.values())
@@ -76,7 +79,8 @@ class MqttApi(ManagementApi):
         heap: list[tuple[int, str, Session]] = []
         async for client_id, session in self._find_sessions(vhost, query, pacer):
             heappush(heap, (-backlogs.get(session.id, (0, 0))[0], client_id, session))
-        total, is_reversed = len(heap), query.descending != is_by_backlog
+        total = len(heap)
+        is_reversed = query.descending != is_by_backlog
         ranks = range(total)[:: -1 if is_reversed else 1][query.first :][: min(query.count, MAX_PAGE_SIZE)]
         page = []
         for rank in range(max(ranks, default=-1) + 1):
@@ -91,7 +95,8 @@ class MqttApi(ManagementApi):
     ) -> AsyncIterator[tuple[str, Session]]:
         matches = search_matcher(query.search)
         # ``get_client_ids`` merges these in one step, which takes 40 ms for 100,000 sessions.
-        recorded, subscribed = vhost.mqtt.sessions.copy(), list(vhost.mqtt.subscriptions)
+        recorded = vhost.mqtt.sessions.copy()
+        subscribed = list(vhost.mqtt.subscriptions)
         for number, client_id in enumerate(chain(recorded, subscribed)):
             await pacer.pace()
             is_repeated = number >= len(recorded) and client_id in recorded
@@ -148,7 +153,8 @@ class MqttApi(ManagementApi):
     async def do_mqtt_backlogs(
         self, command: api.CountMqttBacklogs, queue: LeaderQueue
     ) -> Mapping[str, tuple[int, int]]:
-        index, pacer = queue.leader.dispatcher.recipients, Pacer()
+        index = queue.leader.dispatcher.recipients
+        pacer = Pacer()
         if not isinstance(index, Recipients) or queue.leader.is_read_only:
             raise conflict(f"queue {queue.info.name!r} serves no MQTT sessions on this site")
         heap: list[tuple[tuple[int, int], bytes]] = []
@@ -180,7 +186,8 @@ class MqttApi(ManagementApi):
             raise bad_params(
                 f"{topic_filter!r:.300} is not a valid topic filter; use one such as sensors/+/state or sensors/#"
             )
-        index, size = await self._await_index(queue), 0
+        index = await self._await_index(queue)
+        size = 0
         rows: list[Message] = []
         after = b"".join(index.sorted_keys[: command.first][-1:])
         async for _, message in self._scan_retained(queue, index, topic_filter, after, Pacer()):
@@ -197,12 +204,10 @@ class MqttApi(ManagementApi):
         return api.RetainedPage(messages=rows, next=None, total=len(index.sorted_keys))
 
     async def do_delete_retained(self, command: api.DeleteRetained, queue: LeaderQueue) -> None:
-        index, position, state, key = (
-            await self._await_index(queue),
-            command.position,
-            queue.leader.state,
-            b"",
-        )
+        index = await self._await_index(queue)
+        position = command.position
+        state = queue.leader.state
+        key = b""
         if position < state.next_position and position not in state.settled:
             entry, base, _ = state.locate(position)
             route = queue.replica.read(entry).message(position - base)[0]
@@ -216,13 +221,17 @@ class MqttApi(ManagementApi):
             check_leader(queue.replica, queue.leader)
 
     async def do_copy_retained(self, command: api.CopyRetained, queue: LeaderQueue) -> api.CopiedPage:
-        index, pacer = await self._await_index(queue), Pacer()
+        index = await self._await_index(queue)
+        pacer = Pacer()
         target = queue_of(
             self._state, api.QueueCommand(vhost=command.vhost, name=command.subscriptions[0].queue)
         )
         publisher = ConfirmedPublisher(self._queues)
-        proxy, size, scanned_count = self._queues.proxy(target).publishes, 0, 0
-        finished, after = 0, bytes.fromhex(command.after)
+        proxy = self._queues.proxy(target).publishes
+        size = 0
+        scanned_count = 0
+        finished = 0
+        after = bytes.fromhex(command.after)
         cursors: list[tuple[int, bytes]] = []  # Before each copy, and at the end.
         for subscription in command.subscriptions:
             recipient = build_recipient([subscription], messages.IS_RETAINED_COPY)
@@ -239,9 +248,11 @@ class MqttApi(ManagementApi):
                     publisher.publish(len(cursors), (target,), route, header, bytes(body), is_copy=True)
                     cursors.append((finished, after))
                     size += len(header) + len(body)
-                after, scanned_count = key, scanned_count + 1
+                after = key
+                scanned_count += 1
             else:
-                finished, after = finished + 1, b""
+                finished += 1
+                after = b""
                 continue
             break
         cursors.append((finished, after))
@@ -255,8 +266,12 @@ class MqttApi(ManagementApi):
         return (await self._await_index(queue)).find_version(bytes.fromhex(command.key))
 
     async def do_correct_retained(self, command: api.CorrectRetained, queue: LeaderQueue) -> list[str]:
-        index, key, pacer = await self._await_index(queue), bytes.fromhex(command.key), Pacer()
-        current, vhost, correction = index.find_version(key), self._vhost(command.vhost), command.doubt
+        index = await self._await_index(queue)
+        key = bytes.fromhex(command.key)
+        pacer = Pacer()
+        current = index.find_version(key)
+        vhost = self._vhost(command.vhost)
+        correction = command.doubt
         if current is None or correction.seen.follows(current, MAX_SKEW_MS):
             return []
         if current.routed_at > correction.stored_at + MAX_SKEW_MS:
@@ -265,16 +280,16 @@ class MqttApi(ManagementApi):
             _, route, header, body = message
         elif key in index.order.topics and index.order.topics[key].is_deleted:
             route = join_route("", key.decode("utf-8", "surrogateescape"))
-            header, body = messages.to_header(1, {}, current.to_headers(), 0, 0), b""
+            header = messages.to_header(1, {}, current.to_headers(), 0, 0)
+            body = b""
         else:
             return []
-        topic, template, body = (
-            topics.swap_separators(key).decode(errors="replace"),
-            HeaderTemplate(header),
-            bytes(body),
-        )
+        topic = topics.swap_separators(key).decode(errors="replace")
+        template = HeaderTemplate(header)
+        body = bytes(body)
         headers = decode_selected_headers(header, (messages.QOS_HEADER, messages.PUBLISHER_HEADER))
-        publisher, postponed = ConfirmedPublisher(self._queues), set()
+        publisher = ConfirmedPublisher(self._queues)
+        postponed = set()
         for number, session_id in enumerate(command.sessions):
             await pacer.pace()
             is_local = headers.get(messages.PUBLISHER_HEADER) == get_client_id(session_id)
@@ -360,7 +375,8 @@ class MqttApi(ManagementApi):
 
 
 def _to_row(vhost: VHost, session: Session, node: str) -> MqttSession:
-    client_id, is_connected = get_client_id(session.id), session.is_connected
+    client_id = get_client_id(session.id)
+    is_connected = session.is_connected
     return MqttSession(
         vhost.name,
         client_id,

@@ -34,7 +34,8 @@ class NodeLogsApi(ManagementApi):
         self._read_lock = asyncio.Lock()
 
     async def do_node_log(self, command: api.ReadNodeLog) -> NodeLog:
-        node, query = self._find_node(command.node), _parse_query(command)
+        node = self._find_node(command.node)
+        query = _parse_query(command)
         if node in self._local.config.local_nodes:
             return await self.do_local_node_log(api.ReadLocalNodeLog.from_row(command))
         neighbors = [other for other in self._local.config.nodes if other.host == node.host]
@@ -52,7 +53,9 @@ class NodeLogsApi(ManagementApi):
         return replace(copy, entries=entries[: query.count])
 
     async def do_local_node_log(self, command: api.ReadLocalNodeLog) -> NodeLog:
-        node, query, config = self._find_node(command.node), _parse_query(command), self._local.config
+        node = self._find_node(command.node)
+        query = _parse_query(command)
+        config = self._local.config
         if node not in config.local_nodes:
             raise conflict(f"{node.name} does not run on the machine of {self._local.me.name}")
         try:

@@ -35,7 +35,8 @@ if TYPE_CHECKING:
     from brokers.embedded.engine.node.disk_scan import DiskScan
     from brokers.embedded.engine.node.queues.repairs import Repairs
 
-MAX_LISTED_OWNERS, MAX_LISTED_RESTRICTIONS = 5, 20
+MAX_LISTED_OWNERS = 5
+MAX_LISTED_RESTRICTIONS = 20
 OWNERS_PER_REPORT = 1000
 """With N times this many owners of memory and disk space, only every Nth report searches for the largest."""
 FILE_COUNT_INTERVAL_S = 10.0
@@ -61,10 +62,12 @@ class UsageMeter(Component):
         self._sampled_at = self._scheduler.now()
 
     def measure_process(self) -> ProcessUsage:
-        now, cpu_time = self._scheduler.now(), time.process_time()
+        now = self._scheduler.now()
+        cpu_time = time.process_time()
         if now - self._sampled_at >= FILE_COUNT_INTERVAL_S / 10:
             self._cpu += 0.5 * ((cpu_time - self._cpu_time) / (now - self._sampled_at) - self._cpu)
-            self._sampled_at, self._cpu_time = now, cpu_time
+            self._sampled_at = now
+            self._cpu_time = cpu_time
         if now - self._files_counted_at >= FILE_COUNT_INTERVAL_S:
             self._files_counted_at = now
             # Since Linux 6.2, the size of this directory is the number of its entries.
@@ -157,7 +160,8 @@ class Statistics(Component):
     def count_replicas(self, groups: Iterable[int]) -> None:
         """Update the numbers of replicas and leaders after the queues ``groups`` have changed."""
         for group in groups:
-            replica, info = self._queues.replicas.get(group), self._metadata.state.by_group.get(group)
+            replica = self._queues.replicas.get(group)
+            info = self._metadata.state.by_group.get(group)
             self._replicated_groups.discard(group)
             self._led_groups.discard(group)
             if replica is None or info is None or not info.replicas:
@@ -268,7 +272,8 @@ class Statistics(Component):
         self._skipped_searches += 1
         owner_count = sum(usage.count_owners() for account in accounts for usage in account.vhosts.values())
         if self._skipped_searches * OWNERS_PER_REPORT >= owner_count or not self._largest_owners:
-            by_group, self._skipped_searches = self._metadata.state.by_group, 0
+            by_group = self._metadata.state.by_group
+            self._skipped_searches = 0
             self._largest_owners = [_list_largest_owners(account, by_group) for account in accounts]
         return self._largest_owners
 
@@ -301,7 +306,9 @@ class Statistics(Component):
     def _is_catching_up(self) -> bool:
         if self._catch_up.is_done:
             return False
-        state, multi, me = self._metadata.state, self._replication.multi, self._local.me
+        state = self._metadata.state
+        multi = self._replication.multi
+        me = self._local.me
         # The replicas of a predecessor are still being assigned to this node.
         is_replacing = bool(me.certificate) and me.host in replaced_nodes(state)
         if self._local.ready.is_set() and not is_replacing:

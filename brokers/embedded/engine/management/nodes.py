@@ -74,7 +74,8 @@ class NodesApi(ManagementApi):
     # -- maintenance ----------------------------------------------------------------------------------
 
     async def do_drain(self, command: api.Drain) -> rows.DrainStatus:
-        node, clients = self._find_node(command.node), command.close_clients
+        node = self._find_node(command.node)
+        clients = command.close_clients
         others = self._directory.eligible_nodes() - {node.id}
         if not others:
             raise conflict(
@@ -184,7 +185,8 @@ class NodesApi(ManagementApi):
     # -- replicas -------------------------------------------------------------------------------------
 
     async def do_add_replica(self, command: api.AddReplica) -> None:
-        info, node = self._replicated_queue(command), self._find_node(command.node)
+        info = self._replicated_queue(command)
+        node = self._find_node(command.node)
         if node.id in info.replicas:
             if command.idempotent:
                 return
@@ -192,7 +194,8 @@ class NodesApi(ManagementApi):
         await self._set_replicas(info, (*info.replicas, node.id))
 
     async def do_remove_replica(self, command: api.RemoveReplica) -> None:
-        info, node = self._replicated_queue(command), self._find_node(command.node)
+        info = self._replicated_queue(command)
+        node = self._find_node(command.node)
         remaining = tuple(replica for replica in info.replicas if replica != node.id)
         if len(remaining) == len(info.replicas):
             if command.idempotent:

@@ -28,8 +28,13 @@ if TYPE_CHECKING:
 SAMPLE_MAX_AGE_S = 90.0
 """Rates cover the time since the previous request, up to this limit. Most monitoring tools poll more often."""
 _CHURN_COUNTERS = (
-    *("connections_opened", "connections_closed", "channels", "channels_closed"),
-    *("queues_declared", "queues_created", "queues_deleted"),
+    "connections_opened",
+    "connections_closed",
+    "channels",
+    "channels_closed",
+    "queues_declared",
+    "queues_created",
+    "queues_deleted",
 )
 
 
@@ -80,7 +85,9 @@ class OverviewApi(ManagementApi):
         )
 
     async def do_raft_members_here(self, command: api.RaftMembersHere) -> list[RaftMember]:
-        members, pacer, multi = [], Pacer(), self._replication.multi
+        members = []
+        pacer = Pacer()
+        multi = self._replication.multi
         for group in multi.groups:
             info = self._state.by_group.get(group)
             if group == METADATA_GROUP:
@@ -111,7 +118,8 @@ class OverviewApi(ManagementApi):
         return self._details()
 
     def _details(self) -> NodeDetails:
-        me, tls = self._local.me, self._listener_config.tls
+        me = self._local.me
+        tls = self._listener_config.tls
         listeners = [
             Listener(protocol, host, port, True, str(tls.settings.cert), tls.valid_until)
             if is_tls and tls is not None
@@ -147,7 +155,8 @@ class OverviewApi(ManagementApi):
             return await self._traffic(interval_s)
 
     async def _traffic(self, min_interval_s: float) -> Traffic:
-        counters, current_rates = self._broker.counters, {}
+        counters = self._broker.counters
+        current_rates = {}
 
         def measure(key: str | None, counts: Mapping[str, int]) -> dict[str, tuple[int, float]]:
             now = self._scheduler.now()
@@ -160,7 +169,9 @@ class OverviewApi(ManagementApi):
         by_vhost: defaultdict[str, list[Connection]] = defaultdict(list)
         for connection in open_connections:
             by_vhost[connection.vhost].append(connection)
-        vhosts, clients, pacer = {}, {}, Pacer()
+        vhosts = {}
+        clients = {}
+        pacer = Pacer()
         for vhost in list(self._state.application_vhosts()):
             await pacer.pace()
             # A connection that closed during a pause is already included in the totals of the closed ones.

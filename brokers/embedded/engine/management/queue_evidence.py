@@ -72,7 +72,8 @@ class EvidenceSampler:
     )  # fmt: skip
 
     def __init__(self, replica: QueueReplica, leader: QueueLeader, *, is_first_leader: bool) -> None:
-        self._replica, self._leader = replica, leader
+        self._replica = replica
+        self._leader = leader
         self._next_position = 0 if is_first_leader else replica.state.next_position
         self._sampled_at = self._dropped_at = self._left_at = 0.0
         self._framework = ""
@@ -82,7 +83,8 @@ class EvidenceSampler:
 
     def update(self, vhost: VHost, name: str, oldest_age: float | None, *, has_time: bool) -> float | None:
         """Take a sample if one is due. Return the seconds until the next update that needs no event, if any."""
-        state, now = self._replica.state, self._replica.clock() / 1000
+        state = self._replica.state
+        now = self._replica.clock() / 1000
         if not self._leader.attachments.consumer_count:
             self._left_at = self._left_at or now
         elif self._left_at or not self._applications:
@@ -131,7 +133,8 @@ class EvidenceSampler:
         self._applications = tuple(sorted(names)[:MAX_NAMES]) or self._applications
 
     def _select_backlog(self) -> Iterator[int]:
-        state, held = self._replica.state, self._leader.dispatcher.held
+        state = self._replica.state
+        held = self._leader.dispatcher.held
         unsettled = islice(state.settled.gaps(0, state.next_position), MAX_SKIPPED_RUNS)
         waiting = chain.from_iterable(starmap(held.gaps, unsettled))
         # Many scheduled messages can precede an overdue one. The newest messages reveal it, and it then stays.
@@ -153,7 +156,8 @@ class EvidenceSampler:
             self._arrivals.append(_Arrivals(now, retries, tuple(item for item in origins if item != name)))
 
     def _read(self, name: str, positions: Iterable[int], now: float) -> Iterator[_Message]:
-        known, read_bytes = {message.position: message for message in self._backlog}, dict[int, int]()
+        known = {message.position: message for message in self._backlog}
+        read_bytes = dict[int, int]()
         for position in positions:
             is_held = position in self._leader.dispatcher.held
             if (message := known.get(position)) is not None:
@@ -203,7 +207,8 @@ class EvidenceSampler:
         return self._add_backlog(evidence, round_age) if self._backlog else evidence
 
     def _add_backlog(self, evidence: Evidence, round_age: Callable[[float], float]) -> Evidence:
-        state, now = self._replica.state, self._replica.clock() / 1000
+        state = self._replica.state
+        now = self._replica.clock() / 1000
         backlog = [
             message._replace(due_at=retry.due / 1000)
             if (retry := state.retries.get(message.position))

@@ -62,7 +62,8 @@ class QueueHistograms:
         if self._recent and now - self._summarized_at >= SUMMARY_INTERVAL_S:
             # With thousands of busy queues, values would otherwise expire before their queue's turn.
             as_of = now if self.pending_since is None else self.pending_since
-            self._summarized_at, self.pending_since = now, None
+            self._summarized_at = now
+            self.pending_since = None
             for measure, recent in list(self._recent.items()):
                 if percentiles := Percentiles.from_summary(recent.summarize(as_of)):
                     self._percentiles[measure] = percentiles

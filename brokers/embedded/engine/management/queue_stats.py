@@ -94,7 +94,8 @@ class LogGrowth:
 
 _log = logging.getLogger(__name__)
 
-IDLE_REFRESH_PASSES, IDLE_ROWS_PER_PASS = 40, 3
+IDLE_REFRESH_PASSES = 40
+IDLE_ROWS_PER_PASS = 3
 """The statistics of an idle queue are rebuilt at most once in 40 refreshes, and 3 in each refresh."""
 DECAY_INTERVAL_S = 20.0
 """The refresh interval of an idle queue whose percentiles or circuit breaker depend on a time window."""
@@ -102,7 +103,8 @@ MAX_ROWS_PER_PASS = 100
 """Maximum number of queues per refresh. Those with the oldest statistics go first."""
 ROWS_PER_STEP = 10
 """Maximum number of rows that a quick refresh, or one step of a periodic refresh, builds."""
-MIN_REFRESH_INTERVAL_S, MIN_QUICK_REFRESH_INTERVAL_S = 0.4, 0.05
+MIN_REFRESH_INTERVAL_S = 0.4
+MIN_QUICK_REFRESH_INTERVAL_S = 0.05
 """Minimum time between two rebuilds of a queue's statistics, in ``find_due`` and in ``find_recent``."""
 MAX_MEASURING_S = 0.01
 """After this much of a refresh, the sizes of unmeasured messages are no longer read from the log."""
@@ -212,7 +214,8 @@ class QueueRows(Component):
         by_leader: dict[int, list[Measurement]] = defaultdict(list)
         for group, measure in list(islice(pending, limit)):
             histogram = pending.pop((group, measure))
-            proxy, me = self._queues.proxies.get(group), self._local.me.id
+            proxy = self._queues.proxies.get(group)
+            me = self._local.me.id
             leader = (
                 me if proxy is None else proxy.leader
             )  # A deleted queue still counts in the node's totals.
@@ -238,10 +241,12 @@ class QueueRows(Component):
 
     def find_due(self) -> list[int]:
         """Return the queues whose statistics may have changed."""
-        dirty, multi = self._queues.stale_stats, self._replication.multi
+        dirty = self._queues.stale_stats
+        multi = self._replication.multi
         live = [(node, multi.is_peer_alive(node)) for node in self._directory.live_nodes()]
         if live != self._live or self._guard.is_hold_reported != self._is_site_held:
-            self._live, self._is_site_held = live, self._guard.is_hold_reported
+            self._live = live
+            self._is_site_held = self._guard.is_hold_reported
             dirty.update(self._stats)
         dirty |= self._fenced  # A fence may have been lifted.
         self._fenced = self._queues.fences.groups
@@ -309,7 +314,8 @@ class QueueRows(Component):
 
     def _due_for_refresh(self, groups: Iterable[int], min_interval_s: float) -> list[int]:
         """Return the queues among ``groups`` whose statistics are at least ``min_interval_s`` old."""
-        all_stats, before = self._stats, self._scheduler.now() - min_interval_s
+        all_stats = self._stats
+        before = self._scheduler.now() - min_interval_s
         return [group for group in groups if (stats := all_stats.get(group)) is None or stats.at <= before]
 
     def _get_refresh_order(self, group: int) -> float:
@@ -318,7 +324,8 @@ class QueueRows(Component):
         Statistics retain their leader, whose memory has no owner once it is retired. Behind new queues, retired
         leaders would accumulate for as long as clients declare and delete queues.
         """
-        stats, replica = self._stats.get(group), self._queues.replicas.get(group)
+        stats = self._stats.get(group)
+        replica = self._queues.replicas.get(group)
         if stats is None:
             return 0.0
         return -1.0 if replica is None or replica.leader is not stats.leader else stats.at
@@ -326,12 +333,15 @@ class QueueRows(Component):
     def build_rows(self, groups: Iterable[int]) -> tuple[list[Queue], list[int]]:
         """Rebuild the statistics of ``groups``. Return the changed rows, and the groups that are no longer led."""
         now = self._scheduler.now()
-        by_group, replicas = self._metadata.state.by_group, self._queues.replicas
+        by_group = self._metadata.state.by_group
+        replicas = self._queues.replicas
         changed: list[Queue] = []
         gone: list[int] = []
         for group in groups:
             self._queues.stale_stats.discard(group)
-            stats, replica, info = self._stats.get(group), replicas.get(group), by_group.get(group)
+            stats = self._stats.get(group)
+            replica = replicas.get(group)
+            info = by_group.get(group)
             leader = replica.leader if replica is not None else None
             if replica is None or leader is None or info is None or info.type == DELAY_QUEUE:
                 if stats is not None:
@@ -390,7 +400,8 @@ class QueueRows(Component):
 
         Return the time until which they stay valid if it is idle, or None for no limit.
         """
-        seconds, stats.at = max(0.001, now - stats.at), now
+        seconds = max(0.001, now - stats.at)
+        stats.at = now
         stats.info = info
         self._update_node_counters(stats)
         counts = _counts(replica, leader)
@@ -427,10 +438,8 @@ class QueueRows(Component):
         )
         next_sample_s = None
         if not (settings.stream or leader.is_read_only or dispatcher.recipients is not None):
-            vhost, has_time = (
-                self._metadata.state.vhosts[info.vhost],
-                self._scheduler.now() < now + MAX_MEASURING_S,
-            )
+            vhost = self._metadata.state.vhosts[info.vhost]
+            has_time = self._scheduler.now() < now + MAX_MEASURING_S
             next_sample_s = stats.evidence.update(vhost, info.name, oldest, has_time=has_time)
         percentiles = stats.histograms.summarize(now)
         policy, operator_policy = self._queues.policies_of(info.group)

@@ -157,7 +157,8 @@ class RedriveApi(ReadingApi):
         messages = (await scanner.fill(MessageBatch(count))).messages
         self._reservations += 1
         key = (self._local.me.id, -self._reservations)
-        leader, redrive = batch.leader, batch.command if isinstance(batch.command, api.Redrive) else None
+        leader = batch.leader
+        redrive = batch.command if isinstance(batch.command, api.Redrive) else None
         check_leader(replica, leader)
         reservation = ConsumerState(key, 0, is_stopped=True)
         positions = [m.position for m in messages if m.position not in replica.state.dying]
@@ -195,7 +196,8 @@ class RedriveApi(ReadingApi):
             for group in batch.target_groups
             if (settings := self._queues.settings(group)) is not None
         }
-        vhost, pacer = self._state.vhosts[info.vhost], Pacer()
+        vhost = self._state.vhosts[info.vhost]
+        pacer = Pacer()
         for exchange, key in routes:
             await pacer.pace()
             queue_names.update(dead_letter_targets(vhost, exchange, key))
@@ -214,7 +216,8 @@ class RedriveApi(ReadingApi):
         """Publish the messages, and return the positions of those that all target queues confirmed."""
         # The copies of an earlier redrive lack this edit, so they do not count.
         copies = batch.leader.limits.forwarding if options.edit is None else None
-        publisher, pacer = ConfirmedPublisher(self._queues, copies), Pacer()
+        publisher = ConfirmedPublisher(self._queues, copies)
+        pacer = Pacer()
         marker = RedriveMarker(info.name, options.run, may_be_duplicate=options.may_be_duplicate)
         published = []
         for message in messages:
@@ -256,7 +259,8 @@ class RedriveApi(ReadingApi):
         """Return a message's target queues, route, header and body. Raise ``_SkipMessage`` if it has none."""
         vhost = self._state.vhosts[info.vhost]
         origin, header = marker.mark(message.header, message.position)
-        unmarked, body = message.header, message.body
+        unmarked = message.header
+        body = message.body
         if options.edit is not None:
             unmarked, body = apply_edit(options.edit, unmarked, body)
             _, header = marker.mark(unmarked, message.position)

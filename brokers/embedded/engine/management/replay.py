@@ -81,7 +81,9 @@ class RetentionLeaseApi(ManagementApi):
 
     async def do_replay_hold(self, command: api.HoldReplay) -> None:
         replica = self._queues.replicas.get(command.group)
-        owner, first, seconds = command.owner, command.first, command.seconds
+        owner = command.owner
+        first = command.first
+        seconds = command.seconds
         if seconds > LEASE_DURATION_S:
             raise bad_params(f"a lease can last at most {LEASE_DURATION_S} s, not {seconds}")
         if replica is None:
@@ -164,7 +166,8 @@ class ReplayJob(Component):
         """All messages before this position have been published or skipped. Some may be unconfirmed."""
         self._destination = destination
         self._rate = rate
-        self._origin_key, self._origin_prefix = (0, 0), b""
+        self._origin_key = (0, 0)
+        self._origin_prefix = b""
         self._publisher: ConfirmedPublisher = (
             stopped._publisher.resume()
             if stopped is not None and stopped._source.group == source.group
@@ -331,7 +334,8 @@ class ReplayJob(Component):
 
     def _encode_origin(self, message: StoredMessage) -> bytes:
         """Return the ``x-replayed-from`` field. Within one second, only its last bytes differ: the position."""
-        seconds, width = message.stamp // 1000, 4 if message.position < 2**31 else 8
+        seconds = message.stamp // 1000
+        width = 4 if message.position < 2**31 else 8
         if self._origin_key != (seconds, width):
             origin = {
                 "vhost": self._source.vhost,
@@ -340,10 +344,8 @@ class ReplayJob(Component):
                 "replay": self.id,
                 "position": message.position,
             }
-            self._origin_key, self._origin_prefix = (
-                (seconds, width),
-                encode_field(REPLAYED_FROM, origin)[:-width],
-            )
+            self._origin_prefix = encode_field(REPLAYED_FROM, origin)[:-width]
+            self._origin_key = (seconds, width)
         return self._origin_prefix + message.position.to_bytes(width, "big")
 
     def _fail(self, reason: str) -> None:
@@ -351,7 +353,9 @@ class ReplayJob(Component):
         self._end("failed")
 
     def _end(self, state: JobState) -> None:
-        self.state, self.waiting, self.ended_at = state, "", self._scheduler.now()
+        self.state = state
+        self.waiting = ""
+        self.ended_at = self._scheduler.now()
 
 
 MAX_PREVIEW = 100
@@ -427,7 +431,8 @@ class ReplayApi(ReadingApi):
         return await self._call_job_node(command)
 
     async def _call_job_node(self, command: api.GetReplayStatus) -> Replay:
-        node_name, job_id = command.node, command.id
+        node_name = command.node
+        job_id = command.id
         if node_name == self._local.me.name:
             job = self._jobs.get(job_id)
             if job is None:
@@ -444,7 +449,8 @@ class ReplayApi(ReadingApi):
 
     def _destination(self, command: api.ReplayRequest[Any]) -> Destination:
         vhost_name = command.vhost if command.to_vhost is None else command.to_vhost
-        queue, exchange = command.to_queue, command.to_exchange
+        queue = command.to_queue
+        exchange = command.to_exchange
         key = command.to_routing_key
         if (queue is None) == (exchange is None):
             raise bad_params("specify exactly one of 'to_queue' and 'to_exchange'")

@@ -71,10 +71,8 @@ class RotationApi(ManagementApi):
     async def do_rotation_status(self, command: api.RotationStatus) -> api.AcceptedValues:
         credential = self._check(command)
         if credential is Credential.CONSOLE_PASSWORD:
-            values, revoked = (
-                list(self._credentials.console_passwords),
-                len(self._broker.logins.revoked_connections()),
-            )
+            values = list(self._credentials.console_passwords)
+            revoked = len(self._broker.logins.revoked_connections())
         else:
             certificates = (
                 []
@@ -86,7 +84,8 @@ class RotationApi(ManagementApi):
         return api.AcceptedValues(accepted=sorted(set(map(fingerprint, values))), revoked_connections=revoked)
 
     async def do_rotation_begin(self, command: api.RotationBegin) -> dict[str, str]:
-        credential, rotation_id = self._check(command), command.id
+        credential = self._check(command)
+        rotation_id = command.id
         is_key = credential is Credential.CERTIFICATES
         value = "" if is_key else command.value
         if not is_key and not _SECRET_PATTERN.fullmatch(value):
@@ -97,13 +96,12 @@ class RotationApi(ManagementApi):
             if previous is not None and previous.id == rotation_id:
                 return  # Another node on this machine has done it.
             if is_key:
-                new, added = (
-                    machine_keys.generate(),
-                    [f"{node.host} {node.certificate}" for node in config.nodes],
-                )
+                new = machine_keys.generate()
+                added = [f"{node.host} {node.certificate}" for node in config.nodes]
             else:
                 is_secret = credential is Credential.SECRET
-                new, added = value, [config.secret().hex() if is_secret else config.console_password(), value]
+                new = value
+                added = [config.secret().hex() if is_secret else config.console_password(), value]
             accepted = {*added, *(previous.accepted if previous else ())}
             Rotation(rotation_id, new, sorted(accepted)).save(self._folder, credential)
 
@@ -114,7 +112,8 @@ class RotationApi(ManagementApi):
         return {"certificate": machine_keys.certificate_in(rotation.new)}
 
     async def do_rotation_trust(self, command: api.RotationTrust) -> None:
-        credential, certificates = self._check(command), command.certificates
+        credential = self._check(command)
+        certificates = command.certificates
         if credential is not Credential.CERTIFICATES or not all(
             map(machine_keys.is_certificate, certificates.values())
         ):
@@ -192,7 +191,8 @@ class RotationApi(ManagementApi):
         for connection in self._broker.logins.revoked_connections():
             connection.close_soon("the console's password was rotated")
         # The standby's invitation is replicated, so one node revokes it. That can fail, so it comes last.
-        site, is_first = self._metadata.state.site, self._local.me.id == min(self._metadata.state.nodes)
+        site = self._metadata.state.site
+        is_first = self._local.me.id == min(self._metadata.state.nodes)
         if site.invitation_key and is_first and credential is not Credential.CONSOLE_PASSWORD:
             await self._committer.commit(commands.change_site(site.version, {"invitation_key": ""}))
         _log.info("Credential rotation: the old %s can no longer be used", credential)
@@ -230,8 +230,10 @@ class RotationApi(ManagementApi):
             with locked(self._folder / "members.lock"):
                 change(ClusterConfig.load(self._local.config.home))
                 config = ClusterConfig.load(self._local.config.home)
-                secrets, passwords = config.secrets(), config.console_passwords()
-                tls, rotating = config.tls_contexts(), config.rotating_certificates()
+                secrets = config.secrets()
+                passwords = config.console_passwords()
+                tls = config.tls_contexts()
+                rotating = config.rotating_certificates()
 
             def apply() -> None:
                 self._credentials.secrets.update(secrets)

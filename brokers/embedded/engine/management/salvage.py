@@ -53,7 +53,8 @@ class SalvageApi(ManagementApi):
         info = queue_of(self._state, command)
         is_dry_run = command.dry_run
         self._require_unavailable(info)
-        plans, unreachable = {}, []
+        plans = {}
+        unreachable = []
         for node in info.replicas:
             try:
                 plans[node] = await self._calls.call_node(node, api.PlanSalvage(info.group), CALL_TIMEOUT_S)
@@ -121,7 +122,8 @@ class SalvageApi(ManagementApi):
 
     async def _plan(self, group: int) -> tuple[salvage.SalvagePlan, QueueState | None]:
         """Find the local replica's intact messages. Return the salvage plan and the latest computable state."""
-        replica, log = self._queues.replicas[group], self._replication.log
+        replica = self._queues.replicas[group]
+        log = self._replication.log
         is_usable = replica.state.applied > 0 and not replica.is_applying
         dump = replica.state.dump() if is_usable else None
         is_log_trusted = not self._replication.multi.status(group).damaged
@@ -174,7 +176,8 @@ class SalvageApi(ManagementApi):
         return SalvageResult(self._local.me.name, salvaged, lost, plan.is_exact, reported, ())
 
     async def do_salvage_replica(self, command: api.SalvageReplica) -> SalvageResult:
-        group, term = self._fenced_group(command.group), command.term
+        group = self._fenced_group(command.group)
+        term = command.term
         task = self._tasks[group] = asyncio.create_task(
             self._rebuild(self._state.by_group[group], term + REBUILD_TERM_GAP)
         )
@@ -182,7 +185,8 @@ class SalvageApi(ManagementApi):
         return await asyncio.shield(task)  # The log must not stay half rebuilt if the caller disconnects.
 
     async def _rebuild(self, info: QueueInfo, term: int) -> SalvageResult:
-        group, replication = info.group, self._replication
+        group = info.group
+        replication = self._replication
         with replication.freeze(group):
             await asyncio.sleep(0)  # The records that Raft has already requested go first.
             plan, old = await self._plan(self._require_replica(group))
@@ -199,7 +203,8 @@ class SalvageApi(ManagementApi):
                 state, old.next_position if old and plan.is_exact else self._queues.clock() * 1000
             )
             if old is not None:
-                state.gate, state.jumps = old.gate, old.jumps if plan.is_exact else []
+                state.gate = old.gate
+                state.jumps = old.jumps if plan.is_exact else []
                 if old.ttls:  # The messages get new positions, and none of them may expire early.
                     periods = add_period(old.ttls, old.next_position, old.ttls[-1][1], old.settled)
                     state.ttls = [(0, max(ttl for _, ttl in periods))]
@@ -237,7 +242,8 @@ class SalvageApi(ManagementApi):
         payloads = salvage.republish(plan.pieces, read)
 
         def next_batch() -> list[Entry]:
-            batch, size = [], 0
+            batch = []
+            size = 0
             while size < WRITE_BATCH_BYTES and (payload := next(payloads, None)) is not None:
                 batch.append(Entry(group, state.applied + 1, term, KIND_DATA, payload))
                 state.apply(state.applied + 1, payload)

@@ -72,8 +72,11 @@ class TailsApi(ManagementApi):
         return [{"vhost": tail.vhost, "kind": tail.kind, "name": tail.name} for tail in self._tails.values()]
 
     def _start_or_renew(self, command: api.ReadTail) -> _Tail:
-        tail_id, vhost = command.id, self._vhost(command.vhost)
-        kind, name, query = command.kind, command.name, parse_search(command.search)
+        tail_id = command.id
+        vhost = self._vhost(command.vhost)
+        kind = command.kind
+        name = command.name
+        query = parse_search(command.search)
         check_exists(vhost, **{kind: name})
         loop = asyncio.get_running_loop()
         tail = self._tails.get(tail_id)

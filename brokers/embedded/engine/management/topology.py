@@ -66,7 +66,8 @@ class TopologyApi(ManagementApi):
     # -- lists ----------------------------------------------------------------------------------------
 
     async def do_find_exchanges(self, command: api.FindExchanges) -> Listing[rows.ExchangeRow]:
-        query, has_statistics = command.query, command.statistics
+        query = command.query
+        has_statistics = command.statistics
         traffic = None
         if has_statistics and query.sort in EXCHANGE_STATISTICS:
             traffic = await ClusterTraffic.collect(self._calls, None)
@@ -105,14 +106,16 @@ class TopologyApi(ManagementApi):
     ) -> list[str]:
         """Add the statistics to ``exchange_rows``, and return the names of the nodes that did not answer."""
         keys = [(row.vhost, row.name) for row in exchange_rows]
-        traffic, pacer = traffic or await ClusterTraffic.collect(self._calls, keys), Pacer()
+        traffic = traffic or await ClusterTraffic.collect(self._calls, keys)
+        pacer = Pacer()
         for index, key in enumerate(keys):
             exchange_rows[index] = replace(exchange_rows[index], **traffic.fields(*key))
             await pacer.pace()
         return traffic.silent
 
     async def _exchange_rows(self, exchanges: Iterable[Exchange]) -> list[rows.ExchangeRow]:
-        exchange_rows, pacer = [], Pacer()
+        exchange_rows = []
+        pacer = Pacer()
         for exchange in exchanges:
             if exchange.vhost in self._state.vhosts:  # The vhost can be deleted during a pause.
                 exchange_rows.append(self._exchange_row(exchange))
@@ -134,7 +137,8 @@ class TopologyApi(ManagementApi):
         )
 
     async def do_find_bindings(self, command: api.FindBindings) -> Listing[Binding]:
-        query, vhost = command.query, self._vhost("/" if command.vhost is None else command.vhost)
+        query = command.query
+        vhost = self._vhost("/" if command.vhost is None else command.vhost)
         bindings = _stored_bindings(vhost, command.source, _destination(command))
         if vhost.mqtt.subscriptions:  # Subscriptions would push other bindings off the first page.
             bindings = sorted(bindings, key=lambda binding: binding.destination in vhost.mqtt.tries)
@@ -156,8 +160,10 @@ class TopologyApi(ManagementApi):
         return exchange_rows
 
     async def do_list_bindings(self, command: api.ListBindings) -> list[Binding]:
-        source, target = command.source, _destination(command)
-        binding_rows, pacer = [], Pacer()
+        source = command.source
+        target = _destination(command)
+        binding_rows = []
+        pacer = Pacer()
         for vhost in self._selected_vhosts(command.vhost):
             stored = list(_stored_bindings(vhost, source, target))  # Copied, because this loop yields.
             for binding in chain(_default_bindings(vhost, source, target), stored):
@@ -201,7 +207,8 @@ class TopologyApi(ManagementApi):
         return counts
 
     async def do_queue_settings(self, command: api.GetQueueSettings) -> rows.EffectiveSettings:
-        info, vhost = queue_of(self._state, command), self._vhost(command.vhost)
+        info = queue_of(self._state, command)
+        vhost = self._vhost(command.vhost)
         candidates = _candidates(vhost.policies.values(), info)
         operators = _candidates(vhost.operator_policies.values(), info)
         settings = tuple(
@@ -220,7 +227,8 @@ class TopologyApi(ManagementApi):
     # -- routing traces -------------------------------------------------------------------------------
 
     async def do_trace(self, command: api.TraceRoute) -> rows.RoutingResult:
-        vhost, exchange = self._vhost(command.vhost), command.exchange
+        vhost = self._vhost(command.vhost)
+        exchange = command.exchange
         key = command.routing_key
         header_table = parse_table(command.headers, "headers")
         headers = MessageHeaders(BasicProperties(headers=dict(header_table)), header_table)
@@ -229,7 +237,8 @@ class TopologyApi(ManagementApi):
         result = trace(vhost, exchange, key, lambda: headers, sender_routes(header_table))
         dead_letter_routes = []
         # Each trace blocks the loop and needs its own budget; the total bounds the size of the response.
-        total, pacer = WorkBudget(4 * MAX_TRACE_STEPS), Pacer()
+        total = WorkBudget(4 * MAX_TRACE_STEPS)
+        pacer = Pacer()
         for name, group in [(name, vhost.queues[name].group) for name in result.reached]:
             await pacer.pace()
             settings = self._queues.settings(group)

@@ -43,7 +43,8 @@ class TrafficControlApi(ManagementApi):
         return await self._commit(queue)
 
     async def do_resume_queue(self, command: api.ResumeQueue, queue: LeaderQueue) -> Queue:
-        gate, rate = self._require_gate(queue), _validate_rate(command.rate, "rate")
+        gate = self._require_gate(queue)
+        rate = _validate_rate(command.rate, "rate")
         rate_until = _to_deadline_ms(command.duration, self._queues.clock())
         if rate is None and rate_until is not None:
             raise bad_params("'duration' limits how long 'rate' applies; give a rate, or omit the duration")
@@ -82,7 +83,8 @@ class TrafficControlApi(ManagementApi):
     async def _commit(self, queue: LeaderQueue) -> Queue:
         """Wait until the gate's latest change is committed, after which every later leader honors it."""
         info, replica, leader = queue
-        revision, deadline = leader.gate.revision, self._scheduler.now() + COMMIT_TIMEOUT_S
+        revision = leader.gate.revision
+        deadline = self._scheduler.now() + COMMIT_TIMEOUT_S
         self._queues.leaders.schedule(replica)
         while leader.gate.committed_revision < revision:
             if replica.leader is not leader or self._scheduler.now() >= deadline:

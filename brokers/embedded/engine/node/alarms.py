@@ -51,7 +51,8 @@ RESUME_BATCH_SIZE = 32
 NO_LEASE_ALARM_AFTER_S = 2.0
 """Publishers are blocked while the topology lease is expired, and get ``connection.blocked`` after this long."""
 
-MEMORY, DISK = "memory", "disk"
+MEMORY = "memory"
+DISK = "disk"
 NO_LEASE = "this node cannot confirm its topology with a majority of the cluster"
 
 _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
@@ -91,7 +92,8 @@ class Alarms:
         self._nodes_per_disk = nodes
         """The number of replicas of one message that may be written to the same disk."""
         limits = ResourceLimits.from_environment(nodes, self._replication.log.segment_bytes)
-        self.memory_limit, self.disk_limit = queues.memory.limit_bytes, limits.disk_free_bytes
+        self.memory_limit = queues.memory.limit_bytes
+        self.disk_limit = limits.disk_free_bytes
         self.throttle_bytes = queues.memory.scale_buffer(THROTTLE_ABOVE_BYTES)
         self._resume_bytes = queues.memory.scale_buffer(RESUME_BELOW_BYTES)
         self._max_excess_bytes = limits.max_excess_bytes
@@ -140,7 +142,8 @@ class Alarms:
         if reason != self.blocked:
             self.blocked = reason
             _log.warning("publishers %s", f"blocked: {reason}" if reason else "unblocked")
-        load, peers = self._queues.publish_backlog, self._peers
+        load = self._queues.publish_backlog
+        peers = self._peers
         load.blocked = DISK in self._cluster_alarms
         backlogged = (node for node in peers.connections if peers.is_backlogged(node, REPLY))
         if all(map(self._replies.is_silent, backlogged)):  # The replies for a silent node are held instead.
@@ -175,7 +178,8 @@ class Alarms:
         # ``shares`` keeps the largest virtual host from growing, so its memory is no reason to block the others.
         self._largest_vhost_samples.append(self._shares.largest_vhost_bytes)
         limit += min(self._max_excess_bytes, max(self._largest_vhost_samples))
-        memory, free = self._reclaim_memory(limit), log.free_bytes()
+        memory = self._reclaim_memory(limit)
+        free = log.free_bytes()
         if memory > limit:
             alarms.add(MEMORY)
         limit = self.disk_limit / (HYSTERESIS_FACTOR if DISK in self.active else 1)
@@ -184,7 +188,11 @@ class Alarms:
         for alarm in alarms - self.active:
             _log.error(
                 "%s alarm: %d bytes used (limit %d), %d bytes of disk free (limit %d)",
-                *(alarm, memory, self.memory_limit, free, self.disk_limit),
+                alarm,
+                memory,
+                self.memory_limit,
+                free,
+                self.disk_limit,
             )
         for alarm in self.active - alarms:
             _log.warning("%s alarm cleared", alarm)

@@ -27,9 +27,15 @@ class MaintenanceAssembly:
     def __init__(
         self, base: ClusterAssembly, clients: MessagingAssembly, access: DefaultAccess, scan_interval_s: int
     ) -> None:
-        cluster, service, messaging = base.components, base.service, clients.components
-        local, scheduler, metadata = cluster.local, cluster.scheduler, cluster.metadata
-        log, queues, alarms = cluster.replication.log, messaging.queues, messaging.alarms
+        cluster = base.components
+        service = base.service
+        messaging = clients.components
+        local = cluster.local
+        scheduler = cluster.scheduler
+        metadata = cluster.metadata
+        log = cluster.replication.log
+        queues = messaging.queues
+        alarms = messaging.alarms
         self.snapshots = snapshots = Snapshots(cluster.replication, queues, metadata)
         scheduler.on_tick(
             Phase.MAINTENANCE,

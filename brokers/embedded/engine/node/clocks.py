@@ -100,7 +100,9 @@ class SteadyClock:
         return self._base + elapsed + elapsed * self._slew // RATE_SCALE
 
     def _rebase(self, base: int, ticks: int, slew: int) -> None:
-        self._base, self._since, self._slew = base, ticks, slew
+        self._base = base
+        self._since = ticks
+        self._slew = slew
 
     def on_peer_time(self, peer_time: int, in_use: bool) -> None:
         """Adopt a connecting peer's time, unless this clock is already in use.
@@ -128,7 +130,8 @@ class SteadyClock:
         target = (self.system_time(peers) + (offset_ms or 0)) * NS_PER_MS
         # Until the clock is in use, this node's metadata may be incomplete.
         if self.in_use and (is_cluster_empty or offset_ms not in (None, self._offset_ms)):
-            now, self._offset_ms = target, offset_ms
+            now = target
+            self._offset_ms = offset_ms
         slew = (target - now) * RATE_SCALE // SLEW_PERIOD_NS
         self._rebase(now, ticks, max(-MAX_SLEW, min(MAX_SLEW, slew)))
         self._sync_marker.record(CLOCK_SLOT, self._boot, (now, ticks))

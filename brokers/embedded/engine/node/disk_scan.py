@@ -58,7 +58,8 @@ class DiskScan(Api):
 
     def _start(self) -> None:
         if self._next_segment is None:
-            self._next_segment, self.progress = 0, 0.0
+            self._next_segment = 0
+            self.progress = 0.0
 
     async def run(self) -> None:
         """Verify suspect segments, and run the scans that are due, until canceled."""
@@ -73,7 +74,8 @@ class DiskScan(Api):
 
     async def _scan(self, first: int) -> None:
         segments = self._storage.segments()
-        total, done = sum(segment.size for segment in segments) or 1, 0
+        total = sum(segment.size for segment in segments) or 1
+        done = 0
         for segment in segments:
             if segment.number >= first:
                 self._next_segment = segment.number
@@ -82,7 +84,9 @@ class DiskScan(Api):
                 await self._verify_suspects()
             done += segment.size
             self.progress = min(1.0, done / total)
-        self.finished_at, self._next_segment, self.progress = time.time(), None, None
+        self.finished_at = time.time()
+        self._next_segment = None
+        self.progress = None
         await asyncio.to_thread(self._save)
 
     async def _verify_suspects(self) -> None:

@@ -179,7 +179,9 @@ class Scheduler:
 
     async def run_ticks(self) -> None:
         """Tick until canceled."""
-        self._tick_at, self.last_tick_at, self._cpu_time = inf, self.now(), time.thread_time()
+        self._tick_at = inf
+        self.last_tick_at = self.now()
+        self._cpu_time = time.thread_time()
         self.request_tick()
         try:
             await self.loop.create_future()
@@ -208,11 +210,15 @@ class Scheduler:
             self._timer = self.loop.call_at(tick_at, self._on_timer, context=self._context)
 
     def _on_timer(self) -> None:
-        now, previous_cpu_time = self.loop.time(), self._cpu_time
+        now = self.loop.time()
+        previous_cpu_time = self._cpu_time
         is_full = self._tick_at >= self._heartbeat_at - 2 * TIMER_SLACK_S or self._needs_full_tick()
         planned_at = min(self._tick_at, self._heartbeat_at or now)
-        self.tick_delay, self.tick_interval = now - planned_at, max(0.0, planned_at - self.last_tick_at)
-        self._timer, self._tick_at, self._cpu_time = None, inf, time.thread_time()
+        self.tick_delay = now - planned_at
+        self.tick_interval = max(0.0, planned_at - self.last_tick_at)
+        self._timer = None
+        self._tick_at = inf
+        self._cpu_time = time.thread_time()
         self.last_tick_at = now
         # A stall between two distant ticks delays neither of them.
         self.record_stall(
@@ -238,7 +244,8 @@ class Scheduler:
                 _describe(work),
                 f" in vhost {vhost!r}" if vhost else "",
             )
-        self.slice.slowest_s, self.slice.slowest = 0.0, ("", "")
+        self.slice.slowest_s = 0.0
+        self.slice.slowest = ("", "")
 
     def on_garbage_collection(self, phase: str, info: object) -> None:
         """Measure a collection. Register this method in ``gc.callbacks``."""
@@ -251,7 +258,8 @@ class Scheduler:
         """Run the work of one tick at the loop time ``now``."""
         self.running_time.tick(now)
         if is_full:
-            self._is_tick_requested, self._full_tick_cpu_time = False, self._cpu_time
+            self._is_tick_requested = False
+            self._full_tick_cpu_time = self._cpu_time
         has_slow_checks = is_full and now >= self._slow_check_at
         if has_slow_checks:
             self._slow_check_at = next_multiple(now, SLOW_CHECK_INTERVAL_S)
@@ -303,7 +311,8 @@ class Sweep:
         """Return the next batch of the Raft group IDs that were in ``sources`` when the round began."""
         self._step_count += 1
         if not self._remaining and self._step_count >= self._min_steps:
-            self._remaining, self._step_count = list({group for source in sources for group in source}), 0
+            self._remaining = list({group for source in sources for group in source})
+            self._step_count = 0
         batch = self._remaining[-self._batch_size :]
         del self._remaining[-self._batch_size :]
         return batch
@@ -363,7 +372,8 @@ class RecurringCheck(Generic[Item]):
         return min(self._slots) * TICK_S - self._running_time() - since_tick_s
 
     def _run_due(self) -> None:
-        last_slot, cost = int(self._running_time() / TICK_S), 0
+        last_slot = int(self._running_time() / TICK_S)
+        cost = 0
         if not self._slots:
             self._next_slot = last_slot + 1
         while self._next_slot <= last_slot and cost < self._max_cost_per_tick:

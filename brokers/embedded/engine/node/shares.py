@@ -79,11 +79,15 @@ class Shares:
     """Maintains a node's accounts of memory, disk space and sockets, and restricts the owners that exceed them."""
 
     def __init__(self, cluster: ClusterComponents, queues: Queues, config: ListenerConfig) -> None:
-        self._metadata, self._peers, self._directory = cluster.metadata, cluster.peers, cluster.directory
-        self._me, self._log = cluster.local.me.id, cluster.replication.log
+        self._metadata = cluster.metadata
+        self._peers = cluster.peers
+        self._directory = cluster.directory
+        self._me = cluster.local.me.id
+        self._log = cluster.replication.log
         self._queues = queues
         self._max_message_bytes = config.connection.max_message_size
-        self.memory, self.disk = queues.memory.account, ResourceAccount()
+        self.memory = queues.memory.account
+        self.disk = ResourceAccount()
         self.sockets = ResourceAccount(config.max_connections)
         self.stored: Counter[str] = Counter()
         """The bytes in the queues that this node leads, by virtual host."""
@@ -122,7 +126,8 @@ class Shares:
 
         That rest is measured, so it also corrects the owners' estimates. Brief peaks are ignored.
         """
-        limit, account = self._queues.memory.limit_bytes, self.memory
+        limit = self._queues.memory.limit_bytes
+        account = self.memory
         cached_bytes = self._log.stats().cached_bytes + self._queues.memory.pooled_bytes
         self._unowned_samples.append(resident_bytes - cached_bytes - account.used)
         unowned_bytes = max(self.idle_bytes, min(self._unowned_samples))
@@ -206,7 +211,8 @@ class Shares:
 
     def reserve_for_session(self, change: SessionChange) -> Callable[[], None]:
         """Reserve memory for an MQTT session's new subscriptions, or for its record. See ``_reserve``."""
-        vhost, size = self._metadata.state.vhosts.get(change.vhost), 0
+        vhost = self._metadata.state.vhosts.get(change.vhost)
+        size = 0
         if vhost is not None and isinstance(change, Subscribe):
             known = vhost.mqtt.subscriptions.get(change.client_id, ())
             added = (item.to_binding(vhost.name) for item in change.added if item not in known)
@@ -241,7 +247,8 @@ class Shares:
     def _get_topology_fraction(self, name: str, mqtt_user: str | None) -> float:
         """Return the part of a topology that belongs to one user's MQTT sessions, or for None, to no session."""
         vhost = self._metadata.state.vhosts[name]
-        sizes, total = vhost.mqtt.size_by_user, max(1, vhost.size)
+        sizes = vhost.mqtt.size_by_user
+        total = max(1, vhost.size)
         return 1 - sum(sizes.values()) / total if mqtt_user is None else sizes.get(mqtt_user, 0) / total
 
     def _add_reservation(self, vhost: str, size: int) -> None:
@@ -250,7 +257,8 @@ class Shares:
             del self._reserved[vhost]
 
     def _measure_topology(self, name: str) -> Owner:
-        vhost, owner = self._metadata.state.vhosts.get(name), self.memory.get_shared_owner(name, "topology")
+        vhost = self._metadata.state.vhosts.get(name)
+        owner = self.memory.get_shared_owner(name, "topology")
         owner.resize(0 if vhost is None else vhost.estimate_memory() + self._reserved[name])
         return owner
 
@@ -279,7 +287,8 @@ class Shares:
 
     def update(self, *, is_forced: bool = False) -> None:
         """Measure the queues that have changed, and restrict the ones that are over their share."""
-        unmeasured, backlog = self._queues.unmeasured, self._queues.publish_backlog
+        unmeasured = self._queues.unmeasured
+        backlog = self._queues.publish_backlog
         if (
             is_forced
         ):  # A restricted queue gets no new entries, but its leader's tables can shrink without one.
@@ -328,7 +337,8 @@ class Shares:
                 self._queues.leaders.schedule(replica)
 
     def _measure_queue(self, group: int) -> None:
-        replica, info = self._queues.replicas.get(group), self._metadata.state.by_group.get(group)
+        replica = self._queues.replicas.get(group)
+        info = self._metadata.state.by_group.get(group)
         owners = self._owners.get(group)
         if owners is not None:
             self.stored[owners.memory.usage.name] -= owners.stored_bytes
@@ -375,7 +385,8 @@ class Shares:
 
     def _find_disk_vhosts(self) -> dict[str, bool]:
         """Return the virtual hosts that keep growing through dead letters or through many small queues."""
-        disk, vhosts = self.disk, {}
+        disk = self.disk
+        vhosts = {}
         for name, usage in disk.vhosts.items():
             if disk.has_several_vhosts and name != CONSOLE_VHOST and usage.size > disk.guaranteed["queue"]:
                 reserve = self._disk_margin_bytes * usage.size // disk.used // 2
@@ -444,7 +455,8 @@ class Shares:
             if sum(report.stored.get(name, 0) for report in reports.values())
             >= limit - (limit // HYSTERESIS_DIVISOR if name in self._at_max_bytes else 0)
         }
-        self._at_max_bytes, without_copies = set(blocked), set[str]()
+        self._at_max_bytes = set(blocked)
+        without_copies = set[str]()
         for node, report in reports.items():
             for name, blocks_copies in report.disk_vhosts.items():
                 node_name = self._directory.node_name(node)
@@ -458,12 +470,14 @@ class Shares:
         for name in blocked | previous:
             backlog = self._queues.get_backlog(name)
             is_relaxed |= backlog.blocks_copies and name not in without_copies
-            backlog.restriction, backlog.blocks_copies = blocked.get(name, ""), name in without_copies
+            backlog.restriction = blocked.get(name, "")
+            backlog.blocks_copies = name in without_copies
         if is_relaxed:
             self._queues.retry_publishes()
 
     def _describe(self, group: int, node: int, resource: Resource) -> str:
-        queue, noun = self._directory.queue_name(group), "disk space" if resource == "disk" else resource
+        queue = self._directory.queue_name(group)
+        noun = "disk space" if resource == "disk" else resource
         if resource == "max-bytes":
             return f"{queue} uses more than its share of the limit {MAX_BYTES}"
         return f"{queue} uses more than its share of the {noun} of {self._directory.node_name(node)}"

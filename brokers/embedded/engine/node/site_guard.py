@@ -54,7 +54,8 @@ class SiteGuard:
         self._last_progress = (0, monotonic_s())
         """The standby's ``synced_at``, and a time at or after its commit."""
         self._unblocked_at = monotonic_s()
-        self._checkpoint_count, self._checkpoints_due_at = 0, 0.0
+        self._checkpoint_count = 0
+        self._checkpoints_due_at = 0.0
         self._changed = asyncio.Event()
 
     @property
@@ -106,7 +107,8 @@ class SiteGuard:
     def report_hold(self, *, is_serving: bool) -> None:
         """Report a hold that lasts. On a node that is starting or has no majority, the standby is not the cause."""
         if not self.is_held() or not (is_serving or self.is_hold_reported):
-            self.is_hold_reported, self._held_since = False, inf
+            self.is_hold_reported = False
+            self._held_since = inf
         elif not self.is_hold_reported:
             self._held_since = min(self._held_since, monotonic_s())
             if monotonic_s() - self._held_since >= REPORT_WAIT_AFTER_S:
@@ -116,7 +118,8 @@ class SiteGuard:
     def _announce_checkpoints(self) -> None:
         count = self._metadata.state.checkpoint_count
         if count != self._checkpoint_count and monotonic_s() >= self._checkpoints_due_at:
-            self._checkpoint_count, self._checkpoints_due_at = count, monotonic_s() + CHECKPOINT_INTERVAL_S
+            self._checkpoint_count = count
+            self._checkpoints_due_at = monotonic_s() + CHECKPOINT_INTERVAL_S
             self.definitions_version += 1
 
     def promotion_wait_s(self, other: site_pair.SiteReport | None) -> float | None:

@@ -46,7 +46,8 @@ def read_layers(environment: Mapping[str, str], directory: Path) -> Iterator[lis
 
 def _split_flags(text: str) -> list[list[str]]:
     """Return each flag followed by its words. Spaces inside quotes or brackets do not end a word."""
-    words, depth = [""], 0
+    words = [""]
+    depth = 0
     for match in _PIECE.finditer(text):
         piece = match[0]
         if piece.isspace() and _APPLICATION.match(text, match.end()):

@@ -30,7 +30,8 @@ _SHELL_SETTING: Final = re.compile(
 
 def close_listeners(context: Context, sources: Sources, derived: Mapping[str, str]) -> dict[str, str]:
     """Return the variables that close the ports which the files (``derived``) do not ask for."""
-    env, closed = context.env, {}
+    env = context.env
+    closed = {}
     if "MQ_TLS_CERT" in derived:  # In RabbitMQ, a certificate alone opens no port.
         kinds = [kind for kind in LISTENER_TYPES if kind.is_tls and "MQ_PROTOCOLS" in derived]
         closed = {kind.variable: "0" for kind in kinds}
@@ -41,8 +42,10 @@ def close_listeners(context: Context, sources: Sources, derived: Mapping[str, st
         closed = {name: value for name, value in closed.items() if name not in derived}
     is_amqp_remote = any(not address.is_loopback for address, _ in Environment(derived).MQ_AMQP_LISTEN)
     for service, (label, port, suffixes) in _HTTP_SERVICES.items():
-        plugin, prefix = f"rabbitmq_{service}", f"MQ_{service.upper()}_"
-        listen, ports = f"{prefix}LISTEN", [prefix + suffix for suffix in suffixes]
+        plugin = f"rabbitmq_{service}"
+        prefix = f"MQ_{service.upper()}_"
+        listen = f"{prefix}LISTEN"
+        ports = [prefix + suffix for suffix in suffixes]
         if context.find(*ACCESS_PLUGINS[plugin]) or env.text(listen):
             continue
         is_requested = any(getattr(env, name) for name in ports)
@@ -93,7 +96,8 @@ def find_unenforced(context: Context, sources: Sources, derived: Mapping[str, st
         yield "RabbitMQ ignores rabbitmq.conf next to rabbitmq.config. Remove one of them."
     # RabbitMQ does not apply ssl_options to WebSockets, so the certificates of that CA are no logins there.
     for name in ("MQTT", "STOMP") if Environment(derived).MQ_TLS_VERIFY not in ("", "none") else ():
-        port, login = f"MQ_WEB_{name}_TLS_PORT", f"MQ_{name}_CERT_LOGIN"
+        port = f"MQ_WEB_{name}_TLS_PORT"
+        login = f"MQ_{name}_CERT_LOGIN"
         if derived.get(port, "0") != "0" and derived.get(login) == "yes":
             yield (
                 f"{name.lower()}.ssl_cert_login would also apply to secure WebSockets, with the CA of ssl_options. "

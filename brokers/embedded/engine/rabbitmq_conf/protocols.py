@@ -59,7 +59,8 @@ def _listener(kind: ListenerType, entries: Sequence[Entry], context: Context) ->
             if shared.value != entry.value:
                 context.warn(entry, f"is ignored: all ports use the certificate in {shared.key}")
     else:
-        port, hosts = listener_port(context, keys[1]) or 0, listener_addresses(context, keys[1])
+        port = listener_port(context, keys[1]) or 0
+        hosts = listener_addresses(context, keys[1])
     return join(host_and_port(host, int(port)) for host in hosts)
 
 

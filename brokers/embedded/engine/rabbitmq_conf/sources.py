@@ -21,17 +21,35 @@ ENVIRONMENT_KEYS: Final = {
 }
 """The environment variables of RabbitMQ that override a key of ``rabbitmq.conf``."""
 _ENVIRONMENT_PREFIXES: Final = (
-    *("RABBITMQ_NODE_PORT", "RABBITMQ_NODE_IP_ADDRESS", "RABBITMQ_MNESIA_", "RABBITMQ_LOG"),
+    "RABBITMQ_NODE_PORT",
+    "RABBITMQ_NODE_IP_ADDRESS",
+    "RABBITMQ_MNESIA_",
+    "RABBITMQ_LOG",
     "RABBITMQ_VM_MEMORY_HIGH_WATERMARK",
-    *("RABBITMQ_DEFAULT_USER_FILE", "RABBITMQ_DEFAULT_PASS_FILE", "RABBITMQ_MANAGEMENT_SSL_"),
-    *("RABBITMQ_SSL_CERTFILE", "RABBITMQ_SSL_FAIL_IF_NO_PEER_CERT"),
+    "RABBITMQ_DEFAULT_USER_FILE",
+    "RABBITMQ_DEFAULT_PASS_FILE",
+    "RABBITMQ_MANAGEMENT_SSL_",
+    "RABBITMQ_SSL_CERTFILE",
+    "RABBITMQ_SSL_FAIL_IF_NO_PEER_CERT",
 )
 """The variables that become entries under their own name. Client applications use many other RABBITMQ_ names."""
 _LIST_KEYS: Final = (
-    *("listeners.tcp", "listeners.ssl", "loopback_users", "default_user_tags", "auth_mechanisms"),
-    *("auth_backends", "ssl_options.versions", "ssl_options.ciphers", "vm_memory_high_watermark"),
-    *("disk_free_limit", "auth_cache.cached_backend", "cluster_formation.classic_config.nodes"),
-    *("mqtt.listeners.tcp", "mqtt.listeners.ssl", "stomp.listeners.tcp", "stomp.listeners.ssl"),
+    "listeners.tcp",
+    "listeners.ssl",
+    "loopback_users",
+    "default_user_tags",
+    "auth_mechanisms",
+    "auth_backends",
+    "ssl_options.versions",
+    "ssl_options.ciphers",
+    "vm_memory_high_watermark",
+    "disk_free_limit",
+    "auth_cache.cached_backend",
+    "cluster_formation.classic_config.nodes",
+    "mqtt.listeners.tcp",
+    "mqtt.listeners.ssl",
+    "stomp.listeners.tcp",
+    "stomp.listeners.ssl",
 )
 """The key groups that are one list in Erlang's format. Setting that list replaces all keys of the group."""
 

@@ -31,12 +31,18 @@ from brokers.embedded.engine.rabbitmq_conf.rules import (
 )
 from brokers.embedded.engine.rabbitmq_conf.syntax import Entry, boolean, choice
 
-_TCP, _SSL = "listeners.tcp.*", "listeners.ssl.*"
-_NODE_PORT, _NODE_ADDRESS = "RABBITMQ_NODE_PORT", "RABBITMQ_NODE_IP_ADDRESS"
+_TCP = "listeners.tcp.*"
+_SSL = "listeners.ssl.*"
+_NODE_PORT = "RABBITMQ_NODE_PORT"
+_NODE_ADDRESS = "RABBITMQ_NODE_IP_ADDRESS"
 _HTTPS: Final = ("management.ssl.port", "management.ssl.certfile")
 _DEFINITIONS: Final = ("definitions.local.path", "load_definitions", "management.load_definitions")
 _LOG_LEVEL: Final = choice(
-    *("debug", "info", "warning", "error", "critical"),
+    "debug",
+    "info",
+    "warning",
+    "error",
+    "critical",
     notice="info",
     alert="critical",
     emergency="critical",
@@ -76,7 +82,8 @@ def _tls_verify(entries: Sequence[Entry], context: Context) -> str:
     Without ``verify_peer``, RabbitMQ asks for no certificate even if it has a CA.
     """
     options = {entry.key.rpartition(".")[2]: entry for entry in reversed(entries)}
-    verify, required = options.get("verify"), options.get("fail_if_no_peer_cert")
+    verify = options.get("verify")
+    required = options.get("fail_if_no_peer_cert")
     is_verified = (
         verify is not None and convert(verify, choice("verify_none", "verify_peer")) == "verify_peer"
     )
@@ -301,8 +308,12 @@ RULES: Final = (
     Rule(
         "MQ_MANAGEMENT_LISTEN",
         (
-            *("management.tcp.ip", "management.listener.ip", "management.ssl.ip"),
-            *("management.tcp.port", "management.ssl.port", "management.listener.port"),
+            "management.tcp.ip",
+            "management.listener.ip",
+            "management.ssl.ip",
+            "management.tcp.port",
+            "management.ssl.port",
+            "management.listener.port",
         ),
         _http_addresses,
     ),

@@ -62,7 +62,8 @@ def read_entries(path: Path, depth: int = 0) -> Iterator[Entry]:
         if not line or line.startswith("#"):
             continue
         if setting := _SETTING.fullmatch(line):
-            key, value = setting["key"].replace("\\.", "."), setting["plain"] or setting["quoted"]
+            key = setting["key"].replace("\\.", ".")
+            value = setting["plain"] or setting["quoted"]
             yield Entry(key, value, origin, path.parent)
         elif include := _INCLUDE.fullmatch(line):
             included_files = matching_files(path.parent / include["pattern"])

@@ -40,7 +40,8 @@ class SiteComponent(ConfirmedReadsApi):
 
     async def _report(self) -> SiteReport:
         """Return a report for the other site. It has a role or limit only once all serving nodes obey it."""
-        site, state = self._site, self._state
+        site = self._site
+        state = self._state
         if site.version != self._reported_version:
             barrier = asyncio.Event()
             self._lease.await_barrier(barrier.set)

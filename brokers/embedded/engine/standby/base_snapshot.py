@@ -54,13 +54,15 @@ class BaseSnapshotCopy:
 
     async def run(self) -> None:
         """Copy the queue. Raise ControlError or ``ValueError`` if that has to start again."""
-        source, loop = self.source, asyncio.get_running_loop()
+        source = self.source
+        loop = asyncio.get_running_loop()
         kind: api.StoreKind = "delayed" if source.type == DELAY_QUEUE else "queue"
         opened = await self._client().send(api.SiteOpen(vhost=source.vhost, name=source.name, kind=kind))
         if QueueIdentity.decode(opened.identity).group != source.group:
             raise not_found("the queue was deleted and declared again")
         state, base = await asyncio.to_thread(_decode_state, source.group, opened.data)
-        self.total_messages, self._progress_at = state.messages, loop.time()
+        self.total_messages = state.messages
+        self._progress_at = loop.time()
         self.has_settlements = state.messages < state.next_position
         while self.position.cursor in (None, COPYING):
             try:
@@ -80,7 +82,8 @@ class BaseSnapshotCopy:
 
     async def _copy_messages(self, state: QueueState, opened: api.OpenedLog) -> None:
         reader = BlockReader()
-        at, skip = self.position.term_history.end, 0
+        at = self.position.term_history.end
+        skip = 0
         while runs := list(islice(state.settled.gaps(at, state.next_position), MAX_RUNS_PER_READ)):
             if alarm := self._blocked():
                 raise too_busy(f"the standby cannot store messages: {alarm}")

@@ -76,14 +76,16 @@ class StandbyDefinitions(SiteComponent):
         groups = {
             (queue.vhost, stream_copy_key(queue.name)): queue.group async for queue in iter_yielding(queues)
         }
-        checkpoints, shovel_queues = {}, []
+        checkpoints = {}
+        shovel_queues = []
         async for line in iter_yielding(lines):
             if is_checkpoint(line):
                 saved = codec.decode(line, commands.SetLinkCheckpoint)
                 checkpoints[line] = groups.get((saved.vhost, saved.link))
                 if "queue" in saved.checkpoint and saved.vhost not in LOCAL_VHOSTS:
                     shovel_queues.append(replace(saved, checkpoint={"queue": saved.checkpoint["queue"]}))
-        self.checkpoints, self._shovel_queues = checkpoints, shovel_queues
+        self.checkpoints = checkpoints
+        self._shovel_queues = shovel_queues
 
     async def _name_shovel_queues(self) -> None:
         """Ensure that a promoted shovel continues with its queue, instead of leaving it bound."""
@@ -110,7 +112,8 @@ class StandbyDefinitions(SiteComponent):
         if is_retry:
             self.applied_checkpoints = None
         postponed = {} if is_retry else self._failures
-        errors, previous = dict(postponed), None
+        errors = dict(postponed)
+        previous = None
         for passes in range(MAX_PASSES + 1):
             changes = await self._diff_definitions(
                 filterfalse(is_checkpoint, encode_definitions(self._state)), self._lines
@@ -220,7 +223,8 @@ def split_into_entries(pending: Sequence[DefinitionCommand]) -> Iterator[list[De
         # A delayed exchange must not outlast its queue.
         if batch and size > room and (batch[-1].op, command.op) != ("retire_queue", "delete_exchange"):
             yield batch
-            batch, room = [], MAX_ENTRY_BYTES
+            batch = []
+            room = MAX_ENTRY_BYTES
         batch.append(command)
         room -= size
     if batch:

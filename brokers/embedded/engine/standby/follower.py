@@ -172,11 +172,13 @@ class Follower(SiteComponent):
 
     async def _run_round(self) -> bool:
         """Run one round. Return whether the next should start at once."""
-        site, was_stopped = self._site, self._stopped_since is not None
+        site = self._site
+        was_stopped = self._stopped_since is not None
         self._collect_copies()
         read_before = {group: self._positions[group] for group in self._deferring & self._positions.keys()}
         checkpoints = self._definitions.checkpoints
-        started_at, system_time = monotonic_s(), self._clock.system_time(self._peers.connections)
+        started_at = monotonic_s()
+        system_time = self._clock.system_time(self._peers.connections)
         poll = await self._poll(site)
         await self._adopt_clock(site, poll.report.time - system_time, monotonic_s() - started_at)
         await self._track_switchover(site, poll.report)
@@ -210,7 +212,8 @@ class Follower(SiteComponent):
             await self._commit_site_changes(site, {"is_primary_rolled_back": False})
         await self._release_settlements(cut.deferring)
         await self._definitions.apply_checkpoints(cut.checkpoints)
-        self._cut, self._stalled_since = cut, None
+        self._cut = cut
+        self._stalled_since = None
         self._record_round(mark, behind)
         await self._commit_progress(site, cut.primary_time)
         if self._stopped_since is None or cut is not mark:
@@ -236,7 +239,8 @@ class Follower(SiteComponent):
             await self._commit_site_changes(site, {"is_primary_rolled_back": True})
             mark = await self._client().send(api.SiteMarkHistory(known, is_rollback_recorded=True))
         await self._commit_site_changes(site, {"history_mark": mark})
-        self._marked_at, self._has_unmarked_entries = self._scheduler.now(), False
+        self._marked_at = self._scheduler.now()
+        self._has_unmarked_entries = False
 
     async def _poll(self, site: Site) -> api.Poll:
         is_full = self._needs_full_poll
@@ -320,7 +324,8 @@ class Follower(SiteComponent):
             outdated.intersection(sources) - heads.keys(), "catching-up"
         )
         for group in heads.keys() & sources.keys():
-            cursor, head = self._cursor(group), heads[group]
+            cursor = self._cursor(group)
+            head = heads[group]
             if cursor is None or head.compare(cursor.index, cursor.checksum) != "current":
                 behind[group] = "catching-up"
             # The other site has settled other messages, or has another history of the same length.
@@ -404,7 +409,8 @@ class Follower(SiteComponent):
         live_nodes = self._directory.live_nodes()
         if self._scheduler.now() >= self._recheck_at or live_nodes != self._live_nodes:
             self._live_nodes = live_nodes
-            self._recheck_at, unknown = self._scheduler.now() + RECHECK_INTERVAL_S, set(self._targets)
+            self._recheck_at = self._scheduler.now() + RECHECK_INTERVAL_S
+            unknown = set(self._targets)
             self._needs_full_poll = True  # The primary then forgets the positions of deleted queues.
         self._record_positions(
             unknown, await self._standby_queues.append(Append(self._targets[g]) for g in unknown)
@@ -461,7 +467,8 @@ class Follower(SiteComponent):
         if not due.keys() >= groups.intersection(self._staged.values()):
             return False
         if due:
-            rolled_back, sources = await self._find_rolled_back(positions), self._definitions.queues
+            rolled_back = await self._find_rolled_back(positions)
+            sources = self._definitions.queues
             successors = {
                 old: (self._targets[group], sources[group].type) for group, old in self._staged.items()
             }
@@ -512,7 +519,8 @@ class Follower(SiteComponent):
         for group in rolled_back:
             _log.error(
                 "the primary has lost messages of %s; the standby retains its former state in the virtual host %r",
-                *(self._directory.queue_name(group), ROLLBACK_VHOST),
+                self._directory.queue_name(group),
+                ROLLBACK_VHOST,
             )
         return rolled_back
 
@@ -521,7 +529,8 @@ class Follower(SiteComponent):
     def _start_copy(self, group: int) -> None:
         # Each attempt renews the primary's hold, which retains all later messages, even if its disk is low.
         if len(self._copies) < MAX_CONCURRENT_COPIES and not self._alarms.blocked:
-            source, position = self._definitions.queues[group], self._positions[group]
+            source = self._definitions.queues[group]
+            position = self._positions[group]
             copy = BaseSnapshotCopy(
                 source, position, self._client, self._standby_queues, lambda: self._alarms.blocked
             )
@@ -571,7 +580,8 @@ class Follower(SiteComponent):
         """Report the queues that are ``behind``. If they stay behind, report ``mark`` as the others' progress."""
         # A promotion drops the staging queues, however current they are.
         behind = {**dict.fromkeys(self._staged, "replacing"), **behind}
-        self._partial_cut, behind_lag_s = None, 0.0
+        self._partial_cut = None
+        behind_lag_s = 0.0
         if mark is not None and self._site.synced_at and 0 < len(behind) <= MAX_LISTED_QUEUES:
             self._stalled_since = self._stalled_since or mark.started_at
             if mark.started_at - self._stalled_since >= MAX_STALL_S:
@@ -582,7 +592,8 @@ class Follower(SiteComponent):
     def _record_progress(self, behind: dict[int, LagReason], behind_lag_s: float = 0.0) -> None:
         listed = []
         for group, reason in islice(behind.items(), MAX_LISTED_QUEUES):
-            source, (copy, _) = self._definitions.queues[group], self._copies.get(group, (None, None))
+            source = self._definitions.queues[group]
+            copy, _ = self._copies.get(group, (None, None))
             counts = () if copy is None else (copy.copied_messages, copy.total_messages)
             listed.append(LaggingQueue(source.vhost, source.name, reason, *counts))
         self.progress = replace(
@@ -614,7 +625,8 @@ class Follower(SiteComponent):
     async def _adopt_clock(self, site: Site, offset_ms: int, duration_s: float) -> None:
         """Make the nodes follow the primary's time, so that messages keep their age in a promotion."""
         offset_ms -= int(duration_s * 500)  # The primary read its clock at some time during the poll.
-        known_ms, error_ms = site.clock_offset_ms, CLOCK_TOLERANCE_MS + duration_s * 500
+        known_ms = site.clock_offset_ms
+        error_ms = CLOCK_TOLERANCE_MS + duration_s * 500
         if known_ms is None or abs(offset_ms - known_ms) > error_ms:
             await self._commit_site_changes(site, {"clock_offset_ms": offset_ms})
         self.progress = replace(

@@ -78,7 +78,8 @@ class StandbyQueues(SiteComponent):
             if (count := count + len(payloads)) >= PAYLOADS_PER_TURN:
                 count = 0
                 await asyncio.sleep(0)
-        positions, deadline = [], self._scheduler.now() + COMMIT_TIMEOUT_S
+        positions = []
+        deadline = self._scheduler.now() + COMMIT_TIMEOUT_S
         while True:
             pending = [(replica, leader) for replica, leader in pending if replica.leader is leader]
             positions += [
@@ -96,7 +97,8 @@ class StandbyQueues(SiteComponent):
         """Return whether the entries follow the queue's last one. A retry or a deposed sender may not match."""
         if append.expected is None or not _is_idle(replica, leader):
             return False
-        position, expected = _position(replica), append.expected
+        position = _position(replica)
+        expected = append.expected
         is_same = (position.cursor, position.term_history.end) == (expected.cursor, expected.term_history.end)
         return is_same and (not append.digest or append.digest == replica.state.digest())
 

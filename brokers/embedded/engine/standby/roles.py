@@ -100,7 +100,9 @@ class SiteApi(SiteComponent):
 
     def lookup_secret(self, hello: dict[str, Any]) -> bytes | None:
         """Return the secret with which the other site must authenticate. See ``auth.SecretLookup``."""
-        site, tls, credential = self._site, self._credentials.tls, hello.get("invitation")
+        site = self._site
+        tls = self._credentials.tls
+        credential = hello.get("invitation")
         if credential not in (SITE, SITE_INVITATION, SITE_REHEARSAL):
             return None
         if not self._local.has_joined:  # This node's metadata may have an old key, or none.
@@ -131,7 +133,8 @@ class SiteApi(SiteComponent):
 
     async def _exchange_reports(self) -> SiteReport:
         """Exchange reports with the other site, and return its report. Raises ControlError."""
-        site, client = self._site, self._client()
+        site = self._site
+        client = self._client()
         if not site.key or site.is_rehearsal:
             raise conflict("this cluster has no other site; run 'mqconsole standby invite' to add a standby")
         try:
@@ -298,7 +301,8 @@ class SiteApi(SiteComponent):
         return status
 
     async def do_site_status_here(self, command: api.SiteStatusHere) -> SiteStatus:
-        site, state = self._site, self._state
+        site = self._site
+        state = self._state
         progress, recovery_point_s = self._progress()
         rollback_vhost = state.vhosts.get(ROLLBACK_VHOST)
         return SiteStatus(
@@ -325,7 +329,8 @@ class SiteApi(SiteComponent):
             return None
         if self._guard.contact is None:
             return OtherSite(site.other_name, site.other_addresses, None, None, None, False, site.is_detached)
-        report, age_s = self._guard.contact[0], round(monotonic_s() - self._guard.contact[1], 3)
+        report = self._guard.contact[0]
+        age_s = round(monotonic_s() - self._guard.contact[1], 3)
         return OtherSite(
             site.other_name,
             site.other_addresses,
@@ -338,7 +343,10 @@ class SiteApi(SiteComponent):
 
     def _progress(self) -> tuple[ReplicationProgress, float | None]:
         """Return the progress of the standby, on whichever site it is, and its recovery point in seconds."""
-        site, source, follower, now = self._site, self._source, self._follower, monotonic_s()
+        site = self._site
+        source = self._source
+        follower = self._follower
+        now = monotonic_s()
         if not site.key:
             return ReplicationProgress(promotion_blocker="the cluster has no standby"), None
         if site.role == "fenced":
@@ -364,7 +372,8 @@ class SiteApi(SiteComponent):
         if follower is not None and follower.synced_at is not None:
             return progress, now - follower.synced_at
         # This site's clock follows the primary's only within a tolerance.
-        age_ms, error_ms = self._clock.now() - site.synced_at, 2 * CLOCK_TOLERANCE_MS
+        age_ms = self._clock.now() - site.synced_at
+        error_ms = 2 * CLOCK_TOLERANCE_MS
         return progress, (max(0, age_ms) + error_ms) / 1000 if age_ms > -error_ms else None
 
     def _promotion_wait_s(self) -> float | None:
@@ -380,7 +389,8 @@ class SiteApi(SiteComponent):
 
     async def do_standby_invite(self, command: api.StandbyInvite) -> api.StandbyInvitation:
         role, action = ("standby", "rehearse") if command.rehearsal else ("primary", "invite a standby")
-        site, key = await self._current_site(role, action=action), secrets.token_urlsafe(24)
+        site = await self._current_site(role, action=action)
+        key = secrets.token_urlsafe(24)
         if command.rehearsal and not site.synced_at:
             raise conflict("cannot rehearse: the first sync is not complete")
         ttl_s = REHEARSAL_TTL_S if command.rehearsal else INVITATION_TTL_S
@@ -410,11 +420,10 @@ class SiteApi(SiteComponent):
             raise bad_params(
                 "this is not an invitation; paste the whole line from 'mqconsole standby invite'"
             )
-        addresses, own_addresses = (
-            _check_addresses(joined_addresses.split(",")),
-            _check_addresses(command.addresses),
-        )
-        key, has_tls = secrets.token_urlsafe(32), self._credentials.tls is not None
+        addresses = _check_addresses(joined_addresses.split(","))
+        own_addresses = _check_addresses(command.addresses)
+        key = secrets.token_urlsafe(32)
+        has_tls = self._credentials.tls is not None
         own_report = replace(await self._report(), addresses=self._addresses(own_addresses))
         client = SiteClient(addresses, SITE_INVITATION, invitation_key, has_tls=has_tls)
         try:
@@ -522,7 +531,8 @@ class SiteApi(SiteComponent):
             if self._site.role == "promoting" and command.skip_wait:
                 await self._change_site(self._site, site_pair.promote(self._site))
             return
-        site, wait_s = self._site, None if command.skip_wait else self._promotion_wait_s()
+        site = self._site
+        wait_s = None if command.skip_wait else self._promotion_wait_s()
         changes = site_pair.start_promotion(site, wait_s)
         if site.epoch != command.epoch:
             raise conflict(

@@ -52,7 +52,9 @@ class SourceApi(SiteComponent):
         if report.role not in SOURCE_ROLES or report.epoch != command.epoch:
             raise conflict(f"the other site is {report.role} in epoch {report.epoch}, not the primary")
         answers, _ = await self._calls.call_all(api.SitePollHere(command.request), NODE_TIMEOUT_S)
-        nodes, parts, room = [], [], MAX_DATA_BYTES
+        nodes = []
+        parts = []
+        room = MAX_DATA_BYTES
         for answer in answers.values():
             poll = answer.poll
             data = answer.data
@@ -71,7 +73,9 @@ class SourceApi(SiteComponent):
     def _accept(self, request: api.PollRequest) -> Reader | None:
         """Record the standby's progress. Return None if this node has missed changes of its positions."""
         if self.polled_site != (self._site.key, self._site.epoch):
-            self.polled_site, self.polled_at, self._cut_at = (self._site.key, self._site.epoch), None, None
+            self.polled_site = (self._site.key, self._site.epoch)
+            self.polled_at = None
+            self._cut_at = None
             self._poll_times = {}
         is_next = request.previous == self._round and self.polled_at is not None
         if (cut_at := self._poll_times.get(request.synced_round)) is not None:
@@ -79,7 +83,9 @@ class SourceApi(SiteComponent):
             if self._local.me.id in request.acknowledged_nodes:
                 self._guard.acknowledged_at = cut_at
         self.synced_at = self._poll_times.get(request.partial_round, self._cut_at)
-        self._round, self.polled_at, self.progress = request.round, monotonic_s(), request.progress
+        self._round = request.round
+        self.polled_at = monotonic_s()
+        self.progress = request.progress
         self._poll_times.setdefault(request.round, self.polled_at)
         if len(self._poll_times) > MAX_POLL_TIMES:
             del self._poll_times[next(iter(self._poll_times))]
@@ -95,8 +101,10 @@ class SourceApi(SiteComponent):
             return await self._calls.call_node(leader, command, command.timeout_s)
         if not self._is_coordinator:
             raise no_quorum("the metadata of the other site has no leader")
-        state, compressor = self._state, zlib.compressobj(1)
-        version, next_group = self._definitions_version, state.next_group
+        state = self._state
+        compressor = zlib.compressobj(1)
+        version = self._definitions_version
+        next_group = state.next_group
         sections: list[Iterable[bytes]] = [encode_queues(state), [b""], encode_definitions(state)]
         parts = [
             compressor.compress(line + b"\n") for lines in sections async for line in iter_yielding(lines)

@@ -123,7 +123,8 @@ class Catalog:
     ) -> DamagedRecord:
         """Register a damaged entry, or with ``snapshot_term`` a damaged snapshot. Return the error to raise."""
         with self.lock:
-            term, state = snapshot_term, self.groups.get(group)
+            term = snapshot_term
+            state = self.groups.get(group)
             if term is None and state is not None:
                 term = state.term_at(index)
             if (
@@ -211,7 +212,8 @@ class Catalog:
     def _discard_snapshot(group: GroupLog) -> None:
         """Drop a group's snapshot, because a repair overwrites the entries that it refers to."""
         group.base = (0, 0)
-        group.snapshot, group.snapshot_segment = None, 0
+        group.snapshot = None
+        group.snapshot_segment = 0
 
     def _add_hard_state(self, record: HardState) -> ControlRecord:
         group = self.group(record.group)
@@ -307,7 +309,8 @@ class Catalog:
         self.trim_entry_cache()
 
     def _on_control_record_written(self, segment: Segment, table: SegmentTable, item: ControlRecord) -> None:
-        frame, owner = item.frame, item.owner
+        frame = item.frame
+        owner = item.owner
         if frame.type == fmt.REMOVED:
             segment.removed_groups.add(frame.group)
         elif frame.type == fmt.TRUNCATE or (
@@ -317,12 +320,14 @@ class Catalog:
         elif frame.type == fmt.REPAIRED:
             segment.repaired_groups.add(frame.group)
         if owner is not None and isinstance(item.record, HardState):
-            owner.written_hard_state, owner.hard_state_segment = item.record, segment.number
+            owner.written_hard_state = item.record
+            owner.hard_state_segment = segment.number
         elif owner is not None and frame.type == fmt.SNAPSHOT:
             snapshot = owner.pending_snapshots.pop(0)
             self.faults.pop(Fault(frame.group, frame.index, frame.term, is_snapshot=True), None)
             if (snapshot.index, snapshot.term) <= owner.base:
-                owner.snapshot, owner.snapshot_segment = table.tables[frame.group].snapshot, segment.number
+                owner.snapshot = table.tables[frame.group].snapshot
+                owner.snapshot_segment = segment.number
 
     def add_span(self, group: GroupLog, first: int, last: int, number: int) -> None:
         """Record that segment ``number`` holds entries ``first`` to ``last``, the highest written so far."""
@@ -408,6 +413,7 @@ class Catalog:
             group.hard_state_segment = segment.number
         if summary.snapshot is not None:
             place = summary.snapshot
-            group.snapshot, group.snapshot_segment = place, segment.number
+            group.snapshot = place
+            group.snapshot_segment = segment.number
             group.base = (place.index, place.term)
             group.last = max(group.last, place.index)

@@ -55,7 +55,8 @@ class Compactor:
             return sorted(self._scan(max_live_ratio))
 
     def _scan(self, max_live_ratio: float) -> list[int]:
-        catalog, scanned = self._catalog, self._scanned
+        catalog = self._catalog
+        scanned = self._scanned
         with catalog.lock:
             closed = {
                 number: segment
@@ -86,7 +87,8 @@ class Compactor:
 
     def _live_bytes(self, segment: Segment) -> int:
         """Return the number of bytes that compacting the segment would retain."""
-        catalog, number = self._catalog, segment.number
+        catalog = self._catalog
+        number = segment.number
         with catalog.lock:
             if catalog.segments.get(number) is not segment:
                 return segment.size
@@ -126,12 +128,14 @@ class Compactor:
                 ):
                     if len(numbers) >= min_count:
                         return numbers
-                    numbers, total = [], 0
+                    numbers = []
+                    total = 0
                     continue
                 if len(numbers) == MAX_MERGED_SEGMENTS or total + segment.size > self._segment_bytes // 2:
                     if len(numbers) >= min_count:
                         return numbers
-                    numbers, total = [], 0
+                    numbers = []
+                    total = 0
                 numbers.append(number)
                 total += segment.size
         return []  # the active segment is last and ends any sequence

@@ -54,7 +54,8 @@ class DeletedFiles:
         for path in (segment.path, copy_path(segment.path)):
             if len(self._files) < min(MAX_DELETED_FILES, int(descriptors * MAX_DESCRIPTOR_FRACTION)):
                 try:
-                    size, fd = path.stat().st_size, os.open(path, os.O_WRONLY | os.O_CLOEXEC)
+                    size = path.stat().st_size
+                    fd = os.open(path, os.O_WRONLY | os.O_CLOEXEC)
                 except OSError as error:
                     _log.debug("cannot open %s, so its space is freed at once: %s", path, error)
                 else:
@@ -67,7 +68,8 @@ class DeletedFiles:
         if now < self._step_at and self._written_bytes < MAX_WRITTEN_BYTES:
             return
         budget_bytes = STEP_BYTES + self._written_bytes
-        self._written_bytes, self._step_at = 0, now + STEP_INTERVAL_S
+        self._written_bytes = 0
+        self._step_at = now + STEP_INTERVAL_S
         for fd in [fd for fd, readers in self._files.items() if not len(readers)]:
             size = self._sizes[fd]
             if size > budget_bytes and _truncate_if_unused(fd, size - budget_bytes):

@@ -100,7 +100,8 @@ class Disk:
 
         Until then, a write to a part of such a block fails, and reading it from a memory map raises SIGBUS.
         """
-        offsets, size = find_unreadable_blocks(fd, start, end), os.fstat(fd).st_size
+        offsets = find_unreadable_blocks(fd, start, end)
+        size = os.fstat(fd).st_size
         if len(offsets) > MAX_ERASED_BLOCKS:
             raise OSError(errno.EIO, f"{len(offsets)} blocks of a log file are unreadable; check the disk")
         for offset in offsets:

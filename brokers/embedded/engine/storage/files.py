@@ -121,7 +121,8 @@ def remove_segments(
     overwritten.
     """
     for number in numbers:
-        path, sidecar = log_path(folder, number), sidecar_path(folder, number)
+        path = log_path(folder, number)
+        sidecar = sidecar_path(folder, number)
         for companion in (sidecar, copies.copy_path(path)):
             if companion.exists():
                 disk.remove(companion)

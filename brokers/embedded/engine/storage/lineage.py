@@ -80,7 +80,8 @@ class Lineage:
             self._disk.sync_all(fd, self._path)
         finally:
             self._disk.close(fd)
-        self._sequence, self._ends[boot] = sequence, end
+        self._sequence = sequence
+        self._ends[boot] = end
 
 
 def _pack(sequence: int, boot: int, end: Position) -> bytes:

@@ -263,7 +263,8 @@ class Log:
             for group in groups:
                 state = self._catalog.group(group)
                 if state.damaged_from is None:
-                    state.damaged_from, state.is_damage_logged = first or state.last + 1, True
+                    state.damaged_from = first or state.last + 1
+                    state.is_damage_logged = True
                     markers.append(control_record(fmt.DAMAGED, group, state.damaged_from))
             if markers or on_durable is not None:
                 self._writer.enqueue(

@@ -81,7 +81,8 @@ class Reclaimer:
         ]
         with catalog.lock:
             if to_delete:
-                self._is_running, catalog.pending_deletion = True, to_delete
+                self._is_running = True
+                catalog.pending_deletion = to_delete
                 items = self._checkpoint(to_delete, snapshots, truncated_groups)
                 size = sum(map(item_size, items))
                 self._writer.enqueue(
@@ -146,7 +147,8 @@ class Reclaimer:
         self._writer.remove(sorted(to_delete))
         self._is_running = False
         with self._catalog.lock:
-            self._catalog.needs_reclaim, self._catalog.pending_deletion = True, set()
+            self._catalog.needs_reclaim = True
+            self._catalog.pending_deletion = set()
 
     def _find_candidates(self) -> list[Segment]:
         """Return the log segments that have no live entries and little other state to rewrite, oldest first."""

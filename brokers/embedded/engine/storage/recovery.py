@@ -231,7 +231,8 @@ def _load_lost_segment(folder: Path, number: int, damages: list[Damage]) -> _Loa
     """Record the loss of a segment of which nothing is known, because its other files are gone too."""
     path = log_path(folder, number)
     damages.append(Damage(path, 0, 0, None, "the whole segment: it is missing or has no valid header"))
-    table, losses = SegmentTable(), LostRecords()
+    table = SegmentTable()
+    losses = LostRecords()
     losses.add_unknown_loss()
     return _LoadedSegment(Segment(number, path, 0, 0, table), table, losses, None)
 
@@ -286,7 +287,8 @@ def restore_essential_records(catalog: Catalog, repairer: Repairer, state: Group
     These are the snapshot and the membership changes after it. Without a local copy, the group counts as damaged
     from that record on.
     """
-    group, first = state.group, state.base[0] + 1
+    group = state.group
+    first = state.base[0] + 1
     with suppress(LookupError, DamagedRecord):  # Reading registers the damage.
         read_snapshot(catalog, group)
     for index in state.config_indexes:
@@ -295,7 +297,8 @@ def restore_essential_records(catalog: Catalog, repairer: Repairer, state: Group
                 read_entries(catalog, group, index, index, 0)
     for fault in repairer.repair_locally([fault for fault in catalog.faults if fault.group == group]):
         if not fault.is_snapshot and fault.index < (state.damaged_from or fault.index + 1):
-            state.damaged_from, state.is_damage_logged = fault.index, False
+            state.damaged_from = fault.index
+            state.is_damage_logged = False
 
 
 def build_image(catalog: Catalog, state: GroupLog) -> GroupImage:
@@ -306,8 +309,11 @@ def build_image(catalog: Catalog, state: GroupLog) -> GroupImage:
     except LookupError:
         snapshot = None
     except DamagedRecord:
-        state.damaged_from, state.is_damage_logged = 1, False
-        state.snapshot, state.snapshot_segment, state.base = None, 0, (0, 0)
+        state.damaged_from = 1
+        state.is_damage_logged = False
+        state.snapshot = None
+        state.snapshot_segment = 0
+        state.base = (0, 0)
     hard_state = state.hard_state or HardState(state.group, 0, 0)
     first = state.lowest_index()
     terms = [(max(first, index), term) for index, term in state.terms if index <= state.last]

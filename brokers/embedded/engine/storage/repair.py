@@ -69,7 +69,8 @@ class Repairer:
             if catalog.segments.get(segment.number) is not segment or not segment.size:
                 return True
             catalog.open_segments.drop(segment.number)  # Reopening verifies the index file.
-            has_sidecar, size = segment.table is None, segment.size
+            has_sidecar = segment.table is None
+            size = segment.size
             is_sealed = segment.handle is None
             handle = catalog.open_segments.get(segment)
         is_intact = isinstance(handle.index, Sidecar) or not has_sidecar
@@ -88,7 +89,8 @@ class Repairer:
         return False
 
     def _verify_live_records(self, number: int, handle: SegmentHandle) -> Iterator[int]:
-        catalog, size = self._catalog, 0
+        catalog = self._catalog
+        size = 0
         with catalog.lock:
             groups = handle.index.groups()
         for group in groups:
@@ -126,10 +128,8 @@ class Repairer:
                     cached = None if state is None else state.cached_entries.get(fault.index)
                 # A second read succeeds if the error was transient, or was in the index file.
                 type_ = fmt.SNAPSHOT if fault.is_snapshot else fmt.ENTRY
-                record, copy = (
-                    read_record(location, type_, fault.group, fault.index),
-                    patches.copy_of(location),
-                )
+                record = read_record(location, type_, fault.group, fault.index)
+                copy = patches.copy_of(location)
                 if record is not None:
                     patches.write(fault, location, *record)
                 elif copy is not None and copy.is_complete:
@@ -249,7 +249,8 @@ def _verify_bytes(handle: SegmentHandle, number: int, size: int) -> Generator[in
         return False
     offset = fmt.SEGMENT_HEADER_BYTES
     while offset < size:
-        start, data = offset, os.pread(handle.fd, STEP_BYTES, offset)
+        start = offset
+        data = os.pread(handle.fd, STEP_BYTES, offset)
         while offset < size and (offset == start or offset - start + fmt.HEADER_BYTES <= len(data)):
             header = fmt.unpack_header(data, offset - start, handle.salt + offset)
             if header is None:
@@ -268,7 +269,8 @@ def _verify_bytes(handle: SegmentHandle, number: int, size: int) -> Generator[in
 
 def _verify_copies(handle: SegmentHandle, size: int) -> Generator[int, None, bool]:
     """Return whether the copy file of a sealed segment of ``size`` bytes has an intact item for every record."""
-    covered, step_bytes = fmt.SEGMENT_HEADER_BYTES, 0
+    covered = fmt.SEGMENT_HEADER_BYTES
+    step_bytes = 0
     for _, (header, payload) in iter_copies(handle.path, handle.salt):
         if payload or not header.length or header.type == fmt.BATCH:
             covered += fmt.HEADER_BYTES + header.length

@@ -110,7 +110,9 @@ class SegmentRewriter:
         fd = self._disk.open(path, os.O_RDWR | os.O_CREAT | os.O_TRUNC)
         try:
             self._disk.write(fd, (fmt.pack_segment_header(self._target.number, self._salt),), 0)
-            chunk, size, started_at = list[Item](), 0, time.monotonic()
+            chunk = list[Item]()
+            size = 0
+            started_at = time.monotonic()
             for item in self._live_items():
                 chunk.append(item)
                 size += item_size(item)
@@ -120,7 +122,9 @@ class SegmentRewriter:
                     with self._catalog.lock:
                         self._writer.check_open()
                     time.sleep(time.monotonic() - started_at)
-                    chunk, size, started_at = [], 0, time.monotonic()
+                    chunk = []
+                    size = 0
+                    started_at = time.monotonic()
             self._write_batch(fd, chunk)
             self._size = seal_segment(self._disk, fd, path, self._size, self._salt)
         finally:
@@ -136,7 +140,8 @@ class SegmentRewriter:
 
     def _live_items(self) -> Iterator[Item]:
         """Yield the records for the new file, one group at a time."""
-        catalog, handles = self._catalog, self._handles
+        catalog = self._catalog
+        handles = self._handles
         for group in sorted({group for handle in handles.values() for group in handle.index.groups()}):
             summary = _merge_summaries(
                 [
@@ -157,7 +162,8 @@ class SegmentRewriter:
                     if span.segment in handles
                 ]
                 hard_state = state.written_hard_state if state.hard_state_segment in handles else None
-                snapshot, location = handles.get(state.snapshot_segment), state.snapshot
+                snapshot = handles.get(state.snapshot_segment)
+                location = state.snapshot
             if summary.truncated_from is not None:
                 yield control_record(fmt.TRUNCATE, group, summary.truncated_from)
             for first, last, handle in spans:
@@ -177,7 +183,8 @@ class SegmentRewriter:
 
     def _install_compacted_file(self) -> None:
         """Replace the last source segment with the compacted file, unless a source is corrupt or being deleted."""
-        catalog, target = self._catalog, self._target
+        catalog = self._catalog
+        target = self._target
         with catalog.lock:
             self._is_swapped = not any(
                 segment.has_unidentified_loss
@@ -212,24 +219,34 @@ class SegmentRewriter:
 
     def _update_catalog(self) -> None:
         """Update the in-memory segment and snapshot locations to refer to the compacted file."""
-        catalog, target, tables = self._catalog, self._target, self._table.tables
-        target.salt, target.size, target.table, target.handle = self._salt, self._size, None, None
+        catalog = self._catalog
+        target = self._target
+        tables = self._table.tables
+        target.salt = self._salt
+        target.size = self._size
+        target.table = None
+        target.handle = None
         catalog.open_segments.drop(target.number)
         catalog.suspects.discard(target.number)
         for group, table in tables.items():
             state = catalog.groups.get(group)
             if state is not None and state.snapshot_segment in self._handles:
-                state.snapshot, state.snapshot_segment = table.snapshot, target.number
+                state.snapshot = table.snapshot
+                state.snapshot_segment = target.number
         if len(self._segments) > 1:
             self._release_merged_segments()
         catalog.needs_reclaim = True
 
     def _release_merged_segments(self) -> None:
         """Transfer all references to the target segment, so that the earlier segments can be reclaimed."""
-        catalog, target, tables = self._catalog, self._target, self._table.tables
+        catalog = self._catalog
+        target = self._target
+        tables = self._table.tables
         for segment in self._segments:
             segment.live_spans = 0
-            segment.removed_groups, segment.truncated_groups, segment.repaired_groups = set(), set(), set()
+            segment.removed_groups = set()
+            segment.truncated_groups = set()
+            segment.repaired_groups = set()
         target.removed_groups = {group for group, table in tables.items() if table.is_removed}
         target.truncated_groups = {
             group for group, table in tables.items() if table.truncated_from is not None
@@ -244,7 +261,8 @@ class SegmentRewriter:
 
     def _relocate_spans(self, spans: list[Extent]) -> list[Extent]:
         """Return a group's entry ranges, with those in the merged segments reassigned to the new segment."""
-        target, relocated = self._target, list[Extent]()
+        target = self._target
+        relocated = list[Extent]()
         for span in spans:
             if span.segment in self._handles:
                 if (

@@ -103,7 +103,8 @@ def _find_records(data: Buffer, salt: int) -> tuple[list[ScannedRecord], list[tu
     """Return all records with a valid header, and the unreadable byte ranges between them."""
     records: list[ScannedRecord] = []
     gaps: list[tuple[int, int]] = []
-    offset, size = fmt.SEGMENT_HEADER_BYTES, len(data)
+    offset = fmt.SEGMENT_HEADER_BYTES
+    size = len(data)
     while offset < size:
         header = fmt.unpack_header(data[offset : offset + fmt.HEADER_BYTES], 0, salt + offset)
         if header is None:
@@ -141,7 +142,8 @@ def _find_synced_end(records: list[ScannedRecord], synced: int) -> int:
     watermark = max((record.header.batch for record in records), default=fmt.SEGMENT_HEADER_BYTES)
     if records and records[-1].header.type == fmt.BATCH and _end_offset(records[-1]) <= synced:
         return _end_offset(records[-1])
-    offset, count = watermark, 0
+    offset = watermark
+    count = 0
     for record in records:
         if record.offset < watermark:
             continue
@@ -194,11 +196,14 @@ def _is_batch_record(start: int, end: int, records: list[ScannedRecord]) -> bool
     after = [record for record in records if record.offset >= end]
     if after and min(after).header.batch != end:
         return False
-    offset, count, batch = start, 0, start
+    offset = start
+    count = 0
+    batch = start
     for record in reversed(before):
         if _end_offset(record) != offset or record.header.type == fmt.BATCH:
             break
-        offset, batch = record.offset, record.header.batch
+        offset = record.offset
+        batch = record.header.batch
         count += 1
     return offset == batch and end - start == fmt.batch_record_size(count)
 
@@ -211,7 +216,8 @@ def _replay_records(
     copies: Mapping[int, RecordCopy],
 ) -> tuple[SegmentTable, LostRecords, list[Damage]]:
     """Replay the records in order and return the segment's index, losses and corrupt ranges."""
-    table, losses = SegmentTable(), LostRecords()
+    table = SegmentTable()
+    losses = LostRecords()
     damages: list[Damage] = []
     lost_ranges = list(reversed(unknown_ranges))
     for offset, header, is_intact in records:
@@ -219,7 +225,8 @@ def _replay_records(
             _record_unknown_loss(losses, damages, path, lost_ranges.pop())
         payload = b""
         if header.type in (fmt.SNAPSHOT, fmt.LIST):
-            start, copy = offset + fmt.HEADER_BYTES, copies.get(offset)
+            start = offset + fmt.HEADER_BYTES
+            copy = copies.get(offset)
             if is_intact:
                 payload = data[start : start + header.length]
             elif copy is not None and copy.is_complete:

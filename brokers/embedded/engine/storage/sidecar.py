@@ -33,7 +33,12 @@ from brokers.embedded.engine.storage.table import GroupSummary, SegmentTable, Sn
 MAGIC = b"MQCIDX\r\n"
 VERSION = 1
 
-_REMOVED, _REPAIRED, _TRUNCATED, _HARD_STATE, _SNAPSHOT, _DAMAGED = 1, 2, 4, 8, 16, 32
+_REMOVED = 1
+_REPAIRED = 2
+_TRUNCATED = 4
+_HARD_STATE = 8
+_SNAPSHOT = 16
+_DAMAGED = 32
 _HEAD = struct.Struct(">8sIIIQIIIIII")
 _CRC = struct.Struct(">I")
 _GROUP = struct.Struct(">QBQQQQQQQIIIIIIII")
@@ -49,7 +54,8 @@ def pack_sidecar(table: SegmentTable, number: int, salt: int, size: int) -> byte
     runs: list[bytes] = []
     terms: list[bytes] = []
     configs: list[bytes] = []
-    offsets, lengths = array("I"), array("I")
+    offsets = array("I")
+    lengths = array("I")
     for group in table.groups():
         group_table = table.tables[group]
         flags = (_REMOVED if group_table.is_removed else 0) | (_REPAIRED if group_table.is_repaired else 0)
@@ -80,7 +86,8 @@ def pack_sidecar(table: SegmentTable, number: int, salt: int, size: int) -> byte
             lengths.extend(run.lengths)
     # Confirms wait for this, and a segment can have several hundred thousand entries: create no object for each.
     locations = offsets + lengths
-    locations[0::2], locations[1::2] = offsets, lengths
+    locations[0::2] = offsets
+    locations[1::2] = lengths
     if sys.byteorder == "little":
         locations.byteswap()
     listed = [_CRC.pack(item) for item in table.listed_segments or []]
@@ -173,7 +180,8 @@ class Sidecar:
         row = self._find_group(group)
         if row is None:
             raise KeyError(group)
-        first_run, runs = row[11], row[12]
+        first_run = row[11]
+        runs = row[12]
         for first, count, first_location in self._run_items(first_run, runs):
             if first <= index < first + count:
                 position = self._locations + (first_location + index - first) * _LOCATION.size

@@ -180,7 +180,8 @@ class SegmentTable:
 
     def mark_repaired(self, group: int) -> None:
         table = self._for_group(group)
-        table.is_repaired, table.damaged_from = True, None
+        table.is_repaired = True
+        table.damaged_from = None
 
     def mark_damaged(self, group: int, index: int) -> None:
         self._for_group(group).damaged_from = index
@@ -213,7 +214,8 @@ class SegmentTable:
         raise KeyError(index)
 
     def locate_range(self, group: int, first: int, last: int) -> tuple[array[int], array[int]]:
-        offsets, lengths = array("I"), array("I")
+        offsets = array("I")
+        lengths = array("I")
         for run in self.tables[group].runs:
             overlap = slice(max(0, first - run.first), max(0, last + 1 - run.first))
             offsets += run.offsets[overlap]

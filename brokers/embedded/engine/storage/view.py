@@ -57,7 +57,8 @@ class LogView:
     def add(self, catalog: Catalog, indexes: range) -> int:
         """Add the leading ``indexes``, which ascend or descend, and return their number. Skip missing entries."""
         with catalog.lock:
-            state, index = catalog.groups.get(self.group), indexes[0]
+            state = catalog.groups.get(self.group)
+            index = indexes[0]
             if state is None:
                 return len(indexes)
             span = state.span_of(index)
@@ -79,7 +80,8 @@ class LogView:
 
     def read(self, indexes: Iterable[int]) -> Iterator[bytes | memoryview]:
         """Yield the payloads of ``indexes``, up to the first entry that is damaged or not in the view."""
-        located, descriptor = range(0), -1
+        located = range(0)
+        descriptor = -1
         offsets = lengths = array("I")
         for index in indexes:
             if index not in located:
@@ -88,7 +90,8 @@ class LogView:
                     continue
                 if (part := next((part for part in self.slices if index in part.indexes), None)) is None:
                     return
-                descriptor, (located, offsets, lengths) = self.descriptors[part.file], part[1:]
+                descriptor = self.descriptors[part.file]
+                located, offsets, lengths = part[1:]
             slot = index - located.start
             try:
                 record = os.pread(descriptor, HEADER_BYTES + lengths[slot], offsets[slot])

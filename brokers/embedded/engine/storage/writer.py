@@ -274,7 +274,8 @@ class Writer:
 
     def _commit(self, batch: list[WriteRequest]) -> None:
         items: list[Item] = []
-        size, token = 0, None
+        size = 0
+        token = None
         for request in batch:
             items += request.items
             size += request.size
@@ -322,7 +323,8 @@ class Writer:
         buffers = [buffer for batch in self._batches_to_copy for buffer in pack_batch_copies(batch)]
         now = time.monotonic()
         self._copy_file.append(buffers, sync=False)
-        self._batches_to_copy, self._write_copies_at = [], now + self._settings.copy_interval_s
+        self._batches_to_copy = []
+        self._write_copies_at = now + self._settings.copy_interval_s
         self._sync_copies_at = min(self._sync_copies_at, now + self._settings.copy_sync_interval_s)
 
     def _sync_copies(self) -> None:
@@ -387,7 +389,8 @@ class Writer:
 
     def _activate_segment(self, segment: Segment) -> None:
         """Make ``segment`` the active segment, and preallocate the next one."""
-        table, handle = segment.table, segment.handle
+        table = segment.table
+        handle = segment.handle
         if table is None or handle is None:
             raise ValueError(
                 f"cannot write to log segment {segment.number}: it has no record table or open file"
@@ -420,7 +423,8 @@ class Writer:
         self._write_copies()
         self._copy_file.close()
         segment.size = seal_segment(self._disk, self._handle.fd, segment.path, segment.size, segment.salt)
-        self._is_sealed, self._sync_copies_at = True, inf
+        self._is_sealed = True
+        self._sync_copies_at = inf
         # Write the index only after the segment is synced: recovery does not scan a segment with a valid
         # index.
         if write_sidecar(self._disk, self._folder, segment, self._table):

@@ -67,7 +67,8 @@ class ConsoleProxy:
 
     async def serve(self, scope: Scope, receive: Receive, send: Send, path_prefix: str) -> None:
         """Respond to a request outside the management API. Raises ``ApiError`` before it has responded."""
-        path, is_read = scope["raw_path"].decode("latin-1"), scope["method"] in ("GET", "HEAD")
+        path = scope["raw_path"].decode("latin-1")
+        is_read = scope["method"] in ("GET", "HEAD")
         # Deployments use the root as a node's health check, so it succeeds without a console. Other paths fail, so
         # that a download does not save an explanation.
         is_root = is_read and path.removesuffix("index.html").removesuffix("/") in ("", path_prefix)

@@ -43,7 +43,8 @@ class MetricsApp:
         self._budget = budget or ProcessBudget()
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        client, source = client_of(scope), source_key(scope["client"][0])
+        client = client_of(scope)
+        source = source_key(scope["client"][0])
         gateway = RequestGateway(self._gateway, client.has_left)
         with (
             client.cancel_on_disconnect(),
@@ -63,7 +64,8 @@ class MetricsApp:
         if request.method not in ("GET", "HEAD"):
             status = HTTPStatus.OK if request.method == "OPTIONS" else HTTPStatus.METHOD_NOT_ALLOWED
             return Response(None, status, _ALLOW)
-        exposition, query = Exposition(), request.query_params
+        exposition = Exposition()
+        query = request.query_params
         try:
             match request.scope["path"].removesuffix("/"):
                 case "/metrics" if not self._is_per_object:

@@ -108,13 +108,12 @@ class Exposition:
     ) -> None:
         """Add each histogram of each object, if it has values."""
         for histogram in histograms:
-            name, bounds = prefix + histogram.name, [*map(floatToGoString, (*histogram.bounds, inf))]
+            name = prefix + histogram.name
+            bounds = [*map(floatToGoString, (*histogram.bounds, inf))]
             for obj, labels in objects:
                 if (buckets := histogram.value(obj)) is not None:
-                    add, valid = (
-                        self._family(name, histogram.help, histogram.type).add_sample,
-                        _escape_invalid_utf8(labels),
-                    )
+                    add = self._family(name, histogram.help, histogram.type).add_sample
+                    valid = _escape_invalid_utf8(labels)
                     for bound, count in zip(bounds, accumulate(buckets.counts), strict=True):
                         add(f"{name}_bucket", {**valid, "le": bound}, count)
                     add(f"{name}_count", valid, sum(buckets.counts))

@@ -151,7 +151,9 @@ NODE_FAMILIES: Final[Mapping[str, tuple[NodeMetric, ...]]] = {
         _global_counter(
             "delivered_consume_manual_ack",
             "Messages delivered to consumers with manual acknowledgment",
-            *("deliver", "get", "auto"),
+            "deliver",
+            "get",
+            "auto",
         ),
         _global_counter(
             "delivered_get_auto_ack",
@@ -213,7 +215,9 @@ def queue_type_metrics(queue_type: str) -> tuple[NodeMetric, ...]:
         NodeMetric(
             "global_messages_dead_lettered_confirmed_total",
             "Dead-lettered messages confirmed by their target queues",
-            *(total_dead_lettered, COUNTER, dead_letter_labels),
+            total_dead_lettered,
+            COUNTER,
+            dead_letter_labels,
         ),
     )
 

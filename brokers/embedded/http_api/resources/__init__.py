@@ -23,8 +23,22 @@ from brokers.embedded.http_api.resources import (
 )
 
 _MODULES: Final = (
-    *(overview, nodes, health, clients),
-    *(users, vhosts, permissions, policies, parameters, links, definitions, features),
-    *(queues, queue_actions, replicas, exchanges, bindings),
+    overview,
+    nodes,
+    health,
+    clients,
+    users,
+    vhosts,
+    permissions,
+    policies,
+    parameters,
+    links,
+    definitions,
+    features,
+    queues,
+    queue_actions,
+    replicas,
+    exchanges,
+    bindings,
 )
 ROUTES: Final = tuple(route for module in _MODULES for route in module.routes)

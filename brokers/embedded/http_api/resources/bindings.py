@@ -71,8 +71,10 @@ def list_bindings_between(request: Request, **path: str) -> Response:
 @routes.add("POST", _BINDINGS_PATH)
 def create_binding(request: Request, **path: str) -> Response:
     """Bind a queue or an exchange. The `Location` header names the binding."""
-    endpoints, body = _binding_from_path(**path), request.parse(_Binding)
-    routing_key, arguments = body.routing_key or "", body.arguments or {}
+    endpoints = _binding_from_path(**path)
+    body = request.parse(_Binding)
+    routing_key = body.routing_key or ""
+    arguments = body.arguments or {}
     binding = replace(endpoints, routing_key=routing_key, arguments=table_to_control(arguments))
     change_topology(request, api.Bind(binding))
     # Relative to the request's path, as in RabbitMQ. The key is therefore percent-encoded twice.

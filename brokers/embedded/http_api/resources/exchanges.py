@@ -85,7 +85,8 @@ def get_exchange(request: Request, vhost: str, name: str) -> Response:
 @routes.add("PUT", "exchanges/{vhost}/{name}")
 def declare_exchange(request: Request, vhost: str, name: str) -> Response:
     """Declare an exchange."""
-    body, name = request.parse(_Declaration), exchange_name(name)
+    body = request.parse(_Declaration)
+    name = exchange_name(name)
     is_new = not _exists(request, vhost, name)
     arguments = table_to_control(body.arguments or {})
     exchange = Exchange(vhost, name, body.type, body.durable, body.auto_delete, body.internal, arguments)

@@ -150,7 +150,8 @@ def check_connection_limit(request: Request) -> Response:
 
 
 def _check_connection_limit(overview: api.Overview, name: str) -> Response:
-    connections, limit = find_node(overview, name).connections or 0, overview.local.connections_limit
+    connections = find_node(overview, name).connections or 0
+    limit = overview.local.connections_limit
     if connections >= limit:
         return _failed("node connection limit is reached", connections=connections, limit=limit)
     return _passed()
@@ -159,7 +160,8 @@ def _check_connection_limit(overview: api.Overview, name: str) -> Response:
 @routes.add("GET", "health/checks/ready-to-serve-clients")
 def check_ready(request: Request) -> Response:
     """Check that the node can accept clients."""
-    overview, name = request.cluster.call(api.GetOverview()), request.cluster.node
+    overview = request.cluster.call(api.GetOverview())
+    name = request.cluster.node
     if (problem := _service_problem(overview, name)) is not None:
         return _failed(problem)
     if not any(listener.protocol.startswith("amqp") for listener in overview.local.listeners):

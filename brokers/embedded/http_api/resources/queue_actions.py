@@ -67,7 +67,8 @@ def declare_queue(request: Request, vhost: str, name: str) -> Response:
 @routes.add("DELETE", "queues/{vhost}/{name}")
 def delete_queue(request: Request, vhost: str, name: str) -> Response:
     """Delete a queue. Supports `if-empty=true` and `if-unused=true`."""
-    if_empty, if_unused = request.flag("if-empty"), request.flag("if-unused")
+    if_empty = request.flag("if-empty")
+    if_unused = request.flag("if-unused")
     change_topology(request, api.DeleteQueue(vhost=vhost, name=name, if_empty=if_empty, if_unused=if_unused))
     return NO_CONTENT
 

@@ -43,7 +43,8 @@ def list_detailed_queues(request: Request) -> Response:
 def get_queue(request: Request, vhost: str, name: str) -> Response:
     """Return a queue with its consumers, or the backlog of the MQTT session that has this queue on RabbitMQ."""
     try:
-        row, statistics = fetch_queue(request.cluster, vhost, name), _statistics(request)
+        row = fetch_queue(request.cluster, vhost, name)
+        statistics = _statistics(request)
     except ControlError as error:
         if error.code != NOT_FOUND or (match := SESSION_QUEUE.fullmatch(name)) is None:
             raise
@@ -82,7 +83,8 @@ def _statistics(request: Request) -> QueueStatistics | None:
 
 
 def _documents(request: Request, vhost: str | None = None) -> Iterator[dict[str, Any]]:
-    rows, statistics = request.cluster.snapshot().application_queues, _statistics(request)
+    rows = request.cluster.snapshot().application_queues
+    statistics = _statistics(request)
     return (
         _document(request, row, statistics)
         for row in rows

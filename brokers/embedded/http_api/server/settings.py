@@ -77,7 +77,8 @@ class Settings:
         """Parse the settings of the machine whose cluster address is ``host``. Raises ``ConfigError``."""
         amqp = parse_listen_addresses(environment, host)
         env = Environment(environment)
-        management, prometheus = env.MQ_MANAGEMENT_LISTEN, env.MQ_PROMETHEUS_LISTEN
+        management = env.MQ_MANAGEMENT_LISTEN
+        prometheus = env.MQ_PROMETHEUS_LISTEN
         https = env.MQ_MANAGEMENT_TLS_LISTEN or management
         hosts = {
             Service.HTTP: with_loopback(management) if management else amqp.plain,
@@ -145,7 +146,8 @@ class Settings:
         return port + PORT_CONFLICT_OFFSET if port and is_taken and node != first else port
 
     def _preferred_port(self, first: NodeConfig, node: NodeConfig, service: Service) -> int | None:
-        base, distance = self.ports[service], node.amqp - first.amqp
+        base = self.ports[service]
+        distance = node.amqp - first.amqp
         if base == 0:
             return None
         if service is Service.HTTPS:
@@ -175,12 +177,16 @@ class Settings:
 
 
 def _parse_tls(env: Environment) -> TlsSettings | None:
-    cert, key, verify = env.MQ_MANAGEMENT_TLS_CERT, env.MQ_MANAGEMENT_TLS_KEY, env.MQ_MANAGEMENT_TLS_VERIFY
+    cert = env.MQ_MANAGEMENT_TLS_CERT
+    key = env.MQ_MANAGEMENT_TLS_KEY
+    verify = env.MQ_MANAGEMENT_TLS_VERIFY
     if bool(cert) != bool(key):
         raise ConfigError("set both MQ_MANAGEMENT_TLS_CERT and MQ_MANAGEMENT_TLS_KEY, or neither")
     if not cert:
         # A listener that is enabled by the AMQP settings must not admit clients that those settings exclude.
-        cert, key, verify = env.MQ_TLS_CERT, env.MQ_TLS_KEY, verify or env.MQ_TLS_VERIFY
+        cert = env.MQ_TLS_CERT
+        key = env.MQ_TLS_KEY
+        verify = verify or env.MQ_TLS_VERIFY
     if not cert or not key:
         return None
     ca = env.MQ_MANAGEMENT_TLS_CA or env.MQ_TLS_CA

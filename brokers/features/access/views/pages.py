@@ -55,7 +55,8 @@ class BrokerUserPage(BrokerSettingsPage):
         return {**result.as_context(), "name": self.names["user"], "missing": result.is_missing}
 
     def _user(self) -> dict[str, Any] | None:
-        administration, name = self.cluster.adapter().administration(), self.names["user"]
+        administration = self.cluster.adapter().administration()
+        name = self.names["user"]
         user = next((user for user in administration.users() if user.name == name), None)
         if user is None:
             return None

@@ -53,7 +53,8 @@ def extract(
 
     Raises BackupError if any archive data is corrupt; the backup then stays incomplete.
     """
-    store, cut = Store(), datetime.fromtimestamp(point.moment, UTC)
+    store = Store()
+    cut = datetime.fromtimestamp(point.moment, UTC)
     if backup.cut not in (None, cut):
         raise BackupError(f"the gaps of archive {archive.name} changed during this recovery; start a new one")
     backup.cut = cut
@@ -93,7 +94,8 @@ def extract(
             raise BackupError(
                 f"found only {row.messages} of {recovered.messages} messages of {archived_log.name!r}"
             )
-        row.pause, row.done = recovered.pause(archived_log.arguments), True
+        row.pause = recovered.pause(archived_log.arguments)
+        row.done = True
         row.save()
         yield ExtractProgress(
             number, gettext("saved %(queue)s") % {"queue": archived_log.name}, is_mid_queue=False

@@ -114,7 +114,8 @@ def refresh(cluster: Cluster) -> None:
 
 def _exchange_settings(cluster: Cluster) -> ArchiveState:
     """Copy the newer settings. The console has them if the cluster was created again or rolled back."""
-    row, logs = cluster.archives.first(), cluster.adapter().logs()
+    row = cluster.archives.first()
+    logs = cluster.adapter().logs()
     state = logs.archive_state()
     if row is not None and (state.config is None or row.revision > state.config.revision):
         logs.configure_archive(_to_config(row))
@@ -137,7 +138,8 @@ def _save_settings(cluster: Cluster, config: ArchiveConfig) -> Archive:
 
 def _read_status(row: Archive, state: ArchiveState | None) -> dict[str, Any]:
     """Return the row's values according to the archive's head, and store the new deletions. Raises BackupError."""
-    store, keys = ArchiveStore(row.store or None), archive_keys(row)
+    store = ArchiveStore(row.store or None)
+    keys = archive_keys(row)
     if (head := verify_archive_identity(store, keys, row.name)) is None:
         return {}
     if row.enabled and row.complete and state is not None and state.is_writable:

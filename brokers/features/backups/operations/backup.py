@@ -140,13 +140,14 @@ class BackUp(BackgroundOperation[BackUpParameters, BackUpResult, BackupCursor]):
     ) -> Plan[BackUpParameters]:
         selection = params.queues
         backup_scope = BackupScope(selection)
-        store, keys = Store(), Keys.load()
+        store = Store()
+        keys = Keys.load()
         content = cluster.content()
         queues = cluster.snapshot().queues
-        included, excluded = (
-            list_sources(queues, content, backup_scope),
-            {(skipped.vhost, skipped.name) for skipped in list_skipped_queues(queues, content, backup_scope)},
-        )
+        included = list_sources(queues, content, backup_scope)
+        excluded = {
+            (skipped.vhost, skipped.name) for skipped in list_skipped_queues(queues, content, backup_scope)
+        }
         resolved = params.replace(name=f"{row.slug}-{timezone.now():%Y%m%d-%H%M%S}-{secrets.token_hex(2)}")
         if selection and len(included) + len(excluded) < len(selection):
             raise PreconditionFailed(gettext("Some of the selected queues no longer exist."))
@@ -466,7 +467,8 @@ class AdoptBackups(OperationType[AdoptBackupsParameters, AdoptBackupsResult]):
 
     def run(self, cluster: Cluster, params: AdoptBackupsParameters, report: Report) -> AdoptBackupsResult:
         row = models.Cluster.objects.get(slug=params.cluster)
-        store, keys = Store(), Keys.load()
+        store = Store()
+        keys = Keys.load()
         known = set(models.Backup.objects.values_list("name", flat=True))
         names = [name for name in params.backups if name not in known]
         for name in names:

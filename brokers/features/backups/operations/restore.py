@@ -207,7 +207,9 @@ class Restore(MessageTransfer[RestoreParameters, RestoreResult, RestoreBackupCur
         self, row: models.Cluster, cluster: Cluster, params: RestoreParameters
     ) -> Plan[RestoreParameters]:
         scope = _RestoreScope(cluster, params)
-        manifest, queues, renaming = scope.archive.manifest, scope.queues, scope.renaming
+        manifest = scope.archive.manifest
+        queues = scope.queues
+        renaming = scope.renaming
         owner = owner_of_backup(row, params.backup).cluster or row.slug
         for vhost in {queue.vhost for queue in queues}:
             refuse_if_unmasking(row, (owner, vhost), (row.slug, renaming.vhost(vhost)))

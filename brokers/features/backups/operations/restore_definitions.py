@@ -136,7 +136,8 @@ class DefinitionsToRestore:
         self._keeps_link_owners = content.pauses_restored_links and not is_from_rabbitmq
         self._is_requested = params.definitions
         self._is_whole = self._is_requested and (not is_selective or params.all_definitions)
-        wanted, renamed = destinations(saved, queues, renaming), renaming.apply(saved)
+        wanted = destinations(saved, queues, renaming)
+        renamed = renaming.apply(saved)
         self._unconverted: list[Item] = []
         """RabbitMQ's MQTT queues that become ordinary queues, because a session cannot receive their messages."""
         if is_from_rabbitmq and content.converts_mqtt_sessions:
@@ -214,7 +215,8 @@ class DefinitionsToRestore:
             )
         if different := format_items(self.different):
             yield _("These definitions differ from the backup and will not be changed: %s.") % different
-        present, wanted = set(items_of(self.cluster[1])), set(self.wanted)
+        present = set(items_of(self.cluster[1]))
+        wanted = set(self.wanted)
         if self._is_whole:
             if new := format_items(present - wanted):
                 yield _("These definitions are not in the backup and will be kept: %s.") % new

@@ -76,8 +76,11 @@ def restore_transfers(
     queues |= {queue.key: queue for queue in recount_length_limited_queues(cluster, filled, behaviors)}
     budget = MAX_SCANNED_BYTES
     for target in targets:
-        saved, key = target.saved, (target.key[0], target.key[1])
-        queue, behavior, source = queues[key], behaviors[key], sources[saved.vhost, saved.name]
+        saved = target.saved
+        key = (target.key[0], target.key[1])
+        queue = queues[key]
+        behavior = behaviors[key]
+        source = sources[saved.vhost, saved.name]
         priorities = None
         if behavior.priorities not in (source.priorities, Priorities()):
             budget -= sum(part.raw for part in saved.parts)

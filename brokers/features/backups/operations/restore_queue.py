@@ -125,7 +125,8 @@ class RestoreQueue(MessageTransfer[RestoreQueueParameters, RestoreQueueResult, R
                 % self.target(params)
             )
         source = _ArchivedQueue(params)
-        point, recovered = source.point, source.replay()
+        point = source.point
+        recovered = source.replay()
         params = params.replace(backup=recovered_backup_name(row, point))
         values = {"queue": self.target(params), "timestamp": format_utc(point.moment)}
         if recovered is None:
@@ -274,7 +275,8 @@ class _ArchivedQueue:
 
     def definitions(self, cluster: Cluster) -> DefinitionsToRestore:
         """Compare the archived definitions that the queue needs with the cluster's."""
-        saved, params = self.archive.definitions(self.point), self._params.for_restore()
+        saved = self.archive.definitions(self.point)
+        params = self._params.for_restore()
         return DefinitionsToRestore(
             cluster.content(), saved, [self.saved], NO_RENAMING, params, is_selective=True, lists_others=False
         )

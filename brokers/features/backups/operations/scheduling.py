@@ -106,7 +106,8 @@ class SetBackupSchedule(OperationType[BackupScheduleParameters, ScheduleValues])
     def _build_plan(
         self, row: models.Cluster, cluster: Cluster, params: BackupScheduleParameters
     ) -> Plan[BackupScheduleParameters]:
-        before, after = current_schedule(row), updated_schedule(row, params)
+        before = current_schedule(row)
+        after = updated_schedule(row, params)
         basis = schedule_values(before).as_json()
         _check_limits(after, SCHEDULE_LIMITS)
         resolved = params.replace(**schedule_values(after).as_json(), cluster=row.slug)
@@ -184,7 +185,8 @@ def updated_schedule(row: models.Cluster, params: BackupScheduleParameters) -> B
 
 def schedule_warnings(row: models.Cluster, params: BackupScheduleParameters) -> Iterator[str]:
     """Yield a warning for each way in which ``params`` reduce the cluster's protection."""
-    before, after = row.backup_schedules.first(), updated_schedule(row, params)
+    before = row.backup_schedules.first()
+    after = updated_schedule(row, params)
     if before is None:
         return
     if before.enabled and not after.enabled:

@@ -57,8 +57,18 @@ class BackupsPage(Page):
     required_capability = "back_up"
     section = "backups"
     csv_columns = (
-        *("name", "created", "scheduled", "completed", "cut", "messages", "size", "stored"),
-        *("encrypted", "verified", "problem", "partial"),
+        "name",
+        "created",
+        "scheduled",
+        "completed",
+        "cut",
+        "messages",
+        "size",
+        "stored",
+        "encrypted",
+        "verified",
+        "problem",
+        "partial",
     )
     changes_with = ("feed", "tick")  # the page shows ages
 

@@ -102,7 +102,8 @@ class OverviewPage(Page):
 
     def _tiles(self, state: State) -> dict[str, Any]:
         """Return the totals of replicas, lag and dead letters."""
-        index, dead_letters = state.queue_index, find_dead_letters(self, state)
+        index = state.queue_index
+        dead_letters = find_dead_letters(self, state)
         replicas = index.count_by("replicas", lambda queue: (queue.online_replica_count, len(queue.replicas)))
         backlogs = [
             queue

@@ -55,7 +55,8 @@ class SavedViewsView(ClusterView):
 
     def _save(self, request: HttpRequest, count: int, page: Page) -> str:
         """Save the view. Return an error message, or "" on success."""
-        name, query = request.POST.get("name", "").strip(), urlencode(page.params)
+        name = request.POST.get("name", "").strip()
+        query = urlencode(page.params)
         if not name:
             return _("Enter a name for the view.")
         if len(name) > MAX_NAME_LENGTH or len(query) > MAX_QUERY_LENGTH:

@@ -54,7 +54,8 @@ class ClusterFormView(FormView):
         return self._test(self.form(request.POST)) if "test" in request.POST else super().post(request)
 
     def save(self, form: ClusterForm) -> HttpResponse:
-        is_new, saved = form.instance.pk is None, form.save()
+        is_new = form.instance.pk is None
+        saved = form.save()
         message = _("Saved cluster %s.") % saved
         if is_new:  # open the new cluster
             return self.redirect_with_message(message, "overview", saved.slug)

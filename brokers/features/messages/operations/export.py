@@ -113,9 +113,11 @@ class Export(
     def _build_plan(
         self, row: models.Cluster, cluster: Cluster, params: ExportParameters
     ) -> Plan[ExportParameters]:
-        queue, dead_letters = cluster.queue(params.vhost, params.name), cluster.dead_letters()
+        queue = cluster.queue(params.vhost, params.name)
+        dead_letters = cluster.dead_letters()
         resolved, _origin_queues, filters = resolve_selection(row, cluster, params)
-        unreadable, required_bytes = 0, queue.byte_count.value
+        unreadable = 0
+        required_bytes = queue.byte_count.value
         if required_bytes is None or not params.is_whole_queue:
             required_bytes = count_selection(cluster, resolved).body_bytes
         if not dead_letters.can_read_beyond_summary and params.positions is None and not params.history:
@@ -228,7 +230,8 @@ class Export(
     ) -> Iterable[str]:
         path = export_directory() / result.file
         try:
-            lines, length = sum(chunk.count(b"\n") for chunk in read_chunks(path)), path.stat().st_size
+            lines = sum(chunk.count(b"\n") for chunk in read_chunks(path))
+            length = path.stat().st_size
         except OSError as error:
             yield _("The export file cannot be read: %s.") % error.strerror
             return

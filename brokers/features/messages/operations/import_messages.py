@@ -97,7 +97,8 @@ class ImportMessages(
         # Permissions were checked only for this queue, so an upload for another queue is rejected.
         if (upload.manifest.cluster_name, target.saved.key) != (row.slug, target.key):
             raise PreconditionFailed(missing)
-        queue, publisher = cluster.queue(params.vhost, params.name), cluster.client_publisher()
+        queue = cluster.queue(params.vhost, params.name)
+        publisher = cluster.client_publisher()
         if queue.mqtt_role == "sessions":
             refuse_if_mqtt(queue)
         if queue.exclusive or (publisher is None and not queue.replicated):
@@ -127,11 +128,13 @@ class ImportMessages(
         self, row: models.Cluster, cluster: Cluster, params: ImportParameters
     ) -> Iterator[Transfer]:
         upload, target = _open(params)
-        saved, queue = target.saved, cluster.queue(params.vhost, params.name)
+        saved = target.saved
+        queue = cluster.queue(params.vhost, params.name)
         behaviors = cluster.topology().behaviors([queue])
         [queue] = recount_length_limited_queues(cluster, [queue], behaviors)
         # A file behaves like a FIFO queue without limits.
-        behavior, source = behaviors[queue.key], behavior_of(Queue(*queue.key, type="classic"), {})
+        behavior = behaviors[queue.key]
+        source = behavior_of(Queue(*queue.key, type="classic"), {})
         priorities = None
         if (
             behavior.priorities != source.priorities

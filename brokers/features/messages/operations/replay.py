@@ -151,7 +151,8 @@ class KeepHistory(QueueOperation[KeepHistoryParameters, KeepHistoryResult]):
 
     def run(self, cluster: Cluster, params: KeepHistoryParameters, report: Report) -> KeepHistoryResult:
         histories = _histories(cluster)
-        queue, keep = (params.vhost, params.name), params.keep
+        queue = (params.vhost, params.name)
+        keep = params.keep
         if keep:
             histories.enable(queue, HistoryLimits(params.bytes, params.seconds))
         else:
@@ -161,8 +162,10 @@ class KeepHistory(QueueOperation[KeepHistoryParameters, KeepHistoryResult]):
     def verify_result(
         self, cluster: Cluster, params: KeepHistoryParameters, result: KeepHistoryResult
     ) -> Iterable[str]:
-        histories, queue = _histories(cluster), (params.vhost, params.name)
-        stream, limits = histories.stream_name(queue), histories.limits_by_queue().get(queue)
+        histories = _histories(cluster)
+        queue = (params.vhost, params.name)
+        stream = histories.stream_name(queue)
+        limits = histories.limits_by_queue().get(queue)
         if not params.keep:
             if limits is not None:
                 yield _("The stream %s still exists.") % stream
@@ -398,7 +401,8 @@ class ReplayOperation(
             warnings += (
                 _("Table and array headers are missing, because RabbitMQ streams do not store them."),
             )
-        target, sample = replay_target(params), Sample(matches.messages, matches.summary, matches.body_bytes)
+        target = replay_target(params)
+        sample = Sample(matches.messages, matches.summary, matches.body_bytes)
         warnings += tuple(sample.warnings(cluster))
         origins = [queue.name] if target.vhost == queue.vhost else []
         resolved = resolved.replace(
@@ -406,7 +410,8 @@ class ReplayOperation(
                 _estimate_volume_by_queue(cluster, target, sample, matches.body_bytes), sample, origins
             )
         )
-        lines, risks = _replay_lines(matches, resolved), sample.alteration_risks(cluster, params)
+        lines = _replay_lines(matches, resolved)
+        risks = sample.alteration_risks(cluster, params)
         filters = tuple(message_filters(params.selection))
         effects = [Effect("republish", "message", *queue.key, Count.exact(matches.messages)), *risks]
         return Plan(

@@ -49,7 +49,8 @@ class QueueTabView(MessageBrowserView):
 
 class MessagesView(QueueTabView):
     template = "messages/list.html"
-    list_url_name, message_url_name = "queue-messages", "queue-message"
+    list_url_name = "queue-messages"
+    message_url_name = "queue-message"
     actions = (Action(gettext_lazy("Move or republish…"), "redrive"), EXPORT, DISCARD)
     action_params = (("of_queue", "1"),)
 

@@ -199,7 +199,8 @@ class MessageBrowserView(QueueView):
             except signing.BadSignature:
                 raise ValueError(_("The search link is invalid. Start the search again.")) from None
         else:
-            progress, selection = Progress(), self.bound(selection)
+            progress = Progress()
+            selection = self.bound(selection)
         rows = self.find_rows(selection, progress)
         next_query = [
             *selection_to_query(selection),
@@ -233,10 +234,8 @@ class MessageBrowserView(QueueView):
 
     def find_rows(self, selection: MessageSelection, progress: Progress) -> list[Row]:
         """Return the next rows, and update ``progress``."""
-        deadline, count = (
-            clock.monotonic() + SEARCH_TIME_BUDGET_S,
-            MESSAGES_PER_PAGE - progress.listed % MESSAGES_PER_PAGE,
-        )
+        deadline = clock.monotonic() + SEARCH_TIME_BUDGET_S
+        count = MESSAGES_PER_PAGE - progress.listed % MESSAGES_PER_PAGE
         messages: list[Message] = []
         while True:
             page = self.browser.scan(
@@ -249,7 +248,8 @@ class MessageBrowserView(QueueView):
             )
             messages += page.messages
             progress.add(page, self.key[1])
-            progress.resume_at, progress.is_page_full = page.resume_at, len(messages) >= count
+            progress.resume_at = page.resume_at
+            progress.is_page_full = len(messages) >= count
             if page.resume_at is None or progress.is_page_full or clock.monotonic() >= deadline:
                 break
         progress.listed += len(messages)
@@ -283,7 +283,8 @@ class MessageBrowserView(QueueView):
         ]
 
     def _show_message(self, position: int) -> HttpResponseBase:
-        adapter, is_download = self.cluster.adapter(), "download" in self.query
+        adapter = self.cluster.adapter()
+        is_download = "download" in self.query
         # RabbitMQ cannot return a body in chunks, so request all of it.
         max_bytes = (
             MAX_BODY_BYTES if is_download and adapter.histories() is not None else MAX_SHOWN_BODY_BYTES

@@ -30,7 +30,8 @@ from brokers.framework.ui.queue_dialogs import QueueOperationView
 class QueueHistoryView(QueueTabView):
     required_capability = "replay"
     template = "messages/history/page.html"
-    list_url_name, message_url_name = "queue-history", "retained-message"
+    list_url_name = "queue-history"
+    message_url_name = "retained-message"
     is_history = True
     status_heading = gettext_lazy("Outcome")
     actions = (Action(gettext_lazy("Replay…"), "replay", "primary"), EXPORT)

@@ -33,7 +33,8 @@ class UploadMessagesView(ClusterView):
         return self._show()
 
     def post(self, request: HttpRequest, **kwargs: str) -> HttpResponse:
-        file, queue = request.FILES.get("file"), (self.names["vhost"], self.names["name"])
+        file = request.FILES.get("file")
+        queue = (self.names["vhost"], self.names["name"])
         if file is None or file.file is None:
             return self._show(_("Choose a file."), 409)
         if (file.size or 0) > uploads.MAX_UPLOAD_BYTES:

@@ -30,12 +30,26 @@ from brokers.text.bodies.editable_body import MAX_TEXT_BYTES, EditableBody, enco
 
 MAX_PAYLOAD_CHARS: Final = 256 * 1024
 TEXT_PROPERTIES: Final = (
-    *("content_type", "content_encoding", "correlation_id", "reply_to"),
-    *("message_id", "type", "app_id", "expiration"),
+    "content_type",
+    "content_encoding",
+    "correlation_id",
+    "reply_to",
+    "message_id",
+    "type",
+    "app_id",
+    "expiration",
 )
 UNCOPIED_HEADER_PREFIXES: Final = (
-    *("x-death", "x-first-death-", "x-last-death-", "x-delivery-count", "x-acquired-count"),
-    *("x-redrive", "x-replayed-", "x-restored-", "x-stream-offset", "x-deduplication-header"),
+    "x-death",
+    "x-first-death-",
+    "x-last-death-",
+    "x-delivery-count",
+    "x-acquired-count",
+    "x-redrive",
+    "x-replayed-",
+    "x-restored-",
+    "x-stream-offset",
+    "x-deduplication-header",
 )
 """Headers that identify a message or record its past, and therefore do not apply to a new one."""
 

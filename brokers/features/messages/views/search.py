@@ -77,7 +77,8 @@ class MessageSearchView(MessageBrowserView):
 
     required_capability = "replay"
     template = "messages/search.html"
-    list_url_name, message_url_name = "message-search", "retained-message"
+    list_url_name = "message-search"
+    message_url_name = "retained-message"
     is_history = True
     is_sortable = False
     status_heading = gettext_lazy("Outcome")
@@ -101,7 +102,8 @@ class MessageSearchView(MessageBrowserView):
 
     def _list_queues(self, progress: Progress) -> list[QueueKey]:
         """Return the selected queues that the user may read, and report those that cannot be searched."""
-        histories, state = self.cluster.adapter().histories(), get_state(self.cluster)
+        histories = self.cluster.adapter().histories()
+        state = get_state(self.cluster)
         all_queues = state.queues.copy()
         if histories is None:
             if state.connection_error is not None and not all_queues:
@@ -133,11 +135,14 @@ class MessageSearchView(MessageBrowserView):
     def find_rows(self, selection: MessageSelection, progress: Progress) -> list[Row]:
         """Return the page's rows. htmx keeps those of earlier responses, so only their IDs are sent again."""
         if progress.is_page_full:  # Each page visits all queues, and would report their gaps again.
-            progress.search_gaps, progress.searched = {}, 0
-        queues, merge = self._list_queues(progress), msgspec.convert(progress.resume_at or {}, Merge)
+            progress.search_gaps = {}
+            progress.searched = 0
+        queues = self._list_queues(progress)
+        merge = msgspec.convert(progress.resume_at or {}, Merge)
         earlier = set(merge.hits[:MESSAGES_PER_PAGE])
         messages: dict[Hit, Message] = {}
-        index, deadline = bisect_left(queues, merge.queue), clock.monotonic() + SEARCH_TIME_BUDGET_S
+        index = bisect_left(queues, merge.queue)
+        deadline = clock.monotonic() + SEARCH_TIME_BUDGET_S
         while index < len(queues):
             messages |= self._scan_queue(queues[index], selection, merge, progress)
             messages = {hit: messages[hit] for hit in merge.hits if hit in messages}
@@ -168,13 +173,14 @@ class MessageSearchView(MessageBrowserView):
         self, key: QueueKey, selection: MessageSelection, merge: Merge, progress: Progress
     ) -> dict[Hit, Message]:
         """Search the next part of a queue, and return its matches. ``merge.resume_at`` becomes None at its end."""
-        queue_id, count = (
-            _queue_id(key),
-            MESSAGES_PER_PAGE + 1,
-        )  # One extra hit shows whether there is another page.
+        # One extra hit shows whether there is another page.
+        queue_id = _queue_id(key)
+        count = MESSAGES_PER_PAGE + 1
         bookmark = next((hit for hit in merge.bookmarks if hit.queue_id == queue_id), None)
         if merge.queue != key or merge.resume_at is None:
-            merge.queue, merge.resume_at, merge.at_ms = key, None, (bookmark or NEWEST).at_ms
+            merge.queue = key
+            merge.resume_at = None
+            merge.at_ms = (bookmark or NEWEST).at_ms
         try:
             page = self.browser.scan(
                 key,
@@ -191,7 +197,8 @@ class MessageSearchView(MessageBrowserView):
             merge.resume_at = None
             return {}
         progress.add(page, queue_name(*key))
-        messages, hit = {}, NEWEST
+        messages = {}
+        hit = NEWEST
         for row in page.messages:
             # The position decides within a queue, even if a time is missing or a clock was set back.
             if row["at"] is not None:

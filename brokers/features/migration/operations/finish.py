@@ -41,7 +41,8 @@ class Comparison:
     """The report of the definitions and exact message counts of both clusters. Raises ``ClusterError``."""
 
     def __init__(self, rabbitmq: Cluster, embedded: Cluster) -> None:
-        self._rabbitmq, self._embedded = rabbitmq, embedded
+        self._rabbitmq = rabbitmq
+        self._embedded = embedded
         self._items = select_items(rabbitmq.content().definitions()[1])
         self.vhosts = sorted(item.name for item in self._items if item.section == "vhosts")
         self._queues = rabbitmq.confirm_totals(rabbitmq.snapshot().queues)
@@ -104,7 +105,8 @@ class FinishMigration(MigrationOperation[FinishParameters, FinishResult, Cursor]
     def _build_plan(
         self, row: models.Cluster, cluster: Cluster, params: FinishParameters
     ) -> Plan[FinishParameters]:
-        comparison, state = Comparison(cluster, get_destination(row)), MigrationState(row)
+        comparison = Comparison(cluster, get_destination(row))
+        state = MigrationState(row)
         if pending := [vhost for vhost in comparison.vhosts if not state.is_migrated(vhost)]:
             refuse_if(
                 _("These virtual hosts are not migrated: %s. Migrate them first.") % format_names(pending)

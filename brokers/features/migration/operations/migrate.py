@@ -128,11 +128,13 @@ class Migration(
 
     def _rows(self, params: AnyMigration) -> tuple[models.Cluster, models.Cluster]:
         """Return the old and the new side."""
-        rabbitmq, embedded = models.Cluster.objects.get(slug=params.rabbitmq), embedded_row()
+        rabbitmq = models.Cluster.objects.get(slug=params.rabbitmq)
+        embedded = embedded_row()
         return (embedded, rabbitmq) if self.to_rabbitmq else (rabbitmq, embedded)
 
     def _plan(self, row: models.Cluster, params: AnyMigration, vhosts: Sequence[str]) -> Plan[AnyMigration]:
-        params, state = params.replace(vhosts=sorted(vhosts), rabbitmq=row.slug), MigrationState(row)
+        params = params.replace(vhosts=sorted(vhosts), rabbitmq=row.slug)
+        state = MigrationState(row)
         old_row, new_row = self._rows(params)
         for vhost in vhosts:
             refuse_if(conflicting_move(old_row, vhost) or conflicting_move(new_row, vhost))
@@ -141,7 +143,8 @@ class Migration(
                     "Operation %(number)s is in progress on virtual host %(vhost)s. Resume or cancel it."
                 )
                 refuse_if(text % {"number": other.pk, "vhost": vhost})
-        old, new = old_row.adapter(), new_row.adapter()
+        old = old_row.adapter()
+        new = new_row.adapter()
         rabbitmq, embedded = (new, old) if self.to_rabbitmq else (old, new)
         if not embedded.shovels().keeps_routes:
             refuse_if(_("The embedded cluster is starting or being upgraded. Try again afterward."))
@@ -149,9 +152,11 @@ class Migration(
         if absent := self._absent_items(old, new, vhosts):
             refuse_if(next(describe_ambiguous_links(absent), None))
             warnings.append(_("These missing definitions will be created: %s.") % format_items(absent))
-        queues, clients = count_drained_queues(old, vhosts), list_clients(old, vhosts)
+        queues = count_drained_queues(old, vhosts)
+        clients = list_clients(old, vhosts)
         warnings += describe_blocked_messages(queues)
-        views, new_views = _read_views(old, vhosts), _read_views(new, vhosts)
+        views = _read_views(old, vhosts)
+        new_views = _read_views(new, vhosts)
         text = _(
             "These queues or their bindings exist only on %(new)s: %(names)s. Delete obsolete ones first."
         )

@@ -122,7 +122,8 @@ class PrepareMigration(MigrationOperation[PrepareParameters, PrepareResult, Prep
         self, cluster: Cluster, job: Job[PrepareParameters, PrepareCursor]
     ) -> Generator[Step[PrepareCursor], None, PrepareResult]:
         surveys = survey_and_renew(models.Cluster.objects.get(operations=job.pk), job.params.vhosts)
-        content, order = embedded_row().adapter().content(), list(SECTIONS)
+        content = embedded_row().adapter().content()
+        order = list(SECTIONS)
         absent = absent_items(cluster, content, job.params.selection)
         absent.sort(key=lambda item: order.index(item.section))
         rejected: dict[str, str] = {}

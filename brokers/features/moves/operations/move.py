@@ -445,7 +445,8 @@ class MoveVHost(Move[MoveParameters, MoveVHostResult, MoveVHostCursor]):
         resolved = resolved.replace(names=sorted(queue.name for queue in moving))
         exported = vhost_definitions(cluster, vhost, link.target, resolved.type)
         content = link.target.content()
-        present, adapted = content.definitions()[1], content.adapt_definitions(exported)
+        present = content.definitions()[1]
+        adapted = content.adapt_definitions(exported)
         missing, different = compare(items_of(adapted), present)
         to_rabbitmq = other.kind == models.Cluster.Kind.RABBITMQ
         refuse_if(queue_limit_refusal(link.target, vhost, sum(item.section == "queues" for item in missing)))
@@ -501,7 +502,8 @@ class MoveVHost(Move[MoveParameters, MoveVHostResult, MoveVHostCursor]):
 
     def transfers(self, row: models.Cluster, cluster: Cluster, params: MoveParameters) -> Iterable[Transfer]:
         link = ShovelBridge.from_params(cluster, params)
-        content, topology = link.target.content(), link.target.topology()
+        content = link.target.content()
+        topology = link.target.topology()
         definitions = content.adapt_definitions(
             vhost_definitions(cluster, link.source_vhost, link.target, params.type)
         )
@@ -529,7 +531,8 @@ class MoveVHost(Move[MoveParameters, MoveVHostResult, MoveVHostCursor]):
         exchanges = [item.name for item in items_of(definitions, "exchanges")]
         yield from describe_transfers(link, params, pairs, policies, exchanges).values()
         # The new policies also apply to the messages that are already at the destination.
-        before, after = topology.behaviors(existing), topology.behaviors(existing, policies)
+        before = topology.behaviors(existing)
+        after = topology.behaviors(existing, policies)
         for queue in existing:
             if before[queue.key] != after[queue.key]:
                 emptied = replace(queue, messages=0, bytes=0)
@@ -685,7 +688,8 @@ def _with_transient(cluster: Cluster, vhost: str, moving: Sequence[Queue]) -> De
 
     The embedded cluster exports only durable definitions.
     """
-    definitions, topology = cluster.content().definitions()[1], cluster.topology()
+    definitions = cluster.content().definitions()[1]
+    topology = cluster.topology()
     defined = {
         kind: {item.name for item in items_of(definitions, f"{kind}s") if item.vhost == vhost}
         for kind in ("queue", "exchange")

@@ -414,8 +414,11 @@ class QueueConversion:
     """
 
     def __init__(self, cluster: Cluster, vhost: str, name: str) -> None:
-        self._cluster, self._topology = cluster, cluster.topology()
-        self._vhost, self.name, self.temporary_name = vhost, name, temporary_queue_name(name)
+        self._cluster = cluster
+        self._topology = cluster.topology()
+        self._vhost = vhost
+        self.name = name
+        self.temporary_name = temporary_queue_name(name)
 
     def count(self, client: AmqpClient) -> int:
         """Return the ready messages of the queue and of the temporary queue together."""
@@ -434,10 +437,8 @@ class QueueConversion:
             future = matcher.select(replace(old, type="quorum"), policies, operator=False)
             # Override all other policies, so that none drops messages from the temporary queue.
             for operator, known in ((False, future.definition if future else {}), (True, {})):
-                pattern, definition = (
-                    f"^{re.escape(self.temporary_name)}$",
-                    {"max-length": UNLIMITED_LENGTH, **known},
-                )
+                pattern = f"^{re.escape(self.temporary_name)}$"
+                definition = {"max-length": UNLIMITED_LENGTH, **known}
                 # As in the classic queue, dead letters must leave at once, or they would be deleted with the queue.
                 definition.pop("dead-letter-strategy", None)
                 policy = PolicyRow(
@@ -532,7 +533,8 @@ class QueueConversion:
 
     def stop_shovel(self, grace_s: float = 0.0) -> None:
         """Delete the shovel unless it finishes within ``grace_s``. Interrupting it can duplicate messages."""
-        shovels, deadline = self._cluster.shovels(), clock.monotonic() + grace_s
+        shovels = self._cluster.shovels()
+        deadline = clock.monotonic() + grace_s
         while self.temporary_name in shovels.started(self._vhost) and clock.monotonic() < deadline:
             clock.sleep(POLL_INTERVAL_S)
         with suppress(NotFound):
@@ -559,7 +561,8 @@ class QueueConversion:
         temporary_queue = self.find(self.temporary_name)
         if temporary_queue is None:
             return
-        bindings, current = self._bindings(self.temporary_name), self.find(self.name)
+        bindings = self._bindings(self.temporary_name)
+        current = self.find(self.name)
         if current is None:
             self._topology.declare_queue(self._vhost, self.name, arguments=temporary_queue.arguments)
         for binding in bindings:
@@ -571,7 +574,8 @@ class QueueConversion:
 
     def _route_transfers(self, source: str, target: str) -> None:
         """Bind the exchange to the queue ``target`` in place of ``source``."""
-        topology, exchange = self._topology, self.temporary_name
+        topology = self._topology
+        exchange = self.temporary_name
         # The exchange of an earlier release is not auto-delete, so declaring it again would fail.
         if not has_exchange(topology, self._vhost, exchange):
             topology.declare_exchange(Exchange(self._vhost, exchange, "fanout", auto_delete=True))
@@ -676,14 +680,17 @@ def _transfers(
 
     Raises ``PreconditionFailed`` if a queue holds more than it would accept as a quorum queue.
     """
-    topology, queues = cluster.topology(), [queue for queue in queues if queue.type == "classic"]
+    topology = cluster.topology()
+    queues = [queue for queue in queues if queue.type == "classic"]
     planned = [
         planned_queue(*queue.key, topology.adapt_arguments("quorum", queue.arguments)) for queue in queues
     ]
-    before, after = topology.behaviors(queues), topology.behaviors(planned)
+    before = topology.behaviors(queues)
+    after = topology.behaviors(planned)
     transfers = []
     for queue, destination in zip(queues, planned, strict=True):
-        entry, source = contents[queue.name], before[queue.key]
+        entry = contents[queue.name]
+        source = before[queue.key]
         # Sizes and priorities that are not known yet are checked after the clients have been disconnected.
         size = entry.bytes if entry.is_complete else queue.byte_count.known_part
         messages = max(queue.message_count.known_part, entry.inspected if entry.is_complete else 0)
@@ -751,7 +758,8 @@ def _convert(
     cursor: ConversionCursor,
 ) -> Iterator[str]:
     """Convert the queues while clients are locked out. Yields progress notes and updates ``cursor``."""
-    vhost, is_local = queue_keys(params)[0][0], cluster.shovels().supports_local()
+    vhost = queue_keys(params)[0][0]
+    is_local = cluster.shovels().supports_local()
     # After the disconnection, a work queue can look like a delay queue.
     classic = [queue for item in conversions if (queue := item.find(item.name)) and queue.type == "classic"]
     unused = {queue.name for queue in classic if not client.count(queue.name)[1]}
@@ -786,7 +794,9 @@ def _convert(
     sources = cluster.topology().behaviors(queues)
     for conversion in conversions:
         key = vhost, conversion.name
-        expected, transferred, baseline = conversion.count(client), 0, baseline_of(Queue(*key))
+        expected = conversion.count(client)
+        transferred = 0
+        baseline = baseline_of(Queue(*key))
         for count in conversion.convert(client, is_local=is_local):
             transferred += count
             yield _("%(name)s: transferred %(messages)s") % {
@@ -796,7 +806,8 @@ def _convert(
         queue = Queue(*key, arguments=cluster.queue(*key).arguments).with_counts(
             *client.count(conversion.name)
         )
-        entry, source = contents.get(conversion.name, InspectionResult()), sources.get(key)
+        entry = contents.get(conversion.name, InspectionResult())
+        source = sources.get(key)
         size = entry.bytes if entry.inspected >= expected else None
         transfer = Transfer(queue, cluster.topology().behaviors([queue])[key], expected, size, source)
         # The age of the messages is unknown, so any TTL can expire some before they leave the classic queue.
@@ -887,7 +898,9 @@ def _with_keepalive(client: AmqpClient, polls: Iterable[None]) -> Iterator[None]
 
 def _wait_until_listed(cluster: Cluster, vhost: str) -> Iterator[None]:
     """Wait until every existing connection appears in the statistics. New ones are already refused."""
-    clients, vhost_query, started_at = cluster.clients(), replace(ALL, vhost=vhost), clock.monotonic()
+    clients = cluster.clients()
+    vhost_query = replace(ALL, vhost=vhost)
+    started_at = clock.monotonic()
     while clock.monotonic() - started_at < CONNECTION_LISTING_DELAY_S or all(
         item.product != CONSOLE_PRODUCT for item in clients.connections(vhost_query).rows
     ):
@@ -897,7 +910,9 @@ def _wait_until_listed(cluster: Cluster, vhost: str) -> Iterator[None]:
 
 def _disconnect_clients(cluster: Cluster, vhost: str) -> Iterator[None]:
     """Close all connections but the console's, and wait until none has a channel."""
-    clients, vhost_query, closed = cluster.clients(), replace(ALL, vhost=vhost), set[str]()
+    clients = cluster.clients()
+    vhost_query = replace(ALL, vhost=vhost)
+    closed = set[str]()
     idle_polls = 0
     while idle_polls < 2:
         others = {

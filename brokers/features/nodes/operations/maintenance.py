@@ -90,7 +90,8 @@ class DrainNode(BackgroundOperation[DrainNodeParameters, DrainResult, DrainCurso
     def _build_plan(
         self, row: models.Cluster, cluster: Cluster, params: DrainNodeParameters
     ) -> Plan[DrainNodeParameters]:
-        snapshot, name = cluster.status(), params.node
+        snapshot = cluster.status()
+        name = params.node
         node = require_node(snapshot, name)
         _check_can_drain(snapshot, node)
         stops_replicas = cluster.node_control().drain_stops_replicas
@@ -376,7 +377,8 @@ class RestartNode(BackgroundOperation[NodeProcessParameters, RestartResult, Rest
     def _build_plan(
         self, row: models.Cluster, cluster: Cluster, params: NodeProcessParameters
     ) -> Plan[NodeProcessParameters]:
-        snapshot, name = cluster.status(), params.node
+        snapshot = cluster.status()
+        name = params.node
         node = require_node(snapshot, name)
         if not node.running and cluster.node_control().process(name) is None:
             raise PreconditionFailed(
@@ -505,7 +507,8 @@ class KillNode(OperationType[NodeProcessParameters, KillResult]):
         )
 
     def run(self, cluster: Cluster, params: NodeProcessParameters, report: Report) -> KillResult:
-        name, old_pid = params.node, params.pid
+        name = params.node
+        old_pid = params.pid
         nodes = cluster.node_control()
         process = nodes.process(name)
         if process is None or process.pid != old_pid:

@@ -103,7 +103,8 @@ class ChangeReplicas(
         self, row: models.Cluster, cluster: Cluster, params: ChangeReplicasParameters
     ) -> Plan[ChangeReplicasParameters]:
         resolved = params.replace(add=params.add or None, remove=params.remove or None)
-        queue, snapshot = cluster.queue(resolved.vhost, resolved.name), cluster.snapshot()
+        queue = cluster.queue(resolved.vhost, resolved.name)
+        snapshot = cluster.snapshot()
         basis = {"replicas": [replica.node for replica in queue.replicas]}
         _check_replica_change(snapshot, queue, resolved.add, resolved.remove)
         refuse_if(cluster.unsupported_capabilities_for(queue).get("change_replicas"))
@@ -161,7 +162,8 @@ class ChangeReplicas(
         self, cluster: Cluster, params: ChangeReplicasParameters, result: ChangeReplicasResult
     ) -> Iterable[str]:
         key = (params.vhost, params.name)
-        replica_manager, name = ReplicaManager(cluster, [key]), queue_name(*key)
+        replica_manager = ReplicaManager(cluster, [key])
+        name = queue_name(*key)
         if (node := params.add) and not replica_manager.is_voter(key, node):
             yield _("%(queue)s has no voting replica on %(node)s.") % {"queue": name, "node": node}
         if (node := params.remove) and replica_manager.replica(key, node):
@@ -427,7 +429,8 @@ class RemoveNode(BackgroundOperation[NodeParameters, RemoveNodeResult, RemoveNod
     def _build_plan(
         self, row: models.Cluster, cluster: Cluster, params: NodeParameters
     ) -> Plan[NodeParameters]:
-        snapshot, name = cluster.status(), params.node
+        snapshot = cluster.status()
+        name = params.node
         basis = {"state": require_node(snapshot, name).state, "nodes": len(snapshot.nodes)}
         check_can_remove(snapshot, name)
         # The status explains a missing majority, but only a confirmed read lists every queue.
@@ -550,7 +553,8 @@ def choose_targets(snapshot: ClusterUpdate, leaving: str, queues: list[Queue]) -
     Prefer a zone or machine without a replica of the queue, and then the node with the fewest replicas.
     """
     eligible = [node.name for node in eligible_nodes(snapshot, leaving)]
-    domains, replica_counts = FaultDomains(snapshot.nodes), _replica_counts(snapshot)
+    domains = FaultDomains(snapshot.nodes)
+    replica_counts = _replica_counts(snapshot)
     targets: list[ReplicaTarget] = []
     for queue in queues:
         remaining = [node for node in replica_nodes(queue) if node != leaving]
@@ -713,7 +717,8 @@ def removal_warnings(snapshot: ClusterUpdate, name: str, hosted: list[Queue]) ->
 
 def _fault_tolerance_warnings(before: Collection[Node], after: Collection[Node]) -> Iterator[str]:
     """Yield a warning if the cluster tolerates losing a machine or zone ``before`` but not ``after``."""
-    current, planned = FaultDomains(before), FaultDomains(after)
+    current = FaultDomains(before)
+    planned = FaultDomains(after)
     if (current.tolerated_machine_failures() and not planned.tolerated_machine_failures()) or (
         current.tolerated_zone_failures() and not planned.tolerated_zone_failures()
     ):
@@ -798,7 +803,8 @@ class SpreadReplicas(BackgroundOperation[Parameters, SpreadResult, SpreadCursor]
 
 def _spread_moves(snapshot: ClusterUpdate, *, includes_leaderless: bool = False) -> list[ReplicaMove]:
     """Return the next replica move of each queue that needs one. Replicas can move only if there is a leader."""
-    domains, replica_counts = FaultDomains(snapshot.nodes), _replica_counts(snapshot)
+    domains = FaultDomains(snapshot.nodes)
+    replica_counts = _replica_counts(snapshot)
     eligible = [node.name for node in eligible_nodes(snapshot, "")]
     moves = []
     for queue in snapshot.queues:

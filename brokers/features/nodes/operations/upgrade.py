@@ -97,7 +97,8 @@ class Upgrade(BackgroundOperation[UpgradeParameters, UpgradeResult, UpgradeCurso
     def _build_plan(
         self, row: models.Cluster, cluster: Cluster, params: UpgradeParameters
     ) -> Plan[UpgradeParameters]:
-        snapshot, version = cluster.status(), params.version
+        snapshot = cluster.status()
+        version = params.version
         by_version = machines_by_version(snapshot.nodes)
         basis = {"versions": by_version}
         _check_can_upgrade(snapshot, by_version, version)

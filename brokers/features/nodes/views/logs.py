@@ -73,7 +73,8 @@ class RecentLogView(ClusterView):
     required_capability = "read_node_logs"
 
     def get(self, request: HttpRequest, **kwargs: str) -> HttpResponse:
-        name, query = self.names["node"], LogQuery(count=RECENT_ENTRIES)
+        name = self.names["node"]
+        query = LogQuery(count=RECENT_ENTRIES)
         result = query_cache.get(
             (self.cluster.pk, "node-log", name, query),
             lambda: self.cluster.adapter().node_control().log(name, query),

@@ -163,7 +163,8 @@ class ReplicaChoiceView(ClusterView):
         if not queue.replicated:
             return
         args = (self.cluster.slug, queue.vhost, queue.name)
-        failover, change = reverse("failover", args=args), reverse("replica-change", args=args)
+        failover = reverse("failover", args=args)
+        change = reverse("replica-change", args=args)
         for replica in eligible_leaders(nodes, queue) if can_transfer_leadership else ():
             text = _("Transfer leadership to %s") % replica.node
             yield ReplicaAction(text, f"{failover}?{urlencode({'target': replica.node})}", _("Leadership"))
@@ -198,7 +199,9 @@ class ReplicaChangeView(QueueOperationView):
     hidden_inputs = ("add", "remove")
 
     def heading(self, form: QueryDict) -> str:
-        queue, add, remove = self.target(form), form.get("add", "")[:255], form.get("remove", "")[:255]
+        queue = self.target(form)
+        add = form.get("add", "")[:255]
+        remove = form.get("remove", "")[:255]
         if add and remove:
             return _("Move a replica of %(queue)s from %(remove)s to %(add)s") % {
                 "queue": queue,

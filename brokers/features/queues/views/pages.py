@@ -191,7 +191,8 @@ class QueuesPage(Page):
         return self._list_queues(state, alerts, self._queue_filter(), 0, len(state.queues))
 
     def context(self, state: State) -> dict[str, Any]:
-        alerts, dead_letters = find_alert_conditions(self, state), find_dead_letters(self, state)
+        alerts = find_alert_conditions(self, state)
+        dead_letters = find_dead_letters(self, state)
         listed = matching = self._queue_filter()
         filters = {name: self.params[name] for name in FILTER_PARAMS if name in self.params}
         if filters.keys() <= {"vhost"}:  # A search or any other filter also finds helper queues.
@@ -245,7 +246,8 @@ class QueuesPage(Page):
         The shared index sorts by a queue's own fields. The few queues whose position also depends on alerts or on
         other queues are merged into its result.
         """
-        sort, dead_letters = self._sort(), find_dead_letters(self, state)
+        sort = self._sort()
+        dead_letters = find_dead_letters(self, state)
         overrides: dict[str, tuple[Collection[QueueKey], Callable[[Queue], Any]]] = {
             "state": (alerts, lambda queue: _urgency(queue, alerts.get(queue.key))),
             "overdue": (
@@ -392,10 +394,8 @@ class QueuePage(BaseQueuePage):
 
     def context(self, state: State) -> dict[str, Any]:
         shared = super().context(state)
-        queue, feed = (
-            shared["queue"],
-            self.memoize("feed", lambda: RecentActivity(self.cluster, queue=self.key)),
-        )
+        queue = shared["queue"]
+        feed = self.memoize("feed", lambda: RecentActivity(self.cluster, queue=self.key))
         build_chart = partial(
             charts.build_chart,
             history=state.histories.get(self.key),
@@ -421,7 +421,8 @@ class QueuePage(BaseQueuePage):
 
     def parts(self, context: Context) -> Iterator[Part | Rows]:
         yield from super().parts(context)
-        queue, state = context["queue"], context["state"]
+        queue = context["queue"]
+        state = context["state"]
         addresses = [node.amqp for node in tuple(state.nodes.copy().values())]
         restrictions = queue and (queue.is_paused, queue.is_breaker_open)
         yield Part("queues/detail/_alerts.html", depends_on=(self.feed_version, restrictions))

@@ -162,7 +162,8 @@ class Switchover(RoleChange[EpochParameters, SwitchoverResult, SwitchoverCursor]
             yield Step(
                 SwitchoverCursor(started_at=started_at), note=_("Waiting for the standby to take over")
             )
-            status, elapsed_s = standby.status(), clock.time() - started_at
+            status = standby.status()
+            elapsed_s = clock.time() - started_at
             other = require_other_site(status)
             if status.epoch > job.params.epoch:
                 return SwitchoverResult(role=status.role, epoch=status.epoch)
@@ -230,7 +231,8 @@ class Promote(RoleChange[PromoteParameters, PromoteResult, Cursor]):
             ),
         ]
         warnings = [*_possible_loss(status), *obstacles, *_queues_behind(status)]
-        wait_s, other = None if params.skip_wait else status.promotion_wait_s, require_other_site(status)
+        wait_s = None if params.skip_wait else status.promotion_wait_s
+        other = require_other_site(status)
         if other.has_detached:
             lines[0] = _("This site becomes a primary of its own.")
             warnings.append(
@@ -269,7 +271,8 @@ class Promote(RoleChange[PromoteParameters, PromoteResult, Cursor]):
     def steps(
         self, cluster: Cluster, job: Job[PromoteParameters, Cursor]
     ) -> Generator[Step[Cursor], None, PromoteResult]:
-        standby, params = cluster.standby(), job.params
+        standby = cluster.standby()
+        params = job.params
         standby.promote(
             params.epoch, force=params.force, skip_wait=params.skip_wait, needs_lease=params.needs_lease
         )

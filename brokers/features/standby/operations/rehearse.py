@@ -107,7 +107,8 @@ class Rehearse(BackgroundOperation[Parameters, RehearsalResult, Cursor]):
             for _poll in throttle(PROGRESS_INTERVAL_S, scratch.wait_until_ready()):
                 yield step(0, _("starting a temporary cluster"))
             status = _promotable_status(cluster)
-            definitions_before, before = (_replicated_definitions(cluster), _list_unsettled(cluster))
+            definitions_before = _replicated_definitions(cluster)
+            before = _list_unsettled(cluster)
             started_at = clock.monotonic()
             copy.standby().follow(cluster.standby().invite(rehearsal=True).invitation)
             for note in wait_until_promotable(copy):

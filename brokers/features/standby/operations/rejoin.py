@@ -237,7 +237,8 @@ def _save_stranded(
 def _check_all_saved(params: RejoinParameters, status: SiteStatus, stranded: Sequence[StrandedQueue]) -> None:
     """Raise ``PreconditionFailed`` unless the stored backup holds every message that rejoining would discard."""
     queues = read_manifest(Store(), params.backup, Keys.load()).queues if params.backup else ()
-    saved, positions = {queue.key: queue.messages for queue in queues}, params.first_positions
+    saved = {queue.key: queue.messages for queue in queues}
+    positions = params.first_positions
     for queue in stranded:
         key = _key_of(queue)
         if (

@@ -17,7 +17,8 @@ class DelayedView(MessageBrowserView):
     supports_queue_scope = False
     template = "topology/delayed/messages.html"
     section = "topology"
-    list_url_name, message_url_name = "delayed", "delayed-message"
+    list_url_name = "delayed"
+    message_url_name = "delayed-message"
     status_heading = gettext_lazy("Delivery due")
     actions = (
         Action(gettext_lazy("Release…"), "delayed-release"),

@@ -133,12 +133,15 @@ class RoutePage(GraphPage):
         return params
 
     def context(self, state: State) -> dict[str, Any]:
-        routed, error_message = None, ""
-        exchange, key = self.params.get("exchange", ""), self.params.get("key", "")
+        routed = None
+        error_message = ""
+        exchange = self.params.get("exchange", "")
+        key = self.params.get("key", "")
         try:
             headers = parse_headers(self.params.get("headers", ""))
         except ValueError as error:
-            headers, error_message = {}, str(error)
+            error_message = str(error)
+            headers = {}
         if not error_message and (exchange or key):
             result = self.query_cluster(
                 ("route", self.vhost, exchange, key, self.params.get("headers", "")),
@@ -248,11 +251,9 @@ class ExchangePage(GraphPage):
         }
 
     def _fetch_exchange(self) -> tuple[ExchangeRow, Listing[Any], Listing[Any], DelayedSummary | None] | None:
-        topology, name, query = (
-            self.cluster.adapter().topology(),
-            self.names["name"],
-            Query(count=MAX_BINDINGS),
-        )
+        topology = self.cluster.adapter().topology()
+        name = self.names["name"]
+        query = Query(count=MAX_BINDINGS)
         try:
             exchange = topology.exchange(self.vhost, name)
         except NotFound:

@@ -45,7 +45,8 @@ class Command(BaseCommand):
     def _rotate_column(model: type[Model], column: str, label: str) -> int:
         """Re-encrypt one column with raw SQL, because the ORM returns only decrypted values."""
         quote = connection.ops.quote_name
-        table, key = model._meta.db_table, str(model._meta.pk.column)
+        table = model._meta.db_table
+        key = str(model._meta.pk.column)
         with connection.cursor() as cursor:
             cursor.execute(f"SELECT {quote(key)}, {quote(column)} FROM {quote(table)}")  # noqa: S608  names of the schema
             outdated = [(pk, text) for pk, text in cursor.fetchall() if text and not uses_current_key(text)]

@@ -35,7 +35,8 @@ def list_cases(*brokers: Broker) -> list[object]:
 
 def run_shared(request: pytest.FixtureRequest, entry: Entry, broker: Broker) -> list[Received]:
     """Run all selected entries that have no script together, and return the notifications of ``entry``."""
-    row, fake = request.getfixturevalue("row"), request.getfixturevalue("fake")
+    row = request.getfixturevalue("row")
+    fake = request.getfixturevalue("fake")
     if entry.recording:
         if entry.recording not in _shared_runs:
             _shared_runs[entry.recording] = run([entry], row, fake, broker)

@@ -83,7 +83,8 @@ def _take(messages: deque[_Message], count: float) -> list[_Message]:
         head = messages[0]
         part = int(min(count, head.count))
         taken.append(_Message(part, head.published, head.delivered))
-        head.count, count = head.count - part, count - part
+        head.count = head.count - part
+        count = count - part
         if not head.count:
             messages.popleft()
     return taken
@@ -134,18 +135,22 @@ class QueueModel:
     """The state of one simulated queue. ``targets`` has the queues of the same entry, by name."""
 
     def __init__(self, vhost: str, spec: QueueSpec, targets: Mapping[str, QueueModel]) -> None:
-        self._vhost, self._spec, self._targets = vhost, spec, targets
+        self._vhost = vhost
+        self._spec = spec
+        self._targets = targets
         self._ready: deque[_Message] = deque()
         self._workers: list[_Worker] = []
         self._meter = _Meter()
         self._remainders: dict[str, float] = {}
         self._incoming = 0
         self._dead_letter_reason: DiscardReason | None = None
-        self._load, self._at = Load(), 0
+        self._load = Load()
+        self._at = 0
 
     def advance(self, at: int) -> None:
         """Simulate the second that ends at ``at``."""
-        spec, counts = self._spec, self._meter.counts
+        spec = self._spec
+        counts = self._meter.counts
         self._load, self._at = load, _ = spec.load(at), at
         self._meter.start_second()
         while len(self._workers) > load.consumers:
@@ -229,7 +234,8 @@ class QueueModel:
 
     def queue(self) -> Queue:
         """Return the queue as the embedded cluster reports it."""
-        spec, meter = self._spec, self._meter
+        spec = self._spec
+        meter = self._meter
         # A message that is requeued in a loop is always with a consumer.
         unacked = sum(worker.unacked for worker in self._workers)
         if self._load.requeue:

@@ -76,7 +76,8 @@ class Prometheus:
         rules = yaml.safe_load(RULES.read_text())
         for rule in (rule for group in rules["groups"] for rule in group["rules"] if "alert" in rule):
             rule["expr"] = f"({rule['expr']}) and on () vector(time()) >= {start_s - self._times[0]}"
-        step, length = f"{SCRAPE_INTERVAL_S}s", f"{self._times[-1] - self._times[0]}s"
+        step = f"{SCRAPE_INTERVAL_S}s"
+        length = f"{self._times[-1] - self._times[0]}s"
         firings = f'timestamp(ALERTS{{alertstate="firing"}})[{length}:{step}]'
         test = {
             "interval": step,
@@ -87,7 +88,8 @@ class Prometheus:
             "promql_expr_test": [{"expr": f"min by (rule) (min_over_time({firings}))", "eval_time": length}],
         }
         with tempfile.TemporaryDirectory() as directory:
-            rules_path, test_path = Path(directory, "rules.yml"), Path(directory, "test.yml")
+            rules_path = Path(directory, "rules.yml")
+            test_path = Path(directory, "test.yml")
             rules_path.write_text(yaml.safe_dump(rules))
             suite = {"rule_files": [str(rules_path)], "evaluation_interval": step, "tests": [test]}
             test_path.write_text(yaml.safe_dump(suite))

@@ -114,7 +114,8 @@ def run(
     received: list[Received] = []
     origin = (int(time.time()) // 3600 + 24) * 3600
     clock = SimpleNamespace(at_s=min(entry.start_s - entry.history_s for entry in entries))
-    start_s, step_s = min(entry.start_s for entry in entries), min(entry.step_s for entry in entries)
+    start_s = min(entry.start_s for entry in entries)
+    step_s = min(entry.step_s for entry in entries)
 
     targets = [
         DeadLetterQueue(entry.id, spec.dead_letter_to, (spec.name,), 1, holds_dead=False)

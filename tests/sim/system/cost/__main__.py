@@ -53,7 +53,9 @@ def measure(names: list[str], seed: int, bug: str) -> dict[str, Profile]:
 
     def run_workload(index: int, home: Path) -> list[str]:
         machine[2].seed(seed)
-        workload, calls, wakeups = WORKLOADS[names[index]], CallCounter(), WakeupCounter()
+        workload = WORKLOADS[names[index]]
+        calls = CallCounter()
+        wakeups = WakeupCounter()
         counter = wakeups if workload.counts_wakeups else calls
         units = machine[0].run(workload.run(World(*machine, home, 0), counter.counting()))
         profile = {key: count / units for key, count in (calls.by_function() + wakeups.by_node()).items()}

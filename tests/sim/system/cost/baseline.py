@@ -50,7 +50,8 @@ def compare(
     name: str, recorded: Profile, measured: Profile, function_count: int, unit: str = "calls per message"
 ) -> tuple[bool, str]:
     """Return whether a workload is within ``MAX_CHANGE``, and a report with the functions that changed most."""
-    before, after = sum(recorded.values()), sum(measured.values())
+    before = sum(recorded.values())
+    after = sum(measured.values())
     change = after / before - 1
     lines = [f"{name}: {after:.1f} {unit}, baseline {before:.1f} ({change:+.1%})"]
     if change > MAX_CHANGE:

@@ -77,7 +77,8 @@ class WakeupCounter:
 
     @contextmanager
     def counting(self) -> Iterator[None]:
-        loop, run = asyncio.get_running_loop(), asyncio.Handle._run
+        loop = asyncio.get_running_loop()
+        run = asyncio.Handle._run
 
         def record_and_run(handle: Any) -> None:
             if process := handle._context.get(owner):

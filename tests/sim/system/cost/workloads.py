@@ -35,7 +35,8 @@ class Publisher:
     """Keeps up to ``window`` messages unconfirmed."""
 
     def __init__(self, send: Callable[[range], None], window: int) -> None:
-        self._send, self._window = send, window
+        self._send = send
+        self._window = window
         self._sent = self._limit = self.confirmed = 0
 
     def publish(self, count: int) -> None:
@@ -63,7 +64,8 @@ class AmqpClient(Client):
     def data_received(self, data: bytes) -> None:
         self._output = []
         super().data_received(data)
-        output, self._output = b"".join(self._output), None
+        output = b"".join(self._output)
+        self._output = None
         if output:
             self._write(output)
 
@@ -75,7 +77,9 @@ class MqttClient(asyncio.Protocol):
     """An MQTT 5 client with a persistent session, which acknowledges each delivery."""
 
     def __init__(self, topic: str, on_delivery: Callable[[], None]) -> None:
-        self._codec, self._topic, self._on_delivery = Codec(is_v5=True), topic, on_delivery
+        self._codec = Codec(is_v5=True)
+        self._topic = topic
+        self._on_delivery = on_delivery
         self._buffer = b""
         self._answered = asyncio.Event()
         self.publisher = Publisher(self._publish, 20)

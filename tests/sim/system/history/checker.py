@@ -404,7 +404,8 @@ def _check_transient_queues(model: Model) -> Iterator[Violation]:
     for declare in _succeeded(model.select(Action.DECLARE)):
         if not declare.flags & TRANSIENT_FLAGS:
             continue
-        owner, queue = declare.connection, declare.queue
+        owner = declare.connection
+        queue = declare.queue
         consumers = [c for c in model.select(Action.CONSUME, queue=queue) if c.connection is owner]
         outlives_owner = Flag.NON_DURABLE in declare.flags
         # Another node may not know the queue yet, so only these reads prove that it is gone.

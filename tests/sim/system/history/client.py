@@ -13,7 +13,9 @@ from tests.sim.system.clients import START_OK
 from tests.sim.system.history.records import Action, Connection, Delivery, Flag, History, Operation, Outcome
 from tests.sim.system.network import Endpoint
 
-METHOD_FRAME, HEADER_FRAME, BODY_FRAME = 1, 2, 3
+METHOD_FRAME = 1
+HEADER_FRAME = 2
+BODY_FRAME = 3
 CONNECTION_FORCED = 320
 CONNECT_TIMEOUT_S = 3.0
 PERSISTENT = struct.pack(">HB", 0x1000, 2)
@@ -60,7 +62,8 @@ class RecordingClient(asyncio.Protocol):
         await self._exchange(
             TUNE_OK + frame(METHOD_FRAME, 0, m.encode(m.ConnectionOpen())), CONNECT_TIMEOUT_S
         )
-        self.connection.id, self.connection.opened = len(self._history.connections), self._loop.time()
+        self.connection.id = len(self._history.connections)
+        self.connection.opened = self._loop.time()
         self._history.connections.append(self.connection)
         await self.call(m.ChannelOpen())
 
@@ -80,7 +83,8 @@ class RecordingClient(asyncio.Protocol):
     def _end(self, reason: str) -> list[Operation]:
         """End the connection and return the operations that were in flight."""
         self.closed.set()
-        self.connection.closed, self.connection.reason = self._loop.time(), reason
+        self.connection.closed = self._loop.time()
+        self.connection.reason = reason
         self._transport.close()
         self._finish(self._uncommitted, Outcome.FAIL, "never committed")
         in_flight = [*self._unconfirmed.values(), *self._committing]
@@ -93,7 +97,9 @@ class RecordingClient(asyncio.Protocol):
 
     def _finish(self, operations: Collection[Operation], outcome: Outcome, reply: str = "") -> None:
         for operation in operations:
-            operation.end, operation.outcome, operation.reply = self._loop.time(), outcome, reply
+            operation.end = self._loop.time()
+            operation.outcome = outcome
+            operation.reply = reply
 
     # Requests
 
@@ -230,7 +236,8 @@ class RecordingClient(asyncio.Protocol):
             self._finish(
                 [self._request, *self._committing], Outcome.OK, "" if count is None else f"({count})"
             )
-            self._request, self._committing = None, []
+            self._request = None
+            self._committing = []
         self._resolve(method)
 
     def _on_error(self, error: m.ConnectionClose | m.ChannelClose) -> None:
@@ -241,7 +248,8 @@ class RecordingClient(asyncio.Protocol):
         if self._request is not None:
             outcome = Outcome.FAIL if is_refusal else Outcome.UNKNOWN
             self._finish([self._request, *self._committing], outcome, reason)
-            self._request, self._committing = None, []
+            self._request = None
+            self._committing = []
         self.connection.is_closed_by_broker = error.reply_code == CONNECTION_FORCED
         self._finish(self._end(reason), Outcome.UNKNOWN, reason)
 

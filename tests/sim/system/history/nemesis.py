@@ -257,8 +257,10 @@ class Nemesis:
 
     def _record(self, note: str = "", **nodes: frozenset[str]) -> None:
         last = self._schedule[-1]
-        down, paused = nodes.get("down", last.down), nodes.get("paused", last.paused)
-        degraded, cuts = nodes.get("degraded", last.degraded), frozenset(self._world.network.one_way_cuts)
+        down = nodes.get("down", last.down)
+        paused = nodes.get("paused", last.paused)
+        degraded = nodes.get("degraded", last.degraded)
+        cuts = frozenset(self._world.network.one_way_cuts)
         now = self._world.loop.now
         self._schedule.append(
             replace(last, start=now, cuts=cuts, down=down, paused=paused, degraded=degraded, note=note)

@@ -82,7 +82,8 @@ class Run:
         return violations + [Violation(Property.RECOVERY, text) for text in collector.tracebacks]
 
     async def _simulate(self) -> list[Violation]:
-        world, workload = self._world, self.workload
+        world = self._world
+        workload = self.workload
         for name in world.names:
             world.start(name)
         await world.until(world.is_ready, "all nodes serve clients")

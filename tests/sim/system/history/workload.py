@@ -13,14 +13,12 @@ from tests.sim.system.history.client import Disconnected, RecordingClient
 from tests.sim.system.history.records import Action, Flag, History
 from tests.sim.system.world import World
 
-LEDGER, PROBE, PURGED, FLOODED, EXCLUSIVE, SINGLE = (
-    "ledger",
-    "probe",
-    "purged",
-    "flooded",
-    "exclusive",
-    "single",
-)
+LEDGER = "ledger"
+PROBE = "probe"
+PURGED = "purged"
+FLOODED = "flooded"
+EXCLUSIVE = "exclusive"
+SINGLE = "single"
 CHURN_QUEUES = ("churn1", "churn2")
 EXCHANGE_TYPES = {"x.direct": "direct", "x.topic": "topic", "x.fanout": "fanout"}
 DELETED_EXCHANGE = "x.direct"
@@ -32,7 +30,8 @@ CONTESTED_QUEUE = "owned"
 LONG_TIMEOUT_S = 40.0
 TIMEOUTS_S = (1.0, 4.0, LONG_TIMEOUT_S, LONG_TIMEOUT_S)
 RECOVERY_TIMEOUT_S = 30.0
-FLOOD_MESSAGES, FLOOD_MESSAGE_BYTES = 12, 100_000
+FLOOD_MESSAGES = 12
+FLOOD_MESSAGE_BYTES = 100_000
 """Together more than the limit of uncommitted bytes that ``machine.py`` sets."""
 
 Session = Callable[[RecordingClient], Awaitable[None]]
@@ -270,7 +269,8 @@ class Workload:
 
     async def _change_topology(self, client: RecordingClient) -> None:
         rng = self._rng
-        queue, binding = rng.choice(CHURN_QUEUES), rng.choice(BINDINGS)
+        queue = rng.choice(CHURN_QUEUES)
+        binding = rng.choice(BINDINGS)
         weights = {"bind": 8, "unbind": 4, "delete": 3, "declare": 2, "get": 2, "exchange": 1}
         match rng.choices(list(weights), list(weights.values()))[0]:
             case "bind":

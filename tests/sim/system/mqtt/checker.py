@@ -55,7 +55,8 @@ class Checker:
     """``ledger`` has the IDs of the messages in the AMQP queue, in order."""
 
     def __init__(self, history: MqttHistory, ledger: Sequence[int], schedule: Sequence[Faults]) -> None:
-        self._history, self._schedule = history, schedule
+        self._history = history
+        self._schedule = schedule
         self._ledger = [history.messages[number] for number in ledger]
         self._acked = [message for message in history.messages if message.acked < inf]
         self._connections: dict[str, list[Connection]] = defaultdict(list)
@@ -142,7 +143,8 @@ class Checker:
     def _check_resends(self, session: Session) -> Iterator[Violation]:
         firsts: dict[Message, Arrival] = {}
         for arrival in session.arrivals:
-            message, name = arrival.message, f"{session.client_id} at {arrival.time:.3f}"
+            message = arrival.message
+            name = f"{session.client_id} at {arrival.time:.3f}"
             if arrival.qos != min(message.qos, session.qos, 1 if message.kind == JOBS else 2):
                 yield Violation(Property.PROTOCOL, f"{name} got {message} with QoS {arrival.qos}")
             # A QoS 1 message that was published twice is two messages, and so are the copies of a retained one.
@@ -213,7 +215,8 @@ class Checker:
     def _check_will(self, connection: Connection) -> Iterator[Violation]:
         if (will := connection.will) is None:
             return
-        count, name = self._ledger.count(will), f"the will {will}"
+        count = self._ledger.count(will)
+        name = f"the will {will}"
         delay_s = min(connection.will_delay_s, connection.expiry_s)
         others = [other for other in self._connections[connection.client_id] if other is not connection]
         # These can cancel the will. A node may execute a CONNECT long after the client has given it up.

@@ -26,7 +26,8 @@ from tests.sim.system.mqtt.records import (
 )
 from tests.sim.system.network import Endpoint
 
-SUBSCRIBE_ID, FORBIDDEN_ID = 65_535, 65_534
+SUBSCRIBE_ID = 65_535
+FORBIDDEN_ID = 65_534
 MAX_IN_FLIGHT = 6
 """Packet identifiers are reused as early as possible, which exposes outdated state in the broker."""
 
@@ -49,7 +50,8 @@ class Socket(asyncio.Protocol):
 
     def __init__(self, client: Client, record: Connection, lag_s: float) -> None:
         self.record = record
-        self._client, self._lag_s = client, lag_s
+        self._client = client
+        self._lag_s = lag_s
         self._loop = asyncio.get_running_loop()
         self._transport: Endpoint
         self._buffer = b""
@@ -97,7 +99,9 @@ class Socket(asyncio.Protocol):
 
 class Client:
     def __init__(self, profile: Profile, history: MqttHistory, rng: random.Random) -> None:
-        self.profile, self.history, self._rng = profile, history, rng
+        self.profile = profile
+        self.history = history
+        self._rng = rng
         self.codec = Codec(profile.is_v5)
         self._now = asyncio.get_running_loop().time
         self.socket: Socket | None = None
@@ -126,7 +130,8 @@ class Client:
 
     async def connect(self, node: str, port: int, is_clean_start: bool, will_delay_s: int | None) -> Socket:
         """Send CONNECT, and abandon an open connection without closing it. Raise ``ConnectionRefusedError``."""
-        profile, will = self.profile, None
+        profile = self.profile
+        will = None
         record = Connection(profile.client_id, node, is_clean_start, profile.expiry_s, self._now())
         lag_s = self._rng.choice([0, 0, 0, 0.002, 0.1])
         _, socket = await asyncio.get_running_loop().create_connection(
@@ -138,7 +143,8 @@ class Client:
         self.history.connections.append(record)
         if will_delay_s is not None:
             record.will = self._create_message(f"{WILLS}/{profile.client_id}", self._rng.choice([1, 2]))
-            record.will_delay_s, record.will.send_count = will_delay_s if profile.is_v5 else 0, 1
+            record.will_delay_s = will_delay_s if profile.is_v5 else 0
+            record.will.send_count = 1
             will = Will(record.will.topic, MESSAGE_ID.pack(record.will.id), record.will.qos, will_delay_s)
         socket.send(
             self.codec.connect(
@@ -180,7 +186,8 @@ class Client:
         payload = MESSAGE_ID.pack(message.id) + bytes(3000 if message.id % 16 == 0 else 0)
         if message.kind == TICKS:
             self._tick_payload = payload = self._tick_payload or payload
-        is_retained, is_duplicate = message.kind == STATE, message.send_count > 0
+        is_retained = message.kind == STATE
+        is_duplicate = message.send_count > 0
         message.send_count += 1
         socket.send(
             self.codec.publish(message.topic, payload, message.qos, packet_id, is_retained, is_duplicate),
@@ -194,10 +201,12 @@ class Client:
         self.history.protocol_errors.append((self.profile.client_id, f"at {self._now():.3f}: {text}"))
 
     def on_packet(self, socket: Socket, packet: Packet) -> None:
-        arrival, text = None, f"{packet.type.name} {packet.packet_id} reason {packet.reason:#x}"
+        arrival = None
+        text = f"{packet.type.name} {packet.packet_id} reason {packet.reason:#x}"
         if packet.type is Type.PUBLISH:
             message = self.history.messages[MESSAGE_ID.unpack_from(packet.payload)[0]]
-            is_duplicate, is_retained = bool(packet.flags & 8), bool(packet.flags & 1)
+            is_duplicate = bool(packet.flags & 8)
+            is_retained = bool(packet.flags & 1)
             arrival = Arrival(self._now(), message, packet.qos, packet.packet_id, is_duplicate, is_retained)
             text = f"PUBLISH {packet.packet_id} #{message.id} {packet.topic} QoS {packet.qos}"
             text += (" DUP" if is_duplicate else "") + (" retained" if is_retained else "")
@@ -222,15 +231,14 @@ class Client:
                 self._on_acknowledgement(socket, packet)
 
     def _on_accepted(self, socket: Socket, is_present: bool) -> None:
-        socket.record.accepted, socket.record.is_session_present = self._now(), is_present
+        socket.record.accepted = self._now()
+        socket.record.is_session_present = is_present
         socket.answered.set()
         self.progress_at = self._now()
         if self.session is None or not is_present:
-            self.session, self._outgoing, self._incoming = (
-                Session(self.profile.client_id, self.profile.qos),
-                {},
-                {},
-            )
+            self.session = Session(self.profile.client_id, self.profile.qos)
+            self._outgoing = {}
+            self._incoming = {}
             self.history.sessions.append(self.session)
         unfinished = list(self._outgoing.items())
         if self._rng.random() < 0.3:  # paho-mqtt lets the application publish before it resends.

@@ -39,7 +39,8 @@ class Will(NamedTuple):
 
 
 def _with_length(data: bytes) -> bytes:
-    digits, rest = bytearray(), len(data)
+    digits = bytearray()
+    rest = len(data)
     while rest > 127:
         rest, digit = divmod(rest, 128)
         digits.append(128 + digit)
@@ -76,7 +77,8 @@ class Codec(NamedTuple):
     def connect(
         self, client_id: str, is_clean: bool, expiry_s: int, receive_maximum: int, will: Will | None
     ) -> bytes:
-        flags, payload = 2 if is_clean else 0, encode_string(client_id.encode())
+        flags = 2 if is_clean else 0
+        payload = encode_string(client_id.encode())
         if will is not None:
             flags += 4 + 8 * will.qos + (32 if will.is_retained else 0)
             payload += self.properties(struct.pack(">BI", 24, will.delay_s))
@@ -136,8 +138,11 @@ class Codec(NamedTuple):
             case Type.SUBACK:
                 return Packet(type_, number, max(self._skip_properties(body[2:])))
             case Type.PUBLISH:
-                topic, rest, size = body[2 : 2 + number], body[2 + number :], 2 if flags & 6 else 0
-                packet_id, payload = int.from_bytes(rest[:size], "big"), self._skip_properties(rest[size:])
+                topic = body[2 : 2 + number]
+                rest = body[2 + number :]
+                size = 2 if flags & 6 else 0
+                packet_id = int.from_bytes(rest[:size], "big")
+                payload = self._skip_properties(rest[size:])
                 return Packet(type_, packet_id, 0, flags, topic.decode(), payload)
         return Packet(type_, number, body[2] if len(body) > 2 else 0)
 

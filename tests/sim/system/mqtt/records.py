@@ -5,7 +5,10 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from math import inf
 
-DATA, STATE, WILLS, JOBS = "data", "state", "wills", "jobs"
+DATA = "data"
+STATE = "state"
+WILLS = "wills"
+JOBS = "jobs"
 """The first levels of the topics. Messages below ``STATE`` are retained, and ``JOBS`` has a shared subscription."""
 TICKS = "ticks"
 """A client's messages to this topic are identical, like those of a sensor whose value does not change."""

@@ -84,7 +84,8 @@ def run_seed(
     violations += [Violation(Property.RECOVERY, text) for text in collector.tracebacks]
     violations = [violation for violation in violations if options.only in (None, violation.property)]
 
-    mqtt, firsts = workload.mqtt, dict(reversed(violations))
+    mqtt = workload.mqtt
+    firsts = dict(reversed(violations))
     outcome = f"VIOLATED {' '.join(sorted(firsts))}" if firsts else "passed"
     lines = [
         f"seed {seed}: {name}, {len(world.names)} nodes, {len(mqtt.connections)} connections,"

@@ -131,7 +131,8 @@ class MqttWorkload(Workload):
     def _create_client(self, client_id: str, expiry_s: int, kinds: tuple[str, ...]) -> Client:
         rng = self._rng
         is_v5 = rng.random() < 0.6 or 0 < expiry_s < LONG_EXPIRY_S
-        qos, receive_maximum = rng.choice([1, 2, 2, 2]), rng.choice([2, 100, 100])
+        qos = rng.choice([1, 2, 2, 2])
+        receive_maximum = rng.choice([2, 100, 100])
         profile = Profile(client_id, is_v5, expiry_s, kinds, qos, receive_maximum, rng.random() < 0.5)
         self._mqtt_clients.append(Client(profile, self.mqtt, rng))
         return self._mqtt_clients[-1]
@@ -152,7 +153,9 @@ class MqttWorkload(Workload):
         return socket if client.is_connected else None
 
     async def _run_device(self, device: Client, reset_probability: float) -> None:
-        rng, loop, is_persistent = self._rng, self._world.loop, device.profile.expiry_s > 0
+        rng = self._rng
+        loop = self._world.loop
+        is_persistent = device.profile.expiry_s > 0
         needs_reset = False
         while True:
             timeout_s = rng.choice([0.3, 0.3, 1.0, *TIMEOUTS_S])
@@ -201,7 +204,8 @@ class MqttWorkload(Workload):
             await asyncio.sleep(self._rng.uniform(0.1, 0.7) * self.publish_interval_s)
 
     def _publish_burst(self) -> None:
-        rng, connected = self._rng, [client for client in self._mqtt_clients if client.is_connected]
+        rng = self._rng
+        connected = [client for client in self._mqtt_clients if client.is_connected]
         for client in rng.sample(connected, min(2, len(connected))) if self._is_running else ():
             for _ in range(rng.randint(1, 3)):
                 kind = rng.choice([DATA, DATA, DATA, STATE, STATE, JOBS, TICKS, TICKS])

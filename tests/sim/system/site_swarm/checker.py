@@ -81,7 +81,8 @@ class SiteChecker(Checker):
         self, messages: Iterable[Message], stored: set[Copy], exceptions: Collection[str] = ()
     ) -> dict[Message, str]:
         """Return the messages that are neither finished, stranded nor ``stored``, each with its queue."""
-        self._stored, self._exceptions = stored | self.stranded | self.erased, exceptions
+        self._stored = stored | self.stranded | self.erased
+        self._exceptions = exceptions
         for history in self.histories.values():
             for period, _ in history.policies:
                 period.end = inf  # Its deletion can fail, or miss the next primary.
@@ -131,7 +132,8 @@ class SiteChecker(Checker):
 
     def check(self, queues: list[Queue]) -> Iterator[Finding]:
         """Check the copies and the order, which only switchovers preserve."""
-        self._stored, self._exceptions = set(), ()
+        self._stored = set()
+        self._exceptions = ()
         for queue in () if self.is_forked else queues:
             for message, deliveries in self.histories[queue.name].by_message.items():
                 yield from self._check_copies(message, queue, deliveries)

@@ -41,8 +41,11 @@ class Operator:
     def __init__(
         self, pair: Pair, features: Collection[str], checker: SiteChecker, workload: SiteWorkload
     ) -> None:
-        self._pair, self._rng, self._loop = pair, pair.rng, pair.loop
-        self._checker, self._workload = checker, workload
+        self._pair = pair
+        self._rng = pair.rng
+        self._loop = pair.loop
+        self._checker = checker
+        self._workload = workload
         self._commands = [name for name in COMMANDS if name in features or name in ("invite", "rejoin")]
         self._limits = [2.0, 2.0, 4.0] if "lag-limit" in features else [None]
         self.machines = asyncio.Lock()
@@ -121,7 +124,8 @@ class Operator:
         return await self._promote(site, force=True)
 
     async def _rejoin(self, site: SiteWorld) -> str:
-        queues, contents = await site.try_send(api.StandbyStranded()), site.contents()
+        queues = await site.try_send(api.StandbyStranded())
+        contents = site.contents()
         if contents is None or not site.has_role("fenced"):
             return "the stranded messages cannot be saved"
         saved = [
@@ -152,7 +156,9 @@ class Operator:
     @asynccontextmanager
     async def _destroy(self, site: SiteWorld, version: int | None = None) -> AsyncIterator[None]:
         """Power off a site while the block replaces its disks. ``version`` is that of the new disks' ``Site``."""
-        checker, contents, other = self._checker, await self.read_sites(), self._get_other(site)
+        checker = self._checker
+        contents = await self.read_sites()
+        other = self._get_other(site)
         checker.check_durability(list_copies(*contents.values()))
         checker.discarded.update(checker.find_missing(checker.messages, list_copies(contents[other])))
         checker.destroyed_at = self._loop.now
@@ -192,21 +198,25 @@ class Operator:
 
     async def restore_pair(self) -> None:
         """Follow the guide until one site is the primary, and the other its standby."""
-        pair, deadline, started_at = self._pair, self._pair.primary.deadline(), self._loop.now
+        pair = self._pair
+        deadline = self._pair.primary.deadline()
+        started_at = self._loop.now
         while True:
             await self.read_sites()
             records = {site: record for site in pair.sites if (record := site.record) is not None}
             first, second = sorted(
                 records, key=lambda s: (records[s].epoch, s.has_role("primary"), s is pair.sites[0])
             )[::-1]
-            ours, theirs = records[first], records[second]
+            ours = records[first]
+            theirs = records[second]
             require(
                 self._loop.now < deadline, Property.PROGRESS, f"no pair: {first} {ours}, {second} {theirs}"
             )
             is_paired = ours.key and ours.key == theirs.key
             may_force = self._loop.now > started_at + NO_PRIMARY_TIMEOUT_S
             if is_paired and (ours.role, ours.epoch, theirs.role) == ("primary", theirs.epoch, "standby"):
-                pair.primary, pair.standby = first, second
+                pair.primary = first
+                pair.standby = second
                 return
             if ours.role == "primary" and not is_paired:
                 await self.run("replace-standby", first)

@@ -72,11 +72,14 @@ class SiteRun:
         for process in pair.standby.processes.values():
             process.clock_offset_s = offset_s
         for site in (*pair.sites, self._reader):
-            site.errors, site.wait_timeout_s = pair.primary.errors, WAIT_TIMEOUT_S
+            site.errors = pair.primary.errors
+            site.wait_timeout_s = WAIT_TIMEOUT_S
 
     def execute(self, seed: int, seconds: float, *, prints_history: bool) -> list[str]:
         """Run the seed, print its result, and return the violated properties."""
-        pair, checker, findings = self._pair, self._checker, {}
+        pair = self._pair
+        checker = self._checker
+        findings = {}
         logging.getLogger("brokers").addHandler(pair.primary.errors)
         try:
             pair.loop.run(self._simulate(seconds * FAULT_TIME_FACTOR))
@@ -102,7 +105,9 @@ class SiteRun:
         return list(findings)
 
     async def _simulate(self, seconds: float) -> None:
-        pair, workload, operator = self._pair, self._workload, self._operator
+        pair = self._pair
+        workload = self._workload
+        operator = self._operator
         for site in pair.sites:
             site.power_on()
         await pair.until(lambda: all(site.is_ready() for site in pair.sites), "all nodes are ready")
@@ -153,7 +158,8 @@ class SiteRun:
         self._pair.heal("fault")
 
     async def _inject_fault(self) -> None:
-        pair, site = self._pair, self._pair.rng.choice(self._pair.sites)
+        pair = self._pair
+        site = self._pair.rng.choice(self._pair.sites)
         injector = FaultInjector(site, [queue.name for queue in self._topology.ordinary], self._features)
         injector.history = self._checker.faults
 
@@ -172,13 +178,17 @@ class SiteRun:
                 await pair.until(site.is_ready, f"{site} is back")
 
     async def _check_sites(self) -> None:
-        pair, checker, asked_at = self._pair, self._checker, self._pair.loop.now
+        pair = self._pair
+        checker = self._checker
+        asked_at = self._pair.loop.now
         checker.check_one_active_site()
         standby, other = sorted(pair.sites, key=lambda site: not site.has_role("standby"))
         with suppress(ControlError, TimeoutError):
             async with asyncio.timeout(1):
                 status = await pair.rng.choice([standby, standby, other]).try_send(api.StandbyStatus())
-            record, contents, progress = standby.record, standby.contents(), status.progress
+            record = standby.record
+            contents = standby.contents()
+            progress = status.progress
             is_following = record is not None and (record.role, record.epoch) == ("standby", status.epoch)
             if is_following and status.recovery_point_s is not None and contents is not None:
                 pair.recovery_point_checks += 1
@@ -191,7 +201,8 @@ class SiteRun:
 
     async def _finish(self) -> None:
         """Restore the pair, and check that the clients drain the queues and that the sites become equal."""
-        pair, workload = self._pair, self._workload
+        pair = self._pair
+        workload = self._workload
         workload.is_running = workload.is_stuck = False
         await self._operator.restore_pair()
         await pair.await_sync()

@@ -67,7 +67,8 @@ class SiteWorkload(Workload):
             return await protocol.connect(get_port(site, protocol) + number)
 
         client: AnyClient = await connect(protocol)
-        node, cluster = site.nodes.get(site.names[number]), site.config.cluster_id
+        node = site.nodes.get(site.names[number])
+        cluster = site.config.cluster_id
         if node is None or node.metadata.state.site.epoch < self.get_first_epoch(site):
             client.close()
             raise ConnectionClosed("the node was killed, or its cluster has not been paired yet")
@@ -83,7 +84,8 @@ class SiteWorkload(Workload):
         return message
 
     async def _probe(self, site: SiteWorld) -> None:
-        client, channel = await self.connect_to(site, Client), next(self._channels)
+        client = await self.connect_to(site, Client)
+        channel = next(self._channels)
         wait_for_confirms = self._track_confirms(client)
         await client.confirm()
         while self.is_running:
@@ -95,8 +97,10 @@ class SiteWorkload(Workload):
 
     async def _churn(self, site: SiteWorld) -> None:
         """Declare a queue, publish to it and delete it, until the queue is left with its message."""
-        client, channel = await self.connect_to(site, Client), next(self._channels)
-        queue, wait_for_confirms = Queue(f"brief{channel}"), self._track_confirms(client)
+        client = await self.connect_to(site, Client)
+        channel = next(self._channels)
+        queue = Queue(f"brief{channel}")
+        wait_for_confirms = self._track_confirms(client)
         await client.confirm()
         while True:
             await client.declare(queue.name, {})

@@ -39,7 +39,9 @@ class Pair:
     def __init__(
         self, loop: Loop, network: Network, rng: random.Random, home: Path, node_counts: tuple[int, int]
     ) -> None:
-        self.loop, self.network, self.rng = loop, network, rng
+        self.loop = loop
+        self.network = network
+        self.rng = rng
         self.sites = self.primary, self.standby = (
             SiteWorld(loop, network, rng, home / "A", node_counts[0], PORT),
             SiteWorld(loop, network, rng, home / "B", node_counts[1], PORT + 100),
@@ -79,7 +81,8 @@ class Pair:
     def cut(self, cause: str = "scenario") -> None:
         """Drop the packets between the sites, in one or both directions. The connections stay open."""
         first, second = ([p.name for p in site.processes.values()] for site in self.sites)
-        forward, backward = set(product(first, second)), set(product(second, first))
+        forward = set(product(first, second))
+        backward = set(product(second, first))
         links = (
             self.rng.choice([forward, backward, forward | backward])
             if cause == "fault"
@@ -112,7 +115,8 @@ class Pair:
         name = rng.choice(site.names)
         if site.coordinator is not None and rng.random() < 0.4:
             name = site.coordinator.local.me.name
-        process, duration_s = site.processes[name], rng.choice([0.2, 1, 4])
+        process = site.processes[name]
+        duration_s = rng.choice([0.2, 1, 4])
         fault = rng.choice(["crash", "crash", "pause", "isolate", "slow disk", "cut", "reset"])
         if fault == "crash":
             await self.crash(site, name)
@@ -163,12 +167,15 @@ class Pair:
 
     async def await_sync(self) -> None:
         """Wait until the standby has everything that was confirmed before this call."""
-        started_at, deadline, max_copied = self.loop.now, self.primary.deadline(), 0
+        started_at = self.loop.now
+        deadline = self.primary.deadline()
+        max_copied = 0
         while True:
             status = await self.standby.status()
             # With the smallest chunks on the slowest link, a base snapshot copies only 27 KB per second.
             if (copied := sum(queue.copied_messages for queue in status.progress.behind)) > max_copied:
-                deadline, max_copied = self.primary.deadline(), copied
+                deadline = self.primary.deadline()
+                max_copied = copied
             age_s = status.full_recovery_point_s
             if status.promotable and age_s is not None and age_s < self.loop.now - started_at:
                 return
@@ -177,10 +184,13 @@ class Pair:
 
     async def switch_over(self, operators: int = 1) -> None:
         """Start a switchover on either site, again if it is refused or canceled, until the roles are reversed."""
-        old, new, deadline = self.primary, self.standby, self.primary.deadline()
+        old = self.primary
+        new = self.standby
+        deadline = self.primary.deadline()
         await self.until(lambda: old.has_role("primary"), f"{old} is the primary")
         assert old.record is not None
-        epoch, refusals = old.record.epoch, [""]
+        epoch = old.record.epoch
+        refusals = [""]
         self.note(f"switchover from {old} in epoch {epoch}")
 
         async def operate() -> None:
@@ -194,14 +204,17 @@ class Pair:
 
         await asyncio.gather(*(operate() for _ in range(operators)))
         await self.until(lambda: old.has_role("standby", epoch + 1), f"{old} becomes the standby")
-        self.primary, self.standby = new, old
+        self.primary = new
+        self.standby = old
         self.note(f"{new} is the primary")
 
     async def promote(self) -> None:
         """Promote the standby, with force if it is incomplete, and record what its status has guaranteed."""
-        site, asked_at = self.standby, self.loop.now
+        site = self.standby
+        asked_at = self.loop.now
         status = await site.status()
-        age_s, epoch = status.full_recovery_point_s, status.epoch + 1
+        age_s = status.full_recovery_point_s
+        epoch = status.epoch + 1
         self.ledger.recovery_times[epoch] = -inf if age_s is None else asked_at - age_s - ROUNDING_S
         if status.promotion_wait_s is None:
             self.ledger.unfenced_epochs.add(epoch)
@@ -245,7 +258,8 @@ class Pair:
                     await self._check_recovery_point(site, self.rng.choice([site, site, other]), record.epoch)
 
     async def _check_recovery_point(self, standby: SiteWorld, reporter: SiteWorld, epoch: int) -> None:
-        node, asked_at = reporter.coordinator, self.loop.now
+        node = reporter.coordinator
+        asked_at = self.loop.now
         if node is None or reporter.processes[node.local.me.name].stopped:
             return
         with suppress(ControlError):  # The node is starting.
@@ -255,7 +269,8 @@ class Pair:
             is_current = status.epoch == epoch >= max(self.ledger.recovery_times, default=0)
             if contents is not None and status.recovery_point_s is not None and is_current:
                 self.recovery_point_checks += 1
-                time, progress = asked_at - status.recovery_point_s - ROUNDING_S, status.progress
+                time = asked_at - status.recovery_point_s - ROUNDING_S
+                progress = status.progress
                 exceptions = [queue.name for queue in progress.behind if progress.behind_lag_s]
                 self.ledger.check_recovery_point(stored_ids(contents), time, exceptions)
                 if exceptions and reporter is standby:
@@ -267,11 +282,13 @@ class Pair:
         deadline = self.primary.deadline()
         while True:
             await asyncio.sleep(0.3)
-            ours, theirs = self.primary.logical_state(), self.standby.logical_state()
+            ours = self.primary.logical_state()
+            theirs = self.standby.logical_state()
             if ours is not None and ours == theirs:
                 return
             if self.loop.now > deadline:
-                ours, theirs = ours or {}, theirs or {}
+                ours = ours or {}
+                theirs = theirs or {}
                 different = [key for key in sorted(ours | theirs) if ours.get(key) != theirs.get(key)]
                 details = [
                     f"{key}: {ours.get(key)!s:.200} != {theirs.get(key)!s:.200}" for key in different[:4]

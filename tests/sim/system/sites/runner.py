@@ -66,7 +66,8 @@ def run_seed(
     offset_s = rng.choice([-3600, 3600] if scenario == "skewed-clocks" else [-3600, 0, 0, 2, 3600])
     for process in pair.standby.processes.values():
         process.clock_offset_s = offset_s
-    violated, outcome = [], "passed"
+    violated = []
+    outcome = "passed"
     try:
         loop.run(_simulate(pair, scenario))
     except Exception as error:

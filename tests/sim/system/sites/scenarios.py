@@ -69,7 +69,8 @@ def _maybe_faults(pair: Pair) -> AbstractAsyncContextManager[None]:
 
 async def _lose_primary(pair: Pair) -> None:
     """Promote the standby after the link or the primary has failed, or for no reason. Then rejoin."""
-    lost, cause = pair.primary, pair.rng.choice(["link", "link", "power", "none"])
+    lost = pair.primary
+    cause = pair.rng.choice(["link", "link", "power", "none"])
     if cause == "link":
         pair.cut()
     elif cause == "power":
@@ -271,7 +272,8 @@ async def moving_switchover(pair: Pair) -> None:
     pair.max_lag_s = None
     await pair.follow()
     await pair.await_sync()
-    site, send = pair.primary, Forwarder.answer
+    site = pair.primary
+    send = Forwarder.answer
     session = await pair.workload.connect(site)
     stored: list[Callable[[], None]] = []
     with patch.object(Forwarder, "answer", lambda *arguments: stored.append(partial(send, *arguments))):
@@ -351,10 +353,12 @@ async def long_outage(pair: Pair) -> None:
     pair.skip_time(4000)
 
     def is_released() -> bool:
-        ours, theirs = pair.primary.leaders(), pair.standby.leaders()
+        ours = pair.primary.leaders()
+        theirs = pair.standby.leaders()
         if ours is None or theirs is None:
             return False
-        (node, replica), cursor = ours["/", MOVED_QUEUE], theirs["/", MOVED_QUEUE][1].state.source
+        node, replica = ours["/", MOVED_QUEUE]
+        cursor = theirs["/", MOVED_QUEUE][1].state.source
         return cursor is not None and node.replication.multi.status(replica.group).first > cursor.index + 1
 
     pair.workload.start()
@@ -459,7 +463,9 @@ async def rollback(pair: Pair) -> None:
     site.power_on()
     for message in pair.ledger.messages:  # The primary has forgotten these deliveries and deduplication keys.
         message.deliveries.clear()
-        message.group, message.is_discarded, message.is_duplicate = None, message.is_duplicate, False
+        message.group = None
+        message.is_discarded = message.is_duplicate
+        message.is_duplicate = False
     pair.workload.start()
     await pair.until(site.is_ready, "the primary has restarted")
     await pair.wait(0, 6)
@@ -483,7 +489,8 @@ async def deleted_queues(pair: Pair) -> None:
 @scenario
 async def redeclared_lost_queue(pair: Pair) -> None:
     """Applications declare a lost queue again, just before the first cut. The standby still retains the old one."""
-    poll, is_declared = Follower._poll, False
+    poll = Follower._poll
+    is_declared = False
 
     async def poll_amid_changes(follower: Follower, site: Site) -> api.Poll:
         nonlocal is_declared
@@ -539,14 +546,16 @@ async def _remove_queues_in_an_outage(pair: Pair, *, is_rolled_back: bool) -> No
 @scenario
 async def repeated_rollbacks(pair: Pair) -> None:
     """Live images are restored, and positions are used again. The standby crashes, or takes over at once."""
-    rng, queues = pair.rng, ["old", "new", "stream", DELAYED_EXCHANGE]
+    rng = pair.rng
+    queues = ["old", "new", "stream", DELAYED_EXCHANGE]
     pair.standby.errors.expected.add(ROLLBACK_ERROR)
     await pair.primary.send(api.DeclareQueue("old"))
     await pair.follow()
     await pair.await_sync()
     if rng.random() < 0.3:
         await pair.switch_over()
-    site, keeper = pair.primary, pair.standby
+    site = pair.primary
+    keeper = pair.standby
     lost: list[Message] = []
     for _ in range(2):
         await pair.await_sync()
@@ -723,7 +732,8 @@ async def held_message(pair: Pair) -> None:
     lost.power_off()
     await pair.promote()
     await pair.until(lambda: all(map(_is_primary, pair.primary.nodes.values())), "all nodes are promoted")
-    client, deliveries = (await pair.workload.connect(pair.primary)).client, []
+    client = (await pair.workload.connect(pair.primary)).client
+    deliveries = []
     while (delivery := await client.get(MOVED_QUEUE)) is not None:
         deliveries.append((message_id(delivery[2]), delivery[1]))
     client.close()

@@ -114,7 +114,8 @@ class SiteWorld(World):
         name = name or self.rng.choice(self.names)
         if name not in self.nodes or not self.nodes[name].local.ready.is_set():
             raise unavailable(f"{self}{name} is not running")
-        process, context = self.processes[name], copy_context()
+        process = self.processes[name]
+        context = copy_context()
         context.run(owner.set, process)
         call = asyncio.create_task(self.apis[name].call(method, params), context=context)
         self._calls.append(call)
@@ -186,7 +187,9 @@ class SiteWorld(World):
         return self.contents() or {}
 
     def _read(self, replica: QueueReplica) -> dict[int, int]:
-        state, known, messages = replica.state, self._message_ids, {}
+        state = replica.state
+        known = self._message_ids
+        messages = {}
         for first, end in state.settled.gaps(0, state.next_position):
             for position in range(first, end):
                 if (replica.group, position) not in known:
@@ -198,13 +201,15 @@ class SiteWorld(World):
 
     def logical_state(self) -> dict[str, Any] | None:
         """Return everything that must be equal on both sites, by a descriptive name."""
-        leaders, metadata = self.leaders(), self.metadata
+        leaders = self.leaders()
+        metadata = self.metadata
         if leaders is None or metadata is None:
             return None
         values: dict[str, Any] = {line.decode(): True for line in encode_definitions(metadata)}
         for (vhost, name), (_, replica) in leaders.items():
             if vhost == "/":
-                state, info = replicated_state(replica.state), metadata.by_group[replica.group]
+                state = replicated_state(replica.state)
+                info = metadata.by_group[replica.group]
                 values |= {f"{name}.{field}": state[field] for field in LOGICAL_STATE}
                 values[f"{name}.contents"] = self._read(replica)
                 values[f"{name}.definition"] = info.type, info.arguments

@@ -72,7 +72,8 @@ class Workload:
     def __init__(self, sites: Sequence[SiteWorld], ledger: Ledger) -> None:
         self._sites = sites
         self._ledger = ledger
-        self._rng, self._loop = sites[0].rng, sites[0].loop
+        self._rng = sites[0].rng
+        self._loop = sites[0].loop
         self._publishers: list[asyncio.Task[None]] = []
         self._consumers: list[asyncio.Task[None]] = []
         self._is_publishing = self._is_consuming = False
@@ -149,7 +150,8 @@ class Workload:
         return task
 
     def publish(self, session: Session, queue: str, connection: int = 0) -> Message:
-        rng, ledger = self._rng, self._ledger
+        rng = self._rng
+        ledger = self._ledger
         message = Message(len(ledger.messages), queue, self._loop.now, session.epoch)
         headers: dict[str, int | str] = {"x-deduplication-header": message.id}
         if queue == "groups":
@@ -162,14 +164,16 @@ class Workload:
                 m for m in ledger.messages if m.queue == queue and m.deliveries and not m.is_duplicate
             ]
             if originals:
-                headers["x-deduplication-header"], message.is_duplicate = rng.choice(originals).id, True
+                headers["x-deduplication-header"] = rng.choice(originals).id
+                message.is_duplicate = True
         body = message.id.to_bytes(ID_BYTES) + bytes(rng.choice([0, 0, 100, 1500]))
         session.publish(queue, body, headers, lambda: ledger.on_confirm(message, self._loop.now))
         ledger.messages.append(message)
         return message
 
     async def _publish(self, session: Session) -> None:
-        connection, destinations = next(self._connections), sorted(DESTINATIONS)
+        connection = next(self._connections)
+        destinations = sorted(DESTINATIONS)
         end = self._loop.now + self._rng.uniform(1, SILENCE_TIMEOUT_S)
         while self._is_publishing and self._loop.now < end:
             for _ in range(self._rng.choice([1, 1, 3])):
@@ -177,7 +181,8 @@ class Workload:
             await asyncio.sleep(self._rng.choice([0.02, 0.1, 0.3]))
 
     async def _consume(self, queue: str, session: Session) -> None:
-        rng, client = self._rng, session.client
+        rng = self._rng
+        client = session.client
 
         def ack_source(tag: int, message: Message) -> None:
             if not client.is_closed:

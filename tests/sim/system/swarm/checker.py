@@ -188,7 +188,8 @@ class Checker:
         """Return whether ``queue`` may have been full, and so have rejected the message or dropped it."""
         if is_rejected != ("x-overflow" in queue.arguments):
             return False
-        samples, end = self.histories[queue.name].samples, self._find_exit_time(message, queue)
+        samples = self.histories[queue.name].samples
+        end = self._find_exit_time(message, queue)
         for key in ("max-length", "max-length-bytes"):
             for limit, until in self._list_limits(queue, key, message.sent, end):
                 steps = [(a, b) for a, b in pairwise(samples) if a.time <= until and message.sent <= b.time]
@@ -290,7 +291,8 @@ class Checker:
             # A shovel retries a message whose first attempt the queue has rejected and dead-lettered.
             if is_rejected and exchange is source.dead_letters and previous.name == "from-shovel":
                 expected += 1
-        hops, faults = message.count_hops(queue), self._count_faults(message.sent, deliveries[-1].time)
+        hops = message.count_hops(queue)
+        faults = self._count_faults(message.sent, deliveries[-1].time)
         copies = 1 + sum(not item.is_redelivered for item in deliveries[1:])
         acks = sum(item.reply == "ack" for item in deliveries)
         # Each fault can repeat each step of the way, and lose an ack. So can a consumer that crashes.
@@ -313,7 +315,8 @@ class Checker:
         direct = self._list_direct(queue)
         newest: dict[tuple[int | None, ...], int] = {}
         for item in self.histories[queue.name].deliveries:
-            message, subject = item.message, f"{item.message} in {queue.name} arrived at {item.time:.3f}"
+            message = item.message
+            subject = f"{item.message} in {queue.name} arrived at {item.time:.3f}"
             is_in_group = is_grouped and message.group is not None
             if message not in direct or (item.is_redelivered and not is_in_group):
                 continue
@@ -358,6 +361,7 @@ class Checker:
             faults = self._count_faults(0, end)
             if opened == inf and not faults and len(rejected) > BREAKER_WINDOW:
                 yield "gate", f"the breaker of {queue.name} stayed closed after {len(rejected)} rejections"
-            probes, backoff_ms = len(list_arrivals(opened, end)), int(queue.arguments["x-breaker-backoff"])
+            probes = len(list_arrivals(opened, end))
+            backoff_ms = int(queue.arguments["x-breaker-backoff"])
             if probes and probes > 1 + faults + 1050 * (end - opened) / backoff_ms:
                 yield "gate", f"the open breaker of {queue.name} delivered {probes} messages"

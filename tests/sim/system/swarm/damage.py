@@ -95,7 +95,8 @@ class DiskDamage:
 
     async def strike(self, name: str) -> None:
         """Damage the disks while all, one or none of the nodes are stopped."""
-        world, rng = self._world, self._rng
+        world = self._world
+        rng = self._rng
         await world.until(world.is_in_sync, "all replicas are in sync")
         node = world.nodes[name]
         self._queues = {info.group: info for info in node.service.metadata.state.queues() if info.replicas}
@@ -233,7 +234,8 @@ class DiskDamage:
     # Faults
 
     def _flip_record(self, record: Record) -> None:
-        header, payload_offset = record.header, record.offset + fmt.HEADER_BYTES
+        header = record.header
+        payload_offset = record.offset + fmt.HEADER_BYTES
         description = f"record type {header.type}, group {header.group}, index {header.index}"
         # A batch's trailer repeats its headers. Damage to both copies would be the same as a lost write.
         is_header_intact = record.batch not in self._damaged_batches
@@ -254,7 +256,8 @@ class DiskDamage:
         entries = [record for record in log if record.entry_id]
         if not entries:
             return []
-        name, (path, start) = entries[0].node, self._rng.choice(entries).batch
+        name = entries[0].node
+        path, start = self._rng.choice(entries).batch
         lost = [record for record in log if record.batch == (path, start)]
         data = path.read_bytes()[start : lost[-1].end]
         _overwrite(path, start, bytes(len(data)))

@@ -44,7 +44,8 @@ class Run:
         os.environ.update(MQ_MQTT_PORT=str(PORTS[MqttClient]), MQ_STOMP_PORT=str(PORTS[StompClient]))
         patch_attributes(host, {"socket": SimpleNamespace(socketpair=world.network.create_pair)})
         world.wait_timeout_s = WAIT_TIMEOUT_S
-        self._world, self._features = world, features
+        self._world = world
+        self._features = features
         self._topology = topology = Topology(features, world.rng)
         self._queues = [*dict.fromkeys(topology.queues + topology.topic.targets)]
         self._injector = FaultInjector(world, [queue.name for queue in topology.ordinary], features)
@@ -58,7 +59,8 @@ class Run:
 
     def execute(self, seed: int, *, prints_history: bool) -> tuple[list[str], set[str]]:
         """Run the seed and print its result. Return the violated properties and the features that were used."""
-        world, checker = self._world, self._checker
+        world = self._world
+        checker = self._checker
         logging.getLogger("brokers").addHandler(world.errors)
         try:
             world.loop.run(self._simulate())
@@ -92,7 +94,8 @@ class Run:
         return list(firsts), used
 
     async def _simulate(self) -> None:
-        world, workload = self._world, self._workload
+        world = self._world
+        workload = self._workload
         for name in world.names:
             world.start(name)
         await world.until(world.is_ready, "all nodes are ready")
@@ -102,7 +105,8 @@ class Run:
         sampler.add_done_callback(asyncio.Task.result)
         await self._injector.inject_until(world.loop.now + world.seconds)
         await world.until(world.is_ready, "all nodes are back")
-        workload.is_running, self._checker.failing_until = False, world.loop.now
+        workload.is_running = False
+        self._checker.failing_until = world.loop.now
         await asyncio.gather(*workload.producers)
         await self._drain()
         self._findings += self._checker.find_losses()
@@ -134,7 +138,9 @@ class Run:
                 self._findings.append(("history", f"{queue.name} retains only {retained} messages"))
 
     async def _drain(self) -> None:
-        world, checker, workload = self._world, self._checker, self._workload
+        world = self._world
+        checker = self._checker
+        workload = self._workload
         await world.until(self._are_other_groups_done, "the groups behind a stuck group are done")
         workload.is_stuck = False
         if "drain-on-full-disks" in self._features:
@@ -172,7 +178,8 @@ class Run:
         )
 
     def _find_leaks(self) -> Iterator[Finding]:
-        messages, queues = self._checker.messages, self._topology.queues
+        messages = self._checker.messages
+        queues = self._topology.queues
         key_counts = {queue.name: len(messages) for queue in queues if "x-cache-size" in queue.arguments}
         will_count = sum(message.channel is None for message in messages)
         for name, node in self._world.nodes.items():
@@ -198,7 +205,8 @@ class Run:
                 for node, term in zip(members, terms, strict=True):
                     replica = node.queues.replicas.get(group)
                     if replica is not None and replica.leader is not None and term == max(terms):
-                        state, history = replica.state, self._checker.histories[name]
+                        state = replica.state
+                        history = self._checker.histories[name]
                         counts = state.settled.floor, state.next_position, state.messages
                         history.samples.append(Sample(world.loop.now, *counts, state.gate.breaker_trips > 0))
                         self._backlogs[name] = state.messages - (

@@ -37,9 +37,24 @@ CONSUMER_FEATURES: dict[str, list[Arguments]] = {
 FEATURES = (
     *QUEUE_FEATURES,
     *CONSUMER_FEATURES,
-    *("streams", "dead-letters", "at-least-once", "delays", "shovel", "redrive", "policies", "pause"),
-    *("message-ttl", "transactions", "mqtt", "stomp", "careless-clients", "competing-consumers"),
-    *("bursts", "large-messages", "many-queues", "drain-on-full-disks"),
+    "streams",
+    "dead-letters",
+    "at-least-once",
+    "delays",
+    "shovel",
+    "redrive",
+    "policies",
+    "pause",
+    "message-ttl",
+    "transactions",
+    "mqtt",
+    "stomp",
+    "careless-clients",
+    "competing-consumers",
+    "bursts",
+    "large-messages",
+    "many-queues",
+    "drain-on-full-disks",
     *FAULTS,
 )
 USUAL_SHARE = 0.35
@@ -96,7 +111,8 @@ class Topology:
     """A message has at most one path to each queue, so a second copy in a queue is always a duplicate."""
 
     def __init__(self, features: Collection[str], rng: random.Random) -> None:
-        self._features, self._rng = features, rng
+        self._features = features
+        self._rng = rng
         self.exchanges: list[Exchange] = []
         self.queues = [Queue("stream", {"x-queue-type": "stream"})] if "streams" in features else []
         movers = [name for name in ("shovel", "redrive") if name in features]
@@ -121,7 +137,8 @@ class Topology:
 
     def _add(self, queue: Queue, *, is_moved: bool) -> None:
         """Add a queue that passes its messages on only to earlier ones."""
-        rng, arguments = self._rng, queue.arguments
+        rng = self._rng
+        arguments = queue.arguments
         arguments |= rng.choice([{}, {"x-retention-bytes": 0}, {"x-retention-bytes": 20_000}])
         if "x-group-header" in arguments:
             arguments.pop("x-max-priority", None)

@@ -34,8 +34,12 @@ LATE_CALL_S = 6.0
 
 class Workload:
     def __init__(self, world: World, features: Collection[str], topology: Topology, checker: Checker) -> None:
-        self._world, self._rng, self._loop = world, world.rng, world.loop
-        self._features, self._topology, self._checker = features, topology, checker
+        self._world = world
+        self._rng = world.rng
+        self._loop = world.loop
+        self._features = features
+        self._topology = topology
+        self._checker = checker
         self._channels = count(1)
         self.is_running = self.is_stuck = self.is_consuming = True
         self.producers: list[asyncio.Task[None]] = []
@@ -46,7 +50,8 @@ class Workload:
 
     async def declare(self, connect: Callable[[type[Any]], Awaitable[Any]] | None = None) -> None:
         connect = connect or self._connect
-        topology, client = self._topology, await connect(Client)
+        topology = self._topology
+        client = await connect(Client)
         for queue in topology.queues:
             await client.declare(queue.name, queue.arguments)
         for exchange in topology.exchanges:
@@ -65,7 +70,9 @@ class Workload:
             subscriber.close()
 
     async def start(self, salvage: Callable[[], Awaitable[None]]) -> None:
-        features, rng, topology = self._features, self._rng, self._topology
+        features = self._features
+        rng = self._rng
+        topology = self._topology
         producers = [self._publish] * 2
         consumers: list[Callable[[], Awaitable[None]]] = []
         for queue in topology.queues:
@@ -132,7 +139,8 @@ class Workload:
 
     def _track_confirms(self, client: Client) -> Callable[[list[Message]], Awaitable[None]]:
         """Return a function that must be awaited with each published batch, and waits for its confirms."""
-        tags, unconfirmed = count(1), dict[int, Message]()
+        tags = count(1)
+        unconfirmed = dict[int, Message]()
 
         def on_confirm(tag: int, multiple: bool, is_ack: bool) -> None:
             for number in [n for n in unconfirmed if n <= tag] if multiple else [tag]:
@@ -149,13 +157,16 @@ class Workload:
         return wait
 
     async def _publish(self) -> None:
-        rng, is_stomp = self._rng, self._has("stomp", 0.4)
+        rng = self._rng
+        is_stomp = self._has("stomp", 0.4)
         is_transactional = not is_stomp and self._has("transactions", 0.5)
-        client, channel = await self._connect(StompClient if is_stomp else Client), next(self._channels)
+        client = await self._connect(StompClient if is_stomp else Client)
+        channel = next(self._channels)
         wait_for_confirms = self._track_confirms(client)
         await (client.request(m.TxSelect()) if is_transactional else client.confirm())
         for _ in range(rng.randint(1, 10)):
-            route, batch = rng.choice(self._topology.routes), list[Message]()
+            route = rng.choice(self._topology.routes)
+            batch = list[Message]()
             for _ in range(rng.choice([30, 150]) if self._has("bursts", 0.15) else rng.choice([1, 2, 6])):
                 batch.append(self._send(client, route, channel, batch[-1] if batch else None))
             if not is_transactional:
@@ -180,10 +191,12 @@ class Workload:
         if any("x-max-length-bytes" in queue.arguments for queue in route.find_paths()):
             size = min(size, 300)  # A message that never fits would be retried forever.
         message = self._create_message(route, channel, size)
-        message.priority, message.group = rng.choice([0, 0, 3, 9]), rng.randrange(4)
+        message.priority = rng.choice([0, 0, 3, 9])
+        message.group = rng.randrange(4)
         message.delay_ms = rng.choice([20, 700]) if self._has("delays", 0.7) else 0
         if previous is not None and previous.twin is None and self._has("deduplication", 0.3):
-            message.twin, previous.twin = previous, message
+            message.twin = previous
+            previous.twin = message
         headers: Arguments = {"group": message.group, "x-delay": message.delay_ms}
         headers["x-deduplication-header"] = str((message.twin or message).id)
         if self._has("message-ttl", 0.3):
@@ -194,8 +207,11 @@ class Workload:
 
     async def _run_device(self, name: str) -> None:
         """Connect with a retained will, replace it with a retained status, and lose the connection."""
-        client, channel, route = await self._connect(MqttClient), next(self._channels), self._topology.topic
-        will, statuses = self._create_message(route, None), list[Message]()
+        client = await self._connect(MqttClient)
+        channel = next(self._channels)
+        route = self._topology.topic
+        will = self._create_message(route, None)
+        statuses = list[Message]()
 
         def publish_status() -> None:
             statuses.append(self._create_message(route, channel))
@@ -208,16 +224,19 @@ class Workload:
             else:
                 self._loop.call_later(0.5, publish_status)
 
-        client.on_confirm, self.statuses[name] = on_confirm, None
+        client.on_confirm = on_confirm
+        self.statuses[name] = None
         await client.log_in(name, Will(f"status/{name}", will.body, 1, 0, is_retained=True))
         publish_status()
-        leave_at, is_patient = self._loop.now + self._rng.choice([0.1, 1, 2]), self._rng.random() < 0.4
+        leave_at = self._loop.now + self._rng.choice([0.1, 1, 2])
+        is_patient = self._rng.random() < 0.4
         while self._should_stay(leave_at) and not client.is_closed:
             await asyncio.sleep(0.1)
             if is_patient and self._loop.now > will.sent + 1 and not self.statuses[name]:
                 leave_at = inf  # The earlier wills are delayed too. A reconnect would hide their effect.
         client.close()
-        will.confirmed, self.statuses[name] = self._loop.now, None
+        will.confirmed = self._loop.now
+        self.statuses[name] = None
 
     async def read_status(self, name: str) -> Message:
         """Return the retained message of a device."""
@@ -231,14 +250,16 @@ class Workload:
     # Consumers
 
     async def _consume(self, queue: Queue, pause_s: float, node: int | None = None) -> None:
-        rng, history = self._rng, self._checker.histories[queue.name]
+        rng = self._rng
+        history = self._checker.histories[queue.name]
         while pause_s == inf and self.is_running:
             await asyncio.sleep(0.2)
         # Unread deliveries would excuse any loss in a queue with a low delivery limit.
         may_crash = queue.arguments.get("x-delivery-limit", -1) == -1 and "policies" not in self._features
         is_stomp = may_crash and not queue.is_stream and self._has("stomp", 0.4)
         protocol = MqttClient if queue.name == MQTT_SESSION else StompClient if is_stomp else Client
-        client, channel = await self._connect(protocol, node), next(self._channels)
+        client = await self._connect(protocol, node)
+        channel = next(self._channels)
         unacked: dict[int, Delivery] = {}
 
         def on_message(tag: int, redelivered: bool, body: bytes) -> None:
@@ -312,10 +333,12 @@ class Workload:
 
     async def _call(self, method: str, params: Mapping[str, object]) -> Any:
         """Call a control method until it succeeds, and until no failed attempt can take effect any more."""
-        world, deadline = self._world, self._world.deadline()
+        world = self._world
+        deadline = self._world.deadline()
         while self._loop.now < deadline:
             name = self._rng.choice(world.names)
-            process, node = world.processes[name], world.nodes[name]
+            process = world.processes[name]
+            node = world.nodes[name]
             if not process.alive or process.stopped or not node.local.ready.is_set():
                 await asyncio.sleep(0.1)
                 continue
@@ -332,7 +355,8 @@ class Workload:
         raise Violation(f"{method} {params} did not succeed before the timeout")
 
     async def _change_policy(self, queue: Queue) -> None:
-        period, policy = Period("policy", self._loop.now), Arguments([self._rng.choice(POLICIES)])
+        period = Period("policy", self._loop.now)
+        policy = Arguments([self._rng.choice(POLICIES)])
         self._checker.histories[queue.name].policies.append((period, policy))
         await self._call("set_policy", {"name": "limit", "pattern": f"^{queue.name}$", "definition": policy})
         # Further entries make it likely that the latest snapshot of the metadata has the policy.

@@ -72,26 +72,31 @@ def api() -> FakeManagementApi:
 
 def test_connection_sums_its_channel_statistics(api: FakeManagementApi) -> None:
     [connection] = RabbitMQClients(api.management).connections().rows
-    assert (connection.id, connection.name, connection.product, connection.connected_at) == (
-        CONNECTION_NAME,
-        "worker",
-        "pika",
-        5,
-    )
-    assert (connection.consumers, connection.unacked, connection.ack_rate, connection.deliver_rate) == (
-        3,
-        10,
-        3.0,
-        4.0,
-    )
+    assert connection.id == CONNECTION_NAME
+    assert connection.name == "worker"
+    assert connection.product == "pika"
+    assert connection.connected_at == 5
+    assert connection.consumers == 3
+    assert connection.unacked == 10
+    assert connection.ack_rate == 3.0
+    assert connection.deliver_rate == 4.0
 
 
 def test_sole_consumer_on_channel_gets_channel_statistics(api: FakeManagementApi) -> None:
     alone, shared, auto_ack = RabbitMQClients(api.management).consumers(Query(sort="tag")).rows
-    assert (alone.name, alone.peer, alone.outstanding, alone.ack_rate) == ("worker", "10.0.0.9:4000", 5, 1.5)
-    assert (alone.full, alone.state) == (True, "stuck")
-    assert (shared.outstanding, shared.ack_rate, shared.full, shared.state) == (None, None, False, "working")
-    assert (auto_ack.no_ack, auto_ack.outstanding, auto_ack.oldest_age) == (True, 0, None)
+    assert alone.name == "worker"
+    assert alone.peer == "10.0.0.9:4000"
+    assert alone.outstanding == 5
+    assert alone.ack_rate == 1.5
+    assert alone.full
+    assert alone.state == "stuck"
+    assert shared.outstanding is None
+    assert shared.ack_rate is None
+    assert not shared.full
+    assert shared.state == "working"
+    assert auto_ack.no_ack is True
+    assert auto_ack.outstanding == 0
+    assert auto_ack.oldest_age is None
 
 
 @pytest.mark.parametrize(("release", "encoding"), [("3.10.8", "utf-8"), ("4.0.5", "latin-1")])

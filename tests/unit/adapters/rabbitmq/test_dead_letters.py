@@ -101,20 +101,17 @@ def test_messages_with_same_cause_are_grouped() -> None:
         (10, "rejected", "mail", "", "XML"),
         (1, "", "", "", "text"),
     ]
-    assert (summary.groups[0].oldest, summary.groups[0].newest) == (DEATH_TIME + 1, DEATH_TIME + 30)
+    assert summary.groups[0].oldest == DEATH_TIME + 1
+    assert summary.groups[0].newest == DEATH_TIME + 30
     assert summary.groups[2].oldest is None
-    assert (summary.messages, summary.counted, sum(bucket.count for bucket in summary.over_time)) == (
-        41,
-        41,
-        40,
-    )
+    assert summary.messages == 41
+    assert summary.counted == 41
+    assert sum(bucket.count for bucket in summary.over_time) == 40
 
 
 def test_message_identity_is_stable_across_redeliveries() -> None:
-    first, second = (
-        make_dead_letter(1),
-        make_dead_letter(9, headers={"x-delivery-count": 7, "x-acquired-count": 8}),
-    )
+    first = make_dead_letter(1)
+    second = make_dead_letter(9, headers={"x-delivery-count": 7, "x-acquired-count": 8})
     assert (
         MessageIdentifier().read(first).position
         == MessageIdentifier(5).read(replace(second, redelivered=True)).position

@@ -37,4 +37,5 @@ def test_max_bytes_is_omitted_and_reported(others: dict[str, int]) -> None:
     row = {"component": "vhost-limits", "vhost": "/", "name": "limits", "value": {"max-bytes": 9, **others}}
     assert for_rabbitmq({"parameters": [row]})["parameters"] == ([{**row, "value": others}] if others else [])
     [omission] = omissions(Item("parameters", row), (4, 2), (), ())
-    assert ("max-bytes" in omission.reason, omission.is_whole) == (True, not others)
+    assert "max-bytes" in omission.reason
+    assert omission.is_whole == (not others)

@@ -165,12 +165,10 @@ def test_amqp_1_0_consumers_are_listed_without_the_sessions_endpoint() -> None:
         }
     )
     [consumer] = RabbitMQClients(api.management).consumers().rows
-    assert (consumer.queue, consumer.protocol, consumer.connection, consumer.state) == (
-        "q",
-        "AMQP 1.0",
-        "",
-        "unknown",
-    )
+    assert consumer.queue == "q"
+    assert consumer.protocol == "AMQP 1.0"
+    assert consumer.connection == ""
+    assert consumer.state == "unknown"
 
 
 def test_an_mqtt_queue_without_statistics_has_a_leader() -> None:

@@ -71,14 +71,16 @@ def test_resuming_restores_the_definition(source: dict[str, Any], delay: dict[st
     assert paused.get("src-protocol") != "local", "that protocol ignores the host"
     assert paused.get("dest-uri") == value.get("dest-uri")
     assert PAUSES.as_paused(KEY, paused) == paused
-    assert (PAUSES.as_resumed(KEY, paused), PAUSES.as_resumed(KEY, value)) == (value, None)
+    assert PAUSES.as_resumed(KEY, paused) == value
+    assert PAUSES.as_resumed(KEY, value) is None
 
 
 def test_a_paused_link_is_exported_and_resumed_after_rabbitmq_has_normalized_it() -> None:
     paused = PAUSES.as_paused(KEY, VALUE | {"src-queue-args": {}})
     cluster, api = serve(dict(sorted(paused.items())) | {"src-queue-args": []})
     [row] = cluster.content().definitions()[1]["parameters"]
-    assert (row["paused"], row["value"]) == (True, VALUE | {"src-queue-args": []})
+    assert row["paused"] is True
+    assert row["value"] == VALUE | {"src-queue-args": []}
     cluster.shovels().set_paused(KEY, True)
     cluster.shovels().set_paused(KEY, False)
     assert api.changes() == [("PUT", "parameters/shovel/tenant/s", {"value": row["value"]})]

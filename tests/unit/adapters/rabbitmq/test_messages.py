@@ -54,10 +54,13 @@ def make_api(
 
 def test_peeked_message_uses_the_common_format() -> None:
     page = RabbitMQMessages(make_api("3.13.7", truncate_at=2).management).peek(ORDERS, count=1)
-    assert (page.next_position, page.end) == (1, 4)
+    assert page.next_position == 1
+    assert page.end == 4
     (message,) = page.messages
     # Truncation split the second character. The complete characters are still returned as text.
-    assert (message["payload"], message["payload_encoding"], message["truncated"]) == ("h", "string", True)
+    assert message["payload"] == "h"
+    assert message["payload_encoding"] == "string"
+    assert message["truncated"] is True
     assert message["properties"] == {"content_type": "text/plain"}
 
 
@@ -82,7 +85,9 @@ def test_delivery_limit_follows_rabbitmq_version(
 
 
 def test_lower_limit_wins_between_equal_priority_policies() -> None:
-    row, unlimited, strict = queue("q"), policy("a", "", delivery_limit=-1), policy("b", "", delivery_limit=3)
+    row = queue("q")
+    unlimited = policy("a", "", delivery_limit=-1)
+    strict = policy("b", "", delivery_limit=3)
     assert delivery_limit(as_queue(row), as_policies([unlimited, strict]), (4, 0)) == 3, (
         "RabbitMQ may apply any policy of equal priority"
     )
@@ -99,7 +104,8 @@ def test_no_message_is_fetched_from_a_queue_with_a_reachable_delivery_limit(vers
     canned = make_api(version, arguments={"x-delivery-limit": limit})
     with pytest.raises(BrowseRefused, match="x-delivery-limit argument") as refusal:
         RabbitMQMessages(canned.management).peek(ORDERS)
-    assert (canned.changes(), refusal.value.remedy) == ([], {})
+    assert canned.changes() == []
+    assert refusal.value.remedy == {}
 
 
 @pytest.mark.parametrize(

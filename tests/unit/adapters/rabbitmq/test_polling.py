@@ -39,15 +39,19 @@ def test_watch_reports_only_changes(
     async def follow() -> None:
         changes = cluster.watch()
         first = await anext(changes)
-        assert (first.full, first.cluster_name, first.answered_by) == (True, "shop", "rabbit@a")
+        assert first.full
+        assert first.cluster_name == "shop"
+        assert first.answered_by == "rabbit@a"
         assert [changed_queue.name for changed_queue in first.queues] == ["a", "b", "c"]
         assert len(first.nodes) == 3
 
         api.answers["queues"] = [queue("a"), queue("b", messages=10), queue("d")]
         api.answers["nodes"] = api.answers["nodes"][:2]
         second = await anext(changes)
-        assert (second.full, [changed_queue.name for changed_queue in second.queues]) == (False, ["b", "d"])
-        assert (second.removed_queues, second.removed_nodes) == ((("/", "c"),), ("rabbit@c",))
+        assert not second.full
+        assert [changed_queue.name for changed_queue in second.queues] == ["b", "d"]
+        assert second.removed_queues == (("/", "c"),)
+        assert second.removed_nodes == ("rabbit@c",)
         await changes.aclose()
 
     asyncio.run(follow())
@@ -61,7 +65,8 @@ def test_message_routed_to_several_queues_counts_as_one_publish(
     api.answers["overview"]["message_stats"] = rates
     state = State()
     state.apply(cluster.snapshot())
-    assert (state.totals.publish_rate, state.totals.confirm_rate) == (3.0, 2.0)
+    assert state.totals.publish_rate == 3.0
+    assert state.totals.confirm_rate == 2.0
     assert state.totals.deliver_rate == 2.0
     # A user whose scope is one queue sees that queue's rate.
     assert state.scoped_to(Scope(frozenset({("/", "a")}))).totals.publish_rate == 2.5

@@ -27,7 +27,10 @@ def serve(rates_mode: str) -> Management:
 def test_channels_are_summed_by_connection() -> None:
     publishers = queue_publishers(serve("detailed"), ("/", "orders"))
     [row] = publishers.listing.rows
-    assert (row.peer, row.published, row.publish_rate, row.unroutable) == ("10.0.0.1:7", 20, 3.0, 4)
+    assert row.peer == "10.0.0.1:7"
+    assert row.published == 20
+    assert row.publish_rate == 3.0
+    assert row.unroutable == 4
     assert publishers.is_approximate
 
 

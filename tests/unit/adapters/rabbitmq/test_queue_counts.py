@@ -27,7 +27,8 @@ def test_an_ambiguous_zero_is_never_exact() -> None:
     idle, stale = (
         counts.refresh(Queue("/", "q", leader="a", messages=count, ready=count)) for count in (0, 5)
     )
-    assert (idle.exact_counts, stale.exact_counts) == ("probably-empty", "none")
+    assert idle.exact_counts == "probably-empty"
+    assert stale.exact_counts == "none"
     assert not idle.ready_count.is_zero
 
 

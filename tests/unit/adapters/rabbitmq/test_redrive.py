@@ -79,7 +79,9 @@ def test_blocked_broker_receives_only_one_message() -> None:
 def test_oversized_message_is_skipped_and_others_are_sent() -> None:
     broker = FakeBroker(after_3=InvalidMessage("message size is larger than configured"))
     confirmed_count, skipped = send(broker, 1, 1, 1, MAX_BATCH_BYTES + 1, 1, 1)
-    assert (confirmed_count, list(skipped.values()), broker.connections) == (5, [1], 2)
+    assert confirmed_count == 5
+    assert list(skipped.values()) == [1]
+    assert broker.connections == 2
     assert "too large for RabbitMQ" in next(iter(skipped))
 
 

@@ -16,19 +16,22 @@ from tests.unit.adapters.rabbitmq.api_responses import as_queue, classic, queue,
 
 def test_quorum_queue_is_parsed() -> None:
     parsed = parse_queue(as_queue(queue("orders")))
-    assert (parsed.type, parsed.replicated, parsed.leader, parsed.state) == (
-        "quorum",
-        True,
-        "rabbit@b",
-        "running",
-    )
+    assert parsed.type == "quorum"
+    assert parsed.replicated
+    assert parsed.leader == "rabbit@b"
+    assert parsed.state == "running"
     assert parsed.replicas == (
         Replica("rabbit@b", "leader"),
         Replica("rabbit@a", "follower"),
         Replica("rabbit@c", "down"),
     )
-    assert (parsed.messages, parsed.ready, parsed.unacked, parsed.bytes) == (9, 7, 2, 90)
-    assert (parsed.publish_rate, parsed.deliver_rate, parsed.counts) == (2.5, 1.0, {"published": 20})
+    assert parsed.messages == 9
+    assert parsed.ready == 7
+    assert parsed.unacked == 2
+    assert parsed.bytes == 90
+    assert parsed.publish_rate == 2.5
+    assert parsed.deliver_rate == 1.0
+    assert parsed.counts == {"published": 20}
     assert parsed.consumer_utilisation == 0.5
     assert parse_queue(as_queue(queue("orders", consumers=0))).consumer_utilisation is None
 
@@ -45,7 +48,8 @@ def test_quorum_queue_is_parsed() -> None:
 )
 def test_states(row: dict[str, Any], state: str, leader: str | None) -> None:
     parsed = parse_queue(as_queue(row))
-    assert (parsed.state, parsed.leader) == (state, leader)
+    assert parsed.state == state
+    assert parsed.leader == leader
 
 
 def test_replica_on_down_node_is_not_counted_even_if_listed_online() -> None:
@@ -53,7 +57,9 @@ def test_replica_on_down_node_is_not_counted_even_if_listed_online() -> None:
     assert parse_queue(as_queue(queue("q")), down_nodes).state == "no-quorum"
     all_online = queue("q", online=["rabbit@a", "rabbit@b", "rabbit@c"])
     parsed = parse_queue(as_queue(all_online), down_nodes)
-    assert (parsed.state, parsed.leader, parsed.online_replica_count) == ("electing", None, 2)
+    assert parsed.state == "electing"
+    assert parsed.leader is None
+    assert parsed.online_replica_count == 2
     without_members = {"vhost": "/", "name": "s", "type": "stream", "node": "rabbit@b"}
     assert parse_queue(as_queue(without_members), down_nodes).state == "no-quorum"
 
@@ -88,7 +94,8 @@ def test_quorum_replica_on_drained_node_is_not_counted() -> None:
 
 def test_classic_queue_has_one_replica_unless_mirrored() -> None:
     parsed = parse_queue(as_queue(classic("q")))
-    assert (parsed.replicated, parsed.replicas) == (False, (Replica("rabbit@a", "leader"),))
+    assert not parsed.replicated
+    assert parsed.replicas == (Replica("rabbit@a", "leader"),)
     assert parse_queue(as_queue(classic("q", state="down"))).replicas == (Replica("rabbit@a", "down"),)
     mirrored = parse_queue(as_queue(classic("q", slave_nodes=["rabbit@b"])))
     assert mirrored.replicas[1:] == (Replica("rabbit@b", "follower"),)
@@ -100,7 +107,9 @@ def test_effective_settings_combine_arguments_and_policy() -> None:
         "q", arguments={"x-dead-letter-exchange": "", "x-max-length": 9}, effective_policy_definition=policy
     )
     parsed = parse_queue(as_queue(row))
-    assert (parsed.dead_letter_exchange, parsed.dead_letter_key, parsed.max_length) == ("", "dead", 5)
+    assert parsed.dead_letter_exchange == ""
+    assert parsed.dead_letter_key == "dead"
+    assert parsed.max_length == 5
 
 
 def test_oldest_age_uses_head_message_timestamp() -> None:
@@ -117,7 +126,8 @@ def test_unreported_metrics_are_omitted() -> None:
     assert not unreported & metrics.keys()
     cluster_metrics = compute_metrics(_nodes(), [parse_queue(as_queue(queue("orders")))])[CLUSTER]
     assert not (unreported - {"oldest_age"}) & cluster_metrics.keys()
-    assert (cluster_metrics["connections"], cluster_metrics["publish_rate"]) == (2, 2.5)
+    assert cluster_metrics["connections"] == 2
+    assert cluster_metrics["publish_rate"] == 2.5
 
 
 def test_unavailable_message_counts_are_unknown_not_zero() -> None:
@@ -125,25 +135,39 @@ def test_unavailable_message_counts_are_unknown_not_zero() -> None:
     parsed = parse_queue(
         as_queue({"vhost": "/", "name": "q", "state": "down", "node": "rabbit@c"}), frozenset({"rabbit@c"})
     )
-    assert (parsed.messages, parsed.ready, parsed.unacked, parsed.bytes) == (None, None, None, None)
+    assert parsed.messages is None
+    assert parsed.ready is None
+    assert parsed.unacked is None
+    assert parsed.bytes is None
     assert not {"ready", "unacked", "depth", "wait"} & queue_values(parsed, 3).keys()
     assert compute_metrics(_nodes(), [parsed, parse_queue(as_queue(queue("orders")))])[CLUSTER]["ready"] == 7
 
 
 def test_stream_messages_are_not_counted_as_ready() -> None:
     stream = parse_queue(as_queue(queue("s", type="stream", messages=9, messages_ready=9)))
-    assert (stream.messages, stream.ready) == (9, None)
+    assert stream.messages == 9
+    assert stream.ready is None
 
 
 def test_nodes() -> None:
     first, second, third = _nodes()
-    assert (first.name, first.state, first.version, first.uptime) == ("rabbit@a", "running", "3.10.8", 5)
-    assert (first.amqp, second.amqp) == ("10.0.0.1:5671", "b:5672")
-    assert (first.leaders, first.replicas, first.connections) == (0, 1, 2)
-    assert (second.leaders, second.connections) == (1, 0)
+    assert first.name == "rabbit@a"
+    assert first.state == "running"
+    assert first.version == "3.10.8"
+    assert first.uptime == 5
+    assert first.amqp == "10.0.0.1:5671"
+    assert second.amqp == "b:5672"
+    assert first.leaders == 0
+    assert first.replicas == 1
+    assert first.connections == 2
+    assert second.leaders == 1
+    assert second.connections == 0
     assert first.totals == {"connections_opened": 9}
-    assert (first.cpu, first.fsync_ms, first.channels) == (None, None, None)
-    assert (third.state, third.memory) == ("down", None)
+    assert first.cpu is None
+    assert first.fsync_ms is None
+    assert first.channels is None
+    assert third.state == "down"
+    assert third.memory is None
 
 
 def _nodes() -> tuple[Node, ...]:
@@ -161,7 +185,9 @@ def test_counts_are_unknown_until_new_leader_reports_them() -> None:
     assert parse_queue(as_queue(row)).messages == 0
     del row["message_bytes"]
     parsed = parse_queue(as_queue(row))
-    assert (parsed.messages, parsed.ready, parsed.unacked) == (None, None, None)
+    assert parsed.messages is None
+    assert parsed.ready is None
+    assert parsed.unacked is None
     del row["messages_details"]  # with statistics disabled, RabbitMQ never reports a size
     assert parse_queue(as_queue(row)).messages == 0
 

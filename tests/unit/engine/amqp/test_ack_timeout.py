@@ -26,7 +26,8 @@ def test_overdue_delivery_returns_error_with_the_timeout_value() -> None:
     assert check_timeout(channel, 10.9) is None
     error = check_timeout(channel, 11.0)
     assert error is not None
-    assert (error.code, error.scope) == (406, "channel")
+    assert error.code == 406
+    assert error.scope == "channel"
     assert error.text.startswith("PRECONDITION_FAILED - delivery acknowledgement on channel 1 timed out.")
     assert "1000 ms" in error.text
 

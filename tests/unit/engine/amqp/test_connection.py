@@ -11,7 +11,8 @@ def assert_closes_with(client: AmqpDriver, code: int, text: str) -> None:
     ((number, method),) = client.methods()
     assert number == 0
     assert isinstance(method, m.ConnectionClose)
-    assert (method.reply_code, method.reply_text[: len(text)]) == (code, text)
+    assert method.reply_code == code
+    assert method.reply_text[: len(text)] == text
 
 
 def test_client_initiated_close_releases_all_channels() -> None:
@@ -141,7 +142,8 @@ def test_input_is_ignored_after_framing_error_until_delayed_close() -> None:
 
 
 def test_framing_error_does_not_affect_other_connections() -> None:
-    good, bad = open_client(), open_client()
+    good = open_client()
+    bad = open_client()
     bad.receive(b"\x08\x00\x00\x00\x00\x00\x00\xcd")
     assert good.exchange(m.QueueDeclare("q")) == [m.QueueDeclareOk("q")]
 

@@ -122,7 +122,9 @@ def test_consume_options_are_stored_on_the_consumer() -> None:
     client = open_client()
     client.exchange(m.BasicConsume("q", "t", no_ack=True, exclusive=True, arguments={"x-priority": 5}))
     (consumer,) = client.broker.consumers
-    assert (consumer.no_ack, consumer.exclusive, consumer.arguments) == (True, True, {"x-priority": 5})
+    assert consumer.no_ack is True
+    assert consumer.exclusive is True
+    assert consumer.arguments == {"x-priority": 5}
     assert consumer.handle is None
 
 
@@ -221,7 +223,8 @@ def test_no_ack_deliveries_use_tags_but_are_not_tracked() -> None:
     client, (consumer,) = client_with_consumers(no_ack=True)
     consumer.deliver([delivery(0), delivery(1)])
     assert delivered(client) == [("t", 1), ("t", 2)]
-    assert (consumer.unsettled, outstanding(consumer)) == (0, [])
+    assert consumer.unsettled == 0
+    assert outstanding(consumer) == []
     assert client.exchange(m.BasicAck(1)) == [unknown_tag(1, 60, 80)]
 
 
@@ -233,7 +236,8 @@ def test_delivery_tags_are_per_channel_and_multiple_ack_spans_consumers() -> Non
     assert delivered(client) == [("one", 1), ("one", 2), ("two", 3), ("one", 4)]
     client.exchange(m.BasicAck(3, True))
     assert client.broker.settled() == [("one", 0, ACK), ("one", 1, ACK), ("two", 0, ACK)]
-    assert (first.unsettled, second.unsettled) == (1, 0)
+    assert first.unsettled == 1
+    assert second.unsettled == 0
 
 
 @pytest.mark.parametrize(
@@ -297,7 +301,8 @@ def test_a_suspended_connection_returns_deliveries_without_holding_their_content
     body = bytes(1 << 20)
     references = sys.getrefcount(body)
     consumer.deliver([(*delivery(3)[:4], body)])
-    assert (sys.getrefcount(body), client.output()) == (references, b"")
+    assert sys.getrefcount(body) == references
+    assert client.output() == b""
     client.connection.on_socket_closed()
     assert client.broker.settled() == [("t", 3, UNSENT)]
 
@@ -324,7 +329,8 @@ def test_a_suspension_frees_the_deliveries_that_precede_consume_ok() -> None:
     references = sys.getrefcount(body)
     consumer.buffered.append((*delivery(3)[:4], body))
     client.connection.suspend_deliveries()
-    assert (sys.getrefcount(body), client.output()) == (references, b"")
+    assert sys.getrefcount(body) == references
+    assert client.output() == b""
     client.connection.on_socket_closed()
     assert client.broker.settled() == [("t", 3, UNSENT)]
 
@@ -434,13 +440,16 @@ def test_deliveries_over_global_prefetch_are_returned_and_acks_free_capacity() -
     client.exchange(m.BasicQos(0, 3, True), m.BasicConsume("q", "one"), m.BasicConsume("q", "two"))
     first, second = client.broker.consumers
     queue = client.broker.queue("q")
-    assert (first.prefetch, second.prefetch) == (3, 3)
+    assert first.prefetch == 3
+    assert second.prefetch == 3
     first.deliver([delivery(0), delivery(1)])
     second.deliver([delivery(2), delivery(3), delivery(4)])
     assert delivered(client) == [("one", 1), ("one", 2), ("two", 3)]
     assert client.broker.settled() == [("two", 3, UNSENT), ("two", 4, UNSENT)]
-    assert (outstanding(first), outstanding(second)) == ([0, 1], [2])
-    assert (first.unsettled, second.unsettled) == (2, 1)
+    assert outstanding(first) == [0, 1]
+    assert outstanding(second) == [2]
+    assert first.unsettled == 2
+    assert second.unsettled == 1
     queue.ack_limits()
     client.receive(method_frame(1, m.BasicAck(1)))
     assert queue.promises == [("two", 0), ("two", 1)]
@@ -558,7 +567,8 @@ def test_non_destructive_reader_does_not_share_global_prefetch() -> None:
     reader, consumer = client.broker.consumers
     reader.uses_shared_prefetch = False
     client.exchange(m.BasicQos(0, 2, True))
-    assert (reader.prefetch, consumer.prefetch) == (2, 2)
+    assert reader.prefetch == 2
+    assert consumer.prefetch == 2
     consumer.deliver([delivery(0), delivery(1)])
     reader.deliver([delivery(0), delivery(1)])
     assert delivered(client) == [("t", 1), ("t", 2), ("reader", 3), ("reader", 4)]

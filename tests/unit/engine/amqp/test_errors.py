@@ -49,12 +49,15 @@ from brokers.embedded.engine.core.amqp.constants import Reply
 def test_error_text_and_scope_match_rabbitmq(
     error: errors.AmqpError, code: int, text: str, scope: str
 ) -> None:
-    assert (error.code, error.text, error.scope) == (code, text, scope)
+    assert error.code == code
+    assert error.text == text
+    assert error.scope == scope
 
 
 def test_error_keeps_the_first_failing_method() -> None:
     error = errors.not_found("x").during(60, 40).during(50, 10)
-    assert (error.class_id, error.method_id) == (60, 40)
+    assert error.class_id == 60
+    assert error.method_id == 40
 
 
 def test_reply_text_is_truncated_to_a_short_string() -> None:

@@ -32,7 +32,5 @@ def test_valid_expiration_is_parsed(text: str, value: int) -> None:
 def test_invalid_expiration_is_rejected(text: str, reason: str) -> None:
     with pytest.raises(AmqpError) as caught:
         parse_expiration(text)
-    assert (caught.value.code, caught.value.text) == (
-        406,
-        f"PRECONDITION_FAILED - invalid expiration '{text}': {reason}",
-    )
+    assert caught.value.code == 406
+    assert caught.value.text == f"PRECONDITION_FAILED - invalid expiration '{text}': {reason}"

@@ -22,7 +22,8 @@ def test_handshake_opens_the_connection_step_by_step() -> None:
     client = AmqpDriver()
     (start,) = client.exchange(PROTOCOL_HEADER, channel=0)
     assert isinstance(start, m.ConnectionStart)
-    assert (start.version_major, start.version_minor) == (0, 9)
+    assert start.version_major == 0
+    assert start.version_minor == 9
     assert set(start.mechanisms.split()) == {b"PLAIN", b"AMQPLAIN"}
     assert start.server_properties == client.broker.server_properties()
 
@@ -32,7 +33,9 @@ def test_handshake_opens_the_connection_step_by_step() -> None:
 
     connection = client.connection
     assert connection.state is ConnectionState.RUNNING
-    assert (connection.user, connection.vhost, connection.frame_max) == ("guest", "/", 131072)
+    assert connection.user == "guest"
+    assert connection.vhost == "/"
+    assert connection.frame_max == 131072
     assert connection.client_properties == START_OK.client_properties
     assert client.broker.calls == [("authenticate", "guest"), ("open", "/")]
     assert client.exchange(m.ChannelOpen()) == [m.ChannelOpenOk()]
@@ -61,7 +64,8 @@ def test_invalid_protocol_header_is_answered_with_the_supported_header(garbage: 
 @pytest.mark.parametrize("protocol_id", [0, 2, 3], ids=["plain", "tls", "sasl"])
 @pytest.mark.parametrize("first_read", range(1, 9))
 def test_an_amqp_1_0_client_is_refused_with_the_remedy(protocol_id: int, first_read: int) -> None:
-    client, header = AmqpDriver(), b"AMQP%c\x01\x00\x00" % protocol_id
+    client = AmqpDriver()
+    header = b"AMQP%c\x01\x00\x00" % protocol_id
     client.receive(header[:first_read])
     client.receive(header[first_read:])
     assert client.output() == PROTOCOL_HEADER
@@ -175,7 +179,8 @@ def test_a_missing_vhost_is_not_allowed() -> None:
     client = AmqpDriver()
     client.receive(handshake(vhost=m.ConnectionOpen("nowhere")))
     close = assert_closes_with(client, 530, "NOT_ALLOWED - vhost nowhere not found")
-    assert (close.failing_class_id, close.failing_method_id) == (10, 40)
+    assert close.failing_class_id == 10
+    assert close.failing_method_id == 40
 
 
 @pytest.mark.parametrize(
@@ -196,7 +201,8 @@ def test_methods_out_of_order_are_channel_errors(sent: list[m.Method], state: st
     client = AmqpDriver()
     client.receive(PROTOCOL_HEADER + b"".join(method_frame(0, method) for method in sent))
     close = assert_closes_with(client, 504, f"CHANNEL_ERROR - unexpected method in connection state {state}")
-    assert (close.failing_class_id, close.failing_method_id) == (sent[-1].class_id, sent[-1].method_id)
+    assert close.failing_class_id == sent[-1].class_id
+    assert close.failing_method_id == sent[-1].method_id
 
 
 def test_frame_size_is_limited_before_tuning() -> None:

@@ -19,7 +19,8 @@ def clients_sharing_memory(count: int, capacity: int) -> list[AmqpDriver]:
     memory = ResourceAccount(capacity)
     clients = [open_client(1, 2) for _ in range(count)]
     for client in clients:
-        client.broker.memory, client.broker.flow = memory, clients[0].broker.flow
+        client.broker.memory = memory
+        client.broker.flow = clients[0].broker.flow
         client.connection.on_admitted("/")
     return clients
 
@@ -39,8 +40,10 @@ def was_closed(client: AmqpDriver) -> bool:
 
 def test_a_large_message_waits_until_another_one_is_complete() -> None:
     first, second, small = clients_sharing_memory(3, 5 * MIB)
-    first_rest, second_rest = start_message(first, 2 * MIB), start_message(second, 2 * MIB)
-    assert (first.connection.is_paused, second.connection.is_paused) == (False, True)
+    first_rest = start_message(first, 2 * MIB)
+    second_rest = start_message(second, 2 * MIB)
+    assert first.connection.is_paused is False
+    assert second.connection.is_paused is True
     small.receive(publish(1, b"x"))
     assert len(small.broker.calls_of("publish")) == 1
 
@@ -60,7 +63,8 @@ def test_an_abandoned_message_is_evicted_for_one_that_has_waited() -> None:
         hoarder.connection.owner.usage.check()
         honest.broker.flow.admit_messages()
     honest.receive(rest)
-    assert (was_closed(hoarder), was_closed(honest)) == (True, False)
+    assert was_closed(hoarder) is True
+    assert was_closed(honest) is False
     assert len(honest.broker.calls_of("publish")) == 1
 
 
@@ -98,13 +102,16 @@ def test_a_growing_connection_is_closed_before_it_uses_all_memory(
 ) -> None:
     hoarder, honest = clients_sharing_memory(2, 100_000)
     honest.exchange(m.TxSelect(), publish(1, b"x"))
-    memory, number = hoarder.broker.memory, 0
+    memory = hoarder.broker.memory
+    number = 0
     while not hoarder.connection.is_released:
         grow(hoarder, number)
         number += 1
         assert memory.used < memory.capacity
-    assert (was_closed(hoarder), was_closed(honest)) == (True, False)
-    assert (hoarder.connection.owner.size, hoarder.connection.owner.usage.consumer_count) == (0, 0)
+    assert was_closed(hoarder) is True
+    assert was_closed(honest) is False
+    assert hoarder.connection.owner.size == 0
+    assert hoarder.connection.owner.usage.consumer_count == 0
     assert memory.eviction_count == 1
     assert not hoarder.connection.is_closed_by_broker, (
         "a message that causes this must reach its delivery limit"
@@ -117,19 +124,22 @@ def test_a_connection_that_does_not_read_is_evicted() -> None:
     connection.now += READ_GRACE_S
     connection.count_buffered = lambda: MIB
     connection.update_memory(MIB)
-    assert (connection.is_released, connection.is_closed_by_broker) == (True, True)
+    assert connection.is_released is True
+    assert connection.is_closed_by_broker
 
 
 @pytest.mark.parametrize("message_count", [1, 4])
 def test_a_busy_consumer_may_keep_a_few_large_deliveries(message_count: int) -> None:
     consumer, publisher = clients_sharing_memory(2, MIB)
     start_message(publisher, 20_000)
-    connection, is_spared = consumer.connection, message_count == 1
+    connection = consumer.connection
+    is_spared = message_count == 1
     size = message_count * connection.settings.max_message_size
     connection.now += 45
     connection.count_buffered = lambda: size
     connection.update_memory(size)
-    assert (connection.is_running, publisher.connection.is_running) == (is_spared, True)
+    assert connection.is_running == is_spared
+    assert publisher.connection.is_running is True
 
 
 def test_completed_or_discarded_input_releases_its_memory() -> None:

@@ -71,7 +71,8 @@ def test_random_bytes_decode_or_raise_a_protocol_error(payload: bytes) -> None:
 def test_unknown_method_is_command_invalid() -> None:
     with pytest.raises(AmqpError, match=r"503 COMMAND_INVALID - unknown method 60\.99") as caught:
         m.decode_method(b"\x00\x3c\x00\x63")
-    assert (caught.value.class_id, caught.value.method_id) == (60, 99)
+    assert caught.value.class_id == 60
+    assert caught.value.method_id == 99
 
 
 def test_names_must_be_utf8_but_routing_keys_may_be_any_bytes() -> None:

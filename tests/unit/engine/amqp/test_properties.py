@@ -45,10 +45,8 @@ def test_truncated_headers_are_syntax_errors(given_properties: BasicProperties, 
 @given(st.binary(max_size=80))
 def test_check_header_agrees_with_decode_on_random_bytes(rest: bytes) -> None:
     header = b"\x00\x3c\x00\x00\x00\x00\x00\x00\x00\x00\x00\x05" + rest
-    check_error, decode_error = (
-        protocol_error(check_header, header),
-        protocol_error(decode_properties, header),
-    )
+    check_error = protocol_error(check_header, header)
+    decode_error = protocol_error(decode_properties, header)
     assert (check_error is None) == (decode_error is None)
     assert check_error is None or check_error.code == 502
 

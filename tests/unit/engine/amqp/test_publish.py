@@ -164,7 +164,8 @@ def test_malformed_messages_close_the_connection(data: bytes, code: int, text: s
     client.receive(data)
     ((_, close),) = client.methods()
     assert isinstance(close, m.ConnectionClose)
-    assert (close.reply_code, close.reply_text[: len(text)]) == (code, text)
+    assert close.reply_code == code
+    assert close.reply_text[: len(text)] == text
     assert [call for call in client.broker.calls_of("publish") if call[5]] == []
 
 

@@ -25,10 +25,8 @@ def decode(raw: bytes) -> dict[str, object]:
 
 def assert_decode_and_check_agree(raw: bytes) -> None:
     """Assert that decoding and validation accept the same bytes and raise only reply code 502."""
-    decode_error, check_error = (
-        protocol_error(decode_table, raw, 0, len(raw)),
-        protocol_error(check_table, raw, 0, len(raw)),
-    )
+    decode_error = protocol_error(decode_table, raw, 0, len(raw))
+    check_error = protocol_error(check_table, raw, 0, len(raw))
     assert (decode_error is None) == (check_error is None)
     assert decode_error is None or decode_error.code == 502
     assert check_error is None or check_error.code == 502

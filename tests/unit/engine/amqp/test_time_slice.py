@@ -175,7 +175,8 @@ def test_cheap_publishes_of_many_connections_are_spread_over_turns() -> None:
 @pytest.mark.parametrize("result_bytes", [1, 4 * MAX_SEARCHED_BYTES])
 def test_input_with_an_ack_does_not_yield_like_a_publisher(result_bytes: int) -> None:
     broker = RecordingBroker()
-    worker, publisher = open_client(broker=broker), open_client(broker=broker)
+    worker = open_client(broker=broker)
+    publisher = open_client(broker=broker)
     broker.cost = TIME_SLICE_S
     publisher.receive(publish(1))
     worker.receive(publish(1, bytes(result_bytes)) + method_frame(1, m.BasicAck(1)))
@@ -184,7 +185,8 @@ def test_input_with_an_ack_does_not_yield_like_a_publisher(result_bytes: int) ->
 
 def test_the_middle_of_a_large_body_yields_like_a_publish() -> None:
     broker = RecordingBroker()
-    first, second = open_client(broker=broker), open_client(broker=broker)
+    first = open_client(broker=broker)
+    second = open_client(broker=broker)
     frames = publish(1, bytes(4 * MAX_SEARCHED_BYTES))
     second.receive(frames[:MAX_SEARCHED_BYTES])
     broker.cost = TIME_SLICE_S
@@ -196,7 +198,8 @@ def test_the_middle_of_a_large_body_yields_like_a_publish() -> None:
 
 
 def test_only_the_ends_of_waiting_input_are_searched() -> None:
-    buffer, filler = ReadBuffer(), bytes(MAX_SEARCHED_BYTES)
+    buffer = ReadBuffer()
+    filler = bytes(MAX_SEARCHED_BYTES)
     buffer.add(filler.join([b"first", b"middle", b"last"]))
     assert [buffer.has_near_ends(marker) for marker in (b"first", b"middle", b"last")] == [True, False, True]
 

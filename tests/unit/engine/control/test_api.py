@@ -37,8 +37,10 @@ HANDLERS = {
 def test_every_command_has_a_handler_with_the_declared_types() -> None:
     assert HANDLERS.keys() == api.COMMANDS.keys()
     for method, (group, handler) in HANDLERS.items():
-        command, hints = api.COMMANDS[method], get_type_hints(handler)
-        assert (hints["command"], hints["return"]) == (command, command.result_type), method
+        command = api.COMMANDS[method]
+        hints = get_type_hints(handler)
+        assert hints["command"] == command, method
+        assert hints["return"] == command.result_type, method
         assert ("queue" in hints) == (command.runs_on == "queue leader"), method
         if (
             "queue" in hints
@@ -74,7 +76,8 @@ def test_parameters_keep_their_wire_names_and_unknown_ones_are_ignored() -> None
 
 
 def test_results_are_validated_and_unknown_fields_are_ignored() -> None:
-    command, status = api.GetDrainStatus("node1"), DrainStatus("node1", True, 1, 0, 0, 2)
+    command = api.GetDrainStatus("node1")
+    status = DrainStatus("node1", True, 1, 0, 0, 2)
     data: Any = command.encode_result(status)
     assert command.parse_result({**data, "newer": 1}) == status
     assert api.ListChannels().parse_result({"rows": [], "silent": ["node2"]}) == Listing([], 0, ["node2"])

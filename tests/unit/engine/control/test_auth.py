@@ -49,10 +49,8 @@ def test_proof_cannot_be_reflected_to_its_sender() -> None:
 
 
 def test_an_answer_cannot_be_replayed_to_another_challenge() -> None:
-    first, second = (
-        ServerHandshake(Keyring(SECRET), auth.CONTROL),
-        ServerHandshake(Keyring(SECRET), auth.CONTROL),
-    )
+    first = ServerHandshake(Keyring(SECRET), auth.CONTROL)
+    second = ServerHandshake(Keyring(SECRET), auth.CONTROL)
     answer = ClientHandshake(SECRET, auth.CONTROL).answer(first.challenge())
     first.receive(answer)
     with pytest.raises(ControlError, match="does not know"):

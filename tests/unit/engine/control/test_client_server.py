@@ -372,7 +372,8 @@ def test_client_requires_at_least_one_endpoint() -> None:
 
 def test_removed_machine_loses_access_immediately(tmp_path: Path) -> None:
     async def scenario() -> None:
-        local_home, remote_home = tmp_path / "here", tmp_path / "there"
+        local_home = tmp_path / "here"
+        remote_home = tmp_path / "there"
         known = {machine_keys.certificate(local_home), machine_keys.certificate(remote_home)}
         contexts = machine_keys.TlsContexts(local_home, known)
         async with RunningServer("node1", tls=contexts) as served:
@@ -412,7 +413,8 @@ def test_unauthenticated_connections_do_not_lock_out_cluster_members(
     async def scenario() -> None:
         contexts = machine_keys.TlsContexts(tmp_path, {machine_keys.certificate(tmp_path)})
         anonymous_tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        anonymous_tls.check_hostname, anonymous_tls.verify_mode = False, ssl.CERT_NONE
+        anonymous_tls.check_hostname = False
+        anonymous_tls.verify_mode = ssl.CERT_NONE
         async with RunningServer("node1", tls=contexts) as served:
             address = served.endpoint.host, served.endpoint.port
             unauthenticated = [

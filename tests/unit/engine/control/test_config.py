@@ -24,14 +24,16 @@ def test_cluster_config_is_created_once_and_then_loaded(tmp_path: Path) -> None:
 
 
 def test_two_clusters_have_different_ids_and_secrets(tmp_path: Path) -> None:
-    first, second = ClusterConfig.ensure(tmp_path / "1"), ClusterConfig.ensure(tmp_path / "2")
+    first = ClusterConfig.ensure(tmp_path / "1")
+    second = ClusterConfig.ensure(tmp_path / "2")
     assert first.cluster_id != second.cluster_id
     assert first.secret() != second.secret()
 
 
 def test_ports_derive_from_the_amqp_port_and_persist_when_it_is_omitted(tmp_path: Path) -> None:
     created = ClusterConfig.ensure(tmp_path, amqp_port=60000)
-    assert (created.nodes[0].management, created.nodes[0].peer) == (50000, 40000)
+    assert created.nodes[0].management == 50000
+    assert created.nodes[0].peer == 40000
     moved = ClusterConfig.ensure(tmp_path, amqp_port=7000)
     assert [node.amqp for node in moved.nodes] == [7000, 7001, 7002]
     assert moved.cluster_id == created.cluster_id

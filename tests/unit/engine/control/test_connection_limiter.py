@@ -18,14 +18,16 @@ def connect(limiter: ConnectionLimiter, closed: list[str], host: str, label: str
 
 
 def test_a_source_over_its_limit_loses_its_oldest_handshake() -> None:
-    limiter, closed = ConnectionLimiter("test", 100, 2), list[str]()
+    limiter = ConnectionLimiter("test", 100, 2)
+    closed = list[str]()
     for number in range(4):
         connect(limiter, closed, f"2001:db8::{number}", str(number))
     assert closed == ["0", "1"]
 
 
 def test_a_full_gate_displaces_the_largest_source() -> None:
-    limiter, closed = ConnectionLimiter("test", 10, 8), list[str]()
+    limiter = ConnectionLimiter("test", 10, 8)
+    closed = list[str]()
     connect(limiter, closed, "10.0.0.9")
     for _ in range(100):
         connect(limiter, closed, "10.0.0.1")
@@ -35,7 +37,8 @@ def test_a_full_gate_displaces_the_largest_source() -> None:
 
 
 def test_authenticated_connections_are_never_displaced_and_count_toward_the_total() -> None:
-    limiter, closed = ConnectionLimiter("test", 10, 10, max_open=3), list[str]()
+    limiter = ConnectionLimiter("test", 10, 10, max_open=3)
+    closed = list[str]()
     connect(limiter, closed, "10.0.0.1", "idle")
     admissions = []
     for _ in range(3):
@@ -47,14 +50,17 @@ def test_authenticated_connections_are_never_displaced_and_count_toward_the_tota
     assert closed == ["idle"]
     for admission in admissions * 2:
         admission.release()
-    assert (limiter.open_count, limiter._pending, limiter._sources_by_count) == (0, {}, {})
+    assert limiter.open_count == 0
+    assert limiter._pending == {}
+    assert limiter._sources_by_count == {}
 
 
 def test_an_unfinished_tls_handshake_is_closed_when_too_many_follow(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connection_limiter, "MIN_TLS_HANDSHAKES", 2)
 
     async def scenario() -> None:
-        limiter, context = ConnectionLimiter("test", 10, 10), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        limiter = ConnectionLimiter("test", 10, 10)
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         async with await limiter.listen(
             lambda _: asyncio.Protocol(), "127.0.0.1", 0, lambda: context
         ) as server:

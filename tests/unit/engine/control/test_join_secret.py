@@ -153,7 +153,8 @@ def test_attachment_key_ends_with_its_connections(
 
     async def scenario() -> None:
         keys, source = create_keys(EXPIRING_KEYS_FORMAT - 1 if change == "upgraded" else EXPIRING_KEYS_FORMAT)
-        key, tls = keys.issue(), machine_keys.unverified_client()
+        key = keys.issue()
+        tls = machine_keys.unverified_client()
         assert (key == attachment_key(SECRET)) == (change == "upgraded")
         async with RunningServer("node1", tls=links_of(tmp_path), attachment_keys=keys) as served:
             stream = LineStream(

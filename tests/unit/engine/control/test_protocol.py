@@ -27,7 +27,8 @@ json_values = st.recursive(
 @given(st.lists(st.dictionaries(st.text(), json_values), max_size=5), st.integers(1, 50))
 def test_messages_round_trip_with_any_chunk_size(messages: list[dict[str, object]], size: int) -> None:
     data = b"".join(map(encode, messages))
-    buffer, seen = LineBuffer(), []
+    buffer = LineBuffer()
+    seen = []
     for start in range(0, len(data), size):
         buffer.feed(data[start : start + size])
         while (line := buffer.next_line()) is not None:
@@ -70,7 +71,8 @@ def test_version_mismatch_error_names_both_versions() -> None:
 
 def test_error_round_trip() -> None:
     error = ControlError.from_wire(ControlError("not-found", "no queue 'x'").as_dict())
-    assert (error.code, error.text) == ("not-found", "no queue 'x'")
+    assert error.code == "not-found"
+    assert error.text == "no queue 'x'"
     assert "malformed error: 7" in ControlError.from_wire(7).text
 
 

@@ -25,7 +25,14 @@ QUEUE = Queue(
 def test_queue_has_the_wire_format_of_release_1_0() -> None:
     row = QUEUE.to_wire()
     assert row["rates"].keys() == {
-        *["publish", "deliver", "ack", "redeliver", "expire", "dead_letter", "drop", "confirm"],
+        "publish",
+        "deliver",
+        "ack",
+        "redeliver",
+        "expire",
+        "dead_letter",
+        "drop",
+        "confirm",
     }
     assert row["rates"]["publish"] == 2.5
     assert "publish_rate" not in row

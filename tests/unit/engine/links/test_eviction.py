@@ -26,7 +26,10 @@ class EvictedShovel(Shovel):
     """Receives two redeliveries on each connection, and is then evicted."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, fault: str) -> None:
-        self.now, self.attempts, self.forwards, self.fault = 0.0, 0, False, fault
+        self.now = 0.0
+        self.attempts = 0
+        self.forwards = False
+        self.fault = fault
         monkeypatch.setattr(link, "time", Mock(monotonic=lambda: self.now, time=float))
         value = {"src-uri": "amqp://", "src-queue": "a", "dest-uri": "amqp://", "dest-queue": "b"}
         [spec] = find_shovels(Mock(parameters={"s": Parameter("/", "shovel", "s", value)}))
@@ -34,7 +37,8 @@ class EvictedShovel(Shovel):
         host.find_holder.return_value = host.local.boot
         host.connect = AsyncMock(side_effect=self._open)
         super().__init__(host, spec)
-        self.mock_host, self.checkpoint = host, {}
+        self.mock_host = host
+        self.checkpoint = {}
         self.destination = Mock(can_publish=False, blocked_reason="", unsent=[])
 
     def _open(self, uri: AmqpUri, *_: Any, **options: object) -> Client:
@@ -105,7 +109,8 @@ class InterruptedShovel(EvictedShovel):
 
     async def prepare_source(self, source: Client) -> str:
         self.attempts += 1
-        self.last_error, self.is_stopping = self.row.error, self.attempts > DELIVERY_LIMIT
+        self.last_error = self.row.error
+        self.is_stopping = self.attempts > DELIVERY_LIMIT
         request = source.request
         refusal = [None, LinkError("no leader")] if self.fault in ("refused", "lost reply") else None
         if self.fault == "refused":

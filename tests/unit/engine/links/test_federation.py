@@ -79,7 +79,8 @@ def test_interrupted_rebuilds_leave_no_gap_and_no_stale_binding(max_calls: int, 
     ],
 )
 def test_both_ends_stop_loops_and_limit_hops(path: object, is_forwarded: bool) -> None:
-    cluster, headers = MetadataReplica(), {"x-received-from": path}
+    cluster = MetadataReplica()
+    headers = {"x-received-from": path}
     connect(cluster, "key")
     assert is_routed(cluster, "key", headers) == is_forwarded
     assert bool(HOP.forward_header(encode_header(BasicProperties(headers=headers), 0), False)) == is_forwarded

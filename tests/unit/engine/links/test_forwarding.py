@@ -32,8 +32,10 @@ def create_forwarder(count: int, exchange: str = "") -> ForwardingWindow:
 
 @pytest.mark.parametrize("seed", range(20))
 def test_only_stored_messages_are_acknowledged(seed: int) -> None:
-    rng, forwarder = random.Random(seed), create_forwarder(500)
-    stored, acked = set[int](), list[int]()
+    rng = random.Random(seed)
+    forwarder = create_forwarder(500)
+    stored = set[int]()
+    acked = list[int]()
     for now in range(0, 200_000, 100):
         forwarder.take_publishes(now)
         for sequence, message in rng.sample([*forwarder.in_flight.items()], len(forwarder.in_flight)):
@@ -48,11 +50,14 @@ def test_only_stored_messages_are_acknowledged(seed: int) -> None:
             forwarder.on_confirm(sequence, now, is_multiple=False, is_ack=outcome != "nack")
         acked += [message.tag for message in forwarder.take_done()]
         assert stored.issuperset(acked)
-    assert (acked, forwarder.unacked_bytes, forwarder.refusal) == (list(range(1, 501)), 0, "")
+    assert acked == list(range(1, 501))
+    assert forwarder.unacked_bytes == 0
+    assert forwarder.refusal == ""
 
 
 def test_full_destination_receives_messages_in_order() -> None:
-    forwarder, capacity = create_forwarder(400), 200
+    forwarder = create_forwarder(400)
+    capacity = 200
     stored: list[int] = []
     for step in range(2000):
         forwarder.take_publishes(step)
@@ -89,13 +94,16 @@ def test_other_retries_continue(exchange: str, is_ordered: bool) -> None:
 
 
 def test_message_that_closes_the_destination_gets_about_one_retry_per_minute() -> None:
-    forwarder, attempts = create_forwarder(100), 0
+    forwarder = create_forwarder(100)
+    attempts = 0
     for now in range(3600):
         if forwarder.take_publishes(now):
             attempts += 1
             forwarder.on_publish_failed(now)
             forwarder.on_destination_lost()
-    assert (60 <= attempts <= 70, forwarder.has_failed_publish, len(forwarder.unacked)) == (True, True, 100)
+    assert 60 <= attempts <= 70
+    assert forwarder.has_failed_publish
+    assert len(forwarder.unacked) == 100
 
 
 def test_earlier_messages_pass_a_held_one_and_later_ones_wait() -> None:
@@ -118,7 +126,8 @@ def test_one_message_probes_the_destination_after_the_source_is_lost() -> None:
         assert not forwarder.is_idle
         assert [message.tag for message in forwarder.take_publishes(now)] == [1]
         forwarder.on_confirm(0, now, is_multiple=True, is_ack=is_ack)
-    assert (forwarder.is_idle, forwarder.take_done()) == (True, [])
+    assert forwarder.is_idle is True
+    assert forwarder.take_done() == []
 
 
 def test_no_probe_follows_a_whole_prefetch_of_uncommitted_acks() -> None:
@@ -148,7 +157,8 @@ def encode_delivery(body: bytes, size: int | None = None) -> bytes:
 
 @pytest.mark.parametrize("chunk", [1, 7, 1000])
 def test_messages_are_assembled_from_any_chunks(chunk: int) -> None:
-    bodies, reader = [b"", b"short", b"long" * 9, b"same" * 9], FrameReader()
+    bodies = [b"", b"short", b"long" * 9, b"same" * 9]
+    reader = FrameReader()
     data = HEARTBEAT.join(map(encode_delivery, bodies))
     items = [item for at in range(0, len(data), chunk) for _, item in reader.feed(data[at : at + chunk])]
     assert [item.body for item in items if isinstance(item, Message)] == bodies
@@ -160,7 +170,8 @@ def test_oversized_content_is_skipped(chunk: int) -> None:
     method = m.encode(m.BasicDeliver("tag", 1, False, "x", "k"))
     data = b"".join(content_frames(1, method, header, bytes(30), 20))
     data += encode_delivery(bytes(101)) + encode_delivery(b"next")
-    reader, messages = FrameReader(100), list[Any]()
+    reader = FrameReader(100)
+    messages = list[Any]()
     for at in range(0, len(data), chunk):
         messages += [item for _, item in reader.feed(data[at : at + chunk])]
         assert reader.pending_bytes <= 100
@@ -191,7 +202,8 @@ def test_cc_is_removed_with_the_routing_key(key: str, headers: dict[str, object]
 
 
 def test_only_the_holder_saves_progress_until_the_shovel_is_deleted() -> None:
-    metadata, link = Metadata(), ("/", "shovel:a")
+    metadata = Metadata()
+    link = ("/", "shovel:a")
     metadata.apply(commands.SetVhost("/", "", ()))
     metadata.apply(commands.SetParameter(Parameter("/", "shovel", "a", {})))
     for boot in (1, 2):
@@ -202,9 +214,11 @@ def test_only_the_holder_saves_progress_until_the_shovel_is_deleted() -> None:
             assert (metadata.apply(command).error is None) == (boot == 1)
     metadata.restore(metadata.snapshot())
     vhost = metadata.state.vhosts["/"]
-    assert (vhost.link_holders, vhost.link_checkpoints) == ({"shovel:a": 1}, {"shovel:a": {"n": 1}})
+    assert vhost.link_holders == {"shovel:a": 1}
+    assert vhost.link_checkpoints == {"shovel:a": {"n": 1}}
     metadata.apply(commands.DeleteParameter("/", "shovel", "a"))
-    assert (vhost.link_holders, vhost.link_checkpoints) == ({}, {})
+    assert vhost.link_holders == {}
+    assert vhost.link_checkpoints == {}
 
 
 @pytest.mark.parametrize(("original", "exchange"), [("shop", "shop"), ("x" * 256, "mqconsole-move-1")])

@@ -54,7 +54,8 @@ def test_floods_are_processed_in_separate_iterations() -> None:
             scheduler.slice.run_deferred()
             scheduler.end_turn()
 
-        scheduler, finished = Scheduler(asyncio.get_running_loop(), turn), [0]
+        scheduler = Scheduler(asyncio.get_running_loop(), turn)
+        finished = [0]
         scheduler.slice.clock = count(0.0).__next__
         current_lane.set(Lane(scheduler, None))
         clients = [receive(HEARTBEAT * 1000) for _ in range(10)]
@@ -68,7 +69,8 @@ def test_floods_are_processed_in_separate_iterations() -> None:
 
 def test_a_large_message_waits_until_it_fits_in_the_share_of_the_link() -> None:
     async def run() -> None:
-        body, account = bytes(2 << 20), ResourceAccount(2 << 20)
+        body = bytes(2 << 20)
+        account = ResourceAccount(2 << 20)
         method = method_frame(1, m.BasicReturn(312, "", "", ""))[7:-1]
         frames = content_frames(1, method, encode_header(BasicProperties(), len(body)), body, FRAME_MAX)
         account.create_owner("/", "link").reserve_message(1)
@@ -93,7 +95,8 @@ def test_links_share_a_tls_context_that_verifies_by_default() -> None:
         for rest in ("east?verify=verify_none", "east", "west?heartbeat=1")
     )
     assert east is west is not insecure
-    assert (east.verify_mode, east.check_hostname) == (ssl.CERT_REQUIRED, True)
+    assert east.verify_mode == ssl.CERT_REQUIRED
+    assert east.check_hostname
 
 
 @pytest.mark.parametrize("unsent", [[], [b"message"]])

@@ -16,7 +16,8 @@ def create_proxy(group: int) -> Mock:
 
 
 def test_a_rejection_lasts_until_the_resume_and_retains_no_queue() -> None:
-    proxy, channel = create_proxy(1), Mock(resumed_after=0)
+    proxy = create_proxy(1)
+    channel = Mock(resumed_after=0)
     target = OrderedTarget(Mock(), [proxy], {}, Mock(), Mock(), MagicMock(), CachePool(1 << 20))
     target.publish(channel, 1, b"", b"", b"sent", True)
     proxy.publishes.ends = []  # The batch is closed.
@@ -35,12 +36,16 @@ class Fanout:
     """An ordered channel with a route to a healthy and a full queue, which answer at once."""
 
     def __init__(self) -> None:
-        self.channel, self.pool, self.tag = Mock(resumed_after=0), CachePool(1 << 20), 0
-        self.healthy, self.full = create_proxy(1), create_proxy(2)
+        self.channel = Mock(resumed_after=0)
+        self.pool = CachePool(1 << 20)
+        self.tag = 0
+        self.healthy = create_proxy(1)
+        self.full = create_proxy(2)
         self.healthy.publishes.add.side_effect = lambda sink, tag, *_: sink.on_acked(tag, tag)
         self.full.publishes.add.side_effect = lambda sink, tag, *_: sink.on_nacked(tag, tag)
         self.full.publishes.add_alone.side_effect = lambda flag, sink, tag, *_: sink.on_nacked(tag, tag)
-        self.admit, proxies = Mock(), [self.healthy, self.full]
+        self.admit = Mock()
+        proxies = [self.healthy, self.full]
         flow = Mock(published=0, exchange=Mock(routed=0, extra_copies=0))
         self.target = OrderedTarget(
             Mock(), proxies, {}, cache(ConfirmAggregator), self.admit, flow, self.pool
@@ -57,10 +62,12 @@ class Fanout:
 def test_a_retry_goes_only_to_the_queues_that_rejected_it() -> None:
     fanout = Fanout()
     assert fanout.publish(b"a", b"a", b"a") == [b"a"]
-    assert (fanout.channel.on_nacked.call_count, fanout.full.publishes.add_alone.call_count) == (3, 2)
+    assert fanout.channel.on_nacked.call_count == 3
+    assert fanout.full.publishes.add_alone.call_count == 2
     fanout.full.publishes.add_alone.side_effect = lambda flag, sink, tag, *_: sink.on_acked(tag, tag)
     assert fanout.publish(b"a") == [b"a"]
-    assert (fanout.channel.on_acked.mock_calls, fanout.pool.used_bytes) == ([call(4, 4)], 0)
+    assert fanout.channel.on_acked.mock_calls == [call(4, 4)]
+    assert fanout.pool.used_bytes == 0
     assert fanout.publish(b"a") == [b"a", b"a"]  # It is a new message with the same content.
 
 
@@ -78,11 +85,13 @@ def test_a_retry_is_confirmed_after_the_full_queue_is_unbound() -> None:
     fanout = Fanout()
     fanout.publish(b"a")
     fanout.target.proxies = [fanout.healthy]
-    assert (fanout.publish(b"a"), fanout.channel.on_acked.mock_calls) == ([b"a"], [call(2, 2)])
+    assert fanout.publish(b"a") == [b"a"]
+    assert fanout.channel.on_acked.mock_calls == [call(2, 2)]
 
 
 def test_low_memory_does_not_multiply_a_retry() -> None:
-    fanout, memory = Fanout(), MemoryBudget(1 << 30)
+    fanout = Fanout()
+    memory = MemoryBudget(1 << 30)
     router = PublishRouter(Mock(), 1, Mock(memory=memory), Mock(), Mock(), Mock(), Mock())
     fanout.target.pool = router._rejection_pool
     for _ in range(10):
@@ -91,25 +100,27 @@ def test_low_memory_does_not_multiply_a_retry() -> None:
 
 
 def test_a_queue_dead_letters_a_retry_once_if_the_route_is_random() -> None:
-    fanout, other = Fanout(), create_proxy(3)
+    fanout = Fanout()
+    other = create_proxy(3)
     other.publishes.add.side_effect = fanout.full.publishes.add.side_effect
     other.publishes.add_alone.side_effect = fanout.full.publishes.add_alone.side_effect
     for proxy in (fanout.full, other) * 3:
         fanout.target.proxies = [proxy]
         fanout.publish(b"a")
-    assert (fanout.full.publishes.add.call_count, other.publishes.add.call_count) == (1, 1)
+    assert fanout.full.publishes.add.call_count == 1
+    assert other.publishes.add.call_count == 1
 
 
 def test_a_whole_window_can_be_confirmed_at_once() -> None:
     """An MQTT session queue confirms a message without recipients while it is added."""
     fanout = Fanout()
-    fanout.target.proxies, publishes = [fanout.healthy], fanout.healthy.publishes
+    fanout.target.proxies = [fanout.healthy]
+    publishes = fanout.healthy.publishes
     confirm, publishes.add.side_effect = publishes.add.side_effect, None
     fanout.publish(b"first")
-    publishes.ends, publishes.add.side_effect = (
-        [],
-        confirm,
-    )  # The batch is closed, so the others are held.
+    # The batch is closed, so the others are held.
+    publishes.ends = []
+    publishes.add.side_effect = confirm
     fanout.publish(*[b"held"] * MAX_REJECTIONS)
     publishes.add.call_args.args[0].on_acked(1, 1)
     assert fanout.channel.on_acked.call_count == 1 + MAX_REJECTIONS
@@ -121,7 +132,8 @@ def test_an_abandoned_retry_hides_no_later_message() -> None:
 
 def test_no_queue_gets_a_message_that_closes_the_connection() -> None:
     fanout = Fanout()
-    fanout.full.is_congested, fanout.admit.return_value = True, False
+    fanout.full.is_congested = True
+    fanout.admit.return_value = False
     assert fanout.publish(b"a") == []
 
 

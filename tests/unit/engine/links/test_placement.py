@@ -31,7 +31,9 @@ def test_only_a_claimed_link_connects(is_claimed: bool) -> None:
 
 @pytest.mark.parametrize(("running_s", "is_stopped"), [(0.5, False), (MAX_INACTIVE_S, True)])
 def test_a_pause_of_the_machine_does_not_count_as_inactive(running_s: float, is_stopped: bool) -> None:
-    key, link, node = ("/", SPEC.key), Mock(spec=["spec", "stop", "update_status"]), Mock(id=1, drain=False)
+    key = ("/", SPEC.key)
+    link = Mock(spec=["spec", "stop", "update_status"])
+    node = Mock(id=1, drain=False)
     link.spec = SPEC
     host = MagicMock(
         _links={key: link}, _active_at=0.0, is_active=bool, local=Mock(me=node, is_stopping=False)

@@ -21,10 +21,12 @@ DELIVERY = b"".join(content_frames(1, METHOD, encode_header(BasicProperties(), l
 
 def wait_for_reply(monkeypatch: pytest.MonkeyPatch, earlier: bytes, stall_at: int | None = None) -> None:
     """Receive ``earlier`` and then the reply to a request, within about three times the reply timeout."""
-    data, sleep = (earlier + method_frame(0, m.ConnectionOpenOk()))[:stall_at], asyncio.sleep
+    data = (earlier + method_frame(0, m.ConnectionOpenOk()))[:stall_at]
+    sleep = asyncio.sleep
 
     async def run() -> None:
-        reader, step_bytes = asyncio.StreamReader(), len(earlier) // (6 * REPLY_TIMEOUT_S)
+        reader = asyncio.StreamReader()
+        step_bytes = len(earlier) // (6 * REPLY_TIMEOUT_S)
         offsets = iter(range(0, 2 * len(earlier), step_bytes))
 
         async def pass_time(delay_s: float) -> None:

@@ -26,7 +26,8 @@ def test_a_stream_does_not_inherit_a_lowered_prefetch(arguments: dict[str, Any])
     host.metadata.state.queue.return_value.type = "stream"
     host.queues.clock.return_value = 0
     shovel = Shovel(host, spec)
-    shovel.checkpoint, shovel.safe_prefetch = {}, 1
+    shovel.checkpoint = {}
+    shovel.safe_prefetch = 1
     source = AsyncMock(spawn=Mock())
     asyncio.run(shovel.prepare_source(source))
     qos, consume = (call.args[0] for call in source.request.call_args_list)
@@ -105,14 +106,13 @@ def test_skipped_offsets_are_reported(offsets: tuple[int, ...], is_gap: bool) ->
     value = {"src-uri": "amqp://", "src-queue": "a", "dest-uri": "amqp://", "dest-queue": "b"}
     [spec] = find_shovels(Mock(parameters={"s": Parameter("/", "shovel", "s", value)}))
     shovel = Shovel(MagicMock(commit=AsyncMock()), spec)
-    shovel.checkpoint, shovel._is_stream = {"offset": 5}, True
+    shovel.checkpoint = {"offset": 5}
+    shovel._is_stream = True
     for offset in offsets:
         header = rewrite_header(
             b"\0\x3c" + bytes(12), {OFFSET_ARGUMENT: encode_long_field(OFFSET_ARGUMENT, offset)}
         )
         shovel.forwarder.on_delivery(Mock(problem="", header=b"", body=b"", stream_header=header))
     asyncio.run(shovel._save_progress(Mock()))
-    assert ("3 from 5 to 9 were not delivered" in shovel.row.error, bool(shovel.row.error)) == (
-        is_gap,
-        is_gap,
-    )
+    assert ("3 from 5 to 9 were not delivered" in shovel.row.error) == is_gap
+    assert bool(shovel.row.error) == is_gap

@@ -59,6 +59,8 @@ def test_content_that_needs_no_parsing_is_forwarded(
 @pytest.mark.parametrize(("fields", "route"), [(UNKNOWN_TYPE, b"\0\1a"), (b"", b"\1\xff\1a")])
 def test_message_that_cannot_be_edited_is_held_and_reported(fields: bytes, route: bytes) -> None:
     shovel = deliver(fields, route, **EDITS)
-    assert (shovel.forwarder.take_publishes(0), shovel.row.state, shovel.row.unacked) == ([], "error", 1)
+    assert shovel.forwarder.take_publishes(0) == []
+    assert shovel.row.state == "error"
+    assert shovel.row.unacked == 1
     assert "cannot be edited" in shovel.row.error
     assert shovel.row.error.isprintable()

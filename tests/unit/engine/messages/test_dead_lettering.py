@@ -48,7 +48,8 @@ def test_first_death() -> None:
     assert split_route(letter.route) == ("dlx", "eu.new")
     assert letter.keys == ("eu.new",)
     properties = decode_properties(letter.header)
-    assert (properties.content_type, properties.message_id) == ("text/plain", "m1")
+    assert properties.content_type == "text/plain"
+    assert properties.message_id == "m1"
     assert headers(letter) == {
         "mine": 1,
         "x-death": [
@@ -106,7 +107,8 @@ def test_different_reason_in_same_queue_adds_x_death_entry() -> None:
 def test_expiration_moves_to_original_expiration() -> None:
     letter = make_dead_letter(make_header(expiration="500", priority=3), "expired")
     properties = decode_properties(letter.header)
-    assert (properties.expiration, properties.priority) == (None, 3)
+    assert properties.expiration is None
+    assert properties.priority == 3
     assert headers(letter)["x-death"][0]["original-expiration"] == "500"
 
 

@@ -32,14 +32,17 @@ def test_the_newest_messages_are_shown_and_the_rest_counted() -> None:
     sampler = sampler_with(orders(100))
     batch = read(sampler)
     assert [row["payload"].encode() for row in batch.messages] == orders(100)[75:]
-    assert (batch.seen, batch.unmatched, batch.skipped) == (100, 0, 75)
+    assert batch.seen == 100
+    assert batch.unmatched == 0
+    assert batch.skipped == 75
     assert read(sampler) == TailBatch([])
 
 
 def test_a_search_finds_a_rare_message() -> None:
     batch = read(sampler_with(orders(6_000), "order=1500"))
     assert [row["payload"] for row in batch.messages] == ['{"order": 1500}']
-    assert (batch.unmatched, batch.skipped) == (4_999, 1_000)
+    assert batch.unmatched == 4_999
+    assert batch.skipped == 1_000
 
 
 @pytest.mark.parametrize("search", ["", "x*"])
@@ -55,13 +58,16 @@ def test_large_messages_are_truncated_and_bounded(search: str) -> None:
 
 def test_a_huge_message_does_not_displace_the_others() -> None:
     batch = read(sampler_with([b"x", b"x" * (3 << 20)], "x*"))
-    assert (len(batch.messages), batch.skipped) == (1, 1)
+    assert len(batch.messages) == 1
+    assert batch.skipped == 1
 
 
 def test_the_search_stops_when_its_time_is_used() -> None:
-    sampler, answers = sampler_with(orders(10), "order=0"), iter([True] * 3 + [False])
+    sampler = sampler_with(orders(10), "order=0")
+    answers = iter([True] * 3 + [False])
     selection = select(sampler.take()[1], sampler.search, lambda: next(answers))
-    assert (selection.messages, selection.unmatched) == ([], 3)
+    assert selection.messages == []
+    assert selection.unmatched == 3
 
 
 def test_overspent_time_is_repaid_and_unused_time_is_capped() -> None:
@@ -74,4 +80,6 @@ def test_overspent_time_is_repaid_and_unused_time_is_capped() -> None:
 def test_merged_batches_keep_the_newest_messages() -> None:
     batch = merge_batches([read(sampler_with(orders(20), at=at)) for at in (2.0, 1.0)], ["node3"])
     assert [row["at"] for row in batch.messages] == [1.0] * 5 + [2.0] * 20
-    assert (batch.seen, batch.skipped, batch.silent) == (40, 15, ["node3"])
+    assert batch.seen == 40
+    assert batch.skipped == 15
+    assert batch.silent == ["node3"]

@@ -24,7 +24,8 @@ NODES = tuple(
 
 
 def bootstrap(cluster: str, user: str, password_hash: str, nodes: Collection[NodeInfo] = ()) -> Command:
-    account, permission = User(user, password_hash, ("administrator",)), Permission(".*", ".*", ".*")
+    account = User(user, password_hash, ("administrator",))
+    permission = Permission(".*", ".*", ".*")
     return commands.Bootstrap(cluster, NEWEST_FORMAT, account, tuple(nodes), "/", permission)
 
 

@@ -68,7 +68,8 @@ def subscribe(cluster: MetadataReplica, client_id: str, count: int) -> None:
     ids=lambda command: command.op,
 )
 def test_the_parts_add_up_to_the_whole_removal(command: Command) -> None:
-    whole, divided = MetadataReplica(), MetadataReplica()
+    whole = MetadataReplica()
+    divided = MetadataReplica()
     for cluster in (whole, divided):
         client = cluster.client()
         client.ok(m.ExchangeDeclare("x", "direct", auto_delete=True))
@@ -77,17 +78,16 @@ def test_the_parts_add_up_to_the_whole_removal(command: Command) -> None:
             for number in range(20):
                 client.ok(m.QueueBind(name, "x", str(number)))
                 client.ok(m.ExchangeBind("x", "amq.direct", str(number)))
-    value, results = whole.commit(command).value, [commit(divided, command)]
+    value = whole.commit(command).value
+    results = [commit(divided, command)]
     while results[-1].value == UNFINISHED:
         results.append(commit(divided, command))
     assert len(results) > 2
     assert results[-1].value == value
     expected, actual = (cluster.metadata.state.vhosts["/"] for cluster in (whole, divided))
-    assert (actual.queues, actual.exchanges, actual.size) == (
-        expected.queues,
-        expected.exchanges,
-        expected.size,
-    )
+    assert actual.queues == expected.queues
+    assert actual.exchanges == expected.exchanges
+    assert actual.size == expected.size
 
 
 def test_a_session_is_never_resumed_with_a_part_of_its_subscriptions(cluster: MetadataReplica) -> None:
@@ -101,7 +101,8 @@ def test_a_session_is_never_resumed_with_a_part_of_its_subscriptions(cluster: Me
     assert change(cluster, connect, now_ms=1) == [405]
     while change(cluster, connect, now_ms=1):
         pass
-    assert (mqtt.sessions["c"].id, mqtt.subscriptions) == ("c#87654321", {})
+    assert mqtt.sessions["c"].id == "c#87654321"
+    assert mqtt.subscriptions == {}
     assert len(mqtt.due_wills["c"]) == 1
 
 

@@ -33,7 +33,8 @@ def test_predeclared(client: TopologyClient) -> None:
 def test_unknown_type(client: TopologyClient) -> None:
     error = client.call(m.ExchangeDeclare(exchange="x", type="magic"))
     assert isinstance(error, AmqpError)
-    assert (str(error), error.scope) == ("406 PRECONDITION_FAILED - unknown exchange type 'magic'", "channel")
+    assert str(error) == "406 PRECONDITION_FAILED - unknown exchange type 'magic'"
+    assert error.scope == "channel"
 
 
 @pytest.mark.parametrize(

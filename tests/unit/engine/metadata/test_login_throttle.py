@@ -19,7 +19,9 @@ def guess(subject: LoginThrottle, users: list[str], source: str = "a", now: floa
 
 
 def test_the_delay_grows_after_the_free_failures_and_is_capped() -> None:
-    subject, now, waits = LoginThrottle(), 0.0, []
+    subject = LoginThrottle()
+    now = 0.0
+    waits = []
     for _ in range(FAILURES_BEFORE_DELAY + 10):
         wait = subject.record("u", "a", now, is_correct=False)
         assert wait is not None
@@ -51,7 +53,8 @@ def test_a_source_without_failures_is_never_delayed_even_when_the_tables_are_ful
 
 @pytest.mark.parametrize("account", ["own", "victim"])
 def test_a_successful_login_does_not_reset_the_count(account: str) -> None:
-    subject, evaluated = LoginThrottle(), 0
+    subject = LoginThrottle()
+    evaluated = 0
     for _ in range(100):
         subject.record(account, "a", 0.0, is_correct=True)
         evaluated += guess(subject, ["victim"])
@@ -78,7 +81,8 @@ def test_a_reconnect_storm_with_the_corrected_password_is_not_slowed_down() -> N
 
 
 def test_failures_are_forgotten() -> None:
-    subject, later = LoginThrottle(), login_throttle.FAILURE_TTL_S + 15
+    subject = LoginThrottle()
+    later = login_throttle.FAILURE_TTL_S + 15
     guess(subject, ["u"] * 100)
     guess(subject, ["u"], now=later)
     assert subject.delay("u", "a", later) == 0.0

@@ -163,8 +163,10 @@ def test_replicas_converge_for_any_commands(command_list: list[Command], data: s
         before = replica.snapshot()
         duplicate = replica.apply(commands.decode_proposal(payload))
         assert replica.snapshot() == before
-        assert (duplicate.is_duplicate, duplicate.events) == (True, ())
-        assert (str(duplicate.error), duplicate.value) == (str(first.error), first.value)
+        assert duplicate.is_duplicate
+        assert duplicate.events == ()
+        assert str(duplicate.error) == str(first.error)
+        assert duplicate.value == first.value
     assert replica.snapshot() == primary.metadata.snapshot()
     assert replica.digest() == primary.metadata.digest()
     check_consistent(replica)
@@ -176,7 +178,8 @@ def test_replicas_converge_for_any_commands(command_list: list[Command], data: s
 def test_rejected_command_changes_nothing(command_list: list[Command]) -> None:
     metadata = MetadataReplica().metadata
     for command in command_list:
-        before, generation = metadata.snapshot(), metadata.generation
+        before = metadata.snapshot()
+        generation = metadata.generation
         result = metadata.apply(command)
         if result.error is not None or not result.events:
             assert result.events == ()
@@ -353,9 +356,11 @@ def test_set_user_preserves_omitted_fields(cluster: MetadataReplica) -> None:
     users = cluster.metadata.state.users
     cluster.commit(commands.SetUser("ann", HASH, ["operator"]))
     cluster.commit(commands.SetUser("ann", tags=["monitoring"]))
-    assert (users["ann"].password_hash, users["ann"].tags) == (HASH, ("monitoring",))
+    assert users["ann"].password_hash == HASH
+    assert users["ann"].tags == ("monitoring",)
     cluster.commit(commands.SetUser("ann", ""))
-    assert (users["ann"].password_hash, users["ann"].tags) == ("", ("monitoring",))
+    assert users["ann"].password_hash == ""
+    assert users["ann"].tags == ("monitoring",)
     with pytest.raises(ValueError, match="not a password hash"):
         commands.SetUser("ann", "plain").validate()
     assert str(cluster.commit(commands.DeleteUser("bob")).error) == "404 NOT_FOUND - no user 'bob'"
@@ -383,4 +388,5 @@ def test_unexpected_exception_rejects_command_as_internal_error(monkeypatch: pyt
     )
     result = Metadata().apply(commands.SetUser("ann"))
     assert result.error is not None
-    assert (result.error.code, result.error.__cause__) == (541, exception)
+    assert result.error.code == 541
+    assert result.error.__cause__ == exception

@@ -36,7 +36,8 @@ from tests.unit.engine.metadata.test_site import add_queue, apply, new_site, syn
 
 REMOTE = "amqps://app:hunter2@east/%2F?heartbeat=5&password=hunter2&token=hunter2"
 VALUE = {"src-uri": [REMOTE], "src-queue": "a", "dest-uri": "amqp://", "dest-queue": "b"}
-ANN, BOB = Author("ann", ["/"]), Author("bob", ["/"])
+ANN = Author("ann", ["/"])
+BOB = Author("bob", ["/"])
 
 
 @pytest.fixture
@@ -64,7 +65,8 @@ def test_progress_of_a_stream_copy_does_not_apply_to_a_recreated_queue(site: Met
 
 
 def test_only_an_administrator_of_an_upgraded_cluster_can_keep_routes(site: Metadata) -> None:
-    value, administrator = {**VALUE, "dest-keep-route": True}, ANN._replace(is_administrator=True)
+    value = {**VALUE, "dest-keep-route": True}
+    administrator = ANN._replace(is_administrator=True)
     site.state.format = 16
     with pytest.raises(AmqpError, match="needs cluster format 17"):
         store(site, {**VALUE, "dest-keep-route": False}, administrator)
@@ -146,7 +148,8 @@ def test_even_an_operator_cannot_link_the_internal_vhost(site: Metadata) -> None
 
 def test_current_keys_win_over_legacy_keys() -> None:
     shovel = parse_shovel(VALUE | {"src-prefetch-count": 2, "prefetch-count": 1, "delete-after": 3})
-    assert (shovel.src_prefetch_count, shovel.src_delete_after) == (2, 3)
+    assert shovel.src_prefetch_count == 2
+    assert shovel.src_delete_after == 3
 
 
 def test_representations_and_events_have_no_password(site: Metadata) -> None:
@@ -162,7 +165,8 @@ def test_representations_and_events_have_no_password(site: Metadata) -> None:
 
 
 def test_masked_password_is_kept_only_for_the_same_uri_and_owner(site: Metadata) -> None:
-    stored, masked = store(site, VALUE), mask_value(VALUE)
+    stored = store(site, VALUE)
+    masked = mask_value(VALUE)
     assert store(site, masked) == store(site, masked, None) == stored
     [uri] = masked["src-uri"]
     for changed, author in (
@@ -176,7 +180,8 @@ def test_masked_password_is_kept_only_for_the_same_uri_and_owner(site: Metadata)
 
 def test_only_the_owner_can_use_an_upstream(site: Metadata) -> None:
     store(site, {"uri": REMOTE}, ANN, UPSTREAM)
-    members, parameters = [{"upstream": "link", "queue": "private"}], site.state.vhost("/").parameters
+    members = [{"upstream": "link", "queue": "private"}]
+    parameters = site.state.vhost("/").parameters
     with pytest.raises(AmqpError, match="another user"):
         store(site, members, BOB, UPSTREAM_SET)
     for policy in ({UPSTREAM: "link"}, {UPSTREAM_SET: "all"}, {"federation-upstream-pattern": "l"}):
@@ -245,7 +250,8 @@ def test_import_gives_no_password_to_the_user_who_overwrote_the_link(
 
 
 def test_exports_omit_the_private_resources_of_links() -> None:
-    private, binding = {"x-internal-purpose": "shovel"}, {"source": "amq.topic", "destination_type": "queue"}
+    private = {"x-internal-purpose": "shovel"}
+    binding = {"source": "amq.topic", "destination_type": "queue"}
     queues = [{"vhost": "/", "name": "own", "arguments": private}, {"vhost": "/", "name": "orders"}]
     bindings = [{"vhost": "/", "destination": name, **binding} for name in ("own", "orders")]
     target = DryRun(bootstrap("c", "", HASH, [NodeInfo(1, "n")]), "classic", has_other_definitions=False)
@@ -253,13 +259,16 @@ def test_exports_omit_the_private_resources_of_links() -> None:
     assert without_link_resources(definitions) == {"queues": queues[1:], "bindings": bindings[1:]}
     asyncio.run(target.call("import_definitions", {"definitions": definitions}))
     backup = export(target._state)
-    assert (len(backup["queues"]), [row["destination"] for row in backup["bindings"]]) == (2, ["orders"])
+    assert len(backup["queues"]) == 2
+    assert [row["destination"] for row in backup["bindings"]] == ["orders"]
     # A backup of RabbitMQ or of a file is verified, and a move is checked, by this comparison.
     assert compare(items_of(for_backup(definitions)), backup)[0] == []
 
 
 def test_snapshots_and_standbys_follow_every_change(site: Metadata) -> None:
-    replica, standby, empty_size = Metadata(), new_site(role="standby"), site.state.vhost("/").size
+    replica = Metadata()
+    standby = new_site(role="standby")
+    empty_size = site.state.vhost("/").size
     for change in (
         commands.SetParameter(Parameter("/", SHOVEL, "link", VALUE, "ann")),
         commands.PauseLink("/", SHOVEL, "link", True),
@@ -290,7 +299,8 @@ def test_restored_links_keep_their_owner_and_are_paused(
 
 @pytest.mark.parametrize(("cluster_format", "key"), [(17, "is_imported"), (18, "offset")])
 def test_a_late_import_keeps_the_progress_of_a_shovel(site: Metadata, cluster_format: int, key: str) -> None:
-    site.state.format, checkpoints = cluster_format, site.state.vhost("/").link_checkpoints
+    site.state.format = cluster_format
+    checkpoints = site.state.vhost("/").link_checkpoints
     mark = commands.SetLinkCheckpoint("/", "shovel:link", {"is_imported": True})
     apply(site, mark)
     store(site, VALUE)

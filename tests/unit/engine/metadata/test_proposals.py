@@ -59,7 +59,8 @@ def test_table_values_survive_a_command_and_a_snapshot(cluster: MetadataReplica)
         binding = Binding("/", "amq.direct", ResourceKind.EXCHANGE, "amq.topic", "\udcfe", table)
         assert cluster.commit(commands.Bind(binding)).error is None
         *_, restored = snapshot.load(cluster.metadata.snapshot()).vhosts["/"].bindings
-        assert (repr(restored), restored.key) == (repr(binding), binding.key)
+        assert repr(restored) == repr(binding)
+        assert restored.key == binding.key
 
 
 @pytest.mark.parametrize(
@@ -108,7 +109,8 @@ def test_a_newer_command_or_field_is_refused_during_an_upgrade(
     assert refused.error is not None
     assert refused.error.code == 406
     assert f"needs cluster format {NEXT_FORMAT}" in refused.error.text
-    assert (applied.error, list(cluster.metadata.state.nodes)) == (None, [1, 2])
+    assert applied.error is None
+    assert list(cluster.metadata.state.nodes) == [1, 2]
 
 
 def test_the_codec_does_not_visit_each_qos2_exchange() -> None:

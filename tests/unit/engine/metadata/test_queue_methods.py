@@ -25,7 +25,9 @@ def test_a_durable_queue_is_replicated(cluster: MetadataReplica, client: Topolog
     assert client.ok(m.QueueDeclare(queue="q", durable=True)) == m.QueueDeclareOk(queue="q")
     queue = cluster.queue("q")
     assert queue is not None
-    assert (queue.replicas, queue.home, queue.group) == ((1, 2, 3), None, 1)
+    assert queue.replicas == (1, 2, 3)
+    assert queue.home is None
+    assert queue.group == 1
     assert cluster.events[-1] == QueueCreated(queue)
 
 
@@ -43,7 +45,8 @@ def test_transient_queues_are_placed_on_the_client_node(
     cluster.client(node=2).ok(declaration)
     queue = cluster.queue("q")
     assert queue is not None
-    assert (queue.replicas, queue.home) == ((), 2)
+    assert queue.replicas == ()
+    assert queue.home == 2
     assert queue.exclusive == ("connection-1" if declaration.exclusive else None)
 
 

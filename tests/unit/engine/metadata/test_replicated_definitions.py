@@ -66,11 +66,13 @@ class Standby:
     """Runs ``StandbyDefinitions`` on a state machine, and records the entries that it commits."""
 
     def __init__(self, metadata: Metadata) -> None:
-        self.metadata, self.now = metadata, 0.0
+        self.metadata = metadata
+        self.now = 0.0
         self.results: list[Result] = []
         apply(metadata, commands.change_site(0, {"role": "standby"}))
         cluster = Mock(metadata=metadata, scheduler=SimpleNamespace(now=lambda: self.now))
-        cluster.directory.placement_nodes.return_value, cluster.local.me.id = [1], 1
+        cluster.directory.placement_nodes.return_value = [1]
+        cluster.local.me.id = 1
         self.definitions = StandbyDefinitions(cluster, Mock(committer=self))
 
     async def commit(self, command: Command) -> Any:
@@ -101,8 +103,12 @@ def set_policy(vhost: str, name: str, definition: Mapping[str, object], is_opera
 def random_command(rng: random.Random) -> Command:
     """Return a change with so few names and values that two sites often have nearly equal definitions."""
     pick = rng.choice
-    vhost, name, user, flag = pick(("/", "/", "other")), pick("ab"), pick(("ann", "bob")), pick((True, False))
-    value, table = pick(JSON_VALUES), {"x": pick(TABLE_VALUES)}
+    vhost = pick(("/", "/", "other"))
+    name = pick("ab")
+    user = pick(("ann", "bob"))
+    flag = pick((True, False))
+    value = pick(JSON_VALUES)
+    table = {"x": pick(TABLE_VALUES)}
     binding = Binding(vhost, pick("ab"), pick(list(ResourceKind)), name, "", table)
     parameter = Parameter(vhost, "shovel", name, {"x": value}, pick((user, None)), is_sealed=flag)
     choices: list[Command] = [
@@ -141,7 +147,8 @@ def change_randomly(site: Metadata, rng: random.Random) -> None:
 
 @pytest.mark.parametrize("seed", range(25))
 def test_any_standby_converges_to_any_primary(seed: int) -> None:
-    rng, metadata = random.Random(seed), new_site("installer")
+    rng = random.Random(seed)
+    metadata = new_site("installer")
     change_randomly(metadata, rng)
     standby = Standby(metadata)
     for _ in range(3):
@@ -152,7 +159,8 @@ def test_any_standby_converges_to_any_primary(seed: int) -> None:
 
 @pytest.mark.parametrize(("old", "new"), [(5, 5.0), (1, True), (0.0, -0.0)])
 def test_values_that_python_considers_equal_are_replicated(old: object, new: object) -> None:
-    primary, standby = new_site(), Standby(new_site())
+    primary = new_site()
+    standby = Standby(new_site())
     for value in (old, new):
         apply(
             primary,
@@ -166,7 +174,8 @@ def test_values_that_python_considers_equal_are_replicated(old: object, new: obj
 
 
 def test_a_failure_is_named_and_retried_alone_with_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
-    primary, standby = new_site(), Standby(new_site())
+    primary = new_site()
+    standby = Standby(new_site())
     apply(primary, commands.DeclareQueue(QueueInfo("/", "orders", True, False, None, {}, 0, (1,))))
     monkeypatch.setattr(standby_changes, "place_replicas", Mock(side_effect=KeyError))
     failure = 'add_queue {"vhost": "/", "name": "orders"}: internal error: KeyError'
@@ -187,7 +196,8 @@ def test_a_failure_is_named_and_retried_alone_with_backoff(monkeypatch: pytest.M
 
 
 def test_an_unknown_kind_holds_back_no_other() -> None:
-    primary, standby = new_site(), Standby(new_site())
+    primary = new_site()
+    standby = Standby(new_site())
     apply(primary, commands.SetUser("app", ""))
     [failure] = standby.follow(primary, b'{"op":"set_future"}')
     assert failure.startswith("set_future: this kind of definition is unknown")
@@ -195,7 +205,8 @@ def test_an_unknown_kind_holds_back_no_other() -> None:
 
 
 def test_a_definition_with_an_unknown_field_is_not_removed() -> None:
-    primary, standby = new_site(), Standby(new_site())
+    primary = new_site()
+    standby = Standby(new_site())
     apply(standby.metadata, commands.Replicate(1, [commands.SetUser("app", "")]))
     [failure] = standby.follow(primary, b'{"future":1,"op":"set_user","user":"app"}')
     assert failure.startswith("set_user: this kind of definition is unknown")
@@ -204,7 +215,8 @@ def test_a_definition_with_an_unknown_field_is_not_removed() -> None:
 
 @pytest.mark.slow
 def test_an_exchange_with_many_bindings_is_replaced_in_steps() -> None:
-    primary, metadata = new_site(), new_site()
+    primary = new_site()
+    metadata = new_site()
     bindings = [Binding("/", "a", ResourceKind.EXCHANGE, "amq.topic", str(key)) for key in range(2500)]
     for site, type_ in ((primary, "direct"), (metadata, "topic")):
         apply(
@@ -231,7 +243,8 @@ def test_entries_are_limited_except_for_the_replacement_of_queues() -> None:
 
 
 def test_progress_of_an_earlier_cut_does_not_apply_to_a_recreated_queue() -> None:
-    primary, standby = new_site(), Standby(new_site())
+    primary = new_site()
+    standby = Standby(new_site())
     apply(primary, add_queue("/", "copy"))
     apply(primary, commands.SetStreamCopy("/", "copy", primary.state.queue("/", "copy").group, {"offset": 9}))
     standby.follow(primary)
@@ -245,7 +258,8 @@ def test_progress_of_an_earlier_cut_does_not_apply_to_a_recreated_queue() -> Non
 
 
 def test_the_name_of_a_shovels_queue_does_not_wait_for_a_cut() -> None:
-    primary, standby = new_site(), Standby(new_site())
+    primary = new_site()
+    standby = Standby(new_site())
     apply(primary, commands.SetLinkCheckpoint("/", "shovel:s", {"queue": "own", "remaining": 3}))
     standby.follow(primary)
     asyncio.run(standby.definitions.apply_checkpoints({}))
@@ -263,7 +277,8 @@ def test_only_the_name_of_a_shovels_queue_is_announced_at_once() -> None:
 def test_a_stream_shovel_skips_nothing_after_a_forced_promotion(
     replicated_queue: str | None, since: int
 ) -> None:
-    primary, standby = new_site(), Standby(new_site())
+    primary = new_site()
+    standby = Standby(new_site())
     apply(primary, commands.SetParameter(Parameter("/", "shovel", "s", {})))
     if replicated_queue:
         apply(primary, commands.SetLinkCheckpoint("/", "shovel:s", subscribe({}, queue=replicated_queue)[1]))

@@ -58,7 +58,8 @@ def test_lowest_limit_wins_and_reports_its_origin(cluster: MetadataReplica, clie
         Origin.POLICY,
         ((Origin.POLICY, 20), (Origin.OPERATOR, 30), (Origin.ARGUMENT, 50)),
     )
-    assert (settings["message-ttl"].value, settings["message-ttl"].origin) == (500, Origin.OPERATOR)
+    assert settings["message-ttl"].value == 500
+    assert settings["message-ttl"].origin == Origin.OPERATOR
 
 
 def test_argument_overrides_policy_and_defaults_are_reported(
@@ -72,6 +73,7 @@ def test_argument_overrides_policy_and_defaults_are_reported(
     set_policy(cluster, "p", dead_letter_exchange="theirs", overflow="reject-publish")
     settings = settings_by_name(cluster)
     assert settings["dead-letter-exchange"].sources == ((Origin.ARGUMENT, "mine"), (Origin.POLICY, "theirs"))
-    assert (settings["overflow"].value, settings["overflow"].origin) == ("reject-publish", Origin.POLICY)
+    assert settings["overflow"].value == "reject-publish"
+    assert settings["overflow"].origin == Origin.POLICY
     assert settings["delivery-limit"] == Setting("delivery-limit", 20, Origin.DEFAULT, ())
     assert settings["retention-ms"].origin is Origin.DEFAULT

@@ -70,7 +70,8 @@ def add_queue(vhost: str, name: str) -> commands.AddQueue:
 
 def synchronize(standby: Metadata, primary: Metadata) -> None:
     for _ in range(2):
-        own, source = set(encode_definitions(standby.state)), list(encode_definitions(primary.state))
+        own = set(encode_definitions(standby.state))
+        source = list(encode_definitions(primary.state))
         changes = DefinitionChanges(standby.state)
         for line in source:
             if line not in own:
@@ -94,7 +95,8 @@ def test_standby_ignores_definitions_of_its_console() -> None:
 
 
 def test_standby_follows_additions_changes_and_removals() -> None:
-    primary, standby = new_site(), new_site("installer", role="standby")
+    primary = new_site()
+    standby = new_site("installer", role="standby")
     apply(standby, commands.SetGlobalParameter("cluster_name", "second site"))
     link = Binding("shop", "events", ResourceKind.EXCHANGE, "amq.topic", "#")
     apply(
@@ -126,14 +128,17 @@ def test_standby_follows_additions_changes_and_removals() -> None:
     )
     synchronize(standby, primary)
     state = standby.state
-    assert (set(state.users), state.user_limits, set(state.vhosts)) == ({"guest", "app"}, {}, {"/", "shop"})
+    assert set(state.users) == {"guest", "app"}
+    assert state.user_limits == {}
+    assert set(state.vhosts) == {"/", "shop"}
     assert state.vhosts["shop"].exchanges["events"].type == "direct"
     assert list(state.vhosts["shop"].bindings) == [link]
     assert state.cluster_name("") == "second site"
 
 
 def test_deleted_vhost_with_queues_needs_no_further_commands() -> None:
-    primary, standby = new_site(), new_site(role="standby")
+    primary = new_site()
+    standby = new_site(role="standby")
     replicate(
         standby,
         commands.SetVhost("old"),
@@ -203,7 +208,8 @@ def test_both_sites_mark_the_history_of_a_switchover() -> None:
     apply(standby, commands.change_site(1, site_pair.promote(standby.state.site, "s")))
     report = site_pair.describe(standby.state.site, "b", "b", 1, 0, ())
     apply(former, commands.change_site(1, site_pair.react(former.state.site, "a", report)))
-    assert (former.state.site.history_mark, standby.state.site.history_mark) == (6, 6)
+    assert former.state.site.history_mark == 6
+    assert standby.state.site.history_mark == 6
 
 
 def test_promotion_deletes_the_staging_queues() -> None:
@@ -289,7 +295,9 @@ def test_lag_limit_applies_once_the_standby_knows_it(
 def test_revocation_fences_only_a_former_primary(role: Any, epoch: int, expected: str) -> None:
     site = Site(role=role, epoch=epoch, lease_s=5.0)
     site = site.with_changes(site_pair.react_to_revocation(site, 3))
-    assert (site.role, site.is_detached, site.is_lag_enforced) == (expected, True, expected == "primary")
+    assert site.role == expected
+    assert site.is_detached
+    assert site.is_lag_enforced == (expected == "primary")
 
 
 @pytest.mark.parametrize(
@@ -304,7 +312,8 @@ def test_primary_is_promotable_only_with_a_recovery_point(
     api = SiteApi(MagicMock(metadata=new_site(key="key", epoch=1)), MagicMock(), Mock(), Mock())
     api._source = source
     progress, recovery_point_s = api._progress()
-    assert (progress.promotion_blocker, recovery_point_s is None) == (blocker, bool(blocker))
+    assert progress.promotion_blocker == blocker
+    assert (recovery_point_s is None) == bool(blocker)
 
 
 @pytest.mark.parametrize("committed_at", [0, 1_700_000_000_000])

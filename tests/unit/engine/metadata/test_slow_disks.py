@@ -49,7 +49,8 @@ def test_single_slow_write_does_not_flag_disk() -> None:
 @pytest.mark.slow
 def test_backoff_doubles_when_disk_is_flagged_again() -> None:
     disks = {node: SlowDiskDetector() for node in NODES}
-    detections, was_slow = 0, False
+    detections = 0
+    was_slow = False
     for sample in range(round(2 * 24 * MAX_EXCLUSION_S)):
         if not sample % SAMPLE_COUNT:
             report_latencies(

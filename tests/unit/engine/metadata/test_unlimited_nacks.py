@@ -9,7 +9,8 @@ from tests.unit.engine.metadata.support import MetadataReplica
 
 
 def test_queues_are_reconfigured_when_the_format_or_the_tag_changes(cluster: MetadataReplica) -> None:
-    state, changed = cluster.metadata.state, PoliciesChanged("/")
+    state = cluster.metadata.state
+    changed = PoliciesChanged("/")
     state.format = UNLIMITED_NACKS_FORMAT - 1
     set_vhost(state, commands.SetVhost("/", "", (UNLIMITED_NACKS_TAG,)))
     assert not state.has_unlimited_nacks("/")

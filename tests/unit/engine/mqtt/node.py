@@ -40,8 +40,10 @@ class FakeSessionService:
     """A ``SessionService`` on real metadata. Its replies wait in ``broker.waiting``."""
 
     def __init__(self) -> None:
-        self.cluster, self.broker = MetadataReplica(), AnyUserBroker()
-        self.metadata, self.broker.hold = self.cluster.metadata, True
+        self.cluster = MetadataReplica()
+        self.broker = AnyUserBroker()
+        self.metadata = self.cluster.metadata
+        self.broker.hold = True
         self.settings = MqttSettings("amq.topic", "/", False, ("guest", "guest"), False, 8, 100, 2)
         self.broker.exchanges.add("amq.topic")
         self.transient_queue = QUEUE
@@ -101,7 +103,8 @@ class FakeSessionService:
 
     def serve(self, chunks: Sequence[bytes], header: bytes, is_acked: bool) -> bytes:
         """Run a connection to its end, and return its output. Each consumer gets two messages with ``header``."""
-        broker, connection = self.broker, self.connect()
+        broker = self.broker
+        connection = self.connect()
         broker.calls.clear()
         for chunk in chunks:
             connection.receive(chunk, 0.0)
@@ -115,7 +118,9 @@ class FakeSessionService:
             assert connection.user or broker.memory.used <= packets.MAX_CONTROL_PACKET_BYTES + 5
         connection.on_socket_closed()
         self.run_until_idle()
-        assert (broker.memory.used, self.on_superseded, self.pending_subscribes) == (0, {}, {})
+        assert broker.memory.used == 0
+        assert self.on_superseded == {}
+        assert self.pending_subscribes == {}
         return b"".join(connection.take_output())
 
     def check_snapshot(self) -> None:

@@ -46,8 +46,10 @@ def connect(node: FakeSessionService, *topic_filters: str, receive_maximum: int 
 
 @pytest.mark.parametrize(("pattern", "reason"), [("^mqtt-subscription-d", 0x87), ("^mqtt-subscription-c", 0)])
 def test_ending_an_adopted_session_of_an_unknown_user_needs_permission(pattern: str, reason: int) -> None:
-    node, subscription = FakeSessionService(), Subscription("c#12345678", "a", 1, 0, "amq.topic", QUEUE)
-    amqp, arguments = node.cluster.client(), dict(subscription.to_binding("/").arguments)
+    node = FakeSessionService()
+    subscription = Subscription("c#12345678", "a", 1, 0, "amq.topic", QUEUE)
+    amqp = node.cluster.client()
+    arguments = dict(subscription.to_binding("/").arguments)
     amqp.ok(m.QueueDeclare(QUEUE, durable=True))
     amqp.ok(m.QueueBind(QUEUE, "amq.topic", "a", arguments=arguments))
     node.cluster.commit(commands.SetPermissions("guest", "/", Permission(pattern, ".*", ".*")))
@@ -56,7 +58,8 @@ def test_ending_an_adopted_session_of_an_unknown_user_needs_permission(pattern: 
 
 
 def test_the_default_exchange_cannot_bypass_topic_permissions() -> None:
-    cluster, names = FakeSessionService().cluster, (QUEUE, topics.RETAINED_QUEUE, "mqtt-other")
+    cluster = FakeSessionService().cluster
+    names = (QUEUE, topics.RETAINED_QUEUE, "mqtt-other")
     for name in names:
         cluster.client().ok(m.QueueDeclare(name, durable=True))
     cluster.client().ok(m.ExchangeDeclare("own", "fanout", arguments={"alternate-exchange": ""}))
@@ -69,7 +72,8 @@ def test_the_default_exchange_cannot_bypass_topic_permissions() -> None:
 @pytest.mark.parametrize("name", ["x-mqtt-options", "x-mqtt-id"])
 def test_a_forged_subscription_does_not_corrupt_the_metadata(name: str, value: int) -> None:
     node = FakeSessionService()
-    amqp, binding = node.cluster.client(), Subscription("c#12345678", "a", 1, 1, "", "").to_binding("/")
+    amqp = node.cluster.client()
+    binding = Subscription("c#12345678", "a", 1, 1, "", "").to_binding("/")
     amqp.ok(m.QueueDeclare(QUEUE, durable=True))
     for arguments in (binding.arguments, {**binding.arguments, name: value}):
         amqp.ok(m.QueueBind(QUEUE, "amq.topic", "a", arguments=dict(arguments)))
@@ -93,7 +97,8 @@ def test_unreleased_messages_count_toward_the_size_of_the_topology(monkeypatch: 
 
 
 def test_large_changes_fill_a_metadata_command() -> None:
-    scope, will = ("/", "c", "1"), Will("1", "", "", b"a", bytes(60_000), 0, False, b"", 0)
+    scope = ("/", "c", "1")
+    will = Will("1", "", "", b"a", bytes(60_000), 0, False, b"", 0)
     for change in (
         changes.Connect(*scope, Session("c#12345678", will=will), True),
         changes.Subscribe(*scope, (), ["a" * 60_000]),
@@ -122,7 +127,8 @@ def test_input_waits_while_too_many_replies_do(packet: bytes, monkeypatch: pytes
 
 def test_deliveries_above_the_receive_maximum_congest_their_consumer() -> None:
     node = FakeSessionService()
-    connection, consumer = connect(node, "a", receive_maximum=1), node.broker.consumers.pop()
+    connection = connect(node, "a", receive_maximum=1)
+    consumer = node.broker.consumers.pop()
     header = messages.to_header(1, {}, {}, 1, 0)
     consumer.deliver([(position, False, route("", "a"), header, b"x") for position in range(2)])
     assert consumer.unsent_count == 1
@@ -133,7 +139,8 @@ def test_deliveries_above_the_receive_maximum_congest_their_consumer() -> None:
 def test_the_subscriptions_of_a_session_are_checked_in_several_turns() -> None:
     node = FakeSessionService()
     connect(node, *map(str, range(40))).on_socket_closed()
-    clock, deferrals = count(), Mock(wraps=node.broker.slice.defer)
+    clock = count()
+    deferrals = Mock(wraps=node.broker.slice.defer)
     node.broker.slice.clock = lambda: next(clock) / 100
     node.broker.slice.defer = deferrals  # type: ignore[method-assign]
     connection = node.connect()
@@ -142,7 +149,8 @@ def test_the_subscriptions_of_a_session_are_checked_in_several_turns() -> None:
 
 
 def test_only_new_shared_subscriptions_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
-    node, names = FakeSessionService(), [f"$share/{number}/a" for number in range(6)]
+    node = FakeSessionService()
+    names = [f"$share/{number}/a" for number in range(6)]
     connect(node, *names[:4])
     monkeypatch.setattr(client, "MAX_SHARED_SUBSCRIPTIONS", 3)
     connection = connect(node)
@@ -164,11 +172,9 @@ def test_a_large_fan_out_continues_only_after_commits(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(copies, "MAX_UNCOMMITTED_BYTES", 2500)
-    node, load, sink = (
-        FakeSessionService(),
-        PublishBacklog().get_vhost(ResourceAccount().get_usage("/")),
-        Mock(),
-    )
+    node = FakeSessionService()
+    load = PublishBacklog().get_vhost(ResourceAccount().get_usage("/"))
+    sink = Mock()
     connect(node, *(f"$share/{number}/a" for number in range(80)))
     proxy = QueueProxy(1, QUEUE, 1, load, send=Mock(), mark=Mock(), congested=Mock())
     proxy.publishes.copier = copies.Copier(proxy, Mock(vhost="/", home=1), node.metadata)
@@ -192,7 +198,8 @@ def test_the_largest_properties_fit_in_an_amqp_frame() -> None:
 
 
 def test_a_slowly_sent_packet_is_not_copied_again_and_again() -> None:
-    buffer, start = ReadBuffer(), bytes(1 << 20)
+    buffer = ReadBuffer()
+    start = bytes(1 << 20)
     for chunk in (start, *[b"x"] * 10_000):
         buffer.add(chunk)
     assert buffer._chunks[0] is start
@@ -203,7 +210,8 @@ def test_a_slowly_sent_packet_is_not_copied_again_and_again() -> None:
 def test_the_recipients_of_a_broadcast_are_found_once(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(copies, "MAX_CACHED_RECIPIENTS", 1)
     monkeypatch.setattr(copies, "_group_by_recipient", group := Mock(return_value=[]))
-    node, proxy = FakeSessionService(), Mock()
+    node = FakeSessionService()
+    proxy = Mock()
     connect(node, "#")
     (proxy.name,) = node.metadata.state.vhosts["/"].mqtt.tries
     copier = copies.Copier(proxy, Mock(vhost="/"), node.metadata)

@@ -11,7 +11,8 @@ from tests.unit.engine.amqp.recording import route
 from tests.unit.engine.mqtt.node import FakeSessionService
 from tests.unit.engine.mqtt.test_abuse import CODEC, connect, send
 
-PINGREQ, DISCONNECT = b"\xc0\x00", b"\xe0\x00"
+PINGREQ = b"\xc0\x00"
+DISCONNECT = b"\xe0\x00"
 
 
 def publish(body: bytes) -> bytes:
@@ -36,18 +37,23 @@ def set_blocked(
 @pytest.mark.parametrize("cause", ["alarm", "queue"])
 def test_acknowledgements_and_pings_overtake_blocked_publishes(cause: str) -> None:
     node = FakeSessionService()
-    connection, consumer = connect(node, "a"), node.broker.consumers.pop()
+    connection = connect(node, "a")
+    consumer = node.broker.consumers.pop()
     consumer.deliver([(0, False, route("", "a"), messages.to_header(1, {}, {}, 1, 0), b"x")])
     send(node, connection)
     set_blocked(node, connection, cause, True)
-    puback, pubrel = CODEC.acknowledge(Type.PUBACK, 1), CODEC.acknowledge(Type.PUBREL, 7)
+    puback = CODEC.acknowledge(Type.PUBACK, 1)
+    pubrel = CODEC.acknowledge(Type.PUBREL, 7)
     replies = send(node, connection, publish(b"1"), puback, pubrel, publish(b"2"), PINGREQ, publish(b"3")[:3])
     assert [reply.type for reply in replies] == [Type.PINGRESP]
-    assert (consumer.unsettled, get_published(node), connection.is_paused) == (0, [], False)
+    assert consumer.unsettled == 0
+    assert get_published(node) == []
+    assert connection.is_paused is False
     assert node.broker.memory.used > 2 * len(publish(b"1"))
     set_blocked(node, connection, cause, False)
     assert [reply.type for reply in send(node, connection, publish(b"3")[3:])] == [Type.PUBCOMP]
-    assert (get_published(node), node.broker.memory.used) == ([b"1", b"2", b"3"], 0)
+    assert get_published(node) == [b"1", b"2", b"3"]
+    assert node.broker.memory.used == 0
 
 
 def test_brief_flow_control_stalls_the_input_until_the_next_tick() -> None:
@@ -62,7 +68,8 @@ def test_brief_flow_control_stalls_the_input_until_the_next_tick() -> None:
 def test_brief_flow_control_causes_no_pingresp_after_an_idle_period() -> None:
     node = FakeSessionService()
     connection = connect(node)
-    connection.heartbeat, connection.clock = 20, lambda: 15.0
+    connection.clock = lambda: 15.0
+    connection.heartbeat = 20
     node.broker.flow.hold("")
     assert send(node, connection, publish(b"1")) == []
     connection.end_idle()
@@ -77,7 +84,8 @@ def test_disconnect_waits_behind_blocked_publishes() -> None:
     send(node, connection, publish(b"1"), DISCONNECT)
     assert connection.has_waiting_input
     node.broker.flow.release(1)
-    assert (get_published(node), connection.is_closed) == ([b"1"], True)
+    assert get_published(node) == [b"1"]
+    assert connection.is_closed is True
 
 
 def test_a_client_that_is_no_longer_read_is_kept_alive() -> None:

@@ -24,7 +24,8 @@ class Subscriber:
     """A new connection of a persistent session."""
 
     def __init__(self, node: FakeSessionService) -> None:
-        self._node, self.connection = node, node.connect()
+        self._node = node
+        self.connection = node.connect()
         self.send(CODEC.connect("c", False, 60, 10, None) + CODEC.subscribe(1, ["a"], 2))
         self._consumer = node.broker.consumers.pop()
 
@@ -138,5 +139,6 @@ def test_a_delayed_retained_message_does_not_replace_a_newer_one() -> None:
         queue.publish_raw([(route("", "a"), header, b"x")])
     for _ in range(2):
         assert isinstance(queue.leader.dispatcher.recipients, Recipients)
-        assert (queue.leader.dispatcher.recipients.find_latest(b"a"), queue.ready) == (1, 1)
+        assert queue.leader.dispatcher.recipients.find_latest(b"a") == 1
+        assert queue.ready == 1
         queue.fail_over()

@@ -69,7 +69,8 @@ def conversations(is_v5: bool) -> st.SearchStrategy[list[bytes]]:
         (Property.MAXIMUM_PACKET_SIZE, 30),
         (Property.TOPIC_ALIAS_MAXIMUM, 1),
     )
-    topic, topic_filter = texts("a", "a/b"), texts("a", "#", "+/b", "$share/g/a")
+    topic = texts("a", "a/b")
+    topic_filter = texts("a", "#", "+/b", "$share/g/a")
     number = st.sampled_from([b"\0\1", b"\0\2", b"\x80\1"])
     reason = st.sampled_from([b"", b"\0", b"\4", b"\x80\0"] if is_v5 else [b""])
     options = st.sampled_from([b"\0", b"\1", b"\2", *([b"\x1e", b"\x2d"] if is_v5 else [])])
@@ -144,7 +145,8 @@ def test_mutated_and_split_input(
         offset %= len(data) + 1
         data[offset : offset + 1] = replacement
     bounds = sorted({0, len(data), *(offset % (len(data) + 1) for offset in cuts)})
-    whole, split = FakeSessionService(), FakeSessionService()
+    whole = FakeSessionService()
+    split = FakeSessionService()
     whole.serve([bytes(data)], HEADER, True)
     split.serve([bytes(data[start:end]) for start, end in pairwise(bounds)], HEADER, True)
     assert (
@@ -191,7 +193,8 @@ _bindings = st.fixed_dictionaries(
 @settings(max_examples=scale_examples(60))
 @given(st.lists(_bindings, min_size=1, max_size=3), st.booleans())
 def test_any_binding_arguments(bindings: list[dict[str, object]], is_clean: bool) -> None:
-    node, codec = FakeSessionService(), Codec(is_v5=True)
+    node = FakeSessionService()
+    codec = Codec(is_v5=True)
     client = node.cluster.client()
     client.ok(m.QueueDeclare(QUEUE, durable=True))
     for arguments in bindings:
@@ -207,7 +210,8 @@ def test_any_binding_arguments(bindings: list[dict[str, object]], is_clean: bool
     node.cluster.commit(commands.ChangeMqttSessions([], 0))
     for arguments in bindings:
         client.call(m.QueueUnbind(QUEUE, "amq.topic", "a", arguments=arguments))
-    assert (mqtt.subscriptions, mqtt.recipients) == ({}, {})
+    assert mqtt.subscriptions == {}
+    assert mqtt.recipients == {}
 
 
 _LEVELS = ["a", "b", "", "*", ".", "a.b", "$s"]

@@ -83,7 +83,8 @@ class MqttQueue(Queue):
 
 
 def test_a_backlog_knows_its_exact_size() -> None:
-    rng, backlog = random.Random(1), Backlog()
+    rng = random.Random(1)
+    backlog = Backlog()
     sizes = [rng.randrange(1, 1000) for _ in range(2000)]
     for position, size in enumerate(sizes):
         backlog.add(position, size, False)
@@ -144,7 +145,8 @@ def test_expired_messages_do_not_stay_behind_an_unexpired_one() -> None:
     assert queue.state.messages == 5
     queue.wait(1)
     queue.add("a1", 2)
-    assert (queue.get_positions(), queue.state.messages) == ({"a1": [0, 5, 6]}, 4)
+    assert queue.get_positions() == {"a1": [0, 5, 6]}
+    assert queue.state.messages == 4
     queue.leader.receive(NODE, m.Detach(1, 1, True))
     queue.run_until_idle()
     queue.wait(1000)
@@ -158,7 +160,8 @@ def test_expired_retained_messages_do_not_stay_behind_an_unexpired_one() -> None
     queue.publish_raw([(route("e", "second"), header, b"x")])
     queue.fail_over()
     queue.wait(2000)
-    assert (queue.recipients.sorted_keys, queue.state.messages) == ([b"first"], 1)
+    assert queue.recipients.sorted_keys == [b"first"]
+    assert queue.state.messages == 1
 
 
 def test_the_expiry_index_forgets_delivered_messages() -> None:
@@ -179,7 +182,8 @@ def test_a_user_over_its_size_loses_the_oldest_messages_of_its_largest_session()
         queue.add(recipient, count)
     positions = queue.get_positions()
     assert [positions[name] for name in ("a1", "a2", "a3")] == [[6], [9, 10, 11], [12, 13]]
-    assert (len(positions["b1"]), len(positions["?1"])) == (6, 7)
+    assert len(positions["b1"]) == 6
+    assert len(positions["?1"]) == 7
     queue.attach_session("a2", 1, 10)
     queue.add("a1", 3)
     assert len(queue.get_positions()["a1"]) == 4
@@ -222,7 +226,9 @@ def transient(monkeypatch: pytest.MonkeyPatch) -> MqttQueue:
 
 def test_a_slow_session_in_memory_loses_qos_0_messages(transient: MqttQueue) -> None:
     transient.add("a1", 100, qos=0)
-    assert (transient.state.settled.floor, transient.ready, transient.get_revoked()) == (95, 5, [])
+    assert transient.state.settled.floor == 95
+    assert transient.ready == 5
+    assert transient.get_revoked() == []
     transient.recipients.get_memory_room = lambda: -1
     transient.add("a1", 1, qos=0)
     assert transient.get_positions() == {"a1": [100]}
@@ -232,11 +238,9 @@ def test_qos_0_messages_behind_a_qos_1_message_do_not_end_the_session(transient:
     transient.add("a1", 1)
     for _ in range(20):
         transient.add("a1", 1, qos=0)
-    assert (transient.get_positions(), transient.ready, transient.get_revoked()) == (
-        {"a1": [*range(6)]},
-        6,
-        [],
-    )
+    assert transient.get_positions() == {"a1": [*range(6)]}
+    assert transient.ready == 6
+    assert transient.get_revoked() == []
 
 
 def test_a_slow_session_in_memory_is_ended_instead_of_losing_qos_1_messages(transient: MqttQueue) -> None:
@@ -245,7 +249,8 @@ def test_a_slow_session_in_memory_is_ended_instead_of_losing_qos_1_messages(tran
     transient.add("a2", 8)
     assert transient.get_revoked() == []
     transient.add("a2", 1)
-    assert (transient.get_revoked(), transient.state.messages) == ([2], 1)
+    assert transient.get_revoked() == [2]
+    assert transient.state.messages == 1
 
 
 def test_a_session_that_keeps_reading_is_not_ended_by_a_burst(transient: MqttQueue) -> None:
@@ -253,7 +258,8 @@ def test_a_session_that_keeps_reading_is_not_ended_by_a_burst(transient: MqttQue
         transient.add("a1", 3)
         transient.leader.receive(NODE, m.Credit(1, 1, 1, 0))
         transient.run_until_idle()
-    assert (transient.get_revoked(), transient.ready) == ([], 20)
+    assert transient.get_revoked() == []
+    assert transient.ready == 20
 
 
 def test_a_queue_over_its_share_ends_the_session_with_the_oldest_message(transient: MqttQueue) -> None:
@@ -294,7 +300,8 @@ def subscribe(node: FakeSessionService, client_id: str, topic_filter: str) -> bo
 def test_one_user_cannot_fill_the_topology(resource: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(topology_size, "MAX_VHOST_BYTES", 100_000)
     monkeypatch.setattr(topology_size, "RESERVED_VHOST_BYTES", 5000)
-    node, exchanges = FakeSessionService(), Exchanges(tuple((number, True, (1,)) for number in range(20)))
+    node = FakeSessionService()
+    exchanges = Exchanges(tuple((number, True, (1,)) for number in range(20)))
     node.cluster.client().ok(methods.QueueDeclare(QUEUE, durable=True))
     for name in map(str, range(400)):
         client_id = "0" if resource in ("subscriptions", "due wills") else name
@@ -321,4 +328,5 @@ def test_a_shared_subscription_is_charged_to_its_oldest_member() -> None:
     for user in ("first", "second"):
         assert state.find_user("$share/s/a") == state.find_user(f"{user}#12345678") == user
         apply(node, changes.Delete("/", user, "1"))
-    assert (state.find_user("$share/s/a"), state.size_by_user) == ("", {})
+    assert state.find_user("$share/s/a") == ""
+    assert state.size_by_user == {}

@@ -8,7 +8,8 @@ from brokers.embedded.engine.core.mqtt.packets import CONNECT, encode_binary, en
 from tests.sim.system.mqtt.codec import Codec, Type
 from tests.unit.engine.mqtt.node import FakeSessionService
 
-CLEAN_SESSION, WILL_QOS_1 = 0x02, 0x08
+CLEAN_SESSION = 0x02
+WILL_QOS_1 = 0x08
 RESENT_PACKETS = b"\x8a\x06\0\1\0\1a\0" + b"\xaa\x05\0\2\0\1a" + b"\x6a\x02\0\3"
 
 

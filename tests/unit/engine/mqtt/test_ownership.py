@@ -29,10 +29,12 @@ def log_in(
     """Connect as "c" with a will, and subscribe. Return the connection, and whether it has resumed a session."""
     node.cluster.commit(commands.SetUser(user, ""))
     node.cluster.commit(commands.SetPermissions(user, "/", Permission(".*", ".*", ".*")))
-    node.settings, connection = replace(node.settings, anonymous_login=(user, "guest")), node.connect()
+    node.settings = replace(node.settings, anonymous_login=(user, "guest"))
+    connection = node.connect()
     packet = CODEC.connect("c", is_clean, 60, 10, Will("a", b"", 1, 60))
     connack, suback = send(node, connection, packet, CODEC.subscribe(1, [user], 1))
-    assert (connack.reason, suback.reason) == (0, 1)
+    assert connack.reason == 0
+    assert suback.reason == 1
     return connection, bool(connack.flags)
 
 
@@ -76,10 +78,8 @@ def test_a_delayed_connect_cannot_take_or_duplicate_a_session(user: str) -> None
 
 
 def test_a_client_cannot_name_another_users_session() -> None:
-    node, packet = (
-        FakeSessionService(),
-        CODEC.connect(topics.qualify_client_id("good", "c"), True, 0, 10, None),
-    )
+    node = FakeSessionService()
+    packet = CODEC.connect(topics.qualify_client_id("good", "c"), True, 0, 10, None)
     assert send(node, node.connect(), packet)[0].reason == Reason.CLIENT_IDENTIFIER_NOT_VALID
 
 
@@ -98,7 +98,8 @@ def test_queued_messages_need_the_current_permissions(has_unsubscribed: bool) ->
     )
     if not has_unsubscribed:
         connection = connect(node)
-    header, keys = messages.to_header(1, {}, {}, 1, 0), ("secret.a", "open.a", "former")
+    header = messages.to_header(1, {}, {}, 1, 0)
+    keys = ("secret.a", "open.a", "former")
     node.broker.consumers.pop().deliver(
         [(number, False, route("", key), header, b"x") for number, key in enumerate(keys)]
     )
@@ -109,7 +110,9 @@ class Backend:
     """A ``RemotePermissions`` that allows everything, but needs a request for each topic."""
 
     def __init__(self, node: FakeSessionService, failing_key: str | None) -> None:
-        self.has_failed, self._node, self._failing_key = False, node, failing_key
+        self.has_failed = False
+        self._node = node
+        self._failing_key = failing_key
         self._asked: set[Check] = set()
 
     def allows(self, check: Check) -> bool:

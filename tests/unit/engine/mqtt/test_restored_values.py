@@ -19,10 +19,12 @@ NOW = 100_000
 @pytest.mark.parametrize("sequence", [1, WILL_SEQUENCE])
 @pytest.mark.parametrize(("restored_at", "position"), [(NOW - 5000, 0), (NOW - 20, 0), (NOW - 5, 1)])
 def test_the_newer_value_is_kept(sequence: int, restored_at: int, position: int) -> None:
-    state, log = QueueState(), {}
+    state = QueueState()
+    log = {}
     values = [(Version(NOW - 10, "a", sequence), None), (Version(restored_at, "b", sequence), "backup")]
     for index, (version, source) in enumerate(values, 1):
-        route, header = b"\0\1t", messages.to_header(1, {}, version.to_headers(), 1, 0)
+        route = b"\0\1t"
+        header = messages.to_header(1, {}, version.to_headers(), 1, 0)
         header = header[:4] + (1).to_bytes(8, "big") + header[12:]
         data = entries.message_prefix(route, header) + route + header + b"x"
         batch = build_restored_batch([MessageBlock(0, NOW, [len(data)], data)], 1, index, source)

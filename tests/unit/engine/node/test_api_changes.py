@@ -22,6 +22,7 @@ from brokers.embedded.engine.node.listeners.client_activity import ClientActivit
     ],
 )
 def test_other_call_names_its_vhost_even_if_it_is_the_default(command: api.Command[Any], target: str) -> None:
-    command.actor, activity = api.Actor("ada"), ClientActivity(lambda: 0)
+    command.actor = api.Actor("ada")
+    activity = ClientActivity(lambda: 0)
     asyncio.run(RecordedCalls(Mock(), AsyncMock(), activity).call(command.method, command.to_params()))
     assert [row.target for row in activity.api_changes_since(0)] == [target]

@@ -49,7 +49,8 @@ def test_tombstone_is_not_read() -> None:
     answer = asyncio.run(
         build_source({5: build_replica()}).do_poll_logs(api.PollLogs([ReadPosition(5, 0, 0)], 100))
     )
-    assert (answer.poll.heads, answer.data) == ([LogHead(5, 1, 7, can_continue=False)], b"")
+    assert answer.poll.heads == [LogHead(5, 1, 7, can_continue=False)]
+    assert answer.data == b""
 
 
 def test_leader_that_may_be_deposed_reports_no_head(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -83,7 +83,8 @@ def test_the_documented_configuration_is_valid_but_not_with_ldap(tmp_path: Path)
         (SOURCE_ROOT / "docs/guides/http-authentication.md").read_text().split("```")[1].removeprefix("ini")
     )
     configuration = load(tmp_path, text)
-    assert (values(configuration)["AUTH_BACKENDS"], configuration.warnings) == ("internal,cached_http", [])
+    assert values(configuration)["AUTH_BACKENDS"] == "internal,cached_http"
+    assert configuration.warnings == []
     assert len(load(tmp_path, f"{text}auth_cache.cached_backend = ldap").errors) == 1
 
 
@@ -120,7 +121,8 @@ def test_the_cache_distinguishes_passwords(
     monkeypatch.setenv("MQ_AUTH_CACHE_REFUSALS", caches_refusals)
     backend = HttpBackend()
     for _ in range(2):
-        assert (ask(backend), ask(backend, "wrong")) == (Verdict(True, "administrator"), Verdict(False))
+        assert ask(backend) == Verdict(True, "administrator")
+        assert ask(backend, "wrong") == Verdict(False)
     assert len(service.requests) == request_count
 
 
@@ -129,7 +131,8 @@ def test_cache_entries_expire_and_are_bounded() -> None:
     cache: ExpiringCache[int] = ExpiringCache(5, lambda: now)
     for number in range(http_backend.MAX_CACHE_ENTRIES + 1):
         cache.store(number, number)
-    assert (cache.get(0), cache.get(1)) == (None, 1)
+    assert cache.get(0) is None
+    assert cache.get(1) == 1
     now = 5
     assert cache.get(1) is None
 
@@ -227,7 +230,8 @@ def test_a_revocation_reaches_a_cached_route(
     monkeypatch.setattr(auth_chain, "ROUTE_TTL_S", 0.01)
 
     async def scenario(broker: Broker) -> None:
-        now, chain = 0, broker.node.broker.logins.chain
+        now = 0
+        chain = broker.node.broker.logins.chain
         assert chain is not None
         chain.decisions = ExpiringCache(1, lambda: now)
         client = await log_in(broker, PASSWORD, "ada")

@@ -73,7 +73,9 @@ def ranges_from(runs: list[tuple[int, int]], position: int) -> list[tuple[int, i
 def test_messages_settled_during_the_backup_are_included(queue: Queue) -> None:
     source = Source(queue.replicas[0])
     bodies = dict(queue.bodies)
-    runs, reader, backed_up = source.open(), BlockReader(), {}
+    runs = source.open()
+    reader = BlockReader()
+    backed_up = {}
     queue.settle([0, 4])
     answer = {"done": False, "skip": 0}
     while not answer["done"]:
@@ -93,7 +95,8 @@ def test_messages_settled_during_the_backup_are_included(queue: Queue) -> None:
 def test_chunks_of_any_size_form_the_same_blocks(queue: Queue, max_bytes: int) -> None:
     source = Source(queue.replicas[0])
     expected = source.read([(0, 1)], 0, 1 << 20)["data"]
-    answer, data = {"done": False, "skip": 0}, b""
+    answer = {"done": False, "skip": 0}
+    data = b""
     while len(data) < len(expected):
         answer = source.read([(0, 1)], answer["skip"], max_bytes)
         data += answer["data"]
@@ -103,7 +106,8 @@ def test_chunks_of_any_size_form_the_same_blocks(queue: Queue, max_bytes: int) -
 def test_reading_part_of_a_large_message_does_not_copy_all_of_it(
     queue: Queue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    source, size = Source(queue.replicas[0]), 8 << 20
+    source = Source(queue.replicas[0])
+    size = 8 << 20
     messages = EntryMessages(encode_move(0, 0, (0, 1), [(0, [size], bytes(size))]))
     monkeypatch.setattr(source.replica, "read", lambda _: messages)
     tracemalloc.start()
@@ -117,7 +121,8 @@ def test_reading_part_of_a_large_message_does_not_copy_all_of_it(
 
 def test_resuming_a_block_with_different_boundaries_is_rejected(queue: Queue) -> None:
     """Restarting the backup is better than storing a wrong message body."""
-    first, second = Source(queue.replicas[0]), Source(queue.replicas[2])
+    first = Source(queue.replicas[0])
+    second = Source(queue.replicas[2])
     runs = first.open()
     answer = first.read(runs, 0)
     assert answer["skip"]
@@ -138,7 +143,8 @@ def test_released_messages_are_counted_once(queue: Queue) -> None:
     while not done:
         answer = source.read(runs, skip)
         gone += answer["gone"]
-        skip, done = answer["skip"], answer["done"]
+        skip = answer["skip"]
+        done = answer["done"]
         runs = ranges_from(runs, answer["at"])
     assert gone == 3
 
@@ -146,7 +152,8 @@ def test_released_messages_are_counted_once(queue: Queue) -> None:
 def test_salvaged_messages_do_not_count_as_settled(queue: Queue) -> None:
     """They are still in the queue, at new positions."""
     source = Source(queue.replicas[0])
-    runs, end = source.open(), source.replica.state.next_position
+    runs = source.open()
+    end = source.replica.state.next_position
     source.replica.state = QueueState()
     set_start_position(source.replica.state, end)
     with pytest.raises(ControlError, match="was salvaged"):
@@ -157,7 +164,9 @@ def test_messages_of_a_deleted_queue_are_gone(queue: Queue) -> None:
     source = Source(queue.replicas[0])
     del source.state.by_group[5]
     answer = source.read([(0, 4), (6, 10)], 0)
-    assert (answer["done"], answer["gone"], answer["data"]) == (True, 8, b"")
+    assert answer["done"] is True
+    assert answer["gone"] == 8
+    assert answer["data"] == b""
     assert source.call("backup_end", identities=[source.identity]) == [None]
 
 
@@ -176,7 +185,8 @@ def test_another_history_is_not_read(queue: Queue, rolled_back: str) -> None:
     source = Source(queue.replicas[0])
     runs = source.open()
     if rolled_back == "before the declaration":
-        source.state.by_group, source.state.next_group = {}, 5
+        source.state.by_group = {}
+        source.state.next_group = 5
     elif rolled_back == "and declared again":
         source.state.by_group[5].uid = "b.5"
     else:

@@ -82,7 +82,8 @@ def test_idle_connections_add_nothing_to_a_topology_change_or_a_limit_check(run:
 def test_the_connection_limit_counts_only_open_connections(run: Run) -> None:
     async def scenario(broker: Broker) -> None:
         await broker.call("set_vhost_limits", limits={"max-connections": 1})
-        first, second = await broker.connect(), AmqpClient(broker.node)
+        first = await broker.connect()
+        second = AmqpClient(broker.node)
         second.send(handshake())
         assert (await second.expect(m.ConnectionClose)).reply_code == 530
         first.socket.connection_lost(None)
@@ -192,7 +193,8 @@ def test_a_queue_that_is_created_in_an_overrun_turn_waits_for_its_policy(
             declaring = asyncio.create_task(broker.call("declare_queue", name="q", durable=durable))
             await until(lambda: bool(queues.replicas))
         [group] = queues.replicas
-        assert (queues.policies_of(group), queues.current_settings(group)) == ((None, None), None)
+        assert queues.policies_of(group) == (None, None)
+        assert queues.current_settings(group) is None
         for action in deferred:
             action()
         await declaring
@@ -259,7 +261,8 @@ def test_a_deletion_in_parts_is_answered_when_it_is_complete(
     monkeypatch.setattr(budget, "MAX_REMOVED_BYTES", 1)
 
     async def scenario(broker: Broker) -> None:
-        client, vhost = await broker.connect(), broker.node.metadata.state.vhosts["/"]
+        client = await broker.connect()
+        vhost = broker.node.metadata.state.vhosts["/"]
         for name in "abc":
             await client.call(m.QueueDeclare(name, exclusive=True))
             await client.call(*(m.QueueBind(name, "amq.direct", key) for key in "xyz"))
@@ -280,7 +283,8 @@ def test_a_deletion_in_parts_is_completed_without_its_client(
     monkeypatch.setattr(budget, "MAX_REMOVED_BYTES", 1)
 
     async def scenario(broker: Broker) -> None:
-        client, vhost = await broker.connect(), broker.node.metadata.state.vhosts["/"]
+        client = await broker.connect()
+        vhost = broker.node.metadata.state.vhosts["/"]
         await client.call(
             m.ExchangeDeclare("x"), *(m.ExchangeBind("amq.direct", "x", key) for key in "abcdefghij")
         )
@@ -297,7 +301,8 @@ def test_large_writes_to_many_sockets_are_spread_over_iterations_in_order(
 ) -> None:
     async def scenario(broker: Broker) -> None:
         small, *clients = [await broker.connect() for _ in range(21)]
-        large, streams = bytes(amqp.MAX_FLUSH_BYTES // 8), {client: bytearray() for client in clients}
+        large = bytes(amqp.MAX_FLUSH_BYTES // 8)
+        streams = {client: bytearray() for client in clients}
         for client in clients:
             monkeypatch.setattr(client, "write", streams[client].extend)
             client.socket.connection.write(large)
@@ -325,7 +330,8 @@ def test_deferred_output_is_written_before_the_end(
     run: Run, monkeypatch: pytest.MonkeyPatch, ending: str
 ) -> None:
     async def scenario(broker: Broker) -> None:
-        client, stream = await broker.connect(), bytearray()
+        client = await broker.connect()
+        stream = bytearray()
         large = bytes(2 * amqp.SMALL_WRITE_BYTES)
         monkeypatch.setattr(client, "write", stream.extend)
         monkeypatch.setattr(amqp, "MAX_FLUSH_BYTES", 0)
@@ -335,7 +341,8 @@ def test_deferred_output_is_written_before_the_end(
             broker.node.sockets.flush()
         if ending == "shutdown":
             # The write's time slice comes only after the shutdown has waited once more than it always does.
-            sleep, wait_count = asyncio.sleep, itertools.count(1)
+            sleep = asyncio.sleep
+            wait_count = itertools.count(1)
 
             async def count_waits(delay_s: float) -> None:
                 if asyncio.current_task() is stopping and delay_s == TICK_S and next(wait_count) == 2:
@@ -391,7 +398,9 @@ def test_a_backlog_of_direct_replies_throttles_only_their_virtual_host(
     run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def scenario(broker: Broker) -> None:
-        client, alarms, flow = await broker.connect(), broker.node.alarms, broker.node.broker.flow
+        client = await broker.connect()
+        alarms = broker.node.alarms
+        flow = broker.node.broker.flow
         with monkeypatch.context() as patch:
             patch.setattr(
                 alarms, "_peers", SimpleNamespace(connections=[2], is_backlogged=lambda *args: True)
@@ -413,11 +422,9 @@ def test_large_deliveries_are_split_and_spread_over_iterations_in_order(
     monkeypatch.setattr(manager, "DELIVERY_SLICE_S", 0)
 
     async def scenario(broker: Broker) -> None:
-        client, keys, batches = (
-            await broker.connect(),
-            [str(number) for number in range(12)],
-            list[list[int]](),
-        )
+        client = await broker.connect()
+        keys = [str(number) for number in range(12)]
+        batches = list[list[int]]()
         await client.call(m.QueueDeclare("q"), m.QueueBind("q", "amq.fanout"))
         client.send(
             b"".join(publish(1, bytes(40_000), exchange="amq.fanout", routing_key=key) for key in keys)
@@ -444,8 +451,10 @@ def test_auto_delete_exchanges_are_removed_in_parts(run: Run, monkeypatch: pytes
     monkeypatch.setattr(budget, "MAX_REMOVED_BYTES", 1000)
 
     async def scenario(broker: Broker) -> None:
-        client, state = await broker.connect(), broker.node.metadata.state
-        vhost, names = state.vhosts["/"], [f"x{number}" for number in range(20)]
+        client = await broker.connect()
+        state = broker.node.metadata.state
+        vhost = state.vhosts["/"]
+        names = [f"x{number}" for number in range(20)]
         await client.call(*(m.ExchangeDeclare(name, auto_delete=True) for name in names))
         await client.call(*(m.ExchangeBind(*pair) for pair in pairwise(names)))
         await client.call(*(m.ExchangeBind("x5", "amq.direct", name) for name in names))
@@ -466,7 +475,8 @@ def test_a_restart_does_not_repeat_a_postponed_auto_delete(run: Run, monkeypatch
     monkeypatch.setattr(budget, "MAX_REMOVED_BYTES", 1)
 
     async def declare_again(broker: Broker) -> None:
-        client, exchanges = await broker.connect(), broker.node.metadata.state.vhosts["/"].exchanges
+        client = await broker.connect()
+        exchanges = broker.node.metadata.state.vhosts["/"].exchanges
         await client.call(*(m.ExchangeDeclare(name, durable=True, auto_delete=True) for name in "ab"))
         await client.call(m.ExchangeBind("a", "b"), m.ExchangeBind("amq.direct", "a"))
         await client.call(m.ExchangeUnbind("amq.direct", "a"))
@@ -487,7 +497,8 @@ def test_a_closed_connection_gets_no_delivery_while_its_consumers_wait_to_be_rel
     monkeypatch.setattr("brokers.embedded.engine.node.listeners.broker.MAX_INLINE_CONSUMER_RELEASES", 0)
 
     async def scenario(broker: Broker) -> None:
-        client, deferred = await broker.connect(), list[Callable[[], None]]()
+        client = await broker.connect()
+        deferred = list[Callable[[], None]]()
         await client.call(m.QueueDeclare("q"), m.BasicConsume("q", no_ack=True))
         with monkeypatch.context() as patch:
             patch.setattr(broker.node.broker.slice, "run", lambda action, vhost: deferred.append(action))
@@ -517,9 +528,12 @@ def test_a_metadata_snapshot_is_written_in_slices_and_ignores_later_changes(
     run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def scenario(broker: Broker) -> None:
-        client, node, stored = await broker.connect(), broker.node, []
+        client = await broker.connect()
+        node = broker.node
+        stored = []
         await client.call(m.QueueDeclare("before", durable=True))
-        expected, store = node.service.metadata.snapshot(), Replication.snapshot
+        expected = node.service.metadata.snapshot()
+        store = Replication.snapshot
 
         def record(replication: Replication, group: int, index: int, state: bytes, keep_from: int) -> None:
             stored.append(state)
@@ -590,14 +604,16 @@ def test_consumers_are_listed_in_batches_and_without_large_arguments(
 
 def test_deleted_queues_leave_the_view_whichever_update_sees_them_first(run: Run) -> None:
     async def scenario(broker: Broker) -> None:
-        client, view = await broker.connect(), broker.api.view
+        client = await broker.connect()
+        view = broker.api.view
         await client.call(m.QueueDeclare("q"))
         [row] = (await broker.call("snapshot"))["queues"]
         await client.call(m.QueueDelete("q"))
         for _ in range(2):  # the second report arrives after the row was removed
             view._record_rows([row])
             view._detect_dirty_changes()
-            assert (view.snapshot().queues, view._reported) == ([], {})
+            assert view.snapshot().queues == []
+            assert view._reported == {}
 
     run(scenario)
 
@@ -653,7 +669,8 @@ def test_the_control_api_enforces_the_limits(run: Run) -> None:
         await broker.call("publish", routing_key="q", payload="m")
         destination = {"exchange": "amq.topic", "routing_key": LONG_KEY}
         redrive = await broker.call("redrive", name="q", run="r", **destination)
-        assert (redrive["done"], redrive["kept"]) == (0, {"over the routing work limit": 1})
+        assert redrive["done"] == 0
+        assert redrive["kept"] == {"over the routing work limit": 1}
 
         job = {"id": "j", "node": broker.node.local.me.name}
         await broker.call(
@@ -697,7 +714,8 @@ def test_a_stored_message_over_the_budget_is_kept_until_it_can_be_routed(
 
 
 def test_queues_with_messages_over_the_budget_share_one_retry_schedule() -> None:
-    backoff, pause = pacing.OverBudgetBackoff(), pacing.OVER_BUDGET_PAUSE_MS
+    backoff = pacing.OverBudgetBackoff()
+    pause = pacing.OVER_BUDGET_PAUSE_MS
     assert [backoff.reserve(0) for _ in range(3)] == [pause, 2 * pause, 3 * pause]
     assert backoff.reserve(10 * pause) == 11 * pause
 
@@ -832,7 +850,9 @@ def test_a_filtered_request_starts_measuring_the_other_connections(
 
 def test_leaders_confirm_their_leadership_a_few_at_a_time(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario(broker: Broker) -> None:
-        client, queues, count = await broker.connect(), broker.node.queues, 40
+        client = await broker.connect()
+        queues = broker.node.queues
+        count = 40
         await client.call(*(m.QueueDeclare(f"q{number}", durable=True) for number in range(count)))
         await until(lambda: len(list(queues.leaders.all())) == count)
         monkeypatch.setattr(broker.node.replication, "suspicion_count", lambda: 1000)
@@ -857,7 +877,8 @@ def test_leadership_checks_speed_up_only_while_heartbeats_are_punctual(
     checks = [LeadershipCheck() for _ in range(10_000)]
     pacer = leadership_checks.LeadershipChecks(lambda group: pacer.admit(checks[group], group, "/"))
     for group, check in enumerate(checks):
-        check.suspicion_count, check.is_requested = 1, True
+        check.suspicion_count = 1
+        check.is_requested = True
         pacer.admit(check, group, "/")
     for tick in range(100):
         pacer.tick(tick + 1 if is_late else 1)

@@ -17,7 +17,8 @@ from tests.unit.virtual_time import until
 
 def test_the_stored_bytes_of_a_deleted_vhost_are_forgotten(run: Run) -> None:
     async def scenario(broker: Broker) -> None:
-        shares, state = broker.node.clients.shares, broker.node.metadata.state
+        shares = broker.node.clients.shares
+        state = broker.node.metadata.state
         await check_confirmed(await connect(broker, "gone"), "q", is_durable=True)
         group = state.vhosts["gone"].queues["q"].group
         await until(lambda: shares.stored["gone"] > 0)

@@ -117,7 +117,8 @@ def test_dead_letter_can_be_redriven(route: bytes, header: bytes) -> None:
 def test_message_can_be_restored_from_a_backup(
     route: bytes, headers: list[bytes], stamp: int, mark: str | None, due_from: int | None
 ) -> None:
-    ends, data = [], b""
+    ends = []
+    data = b""
     for header in headers:
         data += message_prefix(route, header) + route + header
         ends.append(len(data))

@@ -23,7 +23,8 @@ def test_malformed_active_consumer_list_is_rejected(entries: object) -> None:
 
 def test_consumer_is_listed_only_once_it_has_a_queue() -> None:
     channel = Mock()
-    waiting, accepted = Consumer(channel, "waiting"), Consumer(channel, "accepted")
+    waiting = Consumer(channel, "waiting")
+    accepted = Consumer(channel, "accepted")
     accepted.queue = Mock(group=7)
     channel.consumers = {"waiting": waiting, "accepted": accepted}
     for groups in (None, frozenset({7})):

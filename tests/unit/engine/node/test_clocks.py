@@ -135,7 +135,9 @@ def test_steady_clock_continues_across_a_process_restart(tmp_path: Path) -> None
 def test_downtime_after_a_reboot_is_taken_from_the_wall_clock(tmp_path: Path) -> None:
     machine = Machine(tmp_path, "1")
     machine.clock.check([], is_cluster_empty=False)
-    machine.boot, machine.uptime_ns, machine.wall = 2, 0, START_TIME + 500
+    machine.boot = 2
+    machine.uptime_ns = 0
+    machine.wall = START_TIME + 500
     assert machine.start().now() / 1000 == pytest.approx(START_TIME + 500, abs=0.01)
     machine.wall = START_TIME - 20 * 365 * 24 * HOUR_S
     assert machine.start().now() / 1000 == pytest.approx(START_TIME, abs=0.01), (
@@ -144,7 +146,8 @@ def test_downtime_after_a_reboot_is_taken_from_the_wall_clock(tmp_path: Path) ->
 
 
 def test_starting_node_adopts_the_time_of_a_running_node(tmp_path: Path) -> None:
-    serving, new = Machine(tmp_path, "1"), Machine(tmp_path, "2")
+    serving = Machine(tmp_path, "1")
+    new = Machine(tmp_path, "2")
     serving.clock.in_use = True
     new.wall += HOUR_S
     clock = new.start()
@@ -155,9 +158,11 @@ def test_starting_node_adopts_the_time_of_a_running_node(tmp_path: Path) -> None
 
 
 def test_two_starting_nodes_agree_on_the_earlier_time(tmp_path: Path) -> None:
-    first, second = Machine(tmp_path, "1"), Machine(tmp_path, "2")
+    first = Machine(tmp_path, "1")
+    second = Machine(tmp_path, "2")
     second.wall += HOUR_S
-    early, late = first.clock, second.start()
+    early = first.clock
+    late = second.start()
     reported = early.now(), late.now()
     early.on_peer_time(reported[1], False)
     late.on_peer_time(reported[0], False)

@@ -35,7 +35,8 @@ NEXT_FORMAT = NEWEST_FORMAT + 1
 
 
 def test_new_cluster_has_the_format_of_its_founders_not_of_its_first_leader(tmp_path: Path) -> None:
-    config, service = replace(ClusterConfig.ensure(tmp_path), format=NEWEST_FORMAT - 1), MagicMock()
+    config = replace(ClusterConfig.ensure(tmp_path), format=NEWEST_FORMAT - 1)
+    service = MagicMock()
     assemble(
         Startup,
         metadata=Metadata(),
@@ -60,7 +61,8 @@ def test_format_is_not_raised_while_the_metadata_may_lack_an_older_node(
     monkeypatch: pytest.MonkeyPatch, connected: dict[int, int], applied: int, is_raised: bool
 ) -> None:
     monkeypatch.setattr(membership, "NEWEST_FORMAT", NEXT_FORMAT)
-    peers, replication = MagicMock(connections=connected, format=NEWEST_FORMAT), MagicMock()
+    peers = MagicMock(connections=connected, format=NEWEST_FORMAT)
+    replication = MagicMock()
     peers.supported_format = lambda nodes: min(connected.get(node, NEXT_FORMAT) for node in nodes)
     replication.last_applied.return_value = applied
     replication.multi.status.return_value = MagicMock(commit=9, membership=Membership.of([1, 2]))
@@ -78,7 +80,9 @@ def test_format_is_not_raised_while_the_metadata_may_lack_an_older_node(
 
 
 def test_format_is_held_until_the_previous_release_can_have_finished_the_upgrade() -> None:
-    peers, metadata, scheduler = MagicMock(format=NEWEST_FORMAT - 1), MagicMock(), MagicMock()
+    peers = MagicMock(format=NEWEST_FORMAT - 1)
+    metadata = MagicMock()
+    scheduler = MagicMock()
     memberships = assemble(
         membership.Memberships,
         local=MagicMock(has_joined=False),
@@ -89,7 +93,8 @@ def test_format_is_held_until_the_previous_release_can_have_finished_the_upgrade
     )
 
     def can_raise(now: float, *drained: int) -> bool:
-        scheduler.now.return_value, metadata.state.draining = now, set(drained)
+        scheduler.now.return_value = now
+        metadata.state.draining = set(drained)
         memberships.check()
         return Peers.supported_format(peers, []) == NEWEST_FORMAT
 

@@ -64,7 +64,8 @@ def test_failed_compaction_backs_off(tmp_path: Path, monkeypatch: pytest.MonkeyP
 
     log = LogHarness(tmp_path / "log")
     write_sparse_segments(log)
-    before, rewrite = log.log.stats().bytes, log.log.compactor.compact
+    before = log.log.stats().bytes
+    rewrite = log.log.compactor.compact
     failed_at: list[int] = []
     monkeypatch.setattr(log.log.compactor, "compact", compact_unless_first)
     with asyncio.Runner() as runner:

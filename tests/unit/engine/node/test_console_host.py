@@ -85,7 +85,8 @@ def test_a_partitioned_node_checks_the_token_after_it_has_caught_up(
             is_healed = True
             with pytest.raises(ControlError) as error:
                 await purge
-        assert (error.value.code, broker.messages("orders")) == (CONSOLE_REPLACED, 1)
+        assert error.value.code == CONSOLE_REPLACED
+        assert broker.messages("orders") == 1
 
     run(scenario)
 

@@ -49,7 +49,9 @@ def test_flags_of_an_exchange_may_be_strings(run: Run) -> None:
         result = await broker.call("import_definitions", definitions={"exchanges": exchanges})
         assert [index for _, index, _ in result["rejected"]] == [1]
         exchange = broker.node.metadata.state.exchange("/", "e")
-        assert (exchange.durable, exchange.auto_delete, exchange.internal) == (False, True, False)
+        assert exchange.durable is False
+        assert exchange.auto_delete is True
+        assert exchange.internal is False
 
     run(scenario)
 
@@ -61,7 +63,8 @@ def test_rejected_topic_permission_does_not_leave_its_user_unrestricted(run: Run
         (conflict,) = result["conflicts"]
         assert "denied all topics" in conflict
         permission = broker.node.metadata.state.topic_permissions["anna"]["shop"]["amq.topic"]
-        assert (permission.write, permission.read) == ("^$", "^$")
+        assert permission.write == "^$"
+        assert permission.read == "^$"
 
     run(scenario)
 
@@ -189,7 +192,8 @@ def test_mqtt_queues_of_rabbitmq_become_sessions(run: Run, is_converted: bool) -
 def test_an_ordinary_queue_with_the_name_of_a_session_is_not_converted(
     run: Run, origin: dict[str, Any], overwrite: bool, exists: bool
 ) -> None:
-    name, document = "mqtt-subscription-tillqos1", export_session("tillqos1", "prices.#") | origin
+    name = "mqtt-subscription-tillqos1"
+    document = export_session("tillqos1", "prices.#") | origin
 
     async def scenario(broker: Broker) -> None:
         if exists:

@@ -79,11 +79,13 @@ def test_queue_deleted_during_a_publish_is_treated_as_unbound() -> None:
     aggregator.on_acked(1, 2)
     aggregator.missed(3, 3)
     aggregator.on_nacked(4, 4)
-    assert (publisher.confirmed_tags, publisher.rejected_tags) == ([], [])
+    assert publisher.confirmed_tags == []
+    assert publisher.rejected_tags == []
     aggregator.on_acked(1, 1)
     aggregator.missed(2, 3)
     aggregator.on_acked(4, 4)
-    assert (publisher.confirmed_tags, publisher.rejected_tags) == ([1, 2], [3, 4])
+    assert publisher.confirmed_tags == [1, 2]
+    assert publisher.rejected_tags == [3, 4]
 
 
 def test_message_rejected_by_one_queue_is_nacked_once() -> None:

@@ -15,7 +15,8 @@ from tests.unit.engine.node.harness import Broker, Run
 
 
 def test_replies_for_a_silent_node_are_held_in_order_and_up_to_a_limit() -> None:
-    silent, sent = {2}, list[bytes]()
+    silent = {2}
+    sent = list[bytes]()
 
     def send(node: int, parts: Sequence[bytes], address: str) -> bool:
         sent.append(parts[-1].strip())
@@ -40,7 +41,9 @@ def test_an_address_on_a_silent_node_exists_without_a_query() -> None:
 
 @pytest.mark.parametrize("may_be_paused", [True, False])
 def test_a_query_ends_when_its_node_stops_responding(may_be_paused: bool) -> None:
-    silent, connected, results = set[int](), {2}, list[bool]()
+    silent = set[int]()
+    connected = {2}
+    results = list[bool]()
     replies = DirectReplies(
         1, lambda *frame: True, is_silent=silent.__contains__, is_connected=connected.__contains__
     )

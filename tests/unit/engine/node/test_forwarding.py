@@ -83,10 +83,8 @@ async def declare(broker: Broker, source: str) -> AmqpClient:
 
 
 def send(client: AmqpClient, source: str, bodies: list[bytes]) -> None:
-    exchange, properties = (
-        source if source == "delayed messages" else "",
-        BasicProperties(headers={"x-delay": 1}),
-    )
+    exchange = source if source == "delayed messages" else ""
+    properties = BasicProperties(headers={"x-delay": 1})
     client.send(
         *(publish(1, body, exchange=exchange, routing_key=source, properties=properties) for body in bodies)
     )
@@ -101,7 +99,8 @@ def test_each_target_stores_one_copy_in_order_even_after_a_leader_change(
     run: Run, source: str, obstacle: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def scenario(broker: Broker) -> None:
-        client, queues = await declare(broker, source), broker.node.queues
+        client = await declare(broker, source)
+        queues = broker.node.queues
         group = get_replica(broker, "full").group
         if obstacle == "full":
             await limit(broker, max_length=0)
@@ -177,7 +176,8 @@ def test_a_target_keeps_the_overflow_until_its_own_dead_letters_are_stored(
     monkeypatch.setattr(expiry_and_limits, "MAX_PENDING_DEAD_LETTERS", capacity)
 
     async def scenario(broker: Broker) -> None:
-        client, queues = await declare(broker, source), broker.node.queues
+        client = await declare(broker, source)
+        queues = broker.node.queues
         await client.call(m.QueueDeclare("overflow", durable=True), m.QueueBind("overflow", "amq.fanout"))
         await limit(broker, max_length=2, overflow="reject-publish-dlx", dead_letter_exchange="amq.fanout")
         group = get_replica(broker, "overflow").group
@@ -195,7 +195,8 @@ def test_a_target_keeps_the_overflow_until_its_own_dead_letters_are_stored(
 @pytest.mark.parametrize("source", SOURCES)
 def test_a_retry_does_not_choose_another_queue_of_a_random_exchange(run: Run, source: str) -> None:
     async def scenario(broker: Broker) -> None:
-        client, workers = await declare(broker, source), ["a", "b", "c"]
+        client = await declare(broker, source)
+        workers = ["a", "b", "c"]
         await client.call(m.ExchangeDeclare("random", "x-local-random"), m.ExchangeBind("random", source))
         for name in workers:
             await client.call(m.QueueDeclare(name, durable=True), m.QueueBind(name, "random"))
@@ -216,7 +217,8 @@ def test_a_session_queue_with_room_for_few_copies_stores_one_for_each_recipient(
     run: Run, source: str, definition: dict[str, int]
 ) -> None:
     async def scenario(broker: Broker) -> None:
-        client, queue = await declare(broker, source), REPLICATED_QUEUES[0]
+        client = await declare(broker, source)
+        queue = REPLICATED_QUEUES[0]
         await client.call(m.QueueDeclare(queue, durable=True), m.ExchangeBind("amq.topic", source))
         policy = definition | {"overflow": "reject-publish"}
         await broker.call("set_policy", name="sessions", pattern="^mqtt-", definition=policy)
@@ -264,10 +266,12 @@ def test_an_unroutable_dead_letter_is_routed_again_only_after_a_topology_change(
 
 def test_a_fenced_target_is_retried_if_it_recovers_before_another_target_answers(run: Run) -> None:
     async def scenario(broker: Broker) -> None:
-        client, queues = await declare(broker, "plain"), broker.node.queues
+        client = await declare(broker, "plain")
+        queues = broker.node.queues
         definition = {"message-ttl": 0, "dead-letter-exchange": "plain"}
         await broker.call("set_policy", name="source", pattern="^plain$", definition=definition)
-        fenced, slow = get_replica(broker, "full").group, get_replica(broker, "healthy")
+        fenced = get_replica(broker, "full").group
+        slow = get_replica(broker, "healthy")
         queues.leaders.fence_for_damage(fenced, "a damaged record", is_replaceable=False)
         queues.leaders.stop(slow)
         send(client, "plain", BODIES[:1])
@@ -284,8 +288,10 @@ def test_a_fenced_target_is_retried_if_it_recovers_before_another_target_answers
 @pytest.mark.parametrize("source", SOURCES)
 def test_a_new_leader_adds_no_second_copy_of_the_messages_in_flight(run: Run, source: str) -> None:
     async def scenario(broker: Broker) -> None:
-        client, leaders = await declare(broker, source), broker.node.queues.leaders
-        slow, healthy = get_replica(broker, "full"), get_replica(broker, "healthy")
+        client = await declare(broker, source)
+        leaders = broker.node.queues.leaders
+        slow = get_replica(broker, "full")
+        healthy = get_replica(broker, "healthy")
         leaders.stop(slow)
         send(client, source, BODIES[:1])
         await until(lambda: healthy.state.next_position == 1)
@@ -349,11 +355,14 @@ def test_a_resumed_replay_omits_the_queues_that_have_the_messages(run: Run) -> N
 
 
 def test_a_blocked_target_gets_one_message_after_each_growing_delay() -> None:
-    target, now, delays = BlockedTarget("full"), 0, []
+    target = BlockedTarget("full")
+    now = 0
+    delays = []
     target.waiting.add(1, 100_000)
     for _ in range(3):
         target.on_rejected(0, now)
-        assert (target.credit, target.find_next(now)) == (1, 0)
+        assert target.credit == 1
+        assert target.find_next(now) == 0
         delays.append(target.retry_at - now)
         now = target.retry_at
     assert delays == [100, 200, 400]

@@ -32,8 +32,12 @@ def celery_message(protocol: int, *args: object, **options: Any) -> tuple[dict[s
 def test_both_protocols_are_parsed(protocol: int, arguments: str) -> None:
     task = parse_task(*celery_message(protocol, 7, eta=ETA, retries=3))
     assert task is not None
-    assert (task.protocol, task.name, task.id) == (protocol, "shop.v2.charge", "id-1")
-    assert (task.arguments, task.eta, task.retries) == (arguments, ETA, 3)
+    assert task.protocol == protocol
+    assert task.name == "shop.v2.charge"
+    assert task.id == "id-1"
+    assert task.arguments == arguments
+    assert task.eta == ETA
+    assert task.retries == 3
 
 
 def test_arguments_that_the_publisher_hides_are_not_taken_from_the_body() -> None:
@@ -52,7 +56,8 @@ def test_arguments_come_from_the_body_without_their_headers() -> None:
 def test_large_tasks_are_grouped_by_their_exact_name(protocol: int) -> None:
     headers, body = celery_message(protocol, "x" * 100_000)
     cause = cause_from_headers(headers, "celery", body.encode())
-    assert (cause.shape, cause.task) == ("Celery task", "shop.v2.charge")
+    assert cause.shape == "Celery task"
+    assert cause.task == "shop.v2.charge"
     assert cause.identity != cause._replace(task="shop.v3.charge").identity
 
 
@@ -74,7 +79,10 @@ def test_malformed_task_headers_are_ignored(value: object) -> None:
     headers = dict.fromkeys(("eta", "expires", "retries", "argsrepr", "origin"), value)
     task = parse_task({**headers, "task": "a\u202e\udcff" * 999, "id": "1"}, "")
     assert task is not None
-    assert (task.eta, task.expires, task.retries, len(task.name)) == (None, None, None, 200)
+    assert task.eta is None
+    assert task.expires is None
+    assert task.retries is None
+    assert len(task.name) == 200
     assert (task.name + task.arguments + task.origin).isprintable()
 
 

@@ -47,7 +47,8 @@ class TimedClient(AttachedTransport):
 async def subscribe(broker: Broker, protocol: str, heartbeat_s: int, number: int = 0) -> TimedClient:
     """Connect a client with one consumer. Unless it uses MQTT, it consumes from the queue ``q``."""
     if protocol == "amqp":
-        client, reply = TimedClient(broker), b"ctag"
+        client = TimedClient(broker)
+        reply = b"ctag"
         methods = (
             m.ConnectionStartOk({}, response=b"\0guest\0guest"),
             m.ConnectionTuneOk(1, 131_072, heartbeat_s),
@@ -56,11 +57,13 @@ async def subscribe(broker: Broker, protocol: str, heartbeat_s: int, number: int
         client.send(b"AMQP\0\0\x09\x01", *(method_frame(0, method) for method in methods))
         client.send(method_frame(1, m.ChannelOpen()), method_frame(1, m.BasicConsume("q", "ctag")))
     elif protocol == "mqtt":
-        client, reply = TimedClient(broker, broker.node.mqtt.create_front_end), b"\x90\x03"
+        client = TimedClient(broker, broker.node.mqtt.create_front_end)
+        reply = b"\x90\x03"
         client.send(b"\x10\x10\0\4MQTT\4\2%b\0\4%04d" % (heartbeat_s.to_bytes(2), number))
         client.send(b"\x82\x06\0\1\0\1t\0")
     else:
-        client, reply = TimedClient(broker, stomp.front_end_factory()), b"RECEIPT"
+        client = TimedClient(broker, stomp.front_end_factory())
+        reply = b"RECEIPT"
         client.send(b"CONNECT\naccept-version:1.2\nheart-beat:%d,%d\n\n\0" % ((1000 * heartbeat_s,) * 2))
         client.send(b"SUBSCRIBE\nid:1\ndestination:/amq/queue/q\nreceipt:1\n\n\0")
     await until(lambda: reply in client.data or client.socket.connection.is_closed)
@@ -103,7 +106,8 @@ def test_the_periodic_work_does_not_grow_with_idle_connections_and_queues(
     added = 40
 
     async def scenario(broker: Broker) -> None:
-        clock, costs = Clock(broker, monkeypatch), []
+        clock = Clock(broker, monkeypatch)
+        costs = []
         await declare(broker.node, "q")
         for numbers in (range(5), range(5, 5 + added)):
             clients = (subscribe(broker, name, 600, number) for name in PROTOCOLS for number in numbers)
@@ -133,7 +137,8 @@ def test_an_idle_connection_gets_heartbeats_and_times_out_punctually(
 ) -> None:
     async def scenario(broker: Broker) -> None:
         await declare(broker.node, "q")
-        client, clock = await subscribe(broker, protocol, 20), Clock(broker, monkeypatch)
+        client = await subscribe(broker, protocol, 20)
+        clock = Clock(broker, monkeypatch)
         clock.advance(5)
         assert client.socket.is_idle
         client.send(heartbeat)
@@ -157,7 +162,8 @@ def test_a_timeout_counts_from_the_input_and_not_from_the_tick_before_it(
 ) -> None:
     async def scenario(broker: Broker) -> None:
         await declare(broker.node, "q")
-        client, scheduler = await subscribe(broker, protocol, 1), broker.node.scheduler
+        client = await subscribe(broker, protocol, 1)
+        scheduler = broker.node.scheduler
         now = scheduler.now()
         with monkeypatch.context() as patch:
             patch.setattr(scheduler, "loop", Mock(wraps=scheduler.loop, time=lambda: now))
@@ -195,7 +201,8 @@ def test_a_delivery_to_an_idle_connection_starts_the_consumer_timeout(
     async def scenario(broker: Broker) -> None:
         publisher = await broker.connect()
         await publisher.call(m.QueueDeclare("q", durable=True, arguments={"x-consumer-timeout": 20_000}))
-        client, clock = await subscribe(broker, "amqp", 0), Clock(broker, monkeypatch)
+        client = await subscribe(broker, "amqp", 0)
+        clock = Clock(broker, monkeypatch)
         clock.advance(30)
         assert client.socket.is_idle
         publisher.send(publish(1))
@@ -212,7 +219,8 @@ def test_a_delivery_to_an_idle_connection_starts_the_consumer_timeout(
 
 def test_an_idle_connection_has_the_whole_close_timeout(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario(broker: Broker) -> None:
-        client, clock = await broker.connect(), Clock(broker, monkeypatch)
+        client = await broker.connect()
+        clock = Clock(broker, monkeypatch)
         connection = client.socket.connection
         clock.advance(connection.settings.close_timeout + 5)
         assert client.socket.is_idle
@@ -252,7 +260,8 @@ def test_the_node_statistics_follow_idle_clients_and_queues(
     run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def scenario(broker: Broker) -> None:
-        client, clock = await broker.connect(), Clock(broker, monkeypatch)
+        client = await broker.connect()
+        clock = Clock(broker, monkeypatch)
 
         def counts() -> list[int]:
             clock.advance(2)
@@ -281,7 +290,8 @@ def test_rates_and_percentiles_expire_without_the_sweep(run: Run, monkeypatch: p
     monkeypatch.setattr(Sweep, "take", lambda *arguments: [])
 
     async def scenario(broker: Broker) -> None:
-        client, clock = await broker.connect(), Clock(broker, monkeypatch)
+        client = await broker.connect()
+        clock = Clock(broker, monkeypatch)
         await client.call(m.QueueDeclare("q", durable=True), m.BasicConsume("q", "tag", no_ack=True))
         client.send(publish(1))
         await client.expect(m.BasicDeliver)

@@ -28,7 +28,8 @@ def test_long_history_is_pruned_and_stays_ordered() -> None:
     for index in range(10 * MAX_LOG_SAMPLES):
         history.record(index, 10 * index, float(index))
     size, seconds = history.lag(10 * MAX_LOG_SAMPLES - 2, 10.0 * MAX_LOG_SAMPLES)
-    assert (size, seconds) == (10, 1.0)
+    assert size == 10
+    assert seconds == 1.0
     ages = [history.lag(match, 10.0 * MAX_LOG_SAMPLES)[1] for match in range(0, 10 * MAX_LOG_SAMPLES, 7)]
     assert ages == sorted(ages, key=lambda age: -(age or 0))
 

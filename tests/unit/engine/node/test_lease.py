@@ -196,7 +196,8 @@ def test_an_existing_binding_is_not_reported_before_it_is_barrier_complete() -> 
 def test_an_addition_delays_only_its_subject_until_too_many_are_tracked(other_count: int) -> None:
     network = Network()
     network.apply(1, 1, 2)
-    lease, answered = network.leases[2], list[str]()
+    lease = network.leases[2]
+    answered = list[str]()
     for name in ("new", *map(str, range(other_count))):
         lease.record_route_addition(("/", name))
     for name in ("new", "old"):
@@ -232,7 +233,8 @@ def test_a_lease_holder_has_applied_every_acknowledged_change(seed: int) -> None
     acknowledged = [0]
     committed = 0
     for _ in range(1500):
-        node, roll = rng.choice(network.ids), rng.random()
+        node = rng.choice(network.ids)
+        roll = rng.random()
         if roll < 0.02:
             pairs = rng.choice((list(permutations(network.ids, 2)), list(combinations(network.ids, 2))))
             network.stalled = set(rng.sample(pairs, rng.randrange(len(pairs))))

@@ -23,8 +23,10 @@ def test_tick_handles_a_client_whose_socket_has_just_closed(tmp_path: Path, bloc
         while not node.sockets.by_connection:
             await asyncio.sleep(0)
         [client] = node.sockets.by_connection.values()
-        connection, transport = client.connection, client._transport
-        connection.is_blocked, node.broker.flow.alarm = blocked, "low on disk"
+        connection = client.connection
+        transport = client._transport
+        connection.is_blocked = blocked
+        node.broker.flow.alarm = "low on disk"
         client._transport = cast(
             Any, SimpleNamespace(get_extra_info=lambda name: None, get_write_buffer_size=lambda: 100)
         )

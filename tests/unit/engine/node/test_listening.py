@@ -26,7 +26,8 @@ def test_listen_setting_determines_bound_and_advertised_addresses(
     setting: str, plain: list[str], tls: list[str] | None, advertised: str
 ) -> None:
     listeners = parse_listen_addresses({"MQ_AMQP_LISTEN": setting, **TLS_ENVIRONMENT})
-    assert (list(listeners.plain), list(listeners.tls)) == (plain, tls or plain)
+    assert list(listeners.plain) == plain
+    assert list(listeners.tls) == (tls or plain)
     assert listeners.address(5672, 5671) == advertised
 
 

@@ -30,7 +30,8 @@ def test_delivery_is_flushed_before_its_settlement_is_proposed(
     async def run() -> None:
         node = await node_with_queues(tmp_path, 1)
         settled = asyncio.Event()
-        propose, flush = node.replication.propose, node.peers.flush
+        propose = node.replication.propose
+        flush = node.peers.flush
 
         def record_propose(group: int, payload: bytes) -> tuple[int, int] | None:
             if payload[0] == SETTLE:
@@ -111,8 +112,10 @@ def test_fault_while_sending_confirms_restarts_only_the_queue(
     async def run() -> None:
         node = await node_with_queues(tmp_path, 1)
         [info] = node.service.metadata.state.queues()
-        replica, link = node.queues.replicas[info.group], node.queues.proxy(info)
-        leader, send = replica.leader, node.queues.send
+        replica = node.queues.replicas[info.group]
+        link = node.queues.proxy(info)
+        leader = replica.leader
+        send = node.queues.send
 
         def fail_once(node_id: int, message: m.Message) -> None:
             if isinstance(message, m.Published) and replica.leader is leader:

@@ -42,14 +42,16 @@ def test_caches_shrink_while_memory_is_low_and_grow_again() -> None:
 
 
 def test_a_pool_clears_the_least_recently_filled_caches() -> None:
-    pool, caches = CachePool(100), [[number] for number in range(4)]
+    pool = CachePool(100)
+    caches = [[number] for number in range(4)]
     for number in (0, 1, 0, 2):
         pool.account(caches[number].clear, 40)
     assert caches == [[0], [], [2], [3]]
     pool.account(caches[3].clear, 1000)
     assert caches == [[], [], [], [3]]
     pool.resize(1.0)
-    assert (caches[3], pool.used_bytes) == ([], 0)
+    assert caches[3] == []
+    assert pool.used_bytes == 0
 
 
 def test_the_tail_cache_counts_the_real_memory_of_tiny_entries(tmp_path: Path) -> None:
@@ -65,7 +67,8 @@ def test_the_tail_cache_counts_the_real_memory_of_tiny_entries(tmp_path: Path) -
 
 
 def test_a_metadata_snapshot_is_in_memory_only_once(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
-    part_count, part = 100, bytes(100_000)
+    part_count = 100
+    part = bytes(100_000)
 
     def dump_once(state: object) -> list[bytes]:
         # The log would hold this snapshot while a second one is serialized.
@@ -92,7 +95,8 @@ def test_a_metadata_snapshot_is_in_memory_only_once(run: Run, monkeypatch: pytes
 @pytest.mark.slow
 def test_caches_alone_never_raise_the_alarm(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario(broker: Broker) -> None:
-        node, client = broker.node, await broker.connect()
+        node = broker.node
+        client = await broker.connect()
         for name in "abc":
             await broker.call("declare_queue", name=name)
             await broker.call("publish", routing_key=name, payload="x" * 10_000)
@@ -138,7 +142,8 @@ def test_a_transient_log_has_no_object_per_small_entry() -> None:
     def payload(index: int) -> bytes:
         return index.to_bytes(2) * (1000 if index % 1000 == 0 else index % 7 + 1)
 
-    log, blocks = TransientLog(), sys.getallocatedblocks()
+    log = TransientLog()
+    blocks = sys.getallocatedblocks()
     for index in range(0, 20_000, 2):
         log.append(index, payload(index))
     assert sys.getallocatedblocks() - blocks < 1000

@@ -10,7 +10,10 @@ from brokers.embedded.engine.core.queue.journal import UNKNOWN, Journal, Journal
 from brokers.embedded.engine.core.queue_protocol.recorder import ConsumerIdentity, encode_identity
 from brokers.embedded.engine.management.message_traces import MessageTraces, TraceStep, trace_end
 
-D, R, B, A = MessageEvent.DELIVERED, MessageEvent.REDELIVERED, MessageEvent.RETURNED, MessageEvent.ACKED
+D = MessageEvent.DELIVERED
+R = MessageEvent.REDELIVERED
+B = MessageEvent.RETURNED
+A = MessageEvent.ACKED
 
 
 def journal(stamp: int, *events: tuple[MessageEvent, int], identity: bytes = b"") -> Journal:
@@ -75,11 +78,9 @@ def steps(*events: MessageEvent, identity: bytes = b"") -> list[TraceStep]:
 def test_final_outcome_is_derived_from_the_trace() -> None:
     assert trace_end(steps(D, A)).outcome == "acked"
     dead_lettered = trace_end(steps(D, MessageEvent.REJECTED, MessageEvent.DEAD_LETTERED))
-    assert (dead_lettered.outcome, dead_lettered.reason, dead_lettered.at) == (
-        "dead_lettered",
-        "rejected",
-        200,
-    )
+    assert dead_lettered.outcome == "dead_lettered"
+    assert dead_lettered.reason == "rejected"
+    assert dead_lettered.at == 200
     assert trace_end(steps(D, B)).outcome == NOT_NOTED
     assert trace_end([]).outcome == NOT_NOTED
     auto_ack_identity = encode_identity(ConsumerIdentity("t", "", "", "", auto_ack=True, get=False))

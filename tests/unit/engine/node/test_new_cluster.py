@@ -16,8 +16,10 @@ def test_first_command_sets_the_format_and_the_default_vhost(
     vhost: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("MQ_DEFAULT_VHOST", vhost)
-    metadata, replica = Metadata(), Metadata()
+    metadata = Metadata()
+    replica = Metadata()
     command = DefaultAccess.from_environment().bootstrap_command("cluster", NODES, NEWEST_FORMAT)
     assert metadata.apply(commands.Proposal(command, 1, 1)).error is None
     replica.restore(metadata.snapshot())
-    assert (replica.state.format, replica.state.default_vhost) == (NEWEST_FORMAT, vhost)
+    assert replica.state.format == NEWEST_FORMAT
+    assert replica.state.default_vhost == vhost

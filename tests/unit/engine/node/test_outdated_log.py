@@ -33,7 +33,8 @@ class Machine:
     """Node 1 of five, without a network."""
 
     def __init__(self, folder: Path) -> None:
-        self.home, self.image = folder / "home", folder / "image"
+        self.home = folder / "home"
+        self.image = folder / "image"
         self.config = ClusterConfig.ensure(self.home, 5, 20000)
         self.log_folder = self.config.data_dir("node1") / "log"
         self._groups = count(100)
@@ -51,7 +52,8 @@ class Machine:
 
     def write(self, node: Node) -> Record:
         """Extend the log, and return the record that a connected peer would have afterwards."""
-        log, group = node.replication.log, next(self._groups)
+        log = node.replication.log
+        group = next(self._groups)
         durable = asyncio.Event()
         log.append([HardState(group, 1, 0)], 0)
 

@@ -31,8 +31,10 @@ SIZES = (1, 100, MAX_COPIED_BYTES, MAX_COPIED_BYTES + 1, FRAGMENT_BYTES - 9, 3 *
 
 def random_message(rng: random.Random, number: int) -> tuple[int, Any]:
     """Return a channel and a message. Some exceed a fragment although they have no large payload."""
-    group, payload = rng.randrange(3), rng.randbytes(rng.choices(SIZES, (20, 20, 4, 2, 1, 1))[0])
-    entries, count = [Entry(group, number + 1, 1, KIND_DATA, payload)], len(payload) // 20
+    group = rng.randrange(3)
+    payload = rng.randbytes(rng.choices(SIZES, (20, 20, 4, 2, 1, 1))[0])
+    entries = [Entry(group, number + 1, 1, KIND_DATA, payload)]
+    count = len(payload) // 20
     return rng.choice(
         [
             (RAFT, AppendEntries(group, 1, number, 1, 0, 2**64 - 1, entries)),
@@ -47,8 +49,12 @@ def random_message(rng: random.Random, number: int) -> tuple[int, Any]:
 
 @pytest.mark.parametrize("seed", range(10))
 def test_messages_of_all_sizes_arrive_in_lane_order(seed: int) -> None:
-    rng, outbox, inbox, wire = random.Random(seed), Outbox(), Inbox(), bytearray()
-    sent, received = defaultdict(list), defaultdict(list)
+    rng = random.Random(seed)
+    outbox = Outbox()
+    inbox = Inbox()
+    wire = bytearray()
+    sent = defaultdict(list)
+    received = defaultdict(list)
 
     def transfer() -> bool:
         wire.extend(outbox.take())
@@ -76,7 +82,8 @@ def test_messages_of_all_sizes_arrive_in_lane_order(seed: int) -> None:
 
 
 def test_batches_of_the_smallest_messages_respect_the_frame_size_and_the_window() -> None:
-    outbox, message = Outbox(), session.encode(m.Disconnected(1))
+    outbox = Outbox()
+    message = session.encode(m.Disconnected(1))
     for _ in range(MIN_WINDOW_BYTES // len(message) + 100):
         outbox.put(QUEUE, message, 1)
     data = outbox.take()

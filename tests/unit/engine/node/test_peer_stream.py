@@ -8,7 +8,9 @@ import pytest
 
 from brokers.embedded.engine.core.peer_stream import FRAGMENT_BYTES, MIN_WINDOW_BYTES, Inbox, Loopback, Outbox
 
-BULK_CHANNEL, SMALL_CHANNEL, HEARTBEAT_CHANNEL = 1, 2, 3
+BULK_CHANNEL = 1
+SMALL_CHANNEL = 2
+HEARTBEAT_CHANNEL = 3
 MEGABYTE = 1 << 20
 
 
@@ -16,7 +18,8 @@ class Pipe:
     """One direction of a link, with a buffer that holds sent data until the receiver reads it."""
 
     def __init__(self) -> None:
-        self.outbox, self.inbox = Outbox(), Inbox()
+        self.outbox = Outbox()
+        self.inbox = Inbox()
         self.buffered = bytearray()
         self.arrived: list[tuple[int, bytes]] = []
 
@@ -130,7 +133,8 @@ def test_dropping_a_lane_discards_its_unstarted_frames() -> None:
 
 
 def test_loopback_delivers_a_long_frame_over_several_turns_in_order() -> None:
-    loopback, turns = Loopback(), 0
+    loopback = Loopback()
+    turns = 0
     loopback.put([b"head", bytes(100 * MEGABYTE)], 1)
     assert loopback.is_lane_blocked(1)
     assert not loopback.is_lane_blocked(2)

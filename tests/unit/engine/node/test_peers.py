@@ -42,7 +42,10 @@ class LinkEnd:
         self.frame_received = asyncio.Event()
         sync_marker = SyncMarker(config.home / f"{me.name}.synced")
         self.peers = Peers(
-            *(me, 100 + me.id, config.cluster_id, config.secrets()),
+            me,
+            100 + me.id,
+            config.cluster_id,
+            config.secrets(),
             sync_marker,
             SteadyClock(sync_marker),
             lambda: (1, 0),
@@ -247,7 +250,9 @@ def test_paced_tls_input_is_delivered_before_the_eof(
     peers = Mock(read_time_s=0.0)
 
     async def run() -> None:
-        loop, closed, (near, far) = asyncio.get_running_loop(), asyncio.Event(), socket.socketpair()
+        loop = asyncio.get_running_loop()
+        closed = asyncio.Event()
+        near, far = socket.socketpair()
         peers.on_connection_closed = lambda connection: closed.set()
         connection = peers_module.PeerConnection(peers, None, challenge=Mock())
         _, sender = await asyncio.gather(

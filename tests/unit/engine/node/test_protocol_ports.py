@@ -39,7 +39,8 @@ def test_port_numbers(environment: dict[str, str], expected: list[int]) -> None:
 
 
 def test_the_default_ports_of_a_full_machine_differ() -> None:
-    config, settings = cluster(MAX_NODES), Settings.parse(ALL | TLS, LOOPBACK)
+    config = cluster(MAX_NODES)
+    settings = Settings.parse(ALL | TLS, LOOPBACK)
     ports = [port.number for port in local_ports(config, ALL | TLS)]
     ports += [listener.port for listener in settings.listeners(config) if listener.host == LOOPBACK]
     assert len(set(ports)) == (8 + 3) * MAX_NODES

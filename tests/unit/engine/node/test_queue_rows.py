@@ -35,7 +35,8 @@ def test_rows_are_rebuilt_only_on_change_and_in_round_robin_order(
 
     async def run() -> None:
         node = await node_with_queues(tmp_path, 5)
-        now, wall = node.scheduler.now(), node.clock.now()
+        now = node.scheduler.now()
+        wall = node.clock.now()
         with monkeypatch.context() as patched:
             patched.setattr(QueueRows, "_build_row", counted)
             patched.setattr(node.scheduler, "now", lambda: now)
@@ -43,7 +44,8 @@ def test_rows_are_rebuilt_only_on_change_and_in_round_robin_order(
                 patched.setattr(replica, "clock", lambda: wall)
             rows = node.view._queue_rows
             for _ in range(POLL_COUNT):
-                now, wall = now + 0.5, wall + 500
+                now = now + 0.5
+                wall += 500
                 rows.build_rows(rows.find_due())
             assert len(build_counts) == 5
             assert max(build_counts.values()) < POLL_COUNT // 8, (
@@ -68,7 +70,8 @@ def test_deleted_queues_are_released_before_new_queues_get_rows(
 ) -> None:
     async def run() -> None:
         node = await node_with_queues(tmp_path, 1)
-        [deleted], rows = node.service.metadata.state.queues(), node.view._queue_rows
+        [deleted] = node.service.metadata.state.queues()
+        rows = node.view._queue_rows
         rows.build_rows([deleted.group])
         await declare(node, "new")
         [new] = node.queues.replicas.keys() - {deleted.group}
@@ -111,7 +114,8 @@ def test_new_node_is_joining_until_it_runs_or_times_out(
 ) -> None:
     async def run() -> None:
         node = await node_with_queues(tmp_path, 0)
-        cluster_view, states = node.view, {1: "running", 2: "down"}
+        cluster_view = node.view
+        states = {1: "running", 2: "down"}
 
         def joining(at: float) -> list[int]:
             patched.setattr(node.scheduler, "now", lambda: at)
@@ -150,8 +154,10 @@ def test_only_a_lasting_wait_is_reported(
 
     async def run() -> None:
         node = await node_with_queues(tmp_path, 1)
-        leaders, [replica] = node.queues.leaders, node.queues.replicas.values()
-        started_at, leader = node.clock.now(), replica.leader
+        leaders = node.queues.leaders
+        [replica] = node.queues.replicas.values()
+        started_at = node.clock.now()
+        leader = replica.leader
         assert leader is not None
 
         def report(at_s: float) -> tuple[str, str | None]:

@@ -94,7 +94,8 @@ def test_a_redeclaration_waits_only_for_the_barrier_of_its_own_subject(
     run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def scenario(broker: Broker) -> None:
-        client, creator = await declare_topology(broker), await broker.connect()
+        client = await declare_topology(broker)
+        creator = await broker.connect()
         lease = broker.node.broker.topology._lease
         with monkeypatch.context() as patch:
             patch.setattr(type(lease), "_is_barrier_complete", lambda self, barrier, now: False)

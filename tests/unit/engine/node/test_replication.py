@@ -22,7 +22,11 @@ def replication(tmp_path: Path) -> Iterator[Replication]:
     loop = asyncio.new_event_loop()
     sync_marker = SyncMarker(tmp_path / "synced")
     replication = Replication(
-        *(1, 1, tmp_path / "log", loop, sync_marker),
+        1,
+        1,
+        tmp_path / "log",
+        loop,
+        sync_marker,
         peer_ids=[2, 3],
         wake=lambda: None,
         on_failure=lambda error: pytest.fail(repr(error)),
@@ -72,7 +76,8 @@ def test_recreated_group_does_not_apply_entries_of_its_predecessor(
             has_work=False,
         ),
     )
-    peers, machines = cast(Peers, None), cast(StateMachines, None)
+    peers = cast(Peers, None)
+    machines = cast(StateMachines, None)
     monkeypatch.setattr("brokers.embedded.engine.node.cluster.replication.STEP_S", 0)
     replication.turn(peers, machines, 0.0)  # the deadline leaves no time to apply entries
     replication.remove_group(7)

@@ -53,7 +53,8 @@ class Waiting:
         self.requests.tick()
 
     def is_sent_to_next_leader(self) -> bool:
-        before, self.has_leader = len(self.sent), True
+        before = len(self.sent)
+        self.has_leader = True
         self.service.leader_changed(self.now)
         return len(self.sent) > before
 
@@ -100,20 +101,23 @@ def test_a_nowait_command_in_progress_outlives_its_client_briefly() -> None:
 
 
 def test_a_deferred_request_that_has_failed_does_not_resume() -> None:
-    now, is_ready = 0.0, False
+    now = 0.0
+    is_ready = False
     requests = Requests(lambda: now, lambda grace_s: False)
     events: list[object] = []
     request = requests.start(events.append)
     request.wait_for(Dependency("the queue", errors.not_found, lambda: False))
     requests.defer(request, lambda: is_ready, lambda: events.append("resumed"))
-    now, is_ready = NO_LEADER_TIMEOUT_S, True
+    now = NO_LEADER_TIMEOUT_S
+    is_ready = True
     requests.tick()
     assert [type(event) for event in events] == [AmqpError]
 
 
 @pytest.mark.parametrize("is_operator", [False, True])
 def test_only_an_application_waits_for_as_long_as_a_node_may_be_paused(is_operator: bool) -> None:
-    now, answers = 0.0, list[AmqpError]()
+    now = 0.0
+    answers = list[AmqpError]()
     requests = Requests(lambda: now, lambda grace_s: False, grace_s=21)
     request = requests.start(answers.append, Mock(connection=Mock(is_direct=is_operator)))
     request.wait_for(Dependency("a transient queue", errors.internal_error, lambda: False))

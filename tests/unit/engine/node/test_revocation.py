@@ -96,7 +96,8 @@ def test_a_reply_consumer_ends_only_with_access_to_the_virtual_host(run: Run) ->
 
 def test_a_reply_address_is_unreachable_from_another_virtual_host(run: Run) -> None:
     async def scenario(broker: Broker) -> None:
-        client, outsider = await broker.connect(), AmqpClient(broker.node)
+        client = await broker.connect()
+        outsider = AmqpClient(broker.node)
         await client.call(m.BasicConsume(DIRECT_REPLY_TO, "tag", no_ack=True))
         address = broker.node.clients.replies.address(client.socket.connection.channels[1])
         await broker.call("set_vhost", name="v")
@@ -213,7 +214,8 @@ def test_a_change_that_arrives_in_a_snapshot_revokes(run: Run) -> None:
 def test_a_password_that_changes_while_it_is_checked_is_refused(
     run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    started, changed = threading.Event(), threading.Event()
+    started = threading.Event()
+    changed = threading.Event()
 
     def verify_slowly(password: str, stored: str) -> bool:
         started.set()
@@ -235,7 +237,9 @@ def test_user_limits_count_open_connections_and_channels(run: Run) -> None:
     async def scenario(broker: Broker) -> None:
         await broker.call("set_user_limits", user="guest", limits={"max-connections": 2})
         await broker.call("set_user_limits", user="guest", limits={"max-channels": 2})
-        _first, second, third = await broker.connect(), await broker.connect(), AmqpClient(broker.node)
+        _first = await broker.connect()
+        second = await broker.connect()
+        third = AmqpClient(broker.node)
         third.send(handshake())
         assert (await third.expect(m.ConnectionClose)).reply_text == (
             "NOT_ALLOWED - connection refused for user 'guest': user connection limit (2) is reached"
@@ -281,8 +285,10 @@ def test_an_outdated_node_holds_deliveries(
     run: Run, monkeypatch: pytest.MonkeyPatch, receiver: str, is_revoked: bool
 ) -> None:
     async def scenario(broker: Broker) -> None:
-        client, publisher = await broker.connect(), await broker.connect()
-        connection, key = client.socket.connection, "q"
+        client = await broker.connect()
+        publisher = await broker.connect()
+        connection = client.socket.connection
+        key = "q"
         await client.call(m.QueueDeclare("q", durable=True))
         if receiver != "get":
             await client.call(m.BasicConsume("q" if receiver == "consumer" else DIRECT_REPLY_TO, no_ack=True))
@@ -319,7 +325,8 @@ def test_an_unfinished_review_lets_no_revoked_delivery_pass(
     run: Run, monkeypatch: pytest.MonkeyPatch, revoked: str
 ) -> None:
     async def scenario(broker: Broker) -> None:
-        client, publisher = await broker.connect(), await broker.connect()
+        client = await broker.connect()
+        publisher = await broker.connect()
         await client.call(
             m.QueueDeclare("q", exclusive=revoked == "binding"),
             m.QueueBind("q", "amq.fanout"),
@@ -334,7 +341,8 @@ def test_an_unfinished_review_lets_no_revoked_delivery_pass(
         if revoked == "nothing":
             await client.expect(m.BasicDeliver)
         else:
-            assert (client.socket.connection.counts.deliver, broker.messages("q")) == (0, 1)
+            assert client.socket.connection.counts.deliver == 0
+            assert broker.messages("q") == 1
 
     run(scenario)
 
@@ -357,7 +365,8 @@ def test_a_bind_of_an_exclusive_queue_that_is_not_committed_yet_is_revoked(
 @pytest.mark.parametrize("state", ["never opens", "refused", "closed by the server"])
 def test_connections_outside_the_user_limit_can_be_displaced(run: Run, state: str) -> None:
     async def scenario(broker: Broker) -> None:
-        limiter, displaced = broker.node.listener.limiter, list[AmqpClient]()
+        limiter = broker.node.listener.limiter
+        displaced = list[AmqpClient]()
         limiter._max_open = 3
         for _ in range(3):
             client = AmqpClient(broker.node)
@@ -373,6 +382,8 @@ def test_connections_outside_the_user_limit_can_be_displaced(run: Run, state: st
                 client.send(m.BasicQos())  # The channel is not open.
             await client.expect(m.ConnectionClose)
         await broker.connect()
-        assert (len(displaced), limiter.open_count, limiter.pending_count) == (1, 3, 2)
+        assert len(displaced) == 1
+        assert limiter.open_count == 3
+        assert limiter.pending_count == 2
 
     run(scenario)

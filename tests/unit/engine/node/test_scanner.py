@@ -76,9 +76,11 @@ class RandomQueue(Queue):
     def add_messages(self, count: int) -> None:
         self._serial += 1
         self.now += 700
-        route, parts = join_route("", "key"), []
+        route = join_route("", "key")
+        parts = []
         for _ in range(count):
-            position, body = len(self.messages), self.rng.choice(WORDS).upper().encode().ljust(600)
+            position = len(self.messages)
+            body = self.rng.choice(WORDS).upper().encode().ljust(600)
             header = encode_header(
                 BasicProperties("text/plain", None, {"error": self.rng.choice("xyz")}), 600
             )
@@ -133,7 +135,8 @@ class RandomQueue(Queue):
         ]
 
     def random_selection(self) -> MessageSelection:
-        rng, count = self.rng, len(self.messages)
+        rng = self.rng
+        count = len(self.messages)
         criteria: dict[str, Any] = {
             "outcomes": tuple(rng.sample(("acked", "rejected", "expired"), rng.choice((1, 2)))),
             "consumer": "two",
@@ -174,7 +177,8 @@ async def scan(
     source: Source, selection: MessageSelection, newest_first: bool = False
 ) -> tuple[list[StoredMessage], Counter[str]]:
     """Read all pages, each with a new scanner, as a console does."""
-    messages, gaps = [], Counter[str]()
+    messages = []
+    gaps = Counter[str]()
     while True:
         page = Scanner(source, selection, newest_first=newest_first)
         messages += (await page.fill(MessageBatch(40))).messages
@@ -197,10 +201,12 @@ def test_random_selections_equal_a_naive_scan(queue: RandomQueue) -> None:
             selection = queue.random_selection()
             expected = queue.select(selection, source.replica.state.kept)
             assert await scan(source, selection, bool(number % 2)) == (expected, {}), selection
-            counter, sink = Scanner(source, await Scanner(source, selection).bound()), Sink()
+            counter = Scanner(source, await Scanner(source, selection).bound())
+            sink = Sink()
             while not counter.is_done:
                 sink = await counter.fill(sink)
-            assert (sink.count, +counter.gaps) == (len(expected), {}), selection
+            assert sink.count == len(expected), selection
+            assert +counter.gaps == {}, selection
 
     asyncio.run(check())
 
@@ -216,12 +222,11 @@ def test_a_row_shows_the_outcome_that_selects_it(queue: RandomQueue) -> None:
 
 
 def test_a_bounded_selection_gains_no_message(queue: RandomQueue) -> None:
-    source, selection = (
-        Source(queue.replicas[0], InlineReader()),
-        MessageSelection(history=True, outcomes=("rejected",)),
-    )
+    source = Source(queue.replicas[0], InlineReader())
+    selection = MessageSelection(history=True, outcomes=("rejected",))
     queue.add_messages(30)
-    expected, bounded = queue.select(selection, 0), asyncio.run(Scanner(source, selection).bound())
+    expected = queue.select(selection, 0)
+    bounded = asyncio.run(Scanner(source, selection).bound())
     queue.run_traffic(20)
     assert len(queue.select(bounded, 0)) > len(expected), "older messages were rejected after the plan"
     assert asyncio.run(scan(source, bounded)) == (expected, {})
@@ -253,10 +258,8 @@ def test_a_consumer_is_found_by_its_displayed_name(queue: RandomQueue) -> None:
 
 def test_messages_without_a_trace_are_reported(queue: RandomQueue) -> None:
     queue.settle([0, 50])
-    source, selection = (
-        Source(queue.replicas[0], InlineReader()),
-        MessageSelection(history=True, outcomes=("rejected",)),
-    )
+    source = Source(queue.replicas[0], InlineReader())
+    selection = MessageSelection(history=True, outcomes=("rejected",))
     assert asyncio.run(scan(source, selection, True))[1] == {"no-trace": 2}
     assert asyncio.run(scan(source, replace(selection, outcomes=("unknown",)))) == (
         queue.messages[:51:50],
@@ -281,7 +284,8 @@ def test_the_cause_index_follows_the_queue(queue: RandomQueue) -> None:
             assert {group.id: group.count for group in summary.groups} == expected
             assert summary.counted == summary.messages == sum(bucket.count for bucket in summary.over_time)
         queue.settle(list(queue.bodies))
-        assert ((await index.summarize()).groups, index.memory_bytes) == ((), 0)
+        assert (await index.summarize()).groups == ()
+        assert index.memory_bytes == 0
 
     asyncio.run(check())
 
@@ -294,7 +298,9 @@ def test_a_full_cause_index_keeps_the_newest_messages(monkeypatch: pytest.Monkey
             queue.add_messages(300)
             await index.start_update()
             summary = await index.summarize()
-            assert (summary.counted, summary.messages, summary.is_counting) == (200, len(queue.bodies), False)
+            assert summary.counted == 200
+            assert summary.messages == len(queue.bodies)
+            assert not summary.is_counting
             assert min(group.position for group in summary.groups) == len(queue.bodies) - 200
 
     monkeypatch.setattr(causes, "BLOCK_POSITIONS", 100)
@@ -328,7 +334,8 @@ def test_an_old_trace_needs_few_of_a_days_journals() -> None:
 def test_intervals_are_counted_and_traversed_backward() -> None:
     rng = random.Random(0)
     members = sorted(rng.sample(range(6000), 3000))
-    intervals, bounds = IntervalSet(0, to_runs(members)), [bound for run in to_runs(members) for bound in run]
+    intervals = IntervalSet(0, to_runs(members))
+    bounds = [bound for run in to_runs(members) for bound in run]
     for _ in range(200):
         first, end = sorted(rng.choices(range(6100), k=2))
         assert intervals.count(first, end) == sum(first <= member < end for member in members)

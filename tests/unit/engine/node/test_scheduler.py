@@ -66,18 +66,21 @@ def test_a_long_iteration_is_logged_with_its_slowest_work(caplog: pytest.LogCapt
 
 
 def test_tick_runs_phases_in_order_and_slow_checks_twice_a_second() -> None:
-    scheduler, calls = VirtualScheduler(), list[str]()
+    scheduler = VirtualScheduler()
+    calls = list[str]()
     scheduler.on_tick(Phase.SLOW_CHECKS, lambda: calls.append("slow"))
     scheduler.on_tick(Phase.QUEUES, lambda: calls.append("first"), lambda: calls.append("second"))
     scheduler.on_tick(Phase.LEASE, lambda: calls.append("lease"))
     scheduler.advance(1.1)
     assert calls[:4] == ["lease", "first", "second", "lease"]
-    assert (calls.count("lease"), calls.count("slow")) == (55, 2)
+    assert calls.count("lease") == 55
+    assert calls.count("slow") == 2
 
 
 def run_timers(scheduler: VirtualScheduler, seconds: float) -> int:
     """Run the ticks that the scheduler plans for the next ``seconds``, and return their number."""
-    end, scheduler._tick_at = scheduler.time + seconds, inf
+    end = scheduler.time + seconds
+    scheduler._tick_at = inf
     for tick_count in range(1000):
         scheduler.end_turn()
         due, on_timer = scheduler.fake_loop.call_at.call_args.args
@@ -110,13 +113,16 @@ def test_a_deadline_wakes_only_its_own_component(idle: VirtualScheduler) -> None
     idle.on_tick(
         Phase.QUEUES, lambda: ran_at.append(idle.time), due_in=lambda: inf if ran_at else 0.13 - idle.time
     )
-    assert (run_timers(idle, 0.15), other.call_count) == (1, 0)
+    assert run_timers(idle, 0.15) == 1
+    assert other.call_count == 0
     assert ran_at == pytest.approx([0.13], abs=0.002)
 
 
 def test_pending_work_runs_in_every_tick_until_it_is_done(idle: VirtualScheduler) -> None:
     idle.on_tick(Phase.QUEUES, work := Mock(), is_pending=lambda: work.call_count < 3)
-    assert (run_timers(idle, 3.5 * TICK_S), run_timers(idle, 0.1), work.call_count) == (3, 0, 3)
+    assert run_timers(idle, 3.5 * TICK_S) == 3
+    assert run_timers(idle, 0.1) == 0
+    assert work.call_count == 3
 
 
 @pytest.mark.parametrize("is_busy", [False, True])
@@ -128,7 +134,9 @@ def test_cpu_time_or_a_request_causes_a_full_tick(
         monkeypatch.setattr(time, "thread_time", lambda: TICK_S)
     else:
         idle.request_tick()
-    assert (run_timers(idle, TICK_S), run_timers(idle, 0.1), work.call_count) == (1, 0, 1)
+    assert run_timers(idle, TICK_S) == 1
+    assert run_timers(idle, 0.1) == 0
+    assert work.call_count == 1
 
 
 @pytest.mark.parametrize("has_work", [False, True])
@@ -143,7 +151,8 @@ def test_another_turn_follows_only_if_a_source_has_work(has_work: bool) -> None:
 
 
 def test_item_is_checked_at_its_own_deadline_until_it_is_discarded() -> None:
-    scheduler, checked_at = VirtualScheduler(), list[float]()
+    scheduler = VirtualScheduler()
+    checked_at = list[float]()
 
     def check(item: str) -> int:
         checked_at.append(scheduler.time)

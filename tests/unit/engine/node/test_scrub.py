@@ -57,7 +57,8 @@ def test_replica_is_replaced_when_the_majority_has_a_different_state(
             replaced_nodes.append(node)
 
     virtual_time.run(assemble(ScriptedScrub, **collaborators).compare(cast(DurableReplica, replica)))
-    assert (replaced_nodes, bool(fences)) == (replaced, fenced)
+    assert replaced_nodes == replaced
+    assert bool(fences) == fenced
 
 
 def test_a_queue_may_be_deleted_while_its_replicas_are_compared(tmp_path: Path) -> None:

@@ -18,5 +18,7 @@ def test_both_products_are_announced(tmp_path: Path) -> None:
             await node.stop()
 
     properties = virtual_time.run(read_properties())
-    assert (properties["product"], properties["version"]) == ("RabbitMQ", RABBITMQ_VERSION)
-    assert (properties["product_name"], properties["product_version"]) == ("mqconsole", __version__)
+    assert properties["product"] == "RabbitMQ"
+    assert properties["version"] == RABBITMQ_VERSION
+    assert properties["product_name"] == "mqconsole"
+    assert properties["product_version"] == __version__

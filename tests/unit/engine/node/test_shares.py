@@ -74,7 +74,9 @@ async def check_confirmed(client: AmqpClient, queue: str, *, is_durable: bool) -
 
 def test_a_full_transient_queue_blocks_only_its_publishers_until_it_is_purged(run: Run) -> None:
     async def scenario(broker: Broker) -> None:
-        other, neighbor, filler = await connect(broker, "other"), await connect(broker), await connect(broker)
+        other = await connect(broker, "other")
+        neighbor = await connect(broker)
+        filler = await connect(broker)
         await filler.call(m.QueueDeclare("q"))
         count, reason = await publish_until_blocked(filler, publish(1, BODY))
         assert reason == "queue 'q' in vhost '/' uses more than its share of the memory of node1"
@@ -99,7 +101,9 @@ def test_a_full_transient_queue_blocks_only_its_publishers_until_it_is_purged(ru
 @pytest.mark.parametrize("is_in_header", [False, True])
 def test_max_bytes_blocks_one_virtual_host_until_messages_are_removed(run: Run, is_in_header: bool) -> None:
     async def scenario(broker: Broker) -> None:
-        other, consumer, filler = await connect(broker, "other"), await connect(broker), await connect(broker)
+        other = await connect(broker, "other")
+        consumer = await connect(broker)
+        filler = await connect(broker)
         await broker.call("set_vhost_limits", limits={"max-bytes": MIB})
         broker.node.alarms.check()
         await filler.call(m.QueueDeclare("q", durable=True))
@@ -145,7 +149,8 @@ def test_dead_letters_at_max_bytes_are_copied_only_as_fast_as_they_are_consumed(
 
 def test_an_old_unacked_message_does_not_keep_a_drained_queue_restricted(run: Run) -> None:
     async def scenario(broker: Broker) -> None:
-        consumer, filler = await connect(broker), await connect(broker)
+        consumer = await connect(broker)
+        filler = await connect(broker)
         await filler.call(m.QueueDeclare("q"))
         await publish_until_blocked(filler, publish(1, BODY))
         await consumer.call(m.BasicGet("q"), m.QueuePurge("q"))
@@ -232,7 +237,9 @@ def test_a_new_message_with_a_higher_priority_does_not_stop_the_retries_of_a_res
 
 def test_large_messages_leave_a_full_queue_although_idle_channels_use_memory(run: Run) -> None:
     async def scenario(broker: Broker) -> None:
-        idle, consumer, filler = await connect(broker), await connect(broker), await connect(broker)
+        idle = await connect(broker)
+        consumer = await connect(broker)
+        filler = await connect(broker)
         idle.send(*(method_frame(number, m.ChannelOpen()) for number in range(2, 1500)))
         await until(lambda: idle.socket.connection.owner.size > MIN_WAITING_BYTES)
         await filler.call(m.QueueDeclare("q"))
@@ -265,7 +272,9 @@ def test_large_messages_wait_only_for_output_that_a_client_is_reading(
     run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def scenario(broker: Broker) -> None:
-        reader, consumer, filler = await connect(broker), await connect(broker), await connect(broker)
+        reader = await connect(broker)
+        consumer = await connect(broker)
+        filler = await connect(broker)
         await filler.call(m.QueueDeclare("q"))
         await publish_until_blocked(filler, publish(1, bytes(500_000)))
         monkeypatch.setattr("brokers.embedded.engine.core.amqp.connection.READ_GRACE_S", inf)
@@ -289,8 +298,11 @@ def test_held_deliveries_are_charged_and_limited(
     run: Run, monkeypatch: pytest.MonkeyPatch, size: int, ending: str
 ) -> None:
     async def scenario(broker: Broker) -> None:
-        node, count = broker.node, 12 * MIB // size
-        other, consumer, filler = await connect(broker, "other"), await connect(broker), await connect(broker)
+        node = broker.node
+        count = 12 * MIB // size
+        other = await connect(broker, "other")
+        consumer = await connect(broker)
+        filler = await connect(broker)
         for client in (consumer, other):
             monkeypatch.setattr(client, "write", Mock())
         await filler.call(m.QueueDeclare("q", durable=True))
@@ -305,7 +317,8 @@ def test_held_deliveries_are_charged_and_limited(
 
         other.send(m.QueueDeclare("q"), publish(1), m.BasicConsume("q", no_ack=True))
         await until(lambda: other.socket.connection.counts.deliver and not node.queues.has_work())
-        leader, usage = node.queues.replicas[group].leader, node.queues.memory.account.get_usage("/")
+        leader = node.queues.replicas[group].leader
+        usage = node.queues.memory.account.get_usage("/")
         assert leader is not None
         assert leader.deliveries.delivered * size < 2 * MIN_WAITING_BYTES
         owner = usage.account.get_shared_owner("/", "deliveries")
@@ -331,7 +344,9 @@ def test_small_deliveries_wait_only_for_a_peer_that_has_too_many_pending(
     monkeypatch.setattr(MultiRaft, "is_peer_alive", lambda multi, node: True)
 
     async def scenario(broker: Broker) -> None:
-        client, node, peer = await connect(broker), broker.node, 99
+        client = await connect(broker)
+        node = broker.node
+        peer = 99
         await check_confirmed(client, "q", is_durable=True)
         leader = node.queues.replicas[node.metadata.state.queue("/", "q").group].leader
         assert leader is not None
@@ -361,7 +376,8 @@ def test_a_lost_socket_frees_its_unsent_output_at_once(run: Run) -> None:
 
 def test_a_low_disk_releases_the_history_of_an_idle_queue(run: Run) -> None:
     async def scenario(broker: Broker) -> None:
-        node, client = broker.node, await connect(broker)
+        node = broker.node
+        client = await connect(broker)
         await client.call(m.QueueDeclare("q", durable=True))
         client.send(publish(1, BODY))
         await client.expect(m.BasicAck)
@@ -407,8 +423,11 @@ def test_dead_letters_do_not_fill_the_disk(
     run: Run, monkeypatch: pytest.MonkeyPatch, target_count: int
 ) -> None:
     async def scenario(broker: Broker) -> None:
-        node, other, client = broker.node, await connect(broker, "other"), await connect(broker)
-        log, names = node.replication.log, [f"dead{number}" for number in range(target_count)]
+        node = broker.node
+        other = await connect(broker, "other")
+        client = await connect(broker)
+        log = node.replication.log
+        names = [f"dead{number}" for number in range(target_count)]
         monkeypatch.setattr(type(log), "free_bytes", lambda self: 40 * MIB - node.clients.shares.disk.used)
         for name in names:
             await client.call(m.QueueDeclare(name, durable=True), m.QueueBind(name, "amq.fanout"))
@@ -443,7 +462,8 @@ def test_a_fan_out_copies_one_window_at_a_time(run: Run, monkeypatch: pytest.Mon
         assert backlog.size > 16_000_000
         assert backlog.sent_bytes < backlog.node.window_bytes + MIB
         await until(lambda: broker.messages("q19") == 2 and not backlog.size)
-        assert (backlog.sent_bytes, backlog.waiting) == (0, {})
+        assert backlog.sent_bytes == 0
+        assert backlog.waiting == {}
 
     run(scenario)
 
@@ -454,7 +474,8 @@ def test_a_topology_over_its_share_cannot_grow_but_others_can(
     monkeypatch.setattr("brokers.embedded.engine.core.metadata.vhost.QUEUE_MEMORY_BYTES", MIB)
 
     async def scenario(broker: Broker) -> None:
-        other, client = await connect(broker, "other"), await connect(broker)
+        other = await connect(broker, "other")
+        client = await connect(broker)
         client.send(*(m.QueueDeclare(f"q{number}") for number in range(10)))
         assert "more than its share of this node's memory" in (await client.expect(m.ChannelClose)).reply_text
         await check_confirmed(other, "q", is_durable=True)
@@ -471,7 +492,8 @@ def test_queue_leaders_keep_out_only_new_queues(run: Run, monkeypatch: pytest.Mo
     monkeypatch.setattr("brokers.embedded.engine.node.shares.LEADER_MEMORY_BYTES", 1 << 40)
 
     async def scenario(broker: Broker) -> None:
-        node, client = broker.node, await connect(broker)
+        node = broker.node
+        client = await connect(broker)
         await client.call(m.QueueDeclare("q"))
         node.alarms.check()
         client.send(m.QueueDeclare("new"))
@@ -494,7 +516,8 @@ def test_queue_leaders_do_not_fail_an_import(run: Run, monkeypatch: pytest.Monke
         broker.node.alarms.check()
         definitions = {"queues": [{"vhost": "/", "name": "imported", "durable": False}]}
         result: Any = await broker.api.call("import_definitions", {"definitions": definitions})
-        assert (result["rejected"], broker.messages("imported")) == ([], 0)
+        assert result["rejected"] == []
+        assert broker.messages("imported") == 0
 
     run(scenario)
 
@@ -539,7 +562,9 @@ def test_one_virtual_host_cannot_take_all_connections(run: Run, monkeypatch: pyt
 def test_a_replica_that_is_loaded_before_its_declaration_is_charged(run: Run) -> None:
     async def scenario(broker: Broker) -> None:
         await check_confirmed(await connect(broker), "q", is_durable=True)
-        queues, state, shares = broker.node.queues, broker.node.metadata.state, broker.node.broker.shares
+        queues = broker.node.queues
+        state = broker.node.metadata.state
+        shares = broker.node.broker.shares
         info = state.by_group.pop(state.queue("/", "q").group)
         queues.unmeasured[info.group] = None
         shares.update()

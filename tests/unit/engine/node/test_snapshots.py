@@ -83,7 +83,8 @@ def test_history_is_released_only_under_current_settings() -> None:
     current, queues.current_settings = queues.current_settings, lambda group: None
     scheduler = Snapshots(cast(Replication, replication), cast(Queues, queues), Metadata())
     scheduler.check(snapshots.SNAPSHOT_DELAY_S)
-    assert (state.kept, replication.snapshots) == (0, [])
+    assert state.kept == 0
+    assert replication.snapshots == []
     queues.current_settings = current
     scheduler.check(2 * snapshots.SNAPSHOT_DELAY_S)
     assert state.kept == 3
@@ -109,7 +110,8 @@ def test_restarted_replica_does_not_refer_to_entries_its_snapshot_released() -> 
 
     snapshots.check(1000.0)
 
-    (dumped, keep_from), restarted = replication.snapshots[0], QueueState.load(replication.snapshots[0][0])
+    dumped, keep_from = replication.snapshots[0]
+    restarted = QueueState.load(replication.snapshots[0][0])
     assert keep_from == 3
     restarted.applied = 4
     restarted.retain_from = 0
@@ -212,10 +214,12 @@ def test_idle_queue_releases_its_unread_entries_when_the_reader_stays_away() -> 
     replica, queues = host_replica(state, replication)
     snapshots = Snapshots(cast(Replication, replication), cast(Queues, queues), Metadata())
     snapshots.retain_unread("standby", {5: 2}, 1000.0)
-    replica.snapshot_index, queues.unsnapshotted[5] = 0, 0.0
+    replica.snapshot_index = 0
+    queues.unsnapshotted[5] = 0.0
     for now in range(1000, 1700, 35):
         snapshots.check(float(now))
-    assert (replication.snapshots[0][1], replication.snapshots[-1][1]) == (3, 7)
+    assert replication.snapshots[0][1] == 3
+    assert replication.snapshots[-1][1] == 7
     assert not queues.unsnapshotted
 
 
@@ -241,7 +245,8 @@ def test_idle_queue_releases_history_when_it_expires(is_restarted: bool) -> None
     replication = FakeReplication()
     replica, queues = host_replica(state, replication)
     queues.current_settings = lambda group: QueueSettings(retention=3_600_000)
-    replica.snapshot_index, replica.clock = 0, lambda: 1000 * now
+    replica.clock = lambda: 1000 * now
+    replica.snapshot_index = 0
     scheduler = Snapshots(cast(Replication, replication), cast(Queues, queues), Metadata())
     for now in range(60, 7200, 60):
         scheduler.check(now)

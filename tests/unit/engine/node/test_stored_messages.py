@@ -29,7 +29,8 @@ RULES = {"queue": (IN_QUEUE, {}), "window": (WINDOW, {}), "exchange": ({}, WINDO
 
 async def declare_work(broker: Broker, rule: str) -> AmqpClient:
     """Declare the queue ``work``, which dead-letters to itself through the delayed exchange ``in``."""
-    client, (of_queue, of_exchange) = await broker.connect(), RULES[rule]
+    client = await broker.connect()
+    of_queue, of_exchange = RULES[rule]
     await client.call(
         m.ExchangeDeclare("in", "x-delayed-message", arguments={"x-delayed-type": "fanout", **of_exchange}),
         m.QueueDeclare("work", durable=True, arguments={"x-dead-letter-exchange": "in", **of_queue}),
@@ -85,7 +86,8 @@ def test_a_consumer_retries_with_the_same_key(
         monkeypatch.setattr(deduplication, "MAX_HELD_KEYS", 0)
 
     async def scenario(broker: Broker) -> None:
-        publisher, consumer = await declare_work(broker, rule), await broker.connect()
+        publisher = await declare_work(broker, rule)
+        consumer = await broker.connect()
         await send(broker, publisher, job(delay))
         await consumer.call(m.TxSelect() if way == "transaction" else m.ConfirmSelect(), m.BasicGet("work"))
         assert await send(broker, publisher, job(delay)) == 1
@@ -173,7 +175,8 @@ def test_a_deleted_queue_releases_its_name_and_forwards_its_dead_letters(
         else:
             client.socket.connection_lost(None)
         await until(lambda: "source" not in broker.node.metadata.state.vhosts["/"].queues)
-        (name,), other = list_deleted(broker), await broker.connect()
+        (name,) = list_deleted(broker)
+        other = await broker.connect()
         await other.call(m.QueueDeclare("source", arguments={"x-max-length": 1}))
         other.send(m.QueueDelete(name))
         assert (await other.expect(m.ChannelClose)).reply_code == 405

@@ -12,7 +12,9 @@ from brokers.embedded.engine.core.raft.types import Membership, Role, Status
 from brokers.embedded.engine.node.queues.surplus_replicas import SurplusReplicas
 from tests.unit.engine.node.support import assemble
 
-LEADER, DEPARTED, OTHER = 1, 2, 3
+LEADER = 1
+DEPARTED = 2
+OTHER = 3
 
 
 class Replica:

@@ -43,9 +43,11 @@ class Rig:
 @pytest.mark.parametrize("times_out", [False, True], ids=["in time", "just too late"])
 def test_sync_during_the_wait_is_reported_without_a_wakeup(times_out: bool) -> None:
     rig = Rig()
-    rig.tokens.during_wait, rig.tokens.times_out = lambda: rig.waiter.notify(7), times_out
+    rig.tokens.during_wait = lambda: rig.waiter.notify(7)
+    rig.tokens.times_out = times_out
     rig.waiter.wait(100)
-    assert (rig.synced, rig.callbacks) == ([7], [])
+    assert rig.synced == [7]
+    assert rig.callbacks == []
 
 
 def test_sync_after_the_wait_wakes_the_loop() -> None:

@@ -24,7 +24,9 @@ def write_chains(folder: Path, count: int) -> list[Path]:
     keys = [ec.generate_private_key(ec.SECP256R1()) for _ in range(count)]
     names = [x509.Name.from_rfc4514_string(f"CN={level}") for level in range(count)]
     paths = [folder / f"{level}.pem" for level in range(count)]
-    chain, now, day = b"", datetime.now(UTC), timedelta(days=1)
+    chain = b""
+    now = datetime.now(UTC)
+    day = timedelta(days=1)
     for level, key in enumerate(keys):
         issuer = max(0, level - 1)
         builder = x509.CertificateBuilder(
@@ -39,10 +41,12 @@ def write_chains(folder: Path, count: int) -> list[Path]:
 def count_admissions(port: int, chain: Path | None) -> int:
     """Connect twice, the second time with the first TLS session."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
     if chain is not None:
         context.load_cert_chain(chain)
-    session, count = None, 0
+    session = None
+    count = 0
     for _ in range(2):
         with (
             suppress(ssl.SSLError, ConnectionError),

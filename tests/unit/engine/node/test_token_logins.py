@@ -220,7 +220,8 @@ def test_connection_is_closed_when_its_latest_token_expires(
     monkeypatch.setattr(token_logins, "time", clock)
 
     async def scenario(broker: Broker) -> None:
-        renewed, expiring = await log_in(broker, issuer.token()), await log_in(broker, issuer.token())
+        renewed = await log_in(broker, issuer.token())
+        expiring = await log_in(broker, issuer.token())
         update(renewed, issuer.token(exp=time.time() + 2000))
         await renewed.expect(m.ConnectionUpdateSecretOk)
         clock.offset_s = 1000
@@ -300,7 +301,8 @@ def test_an_unsafe_discovery_document_is_rejected(issuer: Issuer, change: dict[s
 
 
 def test_the_certificate_of_the_provider_is_verified(tmp_path: Path) -> None:
-    authority, context = Authority(tmp_path / "ca"), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    authority = Authority(tmp_path / "ca")
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(*authority.issue("/CN=127.0.0.1"))
     with Issuer() as server:
         server.socket = context.wrap_socket(server.socket, server_side=True)

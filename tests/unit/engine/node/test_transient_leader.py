@@ -18,7 +18,8 @@ def test_leader_that_waited_for_its_settings_announces_the_same_term(
     run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def scenario(broker: Broker) -> None:
-        client, queues = await connect(broker), broker.node.queues
+        client = await connect(broker)
+        queues = broker.node.queues
         with monkeypatch.context() as patch:
             patch.setattr(Queues, "current_settings", lambda self, group: None)
             client.send(m.QueueDeclare("replies", exclusive=True))

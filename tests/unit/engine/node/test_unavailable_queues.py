@@ -152,7 +152,8 @@ def test_a_fenced_queue_does_not_report_an_outdated_count_of_zero(run: Run) -> N
 def test_the_console_can_plan_the_deletion_of_an_unavailable_delayed_exchange() -> None:
     adapter = Mock(_call=Mock(side_effect=TemporarilyUnavailable("no leader")))
     summary = EmbeddedMessages.delayed_summary(adapter, ("/", "x"))
-    assert (summary.messages, summary.unreadable_reason) == (None, "no leader")
+    assert summary.messages is None
+    assert summary.unreadable_reason == "no leader"
 
 
 def test_only_deletions_that_discard_messages_are_logged(run: Run, caplog: pytest.LogCaptureFixture) -> None:
@@ -175,7 +176,9 @@ def test_a_report_to_the_peers_has_no_fence_that_was_lifted(
 ) -> None:
     async def scenario(broker: Broker) -> None:
         await fill(broker)
-        view, queues, group = broker.node.view, broker.node.queues, get_replica(broker, "q").group
+        view = broker.node.view
+        queues = broker.node.queues
+        group = get_replica(broker, "q").group
         monkeypatch.setattr(view._reports, "send", send := Mock())
         queues.leaders.fence_for_damage(group, "a damaged record", is_replaceable=False)
         view.refresh()

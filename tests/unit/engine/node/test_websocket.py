@@ -172,7 +172,8 @@ def test_input_before_the_login_is_bounded(run: Run) -> None:
 def test_input_behind_the_login_is_processed_before_the_close(run: Run) -> None:
     async def scenario(broker: Broker) -> None:
         node = broker.node
-        client, body = WebSocketClient(node), bytes(2 * amqp.MAX_UNAUTHENTICATED_BYTES)
+        client = WebSocketClient(node)
+        body = bytes(2 * amqp.MAX_UNAUTHENTICATED_BYTES)
         await client.upgrade()
         client.send(events.BytesMessage(b"login\n" + body + b"\n"), events.CloseConnection(1001))
         assert await client.next() == events.CloseConnection(1001, "")
@@ -184,7 +185,8 @@ def test_input_behind_the_login_is_processed_before_the_close(run: Run) -> None:
 def test_many_frames_wait_for_time_slices_and_survive_the_end_of_the_socket(run: Run) -> None:
     async def scenario(broker: Broker) -> None:
         node = broker.node
-        client, count = WebSocketClient(node), 3 * websocket.MAX_FRAMES_PER_BATCH
+        client = WebSocketClient(node)
+        count = 3 * websocket.MAX_FRAMES_PER_BATCH
         await client.upgrade()
         client.send(events.TextMessage("login\n"))
         assert (await client.next()).data == "welcome"

@@ -131,7 +131,8 @@ class Harness:
         for position, redelivered in deliveries:
             message = self.model.messages[position]
             assert redelivered == message.sent
-            message.where, message.sent = consumer, True
+            message.where = consumer
+            message.sent = True
         self.dispatcher.grant(state, -state.credit)
 
     def settle(self, consumer: int, numbers: list[int]) -> None:
@@ -227,7 +228,8 @@ class Harness:
                 self.model.move(to_ranges(self.model.positions_in(number)), "ready")
 
     def check(self) -> None:
-        dispatcher, model = self.dispatcher, self.model
+        dispatcher = self.dispatcher
+        model = self.model
         assert ready_of(dispatcher) == model.positions_in("ready")
         assert dispatcher.ready == len(model.positions_in("ready"))
         assert list(dispatcher.parked) == model.positions_in("parked")

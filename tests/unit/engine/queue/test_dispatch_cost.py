@@ -23,7 +23,8 @@ pytestmark = pytest.mark.slow
 
 BASE_MESSAGE_COUNT = 300
 PRIORITIES = 10
-PLAIN, BY_PRIORITY = 0, PRIORITIES - 1
+PLAIN = 0
+BY_PRIORITY = PRIORITIES - 1
 
 
 def filled_state(count: int, max_priority: int) -> QueueState:

@@ -73,7 +73,8 @@ def test_journal_index_finds_merges_and_prunes_ranges() -> None:
     assert index.find_ranges(0, 5) == [JournalRange(22, 22, 4, 6)]
     assert list(JournalIndex.load(index.to_ints())) == list(index)
     assert JournalIndex.load(index.to_ints()).last == index.last == 37
-    assert (len(JournalIndex.load([])), JournalIndex.load([]).last) == (0, 0)
+    assert len(JournalIndex.load([])) == 0
+    assert JournalIndex.load([]).last == 0
 
     for n in range(10, 2 * MAX_RANGES):
         index.add(10 + 3 * n, n, n + 2)
@@ -85,7 +86,8 @@ def test_journal_index_finds_merges_and_prunes_ranges() -> None:
 
 def test_journal_does_not_change_queue_state() -> None:
     batch = entries.encode_batch(1, 1, [7], [b"\0\0", b"\0\0\0\0", b"", b"x"])
-    with_journal, without = QueueState(), QueueState()
+    with_journal = QueueState()
+    without = QueueState()
     for state in (with_journal, without):
         state.apply(1, entries.encode_publish(5, batch))
     assert with_journal.apply(2, encode_journal(SAMPLE_JOURNAL)) == JournalApplied((3, 9))
@@ -100,7 +102,8 @@ def test_journal_does_not_change_queue_state() -> None:
         state.apply(4, entries.encode_settle(SettleOutcome.ACK, [(0, 1)]))
     assert with_journal.keep_from() == without.keep_from() == 5
     assert len(with_journal.journals) == 0
-    with_journal.journals, with_journal.log = without.journals, without.log
+    with_journal.journals = without.journals
+    with_journal.log = without.log
     assert with_journal.dump() == without.dump()
 
 

@@ -30,12 +30,18 @@ def test_arguments() -> None:
         },
         "classic",
     )
-    assert (effective.ttl, effective.expires, effective.max_length, effective.max_bytes) == (1000, 2000, 3, 4)
+    assert effective.ttl == 1000
+    assert effective.expires == 2000
+    assert effective.max_length == 3
+    assert effective.max_bytes == 4
     assert effective.overflow is Overflow.REJECT_PUBLISH
-    assert (effective.dead_letter_exchange, effective.dead_letter_key) == ("dlx", "key")
+    assert effective.dead_letter_exchange == "dlx"
+    assert effective.dead_letter_key == "key"
     assert effective.keeps_unroutable
-    assert (effective.delivery_limit, effective.counts_deliveries) == (5, True)
-    assert (effective.retry_attempts, effective.retry_backoff) == (6, (10, 20))
+    assert effective.delivery_limit == 5
+    assert effective.counts_deliveries
+    assert effective.retry_attempts == 6
+    assert effective.retry_backoff == (10, 20)
     assert effective.single_active
 
 
@@ -43,18 +49,18 @@ def test_lower_limit_wins_and_argument_overrides_policy_name() -> None:
     policy = {"message-ttl": 50, "max-length": 100, "dead-letter-exchange": "policy", "overflow": "drop-head"}
     arguments = {"x-message-ttl": 100, "x-max-length": 7, "x-dead-letter-exchange": ""}
     effective = resolve_settings(arguments, "classic", policy)
-    assert (effective.ttl, effective.max_length, effective.dead_letter_exchange) == (50, 7, "")
+    assert effective.ttl == 50
+    assert effective.max_length == 7
+    assert effective.dead_letter_exchange == ""
 
 
 def test_policy_without_arguments() -> None:
     effective = resolve_settings(
         {}, "classic", {"retry-attempts": 2, "retry-backoff": "5", "dead-letter-exchange": "x"}
     )
-    assert (effective.retry_attempts, effective.retry_backoff, effective.dead_letter_exchange) == (
-        2,
-        (5,),
-        "x",
-    )
+    assert effective.retry_attempts == 2
+    assert effective.retry_backoff == (5,)
+    assert effective.dead_letter_exchange == "x"
 
 
 @pytest.mark.parametrize(
@@ -68,7 +74,8 @@ def test_policy_without_arguments() -> None:
 )
 def test_delivery_limit(arguments: dict[str, object], type_: str, limit: int | None, counts: bool) -> None:
     effective = resolve_settings(arguments, type_)
-    assert (effective.delivery_limit, effective.counts_deliveries) == (limit, counts)
+    assert effective.delivery_limit == limit
+    assert effective.counts_deliveries == counts
 
 
 def test_last_backoff_repeats() -> None:

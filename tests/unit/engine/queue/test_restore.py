@@ -44,7 +44,8 @@ properties = st.builds(
 def block(
     first: int, *messages: tuple[bytes, bytes], stamp: int = 1_000, route: bytes = ROUTE
 ) -> MessageBlock:
-    data, ends = b"", []
+    data = b""
+    ends = []
     for header, body in messages:
         data += entries.message_prefix(route, header) + route + header + body
         ends.append(len(data))
@@ -86,7 +87,11 @@ def test_each_message_records_its_origin() -> None:
         {RESTORED_FROM_HEADER: "m@9"},
     ]
     head = entries.publish_head(entries.encode_publish(0, batch.data))
-    assert (head.origin, head.serial, head.size, head.body_bytes, head.flags) == (ORIGIN, 1, 3, 3, 0x2000)
+    assert head.origin == ORIGIN
+    assert head.serial == 1
+    assert head.size == 3
+    assert head.body_bytes == 3
+    assert head.flags == 0x2000
 
 
 def test_message_of_an_unknown_format_is_rejected() -> None:
@@ -145,12 +150,14 @@ def test_leader_accepts_each_batch_once_and_in_order() -> None:
     assert leader.offer_batch(batches[0])
     assert leader.offer_batch(batches[1])
     commit(leader)
-    assert (state.messages, state.origins[ORIGIN]) == (2, 2)
+    assert state.messages == 2
+    assert state.origins[ORIGIN] == 2
     next_leader = make_leader(2)  # the batch is resent to the next leader
     assert next_leader.offer_batch(batches[1])
     assert next_leader.offer_batch(batches[2])
     commit(next_leader)
-    assert (state.messages, state.origins[ORIGIN]) == (3, 3)
+    assert state.messages == 3
+    assert state.origins[ORIGIN] == 3
     assert not [
         message for _, message in next_leader.outbox.messages if type(message).__name__ == "Published"
     ]

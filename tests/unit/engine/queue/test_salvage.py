@@ -68,13 +68,12 @@ def run_salvage(state: QueueState | None, lost: int, *, has_head: bool) -> tuple
 def test_a_placeholder_takes_the_positions_of_the_lost_messages() -> None:
     placeholder = salvage.build_placeholder(LOG[2][: entries.TABLE_OFFSET])
     assert placeholder is not None
-    state, original = replay({**LOG, 2: placeholder}), replay(LOG)
-    assert (state.next_position, state.settled, state.bytes, state.origins) == (
-        8,
-        original.settled,
-        original.bytes,
-        {7: 4},
-    )
+    state = replay({**LOG, 2: placeholder})
+    original = replay(LOG)
+    assert state.next_position == 8
+    assert state.settled == original.settled
+    assert state.bytes == original.bytes
+    assert state.origins == {7: 4}
     assert [salvage.unsettled_in_entry(state, index) for index in LOG] == [
         [(1, 2)],
         [(3, 5)],
@@ -87,18 +86,24 @@ def test_a_placeholder_takes_the_positions_of_the_lost_messages() -> None:
 @pytest.mark.parametrize("is_applied", [True, False])
 def test_salvage_keeps_exactly_the_other_unsettled_messages(is_applied: bool) -> None:
     plan, bodies = run_salvage(replay(LOG) if is_applied else QueueState(), 2, has_head=not is_applied)
-    assert (bodies, plan.lost, plan.is_exact) == (b"bgh", {2: [(3, 5)]}, True)
+    assert bodies == b"bgh"
+    assert plan.lost == {2: [(3, 5)]}
+    assert plan.is_exact
 
 
 def test_settlements_after_an_unknown_entry_are_ignored() -> None:
     """Applied to shifted positions, they would remove the message ``f`` instead of ``c``."""
     plan, bodies = run_salvage(QueueState(), 2, has_head=False)
-    assert (bodies, plan.lost, plan.is_exact) == (b"abfgh", {2: None}, False)
+    assert bodies == b"abfgh"
+    assert plan.lost == {2: None}
+    assert not plan.is_exact
 
 
 def test_without_a_state_all_intact_messages_are_kept() -> None:
     plan, bodies = run_salvage(None, 0, has_head=False)
-    assert (bodies, plan.lost, plan.is_exact) == (b"abcdefgh", {}, False)
+    assert bodies == b"abcdefgh"
+    assert plan.lost == {}
+    assert not plan.is_exact
 
 
 def test_a_tombstone_cannot_be_applied() -> None:
@@ -124,7 +129,8 @@ def test_a_placeholder_keeps_the_deduplication_keys(lost: int) -> None:
     for index, payload in enumerate(log, 1):
         placeholder = salvage.build_placeholder(entries.strip_messages(payload)) if index == lost else None
         state.apply(index, placeholder or payload)
-    assert (list(state.settled.gaps(0, 3)), state.bytes) == ([(2, 3)], 4)
+    assert list(state.settled.gaps(0, 3)) == [(2, 3)]
+    assert state.bytes == 4
 
 
 def test_salvaged_messages_are_not_deduplicated_again() -> None:

@@ -104,7 +104,8 @@ STEPS = ("publish", "keyed", "ack", "requeue", "retry", "dead", "pause", "elect"
 
 @given(st.lists(st.tuples(st.sampled_from(STEPS), st.integers(0, 20)), max_size=60))
 def test_standby_reaches_the_state_of_its_source_across_crashes(steps: Sequence[tuple[str, int]]) -> None:
-    source, standby = Queue(), Queue()
+    source = Queue()
+    standby = Queue()
     for step, number in steps:
         take_step(source, step, number)
         if step == "follow":
@@ -127,7 +128,8 @@ def test_standby_reaches_the_state_of_its_source_across_crashes(steps: Sequence[
 
 
 def test_settlements_wait_for_their_release() -> None:
-    source, standby = Queue(), Queue()
+    source = Queue()
+    standby = Queue()
     source.publish(3)
     source.ack(0, 1)
     standby.follow(source)
@@ -140,7 +142,8 @@ def test_settlements_wait_for_their_release() -> None:
 
 
 def test_deferred_settlements_stay_bounded_and_are_never_released_early() -> None:
-    source, standby = Queue(), Queue()
+    source = Queue()
+    standby = Queue()
     source.publish(100)
     for position in range(100):
         source.ack(position, position + 1)
@@ -156,13 +159,15 @@ def test_deferred_settlements_stay_bounded_and_are_never_released_early() -> Non
 def test_promotion_marks_the_messages_that_may_have_been_delivered(
     is_forced: bool, redelivered_below: int
 ) -> None:
-    source, standby = Queue(), Queue()
+    source = Queue()
+    standby = Queue()
     source.publish(5)
     source.apply([entries.encode_watermark(2)])
     source.ack(0, 1)
     standby.follow(source)
     standby.promote(is_forced=is_forced)
-    assert (standby.state.source, standby.state.deferred) == (None, [])
+    assert standby.state.source is None
+    assert standby.state.deferred == []
     assert standby.unsettled == [0, 1, 2, 3, 4]
     assert standby.state.redelivered_below == redelivered_below
 
@@ -179,7 +184,8 @@ def test_entries_that_a_standby_cannot_apply_are_rejected(change: dict[str, Any]
 
 
 def test_base_snapshot_stores_only_the_unsettled_messages() -> None:
-    source, standby = Queue(), Queue(origin=2)
+    source = Queue()
+    standby = Queue(origin=2)
     source.publish(10)
     source.ack(0, 3)
     source.ack(4, 9)
@@ -201,7 +207,8 @@ def test_base_snapshot_stores_only_the_unsettled_messages() -> None:
 
 
 def test_term_histories_diverge_at_a_forced_promotion() -> None:
-    source, standby = Queue(), Queue(origin=2)
+    source = Queue()
+    standby = Queue(origin=2)
     source.publish(4)
     standby.follow(source)
     source.publish(2)
@@ -215,7 +222,8 @@ def test_term_histories_diverge_at_a_forced_promotion() -> None:
 
 
 def test_term_histories_share_nothing_once_the_common_term_is_forgotten() -> None:
-    source, standby = Queue(), Queue(origin=2)
+    source = Queue()
+    standby = Queue(origin=2)
     source.publish(4)
     standby.follow(source)
     standby.promote()
@@ -227,7 +235,8 @@ def test_term_histories_share_nothing_once_the_common_term_is_forgotten() -> Non
 
 
 def test_former_primary_that_is_promoted_again_cannot_be_followed_by_its_digest() -> None:
-    former, other = Queue(), Queue()
+    former = Queue()
+    other = Queue()
     former.publish(2)
     other.follow(former)
     other.promote()
@@ -242,7 +251,8 @@ def test_former_primary_that_is_promoted_again_cannot_be_followed_by_its_digest(
 
 
 def test_standby_follows_the_expiry_of_deduplication_keys() -> None:
-    source, standby = Queue(), Queue()
+    source = Queue()
+    standby = Queue()
     for queue in (source, standby):
         queue.state.keys.check_duplicate(DeduplicationKey(0, bytes(16), OWN_WINDOW, 10, 1), 0, 0)
     source.apply([entries.encode_expire_keys(OWN_WINDOW, 1)])

@@ -30,11 +30,13 @@ from tests.unit.engine.queue_protocol.test_quorum_queues import RETRY
     ],
 )
 def test_sizes_are_exact_after_any_actions(arguments: dict[str, object], seed: int) -> None:
-    rng, queue = random.Random(seed), Queue(**arguments)
+    rng = random.Random(seed)
+    queue = Queue(**arguments)
     sizes: list[int] = []
     queue.consume(credit=20)
     for step in range(150):
-        action, held = rng.random(), queue.leader.dispatcher.held
+        action = rng.random()
+        held = queue.leader.dispatcher.held
         if action < 0.3:
             batch = rng.choices((0, 1, 70, 3000), k=rng.choice((1, 5, 90)))
             sizes += batch
@@ -57,7 +59,8 @@ def test_sizes_are_exact_after_any_actions(arguments: dict[str, object], seed: i
         queue.run_until_idle()
         if rng.random() < 0.3:
             queue.leader.limits.unready.measure()
-            state, dispatcher = queue.state, queue.leader.dispatcher
+            state = queue.state
+            dispatcher = queue.leader.dispatcher
             assert state.bytes == sum(
                 sum(sizes[first:end]) for first, end in state.settled.gaps(0, len(sizes))
             )
@@ -72,7 +75,8 @@ def test_large_drop_reads_a_bounded_number_of_entries() -> None:
     queue.leader.limits.configure(replace(queue.settings, max_length=1))
     queue.run_until_idle()
     assert queue.reads <= MAX_MEASURED_BYTES // READ_OVERHEAD_BYTES
-    assert (queue.state.messages, queue.state.bytes) == (1, 10)
+    assert queue.state.messages == 1
+    assert queue.state.bytes == 10
 
 
 def fill_queue(sizes: list[int], **arguments: object) -> Queue:
@@ -98,7 +102,8 @@ def test_overestimate_does_not_keep_rejecting_publishes() -> None:
     queue.leader.limits.configure(Queue(max_length_bytes=1000, overflow="reject-publish").settings)
     queue.publish(bytes(901))
     queue.publish(bytes(900))
-    assert (queue.ready, queue.leader.dispatcher.ready_bytes) == (101, 1000)
+    assert queue.ready == 101
+    assert queue.leader.dispatcher.ready_bytes == 1000
 
 
 @pytest.mark.parametrize("is_readable", [True, False])
@@ -110,7 +115,8 @@ def test_purge_does_not_depend_on_reading_all_newer_messages(is_readable: bool) 
     queue.leader.receive(NODE, m.Query(1, 1, True))
     queue.run_until_idle()
     assert queue.reads < 300
-    assert (queue.ready, queue.state.bytes) == (600, 6000)
+    assert queue.ready == 600
+    assert queue.state.bytes == 6000
 
 
 def test_purge_keeps_the_bytes_of_unmeasured_messages() -> None:
@@ -120,7 +126,8 @@ def test_purge_keeps_the_bytes_of_unmeasured_messages() -> None:
     queue.leader.receive(NODE, m.Attach(1, 1, 0, False, False, False, True, False, 0, 1, [(0, 600)]))
     queue.request(m.Query(1, 1, True))
     queue.run_until_idle()
-    assert (queue.state.messages, queue.state.bytes) == (600, 6000)
+    assert queue.state.messages == 600
+    assert queue.state.bytes == 6000
 
 
 def test_unreadable_message_can_be_dropped() -> None:
@@ -128,7 +135,8 @@ def test_unreadable_message_can_be_dropped() -> None:
     queue.publish(b"lost")
     queue.log.clear()
     queue.publish(b"next")
-    assert (queue.state.messages, queue.state.bytes) == (1, 4)
+    assert queue.state.messages == 1
+    assert queue.state.bytes == 4
 
 
 def test_memory_of_a_transient_log_matches_its_allocations() -> None:

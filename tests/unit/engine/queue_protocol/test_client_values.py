@@ -107,7 +107,8 @@ def test_queue_works_with_arbitrary_arguments_and_headers(
     "value", [True, 1.0, "\udcff", -(2**63), 5, 2**64 - 1, Timestamp(5), Timestamp(2**64 - 1)]
 )
 def test_consumer_argument_is_rejected_or_decodable_by_the_leader(name: str, value: object) -> None:
-    arguments, world = {name: value}, World()
+    arguments = {name: value}
+    world = World()
     try:
         check_consumer_arguments("q", arguments)
         parse_offset(arguments.get("x-stream-offset", 0))
@@ -147,5 +148,6 @@ def test_dead_letter_preserves_publisher_headers(header: bytes) -> None:
         name: repr(value) for name, value in after.headers.items() if "death" not in name
     }
     latest = after.headers["x-death"][0]  # type: ignore[index]  # an array, as any dead letter has
-    assert (latest["queue"], latest["reason"]) == ("q", "rejected")
+    assert latest["queue"] == "q"
+    assert latest["reason"] == "rejected"
     assert -(2**63) < latest["count"] < 2**63

@@ -86,29 +86,38 @@ def test_queue_closed_as_empty_accepts_nothing_more(world: World) -> None:
         False, lambda ready, consumers: counted.append((ready, consumers))
     )
     world.settle()
-    assert (world.state.published, publisher.confirmed_tags, joined, counted) == (0, [], [], [])
+    assert world.state.published == 0
+    assert publisher.confirmed_tags == []
+    assert joined == []
+    assert counted == []
 
     for proxy in world.proxies.values():
         proxy.on_queue_closed()
-    assert (publisher.confirmed_tags, publisher.refused_tags, publisher.missed_tags) == ([], [], [1])
-    assert (joined, counted) == ([None], [(None, 0)])
+    assert publisher.confirmed_tags == []
+    assert publisher.refused_tags == []
+    assert publisher.missed_tags == [1]
+    assert joined == [None]
+    assert counted == [(None, 0)]
 
 
 def test_closed_queue_does_not_accept_withheld_publishes(world: World) -> None:
-    publishes, publisher = leader(world).publishes, Publisher()
+    publishes = leader(world).publishes
+    publisher = Publisher()
     publishes.withheld = []
     world.proxies[1].publishes.add(publisher, 1, b"\0\1q", b"h", b"withheld")
     world.settle()
     leader(world).commands.close(Reason.DELETED)
     publishes.release()
-    assert (publishes.uncommitted_count, publisher.confirmed_tags) == (0, [])
+    assert publishes.uncommitted_count == 0
+    assert publisher.confirmed_tags == []
 
 
 def test_publish_counts_as_confirmed_when_queue_closes_without_loss(world: World) -> None:
     publisher = Publisher()
     world.proxies[1].publishes.add(publisher, 1, b"\0\1q", b"h", b"m")
     world.proxies[1].on_queue_closed(lost=False)
-    assert (publisher.confirmed_tags, publisher.refused_tags) == ([1], [])
+    assert publisher.confirmed_tags == [1]
+    assert publisher.refused_tags == []
 
 
 def test_unacked_message_prevents_an_operators_delete(world: World) -> None:
@@ -133,7 +142,8 @@ def test_unacked_message_does_not_prevent_a_clients_delete(world: World) -> None
     assert consumer.held == [0]
     answers = close(world, if_empty=EmptyCheck.EXCEPT_UNACKED)
     world.settle()
-    assert (answers, leader(world).commands.closed) == ([(0, 1)], True)
+    assert answers == [(0, 1)]
+    assert leader(world).commands.closed is True
 
 
 def test_requeued_message_prevents_a_clients_delete(world: World) -> None:
@@ -143,18 +153,21 @@ def test_requeued_message_prevents_a_clients_delete(world: World) -> None:
     world.proxies[3].consumers.release(cast(Consumer, consumer))
     answers = close(world, if_empty=EmptyCheck.EXCEPT_UNACKED, node=3)
     world.settle()
-    assert (answers, leader(world).commands.closed) == ([(1, 0)], False)
+    assert answers == [(1, 0)]
+    assert leader(world).commands.closed is False
 
 
 def test_if_unused_delete_is_rejected_while_queue_has_consumers(world: World) -> None:
     consumer, _ = attach(world, 5)
     refused = close(world, if_unused=True)
     world.settle()
-    assert (refused, leader(world).commands.closed) == ([(0, 1)], False)
+    assert refused == [(0, 1)]
+    assert leader(world).commands.closed is False
     world.proxies[3].consumers.release(cast(Consumer, consumer))
     answers = close(world, if_unused=True)
     world.settle()
-    assert (answers, leader(world).commands.closed) == ([(0, 0)], True)
+    assert answers == [(0, 0)]
+    assert leader(world).commands.closed is True
 
 
 def test_new_leader_completes_a_pending_delete(world: World) -> None:
@@ -162,7 +175,8 @@ def test_new_leader_completes_a_pending_delete(world: World) -> None:
     world.settle()
     world.state = QueueState.load(world.state.dump())
     world.elect(3)
-    assert (leader(world).commands.closed, leader(world).delete_reason) == (True, Reason.DELETED)
+    assert leader(world).commands.closed is True
+    assert leader(world).delete_reason == Reason.DELETED
 
 
 @pytest.mark.slow
@@ -170,7 +184,10 @@ def test_new_leader_completes_a_pending_delete(world: World) -> None:
 def test_confirmed_messages_were_consumed_before_the_queue_closed(steps: list[str]) -> None:
     world = World()
     world.elect(1)
-    publisher, consumer, sent, terms = Publisher(), FakeConsumer(no_ack=True, prefetch=0), 0, 1
+    publisher = Publisher()
+    consumer = FakeConsumer(no_ack=True, prefetch=0)
+    sent = 0
+    terms = 1
     for number, step in enumerate(steps, 1):
         if step == "publish":
             sent += 1

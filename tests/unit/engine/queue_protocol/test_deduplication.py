@@ -35,7 +35,8 @@ def batch(serial: int, exchange: str, *headers: dict[str, Any], flags: int = HEA
     parts: list[bytes] = []
     ends: list[int] = []
     for message_headers in headers:
-        header, route = encode_header(BasicProperties(headers=message_headers), 4), join_route(exchange, "q")
+        header = encode_header(BasicProperties(headers=message_headers), 4)
+        route = join_route(exchange, "q")
         parts.append(entries.message_prefix(route, header) + route + header + b"body")
         ends.append(len(parts[-1]) + (ends[-1] if ends else 0))
     return entries.encode_batch(7, serial, ends, parts, flags, 4 * len(ends))

@@ -139,7 +139,8 @@ def test_delayed_ack_reaches_the_next_leader() -> None:
     scene.settle()
     scene.world.elect(3)
     scene.world.settle()
-    assert (scene.removed_count, len(scene.consumer.received)) == (1, 1)
+    assert scene.removed_count == 1
+    assert len(scene.consumer.received) == 1
 
 
 def test_rejection_is_not_delayed() -> None:

@@ -58,7 +58,8 @@ def test_congested_node_gets_no_deliveries_and_does_not_block_other_nodes(single
     consumers = world.leader.dispatcher.consumers
     consumers.is_single_active = single
     consumers.can_send_to = lambda node: node != 2
-    congested, other = attach(world, 2, 10), attach(world, 3, 10)
+    congested = attach(world, 2, 10)
+    other = attach(world, 3, 10)
     world.settle()
     assert not congested.received
     assert len(other.received) == (0 if single else 10)

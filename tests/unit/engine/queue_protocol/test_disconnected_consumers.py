@@ -20,7 +20,8 @@ def world_after_flap(messages: int = 2) -> tuple[FlappingWorld, FakeConsumer, Fa
     """Return a world in which node 2 was briefly unreachable, so node 3's consumer holds its messages too."""
     world = FlappingWorld()
     world.elect(1)
-    late, other = FakeConsumer(prefetch=messages), FakeConsumer(prefetch=messages)
+    late = FakeConsumer(prefetch=messages)
+    other = FakeConsumer(prefetch=messages)
     world.proxies[2].consumers.attach(cast(Consumer, late), 1, lambda in_use: None)
     for tag in range(1, messages + 1):
         world.proxies[1].publishes.add(Confirms(), tag, b"\0\1q", b"h", b"body")
@@ -69,7 +70,8 @@ def test_duplicate_settlement_before_commit_is_applied_once(state: QueueState) -
 def test_earlier_deliveries_are_marked_redelivered_after_an_aborted_transfer() -> None:
     world = FlappingWorld()
     world.elect(1)
-    lost_consumer, successor = FakeConsumer(), FakeConsumer()
+    lost_consumer = FakeConsumer()
+    successor = FakeConsumer()
     world.proxies[2].consumers.attach(cast(Consumer, lost_consumer), 1, lambda in_use: None)
     world.proxies[1].publishes.add(Confirms(), 1, b"\0\1q", b"h", b"body")
     world.settle()

@@ -43,7 +43,9 @@ def test_other_requests_are_served_while_publishes_wait_for_space() -> None:
     answers: list[int | None] = []
     node.proxy.requests.count_or_purge(purge=False, done=lambda ready, consumers: answers.append(ready))
     node.world.settle()
-    assert (node.confirmed, consumer.held, len(answers)) == (1, [0], 1)
+    assert node.confirmed == 1
+    assert consumer.held == [0]
+    assert len(answers) == 1
     node.world.proxies[3].settle(cast(Consumer, consumer), [0], Outcome.ACK)
     node.world.settle()
     assert node.world.state.messages == 0

@@ -162,7 +162,8 @@ def test_queue_ttl_drops_from_the_head() -> None:
     queue.publish(b"c")
     assert queue.leader.limits.due == queue.now + 50
     queue.wait(50)
-    assert (queue.ready, queue.state.messages) == (1, 1)
+    assert queue.ready == 1
+    assert queue.state.messages == 1
     queue.wait(50)
     assert queue.state.messages == 0
     assert queue.leader.limits.due == NEVER
@@ -211,7 +212,8 @@ def test_zero_ttl_message_is_delivered_only_to_a_waiting_consumer(zero: str) -> 
     queue.consume(credit=1)
     queue.publish(b"somebody does", b"but for one only", expiration=expiration)
     assert len(queue.delivered()) == 1
-    assert (queue.ready, queue.state.messages) == (0, 1)
+    assert queue.ready == 0
+    assert queue.state.messages == 1
 
 
 def test_expired_messages_are_not_delivered_even_before_the_timer_fires() -> None:
@@ -285,7 +287,8 @@ def test_the_ttl_history_is_bounded_without_shortening_a_ttl() -> None:
     for ttl in range(1000, 1002 + MAX_TTL_PERIODS):
         set_ttl(queue, ttl)
         queue.publish(b"")
-    assert (len(queue.state.ttls), queue.state.ttls[:2]) == (MAX_TTL_PERIODS, [(0, 1002), (3, 1003)])
+    assert len(queue.state.ttls) == MAX_TTL_PERIODS
+    assert queue.state.ttls[:2] == [(0, 1002), (3, 1003)]
     queue.wait(2000)
     set_ttl(queue, None)
     queue.publish(b"")
@@ -302,7 +305,8 @@ def test_requeued_messages_stay_redelivered_when_older_ones_expire() -> None:
     queue.leader.receive(NODE, m.Detach(1, 1, True))
     queue.run_until_idle()
     queue.wait(50)
-    assert (queue.ready, queue.state.messages) == (1, 1)
+    assert queue.ready == 1
+    assert queue.state.messages == 1
     queue.consume(2)
     (deliver,) = [x for x in queue.outbox if isinstance(x, m.Deliver)]
     assert [(first, redelivered) for first, redelivered, _, _ in deliver.pieces] == [(1, True)]
@@ -323,7 +327,8 @@ def test_message_is_removed_only_after_its_dead_letter_is_confirmed() -> None:
     queue.settle(ACK, 1)
     letters = queue.take_dead_letters()
     assert bodies(letters) == [b"a", b"c"]
-    assert (queue.ready, queue.state.messages) == (0, 2)
+    assert queue.ready == 0
+    assert queue.state.messages == 2
     assert queue.take_dead_letters() == []
     queue.confirm_dead_letters(letters)
     assert queue.state.messages == 0
@@ -359,7 +364,9 @@ def test_late_ack_of_a_pending_dead_letter_is_ignored() -> None:
     queue.publish(b"a", b"b")
     consume_and_reject(queue, 0)
     queue.settle(ACK, 0)
-    assert (queue.ready, queue.state.messages, len(queue.state.dying)) == (0, 2, 1)
+    assert queue.ready == 0
+    assert queue.state.messages == 2
+    assert len(queue.state.dying) == 1
     queue.confirm_dead_letters(queue.take_dead_letters())
     assert queue.state.messages == 1
     assert len(queue.leader.dispatcher.settling) == 0
@@ -432,7 +439,8 @@ def test_drop_head() -> None:
     queue = Queue(max_length=3, dead_letter_exchange="dlx")
     queue.publish(b"a", b"b")
     queue.publish(b"c", b"d", b"e")
-    assert (queue.ready, bodies(queue.take_dead_letters())) == (3, [b"a", b"b"])
+    assert queue.ready == 3
+    assert bodies(queue.take_dead_letters()) == [b"a", b"b"]
 
 
 def test_max_length_counts_only_ready_messages() -> None:
@@ -442,7 +450,8 @@ def test_max_length_counts_only_ready_messages() -> None:
     queue.publish(b"b")
     assert queue.state.messages == 2
     queue.publish(b"c")
-    assert (queue.ready, queue.state.messages) == (1, 2)
+    assert queue.ready == 1
+    assert queue.state.messages == 2
 
 
 def test_message_requeued_into_a_full_queue_is_dropped_before_redelivery() -> None:
@@ -511,7 +520,8 @@ def test_consumer_credit_extends_the_reject_publish_limit() -> None:
     queue = Queue(max_length=1, overflow="reject-publish")
     queue.consume(credit=10)
     queue.publish(*[b"x"] * 12)
-    assert (queue.ready, len(queue.delivered())) == (1, 10)
+    assert queue.ready == 1
+    assert len(queue.delivered()) == 10
 
 
 def test_reject_publish_dlx() -> None:
@@ -537,9 +547,11 @@ def test_bytes_drop_head() -> None:
     queue = Queue(max_length_bytes=10)
     queue.publish(b"x" * 6)
     queue.publish(b"y" * 4)
-    assert (queue.ready, queue.state.bytes) == (2, 10)
+    assert queue.ready == 2
+    assert queue.state.bytes == 10
     queue.publish(b"z")
-    assert (queue.ready, queue.state.bytes) == (2, 5)
+    assert queue.ready == 2
+    assert queue.state.bytes == 5
 
 
 @pytest.mark.parametrize("has_new_leader", [False, True])
@@ -561,12 +573,14 @@ def test_a_new_byte_limit_drops_by_the_real_size(has_new_leader: bool, is_slow: 
     queue.leader.limits.configure(QueueSettings(max_bytes=30))
     queue.leader.pump(queue.now)
     queue.publish(b"123")
-    assert (queue.ready, queue.leader.dispatcher.ready_bytes) == (6, 28)
+    assert queue.ready == 6
+    assert queue.leader.dispatcher.ready_bytes == 28
 
     queue.request(m.Query(1, 1, True))
     queue.run_until_idle()
     queue.publish(*[b"12345"] * 7)
-    assert (queue.ready, queue.leader.dispatcher.ready_bytes) == (6, 30)
+    assert queue.ready == 6
+    assert queue.leader.dispatcher.ready_bytes == 30
 
 
 def test_a_new_byte_limit_is_exact_if_no_message_is_ready() -> None:
@@ -579,7 +593,8 @@ def test_a_new_byte_limit_is_exact_if_no_message_is_ready() -> None:
     queue.leader.limits.configure(QueueSettings(max_bytes=30))
     queue.run_until_idle()
     queue.publish(b"12345")
-    assert (queue.ready, queue.leader.dispatcher.ready_bytes) == (1, 5)
+    assert queue.ready == 1
+    assert queue.leader.dispatcher.ready_bytes == 5
 
 
 def test_a_message_that_is_requeued_during_a_purge_causes_no_drop() -> None:
@@ -601,7 +616,8 @@ def test_a_message_that_is_requeued_during_a_purge_causes_no_drop() -> None:
 def test_bytes_reject_publish() -> None:
     queue = Queue(max_length_bytes=10, overflow="reject-publish")
     queue.publish(b"x" * 6, b"y" * 4, b"z")
-    assert (queue.ready, queue.state.bytes) == (2, 10)
+    assert queue.ready == 2
+    assert queue.state.bytes == 10
     assert m.BatchTruncated(1, 1, 2) in queue.outbox
 
 
@@ -618,10 +634,12 @@ def test_byte_counts_stay_exact_through_all_message_outcomes() -> None:
     queue.fail_over()
     assert queue.leader.dispatcher.ready_bytes == 55 - 1 - 2
     queue.confirm_dead_letters(queue.take_dead_letters())
-    assert (queue.state.bytes, queue.leader.dispatcher.ready_bytes) == (52, 52)
+    assert queue.state.bytes == 52
+    assert queue.leader.dispatcher.ready_bytes == 52
     queue.request(m.Query(1, 1, True))
     queue.run_until_idle()
-    assert (queue.state.bytes, queue.leader.dispatcher.ready_bytes) == (0, 0)
+    assert queue.state.bytes == 0
+    assert queue.leader.dispatcher.ready_bytes == 0
     queue.publish(b"12345")
     assert queue.leader.dispatcher.ready_bytes == 5
 
@@ -641,7 +659,8 @@ def test_delivery_limit() -> None:
     assert [(x.body, x.outcome.name) for x in letters] == [(b"poison", "LIMIT")]
     queue.confirm_dead_letters(letters)
     queue.publish(b"more")
-    assert (queue.ready, queue.leader.dispatcher.unavailable) == (1, 0)
+    assert queue.ready == 1
+    assert queue.leader.dispatcher.unavailable == 0
 
 
 def test_consumer_disconnect_counts_toward_the_delivery_limit() -> None:
@@ -660,7 +679,8 @@ def test_evicted_consumer_does_not_count_toward_the_delivery_limit() -> None:
     queue.consume()
     queue.leader.receive(NODE, m.Detach(1, 1, True, is_evicted=True))
     queue.run_until_idle()
-    assert (queue.state.messages, queue.ready) == (1, 1)
+    assert queue.state.messages == 1
+    assert queue.ready == 1
 
 
 def test_only_attempted_messages_count_toward_the_delivery_limit() -> None:
@@ -682,7 +702,8 @@ def test_unreachable_node_does_not_count_toward_the_delivery_limit() -> None:
         assert queue.delivered(number) == [0]
         queue.leader.node_lost(NODE)
         queue.run_until_idle()
-    assert (queue.state.messages, queue.ready) == (1, 1)
+    assert queue.state.messages == 1
+    assert queue.ready == 1
 
 
 def test_delivery_count_is_in_the_header() -> None:
@@ -695,7 +716,9 @@ def test_delivery_count_is_in_the_header() -> None:
     (deliver,) = [x for x in queue.outbox if isinstance(x, m.Deliver)][-1:]
     ((first, redelivered, ends, data),) = deliver.pieces
     ((_, header, body),) = entries.split_view(ends, data)
-    assert (first, redelivered, body) == (0, True, b"a")
+    assert first == 0
+    assert redelivered is True
+    assert body == b"a"
     assert decode_properties(header).headers == {"x-delivery-count": 2}
 
 
@@ -707,7 +730,8 @@ def test_message_can_be_acked_while_its_delivery_count_is_uncommitted() -> None:
     queue.leader.receive(NODE, m.Settle(1, 1, 1, ACK, [(0, 1)]))
     queue.run_until_idle()
     queue.wait(ACK_INTERVAL_MS)
-    assert (queue.ready, queue.state.messages) == (0, 0)
+    assert queue.ready == 0
+    assert queue.state.messages == 0
     queue.consume(2)
     assert queue.delivered(2) == []
 
@@ -769,7 +793,8 @@ def test_message_waiting_for_a_retry_can_still_be_acked(retrying: Queue) -> None
     queue.settle(REJECT, 0)
     queue.settle(ACK, 0)
     queue.settle(ACK, 1)
-    assert (queue.state.messages, queue.leader.dispatcher.unavailable) == (0, 0)
+    assert queue.state.messages == 0
+    assert queue.leader.dispatcher.unavailable == 0
     queue.wait(200)
     assert queue.delivered() == [1]
 
@@ -855,10 +880,12 @@ def test_single_active_consumer() -> None:
     for number in (1, 2, 3):
         queue.consume(number, credit=2)
     queue.publish(b"a", b"b", b"c")
-    assert (queue.delivered(1), queue.delivered(2)) == ([0, 1], [])
+    assert queue.delivered(1) == [0, 1]
+    assert queue.delivered(2) == []
     queue.leader.receive(NODE, m.Detach(1, 1, False))
     queue.run_until_idle()
-    assert (queue.delivered(2), queue.delivered(3)) == ([2], [])
+    assert queue.delivered(2) == [2]
+    assert queue.delivered(3) == []
 
 
 def test_active_consumer_stays_active_after_a_failover() -> None:
@@ -902,7 +929,8 @@ def test_settings_may_change_at_any_time() -> None:
     queue.publish(b"aa", b"b", b"c")
     queue.leader.limits.configure(resolve_settings({}, "classic", {"max-length": 2, "max-length-bytes": 1}))
     queue.run_until_idle()
-    assert (queue.ready, queue.state.bytes) == (1, 1)
+    assert queue.ready == 1
+    assert queue.state.bytes == 1
     queue.leader.limits.configure(resolve_settings({}, "classic"))
     queue.publish(b"d", b"e")
     assert queue.ready == 3
@@ -935,7 +963,8 @@ def test_unannounced_purge_or_delete_must_be_sent_again(message: m.Message) -> N
     queue.publish(b"x")
     queue.leader.receive(NODE, message)
     queue.run_until_idle()
-    assert (queue.ready, queue.state.closed) == (1, "")
+    assert queue.ready == 1
+    assert queue.state.closed == ""
     assert m.Prepared(1, 9, 1) in queue.outbox
 
 
@@ -971,7 +1000,8 @@ def test_message_waiting_for_a_retry_prevents_deletion(retrying: Queue, check: E
     retrying.settle(REJECT, 0)
     retrying.settle(ACK, 1)
     request_delete(retrying, check)
-    assert (blocking_counts(retrying), retrying.leader.commands.closed) == ([1], False)
+    assert blocking_counts(retrying) == [1]
+    assert retrying.leader.commands.closed is False
 
 
 def delete_right_after_reject(check: EmptyCheck) -> Queue:
@@ -981,7 +1011,8 @@ def delete_right_after_reject(check: EmptyCheck) -> Queue:
     queue.consume()
     queue.leader.receive(NODE, m.Settle(1, 1, 1, REJECT, [(0, 1)]))
     request_delete(queue, check)
-    assert (blocking_counts(queue), queue.leader.commands.closed) == ([], False)
+    assert blocking_counts(queue) == []
+    assert queue.leader.commands.closed is False
     return queue
 
 
@@ -989,14 +1020,16 @@ def delete_right_after_reject(check: EmptyCheck) -> Queue:
 def test_delete_waits_for_a_pending_dead_letter(check: EmptyCheck) -> None:
     queue = delete_right_after_reject(check)
     queue.confirm_dead_letters(queue.take_dead_letters())
-    assert (blocking_counts(queue), queue.leader.commands.closed) == ([0], True)
+    assert blocking_counts(queue) == [0]
+    assert queue.leader.commands.closed is True
 
 
 @both_checks
 def test_delete_is_refused_if_a_dead_letter_stays_pending(check: EmptyCheck) -> None:
     queue = delete_right_after_reject(check)
     queue.wait(CLOSE_GRACE_MS)
-    assert (blocking_counts(queue), queue.leader.due) == ([1], NEVER)
+    assert blocking_counts(queue) == [1]
+    assert queue.leader.due == NEVER
     queue.confirm_dead_letters(queue.take_dead_letters())
     assert not queue.leader.commands.closed
 
@@ -1006,7 +1039,8 @@ def test_publish_during_the_wait_prevents_deletion() -> None:
     queue.leader.receive(NODE, m.Detach(1, 1, True))
     queue.publish(b"b")
     queue.confirm_dead_letters(queue.take_dead_letters())
-    assert (blocking_counts(queue), queue.leader.commands.closed) == ([1], False)
+    assert blocking_counts(queue) == [1]
+    assert queue.leader.commands.closed is False
 
 
 def test_delete_waits_until_a_no_ack_delivery_reaches_its_client() -> None:
@@ -1015,9 +1049,11 @@ def test_delete_waits_until_a_no_ack_delivery_reaches_its_client() -> None:
     queue.leader.receive(NODE, m.Attach(1, 1, 10, True, False, False, False, False, 0, 0, []))
     queue.run_until_idle()
     request_delete(queue, EmptyCheck.EXCEPT_UNACKED)
-    assert (queue.delivered(), blocking_counts(queue)) == ([0], [])
+    assert queue.delivered() == [0]
+    assert blocking_counts(queue) == []
     queue.settle(ACK, 0)
-    assert (blocking_counts(queue), queue.leader.commands.closed) == ([0], True)
+    assert blocking_counts(queue) == [0]
+    assert queue.leader.commands.closed is True
 
 
 def test_credit_beyond_the_byte_window_does_not_raise_the_max_length() -> None:

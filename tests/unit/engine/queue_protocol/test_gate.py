@@ -120,14 +120,16 @@ def test_stricter_of_policy_and_operator_policy_applies(is_operator_stricter: bo
     lenient = Policy("b", "", definition={"delivery-paused": False, "delivery-rate": 3})
     merged = merge_policies(lenient, strict) if is_operator_stricter else merge_policies(strict, lenient)
     rules = resolve_settings({"x-delivery-rate": 7}, "classic", merged).gate
-    assert (rules.is_paused, rules.rate) == (True, 0.5)
+    assert rules.is_paused is True
+    assert rules.rate == 0.5
 
 
 def test_plain_queue_has_no_gate_state() -> None:
     queue = filled(3)
     queue.consume()
     assert queue.settings.gate is NO_GATE_RULES
-    assert (queue.leader.gate.revision, queue.leader.gate.due) == (0, NEVER)
+    assert queue.leader.gate.revision == 0
+    assert queue.leader.gate.due == NEVER
     assert b'"gate"' not in queue.state.dump()
 
 
@@ -143,7 +145,9 @@ def test_pause_withholds_new_and_requeued_messages_but_accepts_acks_and_publishe
     queue.settle(REQUEUE, 1)
     queue.publish(b"m")
     get(queue)
-    assert (queue.delivered(), take_get_results(queue), queue.ready) == ([], [None], 4)
+    assert queue.delivered() == []
+    assert take_get_results(queue) == [None]
+    assert queue.ready == 4
     resume(queue)
     assert queue.delivered() == [1, 2]
 
@@ -154,7 +158,8 @@ def test_pause_is_committed_only_with_its_entry() -> None:
     gate.pause(queue.now, "ana", "", None, None)
     assert gate.committed_revision < gate.revision
     queue.run_until_idle()
-    assert (gate.committed_revision, queue.state.gate.paused_by) == (gate.revision, "ana")
+    assert gate.committed_revision == gate.revision
+    assert queue.state.gate.paused_by == "ana"
 
 
 def test_timed_pause_survives_failover_and_ends_at_its_resume_rate() -> None:
@@ -173,7 +178,8 @@ def test_timed_pause_survives_failover_and_ends_at_its_resume_rate() -> None:
 def test_argument_pauses_until_the_first_resume() -> None:
     queue = filled(1, delivery_paused=True)
     queue.consume()
-    assert (queue.delivered(), queue.state.gate.paused_by_rule_at) == ([], queue.now)
+    assert queue.delivered() == []
+    assert queue.state.gate.paused_by_rule_at == queue.now
     resume(queue)
     assert queue.delivered() == [0]
     queue.fail_over()
@@ -187,7 +193,8 @@ def test_policy_pauses_while_it_applies() -> None:
     queue.consume()
     assert queue.delivered() == []
     apply_policy(queue)
-    assert (queue.delivered(), queue.state.gate.paused_by_rule_at) == ([0], None)
+    assert queue.delivered() == [0]
+    assert queue.state.gate.paused_by_rule_at is None
 
 
 def test_pause_applies_to_no_ack_consumers() -> None:
@@ -204,7 +211,8 @@ def test_paused_messages_expire_but_a_consumer_keeps_the_queue_alive() -> None:
     queue.consume()
     queue.publish(b"m")
     queue.wait(1000)
-    assert (queue.state.messages, queue.leader.commands.closed) == (0, False)
+    assert queue.state.messages == 0
+    assert queue.leader.commands.closed is False
 
 
 @pytest.mark.parametrize("overflow", ["drop-head", "reject-publish"])
@@ -274,7 +282,8 @@ def test_single_active_consumer_gets_the_whole_rate() -> None:
     queue.consume(1)
     queue.consume(2)
     queue.wait(999)
-    assert (len(queue.delivered(1)), queue.delivered(2)) == (10, [])
+    assert len(queue.delivered(1)) == 10
+    assert queue.delivered(2) == []
 
 
 def test_delivery_that_a_full_channel_returns_does_not_count_toward_the_rate() -> None:
@@ -294,7 +303,8 @@ def test_get_and_consumers_take_turns() -> None:
     get(queue)
     get(queue)
     queue.wait(400)
-    assert (queue.delivered(), take_get_results(queue)) == ([0, 2, 4], [1, 3])
+    assert queue.delivered() == [0, 2, 4]
+    assert take_get_results(queue) == [1, 3]
 
 
 def test_get_does_not_wait_for_a_distant_token() -> None:
@@ -313,7 +323,8 @@ def test_resume_rate_survives_failover_and_ends_with_the_backlog() -> None:
     assert len(queue.delivered()) == 5
     queue.wait(450)
     queue.publish(*[b"m"] * 50)
-    assert (len(queue.delivered()), queue.state.gate.resume_rate) == (55, None)
+    assert len(queue.delivered()) == 55
+    assert queue.state.gate.resume_rate is None
 
 
 def test_resume_rate_ends_at_its_deadline() -> None:
@@ -342,7 +353,8 @@ def test_breaker_probes_with_backoff_and_closes_after_successes() -> None:
     assert is_open(queue)
     process(queue, lambda _: ACK, max_rounds=1)
     assert not is_open(queue)
-    assert (len(process(queue, lambda _: ACK)), queue.state.gate.breaker_trips) == (72, 1)
+    assert len(process(queue, lambda _: ACK)) == 72
+    assert queue.state.gate.breaker_trips == 1
 
 
 def test_failures_up_to_the_threshold_keep_the_breaker_closed() -> None:
@@ -381,7 +393,8 @@ def test_requeues_open_the_breaker_before_the_delivery_limit_is_reached() -> Non
     queue = filled(100, queue_type="quorum", breaker_threshold=50)
     queue.consume(credit=10)
     process(queue, lambda _: REQUEUE)
-    assert (is_open(queue), queue.state.messages) == (True, 100)
+    assert is_open(queue)
+    assert queue.state.messages == 100
 
 
 def test_consumer_that_leaves_counts_as_one_failure() -> None:
@@ -389,7 +402,8 @@ def test_consumer_that_leaves_counts_as_one_failure() -> None:
     queue.consume()
     queue.leader.receive(NODE, m.Detach(1, 1, True))
     queue.run_until_idle()
-    assert (is_open(queue), queue.ready) == (False, 100)
+    assert not is_open(queue)
+    assert queue.ready == 100
 
 
 def test_probe_fails_with_its_consumer_but_not_with_its_node() -> None:
@@ -398,7 +412,8 @@ def test_probe_fails_with_its_consumer_but_not_with_its_node() -> None:
     queue.leader.node_lost(NODE)
     queue.run_until_idle()
     queue.consume(2)
-    assert (queue.delivered(2), queue.state.gate.failed_probes) == ([20], 0)
+    assert queue.delivered(2) == [20]
+    assert queue.state.gate.failed_probes == 0
     queue.leader.receive(NODE, m.Detach(1, 2, True))
     queue.run_until_idle()
     assert queue.state.gate.failed_probes == 1
@@ -426,7 +441,8 @@ def test_open_breaker_survives_failover_and_can_be_reset() -> None:
     queue = tripped()
     queue.fail_over()
     queue.consume()
-    assert (is_open(queue), queue.delivered()) == (True, [])
+    assert is_open(queue)
+    assert queue.delivered() == []
     queue.leader.gate.close_breaker()
     queue.run_until_idle()
     assert len(queue.delivered()) == 80
@@ -442,7 +458,8 @@ def test_paused_queue_sends_no_probes() -> None:
 def test_removing_the_breaker_resumes_deliveries() -> None:
     queue = tripped()
     apply_policy(queue)
-    assert (is_open(queue), queue.delivered()) == (False, [20])
+    assert not is_open(queue)
+    assert queue.delivered() == [20]
 
 
 def test_breaker_that_was_removed_without_a_leader_does_not_return_open() -> None:
@@ -469,7 +486,8 @@ def test_known_poison_messages_do_not_open_the_breaker_again(poison: set[int]) -
     assert is_open(queue)
     queue.publish(b"m")
     run(poison)
-    assert (is_open(queue), queue.state.gate.breaker_trips) == (False, 1)
+    assert not is_open(queue)
+    assert queue.state.gate.breaker_trips == 1
     queue.publish(*[b"m"] * 10)
     run(set(range(100)))
     assert is_open(queue)
@@ -491,7 +509,8 @@ def test_peeking_through_the_management_api_does_not_open_the_breaker() -> None:
         queue.leader.receive(NODE, m.Get(1, 50, False, identity))
         queue.run_until_idle()
     queue.settle(REQUEUE, *range(30), consumer=50)
-    assert (is_open(queue), queue.ready) == (False, 30)
+    assert not is_open(queue)
+    assert queue.ready == 30
 
 
 def test_resume_rate_also_limits_messages_that_wait_for_a_retry() -> None:

@@ -43,7 +43,8 @@ def assert_peak_memory_below(max_bytes: int) -> Iterator[None]:
 
 def transmit(parts: Content) -> tuple[bytes, bytes]:
     """Pass a frame through an outbox and an inbox, and return it as the peer receives it."""
-    outbox, inbox = Outbox(), Inbox()
+    outbox = Outbox()
+    inbox = Inbox()
     outbox.put(1, parts, 1)
     while True:
         for _, frame, rest in inbox.frames(outbox.take()):
@@ -54,7 +55,10 @@ def transmit(parts: Content) -> tuple[bytes, bytes]:
 def test_large_message_is_copied_at_most_once_per_hop() -> None:
     sent: list[m.Message] = []
     proxy = QueueProxy(
-        *(1, "q", 7, PublishBacklog().get_vhost(ResourceAccount().get_usage("/"))),
+        1,
+        "q",
+        7,
+        PublishBacklog().get_vhost(ResourceAccount().get_usage("/")),
         send=lambda node, message: sent.append(message),
         mark=lambda proxy: None,
         congested=lambda consumer: False,
@@ -75,7 +79,8 @@ def test_large_message_is_copied_at_most_once_per_hop() -> None:
         assert isinstance(arrived, m.Deliver)
         ((_, _, ends, data),) = arrived.pieces
         ((route, _, body),) = split_view(ends, data)
-    assert (route, body) == (b"\x00\x01q", BODY)
+    assert route == b"\x00\x01q"
+    assert body == BODY
 
 
 @pytest.mark.parametrize(

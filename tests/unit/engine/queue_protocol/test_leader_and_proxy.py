@@ -270,7 +270,8 @@ TestSessions.settings = settings(max_examples=scale_examples(150), stateful_step
 def test_settlements_are_resent_after_a_leader_change() -> None:
     world = World()
     world.elect(1)
-    channel, consumer = Confirms(), FakeConsumer()
+    channel = Confirms()
+    consumer = FakeConsumer()
     world.proxies[2].publishes.add(channel, 1, b"\0\1q", b"h", b"body")
     world.proxies[3].consumers.attach(cast(Consumer, consumer), 1, lambda in_use: None)
     world.settle()
@@ -316,7 +317,8 @@ def test_exclusive_consumer_blocks_other_consumers() -> None:
     world = World()
     world.elect(1)
     answers: list[bool | None] = []
-    first, second = FakeConsumer(exclusive=True), FakeConsumer()
+    first = FakeConsumer(exclusive=True)
+    second = FakeConsumer()
     world.proxies[1].consumers.attach(cast(Consumer, first), 1, answers.append)
     world.settle()
     world.proxies[2].consumers.attach(cast(Consumer, second), 2, answers.append)
@@ -329,7 +331,8 @@ def test_exclusive_consumer_blocks_other_consumers() -> None:
 
 
 def test_publisher_can_resume_after_its_origin_was_evicted() -> None:
-    world, channel = World(), Confirms()
+    world = World()
+    channel = Confirms()
     world.elect(1)
     world.settle()
 
@@ -355,7 +358,8 @@ def test_publisher_can_resume_after_its_origin_was_evicted() -> None:
 
 
 def deliver_backlog_after_failover() -> tuple[World, QueueLeader, Consumer]:
-    world, consumer = World(), cast(Consumer, FakeConsumer())
+    world = World()
+    consumer = cast(Consumer, FakeConsumer())
     world.elect(1)
     for tag in range(1, 6):
         world.proxies[1].publishes.add(Confirms(), tag, b"\0\1q", b"h", b"")

@@ -45,14 +45,16 @@ class GroupedQueue(Queue):
         """Start a new leader, to which the consumers in ``unacked`` report their messages."""
         if restart:
             self.state = QueueState.load(self.state.dump())
-        self.term, self.index = self.term + 1, self.index + 1
+        self.term += 1
+        self.index += 1
         self.state.apply_term_start(self.index)
         self.leader = QueueLeader(1, self.term, self.state, [NODE], self.read, self.settings, self.now)
         self.run_until_idle()
         hello = [message for message in self.outbox if isinstance(message, m.Hello)][-1]
         self.leader.receive(NODE, m.Resuming(1, hello.number))
         for number, positions in unacked.items():
-            runs, left = to_runs(sorted(positions)), credit - len(positions)
+            runs = to_runs(sorted(positions))
+            left = credit - len(positions)
             self.leader.receive(
                 NODE, m.Attach(1, number, left, False, False, False, True, False, 0, number, runs)
             )
@@ -82,7 +84,8 @@ def test_a_group_advances_when_its_ack_is_committed() -> None:
 def test_get_sees_the_ack_before_it() -> None:
     queue = GroupedQueue()
     queue.send(*"aa")
-    assert (queue.get(), queue.get()) == (0, None)
+    assert queue.get() == 0
+    assert queue.get() is None
     queue.leader.receive(NODE, m.Settle(1, 1, 1, ACK, [(0, 1)]))
     assert queue.get() == 1
 
@@ -160,7 +163,8 @@ def test_a_stuck_group_prolongs_the_resume_rate_only_with_a_large_backlog(
     queue.wait(150)
     assert queue.state.gate.resume_rate == 10
     queue.wait(100)
-    assert (len(queue.delivered()), queue.state.gate.resume_rate) == (3, expected_rate)
+    assert len(queue.delivered()) == 3
+    assert queue.state.gate.resume_rate == expected_rate
 
 
 @pytest.mark.parametrize("probe_count", [1, 2, 3])
@@ -226,7 +230,8 @@ def test_a_new_leader_passes_a_blocked_group_without_reading_it() -> None:
     queue.send("b")
     queue.reads = 0
     queue.change_leader({1: [0]})
-    assert (queue.delivered(), queue.reads) == ([20_000], 2)
+    assert queue.delivered() == [20_000]
+    assert queue.reads == 2
 
 
 def test_a_new_leader_skips_interleaved_blocked_groups_and_later_delivers_them_in_order() -> None:
@@ -256,7 +261,8 @@ def test_the_search_behind_interleaved_groups_takes_several_iterations(
     queue.run_until_idle()
     assert queue.delivered() == [0, 1, 20_000]
     queue.fail_over()
-    assert (queue.get(), queue.get()) == (0, 1)
+    assert queue.get() == 0
+    assert queue.get() == 1
     queue.leader.receive(NODE, m.Get(1, 1, False))
     assert queue.leader.pump(queue.now)
     assert queue.leader.dispatcher.is_searching
@@ -275,7 +281,8 @@ def test_the_index_retains_only_unsettled_messages() -> None:
     census = MessageGroupCounter(queue.state, index)
     list(census.steps())
     assert census.is_complete
-    assert (census.sizes, census.heads[index.key(5)]) == ({index.key(5): 2, group_index.NO_GROUP: 1}, 5)
+    assert census.sizes == {index.key(5): 2, group_index.NO_GROUP: 1}
+    assert census.heads[index.key(5)] == 5
 
 
 CONSUMERS = (1, 2)
@@ -359,7 +366,8 @@ class GroupsModel(RuleBasedStateMachine):
     @rule()
     def compact(self) -> None:
         queue = self.queue
-        queue.leader.compactor._cutoff_offset, queue.leader.compactor.is_active = queue.state.log.total, True
+        queue.leader.compactor._cutoff_offset = queue.state.log.total
+        queue.leader.compactor.is_active = True
         queue.run_until_idle()
         first = queue.state.keep_from()
         queue.log = {index: payload for index, payload in queue.log.items() if index >= first}
@@ -371,7 +379,9 @@ class GroupsModel(RuleBasedStateMachine):
 
     @invariant()
     def deliveries_match_the_model(self) -> None:
-        queue, state, names = self.queue, self.queue.state, self.names
+        queue = self.queue
+        state = self.queue.state
+        names = self.names
         is_grouped = queue.settings.group_header is not None
         live = [p for p in range(len(names)) if p not in state.settled and p not in state.dying]
         held = {position for positions in self.unacked.values() for position in positions}

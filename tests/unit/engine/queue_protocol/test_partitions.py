@@ -111,7 +111,8 @@ def test_a_delayed_purge_removes_no_later_message(has_new_leader: bool) -> None:
     else:
         queue.current.receive(2, purge)
     queue.settle()
-    assert (queue.state.messages, queue.state.bytes) == (1, len(b"newer"))
+    assert queue.state.messages == 1
+    assert queue.state.bytes == len(b"newer")
 
 
 @pytest.mark.parametrize("is_withdrawn", [False, True])
@@ -156,8 +157,10 @@ def test_a_returning_consumer_is_revoked_if_it_conflicts_with_a_later_grant(
         queue.heal(stale)
     queue.publish()
     queue.publish()
-    assert (first.is_revoked, len(first.received)) == (True, 0)
-    assert (second.is_revoked, len(second.received)) == (False, 2)
+    assert first.is_revoked
+    assert len(first.received) == 0
+    assert not second.is_revoked
+    assert len(second.received) == 2
 
 
 def test_an_exclusive_consumer_keeps_its_queue_against_one_that_joins_during_a_failover() -> None:
@@ -165,13 +168,15 @@ def test_an_exclusive_consumer_keeps_its_queue_against_one_that_joins_during_a_f
     owner = queue.consume(3, exclusive=True)
     queue.elect(1)
     newcomer = queue.consume(2, exclusive=True)
-    assert (owner.is_revoked, newcomer.in_use) == (False, True)
+    assert not owner.is_revoked
+    assert newcomer.in_use is True
 
 
 @pytest.mark.parametrize("has_new_leader", [False, True])
 def test_a_returning_single_active_consumer_does_not_work_beside_its_successor(has_new_leader: bool) -> None:
     queue = Queue(QueueSettings(single_active=True))
-    first, second = queue.consume(2), queue.consume(3)
+    first = queue.consume(2)
+    second = queue.consume(3)
     queue.cut(2)
     queue.current.node_lost(2)
     queue.publish()
@@ -238,11 +243,13 @@ def test_a_queue_does_not_expire_while_its_consumers_node_may_return(has_new_lea
 
 def test_a_single_active_consumer_is_not_replaced_when_its_proxy_is_rerouted() -> None:
     queue = Queue(QueueSettings(single_active=True))
-    first, second = queue.consume(2), queue.consume(3)
+    first = queue.consume(2)
+    second = queue.consume(3)
     queue.publish()
     queue.current.start_handshake(2)
     hellos, queue.current.outbox.messages = queue.current.outbox.messages, []
     queue.publish()
     queue.current.outbox.messages += hellos
     queue.settle()
-    assert (len(first.received), len(second.received)) == (2, 0)
+    assert len(first.received) == 2
+    assert len(second.received) == 0

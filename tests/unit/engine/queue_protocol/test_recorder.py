@@ -24,7 +24,8 @@ from brokers.embedded.engine.core.queue_protocol.recorder import (
     encode_identity,
 )
 
-CONSUMER_1, CONSUMER_2 = (1, b"one"), (2, b"two")
+CONSUMER_1 = (1, b"one")
+CONSUMER_2 = (2, b"two")
 
 
 def state_with_messages(count: int) -> QueueState:
@@ -90,7 +91,8 @@ def test_events_over_the_note_limit_are_counted_as_missed() -> None:
     for n in range(MAX_RECORDS + 50):
         coalescer.add((MessageEvent.ACKED, CONSUMER_1), 1000 * n * n, 1000 * n * n + 2, 1000)
     journal = coalescer.journal(1000, 0)
-    assert (len(journal.records), journal.missed) == (MAX_RECORDS, 100)
+    assert len(journal.records) == MAX_RECORDS
+    assert journal.missed == 100
     assert journal.high == 1000 * (MAX_RECORDS + 49) ** 2 + 2
 
 
@@ -151,7 +153,8 @@ def test_journal_is_written_when_the_clock_goes_backward() -> None:
 
 
 def test_new_leader_records_events_that_the_old_leader_did_not_write() -> None:
-    state, unjournaled = state_with_messages(10), UnjournaledEvents()
+    state = state_with_messages(10)
+    unjournaled = UnjournaledEvents()
     for index, payload in enumerate(
         (
             entries.encode_settle(SettleOutcome.ACK, [(0, 2), (4, 5)]),
@@ -167,12 +170,11 @@ def test_new_leader_records_events_that_the_old_leader_did_not_write() -> None:
     assert recorder.take(3000) is None
     journal = take_journal(recorder, 3000 + JOURNAL_INTERVAL_MS)
     assert [(record.event, record.first, record.size) for record in journal.records] == [
-        *((MessageEvent.ACKED, 0, 2), (MessageEvent.ACKED, 4, 1)),
-        *(
-            (MessageEvent.EXPIRED, 5, 1),
-            (MessageEvent.DEAD_LETTERED, 5, 1),
-            (MessageEvent.DELIVERY_LIMIT, 6, 1),
-        ),
+        (MessageEvent.ACKED, 0, 2),
+        (MessageEvent.ACKED, 4, 1),
+        (MessageEvent.EXPIRED, 5, 1),
+        (MessageEvent.DEAD_LETTERED, 5, 1),
+        (MessageEvent.DELIVERY_LIMIT, 6, 1),
     ]
     assert all(record.is_time_unknown and record.receiver == UNKNOWN for record in journal.records)
     unjournaled.applied(state.apply(6, entries.encode_settle(SettleOutcome.DROP, [(7, 8)])), state)

@@ -86,7 +86,8 @@ def test_a_get_waits_for_the_publish_before_it() -> None:
     queue.deliver_to_proxy(output)
     [(delivery, ready)] = replies
     assert delivery is not None
-    assert (delivery[4], ready) == (b"body", 0)
+    assert delivery[4] == b"body"
+    assert ready == 0
 
 
 def test_get_does_not_wait_when_a_message_is_ready() -> None:
@@ -103,7 +104,8 @@ def test_get_does_not_wait_when_a_message_is_ready() -> None:
     queue.deliver_to_proxy(queue.turn())
     [(delivery, left)] = replies
     assert delivery is not None
-    assert (delivery[4], left) == (b"second", 1)
+    assert delivery[4] == b"second"
+    assert left == 1
 
 
 def test_a_count_waits_for_the_publish_before_it() -> None:
@@ -167,7 +169,8 @@ def test_get_waits_for_publishes_that_would_drop_the_head() -> None:
         queue.deliver_to_proxy(queue.commit())
     [(delivery, ready)] = replies
     assert delivery is not None
-    assert (delivery[4], ready) == (b"new", 0)
+    assert delivery[4] == b"new"
+    assert ready == 0
 
 
 def test_get_waits_for_an_earlier_higher_priority_publish() -> None:
@@ -185,7 +188,8 @@ def test_get_waits_for_an_earlier_higher_priority_publish() -> None:
         queue.deliver_to_proxy(queue.commit())
     [(delivery, left)] = replies
     assert delivery is not None
-    assert (delivery[4], left) == (b"high", 1)
+    assert delivery[4] == b"high"
+    assert left == 1
 
 
 def test_get_from_an_empty_queue_does_not_wait_for_settlements() -> None:
@@ -239,7 +243,8 @@ def test_all_gets_of_a_channel_share_one_holder() -> None:
     world.settle()
     world.proxies[2].consumers.release(cast(Consumer, getter.holder))
     world.settle()
-    assert (world.leader.dispatcher.ready, world.proxies[2].consumers.holders) == (4, {})
+    assert world.leader.dispatcher.ready == 4
+    assert world.proxies[2].consumers.holders == {}
 
 
 def test_message_stays_in_the_queue_when_its_get_has_timed_out() -> None:
@@ -251,7 +256,8 @@ def test_message_stays_in_the_queue_when_its_get_has_timed_out() -> None:
     getter.proxy.consumers.cancel_get(cast(Consumer, getter.holder))
     world.settle()
     assert world.leader is not None
-    assert (getter.holder.held, world.leader.dispatcher.ready) == ([], 1)
+    assert getter.holder.held == []
+    assert world.leader.dispatcher.ready == 1
     getter.get()
     world.settle()
     assert [delivery[1] for delivery in getter.holder.received] == [False]
@@ -285,13 +291,15 @@ def test_abandoned_requests_are_dropped_in_one_search(is_get: bool, awaits_commi
         for number in range(100):
             leader.receive(2, build_cancellation(leader.group, number, is_get))
         output = queue.turn() + queue.commit() + queue.commit()
-    assert (search.call_count, count_responses(output)) == (1, 1)
+    assert search.call_count == 1
+    assert count_responses(output) == 1
 
 
 @pytest.mark.parametrize("is_get", [False, True], ids=["purge", "get"])
 def test_a_cancellation_applies_only_to_the_earlier_request_of_its_kind_and_node(is_get: bool) -> None:
     queue = SteppedQueue()
-    leader, group = queue.leader, queue.leader.group
+    leader = queue.leader
+    group = queue.leader.group
     leader.receive(2, build_request(group, 7, is_get))
     leader.receive(2, build_request(group, 7, not is_get))
     leader.receive(1, build_request(group, 7, is_get))

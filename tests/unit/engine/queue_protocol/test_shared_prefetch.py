@@ -148,7 +148,8 @@ def test_returned_messages_arrive_in_order_when_capacity_frees_up() -> None:
     while worker.held:
         worker.ack()
         cluster.settle()
-    assert (worker.received_from("a"), worker.received_from("b")) == (list(range(90)), list(range(50)))
+    assert worker.received_from("a") == list(range(90))
+    assert worker.received_from("b") == list(range(50))
     assert not any(redelivered for _, _, redelivered in worker.received)
     assert worker.max_unacked == 4
 
@@ -182,7 +183,8 @@ def test_consumers_take_turns_when_the_client_acks_slowly(other_queue: str) -> N
     for _ in range(9):
         worker.ack()
         cluster.settle()
-    assert (len(worker.received_from("a")), len(worker.received_from("other"))) == (5, 5)
+    assert len(worker.received_from("a")) == 5
+    assert len(worker.received_from("other")) == 5
     assert worker.max_unacked == 1
 
 

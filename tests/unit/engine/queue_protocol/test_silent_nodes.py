@@ -35,7 +35,8 @@ class RecordingQueue(Queue):
         leader = self.current
         leader.consumer_nodes.is_recording = self.is_recording
         leader.pump(self.now)
-        entry_count, messages = commit(self, leader, self.now), leader.outbox.take()
+        entry_count = commit(self, leader, self.now)
+        messages = leader.outbox.take()
         self.wire.extend((1, node, message) for node, message in messages)
         return bool(entry_count or messages)
 
@@ -100,7 +101,8 @@ def test_a_message_in_doubt_is_delivered_before_it_expires(is_single_active: boo
     queue.acknowledge(*((2, paused) if is_single_active else (3, other)))
     queue.now += ttl_ms
     queue.settle()
-    assert (queue.state.messages, queue.current.limits.discards) == (0, {})
+    assert queue.state.messages == 0
+    assert queue.current.limits.discards == {}
     assert queue.current.limits.in_doubt_index is None
 
 
@@ -134,7 +136,8 @@ def test_an_earlier_burst_does_not_put_a_later_backlog_in_doubt() -> None:
 
 
 def test_a_purge_waits_until_the_messages_in_doubt_are_known() -> None:
-    queue, counts = RecordingQueue(), list[int | None]()
+    queue = RecordingQueue()
+    counts = list[int | None]()
     queue.proxies[2].consumers.attach(cast(Consumer, FakeConsumer(prefetch=1)), 1, ignore)
     for _ in range(3):
         queue.publish()
@@ -144,12 +147,15 @@ def test_a_purge_waits_until_the_messages_in_doubt_are_known() -> None:
     queue.settle()
     assert counts == [3]
     queue.heal(2)
-    assert (counts, queue.state.messages) == ([3, 2], 1)
+    assert counts == [3, 2]
+    assert queue.state.messages == 1
 
 
 def test_a_silent_consumer_does_not_become_the_single_active_one() -> None:
     queue = RecordingQueue(QueueSettings(single_active=True))
-    active, _, successor = queue.consume(1), queue.consume(2), queue.consume(3)
+    active = queue.consume(1)
+    _ = queue.consume(2)
+    successor = queue.consume(3)
     queue.cut(2)
     queue.proxies[1].consumers.release(cast(Consumer, active))
     queue.publish()
@@ -179,7 +185,8 @@ def test_a_single_active_consumer_stays_active_until_its_node_is_lost(
     is_lost: bool, has_new_leader: bool
 ) -> None:
     queue = RecordingQueue(QueueSettings(single_active=True))
-    active, waiting = queue.consume(2), queue.consume(3)
+    active = queue.consume(2)
+    waiting = queue.consume(3)
     queue.publish()
     queue.silence(2, has_new_leader)
     queue.publish()
@@ -191,7 +198,8 @@ def test_a_single_active_consumer_stays_active_until_its_node_is_lost(
 @with_either_leader
 def test_a_silent_waiting_consumer_does_not_delay_the_active_one(has_new_leader: bool) -> None:
     queue = RecordingQueue(QueueSettings(single_active=True))
-    active, _ = queue.consume(2), queue.consume(3)
+    active = queue.consume(2)
+    _ = queue.consume(3)
     queue.silence(3, has_new_leader)
     queue.publish()
     assert active.held == [0]
@@ -208,7 +216,9 @@ def test_no_exclusive_conflict_displaces_a_silent_consumer(
     newcomer = queue.consume(3, exclusive=exclusive[1])
     queue.publish()
     queue.heal(2)
-    assert (owner.is_revoked, owner.held, newcomer.in_use) == (False, [0], True)
+    assert not owner.is_revoked
+    assert owner.held == [0]
+    assert newcomer.in_use is True
 
 
 @pytest.mark.parametrize(
@@ -247,7 +257,8 @@ def test_an_mqtt_session_resumes_elsewhere_but_a_shared_subscription_repeats_not
 
 @pytest.mark.parametrize("is_group", [False, True], ids=["shared-subscription", "message-group"])
 def test_a_message_in_doubt_expires_only_if_its_group_forbids_a_second_consumer(is_group: bool) -> None:
-    ttl_ms, recipient = 10_000, "$share/workers/jobs"
+    ttl_ms = 10_000
+    recipient = "$share/workers/jobs"
     queue = RecordingQueue(
         QueueSettings(ttl=ttl_ms, group_header=RECIPIENT)
         if is_group
@@ -262,7 +273,8 @@ def test_a_message_in_doubt_expires_only_if_its_group_forbids_a_second_consumer(
     queue.silence(2)
     queue.proxies[3].consumers.attach(cast(Consumer, other), 1, ignore)
     queue.settle()
-    assert (paused.held, other.held) == ([0], [])
+    assert paused.held == [0]
+    assert other.held == []
     queue.now += ttl_ms - IN_DOUBT_EXPIRY_MARGIN_MS
     queue.settle()
     queue.settle()
@@ -273,4 +285,5 @@ def test_a_message_in_doubt_expires_only_if_its_group_forbids_a_second_consumer(
     queue.acknowledge(3, other)
     queue.now += ttl_ms  # The leader commits acks after a delay.
     queue.settle()
-    assert (queue.state.messages, queue.current.limits.discards) == (0, {"expired": 1} if is_group else {})
+    assert queue.state.messages == 0
+    assert queue.current.limits.discards == ({"expired": 1} if is_group else {})

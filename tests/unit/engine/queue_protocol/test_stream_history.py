@@ -71,7 +71,8 @@ class Stream(Queue):
 
 @pytest.mark.parametrize("has_cursor", [False, True])
 def test_stored_offsets_survive_forced_promotions(has_cursor: bool) -> None:
-    stream, seen = Stream(), dict[str, Any]()
+    stream = Stream()
+    seen = dict[str, Any]()
     for kept, lost in ((b"ab", b"XYZ"), (b"", b"VW"), (b"cd", b"U")):
         if kept:
             stream.add(kept)
@@ -137,7 +138,8 @@ def test_offset_beyond_the_end_starts_at_the_next_message() -> None:
 
 @pytest.mark.parametrize("offset", [1, 300, 1000 * NOW_MS - 1])
 def test_restored_stream_is_read_from_its_start(offset: int) -> None:
-    stream, header = Stream(), encode_header(BasicProperties(), 1)
+    stream = Stream()
+    header = encode_header(BasicProperties(), 1)
     message = entries.message_prefix(b"", header) + header + b"a"
     batch = entries.encode_batch(entries.RESTORE_ORIGIN_FLAG, 1, [len(message)], [message], 0, 1)
     stream.apply(entries.encode_publish(NOW_MS, batch))

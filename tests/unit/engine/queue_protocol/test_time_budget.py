@@ -44,7 +44,8 @@ def test_expired_messages_are_dropped_incrementally() -> None:
 
 
 def test_scattered_messages_are_requeued_incrementally() -> None:
-    queue, count = with_expired_slice(Queue()), 3 * RETURNED_RUNS_PER_TIME_CHECK
+    queue = with_expired_slice(Queue())
+    count = 3 * RETURNED_RUNS_PER_TIME_CHECK
     queue.publish(*[b"a"] * 2 * count)
     queue.consume(credit=2 * count)
     queue.settle(ACK, *queue.delivered()[::2])
@@ -153,11 +154,13 @@ def test_new_leader_learns_scattered_unacked_messages_incrementally() -> None:
     consumer = FakeConsumer(prefetch=2000)
     world.proxies[3].consumers.attach(cast(Consumer, consumer), 1, lambda in_use: None)
     world.settle()
-    acked, consumer.held = consumer.held[::2], consumer.held[1::2]
+    acked = consumer.held[::2]
+    consumer.held = consumer.held[1::2]
     world.proxies[3].settle(cast(Consumer, consumer), acked, Outcome.ACK)
     world.settle()
     world.elect(2)
     world.settle()
     assert world.leader is not None
-    assert (world.leader.dispatcher.ready, len(world.leader.dispatcher.held)) == (0, 1000)
+    assert world.leader.dispatcher.ready == 0
+    assert len(world.leader.dispatcher.held) == 1000
     assert world.state.messages == 1000

@@ -150,9 +150,12 @@ def test_heartbeats_and_leases_match_the_timeout_of_older_peers(has_older_peers:
     cluster = RaftCluster()
     cluster.elect(1)
     cluster.run(0.2)
-    leader, tick_count, end = cluster[1].multi, 0, cluster.now + 2
+    leader = cluster[1].multi
+    tick_count = 0
+    end = cluster.now + 2
     while cluster.now < end:
-        cluster.now, tick_count = leader.next_deadline(), tick_count + 1
+        cluster.now = leader.next_deadline()
+        tick_count += 1
         for node in (1, 2, 3):
             cluster[node].multi.tick(cluster.now, has_older_peers=has_older_peers)
         cluster.settle()

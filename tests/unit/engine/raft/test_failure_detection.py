@@ -64,9 +64,11 @@ def run_under_load(world: World, median_stall_s: float, seconds: float) -> int:
 
 def freeze_leader(world: World) -> float:
     """Return the seconds until the leader is replaced. It must doubt its leadership by then."""
-    clock, leader = world.clock, world.leader(GROUP)
+    clock = world.clock
+    leader = world.leader(GROUP)
     assert leader is not None
-    frozen_at, suspicion_count = clock.now, leader.multi.suspicion_count(clock.now)
+    frozen_at = clock.now
+    suspicion_count = leader.multi.suspicion_count(clock.now)
     leader.paused = True
     while world.leader(GROUP) is None:
         assert clock.now < frozen_at + 5

@@ -9,7 +9,10 @@ from brokers.embedded.engine.core.raft.log import LogIndex, clip
 
 def test_log_index_matches_a_list_model() -> None:
     rng = random.Random(5)
-    log, model, first, term = LogIndex(), [0], 1, 1
+    log = LogIndex()
+    model = [0]
+    first = 1
+    term = 1
     for _ in range(4000):
         action = rng.random()
         if action < 0.7:
@@ -27,7 +30,9 @@ def test_log_index_matches_a_list_model() -> None:
             index = rng.randint(log.snapshot_index + 1, log.last)
             first = rng.randint(first, index + 1)
             log.compact(index, model[index], first)
-        assert (log.first, log.last, log.last_term) == (first, len(model) - 1, model[-1])
+        assert log.first == first
+        assert log.last == len(model) - 1
+        assert log.last_term == model[-1]
         low = rng.randint(max(0, first - 1), log.last)
         assert log.term(low) == model[low]
         high = rng.randint(low, log.last)

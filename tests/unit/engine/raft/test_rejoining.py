@@ -156,12 +156,14 @@ def test_deposed_leader_neither_repairs_nor_commits_with_a_restored_disk(is_idle
     cluster = RaftCluster()
     cluster.elect(1)
     cluster.run(1)
-    old_disk, suspended = deepcopy(cluster[2].disk), cluster.members.pop(1)
+    old_disk = deepcopy(cluster[2].disk)
+    suspended = cluster.members.pop(1)
     cluster.run(3)
     cluster[2 if cluster[2].multi.is_leader(1) else 3].multi.propose(1, b"confirmed")
     cluster.run(1)
 
-    cluster.members[1], cluster[2].disk = suspended, old_disk
+    cluster.members[1] = suspended
+    cluster[2].disk = old_disk
     cluster.isolate(3)
     cluster.restart(2).multi.mark_damaged()
     suspended.multi.connection_up(2, cluster[2].boot, cluster.now)

@@ -111,7 +111,9 @@ def test_entry_from_earlier_term_commits_only_with_a_current_term_entry() -> Non
     cluster.isolate(1)
     cluster.settle()
     status = member.multi.status(1)
-    assert (status.term, status.last, status.commit) == (2, 3, 0)
+    assert status.term == 2
+    assert status.last == 3
+    assert status.commit == 0
     boot = cluster[2].boot
     member.multi.receive(2, AppendEntriesResponse(1, 2, True, 2, 0, 0, 1, boot), cluster.now)
     assert member.multi.status(1).commit == 0

@@ -142,7 +142,10 @@ def test_restart_resumes_from_the_snapshot() -> None:
     member = Member(1, disk, 5000)
     assert member.multi.add_group(disk.images()[0], Membership((1, 2, 3))) == snapshot
     status = member.multi.status(1)
-    assert (status.first, status.last, status.commit, status.term) == (5, 10, 7, 1)
+    assert status.first == 5
+    assert status.last == 10
+    assert status.commit == 7
+    assert status.term == 1
     assert status.membership == Membership((1, 2, 3))
 
 
@@ -186,7 +189,8 @@ def test_member_that_lost_its_initial_snapshot_gets_it_from_the_leader() -> None
     cluster.settle()
     cluster.run(0.2)
     store = cluster[3].disk.durable[1]
-    store.snapshot, store.damaged = None, 1
+    store.snapshot = None
+    store.damaged = 1
     member = cluster.restart(3)
     cluster[1].multi.connection_up(3, member.boot, cluster.now)
     cluster.run(1.0)

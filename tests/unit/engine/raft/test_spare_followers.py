@@ -112,7 +112,8 @@ def test_campaign_of_the_spare_follower_makes_the_other_one_campaign() -> None:
 
 
 def test_campaigns_after_rejected_pre_votes_respect_the_election_limit() -> None:
-    groups, limit = tuple(range(1, 41)), 4
+    groups = tuple(range(1, 41))
+    limit = 4
     cluster = RaftCluster(groups=groups, settings=Settings(max_concurrent_elections=limit))
     for group in groups:
         cluster.elect(1, group)

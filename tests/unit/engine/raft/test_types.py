@@ -24,7 +24,8 @@ def test_node_cannot_be_both_voter_and_learner() -> None:
 
 
 def test_digest_is_independent_of_insertion_order() -> None:
-    first, second = LeadershipClaims(), LeadershipClaims()
+    first = LeadershipClaims()
+    second = LeadershipClaims()
     for group in range(100):
         first.add(group, group % 3)
     for group in reversed(range(100)):

@@ -63,9 +63,20 @@ def test_delay_applies_through_exchange_to_exchange_binding(
 @pytest.mark.parametrize(
     ("value", "milliseconds"),
     [
-        *((5, 5), ("5", 5), (5.5, 5), (True, 0), (None, 0), ([], 0), ("x", 0)),
-        *((MAX_DELAY_MS, MAX_DELAY_MS), (MAX_DELAY_MS + 1, MAX_DELAY_MS), (float("nan"), 0), (-1, 0)),
-        *((2**32 + 200, 2**32 + 200), ("31536000000", 31_536_000_000), (float("inf"), MAX_DELAY_MS)),
+        (5, 5),
+        ("5", 5),
+        (5.5, 5),
+        (True, 0),
+        (None, 0),
+        ([], 0),
+        ("x", 0),
+        (MAX_DELAY_MS, MAX_DELAY_MS),
+        (MAX_DELAY_MS + 1, MAX_DELAY_MS),
+        (float("nan"), 0),
+        (-1, 0),
+        (2**32 + 200, 2**32 + 200),
+        ("31536000000", 31_536_000_000),
+        (float("inf"), MAX_DELAY_MS),
         pytest.param("9" * 5000, MAX_DELAY_MS, id="5000-digits"),
     ],
 )

@@ -107,7 +107,8 @@ def test_trace_messages_are_not_traced(cluster: MetadataReplica, client: Topolog
     published: list[bytes] = []
     target = SimpleNamespace(publish=lambda channel, tag, route, *more: published.append(route))
     firehose.target(cast(Target, target), ()).publish(channel, 0, routes[0], header, b"", False)
-    assert (added[1:], published) == ([(TRACE_EXCHANGE, "publish.")], [routes[0]])
+    assert added[1:] == [(TRACE_EXCHANGE, "publish.")]
+    assert published == [routes[0]]
 
 
 def test_trace_message_fits_into_a_frame() -> None:
@@ -115,11 +116,9 @@ def test_trace_message_fits_into_a_frame() -> None:
     _, header = make_copy("k", join_route("e", "a"), largest, {"routed_queues": ["q" * 255] * 1000})
     assert len(header) <= MAX_HEADER_BYTES
     headers = decode_properties(header).headers or {}
-    assert (headers["exchange_name"], headers["properties"], headers["truncated"]) == (
-        "e",
-        {"priority": 1},
-        True,
-    )
+    assert headers["exchange_name"] == "e"
+    assert headers["properties"] == {"priority": 1}
+    assert headers["truncated"] is True
 
 
 def test_failed_trace_does_not_fail_the_publish(cluster: MetadataReplica) -> None:

@@ -21,7 +21,8 @@ from brokers.embedded.engine.core.routing.router import (
 from brokers.embedded.engine.core.routing.tables import HeaderPattern, HeadersTable
 from tests.unit.engine.step_counter import count_instructions
 
-FEW, MANY = 100, 400
+FEW = 100
+MANY = 400
 TENANT = {"kind": "order", "x-match": "all"}
 
 
@@ -75,7 +76,8 @@ def test_cc_and_bcc_key_limit() -> None:
     check_sender_routes({"CC": ["k"] * MAX_SENDER_ROUTES})
     with pytest.raises(AmqpError) as raised:
         check_sender_routes({"CC": ["k"] * MAX_SENDER_ROUTES, "BCC": ["k"]})
-    assert (raised.value.code, "1025 routing keys" in raised.value.text) == (406, True)
+    assert raised.value.code == 406
+    assert "1025 routing keys" in raised.value.text
 
 
 values = st.one_of(

@@ -35,7 +35,8 @@ def matches(pattern: str, key: str) -> bool:
             return False
         return pattern_words[p] in ("*", key_words[k]) and matches_from(p + 1, k + 1)
 
-    pattern_words, key_words = split_words(pattern), split_words(key)
+    pattern_words = split_words(pattern)
+    key_words = split_words(key)
     return matches_from(0, 0)
 
 

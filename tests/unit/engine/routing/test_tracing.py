@@ -29,7 +29,9 @@ def test_default_exchange_routes_by_queue_name(cluster: MetadataReplica, client:
     declare(client, "q")
     result = trace_route(cluster, "", "q")
     (step,) = result.reached["q"]
-    assert (step.via, step.kind, step.destination) == (Via.NAME, ResourceKind.QUEUE, "q")
+    assert step.via == Via.NAME
+    assert step.kind == ResourceKind.QUEUE
+    assert step.destination == "q"
     assert trace_route(cluster, "", "nobody").dead_ends == ("",)
 
 
@@ -56,7 +58,8 @@ def test_trace_reports_the_matching_binding(cluster: MetadataReplica, client: To
     bind(client, "amq.headers", "q", "a", kind="invoice")
     bind(client, "amq.headers", "q", "b", kind="order")
     (step,) = trace_route(cluster, "amq.headers", "x", {"kind": "order"}).reached["q"]
-    assert (step.routing_key, step.arguments) == ("b", {"kind": "order"})
+    assert step.routing_key == "b"
+    assert step.arguments == {"kind": "order"}
 
 
 def test_unroutable_message_uses_alternate_exchange(cluster: MetadataReplica, client: TopologyClient) -> None:
@@ -69,7 +72,8 @@ def test_unroutable_message_uses_alternate_exchange(cluster: MetadataReplica, cl
         commands.SetPolicy("/", Policy("ae", "^amq.direct$", "exchanges", 0, {"alternate-exchange": "gone"}))
     )
     unroutable = trace_route(cluster, "amq.direct", "nothing")
-    assert (unroutable.reached, unroutable.dead_ends) == ({}, ("gone",))
+    assert unroutable.reached == {}
+    assert unroutable.dead_ends == ("gone",)
 
 
 def test_delayed_message_is_traced_past_the_delay(cluster: MetadataReplica, client: TopologyClient) -> None:
@@ -134,5 +138,6 @@ def test_trace_reaches_same_queues_as_routing(
     result = trace_route(cluster, "a", key, headers)
     assert set(result.reached) == cluster.routed("a", key, headers)
     for queue, path in result.reached.items():
-        assert (path[0].source, path[-1].destination) == ("a", queue)
+        assert path[0].source == "a"
+        assert path[-1].destination == queue
         assert all(step.destination == following.source for step, following in pairwise(path))

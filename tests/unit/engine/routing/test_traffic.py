@@ -19,13 +19,16 @@ class StubPublisher:
     """The attributes of a connection that identify a publisher."""
 
     def __init__(self, port: int) -> None:
-        self.vhost, self.user, self.peer = "/", "app", f"10.0.0.1:{port} -> 10.0.0.2:5672"
+        self.vhost = "/"
+        self.user = "app"
+        self.peer = f"10.0.0.1:{port} -> 10.0.0.2:5672"
         self.routes = {b"cached": None}
 
 
 class SampledTraffic:
     def __init__(self) -> None:
-        self.state, self.traffic = MetadataState(), PublishTraffic()
+        self.state = MetadataState()
+        self.traffic = PublishTraffic()
         self.vhost = self.state.vhosts["/"] = VHost("/")
         self.vhost.add_exchange(Exchange("/", "shop", "direct"))
 
@@ -48,13 +51,17 @@ def test_rates_cover_the_last_interval() -> None:
     node = SampledTraffic()
     flow = node.drop(connect(), count=10)
     node.sample()
-    assert (flow.rate, flow.exchange.rates) == (2.0, (2.0, 0.0, 2.0, 0.0))
-    assert (node.traffic.unroutable_rate, node.traffic.unroutable_exchanges) == (2.0, [("/", "shop")])
+    assert flow.rate == 2.0
+    assert flow.exchange.rates == (2.0, 0.0, 2.0, 0.0)
+    assert node.traffic.unroutable_rate == 2.0
+    assert node.traffic.unroutable_exchanges == [("/", "shop")]
     node.sample()
-    assert (flow.rate, node.traffic.unroutable_rate) == (0.0, 1.0)
+    assert flow.rate == 0.0
+    assert node.traffic.unroutable_rate == 1.0
     for _ in range(limits.UNROUTABLE_SAMPLES - 1):
         node.sample()
-    assert (node.traffic.unroutable_rate, node.traffic.unroutable_exchanges) == (0.0, [])
+    assert node.traffic.unroutable_rate == 0.0
+    assert node.traffic.unroutable_exchanges == []
 
 
 @pytest.mark.parametrize(
@@ -78,12 +85,14 @@ def test_expected_unroutable_messages(
 
 
 def test_idle_flow_expires_with_its_cached_route() -> None:
-    node, connection = SampledTraffic(), connect()
+    node = SampledTraffic()
+    connection = connect()
     flow = node.drop(connection)
     node.sample()
     assert connection.routes
     node.sample(limits.FLOW_IDLE_TIMEOUT_S)
-    assert (node.traffic.publishers(), len(connection.routes)) == ([], 0)
+    assert node.traffic.publishers() == []
+    assert len(connection.routes) == 0
     assert node.traffic.find(node.state, "/", "shop") is flow.exchange
 
 
@@ -98,7 +107,8 @@ def test_closed_connections_share_one_flow() -> None:
 
 
 def test_redeclared_exchange_starts_from_zero() -> None:
-    node, connection = SampledTraffic(), connect()
+    node = SampledTraffic()
+    connection = connect()
     node.drop(connection, count=7)
     node.vhost.remove_exchange("shop")
     node.vhost.add_exchange(Exchange("/", "shop", "direct"))
@@ -112,7 +122,8 @@ def test_flows_are_bounded_and_deleted_exchanges_leave_nothing(
     connections: int, expected_flows: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "MAX_NODE_WEIGHT", 2000 * limits.FLOW_WEIGHT)
-    node, clients = SampledTraffic(), [connect(port) for port in range(connections)]
+    node = SampledTraffic()
+    clients = [connect(port) for port in range(connections)]
     names = [f"e{number}" for number in range(10_000)]
     for number, name in enumerate(names):
         node.vhost.add_exchange(Exchange("/", name, "fanout"))
@@ -125,19 +136,24 @@ def test_flows_are_bounded_and_deleted_exchanges_leave_nothing(
     for name in names:
         node.vhost.remove_exchange(name)
     node.sample()
-    assert (node.traffic.exchange_keys(), node.traffic.publishers()) == ([], [])
+    assert node.traffic.exchange_keys() == []
+    assert node.traffic.publishers() == []
     node.drop(clients[0])
     assert len(node.traffic.flows_of(clients[0])) == 1
 
 
 def test_an_untracked_publisher_resolves_its_routes_again(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "MAX_NODE_WEIGHT", limits.FLOW_WEIGHT)
-    node, first, second = SampledTraffic(), connect(1), connect(2)
+    node = SampledTraffic()
+    first = connect(1)
+    second = connect(2)
     node.drop(first)
     node.drop(second)
     node.sample()
-    assert (node.traffic.is_incomplete, len(second.routes)) == (True, 1)
+    assert node.traffic.is_incomplete
+    assert len(second.routes) == 1
     node.sample(limits.FLOW_IDLE_TIMEOUT_S)
-    assert (node.traffic.is_incomplete, len(second.routes)) == (False, 0)
+    assert not node.traffic.is_incomplete
+    assert len(second.routes) == 0
     node.drop(second)
     assert node.traffic.publishers() == [second]

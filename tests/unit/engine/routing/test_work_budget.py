@@ -140,9 +140,18 @@ def traced_chain() -> Operation:
 
 
 EXPENSIVE_OPERATIONS = [
-    *(wildcard_bindings, topic_with_cc_keys, header_bindings, many_headers_exchanges, many_direct_exchanges),
-    *(consistent_hash, delayed_topic, alternate_exchange_chain, alternate_exchange_policies),
-    *(topic_permissions, nested_lookahead, traced_chain),
+    wildcard_bindings,
+    topic_with_cc_keys,
+    header_bindings,
+    many_headers_exchanges,
+    many_direct_exchanges,
+    consistent_hash,
+    delayed_topic,
+    alternate_exchange_chain,
+    alternate_exchange_policies,
+    topic_permissions,
+    nested_lookahead,
+    traced_chain,
 ]
 
 
@@ -154,7 +163,8 @@ def test_the_budget_bounds_the_instructions_executed(prepare: Callable[[], Opera
     def run() -> None:
         with pytest.raises(WorkLimitExceeded) as raised:
             operation(WorkBudget(SMALL_BUDGET))
-        assert (raised.value.code, raised.value.scope) == (406, "channel")
+        assert raised.value.code == 406
+        assert raised.value.scope == "channel"
 
     assert count_instructions(run) < SMALL_BUDGET * MAX_INSTRUCTIONS_PER_STEP
 

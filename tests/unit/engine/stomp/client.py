@@ -21,7 +21,8 @@ def frame(command: str, body: bytes = b"", **headers: object) -> bytes:
 
 
 def parse(*chunks: bytes, max_body_bytes: int = 1 << 30) -> list[Frame]:
-    parser, frames = Parser(max_body_bytes), []
+    parser = Parser(max_body_bytes)
+    frames = []
     for chunk in chunks:
         position = 0
         while position < len(chunk):

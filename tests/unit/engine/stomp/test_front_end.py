@@ -18,7 +18,8 @@ from tests.unit.engine.amqp.recording import RecordingBroker, delivery
 from tests.unit.engine.stomp.client import StompDriver, connected, frame
 
 send = partial(frame, "SEND", destination="/amq/queue/q")
-BEGIN, COMMIT = frame("BEGIN", transaction="t"), frame("COMMIT", transaction="t", receipt="commit")
+BEGIN = frame("BEGIN", transaction="t")
+COMMIT = frame("COMMIT", transaction="t", receipt="commit")
 
 
 def subscribe(client: StompDriver, name: str, ack: str, *positions: int) -> list[str]:
@@ -55,7 +56,9 @@ def test_refused_login(data: bytes, detail: str) -> None:
     client = StompDriver()
     (reply,) = client.exchange(data, send())
     assert detail in reply.body.decode()
-    assert (client.connection.is_closed, client.published(), client.broker.memory.used) == (True, [], 0)
+    assert client.connection.is_closed is True
+    assert client.published() == []
+    assert client.broker.memory.used == 0
 
 
 def test_implicit_connect() -> None:
@@ -119,7 +122,8 @@ def test_unconfirmed_messages_are_bounded(monkeypatch: pytest.MonkeyPatch) -> No
     monkeypatch.setattr(front_end, "MAX_UNCONFIRMED", 2)
     client = connected()
     client.exchange(send() * 3)
-    assert (len(client.published()), client.connection.is_paused) == (2, True)
+    assert len(client.published()) == 2
+    assert client.connection.is_paused is True
     client.connection.channel.on_acked(1, 2)
     assert len(client.published()) == 3
 
@@ -128,7 +132,8 @@ def test_alarm_holds_a_message_until_it_ends() -> None:
     client = connected()
     client.broker.flow.hold("low on memory")
     client.exchange(send(b"1"), send(b"2"))
-    assert (client.published(), client.connection.alarm) == ([], "low on memory")
+    assert client.published() == []
+    assert client.connection.alarm == "low on memory"
     client.broker.flow.release(1)
     assert client.published() == [b"1", b"2"]
 
@@ -137,19 +142,22 @@ def test_subscriptions_overtake_a_blocked_message_but_transactions_do_not() -> N
     client = connected()
     client.broker.flow.hold("low on memory")
     subscribe = frame("SUBSCRIBE", destination="/amq/queue/q", id="s", receipt="s")
-    unsubscribe, third = frame("UNSUBSCRIBE", id="s", receipt="u"), send(b"3")
+    unsubscribe = frame("UNSUBSCRIBE", id="s", receipt="u")
+    third = send(b"3")
     assert client.replies(send(b"1"), subscribe, send(b"2"), unsubscribe, third[:9]) == [
         "RECEIPT s",
         "RECEIPT u",
     ]
-    assert (client.published(), client.connection.is_paused) == ([], False)
+    assert client.published() == []
+    assert client.connection.is_paused is False
     client.broker.flow.release(1)
     assert client.published() == [b"1", b"2"]
     client.broker.flow.hold("low on memory")
     assert client.replies(third[9:], frame("BEGIN", transaction="t", receipt="t")) == []
     assert client.connection.is_paused
     client.broker.flow.release(1)
-    assert (client.replies(), client.published()) == (["RECEIPT t"], [b"1", b"2", b"3"])
+    assert client.replies() == ["RECEIPT t"]
+    assert client.published() == [b"1", b"2", b"3"]
 
 
 def test_message_waits_for_the_http_backend(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -176,7 +184,8 @@ def test_partial_frame_is_accounted_and_not_scanned_again() -> None:
         assert not client.connection._read_buffer
     assert client.broker.memory.used > 100_000
     client.exchange(b"\0")
-    assert (client.published(), client.broker.memory.used) == ([b"x" * 100_000], 0)
+    assert client.published() == [b"x" * 100_000]
+    assert client.broker.memory.used == 0
 
 
 def test_invalid_request_leaves_the_connection_open() -> None:
@@ -238,18 +247,23 @@ def test_commit_publishes_then_acknowledges_then_answers() -> None:
     waiters = client.broker.queue("q").settlement_waiters = list[Callable[[bool], None]]()
     client.exchange(BEGIN, frame("ACK", id=message_id, transaction="t"), send(b"1", transaction="t"))
     assert client.published() == []
-    assert (client.replies(COMMIT), client.published(), client.broker.settled()) == ([], [b"1"], [])
+    assert client.replies(COMMIT) == []
+    assert client.published() == [b"1"]
+    assert client.broker.settled() == []
     client.connection.channel.on_acked(1, 1)
-    assert (client.replies(), len(client.broker.settled())) == ([], 1)
+    assert client.replies() == []
+    assert len(client.broker.settled()) == 1
     waiters[0](True)
-    assert (client.replies(), client.connection.memory) == (["RECEIPT commit"], 0)
+    assert client.replies() == ["RECEIPT commit"]
+    assert client.connection.memory == 0
 
 
 @pytest.mark.parametrize("is_ack_first", [True, False])
 def test_disconnect_waits_for_the_acks_of_an_ended_subscription(is_ack_first: bool) -> None:
     client = connected()
     (message_id,) = subscribe(client, "s", "client", 1)
-    ack, unsubscribe = frame("ACK", id=message_id), frame("UNSUBSCRIBE", id="s")
+    ack = frame("ACK", id=message_id)
+    unsubscribe = frame("UNSUBSCRIBE", id="s")
     client.exchange(ack if is_ack_first else unsubscribe)
     waiters = client.broker.queue("q").settlement_waiters = list[Callable[[bool], None]]()
     assert client.replies(unsubscribe if is_ack_first else ack, frame("DISCONNECT", receipt="end")) == []
@@ -263,14 +277,16 @@ def test_rejected_commit_acknowledges_nothing() -> None:
     (message_id,) = subscribe(client, "s", "client", 1)
     client.exchange(BEGIN, frame("ACK", id=message_id, transaction="t"), send(transaction="t"), COMMIT)
     client.connection.channel.on_nacked(1, 1)
-    assert (client.replies(), client.broker.settled()) == (["ERROR Message rejected commit"], [])
+    assert client.replies() == ["ERROR Message rejected commit"]
+    assert client.broker.settled() == []
 
 
 @pytest.mark.parametrize("destination", ["/nowhere/a", "/exchange/missing"])
 def test_invalid_frame_prevents_the_commit(destination: str) -> None:
     client = connected()
     client.exchange(BEGIN, send(transaction="t"), send(transaction="t", destination=destination), COMMIT)
-    assert (client.connection.is_closed, client.published()) == (True, [])
+    assert client.connection.is_closed is True
+    assert client.published() == []
 
 
 def test_commit_runs_in_time_slices() -> None:

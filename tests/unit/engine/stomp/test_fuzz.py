@@ -93,7 +93,8 @@ def test_front_end(
 ) -> None:
     def outcome(chunks: list[bytes]) -> object:
         client = StompDriver()
-        broker, connection = client.broker, client.connection
+        broker = client.broker
+        connection = client.connection
         output = client.exchange(
             frame("CONNECT", accept_version="1.2"),
             frame("SUBSCRIBE", destination="q", id="a", ack="client"),

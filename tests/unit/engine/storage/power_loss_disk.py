@@ -148,9 +148,12 @@ class PowerDisk(Disk):
 
     def _surviving_content(self, file: _File) -> bytes:
         """Return the synced bytes, with each unsynced sector randomly written, lost or corrupted."""
-        old, new, rng = file.durable, file.content, self._rng
+        old = file.durable
+        new = file.content
+        rng = self._rng
         size = rng.choice((len(old), len(new), rng.randint(*sorted((len(old), len(new))))))
-        old, new = old.ljust(size, b"\0"), new.ljust(size, b"\0")
+        old = old.ljust(size, b"\0")
+        new = new.ljust(size, b"\0")
         result = bytearray(old[:size])
         for start in range(0, size, SECTOR_BYTES):
             end = min(start + SECTOR_BYTES, size)

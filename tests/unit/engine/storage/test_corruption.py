@@ -72,7 +72,8 @@ def _ends_with_sync_marker(folder: Path) -> bool:
     data = path.read_bytes()
     segment_header = fmt.unpack_segment_header(data, path)
     assert segment_header
-    offset, last = fmt.SEGMENT_HEADER_BYTES, None
+    offset = fmt.SEGMENT_HEADER_BYTES
+    last = None
     while header := fmt.unpack_header(data, offset, segment_header[1] + offset):
         offset += fmt.HEADER_BYTES + header.length
         last = header
@@ -237,7 +238,8 @@ def test_group_that_lost_its_initial_snapshot_is_damaged_from_index_1(tmp_path, 
     path, offset, header = _locate(folder, fmt.SNAPSHOT, 0)
     _flip_bit(path, offset + fmt.HEADER_BYTES + header.length - 1)
     log = LogHarness(folder)
-    assert (log.images[1].damaged, log.images[1].snapshot) == (1, None)
+    assert log.images[1].damaged == 1
+    assert log.images[1].snapshot is None
     log.log.close()
 
 
@@ -317,7 +319,8 @@ def test_entries_before_a_lost_segment_stay_usable_and_later_ones_do_not(tmp_pat
     for path in (tmp_path / "log").glob("00000002.*"):
         path.unlink()
     log = LogHarness(tmp_path / "log")
-    assert (log.images[1].damaged, log.images[2].damaged) == (4, 4)
+    assert log.images[1].damaged == 4
+    assert log.images[2].damaged == 4
     log.log.close()
 
 
@@ -485,7 +488,8 @@ def test_removal_record_is_kept_while_a_damaged_snapshot_pins_an_older_segment(t
 
 @pytest.mark.parametrize("lost", ["newest segment", "end of the newest", "all", "nothing"])
 def test_outdated_log_ends_before_the_last_synced_position(tmp_path: Path, lost: str) -> None:
-    folder, synced = tmp_path / "log", ZERO_POSITION
+    folder = tmp_path / "log"
+    synced = ZERO_POSITION
     for turn in range(3):
         log = LogHarness(folder)
         assert log.log.initial_end >= synced
@@ -511,7 +515,8 @@ def test_outdated_log_ends_before_the_last_synced_position(tmp_path: Path, lost:
 
 @pytest.mark.parametrize("payload", [b"", b"data"])
 def test_a_torn_item_does_not_hide_the_next_copy(tmp_path: Path, payload: bytes) -> None:
-    path, salt = tmp_path / "00000001.log", 7
+    path = tmp_path / "00000001.log"
+    salt = 7
     first, second = (
         copies.pack_copy(offset, fmt.pack_header(1, 0, 1, 1, 1, len(payload), 1, 0, salt + offset), payload)
         for offset in (100, 200)

@@ -77,7 +77,8 @@ def test_file_is_not_truncated_while_it_has_a_reader(files: DeletedFiles, tmp_pa
 
 
 def test_file_with_another_name_is_not_truncated(files: DeletedFiles, tmp_path: Path) -> None:
-    segment, backup = create_segment(tmp_path), tmp_path / "backup"
+    segment = create_segment(tmp_path)
+    backup = tmp_path / "backup"
     backup.hardlink_to(segment.path)
     delete(files, segment)
     files.shrink(0, now=0)
@@ -107,7 +108,8 @@ def test_file_that_cannot_be_truncated_is_freed_at_once(
     with monkeypatch.context() as patch:
         patch.setattr(call, Mock(side_effect=OSError(code, os.strerror(code))))
         files.shrink(0, now=0)
-    assert (deleted_sizes(tmp_path), files.size_bytes) == ([], 0)
+    assert deleted_sizes(tmp_path) == []
+    assert files.size_bytes == 0
 
 
 @pytest.mark.parametrize(("limit", "expected"), [(1024, 10), (1 << 20, deleted_files.MAX_DELETED_FILES)])

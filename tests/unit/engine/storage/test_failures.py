@@ -215,7 +215,8 @@ def test_appends_during_a_sync_are_written_as_one_batch(reopen):
         log.append(entry(1, index))
     log.append(HardState(1, 3, 1))
     stats = log.log.stats()
-    assert (stats.queued_calls, stats.syncs) == (19, 0)
+    assert stats.queued_calls == 19
+    assert stats.syncs == 0
     disk.gate.set()
     log.wait_until(lambda: log.synced == 20)
     assert log.log.stats().syncs == 2

@@ -28,7 +28,9 @@ def test_entries_are_read_back_from_memory_disk_and_after_a_restart(reopen):
     assert log.read_entries(7, 17, 33) == entries[16:33]
     log = reopen()
     image = log.images[7]
-    assert (image.first, image.last, image.damaged) == (1, 60, None)
+    assert image.first == 1
+    assert image.last == 60
+    assert image.damaged is None
     assert image.terms == [(1, 1), (20, 2), (40, 3), (60, 4)]
     assert log.read_entries(7, 1, 60) == entries
 

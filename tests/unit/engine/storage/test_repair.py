@@ -48,7 +48,8 @@ def overwrite(folder: Path, marker: bytes, data: bytes = b"?", *, before: int = 
 def assert_intact(log: LogHarness) -> None:
     for group in (1, 2):
         assert log.read_entries(group, 1, COUNT) == [publish(index, group) for index in range(1, COUNT + 1)]
-        assert (log.images[group].damaged, log.images[group].hard) == (None, HardState(group, 1, 3))
+        assert log.images[group].damaged is None
+        assert log.images[group].hard == HardState(group, 1, 3)
     assert log.log.snapshot(1) == SNAPSHOT
 
 
@@ -173,7 +174,10 @@ def test_a_segment_that_is_deleted_while_the_log_is_open_is_rebuilt(
 
 def make_unreadable(monkeypatch: pytest.MonkeyPatch, path: Path, block: int) -> None:
     """Emulate a bad sector: reads and partial writes of its block fail until the whole block is written."""
-    status, pread, pwritev, map_file = path.stat(), os.pread, os.pwritev, mmap.mmap
+    status = path.stat()
+    pread = os.pread
+    pwritev = os.pwritev
+    map_file = mmap.mmap
     bad = [(block * BLOCK_BYTES, min((block + 1) * BLOCK_BYTES, status.st_size))]
     with path.open("r+b") as file:
         file.seek(bad[0][0])

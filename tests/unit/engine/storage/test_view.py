@@ -44,7 +44,8 @@ def test_a_view_outlasts_its_entries(reopen, seed):
         if rng.random() < 0.05:
             log = reopen()
     for group, entries in stored.items():
-        view, last = LogView(group), max(entries)
+        view = LogView(group)
+        last = max(entries)
         remaining = indexes = range(low[group], last + 1)[:: -1 if seed % 2 else 1]
         while remaining:
             remaining = remaining[log.log.add_to_view(view, remaining) :]
@@ -55,7 +56,8 @@ def test_a_view_outlasts_its_entries(reopen, seed):
 
 
 def test_reading_stops_at_a_damaged_entry(reopen):
-    log, view = reopen(), LogView(1)
+    log = reopen()
+    view = LogView(1)
     log.write(*(entry(1, index)._replace(payload=b"entry %d" % index) for index in (1, 2, 3)))
     assert log.log.add_to_view(view, range(1, 4)) == 3
     path = view.handles[0].path

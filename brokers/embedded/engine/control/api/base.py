@@ -128,7 +128,8 @@ class Command(Struct, Generic[Result], kw_only=True, omit_defaults=True):
     def to_params(self) -> Params:
         """Convert the command to plain JSON. Raises ControlError ``bad_params`` for excessive nesting."""
         try:
-            params, required = cast(Params, to_builtins(self)), get_required_format(self)
+            params = cast(Params, to_builtins(self))
+            required = get_required_format(self)
         except RecursionError:
             raise bad_params(f"the parameters of {self.method!r} are nested too deeply") from None
         if required > FIRST_FORMAT:
@@ -247,9 +248,13 @@ def declare(
 
     def register(command: _CommandType) -> _CommandType:
         (command.result_type,) = get_args(cast(Any, command).__orig_bases__[0])
-        command.method, command.effect, command.runs_on, command.event = method, effect, runs_on, event
+        command.method = method
+        command.effect = effect
+        command.runs_on = runs_on
+        command.event = event
         command.timeout_s = timeout_s or (COMMIT_TIMEOUT_S if effect == "write" else READ_TIMEOUT_S)
-        command.needs_topology_lease, command.works_in_minority = needs_topology_lease, works_in_minority
+        command.needs_topology_lease = needs_topology_lease
+        command.works_in_minority = works_in_minority
         command.allows_console_vhost = allows_console_vhost
         COMMANDS[method] = command
         return command

@@ -35,7 +35,9 @@ if TYPE_CHECKING:
 
 PUBLISH: Final = b"\x00\x3c\x00\x28"
 """The class and method IDs that start a ``basic.publish`` payload."""
-_CC, _BCC, _X_DEATH = b"\x02CC", b"\x03BCC", b"\x07x-death"
+_CC = b"\x02CC"
+_BCC = b"\x03BCC"
+_X_DEATH = b"\x07x-death"
 """Encoded header names, for a fast substring check. The broker filters out false positives."""
 _DIRECT_REPLY: Final = bytes((len(DIRECT_REPLY_TO),)) + DIRECT_REPLY_TO.encode()
 
@@ -134,7 +136,8 @@ def accept_header(connection: ClientConnection, header: bytes) -> bool:
         check_value_count(header, offset, len(header))
     flags = HEADER.unpack_from(header)[3]
     if flags & USER_ID:
-        claimed, user = decode_properties(header).user_id, connection.user
+        claimed = decode_properties(header).user_id
+        user = connection.user
         if claimed != user and not connection.may_impersonate():
             raise precondition_failed(
                 f"user_id property set to '{claimed}' but authenticated user was '{user}'"

@@ -362,7 +362,8 @@ class Channel:
         holders.update(dict.fromkeys(consumer for consumer, _ in self.unacked.values()))
         connection = self.connection
         if not (is_caused_by_broker or connection.is_closed_by_broker):
-            offsets, written = connection.unsent_offsets, connection.written_offset
+            offsets = connection.unsent_offsets
+            written = connection.written_offset
             oldest = islice(self.unacked, MAX_SETTLED_PER_STEP)
             sent = [tag for tag in oldest if not offsets or offsets.get((self, tag), -1) < written]
             for consumer, positions in self.unacked.take_by_tags(sent):

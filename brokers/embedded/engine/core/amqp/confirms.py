@@ -15,7 +15,8 @@ from typing import Final
 from brokers.embedded.engine.core.amqp.constants import CLASS_BASIC, FRAME_END, FRAME_METHOD
 
 _FRAME: Final = struct.Struct(">BHIHHQBB")
-_ACK, _NACK = 80, 120
+_ACK = 80
+_NACK = 120
 
 
 class Confirms:
@@ -64,7 +65,8 @@ class Confirms:
         return ((last, last > head),)
 
     def _frames(self, method_id: int, answered: Sequence[tuple[int, bool]]) -> bytes:
-        pack, channel = _FRAME.pack, self._channel
+        pack = _FRAME.pack
+        channel = self._channel
         return b"".join(
             [
                 pack(FRAME_METHOD, channel, 13, CLASS_BASIC, method_id, tag, multiple, FRAME_END)

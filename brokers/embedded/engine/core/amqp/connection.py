@@ -111,10 +111,14 @@ class ReadBuffer:
 
     def put_back(self, rest: bytes, needed: int) -> None:
         """Store unparsed input. Parsing is retried once ``needed`` bytes are buffered."""
-        self._chunks, self.size, self._needed = [rest], len(rest), needed
+        self._chunks = [rest]
+        self.size = len(rest)
+        self._needed = needed
 
     def clear(self) -> None:
-        self._chunks, self.size, self._needed = [], 0, 1
+        self._chunks = []
+        self.size = 0
+        self._needed = 1
 
 
 __all__ = ["Connection", "ConnectionSettings", "ConnectionState"]
@@ -123,7 +127,9 @@ _NO_LIMIT: Final = 2**32
 _CONTENT_FRAMES: Final = bytes([c.FRAME_HEADER]), bytes([c.FRAME_BODY])
 _ACK: Final = b"\x00\x3c\x00\x50"
 """The class and method IDs of ``basic.ack``."""
-_HEADER, _RUNNING, _CLOSED = ConnectionState.HEADER, ConnectionState.RUNNING, ConnectionState.CLOSED
+_HEADER = ConnectionState.HEADER
+_RUNNING = ConnectionState.RUNNING
+_CLOSED = ConnectionState.CLOSED
 
 
 class Connection:
@@ -368,7 +374,8 @@ class Connection:
         return self.now - self._drained_at < READ_GRACE_S
 
     def _close_for_memory(self) -> bool:
-        charged_bytes, self._buffered_bytes = self.owner.size, self.count_buffered()
+        charged_bytes = self.owner.size
+        self._buffered_bytes = self.count_buffered()
         self.owner.resize(self._measure_memory())
         if self.owner.size < charged_bytes:
             return False  # The charge was stale: a socket does not report when its buffer drains.
@@ -404,10 +411,13 @@ class Connection:
 
         A connection that holds other messages does not wait, because it could be waiting for itself.
         """
-        is_admitted, self._is_admitted, self._reserved_bytes = self._is_admitted, False, 0
+        is_admitted = self._is_admitted
+        self._is_admitted = False
+        self._reserved_bytes = 0
         if is_admitted or self.memory > LARGE_BYTES or self.owner.reserve_message(size):
             return True
-        self._awaited_bytes, self.is_stalled = size, True
+        self._awaited_bytes = size
+        self.is_stalled = True
         self.broker.flow.await_memory(self)
         return False
 
@@ -418,7 +428,8 @@ class Connection:
         if not self.is_released:
             if not self.owner.reserve_message(self._awaited_bytes):
                 return False
-            self._is_admitted, self._reserved_bytes = True, self._awaited_bytes
+            self._is_admitted = True
+            self._reserved_bytes = self._awaited_bytes
         self.is_stalled = False
         self.resume_input()
         return True
@@ -457,7 +468,8 @@ class Connection:
             self._unacked_bytes = UNACKED_BYTES * sum([len(item.unacked) for item in self.channels.values()])
         drained = self.counts.sent - buffered_bytes
         if not buffered_bytes or drained > self._drained_bytes:
-            self._drained_bytes, self._drained_at = drained, now
+            self._drained_bytes = drained
+            self._drained_at = now
         if self.is_paused or (not is_reading and self._drained_at == now):
             self.last_received_at = now
         if self.state is ConnectionState.RUNNING:
@@ -509,7 +521,8 @@ class Connection:
         """Stop serving the client now, and close when the event loop has time: thousands may be closed at once."""
         if self._pending_close is not None:
             return
-        self._pending_close, self.is_closed_by_broker = reason, True
+        self._pending_close = reason
+        self.is_closed_by_broker = True
         self.suspend_deliveries()
         self.broker.slice.run(partial(self.call_isolated, self.close, reason), vhost=self.vhost)
 
@@ -527,7 +540,8 @@ class Connection:
         self.can_deliver = False
         for channel in self.channels.values():
             for consumer in channel.consumers.values():
-                consumer.is_active, consumer.needs_delivery_check = False, True
+                consumer.is_active = False
+                consumer.needs_delivery_check = True
                 # Their content is charged to no owner, and is not needed to return them.
                 consumer.buffered = [(item[0], item[1], b"", b"", b"") for item in consumer.buffered]
 
@@ -564,7 +578,8 @@ class Connection:
     def restrict(self, *, is_throttled: bool, reason: str) -> None:
         """Apply or lift per-queue back-pressure. A ``reason`` is sent to the client as ``connection.blocked``."""
         if (is_throttled, reason) != (self.is_throttled, self.queue_alarm):
-            self.is_throttled, self.queue_alarm = is_throttled, reason
+            self.is_throttled = is_throttled
+            self.queue_alarm = reason
             self.notify_blocked()
 
     @property
@@ -879,7 +894,8 @@ class Connection:
         self.counts.sequenced += sum(channel.sequenced for channel in self.channels.values())
         self.channels.clear()
         self.routes.clear()
-        self.out_deliveries, self.unsent_offsets = [], {}
+        self.out_deliveries = []
+        self.unsent_offsets = {}
         self.broker.closed(self)
 
 

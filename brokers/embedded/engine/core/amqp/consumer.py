@@ -126,7 +126,9 @@ class Consumer:
     def _write_frames(self, tag: int, batch: Sequence[Delivery]) -> None:
         channel = self.channel
         connection = channel.connection
-        append, join, pack = connection.out.append, b"".join, _TAG.pack
+        append = connection.out.append
+        join = b"".join
+        pack = _TAG.pack
         copy_limit = min(_MAX_COPY_BYTES, connection.payload_limit - FRAME_OVERHEAD)
         route_size, header_size, body_size, start, middle, last = self._template
         for _, redelivered, route, header, body in batch:

@@ -63,7 +63,8 @@ def _start_ok(connection: Connection, method: m.ConnectionStartOk) -> None:
     connection.client_properties = method.client_properties
     connection.mechanism = method.mechanism
     if method.mechanism == EXTERNAL and connection.certificate_user:
-        user, password = connection.certificate_user, ""
+        user = connection.certificate_user
+        password = ""
     else:
         user, password = parse_credentials(method.mechanism, method.response)
 
@@ -90,9 +91,11 @@ def _check_negotiated(name: str, value: int, minimum: int, maximum: int) -> None
     """Check a negotiated limit. For both ``value`` and ``maximum``, 0 means no limit."""
     unlimited = " (no limit)" if value == 0 else ""
     if value and value < minimum:
-        relation, bound = "lower than the minimum", minimum
+        relation = "lower than the minimum"
+        bound = minimum
     elif maximum and (not value or value > maximum):
-        relation, bound = "higher than the maximum", maximum
+        relation = "higher than the maximum"
+        bound = maximum
     else:
         return
     raise not_allowed(f"negotiated {name} = {value}{unlimited} is {relation} allowed value ({bound})")
@@ -153,7 +156,8 @@ def _parse_plain(response: bytes) -> tuple[str, str]:
 def _parse_amqplain(response: bytes) -> tuple[str, str]:
     encoded_table = len(response).to_bytes(4, "big") + response
     table, _ = decode_table(encoded_table, 0, len(encoded_table))
-    user, password = table.get("LOGIN"), table.get("PASSWORD")
+    user = table.get("LOGIN")
+    password = table.get("PASSWORD")
     if not isinstance(user, str) or not isinstance(password, str):
         raise _invalid_response("AMQPLAIN", "the response is missing the LOGIN or PASSWORD field")
     return user, password

@@ -53,7 +53,8 @@ class AmqpError(Exception):
     def during(self, class_id: int, method_id: int) -> AmqpError:
         """Set the failing method, unless it is already set, and return the error."""
         if not self.class_id:
-            self.class_id, self.method_id = class_id, method_id
+            self.class_id = class_id
+            self.method_id = method_id
         return self
 
     def about(self, kind: str, name: str) -> AmqpError:

@@ -266,7 +266,8 @@ def _get(channel: Channel, method: m.BasicGet) -> None:
             _send_get_ok(channel, holder, result, ready)
         channel.resume()
 
-    request, subscriptions = replace(method, queue=queue), channel.connection.broker.subscriptions
+    request = replace(method, queue=queue)
+    subscriptions = channel.connection.broker.subscriptions
     create_holder = partial(Consumer, channel, "", no_ack=method.no_ack, is_get_holder=True)
     _call_with_reply(channel, done, partial(subscriptions.get, channel, request, create_holder))
 

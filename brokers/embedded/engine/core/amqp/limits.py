@@ -67,7 +67,9 @@ class PublishFlowControl:
 
     def release(self, max_connections: int) -> None:
         """End ``hold``, and resume up to ``max_connections`` of each virtual host. Call this repeatedly."""
-        had_alarm, self.is_blocking, self.alarm = bool(self.alarm), False, ""
+        had_alarm = bool(self.alarm)
+        self.is_blocking = False
+        self.alarm = ""
         for vhost, waiting in list(self._waiting.items()):
             if vhost not in self.vhosts:
                 resumable = [connection for connection in waiting if not connection.is_throttled]

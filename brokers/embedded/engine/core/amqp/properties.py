@@ -56,7 +56,8 @@ class BasicProperties:
     cluster_id: str | None = None
 
 
-_STRING, _TABLE = 0, -1
+_STRING = 0
+_TABLE = -1
 _NON_STRING_WIDTHS = {"headers": _TABLE, "delivery_mode": 1, "priority": 1, "timestamp": 8}
 PROPERTIES: list[tuple[int, str, int]] = [
     (0x8000 >> bit, field.name, _NON_STRING_WIDTHS.get(field.name, _STRING))
@@ -91,7 +92,8 @@ def _parse_fixed_part(header: bytes) -> tuple[int, int]:
 def check_header(header: bytes) -> None:
     """Raise ``AmqpError`` 502 unless ``header`` (a content header frame's payload) can be decoded."""
     _, flags = _parse_fixed_part(header)
-    pos, end = HEADER.size, len(header)
+    pos = HEADER.size
+    end = len(header)
     for width in _property_widths(flags):
         if width == _STRING:
             if pos >= end:

@@ -59,7 +59,8 @@ def check_route(route: bytes) -> None:
 def split_route(route: bytes) -> tuple[str, str]:
     """Decode the validated exchange name and routing key of a ``basic.publish``."""
     key_offset = 1 + route[0]
-    exchange, key = route[1:key_offset], route[key_offset + 1 :]
+    exchange = route[1:key_offset]
+    key = route[key_offset + 1 :]
     return exchange.decode("utf-8", "surrogateescape"), key.decode("utf-8", "surrogateescape")
 
 

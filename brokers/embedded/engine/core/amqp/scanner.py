@@ -48,17 +48,16 @@ def scan(connection: Connection, buf: bytes) -> tuple[int, int]:
     limit = connection.payload_limit
     channels = connection.channels
     routes = connection.routes
-    unpack_method, unpack_header, unpack_frame, unpack_ack = (
-        _METHOD.unpack_from,
-        _HEADER.unpack_from,
-        FRAME.unpack_from,
-        _ACK_ARGUMENTS.unpack_from,
-    )
+    unpack_method = _METHOD.unpack_from
+    unpack_header = _HEADER.unpack_from
+    unpack_frame = FRAME.unpack_from
+    unpack_ack = _ACK_ARGUMENTS.unpack_from
     flow = connection.broker.flow
     is_stale = not flow.can_route()
     is_blocking = flow.is_blocking or is_stale or connection.is_throttled or connection.vhost in flow.vhosts
     fast_publish_key = _NO_METHOD if is_blocking else _PUBLISH
-    clock, deadline = connection.broker.slice.clock, connection.broker.slice.end
+    clock = connection.broker.slice.clock
+    deadline = connection.broker.slice.end
     number = 0
     channel: Channel | None = None
     acking_consumer: Consumer | None = None
@@ -152,7 +151,8 @@ def scan(connection: Connection, buf: bytes) -> tuple[int, int]:
                                             acking_consumer = None
                                         connection.handle_error(exc.during(*PUBLISH_IDS), channel)
                                     if connection.is_throttled:
-                                        is_blocking, fast_publish_key = True, _NO_METHOD
+                                        is_blocking = True
+                                        fast_publish_key = _NO_METHOD
                                     if clock() < deadline:
                                         continue
                                     connection.defer_input()
@@ -177,7 +177,8 @@ def scan(connection: Connection, buf: bytes) -> tuple[int, int]:
             if acking_consumer is not None:
                 acking_consumer.channel.settle_one(acking_consumer, positions, Outcome.ACK)
                 acking_consumer = None
-            payload_pos, payload_number = pos + 7, int.from_bytes(buf[pos + 1 : pos + 3], "big")
+            payload_pos = pos + 7
+            payload_number = int.from_bytes(buf[pos + 1 : pos + 3], "big")
             routes_messages = (
                 method_key == _PUBLISH or kind in _CONTENT or (is_stale and method_key == _TX_COMMIT)
             )

@@ -158,7 +158,9 @@ _DECODERS: dict[int, Callable[[bytes, int, int, int], tuple[object, int]]] = {
 }
 
 
-_SIZED, _TABLE, _ARRAY = -1, -2, -3
+_SIZED = -1
+_TABLE = -2
+_ARRAY = -3
 _WIDTHS: dict[int, int] = {kind: scalar.size for kind, scalar in _SCALARS.items()} | {
     ord("D"): _DECIMAL.size,
     ord("V"): 0,
@@ -184,11 +186,13 @@ def check_value_count(buf: bytes, pos: int, end: int) -> None:
     """Raise ``AmqpError`` 502 if the table at ``pos`` has more than ``MAX_VALUES`` values."""
     if end - pos <= MAX_VALUES:
         return
-    spans, count = [(*_read_span(buf, pos, check_table(buf, pos, end), 1, "table"), True)], 0
+    spans = [(*_read_span(buf, pos, check_table(buf, pos, end), 1, "table"), True)]
+    count = 0
     for pos, stop, has_names in spans:
         while pos < stop:
             tag = pos + (1 + buf[pos] if has_names else 0)
-            pos, count = value_end(buf, tag), count + 1
+            pos = value_end(buf, tag)
+            count += 1
             if count > MAX_VALUES:
                 raise syntax_error(f"a table has more than {MAX_VALUES} values, including nested ones")
             if (width := _WIDTHS[buf[tag]]) in (_TABLE, _ARRAY):
@@ -226,7 +230,8 @@ def raw_fields(buf: bytes, pos: int) -> Iterator[tuple[bytes, int, int]]:
     stop = pos + 4 + int.from_bytes(buf[pos : pos + 4], "big")
     pos += 4
     while pos < stop:
-        start, value = pos, pos + 1 + buf[pos]
+        start = pos
+        value = pos + 1 + buf[pos]
         pos = value_end(buf, value)
         yield buf[start + 1 : value], start, pos
 
@@ -242,7 +247,8 @@ def raw_values(buf: bytes, pos: int) -> Iterator[tuple[int, int]]:
 
 def value_end(buf: bytes, tag_offset: int) -> int:
     """Return the end offset of the value whose type tag is at ``tag_offset``."""
-    width, pos = _WIDTHS[buf[tag_offset]], tag_offset + 1
+    width = _WIDTHS[buf[tag_offset]]
+    pos = tag_offset + 1
     return pos + width if width >= 0 else pos + 4 + int.from_bytes(buf[pos : pos + 4], "big")
 
 
@@ -321,7 +327,8 @@ def _encode_decimal(value: Decimal) -> bytes:
     sign, digits, exponent = value.as_tuple()
     number = int("".join(map(str, digits)) or "0")
     if isinstance(exponent, int) and 0 < exponent <= 10:
-        number, exponent = number * 10**exponent, 0
+        number = number * 10**exponent
+        exponent = 0
     if sign or not isinstance(exponent, int) or not -255 <= exponent <= 0 or number >= 2**32:
         raise ValueError("a number is not a valid AMQP decimal: 32 bits unsigned, up to 255 places")
     return b"D" + _DECIMAL.pack(-exponent, number)

@@ -203,7 +203,8 @@ class TranslatedConnection(Connection):
 
     def close_after_cleanup(self, reason: str, farewell: bytes) -> None:
         """Close at the client's request. Write ``farewell`` once its consumers and exclusive queues are gone."""
-        self._farewell, self._ignores_input = farewell, True
+        self._farewell = farewell
+        self._ignores_input = True
         self.closed_by_client(m.ConnectionClose(200, reason))
 
     def may_publish(self) -> bool:
@@ -224,7 +225,9 @@ class TranslatedConnection(Connection):
         is_full = self.set_aside_bytes + size > self.settings.max_backlog_bytes
         if is_full or not (self._awaits_publishing and (self._is_reading_ahead or self.alarm)):
             return False
-        self._is_reading_ahead, self._awaits_publishing, self.is_stalled = True, False, False
+        self._is_reading_ahead = True
+        self._awaits_publishing = False
+        self.is_stalled = False
         self._set_aside += packet
         self.set_aside_bytes += size
         self.memory += size
@@ -286,7 +289,9 @@ class TranslatedConnection(Connection):
         if self._set_aside:
             self._read_buffer.put_back(bytes(self._set_aside) + self._read_buffer.take(), 1)
         self.memory -= self.set_aside_bytes
-        self._is_reading_ahead, self._set_aside, self.set_aside_bytes = False, bytearray(), 0
+        self._is_reading_ahead = False
+        self._set_aside = bytearray()
+        self.set_aside_bytes = 0
         self._retry_publish()
 
     def _retry_publish(self) -> None:
@@ -299,7 +304,8 @@ class TranslatedConnection(Connection):
             super().resume_input()
 
     def _scan(self, buf: bytes) -> tuple[int, int]:
-        position, time_slice = 0, self.broker.slice
+        position = 0
+        time_slice = self.broker.slice
         # A reply can arrive during ``handle_input``, and must not start another scan.
         was_receiving, self._is_receiving = self._is_receiving, True
         try:

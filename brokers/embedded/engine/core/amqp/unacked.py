@@ -81,7 +81,8 @@ def _group_by_consumer(entries: Iterable[tuple[Consumer, int]]) -> dict[Consumer
     positions: list[int] = []
     for consumer, position in entries:
         if consumer is not previous:
-            previous, positions = consumer, groups.setdefault(consumer, [])
+            previous = consumer
+            positions = groups.setdefault(consumer, [])
         positions.append(position)
     return groups
 
@@ -110,7 +111,8 @@ class AckTimeoutMonitor:
         """
         tag = next(iter(channel.unacked), 0)
         if tag != self._tag:
-            self._tag, self._since = tag, now
+            self._tag = tag
+            self._since = now
         if not tag:
             return None
         consumer, _ = channel.unacked[tag]

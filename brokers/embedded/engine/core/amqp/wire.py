@@ -100,7 +100,8 @@ def decode_method(payload: bytes) -> Method:
 
 def _decode_arguments(cls: type[Method], payload: bytes) -> list[Any]:
     arguments: list[Any] = []
-    pos, end = 4, len(payload)
+    pos = 4
+    end = len(payload)
     bits = bit = 0
     for name, kind, reserved in cls._wire:
         value: object
@@ -108,7 +109,9 @@ def _decode_arguments(cls: type[Method], payload: bytes) -> list[Any]:
             if not bit:
                 if pos >= end:
                     raise _truncated_error(cls, name)
-                bits, bit, pos = payload[pos], 1, pos + 1
+                bits = payload[pos]
+                bit = 1
+                pos += 1
             value = bits & bit != 0
             bit = bit << 1 & 0xFF
         else:
@@ -165,7 +168,8 @@ def encode(method: Method) -> bytes:
             if bit:
                 bit <<= 1
             else:
-                bits, bit = int(bool(value)), 2
+                bits = int(bool(value))
+                bit = 2
             continue
         if bit:
             parts.append(bytes((bits,)))

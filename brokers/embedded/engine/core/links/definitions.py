@@ -158,7 +158,8 @@ def parse_link(component: str, value: object) -> ShovelDefinition | UpstreamDefi
 
 def find_local_vhosts(parameter: Parameter) -> set[str]:
     """Return the virtual hosts of this cluster in which the links of ``parameter`` act for its owner."""
-    component, vhost = parameter.component, parameter.vhost
+    component = parameter.component
+    vhost = parameter.vhost
     uris = [] if component == UPSTREAM_SET else parse_link(component, parameter.value).uris
     vhosts = {uri.vhost or default_vhost(component, vhost) for uri in uris if uri.is_local}
     return vhosts if component == SHOVEL else vhosts | {vhost}

@@ -94,7 +94,8 @@ class ForwardingWindow:
         else:
             self.forwarded += len(messages)
             for message in messages:
-                message.is_done, message.is_mandatory = True, False
+                message.is_done = True
+                message.is_mandatory = False
         return messages
 
     def on_return(self, returned: Message) -> None:
@@ -108,7 +109,8 @@ class ForwardingWindow:
         """Handle the destination's ack or nack. Raise ``AmqpError`` if it is for a future publish."""
         if sequence > self._sequence:
             raise unknown_delivery_tag(sequence)
-        last, self.has_failed_publish = sequence or self._sequence, False
+        last = sequence or self._sequence
+        self.has_failed_publish = False
         for number in [n for n in self.in_flight if n <= last] if is_multiple else [sequence]:
             if (message := self.in_flight.pop(number, None)) is None:
                 continue
@@ -117,7 +119,8 @@ class ForwardingWindow:
                 self.forwarded += 1
                 self._confirm_streak += 1
                 if self._retry_delay_s and not self._refused:
-                    self.refusal, self._retry_delay_s = "", 0.0
+                    self.refusal = ""
+                    self._retry_delay_s = 0.0
             else:
                 if not self._refused:
                     self._back_off(message, now, is_nack=not is_ack)
@@ -126,7 +129,8 @@ class ForwardingWindow:
             self._queue_retries()
 
     def _back_off(self, message: Message, now: float, *, is_nack: bool) -> None:
-        has_exchange, target = message.route[0] > 0 and not message.direct_queue, message.describe_target()
+        has_exchange = message.route[0] > 0 and not message.direct_queue
+        target = message.describe_target()
         # RabbitMQ also returns a message that a delayed exchange has stored.
         may_duplicate = has_exchange and not self.is_ordered and (is_nack or DELAY_FIELD in message.header)
         self._delay_retry(now, *(FANOUT_RETRY_DELAYS_S if may_duplicate else RETRY_DELAYS_S))
@@ -150,13 +154,15 @@ class ForwardingWindow:
         for message in sorted(self._refused, key=lambda refused: -refused.tag):
             message.is_returned = False
             self._waiting.appendleft(message)
-        self._refused, self._confirm_streak = [], 0
+        self._refused = []
+        self._confirm_streak = 0
         if not self.unacked:
             self.on_source_lost()
 
     def on_publish_failed(self, now: float) -> None:
         """Back off, because the destination may have closed the connection on a message that is ``in_flight``."""
-        self.refusal, self.has_failed_publish = "", True
+        self.refusal = ""
+        self.has_failed_publish = True
         self._delay_retry(now, *FAILURE_RETRY_DELAYS_S)
 
     def on_destination_lost(self) -> None:

@@ -81,8 +81,10 @@ class FrameReader:
 
     def feed(self, data: bytes) -> Iterator[tuple[int, m.Method | Message]]:
         """Yield each item that ``data`` completes, with its channel. Raise ``AmqpError`` for invalid input."""
-        data, position = self._rest + data, self._skipped_bytes
-        length, unpack = len(data), FRAME.unpack_from
+        data = self._rest + data
+        position = self._skipped_bytes
+        length = len(data)
+        unpack = FRAME.unpack_from
         while position + 7 <= length:
             kind, channel, size = unpack(data, position)
             end = position + 7 + size
@@ -98,7 +100,8 @@ class FrameReader:
                 payload_end = end
             if payload_end >= length:
                 break
-            payload, position = data[position + 7 : payload_end], end + 1
+            payload = data[position + 7 : payload_end]
+            position = end + 1
             if message is not None and channel == MESSAGE_CHANNEL:
                 if self._add_content(message, kind, payload):
                     self._message = None
@@ -112,7 +115,8 @@ class FrameReader:
                 self._message = Message(0, False, join_route(method.exchange, method.routing_key))
             else:
                 yield channel, method
-        self._rest, self._skipped_bytes = data[position:], max(0, position - length)
+        self._rest = data[position:]
+        self._skipped_bytes = max(0, position - length)
 
     def _parse_delivery(self, payload: bytes) -> Message:
         start = 5 + int.from_bytes(payload[4:5])
@@ -140,5 +144,6 @@ class FrameReader:
         elif not message.problem:
             self._body += payload
             if not self._missing_bytes:
-                message.body, self._body = bytes(self._body), bytearray()
+                message.body = bytes(self._body)
+                self._body = bytearray()
         return not self._missing_bytes

@@ -37,7 +37,8 @@ class ExchangeHop:
     def __init__(
         self, uri: str, upstream: Location, downstream: Location, max_hops: int, own_names: Collection[str]
     ) -> None:
-        self.upstream, self.downstream = upstream, downstream
+        self.upstream = upstream
+        self.downstream = downstream
         self._max_hops = max_hops
         self._own_names = own_names
         entry: Table = {"uri": uri, "exchange": upstream.exchange, "vhost": upstream.vhost}
@@ -61,7 +62,8 @@ class ExchangeHop:
         ``suffix`` identifies the link's internal exchange. Brokers further upstream must be able to tell the
         bindings of an old one from those of its replacement.
         """
-        path, hops = arguments.get(BOUND_FROM), self._max_hops
+        path = arguments.get(BOUND_FROM)
+        hops = self._max_hops
         if not isinstance(path, list):
             path = []
         match path:
@@ -88,7 +90,8 @@ def record_queue_hop(
     """
     headers = decode_selected_headers(header, (RECEIVED_FROM, CC))
     added: Table = {"x-original-cc": headers[CC]} if CC in headers else {}
-    earlier, visits = [], 0
+    earlier = []
+    visits = 0
     if isinstance(path := headers.get(RECEIVED_FROM), list):
         # The lengths differ only if a publisher has sent the header twice.
         for hop, encoded in zip(path, _split_path(header, RECEIVED_FROM), strict=False):

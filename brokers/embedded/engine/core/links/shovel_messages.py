@@ -33,7 +33,8 @@ _RECORDED_SETTINGS: Final = ("queue", "exchange", "exchange_key")
 class ShovelRewriter:
     def __init__(self, shovel: ShovelDefinition, name: str, vhost: str, cluster_name: str) -> None:
         self._shovel = shovel
-        exchange, key = shovel.dest_exchange, shovel.dest_exchange_key
+        exchange = shovel.dest_exchange
+        key = shovel.dest_exchange_key
         self._exchange, self._key = (exchange, key) if shovel.dest_queue is None else ("", shovel.dest_queue)
         self._last_routes = (b"", b"")
         self._hop = {
@@ -52,7 +53,8 @@ class ShovelRewriter:
         """Edit ``message`` in place. The URIs must have no credentials, and ``clock`` returns Unix seconds."""
         shovel = self._shovel
         (self._keep_route if shovel.dest_keep_route else self._replace_route)(message)
-        header, message.is_mandatory = message.header, not shovel.dest_drop_unroutable
+        header = message.header
+        message.is_mandatory = not shovel.dest_drop_unroutable
         fields = {}
         if shovel.dest_add_forward_headers:
             hop = self._hop | {"src-uri": source_uri, "dest-uri": destination_uri}
@@ -83,7 +85,9 @@ class ShovelRewriter:
 
     def _keep_route(self, message: Message) -> None:
         """Keep the exchange where the destination permits that, and otherwise record it in a header."""
-        shovel, header, (exchange, key) = self._shovel, message.header, split_route(message.route)
+        shovel = self._shovel
+        header = message.header
+        exchange, key = split_route(message.route)
         if _ORIGINAL_EXCHANGE_BYTES in header:
             original = decode_selected_headers(header, [_ORIGINAL_EXCHANGE]).get(_ORIGINAL_EXCHANGE)
             # Any publisher can set the header, so it counts only for a message that a move has published.
@@ -97,5 +101,6 @@ class ShovelRewriter:
         if shovel.dest_exchange is not None and not reaches_only_queue:
             header = rewrite_header(header, {_ORIGINAL_EXCHANGE: encode_field(_ORIGINAL_EXCHANGE, exchange)})
             exchange = shovel.dest_exchange
-        message.route, message.header = join_route(exchange, key), header
+        message.route = join_route(exchange, key)
+        message.header = header
         message.direct_queue = shovel.direct_queue

@@ -66,7 +66,10 @@ class UpstreamExchange:
     """The upstream resources of an exchange link, as one connection knows them."""
 
     def __init__(self, call: Call, hop: ExchangeHop, definition: UpstreamDefinition, queue: str) -> None:
-        self._call, self._hop, self._definition, self._queue = call, hop, definition, queue
+        self._call = call
+        self._hop = hop
+        self._definition = definition
+        self._queue = queue
         self._suffix = ""
         self._bound: dict[tuple[str, str], Arguments] = {}
         """The propagated bindings, in the order of their next check."""
@@ -120,7 +123,8 @@ class UpstreamExchange:
             await self._replace("B", "A", bindings)
 
     async def _replace(self, old_suffix: str, suffix: str, bindings: Bindings) -> None:
-        self._suffix, self._bound = suffix, {}
+        self._suffix = suffix
+        self._bound = {}
         arguments: Table = {
             INTERNAL_PURPOSE: "federation",
             federation.MAX_HOPS: Int64(self._definition.max_hops),

@@ -64,7 +64,9 @@ class Sampler:
     def take(self) -> tuple[int, Sequence[SampledMessage]]:
         """Return the number of messages since the last call, and those that were kept, oldest first."""
         taken = self._seen, self._messages
-        self._messages, self._bytes, self._seen = deque(), 0, 0
+        self._messages = deque()
+        self._bytes = 0
+        self._seen = 0
         return taken
 
 
@@ -87,7 +89,8 @@ def select(
 
     This may decompress bodies: do not call it on an event loop.
     """
-    selection, size = Selection(), 0
+    selection = Selection()
+    size = 0
     for message in reversed(candidates):
         if len(selection.messages) >= MAX_SELECTED_MESSAGES or size >= MAX_SELECTED_BYTES or not has_time():
             break

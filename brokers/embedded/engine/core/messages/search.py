@@ -147,7 +147,8 @@ class MessageSearch:
         if len(text) > MAX_QUERY_CHARS:
             raise ValueError(f"a search query may have at most {MAX_QUERY_CHARS} characters, not {len(text)}")
         text = text.encode("utf-8", "replace").lower().decode().rstrip()
-        terms, offset = [], 0
+        terms = []
+        offset = 0
         while offset < len(text):
             match = _TERM.match(text, offset)
             if match is None:
@@ -270,7 +271,8 @@ def _contains_in_order(
 
     Unlike a regular expression, this takes one pass and never backtracks.
     """
-    offset, last = 0, len(parts) - 1
+    offset = 0
+    last = len(parts) - 1
     for number, part in enumerate(parts):
         offset = text.find(part, offset)
         while offset >= 0 and (

@@ -21,7 +21,8 @@ MAX_COMPRESSION_RATIO: Final = 1100
 """The max expansion of a body, which keeps the work proportional to its size. gzip cannot exceed 1032:1."""
 
 _FLAGS_OFFSET: Final = 12
-_CONTENT_TYPE, _CONTENT_ENCODING = 0x80, 0x40
+_CONTENT_TYPE = 0x80
+_CONTENT_ENCODING = 0x40
 _BINARY_FORMATS: Final = re.compile("msgpack|messagepack|avro|protobuf", re.IGNORECASE)
 _COMPRESSED_TYPES: Final = re.compile("zip|zlib|zstd|deflate|brotli|snappy|lz4|lzma|compress", re.IGNORECASE)
 COMPRESSION_HEADER: Final = b"\x0bcompressionS"
@@ -122,7 +123,8 @@ def _parse(raw: bytes) -> _Declaration | None:
     values = {_CONTENT_TYPE: "", _CONTENT_ENCODING: ""}
     for flag in values:
         if raw[0] & flag:
-            start, offset = offset + 1, offset + 1 + raw[offset]
+            start = offset + 1
+            offset = offset + 1 + raw[offset]
             values[flag] = raw[start:offset].decode("ascii", "replace")
     encoding = ContentEncoding.parse(values[_CONTENT_TYPE], values[_CONTENT_ENCODING])
     is_binary_format = _BINARY_FORMATS.search(values[_CONTENT_TYPE]) is not None

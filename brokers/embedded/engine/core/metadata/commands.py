@@ -409,7 +409,8 @@ if TYPE_CHECKING:
     AnyCommand = Command
     AnyDefinitionCommand = DefinitionCommand
 else:
-    AnyCommand, AnyDefinitionCommand = codec.get_union(Command), codec.get_union(DefinitionCommand)
+    AnyCommand = codec.get_union(Command)
+    AnyDefinitionCommand = codec.get_union(DefinitionCommand)
 
 
 class Proposal(Struct, frozen=True):

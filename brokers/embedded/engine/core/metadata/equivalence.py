@@ -85,7 +85,9 @@ class _EquivalenceChecker:
     """Compares a declaration with an existing queue or exchange."""
 
     def __init__(self, kind: ResourceKind, name: str, vhost: str) -> None:
-        self.kind, self.name, self.vhost = kind, name, vhost
+        self.kind = kind
+        self.name = name
+        self.vhost = vhost
 
     def field(self, field: str, current: bool | str, received: bool | str) -> None:
         if current != received:

@@ -41,7 +41,8 @@ def _is_name(value: object) -> bool:
 
 
 def _depth(value: object) -> int:
-    depth, level = 0, [value]
+    depth = 0
+    level = [value]
     while containers := [item for item in level if isinstance(item, list | dict)]:
         depth += 1
         level = [

@@ -29,9 +29,13 @@ SESSION_BYTES: Final = 300
 EXCHANGE_BYTES: Final = 100
 """The size that each unfinished QoS 2 handshake adds to the size of the topology."""
 
-_SESSION, _FILTER, _OPTIONS, _IDENTIFIER = "x-mqtt-session", "x-mqtt-filter", "x-mqtt-options", "x-mqtt-id"
+_SESSION = "x-mqtt-session"
+_FILTER = "x-mqtt-filter"
+_OPTIONS = "x-mqtt-options"
+_IDENTIFIER = "x-mqtt-id"
 _USER: Final = "x-mqtt-user"
-_PERSISTENT_SEPARATOR, _TRANSIENT_SEPARATOR = "#", "~"
+_PERSISTENT_SEPARATOR = "#"
+_TRANSIENT_SEPARATOR = "~"
 _TOKEN_LENGTH: Final = 8
 _SURROGATE: Final = re.compile(r"[\ud800-\udfff]")
 
@@ -234,7 +238,8 @@ class MqttState:
         qualified = qualify_client_id(user, client_id)
         if qualified in self.due_wills or self.find(qualified) is not None:
             return qualified
-        session, wills = self.find(client_id), self.due_wills.get(client_id)
+        session = self.find(client_id)
+        wills = self.due_wills.get(client_id)
         owner = session.user if session is not None else wills[0].owner if wills else ""
         return client_id if owner in ("", user) else qualified
 
@@ -276,7 +281,10 @@ class MqttState:
 
     def forget_sessions(self) -> None:
         """Remove all records. Outdated QoS 2 state would make a session drop new messages as duplicates."""
-        self.sessions, self.due_wills, self.size, self.size_by_user = {}, {}, 0, {}
+        self.sessions = {}
+        self.due_wills = {}
+        self.size = 0
+        self.size_by_user = {}
         _add(self.size_by_user, "", sum(self._subscription_bytes.values()))
 
     def _charge_subscription(self, client_id: str, size: int) -> None:

@@ -29,13 +29,15 @@ def parse_hash(stored: str) -> PasswordVerifier:
     algorithm, _, rest = stored.partition("$")
     if algorithm not in _DIGESTS:
         raise ValueError(f"not a password hash in a supported format ({' or '.join(_DIGESTS)})")
-    digest, raw = _DIGESTS[algorithm], _decode_base64(rest)
+    digest = _DIGESTS[algorithm]
+    raw = _decode_base64(rest)
     if has_wrong_length(stored):
         raise ValueError(
             f"invalid password hash: it has {len(raw)} bytes of salt and digest, the wrong length for "
             f"{algorithm}"
         )
-    salt, expected = raw[:SALT_BYTES], raw[SALT_BYTES:]
+    salt = raw[:SALT_BYTES]
+    expected = raw[SALT_BYTES:]
     return lambda password: hmac.compare_digest(digest(salt + password).digest(), expected)
 
 

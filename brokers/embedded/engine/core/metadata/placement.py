@@ -121,8 +121,13 @@ def choose_replicas(
 
     def by_load(node: int) -> tuple[int, ...]:
         return (
-            *(node in down, node in avoid, *count_colocated(node, chosen, domains or {})),
-            *(replicas.get(node, 0), leaders.get(node, 0), node != local, node),
+            node in down,
+            node in avoid,
+            *count_colocated(node, chosen, domains or {}),
+            replicas.get(node, 0),
+            leaders.get(node, 0),
+            node != local,
+            node,
         )
 
     def by_leaders(node: int) -> tuple[bool, bool, int, bool, int]:

@@ -29,7 +29,8 @@ if TYPE_CHECKING:
     from brokers.embedded.engine.core.routing.budget import WorkBudget
 
 APPLY_TO = ("all", "queues", "exchanges", "classic_queues", "quorum_queues", "streams")
-MAX_CONNECTIONS, MAX_QUEUES = "max-connections", "max-queues"
+MAX_CONNECTIONS = "max-connections"
+MAX_QUEUES = "max-queues"
 MAX_BYTES = "max-bytes"
 VHOST_LIMITS = (MAX_CONNECTIONS, MAX_QUEUES, MAX_BYTES)
 MAX_CHANNELS = "max-channels"
@@ -141,15 +142,27 @@ def alternate_exchange(vhost: VHost, exchange: str, budget: WorkBudget | None = 
 
 
 OPERATOR_KEYS = (
-    *("delivery-limit", "expires", "max-in-memory-bytes", "max-in-memory-length"),
-    *("max-length", "max-length-bytes", "message-ttl", "overflow", "queue-version"),
-    *("delivery-paused", "delivery-rate"),
+    "delivery-limit",
+    "expires",
+    "max-in-memory-bytes",
+    "max-in-memory-length",
+    "max-length",
+    "max-length-bytes",
+    "message-ttl",
+    "overflow",
+    "queue-version",
+    "delivery-paused",
+    "delivery-rate",
     TARGET_GROUP_SIZE,
 )
 """The keys that an operator policy may set, besides ``IGNORED_KEYS``."""
 IGNORED_KEYS = (
-    *("ha-mode", "ha-params", "ha-sync-mode", "ha-sync-batch-size"),
-    *("ha-promote-on-shutdown", "ha-promote-on-failure"),
+    "ha-mode",
+    "ha-params",
+    "ha-sync-mode",
+    "ha-sync-batch-size",
+    "ha-promote-on-shutdown",
+    "ha-promote-on-failure",
 )
 """Accepted for compatibility but ignored, because every durable queue is replicated."""
 DECLARE_ONLY_KEYS = ("queue-type", "max-priority", "single-active-consumer", "quorum-initial-group-size")

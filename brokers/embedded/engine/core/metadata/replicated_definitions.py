@@ -34,9 +34,18 @@ from brokers.embedded.engine.core.metadata.vhost import VHost
 from brokers.embedded.engine.core.routing.delayed import DELAYED_EXCHANGE_TYPE
 
 _KINDS: Final = (
-    *(commands.SetGlobalParameter, commands.SetVhost, commands.SetDeletionProtection, commands.SetTracing),
-    *(commands.SetVhostLimits, commands.SetUser, commands.SetPermissions, commands.SetTopicPermissions),
-    *(commands.SetPolicy, commands.SetParameter, commands.SetLinkCheckpoint, commands.DeclareExchange),
+    commands.SetGlobalParameter,
+    commands.SetVhost,
+    commands.SetDeletionProtection,
+    commands.SetTracing,
+    commands.SetVhostLimits,
+    commands.SetUser,
+    commands.SetPermissions,
+    commands.SetTopicPermissions,
+    commands.SetPolicy,
+    commands.SetParameter,
+    commands.SetLinkCheckpoint,
+    commands.DeclareExchange,
     commands.Bind,
 )
 """The kinds of definition. Each may depend on earlier ones."""
@@ -110,7 +119,8 @@ def _describe_access(state: MetadataState) -> Iterator[DefinitionCommand]:
 
 def _describe_vhost(vhost: VHost) -> Iterator[DefinitionCommand]:
     # Collections are copied at once, and their items are immutable.
-    name, queues = vhost.name, dict(vhost.queues)
+    name = vhost.name
+    queues = dict(vhost.queues)
     settings = [
         commands.SetVhost(name, vhost.description, vhost.tags, vhost.default_queue_type),
         commands.SetDeletionProtection(name, vhost.is_protected),

@@ -178,7 +178,8 @@ def load(data: bytes) -> MetadataState:
             f"{FIRST_FORMAT} to {NEWEST_FORMAT}"
         )
     try:
-        saved, state = msgspec.convert(content, Snapshot, str_keys=True), MetadataState()
+        saved = msgspec.convert(content, Snapshot, str_keys=True)
+        state = MetadataState()
         for name in _STATE_FIELDS:
             setattr(state, name, getattr(saved, name))
         for vhost in saved.vhosts:
@@ -191,9 +192,12 @@ def load(data: bytes) -> MetadataState:
 
 def _load_vhost(state: MetadataState, saved: VHostSnapshot) -> None:
     vhost = state.vhosts[saved.name] = VHost(saved.name, saved.description, saved.tags, state.cascade)
-    vhost.limits, vhost.default_queue_type = saved.limits, saved.default_queue_type
-    vhost.is_protected, vhost.tracing = saved.is_protected, saved.tracing
-    vhost.link_holders, vhost.link_checkpoints = saved.link_holders, saved.link_checkpoints
+    vhost.limits = saved.limits
+    vhost.default_queue_type = saved.default_queue_type
+    vhost.is_protected = saved.is_protected
+    vhost.tracing = saved.tracing
+    vhost.link_holders = saved.link_holders
+    vhost.link_checkpoints = saved.link_checkpoints
     vhost.set_policies({p.name: p for p in saved.policies}, {p.name: p for p in saved.operator_policies})
     vhost.mqtt.subscribed_at = saved.mqtt_subscribed_at
     for client_id, session in saved.mqtt_sessions:

@@ -70,13 +70,16 @@ class Metadata:
         becomes the ``__cause__`` of that error.
         """
         proposal = entry if isinstance(entry, Proposal) else Proposal(entry)
-        cache, boot, serial = self.state.result_cache, proposal.boot, proposal.serial
+        cache = self.state.result_cache
+        boot = proposal.boot
+        serial = proposal.serial
         try:
             if serial and (cached := cache.find(boot, serial)):
                 return Result(cached[0] and AmqpError(*cached[0]), (), cached[1], is_duplicate=True)
         except StaleCommand as stale:
             return Result(errors.internal_error(str(stale)), is_duplicate=True)
-        self.state.sender_boot, self.state.budget_bytes = boot, proposal.budget_bytes
+        self.state.sender_boot = boot
+        self.state.budget_bytes = proposal.budget_bytes
         result = self._apply_change(proposal.command, proposal.budget_bytes)
         if serial:
             error = (result.error.code, result.error.text, result.error.scope) if result.error else None

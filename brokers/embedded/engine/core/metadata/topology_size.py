@@ -28,14 +28,19 @@ RESERVED_VHOST_BYTES = 1 << 20
 """This much of each virtual host does not count toward the cluster's limit, up to a quarter of that limit."""
 MAX_USER_ROOM_FACTOR = 8
 """One user's MQTT sessions may be this many times as large as the topology space left for other users."""
-QUEUE_BYTES, EXCHANGE_BYTES, BINDING_BYTES, POLICY_BYTES = 1400, 400, 100, 150
+QUEUE_BYTES = 1400
+EXCHANGE_BYTES = 400
+BINDING_BYTES = 100
+POLICY_BYTES = 150
 """The usual size of a row without its names and its table."""
-WORD_BYTES, UNCHARGED_WORDS = 400, 8
+WORD_BYTES = 400
+UNCHARGED_WORDS = 8
 """Added for each word of a binding key after the first few, because each word is a node of a topic trie."""
 VALUE_BYTES = 16
 """Added for each value of a table, because small values need far more time and memory than their JSON suggests."""
 MEMORY_PER_ROW_BYTE = 3
-QUEUE_MEMORY_BYTES, BINDING_MEMORY_BYTES = 18_000, 1500
+QUEUE_MEMORY_BYTES = 18_000
+BINDING_MEMORY_BYTES = 1500
 """The memory that a queue and a binding need in addition to their rows, as measured on an idle node."""
 
 
@@ -110,15 +115,15 @@ def check_growth(
         other.size + added_bytes if other is vhost else other.size for other in state.application_vhosts()
     ]
     reserved = min(MAX_CLUSTER_BYTES // 4, sum(min(size, RESERVED_VHOST_BYTES) for size in sizes))
-    vhost_room, cluster_room = (
-        MAX_VHOST_BYTES - vhost.size - added_bytes,
-        MAX_CLUSTER_BYTES + reserved - sum(sizes),
-    )
+    vhost_room = MAX_VHOST_BYTES - vhost.size - added_bytes
+    cluster_room = MAX_CLUSTER_BYTES + reserved - sum(sizes)
     is_reserved = vhost.size + added_bytes <= RESERVED_VHOST_BYTES and reserved < MAX_CLUSTER_BYTES // 4
     if vhost_room < 0:
-        scope, limit = f"vhost '{vhost.name}'", MAX_VHOST_BYTES
+        scope = f"vhost '{vhost.name}'"
+        limit = MAX_VHOST_BYTES
     elif cluster_room < 0 and not is_reserved:
-        scope, limit = "the cluster", MAX_CLUSTER_BYTES
+        scope = "the cluster"
+        limit = MAX_CLUSTER_BYTES
     elif user_bytes > max(
         RESERVED_VHOST_BYTES,
         MAX_USER_ROOM_FACTOR * (2 if is_essential else 1) * min(vhost_room, cluster_room),

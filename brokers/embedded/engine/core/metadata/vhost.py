@@ -103,7 +103,8 @@ class VHost:
         return self._resource_bytes + self.mqtt.size + total + resource_count * per_resource - self.size
 
     def set_policies(self, policies: dict[str, Policy], operator_policies: dict[str, Policy]) -> None:
-        self.policies, self.operator_policies = policies, operator_policies
+        self.policies = policies
+        self.operator_policies = operator_policies
         sizes = measure_policies(self.name, policies, operator_policies)
         self._policy_bytes, self._policy_bytes_per_resource = sizes
 

@@ -67,7 +67,8 @@ class Backlog:
         if self.positions.remove(0, end):
             self.added_bytes = 0
         if not self.positions.size:  # The usual case for a connected client.
-            self.bytes, self._head = 0, len(self._sizes)
+            self.bytes = 0
+            self._head = len(self._sizes)
             self._returned.clear()
             return
         while self._returned and self._returned[0][0] < end:
@@ -91,8 +92,11 @@ class Backlog:
             self.bytes -= sum(size for returned, size in self._returned if returned == position)
             self._returned = sorted(item for item in self._returned if item[0] != position)
         if len(self._sizes) - self._head > 2 * self.positions.size:
-            sizes, order, self._head = self._sizes[self._head :], self._order[self._head :], 0
-            self._sizes, self._order = array("I", filter(None, sizes)), array("Q", compress(order, sizes))
+            sizes = self._sizes[self._head :]
+            order = self._order[self._head :]
+            self._head = 0
+            self._sizes = array("I", filter(None, sizes))
+            self._order = array("Q", compress(order, sizes))
         self.remove_below(0)
 
     @property
@@ -125,7 +129,8 @@ class UserQuotas:
         self._users: dict[str, _User] = {}
 
     def set_limits(self, max_length: int, max_bytes: int) -> None:
-        self.max_length, self.max_bytes = max_length, max_bytes
+        self.max_length = max_length
+        self.max_bytes = max_bytes
         for user in self._users.values():
             user.largest.clear()
 

@@ -178,7 +178,9 @@ class MqttFrontEnd:
 
     def _on_pubacks(self, buf: bytes, start: int) -> int:
         """Handle consecutive PUBACK packets together, because each settlement has a fixed cost."""
-        packet_ids, position, end = [], start, min(len(buf) - 3, start + 4096)
+        packet_ids = []
+        position = start
+        end = min(len(buf) - 3, start + 4096)
         while position < end and buf[position] == packets.PUBACK and buf[position + 1] == 2:
             packet_ids.append(buf[position + 2] << 8 | buf[position + 3])
             position += 4
@@ -260,11 +262,14 @@ class MqttFrontEnd:
     # The connection and its session
 
     def _on_connect(self, reader: Reader) -> None:
-        connection, settings = self.connection, self.service.settings
-        name, level = reader.read_binary(), reader.read_integer(1)
+        connection = self.connection
+        settings = self.service.settings
+        name = reader.read_binary()
+        level = reader.read_integer(1)
         if name not in (b"MQTT", b"MQIsdp"):
             raise packets.protocol_error(f"the protocol name is {name[:20]!r}")
-        self._has_connect, self.is_v5 = True, level == 5
+        self._has_connect = True
+        self.is_v5 = level == 5
         if (name, level) not in packets.VERSION_NAMES:
             raise MqttError(Reason.UNSUPPORTED_PROTOCOL_VERSION, f"protocol level {level} is not supported")
         name_and_version = f"MQTT {packets.VERSION_NAMES[name, level]}"
@@ -284,20 +289,23 @@ class MqttFrontEnd:
             )
         self.client_id = connection.client_id = request.client_id or f"mqtt-{connection.settings.token()}"
         connection.client_properties = {"client_id": self.client_id, "connection_name": self.client_id}
-        vhost, user = settings.vhost, request.user or ""
+        vhost = settings.vhost
+        user = request.user or ""
         password: str | None = (request.password or b"").decode("utf-8", "surrogateescape")
         if ":" in user and not settings.ignores_colon:
             vhost, _, user = user.rpartition(":")
         if not (user or password):
             if settings.has_certificate_login and connection.certificate_user:
-                user, password = connection.certificate_user, None
+                user = connection.certificate_user
+                password = None
             elif settings.anonymous_login is not None:
                 user, password = settings.anonymous_login
         connection.heartbeat = request.keep_alive_s
         connection.log_in(user, password, vhost, partial(self._resume_steps, self._connect(request)))
 
     def _connect(self, request: packets.Connect) -> Steps:
-        connection, service = self.connection, self.service
+        connection = self.connection
+        service = self.service
         requested_s = 0 if request.is_clean_start else state.NEVER_EXPIRES
         if self.is_v5:
             requested_s = request.properties.get(Property.SESSION_EXPIRY, 0)
@@ -322,7 +330,8 @@ class MqttFrontEnd:
                 refused[subscription.topic_filter] = None
         yield from self._remove_filters(list(refused))
 
-        self.session_id, self.is_persistent = session.id, state.is_persistent(session.id)
+        self.is_persistent = state.is_persistent(session.id)
+        self.session_id = session.id
         self.may_have_backlog = self.checks_topics = is_resumed
         self.publishes = Publishes(self, session, is_resumed=is_resumed)
         self.deliveries = Deliveries(self, session, request.properties)
@@ -346,7 +355,8 @@ class MqttFrontEnd:
         return state.create_session_id(self.client_id, proposal.salt, is_persistent=proposal.expiry_s > 0)
 
     def _accept_will(self, message: packets.WillMessage, connection_id: str) -> Generator[Any, Any, Will]:
-        connection, exchange = self.connection, self.service.settings.exchange
+        connection = self.connection
+        exchange = self.service.settings.exchange
         to_route(exchange, message.topic)
         messages.to_header(message.qos, message.properties, {}, 0, 0)  # Validates the will now.
         if (error := (yield from self._authorize(partial(self._check_publish, message.topic)))) is not None:
@@ -371,8 +381,10 @@ class MqttFrontEnd:
 
     def _claim_session(self, proposal: Session, is_clean_start: bool) -> Generator[Any, Any, Session]:
         """Make this connection the only one with its user and client ID in the cluster, and return its session."""
-        service, vhost = self.service, self.connection.vhost
-        self._connection_id, plain_id = proposal.connection, self.client_id
+        service = self.service
+        vhost = self.connection.vhost
+        self._connection_id = proposal.connection
+        plain_id = self.client_id
         while True:
             self.client_id = self.vhost.mqtt.resolve_client_id(proposal.user, plain_id)
             proposal = replace(proposal, id=self._create_session_id(proposal))
@@ -400,7 +412,8 @@ class MqttFrontEnd:
         return session
 
     def _accept_connect(self, request: packets.Connect, *, is_present: bool, expiry_s: int | None) -> None:
-        connection, settings = self.connection, self.service.settings
+        connection = self.connection
+        settings = self.service.settings
         properties: list[tuple[Property, object]] = [
             (Property.RECEIVE_MAXIMUM, RECEIVE_MAXIMUM),
             (Property.TOPIC_ALIAS_MAXIMUM, settings.max_topic_aliases),
@@ -532,7 +545,8 @@ class MqttFrontEnd:
         self.service.declare_queue(self.connection.vhost, topics.RETAINED_QUEUE, done)
 
     def _check_publish(self, topic: bytes) -> None:
-        connection, key = self.connection, topics.swap_separators(topic).decode()
+        connection = self.connection
+        key = topics.swap_separators(topic).decode()
         exchange = self.service.settings.exchange
         authorize_publish(self.service.metadata, connection.vhost, connection.principal, exchange, (key,))
 
@@ -616,7 +630,8 @@ class MqttFrontEnd:
     def _read_filters(self, reader: Reader, *, has_options: bool) -> list[tuple[str, int]]:
         filters: list[tuple[str, int]] = []
         while reader.has_more or not filters:
-            topic_filter, options = reader.read_text(), reader.read_integer(1) if has_options else 0
+            topic_filter = reader.read_text()
+            options = reader.read_integer(1) if has_options else 0
             if options & (0xC0 if self.is_v5 else 0xFC) or options & 3 == 3 or options >> 4 == 3:
                 raise packets.malformed(f"the subscription options are invalid: {options:#04x}")
             if options & messages.NO_LOCAL and topics.is_shared(topic_filter):
@@ -629,7 +644,8 @@ class MqttFrontEnd:
         return filters
 
     def _subscribe(self, reader: Reader) -> Steps:
-        service, vhost = self.service, self.connection.vhost
+        service = self.service
+        vhost = self.connection.vhost
         packet_id = reader.read_packet_id()
         properties = reader.read_properties((Property.SUBSCRIPTION_ID,)) if self.is_v5 else {}
         known = set(self.vhost.mqtt.get_subscriptions(self.session_id))
@@ -699,11 +715,14 @@ class MqttFrontEnd:
         self.deliveries.send_waiting()
 
     def _create_subscription(self, topic_filter: str, options: int, identifier: int) -> Subscription:
-        qos, queue = options & messages.QOS_MASK, self.own_queue
+        qos = options & messages.QOS_MASK
+        queue = self.own_queue
         if topics.is_shared(topic_filter):
-            qos, queue = min(qos, MAX_SHARED_QOS), topics.get_replicated_queue(topic_filter)
+            qos = min(qos, MAX_SHARED_QOS)
+            queue = topics.get_replicated_queue(topic_filter)
         options = qos | options & (messages.NO_LOCAL | messages.RETAIN_AS_PUBLISHED)
-        exchange, user = self.service.settings.exchange, self.connection.user
+        exchange = self.service.settings.exchange
+        user = self.connection.user
         return Subscription(self.session_id, topic_filter, options, identifier, exchange, queue, user)
 
     def _attach(self, subscriptions: Iterable[Subscription]) -> Steps:
@@ -743,7 +762,8 @@ class MqttFrontEnd:
         for start in range(0, len(filters), MAX_FILTERS_PER_CHANGE):
             part = filters[start : start + MAX_FILTERS_PER_CHANGE]
             yield partial(self.service.submit, changes.Subscribe(*self.scope, (), part))
-            self.checks_topics, self._filters = True, None
+            self.checks_topics = True
+            self._filters = None
 
     def _write_reasons(self, first_byte: int, packet_id: int, reasons: Sequence[int]) -> None:
         properties = b"\0" if self.is_v5 else b""

@@ -33,7 +33,8 @@ MAX_UNCOMMITTED_BYTES = 4 << 20
 """Further copies are made after a commit, so that a large fan-out needs bounded memory and time per turn."""
 MAX_CACHED_RECIPIENTS = 16_384
 
-_REDRIVEN, _REPLAYED = "x-redriven-from", "x-replayed-from"
+_REDRIVEN = "x-redriven-from"
+_REPLAYED = "x-replayed-from"
 _INSPECTED_HEADERS: Final = (mqtt.QOS_HEADER, mqtt.PUBLISHER_HEADER, RECIPIENT, _REDRIVEN, _REPLAYED)
 _COPY_HEADERS: Final = frozenset({RECIPIENT, mqtt.DELIVERY_HEADER})
 
@@ -49,8 +50,10 @@ class Recipient(NamedTuple):
 
 def build_recipient(subscriptions: Sequence[Subscription], flags: int = 0) -> Recipient:
     """Combine a recipient's subscriptions that match one message (section 3.3.4)."""
-    name, session_id = subscriptions[0].recipient, subscriptions[0].session_id
-    qos, identifiers = 0, []
+    name = subscriptions[0].recipient
+    session_id = subscriptions[0].session_id
+    qos = 0
+    identifiers = []
     for item in subscriptions:
         qos = max(qos, item.options & mqtt.QOS_MASK)
         flags |= item.options & mqtt.RETAIN_AS_PUBLISHED
@@ -79,7 +82,8 @@ class HeaderTemplate:
         start = property_offset(header, HEADERS) or 0
         self._table_size = int.from_bytes(header[start : start + 4], "big") - 2
         end = start + 4 + self._table_size
-        self._before, self._after = header[12:start], header[start + 4 : end] + header[end + 2 :]
+        self._before = header[12:start]
+        self._after = header[start + 4 : end] + header[end + 2 :]
 
     def fill(self, header: bytes, recipient: Recipient) -> bytes:
         size = (self._table_size + len(recipient.fields)).to_bytes(4, "big")
@@ -107,7 +111,9 @@ class Copier:
     """The ``PublishCopier`` of a session queue. It adds the copies in order, and confirms a message after all."""
 
     def __init__(self, proxy: QueueProxy, info: QueueInfo, metadata: Metadata) -> None:
-        self._proxy, self._vhost, self._metadata = proxy, info.vhost, metadata
+        self._proxy = proxy
+        self._vhost = info.vhost
+        self._metadata = metadata
         self._is_transient = info.home is not None
         self._waiting: deque[_Original] = deque()
         """The messages of which some copies are not in a batch yet."""
@@ -142,7 +148,8 @@ class Copier:
         stored are added to it.
         """
         if header[12:] != self._properties:
-            self._properties, self._template = header[12:], HeaderTemplate(header)
+            self._template = HeaderTemplate(header)
+            self._properties = header[12:]
             self._headers = decode_selected_headers(header, _INSPECTED_HEADERS)
         try:
             recipients = self._select_recipients(route, self._headers)
@@ -183,7 +190,8 @@ class Copier:
         if RECIPIENT in headers and (_REDRIVEN in headers or _REPLAYED in headers):
             # An operator repeats one recipient's copy.
             return [item for item in recipients if item.name == headers[RECIPIENT]]
-        has_qos, sessions = mqtt.get_publish_qos(headers) > 0, vhost.mqtt.sessions
+        has_qos = mqtt.get_publish_qos(headers) > 0
+        sessions = vhost.mqtt.sessions
         if has_qos and len(recipients) == 1 and recipients[0].qos:
             return recipients
         # QoS 0 messages are not stored for disconnected clients.
@@ -201,7 +209,8 @@ class Copier:
         # One broadcast can exceed the limit, and is the most expensive to find again.
         is_full = self._cached_count > MAX_CACHED_RECIPIENTS and (route, publisher) not in self._recipients
         if self._version != (trie, trie.version) or is_full:
-            self._version, self._cached_count = (trie, trie.version), 0
+            self._version = (trie, trie.version)
+            self._cached_count = 0
             self._recipients.clear()
         if (recipients := self._recipients.get((route, publisher))) is None:
             candidates = trie.match(split_route(route)[1:], WorkBudget())
@@ -290,7 +299,8 @@ def _group_by_recipient(
     by_recipient: dict[str, list[Subscription]] = {}
     is_reserved = topic.startswith("$")
     for subscription in candidates:
-        topic_filter, client_id = subscription.topic_filter, get_client_id(subscription.session_id)
+        topic_filter = subscription.topic_filter
+        client_id = get_client_id(subscription.session_id)
         # The trie takes a literal "*" for a wildcard, and knows no reserved topics. Otherwise it is exact.
         is_match = not (is_reserved or "*" in topic_filter) or matches(strip_share(topic_filter), topic)
         session = state.sessions.get(client_id)

@@ -107,7 +107,8 @@ class Deliveries:
         if batch and consumer.tag == self._client.session_id:
             if batch[0][0] < self._next_position:
                 # A superseded connection has held it too. Only a new connection can recognize it as a repetition.
-                self._next_position, connection = sys.maxsize, self._client.connection
+                self._next_position = sys.maxsize
+                connection = self._client.connection
                 reason = "the session's messages were requeued during a failover; connect again"
                 connection.defer(partial(connection.close_soon, reason))
                 connection.wake()
@@ -143,10 +144,13 @@ class Deliveries:
         if header[12:] != self._header:
             self._properties = messages.from_header(header, self._client.service.now())
             self._header = header[12:] if self._properties.expires_at is None else b""
-        properties, topic = self._properties, swap_separators(route[route[0] + 2 :])
+        properties = self._properties
+        topic = swap_separators(route[route[0] + 2 :])
         if (member := self.shared_subscriptions.get(consumer.tag)) is not None:
             properties = messages.apply_subscription(properties, member.options, member.identifier)
-        qos, packet_id, is_own = properties.qos, 0, consumer.tag == self._client.session_id
+        qos = properties.qos
+        packet_id = 0
+        is_own = consumer.tag == self._client.session_id
         if is_own and self.releases and self._match_release(tag, delivery):
             return True
         if qos:
@@ -220,14 +224,16 @@ class Deliveries:
         body: bytes | memoryview,
     ) -> bool:
         """Write PUBLISH. Return False instead if the packet is larger than the client accepts."""
-        name, alias = topic, 0
+        name = topic
+        alias = 0
         if not self._client.is_v5:
             properties = b""
         else:
             if remaining_s is not None:
                 properties += packets.encode_properties([(Property.MESSAGE_EXPIRY, max(0, remaining_s))])
             if topic in self._aliases:
-                name, alias = b"", self._aliases[topic]
+                name = b""
+                alias = self._aliases[topic]
             elif len(self._aliases) < self._max_aliases:
                 alias = len(self._aliases) + 1
             if alias:
@@ -262,7 +268,8 @@ class Deliveries:
         self.send_waiting()
 
     def on_pubrec(self, packet_id: int, reason: int) -> None:
-        client, release = self._client, self._in_flight.get(packet_id)
+        client = self._client
+        release = self._in_flight.get(packet_id)
         if not isinstance(release, _Release):
             # The client may resend PUBREC before it gets the message again. PUBREL would then cause a duplicate.
             return

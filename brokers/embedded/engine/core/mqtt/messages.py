@@ -40,14 +40,17 @@ _USER_PROPERTIES_HEADER: Final = "x-mqtt-user-properties"
 _RESPONSE_TOPIC_HEADER: Final = "x-reply-to-topic"
 _CORRELATION_HEADER: Final = "x-correlation-id"
 
-QOS_MASK, NO_LOCAL, RETAIN_AS_PUBLISHED = 0x03, 0x04, 0x08
+QOS_MASK = 0x03
+NO_LOCAL = 0x04
+RETAIN_AS_PUBLISHED = 0x08
 """Subscription options (section 3.8.3.1)."""
 IS_RETAINED_COPY: Final = 0x10
 """In ``DELIVERY_HEADER``: the copy was read from the retained messages for a new subscription."""
 IS_CORRECTION: Final = 0x20
 """Set with ``IS_RETAINED_COPY`` if the copy is resent because the session may have an outdated value."""
 
-_MAX_SHORT_BYTES, _MAX_BINARY_BYTES = 255, 0xFFFF
+_MAX_SHORT_BYTES = 255
+_MAX_BINARY_BYTES = 0xFFFF
 _MAX_DUPLICATED_BYTES: Final = 16 << 10
 """Larger user properties are not stored in both forms, because an AMQP consumer needs the header in one frame."""
 
@@ -82,7 +85,8 @@ def to_header(qos: int, properties: Properties, extra: Table, body_size: int, no
         raise protocol_error(f"the content type is longer than {_MAX_SHORT_BYTES} bytes")
     if Property.MESSAGE_EXPIRY in properties:
         ttl_ms = min(MAX_TTL_MS, 1000 * properties[Property.MESSAGE_EXPIRY])
-        expiration, headers[EXPIRES_AT_HEADER] = str(ttl_ms), now_ms + ttl_ms
+        expiration = str(ttl_ms)
+        headers[EXPIRES_AT_HEADER] = now_ms + ttl_ms
     converted = BasicProperties(
         content_type,
         headers=headers,

@@ -11,18 +11,23 @@ from brokers.embedded.engine.core.amqp.constants import Reply
 from brokers.embedded.engine.core.amqp.errors import AmqpError
 from brokers.embedded.engine.core.mqtt.topics import is_valid_text
 
-CONNECT, CONNACK, PUBLISH, PUBACK, PUBREC, PUBREL, PUBCOMP = 0x10, 0x20, 0x30, 0x40, 0x50, 0x62, 0x70
-SUBSCRIBE, SUBACK, UNSUBSCRIBE, UNSUBACK, PINGREQ, PINGRESP, DISCONNECT = (
-    0x82,
-    0x90,
-    0xA2,
-    0xB0,
-    0xC0,
-    0xD0,
-    0xE0,
-)
+CONNECT = 0x10
+CONNACK = 0x20
+PUBLISH = 0x30
+PUBACK = 0x40
+PUBREC = 0x50
+PUBREL = 0x62
+PUBCOMP = 0x70
+SUBSCRIBE = 0x82
+SUBACK = 0x90
+UNSUBSCRIBE = 0xA2
+UNSUBACK = 0xB0
+PINGREQ = 0xC0
+PINGRESP = 0xD0
+DISCONNECT = 0xE0
 """The first byte of each packet. That of PUBLISH also has the following flags, and the QoS in bits 1 and 2."""
-RETAIN_FLAG, DUP_FLAG = 0x01, 0x08
+RETAIN_FLAG = 0x01
+DUP_FLAG = 0x08
 
 MAX_PACKET_BYTES: Final = 268_435_460
 MAX_CONTROL_PACKET_BYTES: Final = 64 << 10
@@ -168,7 +173,9 @@ class Reader:
     __slots__ = ("_buf", "_end", "position")
 
     def __init__(self, buf: bytes, position: int, end: int) -> None:
-        self._buf, self.position, self._end = buf, position, end
+        self._buf = buf
+        self.position = position
+        self._end = end
 
     @property
     def has_more(self) -> bool:
@@ -304,18 +311,22 @@ class Connect:
 
 def decode_connect(reader: Reader, level: int) -> Connect:
     """Decode CONNECT from its flags on (section 3.1)."""
-    flags, keep_alive_s = reader.read_integer(1), reader.read_integer(2)
+    flags = reader.read_integer(1)
+    keep_alive_s = reader.read_integer(2)
     is_v5 = level == 5
     if level == 3:  # MQTT 3.1 ignores the unused flags.
         flags &= 0xFE if flags & 0x04 else 0xC2
-    has_will, will_qos = flags & 0x04, flags >> 3 & 3
+    has_will = flags & 0x04
+    will_qos = flags >> 3 & 3
     if flags & 0x01 or will_qos == 3 or (not has_will and flags & 0x38) or (not is_v5 and flags >> 6 == 1):
         raise malformed(f"the flags of CONNECT are invalid: {flags:#04x}")
     properties = reader.read_properties(_CONNECT_PROPERTIES) if is_v5 else {}
-    client_id, will = reader.read_text(), None
+    client_id = reader.read_text()
+    will = None
     if has_will:
         block = reader.read_block() if is_v5 else b""
-        topic, payload = reader.read_binary(), reader.read_binary()
+        topic = reader.read_binary()
+        payload = reader.read_binary()
         will = WillMessage(
             topic, payload, will_qos, bool(flags & 0x20), decode_properties(block, WILL_PROPERTIES), block
         )

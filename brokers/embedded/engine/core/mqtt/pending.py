@@ -28,7 +28,8 @@ class PendingSubscribe:
     def __init__(
         self, tries: dict[str, TopicTrie[PendingSubscribe]], vhost: str, filters: Iterable[str]
     ) -> None:
-        self._tries, self._vhost = tries, vhost
+        self._tries = tries
+        self._vhost = vhost
         self._keys = [*map(_to_short_key, filters)]
         self.waiters: list[Callable[[], None]] = []
         for key in self._keys:
@@ -36,7 +37,10 @@ class PendingSubscribe:
 
     def finish(self) -> None:
         """Resume the publishers that wait. Further calls have no effect."""
-        keys, waiters, self._keys, self.waiters = self._keys, self.waiters, [], []
+        keys = self._keys
+        waiters = self.waiters
+        self._keys = []
+        self.waiters = []
         for key in keys:
             self._tries[self._vhost].remove(key, self)
         if keys and self._tries[self._vhost].is_empty:

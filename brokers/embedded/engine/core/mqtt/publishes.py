@@ -61,7 +61,9 @@ class _Receipt:
     __slots__ = ("is_repeated", "is_retained", "is_unroutable", "packet_id", "qos", "reason")
 
     def __init__(self, packet_id: int, qos: int, is_retained: bool) -> None:
-        self.packet_id, self.qos, self.is_retained = packet_id, qos, is_retained
+        self.packet_id = packet_id
+        self.qos = qos
+        self.is_retained = is_retained
         self.reason = _PENDING
         self.is_unroutable = False
         self.is_repeated = False
@@ -120,8 +122,10 @@ class Publishes:
 
     def on_publish(self, flags: int, reader: Reader) -> bool:
         """Publish a message. Return False if the connection has stalled, and must present it again."""
-        client, connection = self._client, self._client.connection
-        qos, is_retained = flags >> 1 & 3, bool(flags & packets.RETAIN_FLAG)
+        client = self._client
+        connection = self._client.connection
+        qos = flags >> 1 & 3
+        is_retained = bool(flags & packets.RETAIN_FLAG)
         if qos == 3 or (not qos and flags & packets.DUP_FLAG):
             raise packets.malformed(f"the flags of PUBLISH are invalid: {flags:#04x}")
         if not connection.may_publish():
@@ -168,7 +172,8 @@ class Publishes:
 
     def _await_wills(self) -> bool:
         """Pause input once if an earlier connection's will has this topic, so that the will is published first."""
-        client, connection = self._client, self._client.connection
+        client = self._client
+        connection = self._client.connection
         if not any(
             will.topic == self._topic for will in client.vhost.mqtt.due_wills.get(client.client_id, ())
         ):
@@ -208,7 +213,8 @@ class Publishes:
                 extra[messages.PUBLISHER_HEADER] = client.client_id
             self._header = messages.to_header(qos, properties, extra, body_size, now_ms)
             has_time = is_retained or Property.MESSAGE_EXPIRY in properties
-            self._header_key, self._alias = () if has_time else key, properties.get(Property.TOPIC_ALIAS)
+            self._header_key = () if has_time else key
+            self._alias = properties.get(Property.TOPIC_ALIAS)
         else:
             self._header = self._header[:4] + body_size.to_bytes(8, "big") + self._header[12:]
         return self._header
@@ -222,11 +228,13 @@ class Publishes:
                 raise packets.protocol_error(f"topic alias {alias} is not defined")
             topic = self._aliases[alias] = topic or self._aliases[alias]
         if topic != self._topic or not topic:
-            self._route, self._topic = to_route(self._client.service.settings.exchange, topic), topic
+            self._route = to_route(self._client.service.settings.exchange, topic)
+            self._topic = topic
         return self._route
 
     def _resolve(self, receipt: _Receipt, route: bytes, header: bytes, body: bytes) -> Target:
-        client, connection = self._client, self._client.connection
+        client = self._client
+        connection = self._client.connection
         unique_keys: list[bytes] = []
         if receipt.qos == 2:
             limit = RECEIVE_MAXIMUM if client.is_v5 else MAX_UNRELEASED_V3
@@ -282,7 +290,8 @@ class Publishes:
 
     def _acknowledge(self) -> None:
         """Acknowledge the messages whose outcome is known, in the order of their arrival (section 4.6)."""
-        client, receipts = self._client, self.receipts
+        client = self._client
+        receipts = self.receipts
         decided = list(takewhile(lambda receipt: receipt.reason != _PENDING, receipts))
         del receipts[: len(decided)]
         for receipt in decided:

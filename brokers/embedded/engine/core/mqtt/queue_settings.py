@@ -18,7 +18,8 @@ def adapt_to_mqtt(
     common = QueueSettings(
         retention_bytes=settings.retention_bytes, retention=settings.retention, recipient_index=Recipients
     )
-    length, size = UNLIMITED if settings.max_length is None else settings.max_length, settings.max_bytes
+    length = UNLIMITED if settings.max_length is None else settings.max_length
+    size = settings.max_bytes
     if name == RETAINED_QUEUE:
         size = user_bytes if size is None else size
         return replace(common, is_last_value=True, max_user_length=length, max_user_bytes=size)

@@ -192,19 +192,28 @@ class Recipients:
             return end
         entry, base, count = self._state.locate(first)
         end = min(end, base + count, first + MAX_STEP_MESSAGES)
-        messages, previous, key, recipient = self._read(entry), b"", b"", b""
-        version, version_fields = Version(0), b""
-        is_returned, body_sizes = first < self.cursor, messages.body_sizes(first - base, end - base)
+        messages = self._read(entry)
+        previous = b""
+        key = b""
+        recipient = b""
+        version = Version(0)
+        version_fields = b""
+        is_returned = first < self.cursor
+        body_sizes = messages.body_sizes(first - base, end - base)
         for position, (route, header) in enumerate(
             messages.routes_and_headers(end - base, first - base), first
         ):
             if self.is_last_value:
-                key, is_removed = route[route[0] + 2 :], not any(header[4:12])
+                key = route[route[0] + 2 :]
+                is_removed = not any(header[4:12])
                 if not self._accept_value(key, header, messages.stamp, is_removed):
-                    key, is_removed = b"", True  # No topic has this key.
+                    # No topic has this key.
+                    key = b""
+                    is_removed = True
                 self._ends[key] = max(self._ends.get(key, 0), position + 1 if is_removed else position)
             elif header != previous:
-                previous, key = header, read_recipient(header)
+                previous = header
+                key = read_recipient(header)
                 recipient = key.removesuffix(PAGE_SUFFIX)
                 if (
                     (start := header.find(_RETAINED_AT)) > 0
@@ -214,7 +223,8 @@ class Recipients:
                     if (
                         header[start:] != version_fields
                     ):  # The copies of one message differ only before these.
-                        version, version_fields = Version.read(header), header[start:]
+                        version = Version.read(header)
+                        version_fields = header[start:]
                     self.order.on_copy(
                         route[route[0] + 2 :], recipient, version, messages.stamp, key == recipient
                     )
@@ -238,7 +248,8 @@ class Recipients:
 
     def _accept_value(self, key: bytes, header: bytes, stored_at: int, is_deleted: bool) -> bool:
         """Return whether a retained message becomes the value of its topic, and note that."""
-        version, is_restored = Version.read(header), _RESTORED_FROM in header
+        version = Version.read(header)
+        is_restored = _RESTORED_FROM in header
         # A prompt message replaces any value that is too old to be remembered, so that need not be read.
         is_compared = is_restored or key in self.order.topics or version.is_late(stored_at)
         current = self.find_version(key) if is_compared else None
@@ -273,7 +284,8 @@ class Recipients:
 
     def peek(self, key: bytes) -> Run | None:
         """Return the first consecutive ready messages of a recipient, or None."""
-        backlog, state = self.backlogs.get(key), self._state
+        backlog = self.backlogs.get(key)
+        state = self._state
         if backlog is None:
             return None
         while backlog.positions.size:
@@ -309,7 +321,8 @@ class Recipients:
             # leader cannot tell which one that is.
             candidates = consumers if len(consumers) == 1 or key.startswith(_SHARED) else []
             has_credit = False
-            run, page = self.peek(key), self.peek(key + PAGE_SUFFIX)
+            run = self.peek(key)
+            page = self.peek(key + PAGE_SUFFIX)
             if (run := min(run, page) if run and page else run or page) is not None:
                 for consumer in candidates:
                     has_credit |= consumer.effective_credit > 0
@@ -346,7 +359,8 @@ class Recipients:
             self.discard(key + PAGE_SUFFIX, end)
 
     def configure(self, settings: QueueSettings) -> None:
-        self.max_length, self.max_bytes = settings.max_recipient_length, settings.max_recipient_bytes
+        self.max_length = settings.max_recipient_length
+        self.max_bytes = settings.max_recipient_bytes
         self._max_session_memory = settings.max_session_memory or UNLIMITED
         self.quotas.set_limits(settings.max_user_length, settings.max_user_bytes)
         self.recheck()
@@ -380,7 +394,8 @@ class Recipients:
     def _evict_oldest(self, limits: ExpiryAndLimits, dispatcher: Dispatcher) -> None:
         """End the session that has the oldest message, if the queue has been over its share for too long."""
         if not limits.is_over_share:
-            self._evict_at, self._eviction_count = NEVER, 0
+            self._evict_at = NEVER
+            self._eviction_count = 0
         elif self._evict_at == NEVER:
             self._evict_at = self._now + EVICTION_DELAY_MS
             self.recheck()
@@ -419,7 +434,9 @@ class Recipients:
                     # A backlog is charged for its delivered and expired messages until ``peek`` has seen them.
                     if (run := self.peek(largest)) is None or self.quotas.find_excess(charged_to) != largest:
                         continue
-                    key, first, end = largest, run[0], run[0] + 1
+                    key = largest
+                    first = run[0]
+                    end = run[0] + 1
                 if first < end:
                     self._trim_backlog(key, self.backlogs[key], end)
                     yield (first, end), first >= self._ends.get(key, 0)
@@ -439,7 +456,8 @@ class Recipients:
         if backlog.bytes > self.max_bytes:
             return first + 1
         # One message of any size fits in memory.
-        size, backlog.is_full = backlog.bytes - backlog.oldest_bytes, False
+        size = backlog.bytes - backlog.oldest_bytes
+        backlog.is_full = False
         if size > self.max_memory_bytes:
             if is_droppable(self.read_header(first)):
                 return first + 1  # Unlike dropping the newest message, this frees the start of the log.

@@ -73,7 +73,8 @@ def matches(topic_filter: str, topic: str) -> bool:
     """Return whether a valid filter, without a share name, matches a topic."""
     if topic.startswith("$") and topic_filter[0] in "+#":
         return False
-    patterns, levels = topic_filter.split("/"), topic.split("/")
+    patterns = topic_filter.split("/")
+    levels = topic.split("/")
     if patterns[-1] == "#":
         patterns.pop()
         del levels[len(patterns) :]

@@ -23,7 +23,8 @@ MAX_SKEW_MS: Final = 500
 """The max clock skew between nodes. Timestamps that are closer than this do not give a reliable order."""
 MAX_CORRECTION_AGE_MS: Final = 60_000
 """A new leader assumes that its predecessor has sent the corrections for messages older than this."""
-MAX_TOPICS, MAX_CORRECTIONS = 16_384, 65_536
+MAX_TOPICS = 16_384
+MAX_CORRECTIONS = 65_536
 ITEM_BYTES: Final = 500
 """The memory in bytes of one tracked topic or pending correction."""
 

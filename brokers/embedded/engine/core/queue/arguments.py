@@ -31,7 +31,8 @@ MAX_LONG = 2**63 - 1
 """The largest integer that RabbitMQ reads from a table."""
 
 MAX_SEGMENT_BYTES = 3_000_000_000
-MIN_RATE, MAX_RATE = 0.001, 1_000_000
+MIN_RATE = 0.001
+MAX_RATE = 1_000_000
 VALID_RATES_TEXT = f"a number of messages per second from {MIN_RATE} to {MAX_RATE}"
 MAX_BREAKER_WINDOW = 1000
 

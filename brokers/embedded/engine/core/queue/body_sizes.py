@@ -42,11 +42,14 @@ class SizeTable:
                 page = self._pages[number] = _EMPTY_PAGE[:]
             self.total += sum(part) - sum(page[low:high])
             page[low:high] = array("q", part)
-            number, low, done = number + 1, 0, done + high - low
+            number += 1
+            done = done + high - low
+            low = 0
 
     def sum(self, runs: Iterable[Run], *, remove: bool = False) -> int:
         """Return the total size of the position ranges ``runs``, and optionally remove them."""
-        pages, size = self._pages, 0
+        pages = self._pages
+        size = 0
         for first, end in runs:
             numbers = range(first // PAGE_POSITIONS, (end - 1) // PAGE_POSITIONS + 1)
             for number in numbers if len(numbers) <= len(pages) else [n for n in pages if n in numbers]:
@@ -91,7 +94,8 @@ class UnreadyBytes:
 
     def start_recount(self, ready: IntervalSet, estimate: int) -> None:
         """Start a recount, which measures how far ``estimate`` exceeds the real size of the ``ready`` messages."""
-        self.uncounted, self._remaining_estimate = ready, estimate
+        self.uncounted = ready
+        self._remaining_estimate = estimate
         self.overestimate = 0 if ready else estimate
 
     def recount(self, first: int, sizes: list[int]) -> None:
@@ -106,7 +110,8 @@ class UnreadyBytes:
                 self.overestimate = max(0, self._remaining_estimate)
 
     def discard_recount(self) -> None:
-        self.uncounted, self.overestimate = None, 0
+        self.uncounted = None
+        self.overestimate = 0
 
     @property
     def total(self) -> int:
@@ -151,7 +156,8 @@ class UnreadyBytes:
 
     def measure(self, runs: Iterable[Run] = ((0, 1 << 62),)) -> None:
         """Read a bounded number of the unmeasured messages in ``runs``."""
-        budget, cached_entry = MAX_MEASURED_BYTES, 0
+        budget = MAX_MEASURED_BYTES
+        cached_entry = 0
         for run in runs:
             while budget > 0 and (unmeasured := next(self.unmeasured.runs(*run), None)):
                 first, end = unmeasured

@@ -66,7 +66,8 @@ class FailureWindow:
 
     def should_open(self) -> bool:
         """Add the outcomes recorded since the last call, and return whether too many deliveries have failed."""
-        latest, rules = self._current, self._rules
+        latest = self._current
+        rules = self._rules
         if not latest.total:
             return False
         self._current = _OutcomeBatch()
@@ -148,7 +149,8 @@ class Probes:
     def advance(self, now: int) -> None:
         """Schedule the next probe if an outcome has arrived."""
         if self._next_delay_ms is not None:
-            self.next_at, self._next_delay_ms = now + self._next_delay_ms, None
+            self.next_at = now + self._next_delay_ms
+            self._next_delay_ms = None
 
     def record_sent(self, position: int, now: int) -> None:
         self.in_flight.add(position)

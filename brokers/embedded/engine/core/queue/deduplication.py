@@ -38,7 +38,8 @@ EXEMPT_PUBLISHES: Final = "mqconsole.exempt_publishes"
 """The client property of a link whose source and destination are both in this cluster."""
 DEDUPLICATION: Final = "x-message-deduplication"
 """The queue or exchange argument that enables deduplication, and also the name of the exchange type."""
-CACHE_SIZE, CACHE_TTL = "x-cache-size", "x-cache-ttl"
+CACHE_SIZE = "x-cache-size"
+CACHE_TTL = "x-cache-ttl"
 """The number of deduplication keys to remember, and the key lifetime in milliseconds.
 
 A message header can override the lifetime.
@@ -68,14 +69,24 @@ CLAIM_FORMAT: Final = 18
 MAX_HELD_KEYS = 32_768
 """Limits the ``HeldKeys`` of one virtual host to about 20 MiB."""
 _VOLATILE_HEADERS: Final = (
-    *(b"x-death", b"x-first-death-", b"x-last-death-", b"x-delivery-count", b"x-delay"),
-    *(b"traceparent", b"tracestate", b"baggage", b"b3", b"x-datadog-", b"sentry-trace"),
+    b"x-death",
+    b"x-first-death-",
+    b"x-last-death-",
+    b"x-delivery-count",
+    b"x-delay",
+    b"traceparent",
+    b"tracestate",
+    b"baggage",
+    b"b3",
+    b"x-datadog-",
+    b"sentry-trace",
 )
 """Prefixes of the headers that the broker or a tracing library sets. A change in them does not indicate a retry."""
 _RETRY_COUNT_HEADERS: Final = frozenset({"retries", "x-retries", "retry-count", "x-retry-count"})
 """The headers in which applications count their retries. Celery uses the first."""
 
-IN_QUEUE, OWN_WINDOW = 0, 1
+IN_QUEUE = 0
+OWN_WINDOW = 1
 """``DeduplicationRule.scope`` values for a queue's own rules. An exchange's scope is a hash of its name."""
 
 
@@ -215,7 +226,8 @@ def create_unique_key(
 
 
 def _window_rule(scope: int, arguments: Arguments) -> DeduplicationRule:
-    size, ttl = parse_positive_int(arguments.get(CACHE_SIZE)), parse_positive_int(arguments.get(CACHE_TTL))
+    size = parse_positive_int(arguments.get(CACHE_SIZE))
+    ttl = parse_positive_int(arguments.get(CACHE_TTL))
     return DeduplicationRule(
         scope, min(size or DEFAULT_WINDOW_KEYS, MAX_WINDOW_KEYS), min(ttl, NEVER_EXPIRES)
     )
@@ -332,7 +344,8 @@ class DeduplicationCache:
 
     def count_repeated(self, keys: Iterable[DeduplicationKey], stamp: int) -> int:
         """Return how many messages at the start of a batch have a unique key that was seen before."""
-        window, count = self._windows.get(UNIQUE_PUBLISH_RULE.scope), 0
+        window = self._windows.get(UNIQUE_PUBLISH_RULE.scope)
+        count = 0
         for key in keys:
             if window is None or key.batch_index & KEY_INDEX_MASK > count:
                 break
@@ -342,10 +355,12 @@ class DeduplicationCache:
 
     def copy_unique_keys(self, omitted: Container[bytes]) -> DeduplicationCache:
         """Return a cache with only the keys of ``UNIQUE_PUBLISH_RULE``, except the digests in ``omitted``."""
-        cache, scope = DeduplicationCache(), UNIQUE_PUBLISH_RULE.scope
+        cache = DeduplicationCache()
+        scope = UNIQUE_PUBLISH_RULE.scope
         keys = self._windows.get(scope, OrderedDict()).items()
         if window := OrderedDict(key for key in keys if key[0] not in omitted):
-            cache._windows[scope], cache._window_key_count = window, len(window)
+            cache._windows[scope] = window
+            cache._window_key_count = len(window)
         return cache
 
     def _check_window(self, key: DeduplicationKey, stamp: int) -> bool:
@@ -436,7 +451,8 @@ class DeduplicationCache:
         cache._in_queue.update(_unpack_keys(values[1:offset]))
         cache._positions = {digest: position for position, digest in cache._in_queue.items()}
         while offset < len(values):
-            scope, end = values[offset], offset + 2 + 3 * values[offset + 1]
+            scope = values[offset]
+            end = offset + 2 + 3 * values[offset + 1]
             keys = _unpack_keys(values[offset + 2 : end])
             window = cache._windows[scope] = OrderedDict((digest, expires_at) for expires_at, digest in keys)
             cache._window_key_count += len(window)

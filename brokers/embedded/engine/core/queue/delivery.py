@@ -25,7 +25,8 @@ MAX_EXPIRED_RUNS: Final = 64
 """Stop dispatching for the current event loop iteration after this many ranges of expired messages."""
 MAX_CHUNK_MESSAGES: Final = 64
 """Maximum number of consecutive messages for one consumer while other consumers are waiting."""
-MAX_SUMMED_RUNS, MAX_SUMMED_MESSAGES = 1024, 65_536
+MAX_SUMMED_RUNS = 1024
+MAX_SUMMED_MESSAGES = 65_536
 """Limits of the work that ``Dispatcher.unacked_bytes`` does."""
 
 
@@ -130,7 +131,8 @@ class Dispatcher:
         if self.unready is None or self.unready.unmeasured:
             return None
         # Add up the unacked messages, or subtract the other messages that are not ready if they are fewer.
-        sizes, other_count = self.unready.sizes, self.unavailable + self.settling.size
+        sizes = self.unready.sizes
+        other_count = self.unavailable + self.settling.size
         if min(self.held.size, other_count) > MAX_SUMMED_MESSAGES:
             return None
         if self.held.size <= other_count:
@@ -148,7 +150,8 @@ class Dispatcher:
 
         A queue without a byte limit may estimate a removal, and the error remains until the queue is empty.
         """
-        state, unready = self.state, self.unready
+        state = self.state
+        unready = self.unready
         if unready is None:
             return True
         if unready.uncounted is None:
@@ -583,7 +586,8 @@ class Dispatcher:
 
     def cancel_assignment(self, assignment: Assignment, first: int) -> None:
         """Cancel the unsent part of an assignment from position ``first`` onward, and refund its credit."""
-        consumer, end = assignment.consumer, assignment.end
+        consumer = assignment.consumer
+        end = assignment.end
         self.release(consumer.unsettled.remove(first, end), seen=False)
         self.grant(consumer, end - first)
 

@@ -320,7 +320,8 @@ class EntryMessages:
     def routes_and_headers(self, end: int, first: int = 0) -> list[tuple[bytes, bytes]]:
         """Return (route, header) of the messages [first, end)."""
         pairs = []
-        payload, offset = self.payload, self.start + (self.ends[first - 1] if first else 0)
+        payload = self.payload
+        offset = self.start + (self.ends[first - 1] if first else 0)
         for stop in self.ends[first:end]:
             route_length, header_length = _MESSAGE_HEADER.unpack_from(payload, offset)
             route = offset + MESSAGE_PREFIX
@@ -365,7 +366,9 @@ def decode_move(payload: bytes) -> tuple[Run, list[tuple[int, int, int]]]:
     """Return the position range that a compaction entry covers, and its messages as (first, end, size in bytes)."""
     low, high, _, _, count = _BATCH_HEADER.unpack_from(payload, BATCH_OFFSET)
     ends = EntryMessages(payload).ends
-    runs, slot, base_offset = [], 0, 0
+    runs = []
+    slot = 0
+    base_offset = 0
     for first, end in decode_runs(payload, len(payload) - 16 * count, count):
         slot += end - first
         runs.append((first, end, ends[slot - 1] - base_offset))

@@ -19,7 +19,8 @@ class ExpiryIndex:
     """``get_expiry`` returns the time (ms) at which the message at a position expires, or at least ``NEVER``."""
 
     def __init__(self, state: QueueState, get_expiry: Callable[[int], int]) -> None:
-        self._state, self._get_expiry = state, get_expiry
+        self._state = state
+        self._get_expiry = get_expiry
         self._cursor = self._index_at = 0
         self._heap: list[int] = []
         """A heap of integers: an expiry time in the high bits, and a message position in the low bits."""
@@ -60,5 +61,6 @@ class ExpiryIndex:
                 self.add(position, self._get_expiry(position))
                 self._cursor = position + 1
             else:
-                self._cursor, self._index_at = max(self._cursor, end), now + INDEX_INTERVAL_MS
+                self._cursor = max(self._cursor, end)
+                self._index_at = now + INDEX_INTERVAL_MS
             yield None

@@ -97,14 +97,17 @@ class BlockedTarget:
             return  # The message was sent before the current delay began.
         if may_accept_others and self.delay == MAX_RETRY_DELAY_MS and not self._start:
             # The queue may never accept this message, so the others take turns at being retried after it.
-            self._start, self.credit = max(self._next_start, position + 1), 1
+            self._start = max(self._next_start, position + 1)
+            self.credit = 1
         else:
             self._next_start = position + 1 if self._start else 0
             self._back_off(now)
 
     def _back_off(self, now: int) -> None:
         self.delay = min(max(2 * self.delay, MIN_RETRY_DELAY_MS), MAX_RETRY_DELAY_MS)
-        self.retry_at, self.credit, self._start = now + self.delay, 1, 0
+        self.retry_at = now + self.delay
+        self.credit = 1
+        self._start = 0
 
 
 class Forwarding:

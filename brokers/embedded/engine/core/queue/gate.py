@@ -147,7 +147,8 @@ class Gate:
             self._configure(rules)
         self._update_pause()
         self._update_breaker()
-        rate, record = self.rate, self.record
+        rate = self.rate
+        record = self.record
         if rate is not None:
             self._limiter.refill(rate, now)
         self.due = min(record.paused_until or UNLIMITED, record.resume_rate_until or UNLIMITED)
@@ -166,7 +167,8 @@ class Gate:
             self.breaker = Probes(rules.breaker, self.record.failed_probes, self._now)
 
     def _update_pause(self) -> None:
-        record, now = self.record, self._now
+        record = self.record
+        now = self._now
         if record.paused_until is not None and record.paused_until <= now:
             self._set_record(self.record.without_pause())
         if record.resume_rate_until is not None and record.resume_rate_until <= now:
@@ -176,7 +178,9 @@ class Gate:
             self._set_record(self.record._replace(paused_by_rule_at=now if is_paused_by_rule else None))
 
     def _update_breaker(self) -> None:
-        breaker, rules, record = self.breaker, self.rules.breaker, self.record
+        breaker = self.breaker
+        rules = self.rules.breaker
+        record = self.record
         if breaker is None or rules is None:
             if record.breaker_opened_at is not None:
                 self.close_breaker()
@@ -222,7 +226,8 @@ class Gate:
             delayed_count: The number of messages that wait for a retry.
             blocked_count: The number of ready messages if all of them wait for their message group, or else 0.
         """
-        probes, is_paused = self.probes, bool(self.paused)
+        probes = self.probes
+        is_paused = bool(self.paused)
         is_flowing = not is_paused and probes is None
         self._limiter.record_demand(has_backlog=has_backlog and is_flowing, has_demand=has_demand)
         if is_paused:

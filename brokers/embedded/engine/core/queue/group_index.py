@@ -27,8 +27,12 @@ MAX_SPARSE_MESSAGES: Final = BLOCK_MESSAGES // 16
 """A block with at most this many unsettled messages stores only their keys."""
 
 _FLAGS_OFFSET: Final = HEADER.size - 2
-_CONTENT_TYPE, _CONTENT_ENCODING, _HEADERS = 0x80, 0x40, HEADERS >> 8
-_STRING_TAGS, _INTEGER_TAGS, _VOID_TAG = b"Sx", b"bBsuIilL", ord("V")
+_CONTENT_TYPE = 0x80
+_CONTENT_ENCODING = 0x40
+_HEADERS = HEADERS >> 8
+_STRING_TAGS = b"Sx"
+_INTEGER_TAGS = b"bBsuIilL"
+_VOID_TAG = ord("V")
 _unpack_length = Struct(">I").unpack_from
 
 
@@ -103,7 +107,9 @@ class GroupIndex:
         """Return the groups of messages [first, end) of a log entry, with None for a message without one."""
         if not messages.flags & HEADERS:
             return [None] * (end - first)
-        data, start, field = messages.payload, messages.start, self._field
+        data = messages.payload
+        start = messages.start
+        field = self._field
         offsets = messages.ends[first - 1 : end - 1] if first else (0, *messages.ends[: end - 1])
         return [_group_name(data, start + offset, field) for offset in offsets]
 
@@ -196,7 +202,8 @@ class GroupIndex:
 
     def _compact_block(self, number: int) -> None:
         """Drop or compress a block, so that memory use is proportional to the unsettled messages."""
-        block, base = self._blocks[number], number * BLOCK_MESSAGES
+        block = self._blocks[number]
+        base = number * BLOCK_MESSAGES
         unsettled = list(self._settled.gaps(base, base + BLOCK_MESSAGES))
         count = sum([end - first for first, end in unsettled])
         if not count:

@@ -177,7 +177,9 @@ class GroupScheduler:
 
     def start_iteration(self, is_out_of_time: Callable[[], bool]) -> None:
         """Reset the work limit, and process the recorded changes even if no consumer has credit."""
-        self._work_left, self.is_behind, self._is_out_of_time = MAX_WORK_PER_ITERATION, False, is_out_of_time
+        self._work_left = MAX_WORK_PER_ITERATION
+        self.is_behind = False
+        self._is_out_of_time = is_out_of_time
         self._process_changes()
 
     def next(self) -> Run | None:
@@ -265,7 +267,9 @@ class GroupScheduler:
             self._mark_deliverable(position, key, boundary)
 
     def _process_removed(self) -> None:
-        removed, heads, head_keys = self._removed, self._heads, self._head_keys
+        removed = self._removed
+        heads = self._heads
+        head_keys = self._head_keys
         budget = STEP_MESSAGES
         while removed and budget > 0:
             first, end = removed.popleft()
@@ -290,7 +294,8 @@ class GroupScheduler:
         if position is None:
             del self._waiting[key], self._heads[key]
             return
-        self._heads[key], self._head_keys[position] = position, key
+        self._heads[key] = position
+        self._head_keys[position] = key
         if position in state.settled or position in state.dying:
             self._removed.append((position, position + 1))
         else:
@@ -314,7 +319,8 @@ class GroupScheduler:
 
     def _scan(self) -> None:
         """Scan the next few messages of the queue for deliverable ones, and advance the cursor past them."""
-        state, index = self._state, self.index
+        state = self._state
+        index = self.index
         first = self._cursor = state.settled.next_gap(self._cursor, state.next_position)[0]
         if first >= state.next_position:
             return
@@ -357,7 +363,8 @@ class GroupScheduler:
         This is much faster than registering each message, which matters when a new leader meets a large backlog of
         interleaved groups.
         """
-        index, end = self.index, first
+        index = self.index
+        end = first
         skipped: set[int] = set()
         for _ in range(MAX_SKIPPED_BLOCKS):
             if end >= index.end or end in self._state.settled:
@@ -387,7 +394,8 @@ class GroupScheduler:
         candidates = []
         for first, end in runs:
             if key not in self._heads:
-                self._heads[key], self._head_keys[first] = first, key
+                self._heads[key] = first
+                self._head_keys[first] = key
                 candidates.append((first, first + 1))
                 first += 1
             if first < end:
@@ -396,7 +404,8 @@ class GroupScheduler:
 
     def _scan_mixed(self, runs: list[Run], keys: Sequence[int], base: int) -> list[Run]:
         """Register scanned messages of several groups (see ``_scan_uniform``). ``keys`` starts at ``base``."""
-        heads, head_keys = self._heads, self._head_keys
+        heads = self._heads
+        head_keys = self._head_keys
         candidates = []
         for first, end in runs:
             for position, key in enumerate(keys[first - base : end - base], first):
@@ -406,7 +415,8 @@ class GroupScheduler:
                         candidates.append((first, position))
                     first = position + 1
                 elif key != NO_GROUP:
-                    heads[key], head_keys[position] = position, key
+                    heads[key] = position
+                    head_keys[position] = key
             if first < end:
                 candidates.append((first, end))
         return candidates

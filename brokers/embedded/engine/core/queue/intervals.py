@@ -134,10 +134,12 @@ class IntervalSet:
 
     def _merge_blocks(self, start: int, end: int) -> tuple[int, list[int]]:
         """Merge the lists of interval bounds that [start, end) spans, and return (list index, merged list)."""
-        first_bounds, blocks = self._first_bounds, self._blocks
+        first_bounds = self._first_bounds
+        blocks = self._blocks
         if len(first_bounds) == 1:
             return 0, blocks[0]
-        block_index, last = bisect_right(first_bounds, start, 1) - 1, bisect_right(first_bounds, end, 1) - 1
+        block_index = bisect_right(first_bounds, start, 1) - 1
+        last = bisect_right(first_bounds, end, 1) - 1
         if block_index < last:
             blocks[block_index : last + 1] = [
                 [bound for block in blocks[block_index : last + 1] for bound in block]
@@ -166,7 +168,8 @@ class IntervalSet:
                     return
                 if block[offset + 1] > start:
                     yield max(start, block[offset]), min(end, block[offset + 1])
-            block_index, low = block_index + 1, 0
+            block_index += 1
+            low = 0
 
     def gaps(self, start: int, end: int) -> Iterator[tuple[int, int]]:
         """Yield the intervals within [start, end) that are *not* in the set, in ascending order."""
@@ -179,7 +182,8 @@ class IntervalSet:
 
     def count(self, start: int, end: int) -> int:
         """Return the number of members in [start, end)."""
-        first_bounds, total = self._first_bounds, 0
+        first_bounds = self._first_bounds
+        total = 0
         for block in self._blocks[
             bisect_right(first_bounds, start, 1) - 1 : bisect_right(first_bounds, end, 1)
         ]:

@@ -96,7 +96,8 @@ class JournalRecord(NamedTuple):
 
     def positions_in(self, first: int, end: int) -> range:
         """Return the positions of the messages that this event applies to, within [first, end)."""
-        low, stride = self.first, self.stride
+        low = self.first
+        stride = self.stride
         skipped = max(0, -(-(first - low) // stride))
         count = min(self.size, max(0, -(-(end - low) // stride)))
         return range(low + skipped * stride, low + count * stride, stride)
@@ -244,7 +245,8 @@ class JournalIndex:
                 [(ranges[at + 1].last - ranges[at].first, at) for at in range(0, len(ranges) - 1, 2)]
             )
             for at in sorted([at for _, at in pairs[: MAX_RANGES // 4]], reverse=True):
-                older, newer = ranges[at], ranges.pop(at + 1)
+                older = ranges[at]
+                newer = ranges.pop(at + 1)
                 ranges[at] = JournalRange(
                     older.first, newer.last, min(older.low, newer.low), max(older.high, newer.high)
                 )

@@ -36,7 +36,8 @@ def to_position(jumps: Jumps, offset: int, end: int) -> int:
     """Return the position at which a reader resumes with ``offset``. ``end`` is the queue's next position."""
     count = bisect_right(jumps, offset, key=itemgetter(1))
     first, first_offset = jumps[count - 1] if count else (0, 0)
-    position, stop = first + offset - first_offset, jumps[count][0] if count < len(jumps) else end
+    position = first + offset - first_offset
+    stop = jumps[count][0] if count < len(jumps) else end
     if position > stop + MAX_LOST_OFFSETS and offset >= MIN_JUMP_OFFSET:
         return 0  # That history may have diverged anywhere.
     if position > stop and offset >= MIN_JUMP_OFFSET and count in (0, len(jumps)):

@@ -116,7 +116,8 @@ class PositionIndex:
         """Return the number of log entries that hold messages at positions [first, end)."""
         total = 0
         for run in range(max(0, bisect_right(self._bases, first) - 1), bisect_left(self._bases, end)):
-            base, count = self._bases[run], self._counts[run]
+            base = self._bases[run]
+            count = self._counts[run]
             last = min((end - 1 - base) // count, self._entries[run] - 1)
             total += max(0, last + 1 - max(0, first - base) // count)
         return total

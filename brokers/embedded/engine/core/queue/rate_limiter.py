@@ -31,7 +31,8 @@ class RateLimiter:
         """Add the tokens that ``rate`` (messages per second) has yielded by ``now``."""
         interval_ns = round(10**9 / rate)
         if interval_ns != self._interval_ns:
-            self._interval_ns, self._catch_up_until = interval_ns, 0
+            self._interval_ns = interval_ns
+            self._catch_up_until = 0
         can_catch_up = self._catch_up_until is None or now <= self._catch_up_until
         capacity_ns = interval_ns + (MAX_CATCH_UP_MS * NS_PER_MS if can_catch_up else 0)
         self._now_ns = now * NS_PER_MS

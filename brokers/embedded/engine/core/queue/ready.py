@@ -130,7 +130,8 @@ class ReadyMessages:
         """Add the high-priority level if the batch at position ``base`` has the queue's first such message."""
         if self._state.priorities is not None and len(self._levels) == 1:
             self._levels.append(PriorityLevel(1, base, self._redelivered_below))
-            self._is_two_tier, self.is_fifo = True, False
+            self._is_two_tier = True
+            self.is_fifo = False
 
     @property
     def sent(self) -> int:

@@ -114,7 +114,8 @@ class MovedMessages:
             return False
         for moved_run in self._runs[start:stop]:
             self._remove(moved_run)
-        moved_runs, slot = [], 0
+        moved_runs = []
+        slot = 0
         for first, end, size in runs:
             if any(settled.gaps(first, end)):
                 moved_runs.append(MovedRun(first, end, entry, slot, log_bytes, size))

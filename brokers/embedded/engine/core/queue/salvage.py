@@ -99,7 +99,8 @@ def plan_salvage(
         placeholder: Returns the placeholder for a lost entry, or None if it has none.
         is_log_trusted: False if the log may contain entries that a leader had replaced.
     """
-    plan, tail = SalvagePlan(is_exact=state is not None and is_log_trusted), []
+    plan = SalvagePlan(is_exact=state is not None and is_log_trusted)
+    tail = []
     for index in indexes:
         if state is not None and index <= state.applied:
             continue

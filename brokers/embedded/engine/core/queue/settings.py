@@ -204,14 +204,16 @@ def _default_settings(type_: str) -> QueueSettings:
 def _read_settings(arguments: Arguments, type_: str, policy: Mapping[str, object]) -> QueueSettings:
     reader = _SettingReader(arguments, policy)
     if type_ == STREAM:
-        size, age = reader.limit_or_default("max-length-bytes", UNLIMITED), reader.age()
+        size = reader.limit_or_default("max-length-bytes", UNLIMITED)
+        age = reader.age()
         return QueueSettings(stream=True, retention_bytes=size, retention=age, expires_messages=False)
     limit = reader.limit("delivery-limit")
     has_delivery_limit = bool(reader.limits("delivery-limit"))
     if type_ == "quorum" and not has_delivery_limit:
         limit = DEFAULT_DELIVERY_LIMIT
     combined = {f"x-{key.removeprefix('x-')}": value for key, value in policy.items()} | {**arguments}
-    max_length, overflow = reader.limit("max-length"), reader.overflow()
+    max_length = reader.limit("max-length")
+    overflow = reader.overflow()
     delayed_retry = reader.delayed_retry()
     return QueueSettings(
         ttl=reader.limit("message-ttl"),
@@ -298,7 +300,8 @@ class _SettingReader:
         threshold = self.limit("breaker-threshold")
         if threshold is None:
             return None
-        defaults, backoff = BreakerRules(threshold), self.text("breaker-backoff")
+        defaults = BreakerRules(threshold)
+        backoff = self.text("breaker-backoff")
         window = self.limit_or_default("breaker-window", defaults.window)
         min_deliveries = self.limit_or_default("breaker-min-deliveries", min(window, defaults.min_deliveries))
         return BreakerRules(

@@ -93,7 +93,8 @@ class Replicated(NamedTuple):
 
     @classmethod
     def decode(cls, entry: bytes) -> Replicated:
-        payloads, offset = [], _CURSOR.size + _BOUNDS.size
+        payloads = []
+        offset = _CURSOR.size + _BOUNDS.size
         while offset < len(entry):
             start = offset + _LENGTH.size
             offset = start + _LENGTH.unpack_from(entry, offset)[0]

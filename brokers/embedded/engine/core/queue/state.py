@@ -53,19 +53,24 @@ MAX_PRIORITY: Final = 255
 MAX_REJECTED_BATCHES: Final = 1024
 """Maximum number of partly rejected batches tracked per publishing node process. Far more than can be in flight."""
 _BASE_ATTRIBUTES: Final = (
-    *(
-        "bytes",
-        "flags",
-        "origins",
-        "accepted_counts",
-        "watermark",
-        "redelivered_below",
-        "gate",
-        "counts",
-        "dying",
-    ),
-    *("retries", "published", "settled_total", "priorities", "keys", "term_starts", "is_new_term"),
-    *("jumps", "ttls"),
+    "bytes",
+    "flags",
+    "origins",
+    "accepted_counts",
+    "watermark",
+    "redelivered_below",
+    "gate",
+    "counts",
+    "dying",
+    "retries",
+    "published",
+    "settled_total",
+    "priorities",
+    "keys",
+    "term_starts",
+    "is_new_term",
+    "jumps",
+    "ttls",
 )
 """The attributes that a standby copies from a base snapshot. It computes the others from its own log."""
 
@@ -377,12 +382,15 @@ class QueueState:
                 setattr(self, name, getattr(base, name))
         elif kind == entries.PROMOTE:
             epoch, is_forced, is_rolled_back = source_entries.decode_promote(payload)
-            is_copy, self.source, self.deferred = self.source is not None, None, []
+            is_copy = self.source is not None
+            self.source = None
+            self.deferred = []
             self._start_term()
             self.copies = StoredCopies()  # The targets may have been replaced while this site was a standby.
             self.consumer_nodes = None  # They were nodes of the other site.
             if is_forced:  # The former primary may have delivered any of the messages.
-                self.redelivered_below, self.is_jump_due = self.next_position, True
+                self.redelivered_below = self.next_position
+                self.is_jump_due = True
             if is_rolled_back:
                 self.dying = {}
             self.promotion = Promotion(index, self.checksum, self.digest() if is_copy else "", epoch)
@@ -392,7 +400,8 @@ class QueueState:
             )
 
     def _apply_replicated(self, index: int, entry: Replicated) -> None:
-        self.source, self.closed = entry.cursor, ""
+        self.source = entry.cursor
+        self.closed = ""
         for payload in entry.payloads:
             if payload == source_entries.TERM_START:
                 self._start_term()
@@ -500,7 +509,8 @@ class QueueState:
         rejections[serial] = accepted
 
     def _settle(self, runs: Iterable[Run], body_bytes: int) -> tuple[int, int]:
-        settled, moved = self.settled, self.moved
+        settled = self.settled
+        moved = self.moved
         newly_settled = died = 0
         for first, end in runs:
             newly_settled += settled.add(first, min(end, self.next_position))
@@ -623,7 +633,9 @@ class QueueState:
     def dump(self) -> bytes:
         """Serialize the state as a JSON header followed by packed integers."""
         # This blocks the event loop and the tables can be large, so pack whole columns at once.
-        counted, dying, retried = sorted(self.counts), sorted(self.dying), sorted(self.retries)
+        counted = sorted(self.counts)
+        dying = sorted(self.dying)
+        retried = sorted(self.retries)
         columns = [
             self.settled.to_ints(),
             array("Q", self.index.to_ints()),

@@ -34,7 +34,8 @@ class TermHistory(NamedTuple):
 
     def shared_end(self, other: TermHistory) -> int:
         """Return the position below which both queues are known to have had the same messages."""
-        own_ends, other_ends = self._term_ends(), other._term_ends()
+        own_ends = self._term_ends()
+        other_ends = other._term_ends()
         return max(
             (min(own_ends[start], other_ends[start]) for start in own_ends.keys() & other_ends), default=0
         )

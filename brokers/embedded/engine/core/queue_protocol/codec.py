@@ -83,7 +83,8 @@ def _decode_pieces(data: bytes, rest: bytes) -> tuple[int, int, int, list[m.Piec
     _, group, consumer, ready, count = _PIECES_HEADER.unpack_from(data)
     offset = _PIECES_HEADER.size
     if rest:
-        data, offset = rest, 0
+        data = rest
+        offset = 0
     pieces: list[m.Piece] = []
     for _ in range(count):
         first, redelivered, number, size = _PIECE_HEADER.unpack_from(data, offset)

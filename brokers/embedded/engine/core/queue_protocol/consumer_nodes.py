@@ -85,7 +85,8 @@ class ConsumerNodes:
 
     def update(self, now: int) -> bool:
         """Adapt the record to the consumers. Return whether it is committed for all that may get a message."""
-        dispatcher, record = self._dispatcher, self._record
+        dispatcher = self._dispatcher
+        record = self._record
         consumers = dispatcher.consumers
         nodes = set(self.unreported)
         if not consumers.is_single_active:
@@ -108,7 +109,8 @@ class ConsumerNodes:
 
     def _propose(self, nodes: set[int], is_exclusive: bool) -> None:
         holding = {key[0] for key, consumer in self._dispatcher.attached.items() if consumer.unsettled}
-        record, self.due = ConsumerNodesRecord(frozenset(nodes | holding), is_exclusive), NEVER
+        record = ConsumerNodesRecord(frozenset(nodes | holding), is_exclusive)
+        self.due = NEVER
         if record != self._record:
             self._record = record
             self._uncommitted_count += 1

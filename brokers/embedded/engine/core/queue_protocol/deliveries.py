@@ -122,7 +122,8 @@ class Deliveries:
 
     def serve_consumers(self, ready: int, now: int) -> bool:
         """Deliver the ``ready`` messages to consumers that have credit. Return whether work remains."""
-        dispatcher, state = self._dispatcher, self._state
+        dispatcher = self._dispatcher
+        state = self._state
         pieces: dict[tuple[int, int], list[m.Piece]] = {}
         average = state.bytes // state.messages if state.messages else 0
         budget = max(1, MAX_DELIVERY_BYTES_PER_ITERATION // (average + entries.MESSAGE_OVERHEAD_BYTES))
@@ -192,7 +193,8 @@ class Deliveries:
 
     def serve_gets(self, now: int) -> bool:
         """Answer the waiting ``basic.get`` requests. Return whether work remains."""
-        waiting, room = self._requests.gets, MAX_DELIVERY_BYTES_PER_ITERATION
+        waiting = self._requests.gets
+        room = MAX_DELIVERY_BYTES_PER_ITERATION
         self._requests.gets = []
         for node, get in waiting:
             if room <= 0 or not self._dispatcher.consumers.can_send_to(node):
@@ -309,12 +311,15 @@ class Deliveries:
         if self._state.watermark != self._proposed_watermark:
             self.lower_watermark_at = now + LOWER_WATERMARK_AFTER_MS
             return None
-        self.lower_watermark_at, min_step = NEVER, WATERMARK_STEP_RANGE[0]
+        min_step = WATERMARK_STEP_RANGE[0]
+        self.lower_watermark_at = NEVER
         lead = max(min_step, self._dispatcher.usable_credit)
         needed = max(self._delivered_end, self._dispatcher.cursor) + lead
         if self._proposed_watermark <= needed + min_step:
             return None
-        self._proposed_watermark, self._watermark_step, self.is_lowering_watermark = needed, min_step, True
+        self._proposed_watermark = needed
+        self._watermark_step = min_step
+        self.is_lowering_watermark = True
         return entries.encode_lower_watermark(needed)
 
     def take_back_watermark(self) -> bytes | None:

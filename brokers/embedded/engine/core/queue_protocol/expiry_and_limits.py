@@ -177,7 +177,8 @@ class ExpiryAndLimits:
         """Return the entries that record the current TTL. They must precede the next publish entry."""
         ttl = _effective_ttl(self.settings.ttl, NEVER)
         ttls = [self._initial_ttl, ttl] if self._recorded_ttl < 0 and ttl != self._initial_ttl else [ttl]
-        self._recorded_ttl, self.has_unrecorded_ttl = ttl, False
+        self._recorded_ttl = ttl
+        self.has_unrecorded_ttl = False
         return [entries.encode_ttl(value) for value in ttls]
 
     def restore_retries(self, now: int) -> None:
@@ -226,7 +227,8 @@ class ExpiryAndLimits:
         if not limit:
             return count if limit is None else 0
         incoming = (*self._unapplied_publishes.values(), *self._admitted)
-        state, ready = self._state, self._dispatcher.ready
+        state = self._state
+        ready = self._dispatcher.ready
         excess = ready + sum(admission.messages for admission in incoming) + count - limit
         if excess <= 0:
             return count
@@ -302,7 +304,8 @@ class ExpiryAndLimits:
         if not attempts:
             self.drop_or_dead_letter(SettleOutcome.REJECT, ranges)
             return
-        to_retry, exhausted = [], []
+        to_retry = []
+        exhausted = []
         for first, end in ranges:
             for position in range(first, end):
                 retry = self._state.retries.get(position)
@@ -500,7 +503,8 @@ class ExpiryAndLimits:
 
     def expire_if_due(self, position: int) -> None:
         """Remove an expired message before it reaches the head, which frees its deduplication key."""
-        dispatcher, run = self._dispatcher, (position, position + 1)
+        dispatcher = self._dispatcher
+        run = (position, position + 1)
         may_expire = dispatcher.check_expiry is not None and position not in dispatcher.held
         if may_expire and self._classify_expiry(*run)[1] and dispatcher.settle(None, [run]):
             self.drop_or_dead_letter(SettleOutcome.EXPIRE, [run])
@@ -514,7 +518,9 @@ class ExpiryAndLimits:
 
     def _apply_stream_retention(self) -> bool:
         """Drop a stream's oldest messages beyond its max size or age. Return whether any were dropped."""
-        size, age, marks = self.settings.retention_bytes, self.settings.retention, self._state.marks
+        size = self.settings.retention_bytes
+        age = self.settings.retention
+        marks = self._state.marks
         first = marks.oldest_within(size, age, self._now)
         following = marks.first_after(first)
         if following is not None:
@@ -537,7 +543,8 @@ class ExpiryAndLimits:
         return len(self._state.dying) < MAX_PENDING_DEAD_LETTERS or self.settings.dead_letter_exchange is None
 
     def _drop_excess(self) -> bool:
-        dispatcher, settings = self._dispatcher, self.settings
+        dispatcher = self._dispatcher
+        settings = self.settings
         dropped: list[Run] = []
         if settings.max_length is not None:
             excess = dispatcher.ready - settings.max_length
@@ -610,7 +617,8 @@ class ExpiryAndLimits:
         """Return the TTLs (ms) of the messages in the log entry that holds ``position``."""
         ttls = self._expirations.get(entry)
         if ttls is None:
-            ttl, ttls = self._queue_ttl(position), []
+            ttl = self._queue_ttl(position)
+            ttls = []
             recipients = None if ttl == NEVER else self._dispatcher.recipients
             for _, header in messages.routes_and_headers(messages.count):
                 is_exempt = recipients is not None and recipients.ignores_queue_ttl(header)

@@ -96,7 +96,8 @@ class LeadershipCheck:
 
     def proposed(self, index: int) -> None:
         if self._proposed_count != self.suspicion_count:
-            self._proposed_count, self.is_requested = self.suspicion_count, False
+            self._proposed_count = self.suspicion_count
+            self.is_requested = False
             self._proposed.append((index, self.suspicion_count))
 
     def applied(self, index: int) -> None:
@@ -227,7 +228,10 @@ class QueueLeader:
         self.was_used = False
 
         # No component refers back to the leader, so reference counting alone frees a retired leader.
-        dispatcher, readers, limits, recorder = self.dispatcher, self.readers, self.limits, self.recorder
+        dispatcher = self.dispatcher
+        readers = self.readers
+        limits = self.limits
+        recorder = self.recorder
         self.outbox = outbox = Outbox()
         self._requests = requests = PendingRequests(outbox)
         self._handshakes = Handshakes(group, term, outbox, restart_count)
@@ -368,7 +372,10 @@ class QueueLeader:
         ``now`` (ms) is stored with the messages. The caller proposes each payload and then calls
         ``proposed``. If Raft rejects a proposal, this object must be discarded.
         """
-        limits, settlements, outbox, requests = self.limits, self.settlements, self.outbox, self._requests
+        limits = self.limits
+        settlements = self.settlements
+        outbox = self.outbox
+        requests = self._requests
         unreported_end = self.consumer_nodes.inherited_end if self.attachments.awaited_nodes else 0
         publishes = self.publishes.take_entries(now, unreported_end) if self.publishes.batches else []
         settlement_entries = settlements.take_return_entries(now) + limits.take_entries(now)
@@ -531,9 +538,11 @@ class QueueLeader:
             self._delete_deadline = min(self._delete_deadline, now + CLOSE_GRACE_MS)
             if now < self._delete_deadline:
                 return None
-            self._has_released_name, self._delete_deadline = True, NEVER
+            self._has_released_name = True
+            self._delete_deadline = NEVER
             return reason
-        self.delete_reason, self._delete_deadline = "", NEVER
+        self.delete_reason = ""
+        self._delete_deadline = NEVER
         return reason
 
     def is_in_use(self) -> bool:
@@ -564,8 +573,11 @@ class QueueLeader:
         ``now`` is in milliseconds. ``suspicion_count`` is the current ``MultiRaft.suspicion_count``.
         The comment on each phase gives the reason for its place in the order.
         """
-        dispatcher, leadership, requests = self.dispatcher, self.leadership, self._requests
-        leadership.suspicion_count, self.can_forward = suspicion_count, False
+        dispatcher = self.dispatcher
+        leadership = self.leadership
+        requests = self._requests
+        leadership.suspicion_count = suspicion_count
+        self.can_forward = False
         # Every later phase must know whether the gate lets consumers use their credit.
         dispatcher.is_gated = self.gate.update(self.limits.settings.gate, now)
         # Confirms depend only on commits, so none of the early returns below may delay them.
@@ -607,7 +619,8 @@ class QueueLeader:
         since, covered = self._unconfirmed_work
         if not leadership.confirm(since):
             return False
-        self._unconfirmed_work, self.can_forward = None, True
+        self._unconfirmed_work = None
+        self.can_forward = True
         newer = requests.take_newer(covered)
         has_more = self._serve(now, close_deadline)
         requests.release(newer)
@@ -615,7 +628,8 @@ class QueueLeader:
 
     def _serve(self, now: int, close_deadline: int) -> bool:
         """Run the phases of ``pump`` that need a confirmed leadership. Return whether work remains."""
-        dispatcher, consumer_nodes = self.dispatcher, self.consumer_nodes
+        dispatcher = self.dispatcher
+        consumer_nodes = self.consumer_nodes
         # A consumer is answered before its first delivery.
         if self.attachments.attach_replies:
             self.attachments.send_attach_replies()
@@ -635,7 +649,8 @@ class QueueLeader:
 
     def _prepare_deliveries(self, now: int) -> None:
         """Update the set of deliverable messages with the latest commits and the time."""
-        dispatcher, requests = self.dispatcher, self._requests
+        dispatcher = self.dispatcher
+        requests = self._requests
         if dispatcher.groups is not None:
             dispatcher.groups.start_iteration(dispatcher.is_out_of_time)
         if requests.after_settlements and not (dispatcher.settling or self.publishes.uncommitted_count):
@@ -649,7 +664,8 @@ class QueueLeader:
 
     def _deliver(self, now: int) -> bool:
         """Serve consumers, gets and readers, and enforce the limits. Return whether work remains."""
-        dispatcher, requests = self.dispatcher, self._requests
+        dispatcher = self.dispatcher
+        requests = self._requests
         # No message may overtake a requeued one whose delivery count is not committed yet.
         can_deliver = not self.limits.awaits_requeues
         if self.consumer_nodes.unreported and self.attachments.is_reserved:
@@ -702,7 +718,8 @@ class QueueLeader:
 
         ``Gate.finish`` uses it, so that a blocked group does not keep a resume rate or an open breaker in force.
         """
-        dispatcher, gate = self.dispatcher, self.gate
+        dispatcher = self.dispatcher
+        gate = self.gate
         if dispatcher.groups is None or not gate.ends_with_backlog:
             return 0
         # A probe's group continues as soon as the probe is settled, and provides the next probe.

@@ -130,7 +130,8 @@ class PendingRequests:
     def take_newer(self, snapshot: dict[int, Request]) -> list[tuple[int, m.Message]]:
         """Remove and return the requests that have become ready since ``snapshot``. ``release`` restores them."""
         waiting: list[tuple[int, m.Message]] = [*self.gets, *self.commands]
-        self.gets, self.commands = [], []
+        self.gets = []
+        self.commands = []
         self.release([entry for entry in waiting if id(entry[1]) in snapshot])
         return [entry for entry in waiting if id(entry[1]) not in snapshot]
 

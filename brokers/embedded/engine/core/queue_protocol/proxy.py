@@ -143,7 +143,8 @@ class QueueProxy:
     def send_buffered(self, *, with_delayed_acks: bool = True) -> None:
         """Send the current batch and the pending settlements, so that a later message cannot overtake them."""
         self.is_flush_scheduled = False
-        publishes, settlements = self.publishes, self.settlements
+        publishes = self.publishes
+        settlements = self.settlements
         if settlements.pending and settlements.precedes_publishes:
             settlements.send_pending()
         if publishes.ends:

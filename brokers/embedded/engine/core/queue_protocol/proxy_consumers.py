@@ -159,7 +159,9 @@ class ProxyConsumers:
             return
         if proxied.on_attached is None and self._is_congested(proxied.consumer):
             # Each leader change would otherwise add a window to the output that the client has not read.
-            change, proxied.window_bytes, self.drained[number] = -WINDOW_BYTES, 0, proxied
+            change = -WINDOW_BYTES
+            proxied.window_bytes = 0
+            self.drained[number] = proxied
         else:
             change = self._resize_window(proxied)
         if change:
@@ -167,7 +169,8 @@ class ProxyConsumers:
 
     def _resize_window(self, proxied: ProxyConsumer) -> int:
         """Adapt a consumer's window to its virtual host's memory, and return the change in bytes."""
-        usage, previous = self._proxy.publishes.backlog.usage, proxied.window_bytes
+        usage = self._proxy.publishes.backlog.usage
+        previous = proxied.window_bytes
         share = usage.room // (MEMORY_TO_WINDOW_RATIO * max(1, usage.consumer_count))
         proxied.window_bytes = max(MIN_WINDOW_BYTES, min(WINDOW_BYTES, share))
         return proxied.window_bytes - previous
@@ -290,7 +293,8 @@ class ProxyConsumers:
                 part_ends = [end - offset for end in ends[start:stop]]
                 piece = first + start, is_redelivered, part_ends, data[offset : ends[stop - 1]]
                 parts.append(m.Deliver(message.group, message.consumer, [piece]))
-                start, offset = stop, ends[stop - 1]
+                start = stop
+                offset = ends[stop - 1]
         return parts
 
     def is_admitted(self, message: m.Message) -> bool:
@@ -379,7 +383,8 @@ class ProxyConsumers:
         consumer = proxied.consumer
         # An operator who inspects messages through the management API does not process them.
         if not (consumer.no_ack or consumer.channel.connection.is_direct):
-            delivered_at, now = proxied.delivered_at, self._proxy.measurements.clock()
+            delivered_at = proxied.delivered_at
+            now = self._proxy.measurements.clock()
             for delivery in batch:
                 delivered_at[delivery[0]] = now
                 if ENCODED_HEADER in delivery[3] and proxied.start is None:

@@ -244,7 +244,8 @@ class ProxyPublishes:
             return
         if type(header) is ExemptHeader:
             header = self._mark_exempt(header)
-        header_size, body_size = len(header), len(body)
+        header_size = len(header)
+        body_size = len(body)
         self._parts += (entries.message_prefix(route, header), route, header, body)
         self._size += entries.MESSAGE_PREFIX + len(route) + header_size + body_size
         self._body_bytes += body_size
@@ -332,7 +333,10 @@ class ProxyPublishes:
         self._node_backlog.proxies[self._proxy] = None
         self.count_held(batch.size)
         self.unconfirmed.append(batch)
-        self.ends, self._parts, self._confirms, self._keys = [], [], [], []
+        self.ends = []
+        self._parts = []
+        self._confirms = []
+        self._keys = []
         self._size = self._body_bytes = self._flags = 0
         leader = self._proxy.leader
         if leader is not None and self.sent_serial == self.serial - 1 and self._reserve(batch):
@@ -380,7 +384,8 @@ class ProxyPublishes:
 
     def _send_batch(self, leader: int, batch: Batch) -> None:
         if batch.encode is not None:
-            batch.publish, batch.encode = batch.encode(batch.serial), None
+            batch.publish = batch.encode(batch.serial)
+            batch.encode = None
         self.sent_serial = batch.serial
         if batch.serial >= self.serial:
             self.has_internal_messages = self.has_internal_copies = False
@@ -493,7 +498,9 @@ class ProxyPublishes:
             accepted = self._accepted_counts.pop(batch.serial, MAX_BATCH_MESSAGES)
             confirmed = 0
             for confirm in batch.confirms:
-                sink, first, last = confirm.sink, confirm.first, confirm.last
+                sink = confirm.sink
+                first = confirm.first
+                last = confirm.last
                 if sink is None:
                     continue
                 confirmed += last - first + 1

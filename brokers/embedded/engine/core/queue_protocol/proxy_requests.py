@@ -95,7 +95,8 @@ class ProxyRequests:
     def on_prepared(self, node: int, message: m.Prepared) -> None:
         request = self.pending.get(message.request)
         if request is not None and node == self._proxy.leader:
-            request.end, request.was_sent = message.end, True
+            request.end = message.end
+            request.was_sent = True
             self._proxy.send(node, request.message)
 
     def on_query_response(self, node: int, message: m.QueryResponse) -> None:

@@ -36,7 +36,8 @@ class _Originals:
     """Compares the publishes of one turn with the unacked messages that have their deduplication keys."""
 
     def __init__(self, state: QueueState, read: Callable[[int], EntryMessages]) -> None:
-        self._state, self._read = state, read
+        self._state = state
+        self._read = read
         self._entries: dict[int, EntryMessages] = {}
         self._checksums: dict[int, tuple[int, int]] = {}
         self._compared_bytes = 0
@@ -185,7 +186,8 @@ class Publishes:
 
         This runs on arrival, because one event loop iteration may propose many batches.
         """
-        rule, exchanges = self._limits.settings.deduplication, self.exchange_deduplication()
+        rule = self._limits.settings.deduplication
+        exchanges = self.exchange_deduplication()
         if rule is None and not exchanges:
             return []
         if rule is not None and rule.scope == IN_QUEUE and rule.size:

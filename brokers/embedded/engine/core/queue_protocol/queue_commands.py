@@ -83,7 +83,8 @@ class QueueCommands:
 
     def take_close_deadline(self, now: int) -> int:
         """Return and reset the time (ms) until which an if-empty delete may wait. ``serve`` may set it again."""
-        deadline, self.close_deadline = min(self.close_deadline, now + CLOSE_GRACE_MS), NEVER
+        deadline = min(self.close_deadline, now + CLOSE_GRACE_MS)
+        self.close_deadline = NEVER
         return deadline
 
     def serve(self, now: int, deadline: int) -> None:

@@ -26,7 +26,9 @@ from brokers.embedded.engine.core.queue.journal import (
 from brokers.embedded.engine.core.queue.state import DeadLettersPending, QueueState, Returned, SettledRuns
 
 MAX_IDENTITY_FIELD_BYTES: Final = 120
-AUTO_ACK, GET, DIRECT = 1, 2, 4
+AUTO_ACK = 1
+GET = 2
+DIRECT = 4
 
 
 class ConsumerIdentity(NamedTuple):
@@ -296,7 +298,8 @@ class Recorder:
             return None
         self.in_flight = self._coalescer.journal(now, self._state.journals.last)
         self._coalescer = Coalescer()
-        self._first_event_at, self._last_journal_at = -1, now
+        self._first_event_at = -1
+        self._last_journal_at = now
         self.due = None
         return encode_journal(self.in_flight)
 

@@ -202,7 +202,8 @@ class Settlements:
         With ``is_auto_deleting``, the messages of departed consumers are deleted with the queue, as in RabbitMQ.
         Requeuing them could dead-letter messages through the max length, the TTL or the delivery limit.
         """
-        budget, run_count = MAX_RETURNS_PER_ITERATION, 0
+        budget = MAX_RETURNS_PER_ITERATION
+        run_count = 0
         while self.pending_returns and budget > 0:
             event, receiver, reason, runs = self.pending_returns[0]
             run = next(runs, None)
@@ -238,12 +239,14 @@ class Settlements:
         payloads: list[bytes] = []
         settings = self._limits.settings
         if self._failed_deliveries:
-            returned, self._failed_deliveries = merge_runs(self._failed_deliveries), []
+            returned = merge_runs(self._failed_deliveries)
+            self._failed_deliveries = []
             payloads.append(
                 entries.encode_return(returned, settings.delivery_limit, now, settings.delayed_retry)
             )
         if self._delayed_nacks:
-            nacked, self._delayed_nacks = merge_runs(self._delayed_nacks), []
+            nacked = merge_runs(self._delayed_nacks)
+            self._delayed_nacks = []
             delay_ms = 0 if settings.delayed_retry is None else settings.delayed_retry.for_count(1)
             # Replicas do not count a retry toward the delivery limit.
             payloads.append(entries.encode_retry(now + delay_ms, nacked))

@@ -20,20 +20,23 @@ from brokers.embedded.engine.core.raft.records import Entry
 _ENTRY: Final = struct.Struct(">QBI")
 _APPEND: Final = struct.Struct(">BQQQQQQI")
 _CHUNK: Final = struct.Struct(">BQQQQ?QII")
-_APPEND_CODE, _CHUNK_CODE = 5, 9
+_APPEND_CODE = 5
+_CHUNK_CODE = 9
 _decode_batch: Final[Callable[[bytes], list[Message]]] = msgspec.msgpack.Decoder(list[Message]).decode
 
 
 def encode(message: Message) -> bytes | list[bytes]:
     """Encode ``message`` as an item of a batch or, if its payload is large, as the parts of a frame."""
     if type(message) is AppendEntries:
-        entries, size = message.entries, 0
+        entries = message.entries
+        size = 0
         for entry in entries:
             size += len(entry.payload)
         if size > MAX_COPIED_BYTES:
             return _with_entries(_APPEND.pack(_APPEND_CODE, *astuple(message)[:-1], len(entries)), entries)
     elif type(message) is SnapshotChunk:
-        entries, state = message.entries, message.state
+        entries = message.entries
+        state = message.state
         first = entries[0].index if entries else 0
         head = _CHUNK.pack(_CHUNK_CODE, *astuple(message)[:-2], first, len(entries), len(state))
         return [*_with_entries(head, entries), state]
@@ -41,7 +44,8 @@ def encode(message: Message) -> bytes | list[bytes]:
 
 
 def _with_entries(head: bytes, entries: Sequence[Entry]) -> list[bytes]:
-    table, pieces = [head], [b""]
+    table = [head]
+    pieces = [b""]
     for _, _, term, kind, payload in entries:
         table.append(_ENTRY.pack(term, kind, len(payload)))
         pieces.append(payload)
@@ -85,7 +89,8 @@ def _decode_entries(
     table = view[start:offset]
     if rest:
         _check_end(name, view, offset)
-        view, offset = memoryview(rest), 0
+        view = memoryview(rest)
+        offset = 0
     entries: list[Entry] = []
     size = len(view)
     for term, kind, length in _ENTRY.iter_unpack(table):

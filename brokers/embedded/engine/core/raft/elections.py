@@ -71,7 +71,9 @@ class ElectionScheduler:
 
     def run(self) -> None:
         """Give the slots of finished campaigns to queued groups. Call on every tick."""
-        context, role, active = self._context, self._role, self.active
+        context = self._context
+        role = self._role
+        active = self.active
         for group in [group for group in active if role(group) not in _CANDIDATE_ROLES]:
             self._record_duration(context.now - active.pop(group))
         for queue in (self.urgent, self.waiting):

@@ -70,7 +70,9 @@ CONFIG_SCAN_BYTES: Final = 4 << 20
 MAX_DEFERRED_ENTRY_BYTES: Final = 16 << 10
 """A larger entry is sent to all followers at once, because batching would save little."""
 
-_PROBE, _REPLICATE, _SNAPSHOT = ProgressState.PROBE, ProgressState.REPLICATE, ProgressState.SNAPSHOT
+_PROBE = ProgressState.PROBE
+_REPLICATE = ProgressState.REPLICATE
+_SNAPSHOT = ProgressState.SNAPSHOT
 _LeaderMessage = AppendEntries | InstallSnapshot | SnapshotChunk | TimeoutNow
 
 
@@ -172,7 +174,8 @@ class Group:
 
     def enter_term(self, term: int, vote: int = 0) -> None:
         """Adopt a higher ``term``."""
-        self.term, self.voted_for = term, vote
+        self.term = term
+        self.voted_for = vote
         self.verified_index = 0  # Nothing is known yet about the new leader's log.
         self._save_hard_state()
 
@@ -286,7 +289,8 @@ class Group:
             )
 
     def _randomized_election_timeout(self) -> float:
-        context, timeout = self.context, self.context.settings.election_timeout
+        context = self.context
+        timeout = self.context.settings.election_timeout
         if self.membership.voters == (context.me,):
             return 0.0
         # Start with a short timeout and back off exponentially. Randomization avoids split votes (5.2).
@@ -316,7 +320,8 @@ class Group:
             return
         if not self._is_quorum_reachable():
             if not self.leader:
-                self.fast_election, self.campaign_attempts = True, self.campaign_attempts + 1
+                self.fast_election = True
+                self.campaign_attempts += 1
                 self.reset_election_timer()
             return
         self.leave_role()
@@ -528,7 +533,8 @@ class Group:
 
     def _has_quorum_without(self, progress: Progress) -> bool:
         """Return whether a quorum exists without this follower, from this node and healthy, higher-ranked ones."""
-        voters, rank = self.membership.voters, progress.peer.rank
+        voters = self.membership.voters
+        rank = progress.peer.rank
         count = int(self.context.me in voters)
         for other in self.progress.values():
             peer = other.peer
@@ -557,7 +563,8 @@ class Group:
             self._send_within_limits(progress, has_priority)
         except UnreadableRecord:
             pass  # The driver repairs the record, and then calls ``MultiRaft.resume_replication``.
-        context, key = self.context, (self.id, progress.node)
+        context = self.context
+        key = (self.id, progress.node)
         if key not in context.awaiting_response and progress.is_awaiting_response:
             context.awaiting_response[key] = progress
             progress.last_active_at = context.now
@@ -628,7 +635,8 @@ class Group:
         progress.on_sent(prev + len(entries), size)
         # Pipelining: advance nextIndex without waiting for the response (thesis 10.2.2).
         if entries and progress.state is _REPLICATE:
-            progress.next_index, progress.last_term = entries[-1].index + 1, entries[-1].term
+            progress.next_index = entries[-1].index + 1
+            progress.last_term = entries[-1].term
             progress.caught_up_in_tick = self.context.tick_count if progress.next_index > log.last else -1
         return True
 
@@ -823,7 +831,8 @@ class Group:
         leader, and so commits all entries before it.
         """
         voters = self.membership.voters
-        me, progress = self.context.me, self.progress
+        me = self.context.me
+        progress = self.progress
         match_indexes = [self.durable_index if node == me else progress[node].match_index for node in voters]
         match_indexes.sort()
         index = match_indexes[-self.membership.quorum]
@@ -866,7 +875,9 @@ class Group:
         Reject the request if our entry at ``prev_index`` has a different term. Accepting it would break the
         Log Matching Property: logs that share an entry are identical up to that entry (5.3).
         """
-        prev, entries, log = message.prev_index, message.entries, self.log
+        prev = message.prev_index
+        entries = message.entries
+        log = self.log
         if message.commit > self.required_index:
             self.required_index = message.commit
             if message.commit > log.last:
@@ -896,7 +907,8 @@ class Group:
         A short message must never truncate the log. It may have been delayed, and we may have acknowledged
         later entries since.
         """
-        log, context = self.log, self.context
+        log = self.log
+        context = self.context
         for start, entry in enumerate(entries):
             index = entry.index
             if index <= self.commit_index:
@@ -946,7 +958,8 @@ class Group:
     def _reject(self, node: int, message: AppendEntries) -> None:
         index, term = self.log.possible_match(message.prev_index, message.prev_term)
         if index < self.commit_index:
-            index, term = self.commit_index, self.log.term(self.commit_index) or 0
+            index = self.commit_index
+            term = self.log.term(self.commit_index) or 0
         self.context.send_durable(
             self,
             node,
@@ -1002,7 +1015,8 @@ class Group:
                 f"cannot snapshot Raft group {self.id}: the first log index to keep (keep_from "
                 f"{keep_from}) is not in [{self.log.first}, {index + 1}]"
             )
-        term, base = self.log.term(index), self.log.term(keep_from - 1)
+        term = self.log.term(index)
+        base = self.log.term(keep_from - 1)
         if term is None or base is None:
             raise ValueError(
                 f"cannot snapshot Raft group {self.id}: the term of log entry {index} or {keep_from - 1} "
@@ -1047,7 +1061,8 @@ class Group:
         self._send_snapshot(progress)
 
     def _send_snapshot(self, progress: Progress, has_priority: bool = False) -> None:
-        context, sender = self.context, progress.sender
+        context = self.context
+        sender = progress.sender
         if sender is None:
             raise AssertionError(
                 f"group {self.id} is sending node {progress.node} a snapshot that was never offered"
@@ -1098,10 +1113,8 @@ class Group:
             return
         progress.last_active_at = self.context.now
         if message.next_seq > progress.sender.highest_acked_seq:
-            progress.sender.highest_acked_seq, progress.sender.last_progress_at = (
-                message.next_seq,
-                self.context.now,
-            )
+            progress.sender.highest_acked_seq = message.next_seq
+            progress.sender.last_progress_at = self.context.now
         can_send_more = progress.sender.acknowledged(message.next_seq)
         progress.set_inflight_bytes(progress.sender.inflight_bytes)
         if can_send_more:
@@ -1154,7 +1167,8 @@ class Group:
         return None
 
     def _request_chunks(self, node: int, receiver: SnapshotReceiver) -> None:
-        offer, boot = receiver.offer, self.context.boot
+        offer = receiver.offer
+        boot = self.context.boot
         response = SnapshotResponse(self.id, self.term, offer.transfer, receiver.next_seq, boot)
         self.context.send_durable(self, node, response)
 
@@ -1174,7 +1188,8 @@ class Group:
         self._request_chunks(node, receiver)
 
     def _install(self, node: int, receiver: SnapshotReceiver) -> None:
-        snapshot, offer = receiver.snapshot(), receiver.offer
+        snapshot = receiver.snapshot()
+        offer = receiver.offer
         self.receiver = None
         self.needs_snapshot = False
         membership, base = decode_membership(snapshot.membership)
@@ -1229,7 +1244,8 @@ class Group:
                 f"the membership of Raft group {self.id} is still changing to {old[1]}; try again when "
                 "that is committed"
             )
-        voters, before = set(target.voters), set(old[1].voters)
+        voters = set(target.voters)
+        before = set(old[1].voters)
         if not voters:
             raise ChangeRefused(
                 f"membership change refused: Raft group {self.id} would be left without a voter"
@@ -1289,7 +1305,9 @@ class Group:
 
     def adopt_membership(self) -> None:
         """Switch to the latest membership in the log, even if it is uncommitted (thesis 4.1)."""
-        context, old, new = self.context, self.membership, self.configs[-1][1]
+        context = self.context
+        old = self.membership
+        new = self.configs[-1][1]
         if new == old:
             return
         self.membership = new
@@ -1474,9 +1492,14 @@ class Group:
         return group, snapshot
 
     def _restore_log(self, image: GroupImage, snapshot: Snapshot | None, damaged: int | None) -> None:
-        index, term, keep_from, base = 0, 0, 1, 0
+        index = 0
+        term = 0
+        keep_from = 1
+        base = 0
         if snapshot is not None:
-            index, term, keep_from = snapshot.index, snapshot.term, snapshot.keep_from
+            index = snapshot.index
+            term = snapshot.term
+            keep_from = snapshot.keep_from
             base = decode_membership(snapshot.membership)[1] or 0
         first, last = image.first, image.last
         if (
@@ -1496,21 +1519,28 @@ class Group:
             first = runs[1][0] if len(runs) > 1 else last + 1
             del runs[0]
         if last < index or first > last:
-            first, last, runs = index + 1, index, []
+            first = index + 1
+            last = index
+            runs = []
             base_term: int | None = term
         elif first < keep_from:
-            runs, first, base_term = clip(runs, keep_from), keep_from, base
+            runs = clip(runs, keep_from)
+            first = keep_from
+            base_term = base
         else:
             base_term = base if first == keep_from else (term if first == index + 1 else None)
         if first > last:
-            first, last, runs = last + 1, last, []
+            first = last + 1
+            last = last
+            runs = []
             base_term = term
         self.log.reset(index, term, base_term, runs, first, last)
         self.commit_index = self.last_applied = index
 
     def _restore_configs(self, config_indexes: tuple[int, ...] | None) -> None:
         """Load the configuration entries after the snapshot, scanning the log if their indexes are unknown."""
-        low, last = self.log.snapshot_index + 1, self.log.last
+        low = self.log.snapshot_index + 1
+        last = self.log.last
         read = self.context.reader.read
         if config_indexes is not None:
             for index in config_indexes:
@@ -1537,7 +1567,8 @@ class Group:
             return
         if kind in _REPLICATION_MESSAGES:
             peer = self.context.peer(node)
-            peer.last_heard_at, peer.is_alive = self.context.now, True
+            peer.last_heard_at = self.context.now
+            peer.is_alive = True
             if self.leader != node:
                 # Election Safety: at most one leader can be elected in a term (5.2).
                 if self.role is Role.LEADER:
@@ -1570,7 +1601,8 @@ class Group:
 
     def status(self) -> Status:
         """Return this member's current view of the group."""
-        context, last = self.context, self.log.last
+        context = self.context
+        last = self.log.last
         followers = tuple(
             FollowerStatus(
                 node,

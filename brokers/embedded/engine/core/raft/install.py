@@ -63,11 +63,16 @@ class SnapshotSender:
             return False  # This acknowledges a chunk. The response to the query is still to come.
         if self._resumed:
             if next_seq < oldest:
-                self._seq, self._cursor, self.done = 1, (self.snapshot.keep_from, 0), False
+                self._seq = 1
+                self._cursor = (self.snapshot.keep_from, 0)
+                self.done = False
             elif self._in_flight:
-                (self._seq, self._cursor, _), self.done = self._in_flight[0], False
+                self._seq, self._cursor, _ = self._in_flight[0]
+                self.done = False
             self._in_flight.clear()
-        self.accepted, self._resumed, self._is_query_pending = True, False, False
+        self.accepted = True
+        self._resumed = False
+        self._is_query_pending = False
         return can_send_more
 
     def query_progress(self) -> None:
@@ -93,7 +98,8 @@ class SnapshotSender:
             return None
         snapshot = self.snapshot
         index, offset = self._cursor
-        before, seq = self._cursor, self._seq
+        before = self._cursor
+        seq = self._seq
         if index <= snapshot.index:
             entries = reader.read(group, index, snapshot.index, size)
             self._cursor = (entries[-1].index + 1, 0)

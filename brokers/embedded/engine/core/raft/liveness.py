@@ -61,7 +61,8 @@ class Liveness:
     def tick(self) -> None:
         """Send due heartbeats, detect silent peers, and retry unanswered appends."""
         context = self._context
-        now, settings = context.now, context.settings
+        now = context.now
+        settings = context.settings
         delay = now - self._next_heartbeat_at if self._last_tick else 0.0
         # This node was paused, so its peers only appear silent. Read their messages before timing them out.
         if delay > settings.election_timeout / 2:
@@ -74,7 +75,8 @@ class Liveness:
         )
         if self._new_groups:
             self._start_new_groups()
-        is_heartbeat_due, is_probe_due = now >= self._next_heartbeat_at, now >= self._next_probe_at
+        is_heartbeat_due = now >= self._next_heartbeat_at
+        is_probe_due = now >= self._next_probe_at
         self._next_heartbeat_at = next_multiple(now, settings.heartbeat_interval)
         for peer in list(context.peers.values()):
             if peer.shared_group_count and (is_heartbeat_due or (is_probe_due and self._needs_probe(peer))):
@@ -131,14 +133,16 @@ class Liveness:
             else:
                 commits.append((group_id, group.term, follower_commit))
         if peer.sent_digest != peer.led_by_us.digest:
-            peer.sent_digest, peer.pending_probes = peer.led_by_us.digest, _PROBE_COUNT
+            peer.sent_digest = peer.led_by_us.digest
+            peer.pending_probes = _PROBE_COUNT
         peer.pending_probes = max(0, peer.pending_probes - 1)
         seq = peer.record_heartbeat(context.now, commits)
         context.send(peer.node, Heartbeat(context.boot, seq, peer.led_by_us.digest, commits))
 
     def _check_timeouts(self, peer: Peer) -> None:
         context = self._context
-        now, timeout = context.now, context.peer_timeout
+        now = context.now
+        timeout = context.peer_timeout
         if peer.is_alive and now - peer.last_heard_at > timeout and now >= context.grace_until:
             peer.is_alive = False
             # Under load, the long random wait gives a slow leader more time to return.
@@ -232,7 +236,8 @@ class Liveness:
         context = self._context
         peer = context.peer(node)
         self._update_boot(peer, message.boot)
-        peer.last_heard_at, peer.is_alive = context.now, True
+        peer.last_heard_at = context.now
+        peer.is_alive = True
         for group_id, term, commit in message.commits:
             group = self._groups.get(group_id)
             if group is not None and group.leader == node and group.term == term:
@@ -289,7 +294,8 @@ class Liveness:
         context = self._context
         peer = context.peer(node)
         self._update_boot(peer, message.boot)
-        peer.last_heard_at, peer.is_alive = context.now, True
+        peer.last_heard_at = context.now
+        peer.is_alive = True
         claimed = {group: (term, commit) for group, term, commit in message.claims}
         for group_id in list(peer.led_by_peer):
             if group_id not in claimed:

@@ -36,8 +36,11 @@ class LogIndex:
         last: int,
     ) -> None:
         """Replace the log with a snapshot and the entries ``first`` to ``last``, with the terms in ``runs``."""
-        self.snapshot_index, self.snapshot_term = snapshot_index, snapshot_term
-        self.first, self.last, self.base_term = first, last, base_term
+        self.snapshot_index = snapshot_index
+        self.snapshot_term = snapshot_term
+        self.first = first
+        self.last = last
+        self.base_term = base_term
         self._starts = [start for start, _ in runs]
         self._terms = [term for _, term in runs]
         self._set_last_term()
@@ -85,7 +88,8 @@ class LogIndex:
 
     def compact(self, snapshot_index: int, snapshot_term: int, first: int) -> None:
         """Record a snapshot at ``snapshot_index`` and drop the entries below ``first``."""
-        self.snapshot_index, self.snapshot_term = snapshot_index, snapshot_term
+        self.snapshot_index = snapshot_index
+        self.snapshot_term = snapshot_term
         if first <= self.first:
             return
         self.base_term = self.term(first - 1)

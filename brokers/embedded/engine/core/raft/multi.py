@@ -291,7 +291,8 @@ class MultiRaft:
 
     def receive(self, peer: int, message: Message, now: float) -> None:
         """Handle a message from ``peer``. Messages for unknown groups are ignored."""
-        context, liveness = self._context, self._liveness
+        context = self._context
+        liveness = self._liveness
         context.now = now
         if not isinstance(message, NodeMessage):
             group = self._groups.get(message.group)

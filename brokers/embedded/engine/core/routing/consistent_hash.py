@@ -26,7 +26,8 @@ if TYPE_CHECKING:
     from brokers.embedded.engine.core.routing.tables import Headers
 
 CONSISTENT_HASH = "x-consistent-hash"
-HASH_HEADER, HASH_PROPERTY = "hash-header", "hash-property"
+HASH_HEADER = "hash-header"
+HASH_PROPERTY = "hash-property"
 HASHABLE_PROPERTIES = ("correlation_id", "message_id", "timestamp")
 
 _MASK = 2**64 - 1
@@ -88,12 +89,14 @@ class ConsistentHashTable:
         return {chosen for key in hashes if (chosen := self._choose(key)) is not None}
 
     def _choose(self, key: int) -> Destination | None:
-        best_score, chosen = -1.0, None
+        best_score = -1.0
+        chosen = None
         for seed, weight, target in self._bindings.values():
             mixed = _mix(key ^ seed)
             score = -weight / math.log((mixed + 0.5) / 2**64) if mixed < _MASK else math.inf
             if score > best_score:
-                best_score, chosen = score, target
+                best_score = score
+                chosen = target
         return chosen
 
     def _hash_input(self, routing_key: str, headers: Headers) -> bytes:

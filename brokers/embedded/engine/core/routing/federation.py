@@ -18,8 +18,11 @@ if TYPE_CHECKING:
     from brokers.embedded.engine.core.routing.tables import Headers, RoutingTable
 
 FEDERATION_UPSTREAM: Final = "x-federation-upstream"
-MAX_HOPS, DOWNSTREAM_NAME, DOWNSTREAM_VHOST = "x-max-hops", "x-downstream-name", "x-downstream-vhost"
-RECEIVED_FROM, BOUND_FROM = "x-received-from", "x-bound-from"
+MAX_HOPS = "x-max-hops"
+DOWNSTREAM_NAME = "x-downstream-name"
+DOWNSTREAM_VHOST = "x-downstream-vhost"
+RECEIVED_FROM = "x-received-from"
+BOUND_FROM = "x-bound-from"
 """The *path* of a message and of a binding: an array with one table per broker that it has left, latest first."""
 
 
@@ -40,7 +43,8 @@ def has_visited(path: Sequence[object], cluster_name: object, vhost: object) -> 
 class FederationUpstreamTable:
     def __init__(self, fanout: RoutingTable, arguments: Arguments) -> None:
         self._fanout = fanout
-        self.add, self.remove = fanout.add, fanout.remove
+        self.add = fanout.add
+        self.remove = fanout.remove
         max_hops = arguments.get(MAX_HOPS)
         self._max_hops = max_hops if isinstance(max_hops, int) else 1
         self._downstream = arguments.get(DOWNSTREAM_NAME), arguments.get(DOWNSTREAM_VHOST)

@@ -21,7 +21,8 @@ from brokers.embedded.engine.core.routing.budget import WorkBudget
 from brokers.embedded.engine.core.routing.delayed import get_delay_ms
 from brokers.embedded.engine.core.routing.tables import Headers
 
-CC, BCC = "CC", "BCC"
+CC = "CC"
+BCC = "BCC"
 """Headers with additional routing keys (https://www.rabbitmq.com/docs/sender-selected).
 
 BCC is removed before delivery.

@@ -193,7 +193,8 @@ class TopicTrie(Generic[T]):
 
     def size(self) -> int:
         """Return the number of nodes, including the root."""
-        count, pending = 0, [self._root]
+        count = 0
+        pending = [self._root]
         while pending:
             node = pending.pop()
             count += 1

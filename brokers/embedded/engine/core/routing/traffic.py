@@ -53,7 +53,14 @@ class ExchangeCounters:
     """Counts the messages that were published to one exchange."""
 
     __slots__ = (
-        *("_sampled", "definition", "dropped", "extra_copies", "name", "rates", "returned", "routed"),
+        "_sampled",
+        "definition",
+        "dropped",
+        "extra_copies",
+        "name",
+        "rates",
+        "returned",
+        "routed",
         "unexpected",
     )
 
@@ -75,7 +82,9 @@ class ExchangeCounters:
     @property
     def totals(self) -> tuple[int, int, int, int]:
         """The messages in, out (once for each queue, as in RabbitMQ), dropped and returned."""
-        routed, dropped, returned = self.routed, self.dropped, self.returned
+        routed = self.routed
+        dropped = self.dropped
+        returned = self.returned
         return routed + dropped + returned, routed + self.extra_copies, dropped, returned
 
     def sample(self, seconds: float) -> None:
@@ -106,7 +115,8 @@ class PublishFlow:
         return FLOW_WEIGHT + len(self.queues)
 
     def sample(self, seconds: float) -> None:
-        increase, self.sampled = self.published - self.sampled, self.published
+        increase = self.published - self.sampled
+        self.sampled = self.published
         self.rate = increase / seconds
         self.idle_s = 0.0 if increase else self.idle_s + seconds
 
@@ -163,7 +173,8 @@ class PublishTraffic:
 
     def find(self, state: MetadataState, vhost: str, exchange: str) -> ExchangeCounters | None:
         """Return the counters of an exchange, or None if it does not exist or has received no message."""
-        counters, virtual_host = self._exchanges.get((vhost, exchange)), state.vhosts.get(vhost)
+        counters = self._exchanges.get((vhost, exchange))
+        virtual_host = state.vhosts.get(vhost)
         if counters is None or virtual_host is None:
             return None
         return counters if counters.definition is _get_exchange_definition(virtual_host, exchange) else None

@@ -55,7 +55,8 @@ def prepare_leader(
     payloads: list[bytes] = []
     is_forced = False
     if info is not None and _needs_promotion(site, info, state):
-        is_forced, is_rolled_back = not site.switchover, info.vhost == ROLLBACK_VHOST
+        is_forced = not site.switchover
+        is_rolled_back = info.vhost == ROLLBACK_VHOST
         payloads.append(encode_promote(site.epoch, is_forced=is_forced, is_rolled_back=is_rolled_back))
     if is_forced or state.is_jump_due:
         payloads.append(encode_jump(clock()))

@@ -23,7 +23,8 @@ def replicate(cursor: Cursor, source_entries: Sequence[Entry]) -> Iterator[bytes
 
     Raise ``ValueError`` if an entry does not follow the cursor, or cannot be replicated.
     """
-    stored_cursor, last_index = cursor, cursor.index + len(source_entries)
+    stored_cursor = cursor
+    last_index = cursor.index + len(source_entries)
     wrapped: list[bytes] = []
     for entry in source_entries:
         if entry.index != cursor.index + 1 or not can_replicate(entry):

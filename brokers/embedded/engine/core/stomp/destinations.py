@@ -57,7 +57,8 @@ def parse_destination(text: str, topic_exchange: str) -> Destination:
     if match is None:
         detail = f"'{text}' is not a valid destination.\nValid destination types are: {', '.join(Prefix)}.\n"
         raise StompError("Unknown destination", detail)
-    prefix, path = Prefix(match[1]), match[2] or ""
+    prefix = Prefix(match[1])
+    path = match[2] or ""
     if prefix is Prefix.TEMP_QUEUE:
         raise StompError("Invalid destination", f"'{text}' is valid only in the 'reply-to' header\n")
     parts = [path[1:]] if prefix is Prefix.REPLY_QUEUE else path[1:].split("/")
@@ -94,7 +95,8 @@ def shared_queue(name: str, headers: Headers) -> m.QueueDeclare:
 
 def subscription_queue(key: str, headers: Headers, token: str) -> m.QueueDeclare:
     """Return the declaration of the queue of a subscription to an exchange. ``token`` is a unique text."""
-    durable, name = is_durable(headers), headers.get("x-queue-name")
+    durable = is_durable(headers)
+    name = headers.get("x-queue-name")
     exclusive = not (durable or name)
     name = name or f"stomp-subscription-{_digest(key, headers['id']) if durable else token}"
     return _declaration(name, headers, durable=durable, exclusive=exclusive, auto_delete=True)

@@ -81,7 +81,9 @@ class Parser:
         if held:
             self._partial += buf[start : start + MAX_HEAD_BYTES]
             # The empty line can begin in the previous read.
-            data, head_start, search_start = self._partial, 0, max(0, held - 2)
+            data = self._partial
+            head_start = 0
+            search_start = max(0, held - 2)
         match = _END_OF_HEAD.search(data, search_start, head_start + MAX_HEAD_BYTES)
         if match is None:
             if len(data) - head_start >= MAX_HEAD_BYTES:
@@ -111,7 +113,8 @@ class Parser:
         if buf[end]:
             raise frame_error(f"no NUL byte follows the {self._content_length} bytes of content-length")
         frame.body = b"".join((self._partial, buf[start:end])) if held else buf[start:end]
-        self.complete, self._partial = frame, bytearray()
+        self.complete = frame
+        self._partial = bytearray()
         return end
 
 
@@ -125,7 +128,8 @@ def _parse_head(text: str) -> Frame:
         if not colon:
             raise frame_error(f"a header of a {command[:40]!r} frame has no colon")
         if "\\" in line and command != "CONNECT":  # CONNECT precedes the version that enables escapes.
-            name, value = _ESCAPE_SEQUENCE.sub(_unescape, name), _ESCAPE_SEQUENCE.sub(_unescape, value)
+            name = _ESCAPE_SEQUENCE.sub(_unescape, name)
+            value = _ESCAPE_SEQUENCE.sub(_unescape, value)
         headers.setdefault(name, value)
     return Frame(command, headers)
 

@@ -64,7 +64,8 @@ MAX_DECLARED_QUEUES: Final = 1000
 
 _UNORDERED_COMMANDS: Final = ("ACK", "NACK", "SUBSCRIBE", "UNSUBSCRIBE")
 """Outside of a transaction, these may overtake a SEND that an alarm blocks."""
-_ID_TAG, _DESTINATION_TAG = "T_", "Q_"
+_ID_TAG = "T_"
+_DESTINATION_TAG = "Q_"
 """RabbitMQ's prefixes for the consumer tags of subscriptions with and without an ``id``."""
 _TEMP_QUEUE: Final = f"{Prefix.TEMP_QUEUE}/"
 
@@ -138,7 +139,8 @@ class StompFrontEnd:
     # Called by the connection.
 
     def handle_input(self, buf: bytes, start: int) -> int:
-        connection, parser = self._connection, self._parser
+        connection = self._connection
+        parser = self._parser
         if self._steps is None:
             if self._set_aside and not connection.set_aside_bytes:
                 self._resumed += reversed(self._set_aside)
@@ -159,7 +161,8 @@ class StompFrontEnd:
                     return 0
                 self._set_aside.append((frame, size))
                 return self._finish_frame(frame)
-            self._frame, self._steps = frame, self._handle(frame)
+            self._steps = self._handle(frame)
+            self._frame = frame
         if next(self._steps, True):
             return self._finish_frame(self._frame)
         self._account_memory()
@@ -227,7 +230,8 @@ class StompFrontEnd:
         name, _, detail = error.text.partition(" - ")
         message = name.lower()
         if isinstance(error, StompError):
-            message, detail = error.message, error.detail
+            message = error.message
+            detail = error.detail
         elif self._version and not self._session:
             message = "Bad CONNECT"
             if error.code == Reply.ACCESS_REFUSED:
@@ -239,7 +243,8 @@ class StompFrontEnd:
 
     def on_released(self) -> None:
         self._frame = self._steps = None
-        self._set_aside, self._resumed = [], []
+        self._set_aside = []
+        self._resumed = []
         self._parser.reset()
         self._confirms.clear()
         self._transactions.clear()
@@ -275,7 +280,8 @@ class StompFrontEnd:
         return self._log_in(frame.headers, is_implicit=False)
 
     def _log_in(self, headers: Headers, *, is_implicit: bool) -> Steps:
-        connection, settings = self._connection, self._settings
+        connection = self._connection
+        settings = self._settings
         offered = {version.strip() for version in headers.get("accept-version", "1.0").split(",")}
         self._version = max(offered.intersection(VERSIONS), default="")
         if not self._version:
@@ -283,17 +289,21 @@ class StompFrontEnd:
         if self._version == "1.0":
             headers = {name: value.lstrip() for name, value in headers.items()}
         receive_ms, send_ms = _parse_heartbeats(headers.get("heart-beat", "0,0"))
-        self._receive_interval_s, self._send_interval_s = receive_ms / 1000, send_ms / 1000
+        self._receive_interval_s = receive_ms / 1000
+        self._send_interval_s = send_ms / 1000
         connection.tune(1, 0, ceil(min(filter(None, (receive_ms, send_ms)), default=0) / 1000))
         connection.protocol = f"{'Web ' if connection.is_websocket else ''}STOMP {self._version}"
         connection.client_properties = {"product": "STOMP client"}
         password: str | None
         if "login" in headers:
-            self._login, password = headers["login"], headers.get("passcode", "")
+            self._login = headers["login"]
+            password = headers.get("passcode", "")
         elif settings.has_certificate_login and connection.certificate_user:
-            self._login, password = connection.certificate_user, None
+            self._login = connection.certificate_user
+            password = None
         else:
-            self._login, password = settings.default_user, settings.default_password
+            self._login = settings.default_user
+            password = settings.default_password
         self._vhost = headers.get("host", settings.default_vhost)
         try:
             for name in (self._login, self._vhost):
@@ -321,7 +331,8 @@ class StompFrontEnd:
         yield
 
     def _disconnect(self, frame: Frame) -> Steps:
-        connection, receipt = self._connection, frame.headers.get("receipt")
+        connection = self._connection
+        receipt = frame.headers.get("receipt")
         connection.suspend_deliveries()
         if receipt is not None:
             yield from self._wait_for_confirms(1)
@@ -416,11 +427,13 @@ class StompFrontEnd:
 
     def _subscribe(self, frame: Frame) -> Steps:
         headers = frame.headers
-        destination, tag = self._parse_destination(frame), _consumer_tag(frame)
+        destination = self._parse_destination(frame)
+        tag = _consumer_tag(frame)
         if tag in self._subscriptions:
             detail = f"A subscription identified by '{tag}' already exists."
             raise StompError("Duplicated subscription identifier", detail, is_fatal=True)
-        mode, prefetch = headers.get("ack", "auto"), get_integer(headers, "prefetch-count")
+        mode = headers.get("ack", "auto")
+        prefetch = get_integer(headers, "prefetch-count")
         if mode not in ("auto", "client", "client-individual"):
             raise StompError(
                 "Invalid header", f"'ack' must be auto, client or client-individual, not '{mode}'.\n"
@@ -429,7 +442,8 @@ class StompFrontEnd:
             raise StompError(
                 "Invalid header", f"'prefetch-count' must be 0 to {MAX_SHORT}, not {prefetch}.\n"
             )
-        arguments, queue = destinations.consumer_arguments(headers), destination.key
+        arguments = destinations.consumer_arguments(headers)
+        queue = destination.key
         if destination.exchange:
             declare = destinations.subscription_queue(
                 destination.key, headers, self._connection.settings.token()
@@ -475,7 +489,8 @@ class StompFrontEnd:
 
     def _acknowledge(self, frame: Frame) -> None:
         """Handle ACK and NACK."""
-        headers, name = frame.headers, "id" if self._version == "1.2" else "message-id"
+        headers = frame.headers
+        name = "id" if self._version == "1.2" else "message-id"
         if name not in headers:
             raise StompError("Missing header", f"'{frame.command}' must include the '{name}' header\n")
         prefix, _, number = headers[name].rpartition("@@")
@@ -513,7 +528,8 @@ class StompFrontEnd:
 
     def _track_settlements(self, consumer: Consumer) -> None:
         """Make a DISCONNECT wait for the queue of an ended subscription until its settlements are committed."""
-        queue, counts = consumer.queue, self._uncommitted_queues
+        queue = consumer.queue
+        counts = self._uncommitted_queues
 
         def done(is_committed: bool) -> None:
             if is_committed and (remaining := counts.pop(queue) - 1):
@@ -550,7 +566,8 @@ class StompFrontEnd:
 
     def _commit(self, frame: Frame) -> Steps:
         """Publish, then acknowledge. As in AMQP, a failure in between can duplicate messages but not lose them."""
-        transaction, first = self._get_transaction(frame), self._confirms.published + 1
+        transaction = self._get_transaction(frame)
+        first = self._confirms.published + 1
         while transaction.messages:
             message = transaction.messages.popleft()
             yield from self._publish(message)

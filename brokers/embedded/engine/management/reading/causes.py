@@ -82,13 +82,15 @@ class CauseIndex:
     """The causes of one queue's messages. ``has_room(index)`` returns whether the index may grow."""
 
     def __init__(self, source: Source, has_room: Callable[[CauseIndex], bool]) -> None:
-        self.replica, self.leader = source.replica, source.replica.leader
+        self.replica = source.replica
+        self.leader = source.replica.leader
         self.memory_bytes = 0
         self.requested_at = -UNWATCHED_AFTER_S
         self.end = 0
         """The queue's next position when the last update started."""
         self.task: asyncio.Task[None] | None = None
-        self._source, self._has_room = source, has_room
+        self._source = source
+        self._has_room = has_room
         self._blocks: list[_Block] = []
         self._settled_total = -1
         self._summary: DeadLetterSummary | None = None
@@ -111,7 +113,9 @@ class CauseIndex:
 
     def select(self, causes: Iterable[str], first: int, end: int) -> bytes | None:
         """Return the mask of the queued messages in [first, end) with these causes, or None if unknown."""
-        labeled, mask, wanted = bytearray(end - first), bytearray(end - first), set(causes)
+        labeled = bytearray(end - first)
+        mask = bytearray(end - first)
+        wanted = set(causes)
         low, high = bisect_right(self._blocks, first, key=attrgetter("end")), self._count_blocks_before(end)
         if sum(len(block.causes) for block in self._blocks[low:high]) > BLOCK_POSITIONS // 4:
             return None  # Comparing so many causes would take too long for the event loop.
@@ -136,10 +140,12 @@ class CauseIndex:
         number = self._count_blocks_before(block.first)
         if self._blocks[number : number + 1] == [block]:
             del self._blocks[number]
-            self.memory_bytes, self._summary = self.memory_bytes - block.memory_bytes, None
+            self.memory_bytes = self.memory_bytes - block.memory_bytes
+            self._summary = None
 
     async def drop_settled(self) -> None:
-        state, pacer = self.replica.state, Pacer()
+        state = self.replica.state
+        pacer = Pacer()
         if self._settled_total == (settled_total := state.settled_total):
             return
         for block in tuple(self._blocks):
@@ -148,7 +154,8 @@ class CauseIndex:
                 != block.count + block.unreadable
             ):
                 queued = masks.to_mask(state.settled.gaps(block.first, block.end), block.first, block.end)
-                block.labels, self._summary = masks.intersect(block.labels, queued), None
+                block.labels = masks.intersect(block.labels, queued)
+                self._summary = None
                 block.recount()
                 if not block.count:
                     self._remove(block)
@@ -158,7 +165,9 @@ class CauseIndex:
     async def _update(self) -> None:
         """Label the messages that no block covers, newest first, because an incident's cause is among those."""
         await self.drop_settled()
-        state, blocks, pacer = self.replica.state, self._blocks, Pacer()
+        state = self.replica.state
+        blocks = self._blocks
+        pacer = Pacer()
         if sum(block.count for block in blocks) == state.messages and self.end == state.next_position:
             return
         if blocks and blocks[-1].end < state.next_position and len(blocks[-1].labels) < MIN_BLOCK_POSITIONS:
@@ -189,11 +198,9 @@ class CauseIndex:
         if sink.causes:
             block = _Block(sink, scanner.gaps.total())
             insort(self._blocks, block, key=attrgetter("first"))
-            self.memory_bytes, self._summary, self._settled_total = (
-                self.memory_bytes + block.memory_bytes,
-                None,
-                -1,
-            )
+            self.memory_bytes = self.memory_bytes + block.memory_bytes
+            self._summary = None
+            self._settled_total = -1
         if self._source.reader.has_normal_priority and not self.is_watched:
             await asyncio.sleep(BUSY_PAUSE_S)
         return first if scanner.is_done else scanner.end
@@ -201,7 +208,9 @@ class CauseIndex:
     async def summarize(self) -> DeadLetterSummary:
         """Return the largest and the latest causes, and a histogram of their arrival times."""
         await self.drop_settled()
-        state, summary, pacer = self.replica.state, self._summary, Pacer()
+        state = self.replica.state
+        summary = self._summary
+        pacer = Pacer()
         is_counting = self.task is not None and not self.task.done()
         messages = state.messages - (
             state.next_position - self.end - state.settled.count(self.end, state.next_position)
@@ -212,12 +221,14 @@ class CauseIndex:
             False,
         ):
             return summary
-        blocks, end = tuple(self._blocks), self.end
+        blocks = tuple(self._blocks)
+        end = self.end
         totals: dict[Cause, _Total] = {}
         for block in blocks:
             for cause, part in block.totals.items():
                 total = totals.setdefault(cause, _Total(part.exception, 0, part.position, part.oldest, 0))
-                total.count, total.newest = total.count + part.count, max(total.newest, part.newest)
+                total.count = total.count + part.count
+                total.newest = max(total.newest, part.newest)
                 total.oldest = min(total.oldest, part.oldest)
                 if total.exception != part.exception:
                     total.exception = cause.exception
@@ -245,9 +256,12 @@ class CauseIndex:
 
 
 async def _build_histogram(blocks: Iterable[_Block], totals: list[_Total]) -> tuple[Bucket, ...]:
-    oldest, newest = min(total.oldest for total in totals), max(total.newest for total in totals)
+    oldest = min(total.oldest for total in totals)
+    newest = max(total.newest for total in totals)
     width = max(1000, (newest - oldest) // HISTOGRAM_BUCKETS + 1)
-    starts, counts, pacer = range(oldest, newest + 1, width), Counter[int](), Pacer()
+    starts = range(oldest, newest + 1, width)
+    counts = Counter[int]()
+    pacer = Pacer()
     for block in blocks:
         for start in starts[
             max(0, block.stamps[0] - oldest) // width : (block.stamps[-1] - oldest) // width + 1

@@ -64,7 +64,9 @@ class ScanJob(Generic[AnySink]):
 
         The job stops before an entry that it cannot read.
         """
-        selection, deadline, gaps = self.selection, thread_time() + JOB_CPU_S, Counter[str]()
+        selection = self.selection
+        deadline = thread_time() + JOB_CPU_S
+        gaps = Counter[str]()
         criteria = HistoryFilter(
             selection.routing_key, selection.headers, MessageSearch.parse(selection.search)
         )
@@ -84,8 +86,11 @@ class ScanJob(Generic[AnySink]):
 
     def _list_parts(self) -> Iterator[EntryPart]:
         yield from self.parts
-        first, mask, step = self.first, self.mask, -1 if self.newest_first else 1
-        end, is_dense = first + len(mask), 0 not in mask
+        first = self.first
+        mask = self.mask
+        step = -1 if self.newest_first else 1
+        end = first + len(mask)
+        is_dense = 0 not in mask
         for start, index, stride, size, entries in zip(
             *(column[::step] for column in self.index_columns), strict=True
         ):
@@ -102,7 +107,9 @@ class ScanJob(Generic[AnySink]):
 
     def _read_chunks(self, view: LogView) -> Iterator[tuple[list[EntryPart], list[bytes | memoryview]]]:
         all_parts, to_read = tee(self._list_parts())
-        parts, payloads, size = [], [], 0
+        parts = []
+        payloads = []
+        size = 0
         for part, payload in zip(all_parts, view.read(map(itemgetter(0), to_read)), strict=False):
             if payload[0] in (LOST, GAP):
                 break
@@ -110,7 +117,9 @@ class ScanJob(Generic[AnySink]):
             payloads.append(payload)
             if (size := size + len(payload)) >= CHUNK_BYTES:
                 yield parts, payloads
-                parts, payloads, size = [], [], 0
+                parts = []
+                payloads = []
+                size = 0
         if parts:
             yield parts, payloads
 
@@ -134,8 +143,11 @@ class ScanJob(Generic[AnySink]):
         self, part: EntryPart, payload: bytes | memoryview, offsets: list[int] | None
     ) -> Iterator[StoredMessage]:
         """Yield the selected messages of an entry, or only those that contain one of the byte ``offsets``."""
-        (_, base, low, high), entry = part, EntryMessages(bytes(payload))
-        since, until, at = self.selection.since, self.selection.until, entry.stamp / 1000
+        _, base, low, high = part
+        entry = EntryMessages(bytes(payload))
+        since = self.selection.since
+        until = self.selection.until
+        at = entry.stamp / 1000
         if (since is not None and at < since) or (until is not None and at >= until):
             return
         positions: Sequence[int] = range(low, high)
@@ -158,7 +170,8 @@ class ScanJob(Generic[AnySink]):
         try:
             is_match, gap = criteria.examine(*message[2:])
         except WorkLimitExceeded:
-            is_match, gap = False, SearchGap.TOO_MANY_OCCURRENCES
+            is_match = False
+            gap = SearchGap.TOO_MANY_OCCURRENCES
         causes = self.selection.causes
         if not (is_match or gap) or (causes and cause_of(*message[2:]).identity not in causes):
             return False
@@ -193,11 +206,15 @@ class JournalJob(Generic[AnyJournalSink]):
 
     def __call__(self, view: LogView) -> Self:
         """Return the job that continues this one. ``view`` must start at the last of the ``ranges``."""
-        payloads, self.pending = self.pending[::-1], []
-        deadline, size, is_first = thread_time() + JOB_CPU_S, 0, True
+        payloads = self.pending[::-1]
+        self.pending = []
+        deadline = thread_time() + JOB_CPU_S
+        size = 0
+        is_first = True
         while self.ranges and (is_first or (size < CHUNK_BYTES and thread_time() < deadline)):
             first, last = self.ranges[-1]
-            payload, previous = bytes(next(view.read([last]), b"")), 0
+            payload = bytes(next(view.read([last]), b""))
+            previous = 0
             if payload and payload[0] == JOURNAL:
                 previous, low, high = journal_link(payload)
                 if low < self.sink.end and high > self.sink.first:

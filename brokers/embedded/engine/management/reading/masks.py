@@ -10,7 +10,8 @@ from brokers.embedded.engine.management.reading.jobs import SELECTED
 
 def to_mask(runs: Iterable[Run], first: int, end: int) -> bytes:
     """Return the mask of the positions [first, end) that selects ``runs``, which must be in that range."""
-    mask, selected = bytearray(end - first), bytes([SELECTED])
+    mask = bytearray(end - first)
+    selected = bytes([SELECTED])
     for low, high in runs:
         mask[low - first : high - first] = selected * (high - low)
     return bytes(mask)

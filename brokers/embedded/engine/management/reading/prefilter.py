@@ -34,7 +34,8 @@ class HyperscanPrefilter(Prefilter):
         self._plain_declarations = frozenset[bytes]()
 
     def learn(self, header: bytes) -> None:
-        declaration, known = plain_declaration(header), self._plain_declarations
+        declaration = plain_declaration(header)
+        known = self._plain_declarations
         if (
             declaration not in known
             and 0 < len(declaration) <= MAX_LITERAL_BYTES

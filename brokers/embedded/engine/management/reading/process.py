@@ -75,7 +75,8 @@ class Reader:
             try:
                 return self._exchange(job, view)
             except (OSError, EOFError, pickle.UnpicklingError) as error:
-                failure, is_starved = error, isinstance(error, TimeoutError) and not self.has_normal_priority
+                failure = error
+                is_starved = isinstance(error, TimeoutError) and not self.has_normal_priority
                 _log.log(
                     logging.INFO if is_starved else logging.WARNING, "replacing the reader process: %r", error
                 )
@@ -108,7 +109,8 @@ class Reader:
                 cwd=Path(brokers.__file__).parent.parent,
                 start_new_session=True,
             )
-        self._child, self._delay_s = (process, connection), 0
+        self._child = (process, connection)
+        self._delay_s = 0
         connection.settimeout(JOB_TIMEOUT_S)
         connection.recv(1)  # It has imported its modules.
         return self._child

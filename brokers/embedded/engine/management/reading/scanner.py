@@ -75,7 +75,8 @@ class Source:
 
     def create_view(self, index_ranges: Iterable[range]) -> LogView:
         """Return a view with as many of the leading log indexes as fit."""
-        view, additions = LogView(self.replica.group), 0
+        view = LogView(self.replica.group)
+        additions = 0
         for indexes in index_ranges:
             added = 0
             while added < len(indexes):
@@ -124,7 +125,9 @@ class Scanner:
         _validate(selection)
         state = source.replica.state
         self.gaps = Counter[str]()
-        self._source, self._replica, self._selection = source, source.replica, selection
+        self._source = source
+        self._replica = source.replica
+        self._selection = selection
         self._newest_first = newest_first
         self._snapshot = SelectionSnapshot.decode(selection.snapshot) if selection.snapshot else None
         bounded_first = selection.first if selection.cursor else state.kept
@@ -156,7 +159,9 @@ class Scanner:
 
     async def bound(self) -> MessageSelection:
         """Return the selection with limits that exclude all messages that do not match now."""
-        replica, selection, snapshot = self._replica, self._selection, self._snapshot
+        replica = self._replica
+        selection = self._selection
+        snapshot = self._snapshot
         if snapshot is None:
             self.expected_from = replica.state.kept
             self.first = min(self.end, max(self.first, min(replica.state.settled.floor, self.expected_from)))
@@ -231,7 +236,9 @@ class Scanner:
         """Narrow the positions. Arrival times are only roughly in order, so the reader still checks each one."""
         if self._has_applied_times:
             return
-        self._has_applied_times, since, until = True, self._selection.since, self._selection.until
+        since = self._selection.since
+        until = self._selection.until
+        self._has_applied_times = True
         if until is not None:
             self.end = (await self._bisect(until * 1000 + MAX_CLOCK_SKEW_MS))[1]
         if since is not None:
@@ -256,7 +263,10 @@ class Scanner:
 
     def _skip_absent(self) -> None:
         """Advance to the next position that is stored and chosen, without visiting those before it."""
-        state, chosen, first, end = self._replica.state, self._chosen, self.first, self.end
+        state = self._replica.state
+        chosen = self._chosen
+        first = self.first
+        end = self.end
         if self._newest_first:
             if chosen is not None and end - 1 not in chosen:
                 end = chosen.previous_bound(end)
@@ -271,7 +281,9 @@ class Scanner:
     async def _create_window(self) -> _Window:
         self._window = None
         self._skip_absent()
-        selection, state, size = self._selection, self._replica.state, self._window_size
+        selection = self._selection
+        state = self._replica.state
+        size = self._window_size
         while True:
             size = min(size, self.end - self.first)
             first = self.end - size if self._newest_first else self.first
@@ -284,10 +296,12 @@ class Scanner:
         mask = masks.to_mask(
             [(first, end)] if self._chosen is None else self._chosen.runs(first, end), first, end
         )
-        content, untraced = replace(selection, positions=None), b""
+        content = replace(selection, positions=None)
+        untraced = b""
         known = self._source.known_causes if selection.causes and not selection.history else None
         if known is not None and (with_cause := known.select(selection.causes, first, end)) is not None:
-            mask, content = masks.intersect(mask, with_cause), replace(content, causes=())
+            mask = masks.intersect(mask, with_cause)
+            content = replace(content, causes=())
         if selection.outcomes or self._needs_traces:
             with_outcome, untraced = await self._select_by_outcome(first, end)
             mask, untraced = masks.intersect(mask, with_outcome), masks.intersect(mask, untraced)
@@ -295,7 +309,9 @@ class Scanner:
 
     def _find_exceptions(self, first: int, end: int) -> Iterator[Run]:
         """Yield the messages that are excluded if ready ones are selected, and otherwise the included."""
-        outcomes, leader, dying = self._selection.outcomes, self._replica.leader, self._replica.state.dying
+        outcomes = self._selection.outcomes
+        leader = self._replica.leader
+        dying = self._replica.state.dying
         if self._selection.history and "ready" in outcomes:
             yield from self._replica.state.settled.runs(first, end)
         if ("unacked" in outcomes) != ("ready" in outcomes):
@@ -312,7 +328,9 @@ class Scanner:
 
     async def _select_by_outcome(self, first: int, end: int) -> tuple[bytes, bytes]:
         """Return the masks of the messages with a selected outcome and consumer, and of those without a trace."""
-        selection, snapshot, leader = self._selection, self._snapshot, self._replica.leader
+        selection = self._selection
+        snapshot = self._snapshot
+        leader = self._replica.leader
         mask = masks.to_mask(self._replica.state.settled.gaps(first, end), first, end)
         settled = masks.subtract(masks.to_mask(self._stored_runs(first, end), first, end), mask)
         if selection.outcomes:
@@ -346,7 +364,9 @@ class Scanner:
 
     def _next_candidates(self, window: _Window) -> tuple[int, bytes]:
         """Advance to the window's next stored candidate, and return the start and the mask of those from there."""
-        first, end, kept = max(window.first, self.first), min(window.end, self.end), self._replica.state.kept
+        first = max(window.first, self.first)
+        end = min(window.end, self.end)
+        kept = self._replica.state.kept
         if first < kept < end:  # Relocated messages have an index of their own.
             first, end = (kept, end) if self._newest_first else (first, kept)
         mask = window.mask[first - window.first : end - window.first]
@@ -359,9 +379,13 @@ class Scanner:
     def _advance(self, position: int, *, was_readable: bool = False) -> None:
         """Mark the positions up to the boundary ``position`` as searched, and count the missing messages."""
         if self._newest_first:
-            low, high, self.end = position, self.end, position
+            low = position
+            high = self.end
+            self.end = position
         else:
-            low, high, self.first = self.first, position, position
+            low = self.first
+            high = position
+            self.first = position
         if (window := self._window) is not None:
             self.gaps[SearchGap.NO_TRACE] += window.untraced.count(
                 SELECTED, max(0, low - window.first), max(0, high - window.first)
@@ -375,7 +399,9 @@ class Scanner:
 
     def _locate(self, job: ScanJob[AnySink]) -> LogView:
         """Store the log indexes of the candidates in ``job``, and return the view for it."""
-        state, first, end = self._replica.state, job.first, job.first + len(job.mask)
+        state = self._replica.state
+        first = job.first
+        end = job.first + len(job.mask)
         if first < state.kept:
             job.parts = list(islice(self._list_parts(job), MAX_VIEW_ADDITIONS))
             return self._source.create_view(range(index, index + 1) for index, *_ in job.parts)
@@ -388,12 +414,14 @@ class Scanner:
         find = job.mask.rfind if self._newest_first else job.mask.find
         first, end = 0, len(job.mask)
         while (offset := find(SELECTED, first, end)) >= 0:
-            position, state = job.first + offset, self._replica.state
+            position = job.first + offset
+            state = self._replica.state
             location = index, base, size = state.locate(position)
             if self._newest_first:
                 earliest = max(base, job.first + job.mask.rfind(0, 0, offset) + 1)
                 low = bisect_left(range(position), True, earliest, key=partial(_is_at, state, location))
-                high, end = position + 1, low - job.first
+                high = position + 1
+                end = low - job.first
             else:
                 low, high = position, min(base + size, job.first + end)
                 first = high - job.first
@@ -402,7 +430,8 @@ class Scanner:
     def _read_next_entry(self, job: ScanJob[AnySink]) -> LogView | None:
         """Read an entry at which the reader stopped through the log, which starts the repair of a damaged one."""
         index, _, low, high = part = next(self._list_parts(job))
-        job.parts, view = [part], LogView(self._replica.group)
+        job.parts = [part]
+        view = LogView(self._replica.group)
         try:
             view.add_payload(index, self._replica.read(index).payload)
         except (EntryLost, UnreadableRecord) as error:

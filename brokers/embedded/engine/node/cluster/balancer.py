@@ -38,10 +38,12 @@ RETRY_AFTER_S = 60.0
 """Delay before a failed leadership transfer of a queue is retried."""
 MAX_REFUSAL_DELAY_S = 86_400.0
 """The delay doubles up to this value for a queue that does not become empty, because each attempt can pause it."""
-PREFERENCES_FORMAT, PINS_FORMAT = 17, 18
+PREFERENCES_FORMAT = 17
+PINS_FORMAT = 18
 PIN_TTL_S = 30.0
 """A pin ends this long after its node has stopped leading the queue, and therefore renewing the pin."""
-WINDOW_S, WINDOW_COUNT = 1.5, 4
+WINDOW_S = 1.5
+WINDOW_COUNT = 4
 """The length of a traffic sample, and the number of consecutive samples that a preference needs."""
 PREFERENCE_TTL_S = 600.0
 """The time for which an idle queue keeps its preference, so that bursts do not move its leader back and forth."""
@@ -203,7 +205,8 @@ class Balancer:
         if (eligible := self.eligible_nodes) != self._eligible:
             # The start of a new cluster is no fault. Its restart is one, and raises the term.
             is_first_start = not self._eligible and self._replication.multi.status(METADATA_GROUP).term <= 1
-            self._eligible, self._is_repairing = eligible, not is_first_start
+            self._eligible = eligible
+            self._is_repairing = not is_first_start
             self._held_until.clear()
         if now >= self._next_sample_at:
             self._next_sample_at = now + WINDOW_S
@@ -235,7 +238,8 @@ class Balancer:
             await self._run_round()
 
     async def _run_round(self) -> None:
-        eligible, now = self.eligible_nodes, self._scheduler.now()
+        eligible = self.eligible_nodes
+        now = self._scheduler.now()
         refused = {group for group, (at, delay_s) in self._refusals.items() if now < at + delay_s}
         versions = self._metadata.generation, self._queues.hello_count
         inputs = (
@@ -280,7 +284,8 @@ class Balancer:
     async def _execute(
         self, moves: list[LeaderTransfer], deadline: float = inf, *, if_empty: bool = False
     ) -> list[LeaderTransfer]:
-        pending, completed = iter(moves), []
+        pending = iter(moves)
+        completed = []
 
         async def work() -> None:
             for move in pending:

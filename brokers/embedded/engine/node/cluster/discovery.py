@@ -35,7 +35,8 @@ class DiscoveryApi(Api):
         self._lease = lease
 
     async def do_discover(self, command: api.Discover) -> MachineState:
-        config, state = self._local.config, self._state
+        config = self._local.config
+        state = self._state
         # The metadata is empty or outdated until a leader has confirmed the log.
         nodes = {
             node.id: KnownNode(
@@ -44,7 +45,8 @@ class DiscoveryApi(Api):
             for node in config.nodes
         }
         for info in state.nodes.values():
-            certificate, boot = info.addresses.get("certificate", ""), self._connected_boot(info.id)
+            certificate = info.addresses.get("certificate", "")
+            boot = self._connected_boot(info.id)
             nodes[info.id] = KnownNode(info.id, info.name, info.machine, certificate, bool(info.boot), boot)
         next_id = state.next_node if self._local.has_joined else 0
         is_serving = self._local.has_joined and self._lease.is_valid()

@@ -88,7 +88,8 @@ class Isolation:
 
     def tick(self) -> None:
         """Close client connections while the node is isolated."""
-        now, voters = self._scheduler.running_time(), self._lease.voters
+        now = self._scheduler.running_time()
+        voters = self._lease.voters
         if self._lease.is_current():
             self._lease_held_at = monotonic_s()
         silences = sorted(map(self._seconds_since_contact, voters))

@@ -173,7 +173,8 @@ class PeerLocator(Api):
     # -- verifying a move -----------------------------------------------------------------------------
 
     async def do_announce_host(self, command: api.AnnounceHost) -> None:
-        node_id, host = command.id, command.host
+        node_id = command.id
+        host = command.host
         if not _is_remote_host(host):
             raise bad_params(f"{host!r:.260} is not a DNS name or IP address that other machines can reach")
         if (tls := self._credentials.tls) is not None:

@@ -117,7 +117,8 @@ class Machines(Api):
     async def _sync_config(self) -> None:
         while self._needs_sync:
             self._needs_sync = False
-            state, config = self._state, self._local.config
+            state = self._state
+            config = self._local.config
             addressable = addressable_nodes(self._state)
             departed = {
                 member.id
@@ -189,7 +190,8 @@ class Machines(Api):
             raise conflict(coded_text(TextCode.LOOPBACK_ONLY))
         if command.report is not None:
             await self._calls.call_all(api.NoteInvitation(command.report))
-        name, secret = secrets.token_hex(4), secrets.token_urlsafe(18)
+        name = secrets.token_hex(4)
+        secret = secrets.token_urlsafe(18)
         now = self._scheduler.now()
         self._invitations = {k: v for k, v in self._invitations.items() if now - v[1] < INVITATION_TTL_S}
         self._invitations[name] = secret.encode(), now, self._credentials.join_secret.current
@@ -219,7 +221,8 @@ class Machines(Api):
 
         See ``auth.SecretLookup``.
         """
-        name, tls = hello.get("invitation"), self._credentials.tls
+        name = hello.get("invitation")
+        tls = self._credentials.tls
         if name is None:
             return None
         secret = self._invitation_secret(name)
@@ -253,7 +256,9 @@ class Machines(Api):
             raise
 
     async def _join(self, command: api.Join) -> JoinResponse:
-        name, host, zone = command.invitation, command.host, command.zone
+        name = command.invitation
+        host = command.host
+        zone = command.zone
         if not ZONE_PATTERN.fullmatch(zone):
             raise bad_params(f"{zone!r:.60} is not a valid zone name")
         self._invitation_secret(name)
@@ -299,7 +304,9 @@ class Machines(Api):
             _log.warning(
                 "%s has joined but has no connection to this node; check that it is running and that %s can "
                 "connect to port %s",
-                *(new_node.name, new_node.host, self._local.me.peer),
+                new_node.name,
+                new_node.host,
+                self._local.me.peer,
             )
 
     async def register_node(
@@ -312,7 +319,8 @@ class Machines(Api):
         while True:
             if admitted := find_admitted(addressable_nodes(self._state).values(), self._state, new_node):
                 return admitted  # A repeated request through another node was faster.
-            node_id, taken = self._state.next_node, {info.name for info in self._state.nodes.values()}
+            node_id = self._state.next_node
+            taken = {info.name for info in self._state.nodes.values()}
             name = (
                 name_for_host(new_node.host, node_id, taken) if is_named_by_host else numbered_name(node_id)
             )

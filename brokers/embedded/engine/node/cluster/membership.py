@@ -219,7 +219,8 @@ class Memberships:
 
     def _raise_format(self) -> None:
         """On the metadata leader, raise the cluster's format once all nodes and both sites support it."""
-        state, peers = self._metadata.state, self._peers
+        state = self._metadata.state
+        peers = self._peers
         nodes = {*state.nodes, *peers.connections}  # A new node connects before the metadata has it.
         # This precedes the command, so that no crash can leave the command in a log without the record.
         peers.raise_format(self._guard.limit_format(peers.supported_format(nodes)))
@@ -243,7 +244,8 @@ class Memberships:
 
 def next_membership(status: Status, desired: set[int], me: int) -> Membership | None:
     """Return the next single-server change toward ``desired``, or None if none is possible now."""
-    voters, learners = set(status.membership.voters), set(status.membership.learners)
+    voters = set(status.membership.voters)
+    learners = set(status.membership.learners)
     # A follower that has never replied counts as reachable at first, and its lag is small if the log is
     # short. It must not be promoted.
     lags = {f.node: f.lag for f in status.followers if f.reachable and f.match}

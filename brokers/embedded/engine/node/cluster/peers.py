@@ -197,7 +197,8 @@ class PeerConnection(asyncio.Protocol):
             self._peers.handler.on_frame(self.node, channel, frame, rest)
 
     def _continue_handshake(self, data: bytes) -> bytes:
-        data, self._partial_line = self._partial_line + data, b""
+        data = self._partial_line + data
+        self._partial_line = b""
         handshake = self._handshake
         while handshake is not None and not self.closed:
             line, newline, rest = data.partition(b"\n")
@@ -259,8 +260,10 @@ class PeerConnection(asyncio.Protocol):
             set_limits(high=1, low=0)
         if self._admission is not None:
             self._admission.authenticated()
-        self.node, self.boot = hello.id, hello.boot
-        self.newest_format, self.host = hello.newest, hello.host
+        self.node = hello.id
+        self.boot = hello.boot
+        self.newest_format = hello.newest
+        self.host = hello.host
         self._peers.process_hello(hello)
         self._peers.on_authenticated(self, self.boot)
 
@@ -379,7 +382,8 @@ class Peers:
         if format_ > NEWEST_FORMAT:
             raise ValueError(OUTDATED_NODE_ERROR)
         self._record_format(format_)
-        self.format, self.is_upgrading = format_, format_ < NEWEST_FORMAT
+        self.format = format_
+        self.is_upgrading = format_ < NEWEST_FORMAT
         for connection in list(self.connections.values()):
             if connection.newest_format < format_:
                 connection.fail(OUTDATED_PEER_ERROR)
@@ -420,7 +424,8 @@ class Peers:
 
     def hello(self) -> dict[str, Any]:
         """Return this node's ``PeerHello`` as plain JSON."""
-        me, clock = self._me, (self._clock.now(), self._clock.in_use)
+        me = self._me
+        clock = (self._clock.now(), self._clock.in_use)
         records = [(node, *self._sync_marker.read(node)) for node in self._peer_configs]
         logs = {str(node): (boot, position[0], position[1]) for node, boot, position in records if boot}
         return structs.asdict(
@@ -623,7 +628,8 @@ class Peers:
 
     async def _open_connection(self, other: NodeConfig, attempt: int) -> PeerConnection:
         """Resolve the host of ``other`` again, and connect to one of its addresses. Raises OSError."""
-        loop, tls = asyncio.get_running_loop(), None if self._tls is None else self._tls.client
+        loop = asyncio.get_running_loop()
+        tls = None if self._tls is None else self._tls.client
 
         async def connect(address: str) -> PeerConnection:
             _, connection = await loop.create_connection(
@@ -650,7 +656,10 @@ class Peers:
                         _log.warning(
                             "cannot reach %s at %s, port %s (%s); check that it is running and that the "
                             "port is open",
-                            *(other.name, other.host, other.peer, str(error) or "no answer"),
+                            other.name,
+                            other.host,
+                            other.peer,
+                            str(error) or "no answer",
                         )
                     connection = None
                 has_warned = connection is None
@@ -724,7 +733,8 @@ class Peers:
 
     def tick(self, now: float, elapsed_s: float) -> None:
         """Send heartbeats, and close the connections that have timed out. ``elapsed_s`` excludes any stall."""
-        is_heartbeat_due, direct_count = now >= self._next_heartbeat_at, 0
+        is_heartbeat_due = now >= self._next_heartbeat_at
+        direct_count = 0
         self._next_heartbeat_at = next_multiple(now, POSITION_INTERVAL_S)
         for connection in list(self.connections.values()):
             connection.silent_s += elapsed_s

@@ -58,7 +58,8 @@ class DefaultAccess:
     @classmethod
     def from_environment(cls) -> DefaultAccess:
         """Read the ``MQ_DEFAULT_*`` variables. Raise ``ConfigError`` if one would prevent creating the cluster."""
-        user, vhost = env.MQ_DEFAULT_USER, env.MQ_DEFAULT_VHOST
+        user = env.MQ_DEFAULT_USER
+        vhost = env.MQ_DEFAULT_VHOST
         if user == CONSOLE_USER:
             raise ConfigError(
                 f"MQ_DEFAULT_USER is {user!r}, which is reserved for the console; use another name"
@@ -95,7 +96,8 @@ def read_definitions() -> dict[Path, dict[str, Any]]:
     """Return the documents in the file or directory ``MQ_DEFINITIONS``. May raise ``ConfigError``."""
     if not env.MQ_DEFINITIONS:
         return {}
-    documents, path = {}, Path(env.MQ_DEFINITIONS)
+    documents = {}
+    path = Path(env.MQ_DEFINITIONS)
     try:
         files = sorted(file for file in path.iterdir() if file.suffix == ".json") if path.is_dir() else [path]
         for path in files:

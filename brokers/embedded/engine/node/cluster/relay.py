@@ -111,7 +111,8 @@ class Relay:
         Raises ``ValueError`` or ``struct.error`` if it is malformed.
         """
         code, is_forwarded, other, tunnel_id = _HEADER.unpack_from(frame)
-        kind, data = FrameType(code), frame[_HEADER.size :]
+        kind = FrameType(code)
+        data = frame[_HEADER.size :]
         if not is_forwarded:
             self._forward(kind, node, other, tunnel_id, data)
             return

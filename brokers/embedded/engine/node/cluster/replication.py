@@ -319,7 +319,8 @@ class Replication:
     def replace_log(self, snapshot: Snapshot) -> None:
         """Restart a frozen group from ``snapshot``, whose entries are durable, and release all earlier ones."""
         group = snapshot.group
-        hard_state, terms = HardState(group, snapshot.term, self._me), [(snapshot.keep_from, snapshot.term)]
+        hard_state = HardState(group, snapshot.term, self._me)
+        terms = [(snapshot.keep_from, snapshot.term)]
         self.append_unreplicated([hard_state, snapshot])
         self.log.mark_repaired(group)
         self.log.release(group, snapshot.keep_from)
@@ -421,7 +422,8 @@ class Replication:
         if self._ticks == PEER_GRACE_TICKS:
             self._awaited_peers.clear()
         self.multi.tick(now, has_older_peers=self._format() < SLOW_HEARTBEATS_FORMAT)
-        is_busy, self._last_tick_at = now - self._last_tick_at < DEFERRED_APPLY_TICKS * TICK_S, now
+        is_busy = now - self._last_tick_at < DEFERRED_APPLY_TICKS * TICK_S
+        self._last_tick_at = now
         period = DEFERRED_APPLY_TICKS if is_busy and len(self._deferred) > DEFERRED_APPLY_TICKS else 1
         for group in [group for group in self._deferred if not (group + self._ticks) % period]:
             self._queue_for_apply(group, *self._deferred.pop(group))

@@ -48,7 +48,8 @@ if TYPE_CHECKING:
     from brokers.embedded.engine.node.local_node import LocalNode
     from brokers.embedded.engine.node.scheduler import Scheduler
 
-QUEUE, DELAYED = "queue", "delayed"
+QUEUE = "queue"
+DELAYED = "delayed"
 """The values of ``api.StoreKind``."""
 CALL_TIMEOUT_S: Final = 20.0
 """Timeout of a call to a peer, equal to the longest client timeout. A hung peer is disconnected much earlier."""

@@ -102,7 +102,8 @@ class Snapshots:
             if self._segment:
                 self._segment_started_at = now
             self._segment = segment
-        pending, deadline = self._queues.unsnapshotted, time.monotonic() + STEP_S
+        pending = self._queues.unsnapshotted
+        deadline = time.monotonic() + STEP_S
         while pending:
             group, since = next(iter(pending.items()))
             if since >= self._segment_started_at and now - since < (
@@ -131,9 +132,11 @@ class Snapshots:
 
         Only a snapshot releases history, and an idle queue has no other reason for one.
         """
-        queues, deadline = self._queues, time.monotonic() + STEP_S
+        queues = self._queues
+        deadline = time.monotonic() + STEP_S
         if not self._unswept_groups:
-            self._next_sweep_at, self._unswept_groups = now + HISTORY_SWEEP_INTERVAL_S, list(queues.replicas)
+            self._next_sweep_at = now + HISTORY_SWEEP_INTERVAL_S
+            self._unswept_groups = list(queues.replicas)
         while self._unswept_groups:
             group = self._unswept_groups.pop()
             replica = queues.replicas.get(group)
@@ -141,7 +144,8 @@ class Snapshots:
             if is_idle and isinstance(replica, DurableReplica):
                 with queues.fences.guard(group):
                     if self._has_expired_history(replica):
-                        replica.has_expired_history, queues.unsnapshotted[group] = True, now
+                        replica.has_expired_history = True
+                        queues.unsnapshotted[group] = now
             if time.monotonic() >= deadline:
                 return
 
@@ -159,7 +163,8 @@ class Snapshots:
                 return
             self._metadata_snapshot = self._metadata_index
             self._metadata_dump = self._metadata_index, dump_in_parts(self._metadata.state), BytesIO()
-        (index, parts, data), deadline = self._metadata_dump, time.monotonic() + STEP_S
+        index, parts, data = self._metadata_dump
+        deadline = time.monotonic() + STEP_S
         for part in parts:
             data.write(part)
             if time.monotonic() >= deadline:
@@ -170,9 +175,11 @@ class Snapshots:
 
     def take_now(self, group: int) -> None:
         """Take a snapshot of ``group`` even if it has no new entries, unless its state may be wrong."""
-        replica, fences = self._queues.replicas.get(group), self._queues.fences
+        replica = self._queues.replicas.get(group)
+        fences = self._queues.fences
         if group == METADATA_GROUP:
-            self._metadata_snapshot, self._metadata_dump = self._metadata_index, None
+            self._metadata_snapshot = self._metadata_index
+            self._metadata_dump = None
             dump = self._metadata.snapshot()
             self._replication.snapshot(METADATA_GROUP, self._metadata_index, dump, self._metadata_index + 1)
         elif isinstance(replica, DurableReplica) and fences.can_apply(group):
@@ -201,7 +208,8 @@ class Snapshots:
             # A reader that is new or was away may be behind entries that were released long ago.
             keep_from = min(keep_from, max(self._replication.multi.status(replica.group).first, min(unread)))
         self._replication.snapshot(replica.group, state.applied, state.dump(), keep_from)
-        replica.snapshot_index, replica.has_expired_history = state.applied, False
+        replica.snapshot_index = state.applied
+        replica.has_expired_history = False
         if replica.leader is not None and replica.leader.compactor.maybe_start(RELOCATE_ABOVE_BYTES):
             self._queues.leaders.schedule(replica)
 
@@ -220,7 +228,8 @@ class Snapshots:
         Small messages reach this limit before the disk's. A queue may use an equal share, or more while other
         queues leave room. The retained messages of a stream are its content, and are not released for this reason.
         """
-        replicas, index = self._queues.replicas, replica.state.index
+        replicas = self._queues.replicas
+        index = replica.state.index
         limit_bytes = max(self._queues.memory.limit_bytes, MIN_LIMIT_BYTES)
         max_runs = int(limit_bytes * INDEX_MEMORY_FRACTION) // RUN_BYTES
         share = max(1, max_runs // len(replicas))
@@ -243,7 +252,8 @@ class Snapshots:
         """
         log = self._replication.log
         stats = log.stats()
-        used, free = stats.bytes, log.free_bytes() + stats.deleted_bytes
+        used = stats.bytes
+        free = log.free_bytes() + stats.deleted_bytes
         if self._is_disk_low or free < MIN_FREE_FRACTION * (used + free):
             return 0.0
         return min(1.0, MAX_LOG_FRACTION * (used + free) / max(1, used))

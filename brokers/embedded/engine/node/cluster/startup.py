@@ -118,7 +118,8 @@ class Startup:
 
     def bootstrap(self) -> None:
         """On the metadata leader of a new cluster, submit the command that initializes the metadata."""
-        state, config = self._metadata.state, self._local.config
+        state = self._metadata.state
+        config = self._local.config
         if state.cluster or self._bootstrapping or not self._replication.multi.is_leader(METADATA_GROUP):
             return
         self._bootstrapping = True

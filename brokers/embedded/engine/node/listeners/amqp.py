@@ -139,7 +139,8 @@ class AmqpSocket(asyncio.BufferedProtocol):
         local_address = transport.get_extra_info("sockname") or ("?", 0)
         is_loopback = _is_loopback(peer[0])
         if (header := self._admission.proxy_header) is not None:
-            peer, local_address = header.client or peer, header.server or local_address
+            peer = header.client or peer
+            local_address = header.server or local_address
             # Any remote host can send a header, so a header can only take the loopback privileges away.
             is_loopback = is_loopback and _is_loopback(peer[0])
         front_end = self._create_front_end
@@ -158,9 +159,11 @@ class AmqpSocket(asyncio.BufferedProtocol):
                 transport.get_extra_info("peercert")
             )
         connection.source = self._admission.source
-        connection.wake, connection.clock = self._wake, self._running_time
+        connection.wake = self._wake
+        connection.clock = self._running_time
         connection.report_error = self._log_internal_error
-        connection.count_buffered, connection.abort = self._count_buffered, self._abort
+        connection.count_buffered = self._count_buffered
+        connection.abort = self._abort
         self._sockets.add(self)
         self.id = self._broker.opened(connection)
         connection.update_memory(0)
@@ -208,7 +211,8 @@ class AmqpSocket(asyncio.BufferedProtocol):
         # Break the reference cycles, so that short-lived connections are freed without the garbage collector.
         self.connection.wake = _noop
         self.connection.report_error = _log_error_after_close
-        self.connection.count_buffered, self.connection.abort = int, _noop
+        self.connection.count_buffered = int
+        self.connection.abort = _noop
         self.connection.release_memory()
         if not self.connection.is_close_reported:
             log = _log if self.connection.user else unauthenticated_log
@@ -337,7 +341,8 @@ class AmqpSocket(asyncio.BufferedProtocol):
 
     def flush(self) -> None:
         """Write the connection's output, and pause or resume reading as it requires."""
-        connection, transport = self.connection, self._transport
+        connection = self.connection
+        transport = self._transport
         if self.is_idle:
             self._sockets.end_idle(self)
         if transport is None:
@@ -352,7 +357,8 @@ class AmqpSocket(asyncio.BufferedProtocol):
             self._is_established = True
             self._admission.authenticated()
         deliveries = connection.out_deliveries
-        output, may_write_much = self._take_output(), self._sockets.flushed_bytes < MAX_FLUSH_BYTES
+        output = self._take_output()
+        may_write_much = self._sockets.flushed_bytes < MAX_FLUSH_BYTES
         if output:
             size = sum(map(len, output))
             connection.counts.sent += size
@@ -435,7 +441,8 @@ class AmqpSocket(asyncio.BufferedProtocol):
             self._wake()  # A flush updates the connection's memory.
 
     def _write_backlog(self, transport: asyncio.Transport) -> None:
-        backlog, remaining = self._backlog, WRITE_HIGH_WATER_BYTES
+        backlog = self._backlog
+        remaining = WRITE_HIGH_WATER_BYTES
         parts: list[bytes | memoryview] = []
         while backlog and remaining:
             part = backlog.popleft()
@@ -591,13 +598,16 @@ class ClientSockets:
         self._wake()
 
     def flush(self) -> None:
-        sockets, self.dirty, self.flushed_bytes = self.dirty, set(), 0
+        sockets = self.dirty
+        self.dirty = set()
+        self.flushed_bytes = 0
         for client in sockets:
             client.connection.call_isolated(client.flush)
 
     def _check_timeouts(self, client: AmqpSocket) -> int:
         """Check a connection's heartbeat and timeouts."""
-        heartbeats, was_idle = self._heartbeats_of(client), client.is_idle
+        heartbeats = self._heartbeats_of(client)
+        was_idle = client.is_idle
         if not was_idle and heartbeats is self._long_heartbeats:
             self._short_heartbeats.discard(client)
             heartbeats.add(client)
@@ -708,10 +718,12 @@ class AmqpListener:
 
     async def start(self) -> list[str]:
         """Start listening, and return the addresses on which the plain AMQP port is open."""
-        config, is_proxied = self._config, self._config.uses_proxy_protocol
+        config = self._config
+        is_proxied = self._config.uses_proxy_protocol
         # These ports open first, because an open AMQP port tells scripts that the node is ready.
         for port in config.protocol_ports:
-            kind, proxied = port.type, env.MQ_PROXIED_PROTOCOLS
+            kind = port.type
+            proxied = env.MQ_PROXIED_PROTOCOLS
             has_header = kind.protocol in proxied if proxied else is_proxied
             await self._listen(
                 kind.name, self._factory(port), port.hosts, port.number, kind.is_tls, has_header
@@ -750,7 +762,8 @@ class AmqpListener:
         hosts = listening_hosts(addresses, port)
         tls = self._config.tls.context if is_tls and self._config.tls is not None else None
         if is_proxied:  # The proxy sends its header before the TLS handshake.
-            factory, tls = partial(ProxiedProtocol, self.limiter, factory, tls), None
+            factory = partial(ProxiedProtocol, self.limiter, factory, tls)
+            tls = None
         self._servers.append((protocol, is_tls, await self.limiter.listen(factory, hosts, port, tls)))
         if protocol != "amqp":
             _log.info("%s serves %s on %s, port %s", self._local.me.name, protocol, " and ".join(hosts), port)

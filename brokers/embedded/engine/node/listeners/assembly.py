@@ -36,8 +36,12 @@ class MessagingAssembly:
     """The queues, the flow control, the broker, and the listeners on the clients' ports and the cluster port."""
 
     def __init__(self, base: ClusterAssembly, memory: MemoryBudget, config: ListenerConfig) -> None:
-        cluster, credentials = base.components, base.credentials
-        local, scheduler, peers, lease = cluster.local, cluster.scheduler, cluster.peers, cluster.lease
+        cluster = base.components
+        credentials = base.credentials
+        local = cluster.local
+        scheduler = cluster.scheduler
+        peers = cluster.peers
+        lease = cluster.lease
         connections: dict[Connection, str] = {}
         flow = PublishFlowControl(lambda: lease.is_valid() and not cluster.guard.is_lag_exceeded())
         revocation = Revocation(cluster.metadata, scheduler.slice, connections)

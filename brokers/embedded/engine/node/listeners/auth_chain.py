@@ -146,12 +146,15 @@ class AuthChain:
 
     async def _check_login(self, attempt: _Attempt) -> str | None:
         """Return why the login is refused, or None. The throttle counts the whole chain once."""
-        user, source = attempt.user, attempt.source
-        throttle, clock = self._logins.throttle, self._scheduler.loop.time
+        user = attempt.user
+        source = attempt.source
+        throttle = self._logins.throttle
+        clock = self._scheduler.loop.time
         internal = self._metadata.state.users.get(user)
         # In a burst of guesses, the correct one must not overtake the failures that would have blocked it.
         async with self._attempts.slot((source, user)):
-            is_accepted, delay_s = False, throttle.delay(user, source, clock())
+            is_accepted = False
+            delay_s = throttle.delay(user, source, clock())
             if delay_s is not None:
                 for backend in self.backends:
                     is_accepted = is_accepted or await self._try_backend(attempt, backend)
@@ -166,7 +169,9 @@ class AuthChain:
 
     async def _try_backend(self, attempt: _Attempt, backend: str) -> bool:
         authn, _, authz = backend.partition("/")
-        connection, tokens, user = attempt.connection, self._broker.token_logins, attempt.user
+        connection = attempt.connection
+        tokens = self._broker.token_logins
+        user = attempt.user
         if connection is not None:
             if connection.is_released:
                 return False
@@ -186,7 +191,8 @@ class AuthChain:
                 async with asyncio.timeout(TOKEN_TIMEOUT_S):
                     await checked.wait()
             if connection.token is not None:
-                user, tags = connection.token.user, connection.token.tags
+                user = connection.token.user
+                tags = connection.token.tags
         if tags is None or (self._logins.is_loopback_only(user) and not attempt.client.loopback):
             return False
         if backend in ("internal", "oauth2"):
@@ -241,7 +247,8 @@ class HttpPermissions:
         self._account = account
         self._host = host
         self._client_id = client_id
-        self._grants_key, self._refusals_key = object(), object()
+        self._grants_key = object()
+        self._refusals_key = object()
         """Parts of the keys in ``AuthChain.decisions``. Replacing one discards its entries."""
         self._pending_count = 0
         self.has_failed = False
@@ -276,7 +283,8 @@ class HttpPermissions:
         self._chain.start(run())
 
     async def _query_backend(self, check: Check) -> bool:
-        user, uses_cache = self._account.user, self._account.backend.endswith("cached_http")
+        user = self._account.user
+        uses_cache = self._account.backend.endswith("cached_http")
         path = check.resource if check.resource in ("vhost", "topic") else "resource"
         parameters = {"username": user, "vhost": check.vhost}
         if path == "vhost":

@@ -97,11 +97,14 @@ class QueueBackpressure:
     def admit(self, channel: ClientChannel, proxy: QueueProxy) -> bool:
         """Throttle a connection that publishes to a congested queue. Return whether to accept the message."""
         connection = channel.connection
-        problem, held_bytes = "", 0
+        problem = ""
+        held_bytes = 0
         if proxy.leader is None and self._leaderless_bytes > self._max_leaderless_bytes:
-            problem, held_bytes = self._describe_leaderless(proxy), self._leaderless_bytes
+            problem = self._describe_leaderless(proxy)
+            held_bytes = self._leaderless_bytes
         elif proxy.publishes.restriction and connection.vhost in self._rejecting_vhosts:
-            problem, held_bytes = proxy.publishes.restriction, self._restricted_bytes[connection.vhost]
+            problem = proxy.publishes.restriction
+            held_bytes = self._restricted_bytes[connection.vhost]
         if problem:
             connection.fail(
                 errors.resource_error(
@@ -187,9 +190,12 @@ class QueueBackpressure:
         self._leaderless_bytes = 0
         self._restricted_bytes.clear()
         buffered = Counter[VhostBacklog]()
-        total, slow, slow_sent = Counter[VhostBacklog](), Counter[VhostBacklog](), Counter[VhostBacklog]()
+        total = Counter[VhostBacklog]()
+        slow = Counter[VhostBacklog]()
+        slow_sent = Counter[VhostBacklog]()
         for proxy in self._stalled:
-            publishes, backlog = proxy.publishes, proxy.publishes.backlog
+            publishes = proxy.publishes
+            backlog = proxy.publishes.backlog
             backlog.exempt_sent_bytes += publishes.sent_bytes
             if proxy.is_unavailable or publishes.has_buffered_batches:
                 buffered[backlog] += publishes.backlog_bytes
@@ -212,7 +218,9 @@ class QueueBackpressure:
     def _find_stalled(self, now: float) -> None:
         for proxy in self._stalled:
             proxy.is_congested = False
-        previous, self._backlogs, self._stalled = self._backlogs, {}, []
+        previous = self._backlogs
+        self._backlogs = {}
+        self._stalled = []
         for proxy in self._queues.publish_backlog.proxies:
             backlog = previous.get(proxy)
             if backlog is None or backlog.committed != proxy.publishes.committed_batches:

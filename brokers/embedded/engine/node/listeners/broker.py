@@ -109,7 +109,10 @@ class NodeBroker:
         http: HttpBackend | None,
     ) -> None:
         """Build the broker's components. ``console`` holds the accepted passwords of the console's own user."""
-        metadata, local, scheduler, clock = cluster.metadata, cluster.local, cluster.scheduler, cluster.clock
+        metadata = cluster.metadata
+        local = cluster.local
+        scheduler = cluster.scheduler
+        clock = cluster.clock
         connections = clients.connections
         self._me = local.me.id
         self._metadata = metadata

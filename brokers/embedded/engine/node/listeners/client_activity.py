@@ -97,8 +97,10 @@ class ClientActivity:
         self, reason: str, user: str, vhost: str, resource: str, target: str
     ) -> ClientAction | None:
         """Return the latest change that can explain the ``Refusal`` with these fields."""
-        deletion, vhost = (resource, vhost, target), target if resource == "vhost" else vhost
-        account, permissions = ("user", "", user), ("permissions", vhost, user)
+        deletion = (resource, vhost, target)
+        vhost = target if resource == "vhost" else vhost
+        account = ("user", "", user)
+        permissions = ("permissions", vhost, user)
         keys = {
             "login": [account],
             "permission": [permissions],

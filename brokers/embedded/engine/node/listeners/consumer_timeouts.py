@@ -36,7 +36,8 @@ class AckTimeouts:
 
     def _check(self, client: AmqpSocket) -> int:
         """Close the connection's channels whose oldest delivery is overdue. Return the cost of the check."""
-        connection, now = client.connection, self._now()
+        connection = client.connection
+        now = self._now()
         channels = () if connection.is_closed else tuple(connection.channels.values())
         for channel in channels:
             error = channel.ack_timeout.check(channel, now, self._enforced_timeout_ms, self._grace_ms)

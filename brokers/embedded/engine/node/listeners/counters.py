@@ -149,13 +149,15 @@ class Counters:
 
     def _count(self, connections: list[Connection]) -> None:
         """Replace the tallies of ``connections``, so that idle connections cost the statistics nothing."""
-        added, removed = [self._open_totals], [_NO_TALLY[1]]
+        added = [self._open_totals]
+        removed = [_NO_TALLY[1]]
         for connection in connections:
             self.uncounted.pop(connection, None)
             if connection.body_sizes:
                 self._body_sizes.merge(connection.body_sizes.items())
                 connection.body_sizes.clear()
-            before, after = self._tallies.pop(connection, _NO_TALLY), _NO_TALLY
+            before = self._tallies.pop(connection, _NO_TALLY)
+            after = _NO_TALLY
             if not connection.is_released:
                 after = self._tallies[connection] = _tally(connection)
                 if connection.is_direct:  # It has no socket that reports activity, and it closes soon.

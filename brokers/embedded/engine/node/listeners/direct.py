@@ -99,7 +99,8 @@ class DirectConnection:
     async def receive_content(self, max_body_bytes: int) -> Content:
         """Return the message of the last method, with its body truncated to ``max_body_bytes``."""
         header = bytes(await self._next_payload())
-        parts, received_bytes = [], 0
+        parts = []
+        received_bytes = 0
         while received_bytes < body_size(header):
             payload = await self._next_payload()
             parts.append(payload[: max(0, max_body_bytes - received_bytes)])

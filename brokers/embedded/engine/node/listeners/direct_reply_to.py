@@ -24,7 +24,9 @@ from brokers.embedded.engine.core.client import (
 
 ADDRESS_PREFIX = DIRECT_REPLY_TO + "."
 
-REPLY, EXISTS_QUERY, EXISTS_RESULT = 0, 1, 2
+REPLY = 0
+EXISTS_QUERY = 1
+EXISTS_RESULT = 2
 """The frame types between nodes: a reply, a query for whether an address exists, and its result."""
 
 MAX_PENDING_QUERIES = 1024

@@ -78,7 +78,8 @@ def _split_address(address: str) -> tuple[str, int]:
 def socket_headers(connection: Connection) -> Headers:
     """Return the headers that login events and ``connection.created`` share."""
     remote, _, local = connection.peer.partition(" -> ")
-    (peer_host, peer_port), (host, port) = _split_address(remote), _split_address(local)
+    peer_host, peer_port = _split_address(remote)
+    host, port = _split_address(local)
     return {
         "auth_mechanism": connection.mechanism,
         "host": host,
@@ -94,7 +95,8 @@ def change_events(
     proposal: commands.Proposal, result: Result, node_names: Mapping[int, str]
 ) -> Iterator[BrokerEvent]:
     """Describe a successful metadata command. Only the listed fields are copied, never a password hash."""
-    command, actor = proposal.command, proposal.performed_by or INTERNAL_USER
+    command = proposal.command
+    actor = proposal.performed_by or INTERNAL_USER
     for event in result.events:
         for key, headers in _topology_events(event, command, node_names):
             yield key, {**headers, ACTOR: actor}

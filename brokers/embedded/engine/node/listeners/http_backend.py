@@ -130,7 +130,8 @@ class HttpBackend:
 
         Requests with the same ``client`` share a part of the limits.
         """
-        query, is_login = urlencode(parameters, errors="surrogateescape"), path == "user"
+        query = urlencode(parameters, errors="surrogateescape")
+        is_login = path == "user"
         key = hmac.digest(self._cache_secret, f"{path}?{query}".encode(), "sha256")
         if uses_cache and (cached := self._cache.get(key)):
             return cached
@@ -150,8 +151,10 @@ class HttpBackend:
 
     async def _fetch(self, secret_url: SecretUrl, query: str) -> bytes:
         url = urlsplit(secret_url.reveal())
-        host, tls = url.hostname or "", self._tls if url.scheme == "https" else None
-        port, server_name = url.port or (443 if tls else 80), (self._server_name or host) if tls else None
+        host = url.hostname or ""
+        tls = self._tls if url.scheme == "https" else None
+        port = url.port or (443 if tls else 80)
+        server_name = (self._server_name or host) if tls else None
         async with asyncio.timeout(self._connect_timeout_s):
             reader, writer = await resolver.connect_first(
                 await resolver.resolve(host),
@@ -168,11 +171,13 @@ class HttpBackend:
 
 def _encode_request(protocol: h11.Connection, method: str, url: SplitResult, query: str) -> bytes:
     credentials, _, host = url.netloc.rpartition("@")
-    headers, body = {"Host": host, "Connection": "close"}, b""
+    headers = {"Host": host, "Connection": "close"}
+    body = b""
     if credentials:
         headers["Authorization"] = f"Basic {b64encode(unquote_to_bytes(credentials)).decode()}"
     if method == "POST":
-        body, query = query.encode(), ""
+        body = query.encode()
+        query = ""
         headers |= {"Content-Type": "application/x-www-form-urlencoded", "Content-Length": str(len(body))}
     target = f"{url.path or '/'}?{'&'.join(filter(None, (url.query, query)))}".removesuffix("?")
     return protocol.send(h11.Request(method=method, target=target, headers=list(headers.items()))) + body
@@ -180,7 +185,8 @@ def _encode_request(protocol: h11.Connection, method: str, url: SplitResult, que
 
 async def _read_body(protocol: h11.Connection, reader: asyncio.StreamReader) -> bytes:
     """Return the body of a successful response. A redirect is an error: it would pass the password on."""
-    body, received_bytes = b"", 0
+    body = b""
+    received_bytes = 0
     while not isinstance(event := protocol.next_event(), h11.EndOfMessage):
         if isinstance(event, h11.Data):
             body += event.data
@@ -217,7 +223,9 @@ def _tls_context() -> ssl.SSLContext:
             f"cannot load the TLS files of the HTTP backend: {error}; check auth_http.ssl_options"
         ) from error
     versions = [ssl.TLSVersion[f"TLSv1_{name[-1]}"] for name in env.MQ_AUTH_HTTP_TLS_VERSIONS]
-    context.minimum_version, context.maximum_version = min(versions), max(versions)
+    context.minimum_version = min(versions)
+    context.maximum_version = max(versions)
     if not env.MQ_AUTH_HTTP_TLS_VERIFY:
-        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+        context.check_hostname = False
+        context.verify_mode = ssl.CERT_NONE
     return context

@@ -171,7 +171,8 @@ class Logins:
     def _check_password(
         self, client: LoginOrigin, user: str, password: str, done: CompletionCallback
     ) -> None:
-        source, started = source_key(peer_host(client.peer)), self._loop.time()
+        source = source_key(peer_host(client.peer))
+        started = self._loop.time()
         if self.throttle.delay(user, source, started) is None:
             self.reject(client, user, "too many failed attempts", done)
             return
@@ -202,7 +203,8 @@ class Logins:
 
     def verify(self, user: str, password: str, source: str, conclude: Callable[[bool], None]) -> None:
         """Report whether an internal user's password is correct. The caller records the result in ``throttle``."""
-        password_hash, started = self._password_hash(user), self._loop.time()
+        password_hash = self._password_hash(user)
+        started = self._loop.time()
         credentials = f"{user}\0{password_hash}\0{password}".encode("utf-8", "surrogateescape")
         digest = hmac.digest(self._verify_key, credentials, "sha256")
 

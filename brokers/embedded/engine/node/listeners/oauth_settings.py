@@ -34,7 +34,8 @@ class OAuthSettings:
 def from_environment(environment: Mapping[str, str] = os.environ) -> OAuthSettings | None:
     """Return the settings, or None if OAuth 2 is off. Raises ``ConfigError`` for unusable ones."""
     env = Environment(environment)
-    issuer, server_id = env.MQ_OAUTH_ISSUER, env.MQ_OAUTH_RESOURCE_SERVER_ID
+    issuer = env.MQ_OAUTH_ISSUER
+    server_id = env.MQ_OAUTH_RESOURCE_SERVER_ID
     if not issuer and not server_id:
         return None
     if not issuer or not server_id:

@@ -77,7 +77,8 @@ def protocol_ports(
     config: ClusterConfig, me: NodeConfig, environment: Mapping[str, str] = os.environ
 ) -> list[ProtocolPort]:
     """Return the MQTT and STOMP ports of all nodes on the machine of ``me``. Raise ``ConfigError``."""
-    env, amqp = Environment(environment), parse_listen_addresses(environment, config.host)
+    env = Environment(environment)
+    amqp = parse_listen_addresses(environment, config.host)
     nodes = [node for node in config.nodes if node.host == me.host]
     first = min(nodes, key=lambda node: node.amqp)
     used = {first.management: f"the management port of {first.name}"}

@@ -192,7 +192,9 @@ class PublishRouter:
         extra_queues: Sequence[QueueInfo],
         unique_keys: Sequence[bytes],
     ) -> Target:
-        connection, (exchange, key), budget = channel.connection, split_route(route), WorkBudget()
+        connection = channel.connection
+        exchange, key = split_route(route)
+        budget = WorkBudget()
         authorize_publish(self._metadata, connection.vhost, connection.principal, exchange, (key,), budget)
         return self._target(connection, exchange, key, header, (), budget, extra_queues, unique_keys)
 
@@ -248,7 +250,8 @@ class PublishRouter:
                 else FanoutTarget(proxies, self._aggregator_for, self._admit, flow, unique_keys)
             )
             if ORDERED_PUBLISHES in connection.client_properties and self._needs_ordering(connection, queues):
-                channels, pool = self._ordered[connection], self._rejection_pool
+                channels = self._ordered[connection]
+                pool = self._rejection_pool
                 target = OrderedTarget(
                     target, proxies, channels, self._aggregator_for, self._admit, flow, pool
                 )

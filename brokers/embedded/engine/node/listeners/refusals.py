@@ -23,7 +23,8 @@ if TYPE_CHECKING:
     from brokers.embedded.engine.core.amqp.errors import AmqpError
     from brokers.embedded.engine.node.listeners.client_activity import ClientActivity
 
-MAX_ENTRIES, MAX_REPORTED_ENTRIES = 1024, 40
+MAX_ENTRIES = 1024
+MAX_REPORTED_ENTRIES = 40
 QUOTAS: Final = (8, 16, 64)
 """Max entries with one reason for a connection, an application and a user. Further targets share one entry."""
 MAX_TEXT_CHARS: Final = 255
@@ -92,7 +93,9 @@ class Refusals:
     def __init__(
         self, clock: Callable[[], float], activity: ClientActivity, has_user: Callable[[str], bool]
     ) -> None:
-        self._clock, self._activity, self._has_user = clock, activity, has_user
+        self._clock = clock
+        self._activity = activity
+        self._has_user = has_user
         self._entries: OrderedDict[tuple[str, ...], _Entry] = OrderedDict()
         self._owned: Counter[tuple[str, ...]] = Counter()
         self.total = 0
@@ -123,7 +126,8 @@ class Refusals:
         )
         if reason == "heartbeat" and connection.client_id and any(item.unacked for item in channels):
             # One subscriber that repeatedly times out with unacked messages blocks in its callback.
-            target, is_harmless = ("client", connection.client_id), False
+            target = ("client", connection.client_id)
+            is_harmless = False
         name = connection.client_properties.get("connection_name")
         client = Client(
             connection.peer,
@@ -155,10 +159,12 @@ class Refusals:
         is_harmless: bool = False,
     ) -> None:
         """Count refusals. ``queues`` are those that the client consumes from, or None for a mere publisher."""
-        now, reason = self._clock() / 1000, reason or classify(text)
+        now = self._clock() / 1000
+        reason = reason or classify(text)
         if reason == "invalid" and not client.user:
             reason = "handshake"  # Port scanners and the health checks of load balancers.
-        client, text = Client(*map(_clean, client)), _clean(text)
+        client = Client(*map(_clean, client))
+        text = _clean(text)
         host = client.address.partition(" -> ")[0].rpartition(":")[0]
         entry = self._find_entry(client, host, reason, *(target if client.user else ("host", host)))
         row = entry.row
@@ -189,7 +195,8 @@ class Refusals:
         )
         entry.row = row
         if now - entry.logged_since >= LOG_INTERVAL_S:
-            entry.logged_since, entry.log_lines = now, 0
+            entry.logged_since = now
+            entry.log_lines = 0
         if not entry.log_lines or (is_new_text and entry.log_lines < MAX_EXAMPLES):
             entry.log_lines += 1
             prefix = (
@@ -226,7 +233,8 @@ class Refusals:
         if key not in self._entries and any(
             self._owned[owner] >= quota for owner, quota in zip(owners, QUOTAS, strict=True)
         ):
-            key, owners = (user, client.vhost, reason, "", ""), []
+            key = (user, client.vhost, reason, "", "")
+            owners = []
         if key not in self._entries:
             if len(self._entries) >= MAX_ENTRIES:
                 self._remove_oldest()

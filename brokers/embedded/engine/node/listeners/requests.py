@@ -134,7 +134,9 @@ class Request:
 
     def wait_for(self, dependency: Dependency, withdraw: Withdraw = _nothing_to_withdraw) -> None:
         """Record what the request waits for next, and the callback that stops that step from being resent."""
-        self.dependency, self._withdraw, self.fall_back = dependency, withdraw, None
+        self.dependency = dependency
+        self._withdraw = withdraw
+        self.fall_back = None
 
     def if_unavailable(self, proxy: QueueProxy, proceed: Callable[[], None]) -> None:
         """Call ``proceed``, possibly at once, if the current step waits for an unavailable transient queue."""
@@ -209,7 +211,9 @@ class Request:
         self._end()
 
     def _end(self) -> None:
-        self._done, self._withdraw, self.fall_back = None, _nothing_to_withdraw, None
+        self._done = None
+        self._withdraw = _nothing_to_withdraw
+        self.fall_back = None
         self._requests.remove(self)
         on_end, self.on_end = self.on_end, None
         if on_end is not None:
@@ -346,7 +350,8 @@ def _timeout_reason(
     dependency: Dependency, waited_s: float, grace_s: float, *, is_isolated: bool
 ) -> str | None:
     """Return why a request fails now, or None if it may wait longer."""
-    name, timeout_s = dependency.name, NO_LEADER_TIMEOUT_S + grace_s
+    name = dependency.name
+    timeout_s = NO_LEADER_TIMEOUT_S + grace_s
     if dependency.has_leader():
         if waited_s >= LEADER_TIMEOUT_S:
             return f"{name} has a leader, which has not answered for {LEADER_TIMEOUT_S:g} s; check the nodes' disks"

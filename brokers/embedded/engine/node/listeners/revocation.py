@@ -105,7 +105,9 @@ class Revocation:
 
     def reason_to_close(self, connection: ClientConnection) -> str | None:
         """Return why the connection's login or virtual host is no longer valid, or None."""
-        state, name, vhost = self._metadata.state, connection.user, connection.vhost
+        state = self._metadata.state
+        name = connection.user
+        vhost = connection.vhost
         user = state.users.get(name)
         if connection.account is not None:
             if connection.account.internal not in (None, user):

@@ -105,7 +105,8 @@ def download_keys(settings: OAuthSettings) -> dict[str | None, SigningKey]:
 def _discover(settings: OAuthSettings) -> str:
     """Return the URL of the key set (OpenID Connect Discovery 1.0, section 4)."""
     document = _download_object(f"{settings.issuer.rstrip('/')}/.well-known/openid-configuration", settings)
-    issuer, url = document.get("issuer"), document.get("jwks_uri")
+    issuer = document.get("issuer")
+    url = document.get("jwks_uri")
     if issuer != settings.issuer:
         raise ValueError(f"the provider's issuer is {issuer!r}; set MQ_OAUTH_ISSUER to exactly that")
     schemes = ("https", urlsplit(settings.issuer).scheme)

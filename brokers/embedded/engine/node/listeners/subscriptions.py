@@ -89,7 +89,8 @@ class Subscriptions:
         self._with_queue(request, channel, method.queue, partial(self._consume, request, consumer, method))
 
     def _consume(self, request: Request, consumer: ClientConsumer, method: m.BasicConsume) -> None:
-        context, done = self._topology.context(consumer.channel), request.finish
+        context = self._topology.context(consumer.channel)
+        done = request.finish
         try:
             info = get_readable_queue(self._metadata, context, resolve_queue_name(context, method.queue))
             check_consumer(info, method.exclusive, consumer.arguments)
@@ -165,7 +166,8 @@ class Subscriptions:
     def _get(
         self, request: Request, channel: ClientChannel, method: m.BasicGet, create_holder: _HolderFactory
     ) -> None:
-        context, done = self._topology.context(channel), request.finish
+        context = self._topology.context(channel)
+        done = request.finish
         try:
             info = get_readable_queue(self._metadata, context, resolve_queue_name(context, method.queue))
             check_not_stream(info, "basic.get")
@@ -177,7 +179,8 @@ class Subscriptions:
         holder = None if method.no_ack else proxy.consumers.holders.get(channel)
         if holder is None:
             holder = create_holder()
-            holder.queue, holder.handle = proxy, self._next_consumer_id()
+            holder.queue = proxy
+            holder.handle = self._next_consumer_id()
 
         def on_result(delivery: Delivery | None, ready: int) -> None:
             if proxy.crashed:

@@ -66,7 +66,8 @@ class SystemPublisher:
         """
         if not self.has_bindings(vhost):
             return
-        virtual_host, budget = self._metadata.state.vhosts[vhost], WorkBudget()
+        virtual_host = self._metadata.state.vhosts[vhost]
+        budget = WorkBudget()
         route = join_route(self._exchange, key)
         try:
             static_queues = self._static_route(virtual_host, key, budget)
@@ -83,7 +84,9 @@ class SystemPublisher:
                 self._reported_vhosts[vhost] = None
                 _log.warning(
                     "%s of vhost '%s' drops messages that it cannot route: %s",
-                    *(self._description, vhost, error.text),
+                    self._description,
+                    vhost,
+                    error.text,
                 )
 
     def _static_route(self, vhost: VHost, key: str, budget: WorkBudget) -> tuple[QueueInfo, ...] | None:

@@ -71,7 +71,8 @@ class TlsSettings:
     def context(self) -> ssl.SSLContext:
         """Return a server context for TLS 1.2 or later. Raise ``ConfigError`` if a file cannot be used."""
         context = restrict_context(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER))
-        context.minimum_version, context.maximum_version = min(self.versions), max(self.versions)
+        context.minimum_version = min(self.versions)
+        context.maximum_version = max(self.versions)
         context.options |= ssl.OP_NO_RENEGOTIATION
         try:
             if self.ciphers:

@@ -89,7 +89,8 @@ class TopologyRequests:
         self._me = cluster.local.me.id
         self._loop = cluster.scheduler.loop
         self._running_time = cluster.scheduler.running_time
-        self._replication, multi = cluster.replication, cluster.replication.multi
+        self._replication = cluster.replication
+        multi = cluster.replication.multi
         self._service = service
         self._lease = lease = cluster.lease
         self._queues = queues
@@ -402,12 +403,10 @@ class TopologyRequests:
                 if query.action == "purge" and messages:
                     _log.info(
                         "%s purged %d messages from queue '%s' in vhost '%s'",
-                        *(
-                            f"user '{request.user}'" if request.user else "an operator",
-                            messages,
-                            info.name,
-                            info.vhost,
-                        ),
+                        f"user '{request.user}'" if request.user else "an operator",
+                        messages,
+                        info.name,
+                        info.vhost,
                     )
                 decision = query.then(messages, consumers)
                 # A proxy that has ended answers without the leader, which may still be forwarding.

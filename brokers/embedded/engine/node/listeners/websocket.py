@@ -116,7 +116,8 @@ class WebSocketClient(AmqpSocket):
             offered = (name for name in self._endpoint.subprotocols if name in request.subprotocols)
             self._control_output.append(handshake.send(events.AcceptConnection(next(offered, None))))
             self._frames = handshake.connection
-        self._handshake, self._request = None, b""
+        self._handshake = None
+        self._request = b""
         self._undecoded_bytes = 0
 
     def _authorize(self, request: events.Request) -> None:
@@ -160,7 +161,8 @@ class WebSocketClient(AmqpSocket):
         batch = list(islice(self._frames.events(), MAX_FRAMES_PER_BATCH))
         if len(batch) < MAX_FRAMES_PER_BATCH:
             self._undecoded_bytes = 0
-        payloads, ping = [], None
+        payloads = []
+        ping = None
         for event in batch:
             if isinstance(event, events.BytesMessage):
                 payloads.append(bytes(event.data))
@@ -185,7 +187,9 @@ class WebSocketClient(AmqpSocket):
             self._schedule_decoding()
 
     def _take_output(self) -> list[bytes | memoryview]:
-        connection, frames, close = self.connection, self._frames, self._close
+        connection = self.connection
+        frames = self._frames
+        close = self._close
         if close is not None and not (connection.is_stalled or connection.has_waiting_input):
             end = connection.drop if close.code in _ERROR_CODES else connection.end
             end(f"WebSocket closed with code {close.code:d} {close.reason!r}")

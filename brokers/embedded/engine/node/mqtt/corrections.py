@@ -22,7 +22,8 @@ if TYPE_CHECKING:
 CORRECTION_DELAY_MS = 2 * MAX_SKEW_MS
 """The delay before a correction, because the topic's next message usually makes it unnecessary."""
 BATCH_SIZE: Final = 64
-MIN_PAUSE_S, MAX_PAUSE_S = 0.25, 8.0
+MIN_PAUSE_S = 0.25
+MAX_PAUSE_S = 8.0
 
 _log = logging.getLogger(__name__)
 
@@ -31,7 +32,8 @@ async def send_all_corrections(
     cluster: ClusterComponents, retained: RetainedCopies, vhost: str, order: RetainedOrder
 ) -> None:
     """Send corrections until no session of the queue is suspected of having an outdated retained value."""
-    pause_s, pacer = MIN_PAUSE_S, Pacer()
+    pause_s = MIN_PAUSE_S
+    pacer = Pacer()
     while order.corrections and (virtual_host := cluster.metadata.state.vhosts.get(vhost)) is not None:
         quiet_at = cluster.clock.now() - CORRECTION_DELAY_MS
         if next(iter(order.corrections.values())).stored_at > quiet_at or not cluster.lease.is_valid():

@@ -33,7 +33,9 @@ class SessionExpiry:
     def __init__(
         self, cluster: ClusterComponents, queues: Queues, lost_nodes: LostNodes, sessions: MqttSessions
     ) -> None:
-        self._cluster, self._lost_nodes, self._sessions = cluster, lost_nodes, sessions
+        self._cluster = cluster
+        self._lost_nodes = lost_nodes
+        self._sessions = sessions
         self._wills = Wills(
             cluster,
             queues,
@@ -57,9 +59,12 @@ class SessionExpiry:
             self._unchecked.append((vhost, client_id), vhost)
 
     def _tick(self) -> None:
-        cluster, state = self._cluster, self._cluster.metadata.state
+        cluster = self._cluster
+        state = self._cluster.metadata.state
         if not (cluster.replication.multi.is_leader(METADATA_GROUP) and cluster.guard.can_act()):
-            self._live_boots, self._unchecked, self._scan = set(), FairQueue(), iter(())
+            self._live_boots = set()
+            self._unchecked = FairQueue()
+            self._scan = iter(())
             return
         if not cluster.lease.is_valid():
             return
@@ -68,7 +73,9 @@ class SessionExpiry:
             f"{node.boot:016x}" for node in state.nodes.values() if not self._lost_nodes.is_lost(node.id)
         }
         if boots != self._live_boots or now >= self._scan_at:
-            self._live_boots, self._scan_at, self._deadlines = boots, now + SCAN_INTERVAL_MS, []
+            self._live_boots = boots
+            self._scan_at = now + SCAN_INTERVAL_MS
+            self._deadlines = []
             self._scan = (
                 (name, client_id)
                 for name, vhost in list(state.vhosts.items())

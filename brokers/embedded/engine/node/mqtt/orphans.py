@@ -28,9 +28,12 @@ SWEEP_INTERVAL_S = 60.0
 
 class Orphans:
     def __init__(self, cluster: ClusterComponents, queues: Queues) -> None:
-        self._metadata, self._scheduler, self._lease = cluster.metadata, cluster.scheduler, cluster.lease
+        self._metadata = cluster.metadata
+        self._scheduler = cluster.scheduler
+        self._lease = cluster.lease
         self._transient_queue = topics.get_transient_queue(cluster.local.me.name)
-        self._queues, self._clock = queues, cluster.clock
+        self._queues = queues
+        self._clock = cluster.clock
         self._ended: deque[tuple[float, str, str]] = deque()
         """The due time, virtual host and name of each recipient that may have ended."""
         self._unknown_since: dict[tuple[str, str], float] = {}
@@ -52,7 +55,8 @@ class Orphans:
             if self._scheduler.now() >= now + STEP_S:
                 return
         if now >= self._sweep_at:
-            self._sweep, self._sweep_at = self._find_unknown(now), now + SWEEP_INTERVAL_S
+            self._sweep = self._find_unknown(now)
+            self._sweep_at = now + SWEEP_INTERVAL_S
 
     def _find_replica(self, vhost: VHost, name: str) -> QueueReplica | None:
         return self._queues.replicas.get(vhost.queues[name].group) if name in vhost.queues else None

@@ -30,7 +30,8 @@ SUBACK_TIMEOUT_S = 1.0
 UNAVAILABLE_TIMEOUT_S = 5.0
 """If they cannot be read for this much longer, the connection is closed instead."""
 MAX_FILTERS_PER_PAGE: Final = 256
-MIN_PAUSE_S, MAX_PAUSE_S = 0.005, 1.0
+MIN_PAUSE_S = 0.005
+MAX_PAUSE_S = 1.0
 """The pause between two pages. It doubles while there is no progress."""
 
 _log = logging.getLogger(__name__)
@@ -65,9 +66,11 @@ class _Feed:
 
         A refusal only means that the session no longer belongs to this connection.
         """
-        client, cursors = self.client, list(self.cursors.values())
+        client = self.client
+        cursors = list(self.cursors.values())
         if client.is_persistent and (cursors or self.is_recorded):
-            self.is_recorded, checksums = bool(cursors), tuple(item.subscription.checksum for item in cursors)
+            self.is_recorded = bool(cursors)
+            checksums = tuple(item.subscription.checksum for item in cursors)
             change = SaveRetainedFilters(*client.scope, checksums, cursors[0].after if cursors else "")
             client.service.submit(change, done)
         else:
@@ -89,8 +92,12 @@ class RetainedCopies:
         lost_nodes: LostNodes,
         start_task: Callable[[Coroutine[None, None, None]], None],
     ) -> None:
-        self._scheduler, self._calls, self._me = cluster.scheduler, cluster.calls, cluster.local.me.id
-        self._metadata, self._lost_nodes, self._start = cluster.metadata, lost_nodes, start_task
+        self._scheduler = cluster.scheduler
+        self._calls = cluster.calls
+        self._me = cluster.local.me.id
+        self._metadata = cluster.metadata
+        self._lost_nodes = lost_nodes
+        self._start = start_task
         self._feeds: dict[MqttFrontEnd, _Feed] = {}
         self._barriers: dict[str, asyncio.Task[bool]] = {}
         """The pending waits for routed retained messages, by virtual host. Callers share one until it starts."""
@@ -128,7 +135,9 @@ class RetainedCopies:
 
     async def _acknowledge_if_readable(self, feed: _Feed, done: CompletionCallback) -> None:
         """Allow SUBACK before the first page, but do not let an unavailable queue look empty."""
-        connection, pause_s, error = feed.client.connection, MIN_PAUSE_S, None
+        connection = feed.client.connection
+        pause_s = MIN_PAUSE_S
+        error = None
         command = api.GetRetainedVersion(vhost=connection.vhost, name=RETAINED_QUEUE)
         try:
             async with asyncio.timeout(UNAVAILABLE_TIMEOUT_S):
@@ -145,10 +154,13 @@ class RetainedCopies:
             feed.acknowledge(error)
 
     async def _run(self, feed: _Feed) -> None:
-        client, connection, pause_s = feed.client, feed.client.connection, MIN_PAUSE_S
+        client = feed.client
+        connection = feed.client.connection
+        pause_s = MIN_PAUSE_S
         try:
             while (feed.cursors or feed.on_suback) and not connection.is_released:
-                has_progress, done = False, feed.on_suback
+                has_progress = False
+                done = feed.on_suback
                 try:
                     was_paused, feed.is_paused = feed.is_paused, not await self._has_room(client)
                     if feed.is_paused and not was_paused:
@@ -183,7 +195,8 @@ class RetainedCopies:
 
     async def _copy_page(self, feed: _Feed) -> bool:
         """Enqueue the next page. Return whether a cursor has advanced."""
-        client, vhost = feed.client, feed.client.connection.vhost
+        client = feed.client
+        vhost = feed.client.connection.vhost
         # The barrier does not cover subscriptions that are added while it runs. Only the first cursor has advanced.
         cursors = list(islice(feed.cursors.values(), MAX_FILTERS_PER_PAGE))
         if not all(item.has_awaited_routed for item in cursors):
@@ -202,7 +215,8 @@ class RetainedCopies:
             cursors := [item for item in cursors if feed.cursors.get(item.subscription.topic_filter) is item]
         ):
             return True
-        subscriptions, after = [item.subscription for item in cursors], cursors[0].after
+        subscriptions = [item.subscription for item in cursors]
+        after = cursors[0].after
         # A failed call may store a page too.
         had_backlog, client.may_have_backlog = client.may_have_backlog, True
         command = api.CopyRetained(vhost=vhost, name=RETAINED_QUEUE, subscriptions=subscriptions, after=after)

@@ -103,8 +103,10 @@ class MqttSessions:
         self.transient_queue = get_transient_queue(cluster.local.me.name)
         self.on_superseded: dict[tuple[str, str], tuple[str, Callable[[], None]]] = {}
         self.pending_subscribes: dict[str, TopicTrie[PendingSubscribe]] = {}
-        self._scheduler, self._clock = cluster.scheduler, cluster.clock
-        self._cluster, self._broker = cluster, messaging.broker
+        self._scheduler = cluster.scheduler
+        self._clock = cluster.clock
+        self._cluster = cluster
+        self._broker = messaging.broker
         self._changes: FairQueue[tuple[SessionChange, CompletionCallback]] = FairQueue()
         self._is_committing = False
         self._declarations: dict[tuple[str, str], list[CompletionCallback]] = {}
@@ -167,7 +169,8 @@ class MqttSessions:
 
     def _check_leases(self) -> None:
         if self._clock.in_use and abs((now := self.now()) - self._checked_at) >= LEASE_CHECK_INTERVAL_MS:
-            self._first_checked_at, self._checked_at = self._first_checked_at or now, now
+            self._first_checked_at = self._first_checked_at or now
+            self._checked_at = now
             for node in self.metadata.state.nodes.values():
                 if self._cluster.lease.may_route(node.id):
                     self._served_until[f"{node.boot:016x}"] = now
@@ -208,7 +211,8 @@ class MqttSessions:
 
     def _commit(self) -> None:
         """Commit the next batch. Only one is in flight, which keeps each virtual host's changes in order."""
-        batch, weight = [], 0
+        batch = []
+        weight = 0
         while self._changes.count and weight < MAX_COMMAND_WEIGHT:
             batch.append(self._changes.pop())
             weight += weigh(batch[-1][0])
@@ -271,7 +275,9 @@ class MqttSessions:
         return vhost in vhosts and client_id in vhosts[vhost].mqtt.due_wills
 
     def _resume_will_waiters(self) -> None:
-        waiters, self._will_waiters, now = self._will_waiters, [], self._scheduler.now()
+        waiters = self._will_waiters
+        now = self._scheduler.now()
+        self._will_waiters = []
         for waiter in waiters:
             vhost, client_id, deadline, done = waiter
             if now < deadline and self._has_due_wills(vhost, client_id):

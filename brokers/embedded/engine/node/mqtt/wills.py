@@ -30,7 +30,8 @@ if TYPE_CHECKING:
     from brokers.embedded.engine.node.layers import ClusterComponents
     from brokers.embedded.engine.node.queues.manager import Queues
 
-MIN_PAUSE_S, MAX_PAUSE_S = 0.5, 8.0
+MIN_PAUSE_S = 0.5
+MAX_PAUSE_S = 8.0
 """The pause before a rejected will is sent again. It doubles each time."""
 VERSION_TIMEOUT_S: Final = 1.0
 MAX_RETRIED_WILLS = 16
@@ -72,9 +73,12 @@ class Wills(Forwarder[DueWill]):
         on_done: Callable[[DueWill, bool], None],
     ) -> None:
         super().__init__(self._on_stored, self._retry_later, frees_space=False)
-        self._cluster, self._queues, self._start_task = cluster, queues, start_task
+        self._cluster = cluster
+        self._queues = queues
+        self._start_task = start_task
         self._refusals = refusals
-        self._has_duties, self._on_done = has_duties, on_done
+        self._has_duties = has_duties
+        self._on_done = on_done
 
     def publish(self, due: DueWill) -> None:
         session = due.vhost.mqtt.sessions.get(due.client_id)
@@ -85,7 +89,8 @@ class Wills(Forwarder[DueWill]):
 
     async def _send_unless_outdated(self, due: DueWill) -> None:
         """Drop the will of a client that has returned if its topic has a newer value."""
-        key, current = swap_separators(due.will.topic), None
+        key = swap_separators(due.will.topic)
+        current = None
         command = api.GetRetainedVersion(vhost=due.vhost.name, name=RETAINED_QUEUE, key=key.hex())
         try:
             async with asyncio.timeout(VERSION_TIMEOUT_S):
@@ -101,7 +106,8 @@ class Wills(Forwarder[DueWill]):
             self._on_done(due, True)
 
     def _send(self, due: DueWill) -> None:
-        will, metadata = due.will, self._cluster.metadata
+        will = due.will
+        metadata = self._cluster.metadata
         key = swap_separators(will.topic).decode()
         if not self._has_duties():
             self._on_done(due, False)
@@ -132,7 +138,9 @@ class Wills(Forwarder[DueWill]):
         self._cluster.scheduler.wake()
 
     def _route(self, due: DueWill, key: str) -> None:
-        will, vhost, now = due.will, due.vhost, self._cluster.clock.now()
+        will = due.will
+        vhost = due.vhost
+        now = self._cluster.clock.now()
         extra: dict[str, object] = {messages.PUBLISHER_HEADER: due.client_id}
         if will.is_retained:
             version = Version(will.ended_at, will.id, WILL_SEQUENCE, now, vhost.mqtt.subscribed_at)
@@ -149,7 +157,8 @@ class Wills(Forwarder[DueWill]):
         return proxy.settings.dead_letters_rejected_publishes and not proxy.crashed
 
     def _finish(self, attempt: Attempt[DueWill]) -> bool:
-        due, rejected = attempt.receipt, attempt.rejected
+        due = attempt.receipt
+        rejected = attempt.rejected
         if rejected and not due.pause_s:
             _log.warning("%s waits for queue %r, which is full or fenced", due, rejected[0].name)
         due.groups = tuple(proxy.group for proxy in rejected)

@@ -76,7 +76,9 @@ class DeadLettering:
             publisher = DeadLetterPublisher(info, leader, self._mark, self._guard, self._clock)
             self._publishers[leader.group] = publisher
             leader.limits.get_topology_generation = lambda: self._metadata.generation
-        limits, forwarder, deadline = leader.limits, publisher.forwarder, monotonic() + STEP_S
+        limits = leader.limits
+        forwarder = publisher.forwarder
+        deadline = monotonic() + STEP_S
         forwarder.retries_when_full = limits.settings.keeps_unroutable
 
         def can_send() -> bool:
@@ -129,7 +131,8 @@ class DeadLettering:
             for queue in queues
             if queue.type == DELAY_QUEUE or not is_cycle(queue.name, dead_letter.deaths)
         ]
-        position, proxies = message.position, [self._proxy(queue) for queue in targets]
+        position = message.position
+        proxies = [self._proxy(queue) for queue in targets]
         if position is not None:
             proxies = publisher.forwarder.omit_stored(position, proxies)
         if publisher.forwarder.must_wait(proxies):

@@ -154,7 +154,8 @@ class DelayReleaser:
         """Schedule new messages and release due ones until ``deadline``. Return whether work remains."""
         if self.leader.is_read_only or self._queues.leaders.is_held(self._info.group):
             return False
-        leaders, since = self._queues.leaders, self._unconfirmed_since
+        leaders = self._queues.leaders
+        since = self._unconfirmed_since
         self._unconfirmed_since = None
         if not leaders.can_route():
             return False
@@ -279,7 +280,9 @@ class DelayReleaser:
         if not self._paused_until:
             _log.warning(
                 "cannot route a delayed message of exchange '%s' in vhost '%s'; it stays in the exchange: %s",
-                *(self._info.name, self._info.vhost, error.text),
+                self._info.name,
+                self._info.vhost,
+                error.text,
             )
         self._paused_until = self._backoff.reserve(now)
         # Later than every message that is due by the end of the pause, so that retries cannot starve them.
@@ -322,7 +325,8 @@ class Delays:
 
     def releaser(self, group: int) -> DelayReleaser | None:
         """Return the ``DelayReleaser`` of the delayed exchange ``group``, or None unless this node leads it."""
-        leader, info = self._leader(group), self._metadata.state.by_group.get(group)
+        leader = self._leader(group)
+        info = self._metadata.state.by_group.get(group)
         releaser = self._releasers.get(group)
         if leader is None or info is None:
             releaser = None

@@ -149,7 +149,8 @@ class Leaders:
     def _set_state(self, replica: QueueReplica, state: LeaderState) -> None:
         if state is not replica.leader_state:
             self.by_state[replica.leader_state].pop(replica.group, None)
-            replica.leader_state, replica.leader_state_since = state, self._clock()
+            replica.leader_state = state
+            replica.leader_state_since = self._clock()
         if state is not LeaderState.STOPPED:
             self.by_state[state][replica.group] = replica
 
@@ -231,12 +232,14 @@ class Leaders:
     def on_role(self, replica: QueueReplica, change: RoleChange, now: float) -> None:
         """Handle a change of this node's Raft role in the group of ``replica``."""
         if change.role is Role.LEADER:
-            replica.term, replica.suspicion_count = change.term, self._replication.suspicion_count()
+            replica.term = change.term
+            replica.suspicion_count = self._replication.suspicion_count()
             return
         self.stop(replica)
         record = self._registry.records[change.group]
         if change.leader:
-            record.has_followed_leader, record.election_started_at = True, None
+            record.has_followed_leader = True
+            record.election_started_at = None
         elif record.has_followed_leader and record.election_started_at is None:
             record.election_started_at = now
 
@@ -278,7 +281,8 @@ class Leaders:
 
     def _restart(self, replica: QueueReplica) -> None:
         """Start a leader once its earlier proposals are applied, so that its state includes them."""
-        multi, is_transient = self._replication.multi, isinstance(replica, TransientReplica)
+        multi = self._replication.multi
+        is_transient = isinstance(replica, TransientReplica)
         if replica.group in self.fences.local or not (is_transient or multi.is_leader(replica.group)):
             self._set_state(replica, LeaderState.STOPPED)
         elif isinstance(replica, TransientReplica):
@@ -325,7 +329,8 @@ class Leaders:
 
     def apply(self, replica: DurableReplica, entries: list[Entry], now: float) -> None:
         """Apply committed entries, and start the leader once the no-op of its term is applied."""
-        group, multi = replica.group, self._replication.multi
+        group = replica.group
+        multi = self._replication.multi
         for entry in entries:
             if group in self.fences.local and not self.fences.can_apply(group):
                 return
@@ -350,7 +355,8 @@ class Leaders:
         node = record.leader
         if node in (0, self._me):
             return
-        since, reason = self._directory.last_contact(node), "crash"
+        since = self._directory.last_contact(node)
+        reason = "crash"
         if node in self._peers.connections:
             since = now if record.election_started_at is None else record.election_started_at
             reason = "transfer"

@@ -46,9 +46,11 @@ class LeadershipChecks:
         """Resume the next waiting checks. ``suspicion_count`` is the current ``MultiRaft.suspicion_count``."""
         can_grow = self._waiting.count and suspicion_count == self._suspicion_count
         self._limit = self._limit + CHECKS_PER_TICK_INCREASE if can_grow else MIN_CHECKS_PER_TICK
-        self._suspicion_count, self._allowance = suspicion_count, self._limit
+        self._suspicion_count = suspicion_count
+        self._allowance = self._limit
         while self._allowance and self._waiting.count:
             check, group = self._waiting.pop()
-            check.is_deferred, check.has_waited = False, True
+            check.is_deferred = False
+            check.has_waited = True
             self._allowance -= 1
             self._resume(group)

@@ -91,7 +91,8 @@ class QueueLifecycle:
 
     def _report_discarded(self, info: QueueInfo, reason: events.Reason) -> None:
         """Log the messages that are lost with a queue: on its leader's node, or without a leader on every node."""
-        replica, leader = self._queues.replicas.get(info.group), self._queues.leader_of(info.group)
+        replica = self._queues.replicas.get(info.group)
+        leader = self._queues.leader_of(info.group)
         fenced_nodes = self._queues.fences.fenced_nodes(info.group)
         if replica is not None and replica.leader is not None:
             dispatcher = replica.leader.dispatcher
@@ -115,13 +116,11 @@ class QueueLifecycle:
             _log.log(
                 logging.WARNING if info.home is None else logging.INFO,
                 "%s '%s' in vhost '%s' was deleted with %s messages (reason: %s)",
-                *(
-                    "exchange" if info.type == DELAY_QUEUE else "queue",
-                    info.name,
-                    info.vhost,
-                    count,
-                    reason.value,
-                ),
+                "exchange" if info.type == DELAY_QUEUE else "queue",
+                info.name,
+                info.vhost,
+                count,
+                reason.value,
             )
 
     def name_released(self, before: QueueInfo, after: QueueInfo) -> None:
@@ -185,7 +184,8 @@ class QueueLifecycle:
     def close_crashed(self) -> None:
         """Cancel the consumers and fail the requests of queues that no replica can serve."""
         for group in self._queues.fences.groups:
-            info, proxy = self._metadata.state.by_group.get(group), self._queues.proxies.get(group)
+            info = self._metadata.state.by_group.get(group)
+            proxy = self._queues.proxies.get(group)
             if info is None or proxy is None or proxy.crashed:
                 continue
             if self._queues.fences.is_unavailable(info, self._directory.live_nodes()):

@@ -189,7 +189,8 @@ class Queues(QueueRegistry):
                 proxy.configure(settings)
             leader = self.leader_of(info.group)
             if leader == self._me or leader in self._peers.connections:
-                proxy.leader, proxy.term = leader, self.term_of(info.group)
+                proxy.term = self.term_of(info.group)
+                proxy.leader = leader
         return proxy
 
     def get_backlog(self, vhost: str) -> VhostBacklog:
@@ -319,7 +320,8 @@ class Queues(QueueRegistry):
             # Drop the frames queued for the previous leader. The proxy resends them to the new one.
             if announced.leader:
                 self._peers.drop(announced.leader, QUEUE, group)
-            announced.leader, announced.term = node, message.term
+            announced.leader = node
+            announced.term = message.term
             self.hello_count += 1
             self.fences.on_leader_hello(node, group)
             self.changed_groups.add(group)
@@ -385,7 +387,8 @@ class Queues(QueueRegistry):
         if info.home is not None and info.home != self._me:
             if not record.leader:
                 record.is_unannounced = True
-            record.leader, record.term = info.home, TRANSIENT_TERM
+            record.leader = info.home
+            record.term = TRANSIENT_TERM
 
     def invalidate_settings(self, group: int) -> None:
         """Mark a queue's settings as outdated until the next ``configure``."""
@@ -395,7 +398,9 @@ class Queues(QueueRegistry):
         """Apply the settings that this node's metadata gives a queue."""
         record = self.records[group]
         previous = record.settings or settings
-        record.settings, record.policies, record.is_outdated = settings, policies, False
+        record.settings = settings
+        record.policies = policies
+        record.is_outdated = False
         self.changed_groups.add(group)  # A queue without a leader shows its policy too.
         proxy = self.proxies.get(group)
         if proxy is not None:

@@ -59,7 +59,8 @@ class OrderedChannel:
         self.unconfirmed: dict[int, Attempt] = {}
         self._rejections: dict[int, Attempt] = {}
         """The rejected publishes that have not been retried yet, by ``first_tag``."""
-        self._pool, self._size = pool, 0
+        self._pool = pool
+        self._size = 0
 
     def take_rejection(self, content_hash: int) -> Attempt | None:
         """Return the rejected earlier attempt of this publish. If the content differs, the client has given up."""
@@ -92,7 +93,8 @@ class OrderedChannel:
         self._pool.account(self.forget_rejections, size)
 
     def forget_rejections(self) -> None:
-        self._rejections, self._size = {}, 0
+        self._rejections = {}
+        self._size = 0
         self._pool.release(self.forget_rejections)
 
 
@@ -100,7 +102,9 @@ class OrderedPublishes:
     """One channel's publishes to one queue. A leader rejects only the end of a batch, so one is sent at a time."""
 
     def __init__(self, proxy: QueueProxy, sink: ConfirmAggregator, channel: OrderedChannel) -> None:
-        self._proxy, self._sink, self._channel = proxy, sink, channel
+        self._proxy = proxy
+        self._sink = sink
+        self._channel = channel
         self._held: deque[tuple[bool, tuple[int, bytes, bytes, bytes]]] = deque()
         """The unsent messages, each with whether this queue has rejected it before."""
         self._batch = proxy.publishes.ends
@@ -121,7 +125,8 @@ class OrderedPublishes:
     def _send(self) -> None:
         if self._is_sending:  # An MQTT session queue can answer at once. Recursion would overflow the stack.
             return
-        publishes, self._is_sending = self._proxy.publishes, True
+        publishes = self._proxy.publishes
+        self._is_sending = True
         while self._held:
             is_retry = self._held[0][0]
             if self._unconfirmed and (is_retry or publishes.ends is not self._batch):
@@ -223,7 +228,8 @@ class OrderedTarget:
         if not proxies:
             channel.on_acked(tag, tag)
             return
-        sink, active = self.aggregator_for(channel), state.active
+        sink = self.aggregator_for(channel)
+        active = state.active
         sink.expect(tag, len(proxies))
         first_tag, reached = (earlier.first_tag, earlier.reached) if earlier else (tag, {})
         state.unconfirmed[tag] = Attempt(

@@ -157,7 +157,8 @@ class Repairs(Api):
     async def run_round(self) -> None:
         """Repair the known damage as far as possible, and fence or release the affected replicas."""
         async with self._round_lock:
-            started_at, repairer = self._scheduler.now(), self._log.repairer
+            started_at = self._scheduler.now()
+            repairer = self._log.repairer
             repaired_before = self._log.damage_totals.repaired
             faults = await asyncio.to_thread(repairer.faults)
             self.heads = await asyncio.to_thread(repairer.repair_locally, faults)
@@ -191,7 +192,8 @@ class Repairs(Api):
             self._scheduler.wake()
 
     async def _repair_group(self, group: int, faults: list[Fault]) -> None:
-        multi, answers = self._replication.multi, _ReplicaResponses()
+        multi = self._replication.multi
+        answers = _ReplicaResponses()
         lost = [fault for fault in faults if not fault.is_snapshot]
         for node in self._members(group) - {self._local.me.id}:
             try:
@@ -243,7 +245,8 @@ class Repairs(Api):
         return group in self._requested and is_leader_fenced
 
     def _members(self, group: int) -> set[int]:
-        multi, info = self._replication.multi, self._state.by_group.get(group)
+        multi = self._replication.multi
+        info = self._state.by_group.get(group)
         if not multi.has(group):
             return set()
         members = {*multi.status(group).membership.members, *(info.replicas if info else ())}
@@ -279,7 +282,8 @@ class Repairs(Api):
     async def _request_entry_copies(
         self, node: int, group: int, faults: list[Fault], skip: int = 0
     ) -> api.EntryCopies:
-        indexes, terms = [fault.index for fault in faults], [fault.term for fault in faults]
+        indexes = [fault.index for fault in faults]
+        terms = [fault.term for fault in faults]
         return await self._calls.call_node(node, api.CopyEntries(group, indexes, terms, skip))
 
     async def _complete_copy(self, node: int, fault: Fault, kind: int, length: int, data: str) -> list[Entry]:
@@ -293,7 +297,8 @@ class Repairs(Api):
         return [Entry(fault.group, fault.index, fault.term, kind, bytes(payload))]
 
     async def do_entry_copies(self, command: api.CopyEntries) -> api.EntryCopies:
-        group, multi = command.group, self._replication.multi
+        group = command.group
+        multi = self._replication.multi
         wanted = list(zip(command.indexes, command.terms, strict=True))
         if not multi.has(group):
             return api.EntryCopies(entries=[None] * len(wanted), is_damaged=False)
@@ -336,14 +341,18 @@ class Repairs(Api):
 
         With ``is_final``, the other entries are replaced by placeholders or tombstones where possible.
         """
-        multi, needed, history = self._replication.multi, [], []
+        multi = self._replication.multi
+        needed = []
+        history = []
         for count, fault in enumerate(faults, 1):
             if count % BATCH_SIZE == 0:
                 await asyncio.sleep(0)
             if not multi.has(group):
                 return []
-            status, replica = multi.status(group), self._queues.replicas.get(group)
-            head, stalled_at = self.heads.get(fault, b""), self._replication.stalled_at(group)
+            status = multi.status(group)
+            replica = self._queues.replicas.get(group)
+            head = self.heads.get(fault, b"")
+            stalled_at = self._replication.stalled_at(group)
             applied = (
                 replica.state.applied if replica else status.applied if stalled_at is None else stalled_at - 1
             )
@@ -379,7 +388,8 @@ class Repairs(Api):
     def _describe_loss(
         self, group: int, records: list[LostRecord], answers: _ReplicaResponses
     ) -> _Loss | None:
-        multi, is_metadata = self._replication.multi, group == METADATA_GROUP
+        multi = self._replication.multi
+        is_metadata = group == METADATA_GROUP
         if records:
             text = f"disk damage has destroyed {_describe_messages(records)}"
         elif multi.has(group) and multi.status(group).damaged and multi.leader_of(group) is None:

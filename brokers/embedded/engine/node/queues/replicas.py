@@ -153,7 +153,8 @@ class QueueReplica:
     def _count_leader_bytes(self) -> int:
         if self.leader is None:
             return 0
-        limits, recipients = self.leader.limits, self.leader.dispatcher.recipients
+        limits = self.leader.limits
+        recipients = self.leader.dispatcher.recipients
         size = limits.forwarding.memory_bytes()
         if recipients is not None:
             size += recipients.memory_bytes()
@@ -177,7 +178,8 @@ class QueueReplica:
         """
         existing = None if owner else self.holds.get(owner)
         if existing is not None:
-            position, until = min(position, existing[0]), max(until, existing[1])
+            position = min(position, existing[0])
+            until = max(until, existing[1])
         self.holds[owner] = position, until
         state = self.state
         state.retain_from = position if state.retain_from is None else min(state.retain_from, position)
@@ -239,7 +241,8 @@ class QueueReplica:
         """Create and return the queue's leader for ``term``."""
         last_term, restarts = self._last_leadership
         self._last_leadership = (term, restarts + 1 if last_term == term else 0)
-        self.term, self.leader_started_at = term, self.clock()
+        self.term = term
+        self.leader_started_at = self.clock()
         self.message_counts = MessageCounts()
         self.leader = leader_type(
             group=self.group,
@@ -396,7 +399,8 @@ class TransientLog:
 
     def read(self, index: int) -> bytes:
         """Return a payload. Raise ``KeyError`` if there is none at ``index``."""
-        slot, offsets = bisect_left(self._indexes, index), self._offsets
+        slot = bisect_left(self._indexes, index)
+        offsets = self._offsets
         if slot == len(self._indexes) or self._indexes[slot] != index:
             return self._large_payloads[index]
         return bytes(self._data[offsets[slot] - offsets[0] : offsets[slot + 1] - offsets[0]])

@@ -183,7 +183,8 @@ class Scrub(Api):
 
         Raise ControlError if a replica fails a step of its replacement.
         """
-        group, marker = replica.group, self._change_marker(replica)
+        group = replica.group
+        marker = self._change_marker(replica)
         hashes = await self._collect_state_hashes(replica, replica.state.applied)
         # A replica is already past that index. None can be past an entry that is only now proposed.
         if None in hashes.values():
@@ -253,7 +254,8 @@ class Scrub(Api):
         return hashes
 
     async def do_state_at(self, command: api.HashStateAt) -> str | None:
-        replica, index = self._replica(command.group), command.index
+        replica = self._replica(command.group)
+        index = command.index
         if command.format != HASH_VERSION:
             raise conflict("cannot compare replicas: this release uses a different state hash version")
         fault = self._queues.fences.local.get(replica.group)
@@ -279,7 +281,8 @@ class Scrub(Api):
 
     async def _rebuild_follower(self, info: QueueInfo, node: int) -> None:
         """Remove a follower from its group, reset its replica, and add it again."""
-        group, multi = info.group, self._replication.multi
+        group = info.group
+        multi = self._replication.multi
         await self._calls.call_node(node, api.FenceReplica(group))
         self._memberships.exclude_replica(group, node)
         try:

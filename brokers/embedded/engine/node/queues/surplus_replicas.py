@@ -42,7 +42,8 @@ class SurplusReplicas(Api):
     async def check(self) -> None:
         """Drop the replicas of deleted queues, and moved replicas whose removal the leader confirms."""
         by_leader: dict[int, list[int]] = {}
-        me, by_group = self._local.me.id, self._state.by_group
+        me = self._local.me.id
+        by_group = self._state.by_group
         version = self._replication.last_applied(METADATA_GROUP), len(self._queues.replicas)
         if version == self._clean_version:
             return
@@ -75,7 +76,8 @@ class SurplusReplicas(Api):
             return []
 
     async def do_confirm_removal(self, command: api.ConfirmRemoval) -> list[int]:
-        node, multi = command.node, self._replication.multi
+        node = command.node
+        multi = self._replication.multi
         return [
             group
             for group in command.groups[:MAX_GROUPS_PER_CALL]

@@ -58,7 +58,8 @@ class UnroutableTarget:
     def publish(
         self, channel: ClientChannel, tag: int, route: bytes, header: bytes, body: bytes, mandatory: bool
     ) -> None:
-        counts, flow = channel.connection.counts, self._flow
+        counts = channel.connection.counts
+        flow = self._flow
         flow.published += 1
         if not self._is_expected:
             flow.exchange.unexpected += 1

@@ -54,7 +54,8 @@ def lose_leader(fake: FakeCluster, at: int) -> None:
 
 
 def slow_follower(fake: FakeCluster, at: int) -> None:
-    work, seconds = queue("work"), max(0, at)
+    work = queue("work")
+    seconds = max(0, at)
     slow = Replica("node3", "follower", 800 * seconds, lag_seconds=0.8 * seconds)
     fake.put(replace(work, replicas=(*work.replicas[:2], slow)))
 

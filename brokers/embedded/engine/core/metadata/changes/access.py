@@ -30,10 +30,13 @@ from brokers.embedded.engine.core.metadata.vhost import VHost
 
 def set_vhost(state: MetadataState, command: commands.SetVhost) -> Applied:
     """Create a vhost with its predeclared exchanges, or change its description, tags and default queue type."""
-    name, description, tags = command.vhost, command.description, tuple(command.tags)
+    name = command.vhost
+    description = command.description
+    tags = tuple(command.tags)
     if not 0 < len(name.encode("utf-8", "surrogateescape")) <= 255:
         raise errors.precondition_failed("the name of a vhost must have 1 to 255 octets")
-    vhost, queue_type = state.vhosts.get(name), command.default_queue_type
+    vhost = state.vhosts.get(name)
+    queue_type = command.default_queue_type
     if vhost is None:
         events = create_vhost(state, name, description, tags)
         state.vhosts[name].default_queue_type = queue_type or ""
@@ -58,7 +61,8 @@ def create_vhost(
 
 
 def set_tracing(state: MetadataState, command: commands.SetTracing) -> Applied:
-    vhost, enabled = state.vhost(command.vhost), command.is_enabled
+    vhost = state.vhost(command.vhost)
+    enabled = command.is_enabled
     if vhost.tracing == enabled:
         return None, []
     vhost.tracing = enabled
@@ -66,7 +70,8 @@ def set_tracing(state: MetadataState, command: commands.SetTracing) -> Applied:
 
 
 def set_deletion_protection(state: MetadataState, command: commands.SetDeletionProtection) -> Applied:
-    vhost, enabled = state.vhost(command.vhost), command.is_enabled
+    vhost = state.vhost(command.vhost)
+    enabled = command.is_enabled
     if vhost.is_protected == enabled:
         return None, []
     vhost.is_protected = enabled
@@ -92,7 +97,9 @@ def delete_vhost(state: MetadataState, command: commands.DeleteVhost) -> Applied
 
 def set_user(state: MetadataState, command: commands.SetUser) -> Applied:
     """Create a user, or update the given fields of an existing user."""
-    name, password_hash, tags = command.user, command.password_hash, command.tags
+    name = command.user
+    password_hash = command.password_hash
+    tags = command.tags
     if not name:
         raise errors.precondition_failed("the name of a user must not be empty")
     if name == NO_OWNER:
@@ -142,7 +149,9 @@ def delete_user(state: MetadataState, command: commands.DeleteUser) -> Applied:
 
 def set_permissions(state: MetadataState, command: commands.SetPermissions) -> Applied:
     """Set a user's permissions in a virtual host. Rejected for an unknown user (404) or vhost (530)."""
-    user, vhost, permission = command.user, command.vhost, command.permission
+    user = command.user
+    vhost = command.vhost
+    permission = command.permission
     _require_user(state, user)
     state.vhost(vhost)
     if state.permissions.get(user, {}).get(vhost) == permission:
@@ -167,7 +176,10 @@ def _clear_permission(state: MetadataState, user: str, vhost: str) -> list[Event
 
 def set_topic_permissions(state: MetadataState, command: commands.SetTopicPermissions) -> Applied:
     """Set a user's topic permissions on an exchange. Rejected for an unknown user (404) or vhost (530)."""
-    user, vhost, exchange, permission = command.user, command.vhost, command.exchange, command.permission
+    user = command.user
+    vhost = command.vhost
+    exchange = command.exchange
+    permission = command.permission
     _require_user(state, user)
     state.vhost(vhost)
     granted = state.topic_permissions.setdefault(user, {}).setdefault(vhost, {})
@@ -205,8 +217,10 @@ def _require_user(state: MetadataState, user: str) -> None:
 
 def set_policy(state: MetadataState, command: commands.SetPolicy) -> Applied:
     """Create or replace a policy. Rejected if the virtual host is missing (530) or has too many (406)."""
-    vhost, policy = state.vhost(command.vhost), command.policy
-    regular, operator = dict(vhost.policies), dict(vhost.operator_policies)
+    vhost = state.vhost(command.vhost)
+    policy = command.policy
+    regular = dict(vhost.policies)
+    operator = dict(vhost.operator_policies)
     policies = operator if command.is_operator else regular
     before = policies.get(policy.name)
     if before is not None and is_same_json(fields_to_json(before), fields_to_json(policy)):

@@ -28,7 +28,9 @@ MAX_NODE_ID = 65535
 
 def bootstrap(state: MetadataState, command: commands.Bootstrap) -> Applied:
     """Initialize the cluster. Idempotent for the same cluster ID; a different ID is rejected (406)."""
-    cluster, user, vhost = command.cluster, command.user, command.vhost
+    cluster = command.cluster
+    user = command.user
+    vhost = command.vhost
     if state.cluster:
         if state.cluster != cluster:
             raise errors.precondition_failed(
@@ -39,7 +41,9 @@ def bootstrap(state: MetadataState, command: commands.Bootstrap) -> Applied:
     if not cluster or len({id_ for id_ in ids if 1 <= id_ <= MAX_NODE_ID}) != len(ids):
         raise ValueError(f"bootstrap requires a cluster ID and distinct node IDs in 1..{MAX_NODE_ID}: {ids}")
 
-    state.cluster, state.default_vhost, state.format = cluster, vhost, command.format
+    state.cluster = cluster
+    state.default_vhost = vhost
+    state.format = command.format
     events = create_vhost(state, vhost)
     if user.name:
         state.users[user.name] = user
@@ -58,7 +62,8 @@ def raise_format(state: MetadataState, command: commands.RaiseFormat) -> Applied
 
 def add_node(state: MetadataState, command: commands.AddNode) -> Applied:
     """Add a node with a new ID, or update the name and addresses of an existing node."""
-    name, addresses = command.name, command.addresses
+    name = command.name
+    addresses = command.addresses
     node_id = state.next_node if command.node is None else command.node
     existing = state.nodes.get(node_id)
     if existing is None and node_id < state.next_node:
@@ -105,12 +110,14 @@ def give_up_nodes(state: MetadataState, command: commands.GiveUpNodes) -> Applie
     A command without nodes comes from a forced recovery that retains all nodes. It removes no node, but still
     changes the cluster ID.
     """
-    fallback_node, cluster = _get_node(state, command.fallback_node), command.cluster
+    fallback_node = _get_node(state, command.fallback_node)
+    cluster = command.cluster
     requested = set(command.nodes)
     lost = sorted(state.nodes.keys() & requested - {fallback_node.id})
     if requested and not lost:
         return None, []
-    state.cluster, state.next_group = cluster, max(state.next_group, command.next_group)
+    state.cluster = cluster
+    state.next_group = max(state.next_group, command.next_group)
     if state.site.is_writable:  # Any queue may have lost messages, which only the standby still has.
         state.site = replace(state.site, history_mark=0)
     events: list[Event] = []
@@ -127,7 +134,8 @@ def give_up_nodes(state: MetadataState, command: commands.GiveUpNodes) -> Applie
 
 def node_started(state: MetadataState, command: commands.NodeStarted) -> Applied:
     """Record a node's new boot ID, and drop its previous transient queues and cached command results."""
-    node, boot = _get_node(state, command.node), command.boot
+    node = _get_node(state, command.node)
+    boot = command.boot
     if node.boot == boot:
         return None, []
     is_finished, events = remove_queues(state, state.transient_queues_on(node.id), Reason.NODE_GONE)
@@ -184,7 +192,8 @@ def set_automatic_balance(state: MetadataState, command: commands.SetAutomaticBa
 
 
 def set_global_parameter(state: MetadataState, command: commands.SetGlobalParameter) -> Applied:
-    name, value = command.name, command.value
+    name = command.name
+    value = command.value
     is_new = name not in state.global_parameters
     # Compare the encodings, because 1, 1.0 and true are equal in Python.
     if not is_new and to_compact_json(state.global_parameters[name]) == to_compact_json(value):

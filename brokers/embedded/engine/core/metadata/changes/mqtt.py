@@ -56,7 +56,8 @@ def change_mqtt_sessions(state: MetadataState, command: commands.ChangeMqttSessi
     if not state.site.is_writable:
         raise errors.precondition_failed(state.site.refusal())
     editors: dict[str, SessionEditor] = {}
-    failures, vhost_count = [], len({change.vhost for change in command.changes})
+    failures = []
+    vhost_count = len({change.vhost for change in command.changes})
     for index, change in enumerate(command.changes):
         try:
             if change.vhost not in editors:
@@ -73,7 +74,10 @@ class SessionEditor:
     """Changes the sessions of one virtual host, and collects the events."""
 
     def __init__(self, state: MetadataState, vhost: VHost, budget: RemovalBudget) -> None:
-        self._state, self._vhost, self._mqtt, self._budget = state, vhost, vhost.mqtt, budget
+        self._state = state
+        self._vhost = vhost
+        self._mqtt = vhost.mqtt
+        self._budget = budget
         self._client_ids: list[str] = []
         self._added: list[Definition] = []
         self._removed: list[Definition] = []
@@ -92,7 +96,8 @@ class SessionEditor:
 
         A rejected change has no effect, except that ``Connect`` may have begun to end the previous session.
         """
-        client_id, mqtt = change.client_id, self._mqtt
+        client_id = change.client_id
+        mqtt = self._mqtt
         session = mqtt.find(client_id)
         if isinstance(change, ForgetWill):
             wills = mqtt.due_wills.get(client_id, ())
@@ -129,14 +134,16 @@ class SessionEditor:
         self._client_ids.append(client_id)
 
     def _connect(self, change: Connect, previous: Session | None, now_ms: int) -> None:
-        client_id, session = change.client_id, replace(change.session, is_connected=True, changed_at=now_ms)
+        client_id = change.client_id
+        session = replace(change.session, is_connected=True, changed_at=now_ms)
         if self._mqtt.resolve_client_id(session.user, unqualify_client_id(client_id)) != client_id:
             raise errors.resource_locked(f"the owner of the client ID '{client_id}' has changed")
         added_bytes = session.size - (previous.size - previous.exchanges.size if previous else 0)
         is_essential = previous is not None and added_bytes <= GUARANTEED_WILL_BYTES
         if previous is not None and previous.will is not None and client_id in self._mqtt.due_wills:
             # Wills pile up during an alarm.
-            added_bytes, is_essential = added_bytes + previous.will.size, False
+            added_bytes = added_bytes + previous.will.size
+            is_essential = False
         check_growth(
             self._state, self._vhost, added_bytes, "store the MQTT session", session.user, is_essential
         )
@@ -195,7 +202,8 @@ class SessionEditor:
             self._ended_recipients.append(session.id)
 
     def _subscribe(self, session: Session, change: Subscribe) -> None:
-        vhost, current = self._vhost, self._mqtt.get_subscriptions(session.id)
+        vhost = self._vhost
+        current = self._mqtt.get_subscriptions(session.id)
         added = {item.topic_filter: item for item in change.added}
         bindings = [
             item.to_binding(vhost.name) for item in added.values() if item != current.get(item.topic_filter)

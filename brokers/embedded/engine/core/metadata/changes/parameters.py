@@ -31,7 +31,9 @@ CONDITIONAL_IMPORT_FORMAT = 18
 def set_parameter(state: MetadataState, command: commands.SetParameter) -> Applied:
     """Create or replace a parameter. Rejected if the vhost is missing (530), or a limit is reached (406)."""
     requested = command.parameter
-    vhost, key, owner = state.vhost(requested.vhost), (requested.component, requested.name), requested.owner
+    vhost = state.vhost(requested.vhost)
+    key = (requested.component, requested.name)
+    owner = requested.owner
     if owner is not None and owner not in state.users:
         owner = NO_OWNER
     before = vhost.parameters.get(key)
@@ -59,7 +61,8 @@ def delete_parameter(state: MetadataState, command: commands.DeleteParameter) ->
 
 
 def pause_link(state: MetadataState, command: commands.PauseLink) -> Applied:
-    before, is_paused = _find(state, command), command.is_paused
+    before = _find(state, command)
+    is_paused = command.is_paused
     return None, [] if before.is_paused == is_paused else _store(state, replace(before, is_paused=is_paused))
 
 
@@ -68,7 +71,8 @@ def restart_link(state: MetadataState, command: commands.RestartLink) -> Applied
 
 
 def assign_link(state: MetadataState, command: commands.AssignLink) -> Applied:
-    vhost, link = state.vhost(command.vhost), command.link
+    vhost = state.vhost(command.vhost)
+    link = command.link
     if vhost.link_holders.get(link) != command.previous:
         raise errors.precondition_failed("the link was claimed by another node, or deleted")
     if (holder := command.holder) is None:
@@ -80,7 +84,8 @@ def assign_link(state: MetadataState, command: commands.AssignLink) -> Applied:
 
 def set_link_checkpoint(state: MetadataState, command: commands.SetLinkCheckpoint) -> Applied:
     """Store a link's progress. It usually has no event, which would clear the route caches of all clients."""
-    vhost, link = state.vhost(command.vhost), command.link
+    vhost = state.vhost(command.vhost)
+    link = command.link
     if command.holder not in (None, vhost.link_holders.get(link)):
         raise errors.precondition_failed("the link was claimed by another node, or deleted")
     is_import = (
@@ -103,7 +108,8 @@ def set_stream_copy(state: MetadataState, command: commands.SetStreamCopy) -> Ap
     """Replace the progress of one stream into a queue. Rejected if it was deleted (404) or recreated (406)."""
     if state.queue(command.vhost, command.queue).group != command.group:
         raise errors.precondition_failed("the destination was recreated, so the stream is copied again")
-    key, checkpoint = stream_copy_key(command.queue), dict(command.checkpoint)
+    key = stream_copy_key(command.queue)
+    checkpoint = dict(command.checkpoint)
     saved = state.vhost(command.vhost).link_checkpoints.get(key, {}).get("copies", ())
     copies = [*(copy for copy in saved if not has_same_source(copy, checkpoint)), checkpoint]
     replacement = commands.SetLinkCheckpoint(command.vhost, key, {"copies": copies[-MAX_STREAM_COPIES:]})
@@ -123,7 +129,8 @@ def disown_parameters(state: MetadataState, user: str) -> list[Event]:
 
 
 def _is_unrestricted(state: MetadataState, user: str, parameter: Parameter) -> bool:
-    permissions, topics = state.permissions.get(user, {}), state.topic_permissions.get(user, {})
+    permissions = state.permissions.get(user, {})
+    topics = state.topic_permissions.get(user, {})
     try:
         vhosts = find_local_vhosts(parameter)
     except ValueError:
@@ -134,7 +141,9 @@ def _is_unrestricted(state: MetadataState, user: str, parameter: Parameter) -> b
 
 
 def _find(state: MetadataState, command: commands.ParameterCommand, revision: int | None = None) -> Parameter:
-    vhost, component, name = command.vhost, command.component, command.name
+    vhost = command.vhost
+    component = command.component
+    name = command.name
     parameter = state.vhost(vhost).parameters.get((component, name))
     if parameter is None or revision not in (None, parameter.revision):
         raise errors.not_found(f"no {component} '{name}' in vhost '{vhost}'")

@@ -44,10 +44,8 @@ def change_site(state: MetadataState, command: commands.ChangeSite) -> Applied:
     """Change fields of the site's record. Rejected (406) if its role or pair has changed since ``version``."""
     # A field of a later format can only have its default here, and older replicas do not know its name.
     names = {field.name for field in get_fields(Site) if field.since_format <= state.format}
-    before, changes = (
-        state.site,
-        {name: getattr(command.values, name) for name in command.fields if name in names},
-    )
+    before = state.site
+    changes = {name: getattr(command.values, name) for name in command.fields if name in names}
     _check_version(state, command.version)
     if command.if_empty and any(map(is_replicated, state.queues())):
         raise errors.precondition_failed(
@@ -87,7 +85,8 @@ def _mark_shovels_as_restored(state: MetadataState) -> None:
     """Keep a shovel whose progress was not replicated yet from starting at the end of its stream."""
     for parameter in state.parameters():
         if parameter.component == SHOVEL:
-            checkpoints, key = state.vhosts[parameter.vhost].link_checkpoints, f"{SHOVEL}:{parameter.name}"
+            checkpoints = state.vhosts[parameter.vhost].link_checkpoints
+            key = f"{SHOVEL}:{parameter.name}"
             checkpoints[key] = checkpoints.get(key, {}) | {"is_restored": True}
 
 
@@ -113,7 +112,8 @@ def replicate(changes: Mapping[type, Change], state: MetadataState, command: com
     if state.site.role != "standby":
         raise ValueError(f"only a standby replicates a list of commands, but the site is {state.site.role}")
     events: list[Event] = []
-    failures, budget_bytes = [], state.budget_bytes
+    failures = []
+    budget_bytes = state.budget_bytes
     for index, inner in enumerate(command.commands):
         has_budget = isinstance(inner, commands.DeleteExchange) and inner.is_replaced
         state.budget_bytes = budget_bytes if has_budget else None
@@ -148,7 +148,8 @@ def retire_queue(state: MetadataState, command: commands.RetireQueue) -> Applied
 
     With ``is_rolled_back``, the queue is moved to ``ROLLBACK_VHOST`` instead of being deleted.
     """
-    queue, successor = state.by_group.get(command.group), state.by_group.get(command.successor)
+    queue = state.by_group.get(command.group)
+    successor = state.by_group.get(command.successor)
     if queue is None or (successor is None and command.successor):
         raise ValueError("a queue was deleted in the meantime")
     events = _remove_queue(state, queue, command.is_rolled_back, has_successor=successor is not None)

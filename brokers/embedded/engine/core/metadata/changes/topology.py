@@ -72,7 +72,8 @@ def delete_exchange(state: MetadataState, command: commands.DeleteExchange) -> A
         return {"deleted": False}, []
     if command.if_unused and vhost.bindings_from(name):
         raise errors.in_use(ResourceKind.EXCHANGE, name, vhost.name)
-    incoming, outgoing = vhost.bindings_to((ResourceKind.EXCHANGE, name)), vhost.bindings_from(name)
+    incoming = vhost.bindings_to((ResourceKind.EXCHANGE, name))
+    outgoing = vhost.bindings_from(name)
     # In this order, because an auto-delete exchange is removed with its last outgoing binding.
     part = RemovalBudget(state.budget_bytes).take(chain(incoming, outgoing))
     is_whole = len(part) == len(incoming) + len(outgoing)
@@ -93,7 +94,8 @@ def bind(state: MetadataState, command: commands.Bind) -> Applied:
 
     Rejected if the source or destination is missing (404), or for another connection's exclusive queue (405).
     """
-    binding, connection = command.binding, command.connection
+    binding = command.binding
+    connection = command.connection
     state.exchange(binding.vhost, binding.source)
     if binding.kind is ResourceKind.QUEUE:
         check_exclusive_access(state.queue(binding.vhost, binding.destination), connection)
@@ -109,7 +111,8 @@ def bind(state: MetadataState, command: commands.Bind) -> Applied:
 
 def unbind(state: MetadataState, command: commands.Unbind) -> Applied:
     """Remove the binding if it exists, and delete an auto-delete exchange that loses its last binding."""
-    binding, connection = command.binding, command.connection
+    binding = command.binding
+    connection = command.connection
     vhost = state.vhost(binding.vhost)
     if not vhost.has_binding(binding.key):
         return None, []
@@ -194,7 +197,8 @@ def remove_queues(
     that applies only to MQTT session queues, whose sessions end with their first lost subscription.
     For ``may_owe``, see ``DeleteQueue.owes_dead_letters``.
     """
-    budget, events = RemovalBudget(state.budget_bytes), list[Event]()
+    budget = RemovalBudget(state.budget_bytes)
+    events = list[Event]()
     for queue in sorted(queues, key=lambda queue: queue.group):  # A snapshot changes their order.
         if budget.remaining_bytes <= 0:
             return False, events
@@ -232,7 +236,9 @@ def _describe_remainder(vhost: VHost, queue: QueueInfo) -> QueueInfo | None:
 
 def set_replicas(state: MetadataState, command: commands.SetReplicas) -> Applied:
     """Set the replica nodes of a queue. Rejected (406) for an empty list, or duplicate or unknown nodes."""
-    vhost, name, replicas = command.vhost, command.name, tuple(command.replicas)
+    vhost = command.vhost
+    name = command.name
+    replicas = tuple(command.replicas)
     # Look up by group first: a delayed exchange's internal queue has the exchange's name and is not in the
     # queue table.
     queue = state.by_group.get(command.group) or state.queue(vhost, name)

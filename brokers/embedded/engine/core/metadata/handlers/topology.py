@@ -141,7 +141,8 @@ def declare_queue(metadata: Metadata, context: Context, method: m.QueueDeclare) 
     if is_transient:
         return Commit(commands.DeclareQueue(queue), then)
     size = group_size(requested_group_size(arguments), len(metadata.state.nodes))
-    nodes, leaders = context.placement_nodes(), metadata.state.leader_counts
+    nodes = context.placement_nodes()
+    leaders = metadata.state.leader_counts
     # Clients that start together declare on all nodes at once. Balancing after each of their commands would
     # separate many leaders from their clients, although the total is balanced anyway.
     has_fewest_leaders = all(leaders.get(context.node, 0) <= leaders.get(node, 0) for node in nodes)
@@ -389,9 +390,11 @@ def _build_binding(
     context: Context, method: m.QueueBind | m.QueueUnbind | m.ExchangeBind | m.ExchangeUnbind
 ) -> Binding:
     """Build the binding. An empty queue name means the last declared queue, whose name is then the default key."""
-    key, arguments = method.routing_key, method.arguments
+    key = method.routing_key
+    arguments = method.arguments
     if isinstance(method, m.ExchangeBind | m.ExchangeUnbind):
-        source, destination = strip_newlines(method.source), strip_newlines(method.destination)
+        source = strip_newlines(method.source)
+        destination = strip_newlines(method.destination)
         return Binding(context.vhost, source, ResourceKind.EXCHANGE, destination, key, arguments)
     queue = resolve_queue_name(context, method.queue)
     if not method.queue and not key:
