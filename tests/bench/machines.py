@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Final
 
 from brokers.embedded.engine.config import ClusterConfig
+from brokers.embedded.engine.control.api import GetSnapshot
 from brokers.embedded.engine.control.client import ControlClient
 from brokers.embedded.engine.control.protocol import ControlError
 from brokers.embedded.supervisor.child import terminate_with_parent
@@ -88,7 +89,7 @@ def sees_all_nodes(machine: Machine, build: str) -> bool:
         control = ControlClient.from_config(config)
         node = config.local_nodes[0].name
         builds.verify(control, node, build)
-        return are_all_nodes_ready(control.call("snapshot", node=node))
+        return are_all_nodes_ready(control.send(GetSnapshot(), node=node))
     return False
 
 

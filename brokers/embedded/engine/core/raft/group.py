@@ -1531,7 +1531,6 @@ class Group:
             base_term = base if first == keep_from else (term if first == index + 1 else None)
         if first > last:
             first = last + 1
-            last = last
             runs = []
             base_term = term
         self.log.reset(index, term, base_term, runs, first, last)
