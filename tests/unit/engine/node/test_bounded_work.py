@@ -607,7 +607,8 @@ def test_deleted_queues_leave_the_view_whichever_update_sees_them_first(run: Run
         client = await broker.connect()
         view = broker.api.view
         await client.call(m.QueueDeclare("q"))
-        [row] = (await broker.call("snapshot"))["queues"]
+        view.refresh()
+        [row] = view.snapshot().queues
         await client.call(m.QueueDelete("q"))
         for _ in range(2):  # the second report arrives after the row was removed
             view._record_rows([row])

@@ -9,6 +9,8 @@ from decimal import Decimal
 
 import pytest
 
+from brokers.embedded.engine.control.api import GetSnapshot
+from brokers.embedded.engine.control.protocol import encode
 from brokers.embedded.engine.core.amqp import methods as m
 from brokers.embedded.engine.core.amqp.errors import AmqpError
 from brokers.embedded.engine.core.amqp.properties import MAX_TTL_MS, BasicProperties
@@ -92,7 +94,8 @@ def test_an_accepted_value_causes_no_fault(run: Run, name: str, caplog: pytest.L
 
     async def scenario(broker: Broker) -> None:
         await asyncio.gather(*(use(broker, f"q{i}", item) for i, item in enumerate(list_accepted(name))))
-        json.dumps(await broker.node.api.call("snapshot", {}), allow_nan=False)
+        line = encode({"result": await broker.node.api.call("snapshot", {})})
+        GetSnapshot().parse_result(json.loads(line)["result"])
         assert not broker.node.queues.fences.local
 
     run(scenario)
