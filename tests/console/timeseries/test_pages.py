@@ -16,6 +16,7 @@ from django.utils import timezone
 from brokers.models import Cluster, Event, Operation
 from monitoring.models import Alert, Rule
 from monitoring.timeseries.views.selection import MAX_SERIES, parse_series_query
+from monitoring.timeseries.views.subject_charts import NODE_CHARTS, QUEUE_CHARTS
 from tests.console.fakes.cluster import FakeCluster, queue
 from tests.console.series_factories import ManualCollector
 
@@ -164,15 +165,15 @@ def test_queues_and_nodes_have_charts(
     row: Cluster, viewer: Client, fake: FakeCluster, collected_until: float
 ) -> None:
     fake.put(queue("orders"))
-    for url, first in (
-        (url_for("queue-charts", "/", "orders"), "Ready, Unacked"),
-        (url_for("node-charts", "node1"), "Fsync latency, Event loop delay"),
+    for url, first, charts in (
+        (url_for("queue-charts", "/", "orders"), "Ready, Unacked", QUEUE_CHARTS),
+        (url_for("node-charts", "node1"), "Fsync latency, Event loop delay", NODE_CHARTS),
     ):
         response = viewer.get(url, {"range": "5m", "compare": "day"})
         assert response.status_code == 200
         text = response.content.decode()
         assert f"<h2>{first}</h2>" in text
-        assert text.count("<figure") == (12 if "kind=queue" in text else 8)
+        assert text.count("<figure") == len(charts)
         assert "compare=day" in text
 
 
