@@ -50,12 +50,10 @@ def parse_whole_number(text: str, label: str, maximum: int = MAX_WHOLE_NUMBER) -
     if not text:
         return None
     if not (text.isascii() and text.isdecimal() and len(text) < 17 and int(text) <= maximum):
-        raise ValueError(
-            capfirst(
-                _("%(field)s must be a whole number up to %(maximum)s, not %(text)s")
-                % {"field": label, "maximum": f"{maximum:,}", "text": text[:40]}
-            )
-        )
+        values = {"field": label, "maximum": f"{maximum:,}", "text": text[:40]}
+        message = _("%(field)s must be a whole number up to %(maximum)s, not %(text)s") % values
+        # The names of AMQP arguments are case-sensitive.
+        raise ValueError(message if label.startswith("x-") else capfirst(message))
     return int(text)
 
 

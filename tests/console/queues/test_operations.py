@@ -142,7 +142,7 @@ def test_a_queue_is_declared(reauthenticated: Client, fake: FakeCluster) -> None
     assert "invalid JSON" in str(
         submit_dialog(reauthenticated, url, **{**fields, "name": "other", "more": "{"})
     )
-    assert "must be a whole number" in str(
+    assert "x-message-ttl must be a whole number" in str(
         submit_dialog(reauthenticated, url, **{**fields, "name": "other", "ttl": "soon"})
     )
     assert ("/", "other") not in fake.queues
