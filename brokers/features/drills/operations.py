@@ -7,6 +7,7 @@ is injected, so that another worker can roll it back if this one dies.
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterable
+from dataclasses import replace
 from typing import ClassVar
 
 from pydantic import Field
@@ -28,6 +29,7 @@ from brokers.features.drills.results import (
     Versions,
 )
 from brokers.features.drills.stages import InjectedFault, StageProgress
+from brokers.framework.generators import map_yields
 from brokers.framework.operations.base import (
     RETRYABLE_ERRORS,
     WRITES_CLUSTER,
@@ -125,11 +127,19 @@ class Drill(BackgroundOperation[DrillParameters, DrillResult, DrillCursor]):
             note = _("ready") if progress is None else _node_prefix(len(completed), nodes) + progress.note
             return Step(cursor, at, total, note=note, is_uninterruptible=progress is not None)
 
+        def waiting_step(_poll: None) -> Step[DrillCursor]:
+            note = _node_prefix(len(completed), nodes) + _("waiting until all replicas have caught up")
+            # Another time slice would start the timeout again.
+            return replace(step(None), note=note, is_uninterruptible=True)
+
         while len(completed) < len(nodes) and all(stage.recovered for stage in completed):
             node = nodes[len(completed)]
-            snapshot = cluster.status()
             _refuse_if_earlier_drill(job.pk)
-            stages.check_node(cluster, snapshot, node, target.fault)
+            # After a node's test, a replica can lag under load, and a rebalancing can leave a queue leaderless.
+            timeout_s = stages.RECOVERY_TIMEOUT_S if completed else 0.0
+            snapshot = yield from map_yields(
+                stages.wait_for_node(cluster, node, target.fault, timeout_s), waiting_step
+            )
             affected_queues = (
                 [target.key] if target.key else [queue.key for queue in queues_led_by(snapshot, node)]
             )

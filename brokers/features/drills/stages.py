@@ -25,6 +25,7 @@ from brokers.framework.operations.cluster_checks import (
     queues_led_by,
 )
 from brokers.system import clock
+from brokers.system.polling import Poller
 from brokers.text.naming import queue_name
 from brokers.text.translatable import format_plural, gettext_lazy
 from brokers.text.translatable import gettext as _
@@ -158,6 +159,28 @@ def check_node(cluster: Cluster, snapshot: ClusterUpdate, name: str, fault: str)
             )
         )
     refuse_if(cluster.signal_unsupported_reason(node, "pause" if fault == "pause" else "kill"))
+
+
+def wait_for_node(
+    cluster: Cluster, name: str, fault: str, timeout_s: float
+) -> Generator[None, None, ClusterUpdate]:
+    """Yield after each poll until ``check_node`` passes, and return that status. Raises ``ClusterError``.
+
+    After ``timeout_s``, the check's ``PreconditionFailed`` is raised.
+    """
+    deadline = clock.monotonic() + timeout_s
+    poller = Poller(PROGRESS_INTERVAL_S, limits_load=True)
+    while True:
+        snapshot = cluster.status()
+        try:
+            check_node(cluster, snapshot, name, fault)
+        except PreconditionFailed:
+            if clock.monotonic() >= deadline:
+                raise
+        else:
+            return snapshot
+        yield
+        poller.sleep()
 
 
 def plan_lines(snapshot: ClusterUpdate, target: DrillTarget) -> Iterator[str]:

@@ -15,7 +15,7 @@ from django.test import Client
 from django.urls import reverse
 
 from brokers.domain.types import Fault as Signal
-from brokers.domain.types import Node, Replica
+from brokers.domain.types import Node, Queue, Replica
 from brokers.features.drills import stages as drill_stages
 from brokers.features.drills.evidence import Objective
 from brokers.features.drills.operations import Drill
@@ -25,7 +25,8 @@ from brokers.features.drills.stages import InjectedFault, StageProgress
 from brokers.framework.operations import worker
 from brokers.models import Cluster, Operation
 from tests.console.dialogs import confirm
-from tests.console.fakes.cluster import FakeCluster, queue
+from tests.console.fakes.cluster import FakeCluster, node, queue
+from tests.virtual_clock import VirtualClock
 
 pytestmark = pytest.mark.slow
 
@@ -291,6 +292,51 @@ def test_cluster_drill_runs_one_node_at_a_time(
     assert operation.result["verdict"]["met"]
     assert operation.result["versions"]["nodes"]["node1"] == "0.1.0"
     assert operation.step.startswith("Objective met.")
+
+
+@pytest.mark.usefixtures("stages", "signals")
+@pytest.mark.parametrize(("recovery_s", "state", "tested"), [(10, "done", 3), (3600, "failed", 1)])
+@pytest.mark.parametrize(
+    "unsettled",
+    [
+        node(1, catching_up=True),
+        queue("hello", leader=None, state="electing"),
+        queue(
+            "hello",
+            leader="node2",
+            replicas=(
+                Replica("node1", "follower", 500, lag_seconds=2.0),
+                Replica("node2", "leader", 0),
+                Replica("node3", "follower", 0),
+            ),
+        ),
+    ],
+    ids=["catching-up", "electing", "lagging"],
+)
+def test_cluster_drill_waits_until_the_next_node_can_stop(
+    row: Cluster,
+    fake: FakeCluster,
+    virtual_clock: VirtualClock,
+    monkeypatch: pytest.MonkeyPatch,
+    unsettled: Node | Queue,
+    recovery_s: int,
+    state: str,
+    tested: int,
+) -> None:
+    operation = confirm_drill(row, {"scope": "cluster"})
+    assert worker.run_slice(operation.pk, seconds=0)
+    healthy = fake.status()
+    fake.put(unsettled)
+    unhealthy = fake.status()
+    recovered_at = virtual_clock.monotonic() + recovery_s
+    monkeypatch.setattr(
+        fake, "status", lambda: unhealthy if virtual_clock.monotonic() < recovered_at else healthy
+    )
+    while worker.run_slice(operation.pk):
+        pass
+    operation.refresh_from_db()
+    assert operation.state == state, operation.error
+    assert len(operation.result["stages"]) == tested
 
 
 def test_drill_stops_at_the_first_node_that_does_not_recover(
