@@ -167,6 +167,26 @@ def test_stalled_operation_times_out_across_slices(
     assert "stall" not in str(operation.result)
 
 
+@pytest.mark.parametrize(("recovery_s", "state"), [(300, "done"), (4000, "failed")])
+def test_restart_waits_while_the_node_recovers_its_log(
+    row: Cluster,
+    fake: FakeCluster,
+    virtual_clock: VirtualClock,
+    monkeypatch: pytest.MonkeyPatch,
+    recovery_s: int,
+    state: str,
+) -> None:
+    monkeypatch.setattr(maintenance, "POLL_INTERVAL_S", 50.0)
+    operation = runner.confirm(OPERATION_TYPES["restart"], row, plan("restart", row, node="node2"))
+    fake.put(node(2, state="down", pid=None))
+    recovered_at = virtual_clock.monotonic() + recovery_s
+    while worker.run_slice(operation.pk, 200):
+        if virtual_clock.monotonic() > recovered_at:
+            fake.put(node(2, pid=2002))
+    operation.refresh_from_db()
+    assert operation.state == state, operation.error
+
+
 def test_rebalance_spreads_leaders_evenly(row: Cluster, fake: FakeCluster) -> None:
     fake.put(*(queue(f"q{number}") for number in range(6)))
     operation_plan = plan("rebalance", row)

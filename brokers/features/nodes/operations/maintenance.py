@@ -349,6 +349,10 @@ class NodeProcessParameters(NodeParameters):
     pid: Internal[int | None] = Field(default=None, description="ID of the process to stop.")
 
 
+START_TIMEOUT_S: Final = 3600.0
+"""Max time for which a restarted node may stay down. It reports no progress while it recovers its log."""
+
+
 class RestartResult(Result):
     node: str
     pid: int | None
@@ -409,14 +413,16 @@ class RestartNode(BackgroundOperation[NodeProcessParameters, RestartResult, Rest
             cluster.node_control().restart(name)
         cursor.asked = True
         yield Step(cursor, 1, 3, 0, _("%s is transferring leadership and stopping") % name)
-        stall_detector = StallDetector(cursor, _("%s has not restarted") % name)
+        stop_detector = StallDetector(cursor, _("%s has not restarted") % name)
+        start_detector = StallDetector(cursor, _("%s has not started") % name, START_TIMEOUT_S)
         poller = Poller(POLL_INTERVAL_S, is_resumed=is_resumed)
         while True:
             node = find_node(cluster.status(), name)
             if node is not None and node.running and node.pid != old_pid:
                 return RestartResult(node=name, pid=node.pid, uptime=node.uptime)
             has_exited = node is None or node.pid != old_pid
-            stall_detector.observe((has_exited, node.state if node else ""))
+            stall_detector = start_detector if has_exited else stop_detector
+            stall_detector.observe(node.state if node else "")
             note = (
                 _("%s is starting") % name
                 if has_exited
