@@ -228,14 +228,17 @@ def with_known_counts(cluster: Cluster, queues: Iterable[Queue]) -> list[Queue]:
         return [cluster.recount(queue) if queue.led and queue.lacks_statistics else queue for queue in queues]
 
 
+def _has_final_size(queue: Queue) -> bool:
+    if queue.type == "stream" and queue.bytes is None:  # RabbitMQ never reports its size.
+        return True
+    return bool(queue.messages) and queue.bytes is not None  # The statistics can predate the messages.
+
+
 def read_sizes(cluster: Cluster, queues: Sequence[Queue]) -> dict[str, Count]:
     """Return the bytes in each of ``queues`` by name. Only the statistics have them, which a new queue lacks."""
     filled = {queue.key for queue in queues if queue.messages != 0}
     listed = [queue for queue in cluster.snapshot().queues if queue.key in filled] if filled else []
-    # The statistics can also predate the messages.
-    listed = wait_for_statistics(
-        cluster, listed, lambda queue: bool(queue.messages) and queue.bytes is not None
-    )
+    listed = wait_for_statistics(cluster, listed, _has_final_size)
     sizes = {queue.name: UNKNOWN if queue.key in filled else ZERO for queue in queues}
     return sizes | {queue.name: queue.byte_count for queue in listed}
 
@@ -483,7 +486,8 @@ def byte_limit_refusal(cluster: Cluster, vhost: str, count_added: Callable[[], C
     if not added.is_known:
         return _(
             "The virtual host %(vhost)s is limited to %(limit)s (max-bytes), and the size of the messages is not "
-            "known. Try again when the console shows it, or remove the limit."
+            "known. RabbitMQ reports no size for a stream, or if its statistics are disabled. Remove the limit "
+            "during the move."
         ) % {"vhost": vhost, "limit": size(limit)}
     if (needed := sum_stored_bytes(cluster.snapshot().nodes, vhost) + added.known_part) <= limit:
         return None

@@ -30,7 +30,7 @@ from brokers.embedded.engine.control.definitions import SECTIONS
 from brokers.features.moves import shovels as move_shovels
 from brokers.features.moves.cursor import MoveCursor, MoveVHostResult
 from brokers.features.moves.operations.move import MoveQueue, MoveVHost, vhost_definitions
-from brokers.features.moves.planning import delivery_limit_warnings
+from brokers.features.moves.planning import delivery_limit_warnings, read_sizes
 from brokers.framework.operations.base import Plan, Step, refuse_if
 from brokers.framework.operations.conservation import Transfer
 from brokers.framework.operations.transfers import dead_letter_risks
@@ -644,6 +644,13 @@ def test_a_queue_without_a_size_does_not_count_as_empty(
         assert refusal in refusal_of(plan(row))
     else:
         assert not plan(row).refusal
+
+
+def test_plan_does_not_wait_for_the_size_of_a_stream(fake: FakeCluster, virtual_clock: VirtualClock) -> None:
+    stream = queue("events", type="stream", messages=3, ready=None, bytes=None)
+    fake.put(stream)
+    assert not read_sizes(fake, [stream])["events"].is_known
+    assert virtual_clock.skipped_s == 0
 
 
 @pytest.mark.usefixtures("shop", "virtual_clock")
