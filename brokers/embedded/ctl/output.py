@@ -5,8 +5,13 @@ from __future__ import annotations
 import csv
 import io
 import json
+import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from decimal import Decimal
 from typing import Any, Final, NamedTuple
+
+from brokers.embedded.engine.core.amqp.table import Timestamp
+from brokers.embedded.engine.core.messages.table_values import arguments_from_json
 
 FORMATTERS: Final = ("table", "json", "csv", "pretty_table")
 
@@ -29,6 +34,10 @@ class FieldTable(NamedTuple):
     """An AMQP field table, such as the arguments of a queue, which RabbitMQ prints as an Erlang term."""
 
     fields: Mapping[str, object]
+    """In the control API's encoding."""
+
+    def decode(self) -> dict[str, object]:
+        return arguments_from_json(dict(self.fields))
 
 
 def to_json(document: object) -> str:
@@ -81,7 +90,7 @@ def _text_cell(value: object) -> str:
         case bool():
             return to_json(value)
         case FieldTable():
-            return _erlang_term(dict(value.fields))
+            return _erlang_term(value.decode())
         case dict():
             pairs = (f'{{<<"{name}">>, {_text_cell(item)}}}' for name, item in value.items())
             return f"[{', '.join(pairs)}]"
@@ -102,8 +111,26 @@ def _erlang_term(value: object) -> str:
             return f"[{','.join(map(_erlang_term, value))}]"
         case None:
             return "undefined"
+        case bytes() if isinstance(numbers := _json_value(value), list):
+            return f"<<{','.join(map(str, numbers))}>>"
         case _:
-            return to_json(value)
+            return to_json(_json_value(value))
+
+
+def _json_value(value: object) -> object:
+    """Convert the scalars that JSON lacks. Bytes that are not valid UTF-8 become a list of numbers."""
+    match value:
+        case bytes():
+            try:
+                return value.decode()
+            except UnicodeDecodeError:
+                return list(value)
+        case Decimal():
+            return float(value)
+        case float() if not math.isfinite(value):
+            return str(value)
+        case _:
+            return value
 
 
 def _json_cell(value: object) -> object:
@@ -111,7 +138,7 @@ def _json_cell(value: object) -> object:
         case None:
             return ""
         case FieldTable():
-            return _with_type(dict(value.fields))[1]
+            return _with_type(value.decode())[1]
         case dict():
             return list(value.items())
         case _:
@@ -127,10 +154,16 @@ def _with_type(value: object) -> tuple[str, object]:
             return "array", [_with_type(item) for item in value]
         case bool():
             return "bool", value
+        case Timestamp():
+            return "timestamp", value
         case int():
             return "long", value
         case float():
-            return "double", value
+            return "double", _json_value(value)
+        case Decimal():
+            return "decimal", _json_value(value)
+        case bytes():
+            return "binary", _json_value(value)
         case None:
             return "void", "undefined"
         case _:
