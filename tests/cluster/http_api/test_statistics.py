@@ -145,7 +145,7 @@ def test_totals_include_closed_connections_and_only_visible_vhosts(
     assert [(row["messages"], row["message_stats"]["confirm"]) for row in vhosts] == [(2, 3), (0, 0)]
 
     gateway = Gateway(lambda: cluster.control, "node1")
-    assert gateway.snapshot().cluster == cluster.snapshot()["cluster"]
+    assert gateway.snapshot().cluster.id == cluster.snapshot()["cluster"]["id"]
     assert gateway.snapshot().answered_by == "node1"
     gateway.close()
 

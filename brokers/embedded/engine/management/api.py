@@ -286,7 +286,13 @@ class NodeApi(ManagementApi):
                 protocol.attach_data(message, binary_data)
             if self._calls.receive(node, message):
                 return
-            notice = msgspec.convert(message, Notice, str_keys=True)
+            try:
+                notice = msgspec.convert(message, Notice, str_keys=True)
+            except ValueError as error:
+                if "statistics" not in message:
+                    raise
+                self.view.on_invalid_statistics(node, error)
+                return
             if notice.members:
                 self._machines.on_members(notice.members)
             elif notice.is_removed:

@@ -7,19 +7,28 @@ and watchers (clients of the ``watch`` method) receive only the changes since th
 from __future__ import annotations
 
 import asyncio
+import logging
 import time
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator, Reversible
 from contextlib import contextmanager
 from dataclasses import replace
-from itertools import filterfalse, islice, takewhile
+from itertools import islice, takewhile
 from math import ceil
 from typing import Any, TypeVar
 
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.protocol import Params, validate
 from brokers.embedded.engine.control.quorum import is_majority
-from brokers.embedded.engine.control.rows import Node, Queue, QueueKey, QueueState, ReplicaRole, extend_row
+from brokers.embedded.engine.control.rows import (
+    Node,
+    Queue,
+    QueueKey,
+    QueueState,
+    ReplicaRole,
+    WireQueue,
+    extend_row,
+)
 from brokers.embedded.engine.control.waits import WaitReason
 from brokers.embedded.engine.core.metadata.topology import DELAY_QUEUE, QueueInfo
 from brokers.embedded.engine.core.raft.records import METADATA_GROUP
@@ -90,6 +99,9 @@ STEP_PAUSE_S = 0.005
 """A refresh of many queues runs in steps of about 2 ms, because a confirm can wait for a step on each node."""
 JOIN_TIMEOUT_S = 60.0
 """A new node is shown as joining for at most this long."""
+INVALID_LOG_INTERVAL_S = 60.0
+
+_log = logging.getLogger(__name__)
 
 
 class ClusterRows(Component):
@@ -147,6 +159,7 @@ class ClusterRows(Component):
         """For each peer, True if a client watches the cluster's status through it."""
         self._is_watched = False
         self._is_running = False
+        self._next_invalid_log_at: dict[int, float] = {}
 
     async def run(self) -> None:
         """Refresh the view periodically until canceled."""
@@ -278,8 +291,33 @@ class ClusterRows(Component):
         self._clients[node] = report.clients
         self._peer_has_watchers[node] = report.is_watched
         self._broker.registry.peer_counts[node] = report.clients
-        self._record_rows(filterfalse(self._is_from_earlier_term, map(Queue.from_wire, report.queues)))
+        for wire_row in report.queues:
+            self._on_queue_report(node, wire_row)
         self._schedule_change_detection()
+
+    def _on_queue_report(self, node: int, wire_row: WireQueue) -> None:
+        try:
+            row = Queue.from_wire(wire_row)
+        except ValueError as error:
+            self.on_invalid_statistics(node, error)
+            # Without its previous row, the queue's counts are unknown instead of stale.
+            if isinstance(group := wire_row.get("group"), int) and self._reported.pop(group, None):
+                self._dirty_groups.add(group)
+        else:
+            if not self._is_from_earlier_term(row):
+                self._record_rows([row])
+
+    def on_invalid_statistics(self, node: int, error: ValueError) -> None:
+        """Log statistics that cannot be decoded. They must not close the connection, which also carries Raft."""
+        now = self._scheduler.now()
+        if now >= self._next_invalid_log_at.get(node, now):
+            self._next_invalid_log_at[node] = now + INVALID_LOG_INTERVAL_S
+            _log.error(
+                "ignoring statistics from %s that cannot be decoded: %s; run the same release on all nodes, or "
+                "report this as a bug",
+                self._directory.node_name(node),
+                error,
+            )
 
     def _is_from_earlier_term(self, row: Queue) -> bool:
         known = None if row.group is None else self._reported.get(row.group)

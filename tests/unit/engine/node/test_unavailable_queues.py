@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import logging
 from collections.abc import Callable
 from unittest.mock import Mock
@@ -10,7 +11,7 @@ import pytest
 
 from brokers.adapters.embedded.messages import EmbeddedMessages
 from brokers.domain.errors import TemporarilyUnavailable
-from brokers.embedded.engine.control.protocol import CONFLICT, NO_QUORUM, ControlError
+from brokers.embedded.engine.control.protocol import CONFLICT, NO_QUORUM, ControlError, to_builtins
 from brokers.embedded.engine.core.amqp import methods as m
 from brokers.embedded.engine.core.amqp.properties import BasicProperties
 from tests.unit.engine.amqp.recording import publish
@@ -199,3 +200,28 @@ def test_a_restart_does_not_log_a_deletion_again(run: Run, caplog: pytest.LogCap
     assert [message for message in caplog.messages if "was deleted with" in message] == 2 * [
         "queue 'q' in vhost '/' was deleted with 3 messages (reason: deleted)"
     ]
+
+
+@pytest.mark.parametrize("part", ["node", "queue"])
+def test_statistics_that_cannot_be_decoded_do_not_close_the_peer_connection(
+    run: Run, part: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def scenario(broker: Broker) -> None:
+        await fill(broker)
+        view = broker.node.view
+        view.refresh()
+        [queue] = view.snapshot().queues
+        view._record_rows([queue])
+        node_row = to_builtins(view.status().own_node) | {"id": 2, "name": "node2"}
+        queue_row = queue.to_wire()
+        (node_row if part == "node" else queue_row)["consumers"] = "many"
+        report = {"node": node_row, "clients": {}, "is_watched": False, "queues": [queue_row]}
+        for _ in range(2):
+            broker.api.on_json(2, json.dumps({"statistics": report}).encode())
+        assert (queue.group in view._reported) == (part == "node")
+        with pytest.raises(ValueError, match="transfer"):
+            broker.api.on_json(2, b'{"transfer": "soon"}')
+
+    run(scenario)
+    [message] = [message for message in caplog.messages if "cannot be decoded" in message]
+    assert "consumers" in message
