@@ -460,8 +460,8 @@ def test_cluster_secrets_never_leak_and_survive_key_rotation(
     assert row.name == "renamed"
     assert row.settings == secrets
     before = read_stored_settings()
-    settings.SECRET_KEY = "another key"
     settings.SECRET_KEY_FALLBACKS = [settings.SECRET_KEY]
+    settings.SECRET_KEY = "another key"
     call_command("secrets", "rotate")
     settings.SECRET_KEY_FALLBACKS = []
     row.refresh_from_db()
