@@ -6,11 +6,12 @@ import socket
 from collections.abc import Callable
 from typing import Any
 
+import msgspec
 import pytest
 from pika.exceptions import AMQPError
 
 from brokers.domain.refusals import Refusal, list_refusals
-from brokers.embedded.engine.control.rows import Node, parse_row
+from brokers.embedded.engine.control.rows import Node
 from brokers.embedded.engine.core.amqp.constants import PROTOCOL_HEADER
 from tests.cluster.clients import channel_on
 from tests.cluster.harness import Cluster
@@ -48,7 +49,7 @@ def test_refusals_are_reported_and_logged(cluster: Cluster) -> None:
         first.queue_delete("refused-work")
 
     def reported() -> dict[tuple[str, str, bool], Refusal]:
-        rows = list_refusals(parse_row(Node, node) for node in cluster.snapshot()["nodes"])
+        rows = list_refusals(msgspec.convert(node, Node) for node in cluster.snapshot()["nodes"])
         return {(row.reason, row.target, row.is_fault): row for row in rows}
 
     canceled = "canceled", "refused-work", False
@@ -69,7 +70,7 @@ def test_an_amqp_1_0_client_is_reported_with_the_remedy(cluster: Cluster) -> Non
         assert client.recv(8) == PROTOCOL_HEADER
 
     def reported() -> list[Refusal]:
-        nodes = [parse_row(Node, row) for row in cluster.snapshot()["nodes"]]
+        nodes = [msgspec.convert(row, Node) for row in cluster.snapshot()["nodes"]]
         return [refusal for refusal in list_refusals(nodes) if refusal.reason == "protocol"]
 
     (refusal,) = cluster.wait_for(reported, "the refusal is reported")

@@ -167,7 +167,7 @@ def test_results_may_have_the_values_of_a_newer_release() -> None:
     action = {"at": 1.0, "act": "newer", "user": "", "resource": "newer"}
     for kind, row in ((rows.Node, node), (rows.Restriction, restriction), (rows.ClientAction, action)):
         required = {field.name: field.annotation() for field in get_fields(kind) if field.annotation is str}
-        assert to_builtins(rows.parse_row(kind, required | row)).items() >= row.items()
+        assert to_builtins(msgspec.convert(required | row, kind)).items() >= row.items()
 
 
 def test_log_polls_may_have_the_fields_of_a_newer_release() -> None:

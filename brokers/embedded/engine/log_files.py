@@ -16,8 +16,9 @@ from datetime import datetime
 from pathlib import Path
 from typing import Final, Self
 
+import msgspec
+
 from brokers.embedded.engine.control.log_rows import LEVELS, LogEntry, LogQuery, NodeExit, NodeLog
-from brokers.embedded.engine.control.rows import parse_row
 from brokers.embedded.engine.safe_log import escape, shorten
 
 MAX_ROTATED_FILES: Final = 2
@@ -61,7 +62,7 @@ class RunRecord:
     def load(cls, home: Path, node: str) -> Self:
         """Read the record. A missing or damaged one is empty: it must not keep a node from starting."""
         try:
-            return parse_row(cls, json.loads(cls.path(home, node).read_bytes()))
+            return msgspec.convert(json.loads(cls.path(home, node).read_bytes()), cls)
         except FileNotFoundError:
             return cls()
         except (OSError, ValueError) as error:

@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, fields
 from functools import cache
 from operator import attrgetter
-from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, ParamSpec, Self, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, Self, TypeVar
 
 import msgspec
 
@@ -53,8 +53,8 @@ def consumer_activity(
 
 
 Row = dict[str, Any]
+"""A JSON object that has no type of its own, such as an item of a definitions document."""
 Record = TypeVar("Record")
-P = ParamSpec("P")
 
 NodeState = OpenLiteral["running", "down", "starting", "draining"]
 NodeStatus = Literal["running", "down", "starting", "draining", "drained", "stopping", "stopped"]
@@ -109,19 +109,6 @@ _WIRE_RATES: Final = {
     for name in ("publish", "deliver", "ack", "redeliver", "expire", "dead_letter", "drop", "confirm")
 }
 """The fields of ``Queue`` that the wire format groups under ``rates``, by their key there."""
-
-
-def row_of(kind: Callable[P, object], /, *args: P.args, **values: P.kwargs) -> Row:
-    """Return ``values`` as a dict. The type checker verifies them against the dataclass ``kind``."""
-    return values
-
-
-def parse_row(kind: type[Record], row: Mapping[str, Any]) -> Record:
-    """Build the dataclass ``kind`` from ``row``. Raises ``ValueError``.
-
-    Missing fields get their defaults and unknown fields are ignored, so the node may run another release.
-    """
-    return msgspec.convert(row, kind)
 
 
 _LATENCY_BOUNDS_S: Final = (

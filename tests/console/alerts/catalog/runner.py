@@ -11,6 +11,7 @@ from datetime import datetime, tzinfo
 from types import SimpleNamespace
 from typing import Any, Final, NamedTuple
 
+import msgspec
 import pytest
 from django.conf import settings
 from django.utils import timezone
@@ -18,7 +19,6 @@ from django.utils import timezone
 from brokers.adapters.interfaces.dead_letters import DeadLetterQueue
 from brokers.domain.errors import ClusterUnavailable
 from brokers.domain.types import ClusterUpdate, Node
-from brokers.embedded.engine.control.rows import parse_row
 from brokers.framework.live.state import State
 from brokers.framework.live.watcher import ClusterWatcher
 from brokers.models import Cluster
@@ -94,7 +94,7 @@ def _replay(
     for at, frame in recording.frames.items():
         for key in frame.removed:
             del fake.queues[key]
-        fake.put(parse_row(Node, asdict(fake.nodes[1]) | frame.node), *frame.changed)
+        fake.put(msgspec.convert(asdict(fake.nodes[1]) | frame.node, Node), *frame.changed)
         fake.clients().all_consumers = frame.consumers
         set_clock(at)
         yield at
