@@ -186,6 +186,25 @@ def _to_wire(value: object) -> object:
 _ENCODER: Final = json.JSONEncoder(separators=(",", ":"), allow_nan=False, default=_to_wire)
 
 
+def dump_status(value: object) -> bytes:
+    """Encode status rows, or a message that has them, as JSON. They contain no binary data and no NaN.
+
+    Nodes encode thousands of rows after a failover, and msgspec is ten times as fast as the standard library.
+    """
+    try:
+        return msgspec.json.encode(value, enc_hook=_to_str)
+    except UnicodeEncodeError:  # msgspec rejects the surrogates in names that are not UTF-8.
+        return _ENCODER.encode(to_builtins(value)).encode()
+
+
+def load_json(data: bytes) -> Any:
+    """Decode JSON with the results and the errors of ``json.loads``, but usually in half of its time."""
+    try:
+        return msgspec.json.decode(data)
+    except ValueError:  # The text may have surrogates.
+        return json.loads(data)
+
+
 def build_request(method: str, params: object) -> dict[str, Any]:
     """Return a request for a connection that has no other request in flight, so that the ID is constant."""
     return {"v": VERSION, "id": 1, "method": method, "params": params}
@@ -215,6 +234,8 @@ def encode(message: dict[str, Any]) -> bytes:
 def encode_rows(rows: list[Any]) -> bytes:
     """Encode ``rows`` as a JSON array without its brackets. Raise ``ControlError`` if that fails."""
     try:
+        if rows and hasattr(rows[0], "to_wire"):
+            return dump_status([row.to_wire() for row in rows])[1:-1]
         return _ENCODER.encode(rows).encode()[1:-1]
     except (TypeError, ValueError) as error:
         raise ControlError(INTERNAL, f"a control message cannot be written as JSON: {error}") from error
@@ -270,7 +291,7 @@ def attach_data(message: dict[str, Any], data: bytes) -> None:
 def decode(line: bytes) -> dict[str, Any]:
     """Decode a line. Raise ``ControlError`` (``bad-request``) unless it is a JSON object."""
     try:
-        message = json.loads(line)
+        message = load_json(line)
     except (ValueError, RecursionError) as error:
         raise bad_request(f"a control protocol message is not valid JSON ({error}): {line[:80]!r}") from error
     if not isinstance(message, dict):

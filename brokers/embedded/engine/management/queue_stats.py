@@ -11,7 +11,6 @@ import logging
 from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import replace
 from itertools import islice
 from operator import attrgetter, itemgetter
 from typing import Final, cast
@@ -126,6 +125,7 @@ DEAD_LETTER_REASONS: Final[Mapping[DiscardReason, SettleOutcome]] = {
     "delivery_limit": SettleOutcome.LIMIT,
 }
 """The dead-letter counters, which follow those in ``COUNTER_NAMES``. Only the fastest-growing is reported."""
+_NO_REPORT: Final = Queue("", "", messages=None, ready=None, unacked=None, bytes=None)
 
 Measurement = tuple[int, Measure, Buckets]
 """Values that a node has measured, with the Raft group ID of their queue."""
@@ -276,7 +276,11 @@ class QueueRows(Component):
         ``roles`` has the role of the replica on each node.
         """
         policy, operator_policy = self._queues.policies_of(info.group)
-        row = Queue(
+        last = last or _NO_REPORT
+        # Messages may have arrived after the last report, so a count of 0 is no longer known.
+        counted = last if last.messages else _NO_REPORT
+        # Of the last report, only the fields that are still informative are kept. Measurements are unknown.
+        return Queue(
             vhost=info.vhost,
             name=info.name,
             type=_type(info),
@@ -287,16 +291,31 @@ class QueueRows(Component):
             group=info.group,
             state=state,
             replicas=tuple(Replica(node, role) for node, role in roles.items()),
-            messages=None,
-            ready=None,
-            unacked=None,
-            bytes=None,
             policy=policy,
             operator_policy=operator_policy,
             fault=fault,
             declaration=self._declaration(info),
+            messages=counted.messages,
+            ready=counted.ready,
+            unacked=counted.unacked,
+            bytes=counted.bytes,
+            term=last.term,
+            last_failover=last.last_failover,
+            counts=last.counts,
+            gets=last.gets,
+            storage=last.storage,
+            dead_letter_reason=last.dead_letter_reason,
+            discarded=last.discarded,
+            dead_letter_exchange=last.dead_letter_exchange,
+            dead_letter_key=last.dead_letter_key,
+            blocked_targets=last.blocked_targets,
+            holds_unroutable=last.holds_unroutable,
+            max_length=last.max_length,
+            max_bytes=last.max_bytes,
+            message_ttl=last.message_ttl,
+            group_header=last.group_header,
+            gate=last.gate,
         )
-        return row if last is None else _add_last_report(row, last)
 
     def _declaration(self, info: QueueInfo) -> QueueDeclaration:
         vhost = self._metadata.state.vhosts[info.vhost]
@@ -600,32 +619,3 @@ def _utilization(before: float | None, leader: QueueLeader) -> float | None:
         return now
     after = before + UTILIZATION_WEIGHT * (now - before)
     return now if abs(after - now) < 0.01 else after
-
-
-def _add_last_report(row: Queue, last: Queue) -> Queue:
-    """Add the fields of the ``last`` leader's report that are still informative. Measurements stay unknown."""
-    # Messages may have arrived after the last report, so a count of 0 is no longer known.
-    counted = last if last.messages else row
-    return replace(
-        row,
-        messages=counted.messages,
-        ready=counted.ready,
-        unacked=counted.unacked,
-        bytes=counted.bytes,
-        term=last.term,
-        last_failover=last.last_failover,
-        counts=last.counts,
-        gets=last.gets,
-        storage=last.storage,
-        dead_letter_reason=last.dead_letter_reason,
-        discarded=last.discarded,
-        dead_letter_exchange=last.dead_letter_exchange,
-        dead_letter_key=last.dead_letter_key,
-        blocked_targets=last.blocked_targets,
-        holds_unroutable=last.holds_unroutable,
-        max_length=last.max_length,
-        max_bytes=last.max_bytes,
-        message_ttl=last.message_ttl,
-        group_header=last.group_header,
-        gate=last.gate,
-    )

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import json
+from dataclasses import replace
 from typing import Any
 
 import pytest
 
 from brokers.embedded.engine.control import api
-from brokers.embedded.engine.control.protocol import INTERNAL, ControlError, encode
+from brokers.embedded.engine.control.protocol import INTERNAL, ControlError, encode, encode_rows, load_json
 from brokers.embedded.engine.control.rows import Evidence, LeaderChange, Node, Queue, Replica
 from tests.unit.snapshots import build_snapshot
 
@@ -69,3 +70,10 @@ def test_malformed_queue_is_an_error_of_the_node(damage: dict[str, Any]) -> None
 def test_later_change_has_no_keys_of_the_first() -> None:
     # A console of 1.0.0 reads the cluster's name whenever the key is present.
     assert api.StatusChange(sequence=2).to_wire().keys().isdisjoint({"cluster", "answered_by"})
+
+
+@pytest.mark.parametrize("name", ["orders", "commandes-\u00e9", "not-utf-8-\udcff"])
+def test_both_encoders_of_status_rows_give_the_same_json(name: str) -> None:
+    queue = replace(QUEUE, name=name, arguments={"x-big": 2**70})
+    expected = json.loads(json.dumps([queue.to_wire()]))
+    assert load_json(b"[" + encode_rows([queue]) + b"]") == expected

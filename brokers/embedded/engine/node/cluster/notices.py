@@ -10,7 +10,7 @@ import msgspec
 
 from brokers.embedded.engine.cluster_format import FIRST_FORMAT
 from brokers.embedded.engine.config import NodeConfig
-from brokers.embedded.engine.control.protocol import to_builtins
+from brokers.embedded.engine.control.protocol import dump_status, to_builtins
 from brokers.embedded.engine.control.rows import Node, WireQueue
 from brokers.embedded.engine.core.formats import Since, check_format
 from brokers.embedded.engine.core.histograms import Measure
@@ -70,7 +70,10 @@ class Notice(msgspec.Struct, omit_defaults=True):
 def send_notice(peers: Peers, nodes: Iterable[int], notice: Notice) -> None:
     """Queue ``notice`` for ``nodes``. Raise ``FormatTooOld`` if the cluster's format does not allow it."""
     check_format(notice, peers.format)
-    # msgspec's encoder rejects the surrogates in names that are not UTF-8.
-    data = json.dumps(to_builtins(notice), separators=(",", ":")).encode()
+    if notice.statistics is not None:
+        data = dump_status(notice)
+    else:
+        # msgspec's encoder rejects the surrogates in names that are not UTF-8.
+        data = json.dumps(to_builtins(notice), separators=(",", ":")).encode()
     for node in nodes:
         peers.send(node, JSON, [data], JSON)
