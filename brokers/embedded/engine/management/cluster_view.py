@@ -301,7 +301,8 @@ class ClusterRows(Component):
         except ValueError as error:
             self.on_invalid_statistics(node, error)
             # Without its previous row, the queue's counts are unknown instead of stale.
-            if isinstance(group := wire_row.get("group"), int) and self._reported.pop(group, None):
+            if isinstance(group := wire_row.get("group"), int) and group in self._reported:
+                del self._reported[group]
                 self._dirty_groups.add(group)
         else:
             if not self._is_from_earlier_term(row):
