@@ -313,7 +313,7 @@ class Item:
 
     @property
     def is_paused(self) -> bool | None:
-        """Whether a link is paused, or None if the item leaves that to the importing broker."""
+        """True if the link is paused, or None if the item omits this and the importing broker decides."""
         paused = self._read("paused")
         return None if paused is None else bool(paused)
 
