@@ -28,6 +28,7 @@ from brokers.adapters.interfaces.cluster import Cluster as ClusterAdapter
 from brokers.adapters.interfaces.messages import Message, body_of
 from brokers.adapters.masked import Masker
 from brokers.backup_storage.keys import current_key_id
+from brokers.domain.console_queues import is_console_vhost
 from brokers.domain.types import Queue
 from brokers.framework.db.encrypted_fields import EncryptedJSONField
 from brokers.framework.db.leases import MAX_CLOCK_SKEW
@@ -127,6 +128,8 @@ class Masking:
     def mask_for(self, vhost: str) -> Mask:
         if self.exempt and self.exempt.includes_vhost(vhost):
             return Mask()
+        if is_console_vhost(vhost):
+            return Mask(frozenset(rule for _vhosts, rule in self.rules))
         return Mask(frozenset(rule for vhosts, rule in self.rules if matcher(vhosts)(vhost)))
 
     def was_applied_to(self, operation: Operation) -> bool:

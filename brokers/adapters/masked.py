@@ -26,6 +26,7 @@ from brokers.adapters.interfaces.browser import (
     ScanPage,
     criteria_of,
 )
+from brokers.adapters.interfaces.clients import Clients, RefusedData
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.dead_letters import (
     DeadLetterGroup,
@@ -42,6 +43,7 @@ from brokers.adapters.interfaces.messages import (
 )
 from brokers.adapters.interfaces.retained import Retained
 from brokers.adapters.interfaces.tails import Tail, TailBatch, TailSource
+from brokers.adapters.listing import Listing
 from brokers.adapters.proxy import override
 from brokers.domain.content import SourceKey
 from brokers.domain.errors import RequestRejected
@@ -59,6 +61,7 @@ from brokers.text.bodies.bounded_json import MAX_CHARS
 from brokers.text.bodies.json_text import is_json
 from brokers.text.bodies.masking import MASK, Mask
 from brokers.text.bodies.message_body import CONTROL_CHARACTERS, DecodedBody
+from brokers.text.client_data import ClientData
 from brokers.text.translatable import gettext as _
 
 BATCH_SIZE: Final = 25
@@ -106,6 +109,7 @@ class Masker:
                 cluster.mqtt(), session=self._session, retained_messages=self._last_values
             ),
             tail=self._tail,
+            clients=lambda cluster: override(cluster.clients(), refused_data=self._refused_data),
         )
 
     def mask_messages(self, queue: QueueKey, rows: Sequence[Message]) -> Sequence[Message]:
@@ -203,6 +207,14 @@ class Masker:
         page = mqtt.retained_messages(vhost, topic_filter, *args)
         return structs.replace(page, messages=self.mask_messages((vhost, RETAINED_QUEUE), page.messages))
 
+    def _refused_data(self, clients: Clients) -> Listing[RefusedData]:
+        listing = clients.refused_data()
+        rows = []
+        for row in listing.rows:
+            mask = self.mask_for(row.refusal.vhost)
+            rows.append(replace(row, data=tuple(_mask_client_data(mask, item) for item in row.data)))
+        return replace(listing, rows=rows)
+
     def _tail(self, cluster: Cluster, source: TailSource) -> Tail:
         if not self.mask_for(source.vhost):
             return cluster.tail(source)
@@ -264,6 +276,14 @@ class _MaskedBrowser(MessageBrowser):
         key = queue[0], queue[1]
         self._masker.reject_filter(key, criteria_of(selection) - _MASKED_CRITERIA)
         return replace(selection, search="", causes=self._original_causes(key, selection.causes))
+
+
+def _mask_client_data(mask: Mask, data: ClientData) -> ClientData:
+    if not mask:
+        return data
+    if not data.field or mask.hides_header(data.field):
+        return replace(data, value=MASK)
+    return replace(data, value=mask.apply_to_text(data.value))
 
 
 def _mask_group(mask: Mask, group: DeadLetterGroup) -> DeadLetterGroup:

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Literal, Self
 
+from brokers.domain.console_queues import TASK_EVENT_QUEUE_PREFIX
 from brokers.domain.counts import UNKNOWN, Count
 from brokers.domain.health import Health
 from brokers.embedded.engine.control import rows
@@ -72,11 +73,11 @@ Capability = Literal[
     "report_replica_lag",  # Reports how far replicas are behind their leader.
     "report_node_load",  # Reports the CPU and disk load of nodes.
     "read_node_logs",
+    "report_refusals",
     "repair_disk",  # Scans the disks of nodes, and salvages queues that have lost records.
 ]
 Fault = Literal["kill", "pause", "resume"]
 
-TASK_EVENT_QUEUE_PREFIX = "celeryev.mqconsole-"
 MAX_INSPECTED_MESSAGES = 20
 """A queue still counts as unconsumed after users have fetched and requeued up to this many messages."""
 

@@ -12,6 +12,7 @@ from brokers.domain.refusals import Refusal
 from brokers.domain.types import ResourceOwner
 from brokers.framework.live.client_texts import advise_on_refusal, describe_refusal
 from brokers.framework.live.owners import describe_owner, get_advice
+from brokers.text.client_data import redact_client_data
 from brokers.text.formatting import duration, size
 from monitoring.alerts.rules.affected import names_of, reasons_of
 from monitoring.alerts.rules.defaults import BUILTIN_RULES, BuiltinRule
@@ -86,7 +87,9 @@ def _with_names(text: str, alert: Alert) -> str:
             return text
     else:
         reasons = reasons_of(alert.affected)
-        names = [f"{name} ({reasons[name]})" if name in reasons else name for name in names]
+        names = [
+            f"{name} ({redact_client_data(reasons[name])})" if name in reasons else name for name in names
+        ]
     listed = ", ".join(names[:MAX_NAMES]) + (", …" if len(names) > MAX_NAMES else "")
     return _("{problem} Affected: {names}.").format(problem=text, names=listed)
 

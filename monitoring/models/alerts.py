@@ -16,7 +16,7 @@ from django.utils import timezone
 from django.utils.translation import gettext_lazy as _
 
 from brokers.domain.types import CONSOLE_VHOST
-from brokers.framework.db.name_fields import EscapedJSONField
+from brokers.framework.db.name_fields import EscapedJSONField, RedactedTextField
 from brokers.framework.permissions.permission_scope import Scope
 from brokers.models import Cluster, ScopedQuerySet, SubjectRecord
 from brokers.text.naming import unescape_stored
@@ -201,7 +201,7 @@ class Alert(SubjectRecord):
     labels = models.JSONField(default=dict)
     value = models.FloatField(null=True, help_text="The most recently measured value.")
     fired_value = models.FloatField(null=True, help_text="The value when the alert fired.")
-    text = models.TextField(help_text="A description of the problem, including the value.")
+    text = RedactedTextField(help_text="A description of the problem, including the value.")
     diagnosis = models.JSONField(
         null=True,
         help_text="The latest diagnosis while the condition was met: see monitoring.diagnosis.causes.",
@@ -287,7 +287,7 @@ class AlertChange(models.Model):
 
     alert = models.ForeignKey(Alert, on_delete=models.CASCADE, related_name="changes")
     state = models.CharField(max_length=12, choices=Alert.State.choices)
-    text = models.TextField()
+    text = RedactedTextField()
     at = models.DateTimeField(default=timezone.now, db_index=True)
     changed_by = models.ForeignKey(
         settings.AUTH_USER_MODEL, on_delete=models.SET_NULL, null=True, blank=True, related_name="+"

@@ -9,6 +9,7 @@ from django.utils import timezone
 from django.utils.translation import gettext_lazy as _
 
 from brokers.framework.db.encrypted_fields import EncryptedJSONField
+from brokers.framework.db.name_fields import RedactedJSONField
 from monitoring.models.alerts import Alert, AlertChange, Severity
 
 
@@ -110,7 +111,7 @@ class Notification(models.Model):
         editable=False,
         help_text="The key of the message that combines this notification with others.",
     )
-    payload = models.JSONField(
+    payload = RedactedJSONField(
         default=dict, help_text="The content, fixed when the notification was enqueued."
     )
     state = models.CharField(max_length=10, choices=State.choices, default=State.WAITING)

@@ -8,11 +8,14 @@ from typing import Any
 
 import msgspec
 import pytest
+from pika import BasicProperties
 from pika.exceptions import AMQPError
 
 from brokers.domain.refusals import Refusal, list_refusals
+from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.rows import Node
 from brokers.embedded.engine.core.amqp.constants import PROTOCOL_HEADER
+from brokers.text.client_data import ClientData
 from tests.cluster.clients import channel_on
 from tests.cluster.harness import Cluster
 from tests.timeouts import WAIT_TIMEOUT_S
@@ -62,6 +65,20 @@ def test_refusals_are_reported_and_logged(cluster: Cluster) -> None:
         assert change.user == "guest"
     log = cluster.log_path("node1").read_text()
     assert all(f"reason {reason}, target '{target}'" in log for reason, target, _ in requests)
+
+
+def test_client_data_reaches_only_its_sender_and_the_command_for_it(cluster: Cluster) -> None:
+    canary = "canary@example.org"
+    with channel_on(cluster, "node1") as first:
+        channel = first.connection.channel()
+        channel.confirm_delivery()
+        with pytest.raises(AMQPError, match=canary):
+            channel.basic_publish("amq.match", "", b"", BasicProperties(expiration=canary))
+    rows = cluster.control.send(api.ListRefusedData(), node="node2").rows
+    assert (ClientData(canary, "expiration"),) in [row.data for row in rows]
+    cluster.wait_for(lambda: "invalid expiration" in str(cluster.snapshot()), "the refusal is reported")
+    assert canary not in str(cluster.snapshot())
+    assert canary not in cluster.log_path("node1").read_text()
 
 
 def test_an_amqp_1_0_client_is_reported_with_the_remedy(cluster: Cluster) -> None:

@@ -37,6 +37,7 @@ from brokers.embedded.engine.core.amqp.properties import (
 )
 from brokers.system import clock
 from brokers.system.network import safe_http
+from brokers.text.client_data import redact_client_data
 from brokers.text.translatable import gettext as _
 from brokers.text.translatable import join_texts
 
@@ -618,4 +619,5 @@ def _error_from_close(code: int, text: str) -> ClusterError:
 
 
 def _sanitize_text(text: str) -> str:
+    text = redact_client_data(text)
     return "".join(char if char.isprintable() else " " for char in text[:300]) or "the broker gave no reason"

@@ -13,6 +13,7 @@ from brokers.adapters.interfaces.clients import (
     Connection,
     Consumer,
     Publishers,
+    RefusedData,
 )
 from brokers.adapters.listing import ALL, Listing, Query
 from brokers.domain.types import QueueKey
@@ -46,6 +47,9 @@ class EmbeddedClients(ControlCalls, Clients):
 
     def queue_events(self, since: float) -> Sequence[ClientAction]:
         return self._call(api.ListClientActions(int(since))).rows
+
+    def refused_data(self) -> Listing[RefusedData]:
+        return self._call(api.ListRefusedData())
 
     def client(self, connection: str) -> Client:
         return self._call(api.GetClient(connection))

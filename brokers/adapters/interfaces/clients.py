@@ -5,15 +5,21 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
+from typing import Final
 
 from brokers.adapters.listing import ALL, Listing, Query
+from brokers.domain.errors import RequestRejected
 from brokers.domain.types import QueueKey
 from brokers.embedded.engine.control.frameworks import CELERY_CONSUMER_TAG, CELERY_CONTROL_SUFFIX, name_worker
 from brokers.embedded.engine.control.rows import SLOW_AFTER_S as SLOW_AFTER_S
 from brokers.embedded.engine.control.rows import STUCK_AFTER_S as STUCK_AFTER_S
 from brokers.embedded.engine.control.rows import Channel, Client, ClientAction, Connection, Consumer
 from brokers.embedded.engine.control.rows import ConnectionState as ConnectionState
+from brokers.embedded.engine.control.rows import RefusedData as RefusedData
 from brokers.embedded.engine.control.traffic_rows import Publisher
+from brokers.text.translatable import gettext_noop
+
+REFUSALS_UNSUPPORTED: Final = gettext_noop("RabbitMQ reports refusals only in the logs of its nodes")
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,6 +77,10 @@ class Clients(ABC):
         The result is empty if the cluster does not record them.
         """
         return ()
+
+    def refused_data(self) -> Listing[RefusedData]:
+        """Return the recent refusals with their client data, newest first. Needs ``report_refusals``."""
+        raise RequestRejected(REFUSALS_UNSUPPORTED)
 
     def consumers_of(self, queue: QueueKey) -> Listing[Consumer]:
         """Return a queue's consumers, starting with the one that has the oldest unacked message.

@@ -5,13 +5,10 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Final
 
 from brokers.adapters.interfaces.topology import Binding
+from brokers.domain.console_queues import HISTORY_STREAM_PREFIX as HISTORY_STREAM_PREFIX
 from brokers.domain.types import QueueKey
-
-HISTORY_STREAM_PREFIX: Final = "mqconsole-history-"
-"""A history stream's name is this prefix followed by the queue's name."""
 
 
 @dataclass(frozen=True, slots=True)

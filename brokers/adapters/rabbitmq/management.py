@@ -20,6 +20,7 @@ from brokers.adapters.rabbitmq import responses
 from brokers.adapters.rabbitmq.decoding import Mismatch, decode, prune_json, sanitize_json, select_columns
 from brokers.domain.errors import ClusterUnavailable, NotFound, OutcomeUnknown, RequestRejected
 from brokers.system.network import safe_http
+from brokers.text.client_data import redact_client_data
 from brokers.text.translatable import gettext as _
 from brokers.text.translatable import join_texts
 
@@ -268,4 +269,4 @@ def _error_reason(body: bytes) -> str:
             reason = bytes(map(int, codes)).decode(errors="replace")
     if not isinstance(reason, str):
         return ""
-    return "".join(char if char.isprintable() else " " for char in reason[:300])
+    return "".join(char if char.isprintable() else " " for char in redact_client_data(reason)[:300])

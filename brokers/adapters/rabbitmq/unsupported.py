@@ -11,6 +11,7 @@ from brokers.adapters.compat.releases import (
     STREAM_RESTART_SINCE,
     parse_release,
 )
+from brokers.adapters.interfaces.clients import REFUSALS_UNSUPPORTED
 from brokers.domain.types import Capability
 from brokers.text.translatable import gettext_noop as _
 
@@ -52,6 +53,7 @@ UNSUPPORTED_REASONS: Final[Mapping[Capability, str]] = {
     "report_replica_lag": _("RabbitMQ does not report replica lag"),
     "report_node_load": _("RabbitMQ does not report the CPU and disk load of its nodes"),
     "read_node_logs": LOGS_UNSUPPORTED,
+    "report_refusals": REFUSALS_UNSUPPORTED,
     "repair_disk": _("RabbitMQ cannot scan its disks or salvage a damaged queue"),
     "transfer_leadership": TRANSFER_UNSUPPORTED,
     "drain": _(

@@ -13,6 +13,7 @@ from brokers.embedded.engine.json_log import format_timestamp
 from brokers.embedded.engine.log_files import SUPERVISOR_LOGGER
 from brokers.embedded.engine.safe_log import escape
 from brokers.system.secret_url import MASK, redact_urls
+from brokers.text.client_data import redact_client_data
 
 OWN_LOGGERS: Final = frozenset({"brokers", "monitoring", "mqconsole", "__main__", SUPERVISOR_LOGGER})
 """The loggers whose text is included. Libraries log whole messages (Celery) and password links (Django)."""
@@ -24,8 +25,7 @@ _SYSTEM_ERRORS: Final = frozenset(repr(os.strerror(code)) for code in errno.erro
 # An exception's text and further lines, such as PostgreSQL's DETAIL, can contain any data. Shortening can remove
 # an opening quote.
 _UNSAFE_REST: Final = re.compile(
-    r"((?:(?<=\wError:)|(?<=Exception:)) (?!\[Errno )"
-    r"|(?<=closed by client: \d{3}) |\\n|\[\d+ characters omitted\]).*"
+    r"((?:(?<=\wError:)|(?<=Exception:)) (?!\[Errno )|\\n|\[\d+ characters omitted\]).*"
 )
 _QUOTED: Final = re.compile(
     r"""(?P<resource>\b(?:[Qq]ueue|exchange|vhost|responded to) )?(?<!\w)b?(['"])(?:\\.?|(?!\2)[^\\])*(?:\2|$)"""
@@ -43,6 +43,7 @@ def redact(line: str, secrets: Collection[str]) -> str:
 
     Log messages and errors quote the values that come from outside. Only the names of resources are retained.
     """
+    line = redact_client_data(line)
     for secret in sorted(secrets, key=len, reverse=True):
         boundary = r"\b" if len(secret) < MIN_DISTINCT_CHARS and secret.isalnum() else ""
         line = re.sub(boundary + re.escape(secret) + boundary, MASK, line)

@@ -16,8 +16,8 @@ import msgspec
 from django.db import DatabaseError, connection, transaction
 
 from brokers.adapters.amqp.client import AmqpClient
+from brokers.domain.console_queues import TASK_EVENT_QUEUE_PREFIX
 from brokers.domain.errors import ClusterError
-from brokers.domain.types import TASK_EVENT_QUEUE_PREFIX
 from brokers.features.celery_tasks.events import RunReceiver, TaskRun
 from brokers.features.celery_tasks.lookup import QueueFinder
 from brokers.features.celery_tasks.records import MAX_FAILURES, load_statistics

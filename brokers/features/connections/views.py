@@ -7,19 +7,21 @@ from operator import attrgetter
 from typing import Any, ClassVar, Final
 from urllib.parse import urlencode
 
-from django.http import QueryDict
+from django.http import HttpRequest, HttpResponse, QueryDict
+from django.shortcuts import render
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
 from brokers.adapters.interfaces.clients import Channel, Client, Connection, Consumer
 from brokers.adapters.listing import Listing, Query
-from brokers.domain.errors import NotFound
+from brokers.domain.errors import ClusterError, NotFound
 from brokers.features.connections.operations import CloseConnection
-from brokers.framework.live.client_texts import refusals_context
+from brokers.framework.live.client_texts import describe_refusal, refusals_context
 from brokers.framework.live.page import Context, Part, PollingPage, Rows
 from brokers.framework.live.state import State
 from brokers.framework.live.table import Column, Table
 from brokers.framework.permissions.authorization import VIEW
+from brokers.framework.ui.base import ClusterView
 from brokers.framework.ui.labels import CONSUMER_STATUSES
 from brokers.framework.ui.listing import ListingPage, sortable_column
 from brokers.framework.ui.operation_dialog import OperationView
@@ -161,6 +163,28 @@ class AllConsumersPage(ClientsPage):
 
     def fetch_listing(self, query: Query) -> Listing[Consumer]:
         return self.cluster.adapter().clients().consumers(query)
+
+
+class RefusalsView(ClusterView):
+    """The recent refusals. This is the only page that shows their client data, so it is audited and not live."""
+
+    permission_required = VIEW
+    reads_messages = True
+    required_capability = "report_refusals"
+
+    def get(self, request: HttpRequest, **kwargs: str) -> HttpResponse:
+        context: dict[str, object] = {"cluster": self.cluster, "active_section": "connections"}
+        try:
+            listing = self.cluster.adapter().clients().refused_data()
+        except ClusterError as error:
+            context["error_message"] = str(error)
+            return render(request, "connections/refusals.html", context, status=503)
+        context["silent"] = listing.silent
+        context["rows"] = [
+            (row.refusal, describe_refusal(row.refusal), [item.value for item in row.data])
+            for row in listing.rows
+        ]
+        return render(request, "connections/refusals.html", context)
 
 
 class ConnectionPage(PollingPage):

@@ -211,7 +211,9 @@ def _consume(queue: str, handle: Handler, work_s: float, stop: threading.Event, 
             is_processed = handle(client, message)
         except (ValueError, LookupError, TypeError, RecursionError) as error:
             # Users can publish anything to these queues from the console.
-            logger.info("demo queue %s rejects a message that it cannot parse: %r", queue, error)
+            logger.info(
+                "demo queue %s rejects a message that it cannot parse: %s", queue, type(error).__name__
+            )
             is_processed = False
         _wait_for_confirms(client)
         if is_processed:

@@ -13,6 +13,7 @@ from django.db.models.functions import Concat, Left, StrIndex
 from django.db.models.lookups import IContains
 
 from brokers.text import translatable
+from brokers.text.client_data import redact_client_data
 from brokers.text.naming import escape_for_storage, map_strings, unescape_stored
 
 
@@ -23,6 +24,8 @@ def _as_builtin_field(deconstructed: Any) -> Any:
         "NameField": "CharField",
         "TranslatableTextField": "TextField",
         "EscapedJSONField": "JSONField",
+        "RedactedTextField": "TextField",
+        "RedactedJSONField": "JSONField",
     }
     return name, f"django.db.models.{builtin_names[path.rpartition('.')[2]]}", args, kwargs
 
@@ -52,7 +55,37 @@ class TranslatableTextField(_EscapedTextMixin, models.TextField):
 
     def from_db_value(self, value: Any, expression: object, connection: object) -> Any:
         """Return the text in English, with the message ID and arguments that are needed to translate it."""
-        return map_strings(super().from_db_value(value, expression, connection), translatable.deserialize)
+        return map_strings(super().from_db_value(value, expression, connection), _load_text)
+
+
+def _load_text(stored: str) -> str:
+    """Deserialize a text, and remove the client data that release 1.0.0 stored in it."""
+    text = translatable.deserialize(stored)
+    if (redacted := redact_client_data(text)) == text:
+        return text
+    if isinstance(text, translatable.Text):
+        return translatable.Text(redacted, map_strings(text.source, redact_client_data))
+    return redacted
+
+
+class RedactedTextField(models.TextField):
+    """Text that can quote errors. Loading it removes the client data that release 1.0.0 stored in them."""
+
+    def from_db_value(self, value: Any, expression: object, connection: object) -> Any:
+        return map_strings(value, redact_client_data)
+
+    def deconstruct(self) -> Any:
+        return _as_builtin_field(super().deconstruct())
+
+
+class RedactedJSONField(models.JSONField):
+    """JSON whose strings are loaded like a ``RedactedTextField``."""
+
+    def from_db_value(self, value: Any, expression: Any, connection: Any) -> Any:
+        return map_strings(super().from_db_value(value, expression, connection), redact_client_data)
+
+    def deconstruct(self) -> Any:
+        return _as_builtin_field(super().deconstruct())
 
 
 @TranslatableTextField.register_lookup

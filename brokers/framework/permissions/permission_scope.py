@@ -5,12 +5,16 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
+from brokers.domain.console_queues import find_governing_queue, is_console_vhost
 from brokers.text.patterns.wildcards import EVERYTHING, matcher
 
 
 @dataclass(frozen=True, slots=True)
 class Scope:
-    """A set of (virtual host pattern, queue pattern) pairs. An empty set includes nothing."""
+    """A set of (virtual host pattern, queue pattern) pairs. An empty set includes nothing.
+
+    No pattern matches the names that the console chooses for itself: see ``domain.console_queues``.
+    """
 
     patterns: frozenset[tuple[str, str]] = frozenset()
 
@@ -21,15 +25,23 @@ class Scope:
 
     def includes_vhost(self, vhost: str) -> bool:
         """Return whether the scope includes all present and future queues of the virtual host."""
-        return any(matcher(vhosts)(vhost) and queues == EVERYTHING for vhosts, queues in self.patterns)
+        return EVERYTHING in self._list_queue_patterns(vhost)
 
     def overlaps_vhost(self, vhost: str) -> bool:
         """Return whether the scope includes any present or future queue of the virtual host."""
-        return any(matcher(vhosts)(vhost) for vhosts, _queues in self.patterns)
+        return bool(self._list_queue_patterns(vhost))
 
     def includes(self, vhost: str, name: str) -> bool:
         """Return whether the scope includes the queue."""
-        return any(matcher(vhosts)(vhost) and matcher(queues)(name) for vhosts, queues in self.patterns)
+        governing_queue = find_governing_queue(name)
+        if governing_queue is None:
+            return self.includes_vhost(vhost)
+        return any(matcher(queues)(governing_queue) for queues in self._list_queue_patterns(vhost))
+
+    def _list_queue_patterns(self, vhost: str) -> list[str]:
+        if is_console_vhost(vhost):
+            return [EVERYTHING] if self.is_whole_cluster else []
+        return [queues for vhosts, queues in self.patterns if matcher(vhosts)(vhost)]
 
 
 WHOLE_CLUSTER: Final = Scope(frozenset({(EVERYTHING, EVERYTHING)}))

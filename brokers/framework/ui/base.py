@@ -266,6 +266,7 @@ def unsupported_response(
         "archive": (_("Backups"), "backups"),
         "drill": (_("Failover drills"), "drills"),
         "read_node_logs": (_("Log"), "nodes"),
+        "report_refusals": (_("Refusals"), "connections"),
         "tail_queue": (_("Live tail"), "queues"),
         "replay": (_("History and replay"), "queues"),
         "mqtt": ("MQTT", "mqtt"),

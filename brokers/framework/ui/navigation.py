@@ -75,6 +75,7 @@ TABS: Final[Mapping[str, Mapping[str, str | Promise]]] = {
         "connections": _("Connections"),
         "channels": _("Channels"),
         "consumers": _("Consumers"),
+        "refusals": _("Refusals"),
         "mqtt": _("MQTT sessions"),
         "mqtt-retained": _("Retained messages"),
     },
@@ -156,6 +157,8 @@ def _visible_url(name: str, cluster: Cluster) -> str:
     if name.startswith("mqtt") and not (
         cluster.kind == Cluster.Kind.EMBEDDED and get_state(cluster).mqtt_vhosts
     ):
+        return ""
+    if name == "refusals" and cluster.kind != Cluster.Kind.EMBEDDED:
         return ""
     url = _url_for(name, cluster.slug)
     return url if url and can_open(cluster, url) else ""

@@ -28,8 +28,8 @@ from brokers.features.topology.operations import ReleaseDelayed
 from brokers.framework.live.page import Renderer
 from brokers.framework.operations import OPERATION_TYPES, runner, visible_operations
 from brokers.framework.operations.base import OperationType, Plan
-from brokers.framework.permissions.authorization import OPERATE, VIEW, Principal
-from brokers.framework.permissions.permission_scope import Scope
+from brokers.framework.permissions.authorization import OPERATE, VIEW, Access, Principal, Resource
+from brokers.framework.permissions.permission_scope import WHOLE_CLUSTER, Scope
 from brokers.framework.ui.base import resolve_live_page
 from brokers.models import Cluster, Event, Operation, RoleLimit
 from monitoring.alerts.descriptions import stored_text
@@ -266,6 +266,44 @@ def test_tails_and_logs_stay_within_the_scope(limited_user: User, limit: dict[st
     ):
         with pytest.raises(PermissionDenied):
             resolve_live_page(f"/clusters/local/{path}", limited_user)
+
+
+@pytest.mark.parametrize(
+    ("vhost", "name", "is_included"),
+    [
+        ("/", "celeryev.worker", True),
+        ("/", "celeryev.mqconsole-0a1b", False),
+        ("/", "mqconsole.tail.0a1b", False),
+        ("/", "mqconsole-move-0a1b", False),
+        ("/", "amq.deleted.0a1b", False),
+        ("/", "mqconsole-history-celery", True),
+        ("/", "mqconsole-history-payroll", False),
+        ("/", "mqconsole-history-mqconsole-history-payroll", False),
+        ("/", "mqconsole-history-celeryev.mqconsole-0a1b", False),
+        ("mqconsole.rollback", "celery", False),
+    ],
+)
+def test_no_pattern_matches_the_consoles_own_names(vhost: str, name: str, is_included: bool) -> None:
+    assert Scope(frozenset({("*", "celery*, mq*, *0a1b")})).includes(vhost, name) is is_included
+    assert Scope(frozenset({("/, mq*", "*")})).includes(vhost, name) is (vhost == "/")
+    assert WHOLE_CLUSTER.includes(vhost, name)
+
+
+def test_no_page_or_operation_reaches_the_task_event_queue(
+    limited_user: User, row: Cluster, fake: FakeCluster
+) -> None:
+    name = "celeryev.mqconsole-0a1b"
+    fake.put(queue(name, messages=3))
+    RoleLimit.objects.update(queues="celery*")
+    client = Client()
+    client.force_login(limited_user)
+    for url, has_queue in all_urls(OTHER_QUEUE):
+        if has_queue and url.startswith("/clusters/"):
+            assert client.get(url.replace(OTHER_QUEUE, name)).status_code == 403, url
+    assert name not in client.get("/clusters/local/queues/").text
+    cluster = scoped_cluster(row, limited_user)
+    for access in (Access(reads=(Resource(("/", name)),)), Access(writes=(Resource(("/", name)),))):
+        assert not cluster.allows(access)
 
 
 def test_events_are_scoped_by_queue_and_not_by_display_name(row: Cluster, limited_user: User) -> None:

@@ -6,7 +6,15 @@ import time
 from collections.abc import Callable
 from dataclasses import replace
 
-from brokers.adapters.interfaces.clients import Channel, Client, Clients, Connection, Consumer, Publishers
+from brokers.adapters.interfaces.clients import (
+    Channel,
+    Client,
+    Clients,
+    Connection,
+    Consumer,
+    Publishers,
+    RefusedData,
+)
 from brokers.adapters.listing import ALL, Listing, Query, paginate_rows
 from brokers.domain.errors import NotFound
 from brokers.domain.types import QueueKey
@@ -89,6 +97,7 @@ class FakeClients(Clients):
         self.all_channels: list[Channel] = []
         self.all_consumers: list[Consumer] = []
         self.publishers = Publishers()
+        self.refusals: list[RefusedData] = []
         self.closed: list[tuple[str, str]] = []
         self._check_available = check_available
 
@@ -100,6 +109,10 @@ class FakeClients(Clients):
                 self.all_channels.append(item)
             else:
                 self.all_consumers.append(item)
+
+    def refused_data(self) -> Listing[RefusedData]:
+        self._check_available()
+        return Listing(self.refusals, len(self.refusals))
 
     def connections(self, query: Query = ALL) -> Listing[Connection]:
         self._check_available()

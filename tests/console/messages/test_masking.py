@@ -14,6 +14,7 @@ from django.test import Client
 
 from brokers.adapters.control.traffic_control import MessageGroup, MessageGroups, TrafficControl
 from brokers.adapters.interfaces.browser import MessageSelection
+from brokers.adapters.interfaces.clients import Clients
 from brokers.adapters.interfaces.dead_letters import DeadLetters
 from brokers.adapters.interfaces.messages import Messages
 from brokers.adapters.interfaces.retained import Retained
@@ -44,12 +45,15 @@ def cluster_of(user: User) -> Cluster:
 
 
 def test_every_adapter_method_that_returns_content_is_masked() -> None:
-    content = re.compile(r"\b(Message(Page|Groups)?|MessageCount|ScanPage|DeadLetterSummary|bytes)\b")
+    content = re.compile(
+        r"\b(Message(Page|Groups)?|MessageCount|ScanPage|DeadLetterSummary|RefusedData|bytes)\b"
+    )
     cluster = Masking().masker.wrap(Mock())
     for interface, adapter in (
         (Messages, cluster.messages()),
         (DeadLetters, cluster.dead_letters()),
         (Retained, cluster.retained()),
+        (Clients, cluster.clients()),
         (TrafficControl, cluster.traffic_control()),
     ):
         for name, method in inspect.getmembers(interface, inspect.isfunction):

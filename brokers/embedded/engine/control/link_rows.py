@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 from brokers.embedded.engine.control.open_literal import OpenLiteral
+from brokers.text.client_data import redact_client_data
 
 LinkState = OpenLiteral["starting", "running", "blocked", "paused", "error", "stopped"]
 """A ``blocked`` link is connected, but its destination accepts no messages. A ``stopped`` one runs on no node."""
@@ -50,3 +51,7 @@ class LinkRow:
     error_at: float | None = None
     is_caught_up: bool = False
     """True if the source is a stream whose messages are all forwarded, and which has had no new one for seconds."""
+
+    def __post_init__(self) -> None:
+        # The node may run release 1.0.0.
+        object.__setattr__(self, "error", redact_client_data(self.error))

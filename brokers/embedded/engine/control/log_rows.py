@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from brokers.embedded.engine.control.open_literal import OpenLiteral
+from brokers.text.client_data import redact_client_data
 
 LEVELS: Final = ("debug", "info", "warning", "error", "critical")
 MAX_ENTRIES: Final = 200
@@ -28,6 +29,10 @@ class LogEntry:
     level: str
     logger: str
     text: str
+
+    def __post_init__(self) -> None:
+        # Release 1.0.0 may have written the record. This precedes a search, which would reveal the data too.
+        object.__setattr__(self, "text", redact_client_data(self.text))
 
 
 @dataclass(frozen=True, slots=True)

@@ -92,8 +92,11 @@ def parse_payload(payload: str, encoding: str) -> bytes:
         return base64.b64decode(payload, validate=True)
 
 
-def parse_properties(raw: Mapping[str, object]) -> BasicProperties:
-    """Convert JSON to message properties, or raise ControlError ``bad-params``."""
+def parse_properties(raw: Mapping[str, object], *, is_for_sender: bool = False) -> BasicProperties:
+    """Convert JSON to message properties, or raise ControlError ``bad-params``.
+
+    The error quotes a value only if it ``is_for_sender``, and is not stored with an operation.
+    """
     types: dict[str, type] = dict.fromkeys((field.name for field in fields(BasicProperties)), str)
     types.update(headers=dict, delivery_mode=int, priority=int, timestamp=int)
     values: dict[str, Any] = {}
@@ -109,5 +112,5 @@ def parse_properties(raw: Mapping[str, object]) -> BasicProperties:
     try:
         check_properties(properties)
     except AmqpError as error:
-        raise bad_params(error.text) from error
+        raise bad_params(error.reply_text() if is_for_sender else error.text) from error
     return properties

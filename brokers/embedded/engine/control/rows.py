@@ -23,6 +23,7 @@ from brokers.embedded.engine.control.statistics import PrometheusMetric, Series,
 from brokers.embedded.engine.control.waits import WaitReason
 from brokers.embedded.engine.core.histograms import Measure
 from brokers.embedded.engine.core.metadata.topology import CONSOLE_VHOST
+from brokers.text.client_data import ClientData, redact_client_data
 
 if TYPE_CHECKING:
     from _typeshed import DataclassInstance
@@ -995,13 +996,25 @@ class Refusal:
     is_fault: bool = False
     """False if healthy applications cause this too, or if another alert reports it."""
     text: str = ""
-    """The latest error. ``client`` is the connection name or the host that got it."""
+    """The latest error, without client data. ``client`` is the connection name or the host that got it."""
     client: str = ""
     connections: tuple[str, ...] = ()
     queues: tuple[tuple[str, str], ...] = ()
     """The virtual host and name of some queues that the refused clients were consuming from."""
     change: ClientAction | None = None
     """The preceding change of the target, the user, its permissions or its limits."""
+
+    def __post_init__(self) -> None:
+        # The row may come from a node of release 1.0.0, or from an alert that it has stored.
+        object.__setattr__(self, "text", redact_client_data(self.text))
+
+
+@dataclass(frozen=True, slots=True)
+class RefusedData:
+    """The client data that the latest error of a refusal has quoted, in the order of its placeholders."""
+
+    refusal: Refusal
+    data: tuple[ClientData, ...]
 
 
 @dataclass(frozen=True, slots=True)

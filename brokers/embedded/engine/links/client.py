@@ -24,6 +24,7 @@ from brokers.embedded.engine.core.links.frames import FRAME_MAX, MESSAGE_CHANNEL
 from brokers.embedded.engine.core.links.uri import AmqpUri
 from brokers.embedded.engine.core.queue.arguments import EXACT_COUNT
 from brokers.embedded.engine.node.pacing import Pacer
+from brokers.text.client_data import redact_client_data
 
 REPLY_TIMEOUT_S: Final = 30
 CHUNK_BYTES: Final = 256 << 10
@@ -73,7 +74,7 @@ class Client:
         max_message_bytes: int = MAX_MESSAGE_BYTES,
     ) -> None:
         self._transport = writer.transport
-        self._sanitize = uri.redact
+        self._uri = uri
         self._pacer = Pacer()
         self._frames = FrameReader(max_message_bytes)
         self._owner = owner or ResourceAccount().create_owner("/", "link")
@@ -213,6 +214,10 @@ class Client:
         if not isinstance(reply, reply_type):
             raise LinkError(self.error or f"the broker did not reply with {reply_type.name}")
         return reply
+
+    def _sanitize(self, text: str) -> str:
+        """Remove the link's credentials and the data of its messages from a text of the other broker."""
+        return redact_client_data(self._uri.redact(text))
 
     def send(self, method: m.Method, channel: int = MESSAGE_CHANNEL) -> None:
         self.write([method_frame(channel, method)])

@@ -30,6 +30,7 @@ from brokers.embedded.engine.core.queue_protocol.stream import OFFSET_ARGUMENT
 from brokers.embedded.engine.links.client import Client, LinkError, describe_error
 from brokers.embedded.engine.links.host import LinkHost
 from brokers.embedded.engine.node.pacing import Lane, current_lane
+from brokers.text.client_data import ClientText
 
 MAX_PREFETCH: Final = 10_000
 MAX_UNACKED_BYTES: Final = 16 << 20
@@ -151,7 +152,7 @@ class Link(ABC):
             try:
                 message.is_done = not self.transform(message)
             except Exception as error:
-                message.problem = f"its route or properties cannot be edited ({error!r:.200})"
+                message.problem = f"its route or properties cannot be edited: {ClientText.from_error(error)}"
         self.forwarder.on_delivery(message)
 
     def can_publish(self, destination: Client) -> bool:

@@ -455,6 +455,15 @@ class ClientsApi(ManagementApi):
         since = command.since
         return [*activity.since(since), *activity.api_changes_since(since)]
 
+    async def do_refused_data(self, command: api.ListRefusedData) -> Listing[rows.RefusedData]:
+        answers, silent = await self._calls.call_all(api.RefusedDataHere())
+        refusals = [row for part in answers.values() for row in part]
+        refusals.sort(key=lambda row: row.refusal.last_at, reverse=True)
+        return Listing(refusals, len(refusals), silent)
+
+    async def do_refused_data_here(self, command: api.RefusedDataHere) -> list[rows.RefusedData]:
+        return self._broker.refusals.report_data()
+
     def _find_owner_node(self, connection_id: str) -> int:
         """Return the node that owns a connection ID. Raise ControlError ``not-found`` if it is unreachable."""
         boot, _, _ = connection_id.partition("-")

@@ -97,7 +97,7 @@ class MessagesApi(ManagementApi):
         body = parse_payload(command.payload, command.payload_encoding)
         with as_bad_params():
             m.encode(method)
-            header = encode_header(parse_properties(command.properties), len(body))
+            header = encode_header(parse_properties(command.properties, is_for_sender=True), len(body))
         async with self._connect(command) as connection:
             await connection.call(m.ConfirmSelect())
             connection.publish(method, Content(header, body))

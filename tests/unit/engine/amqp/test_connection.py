@@ -19,7 +19,7 @@ def test_client_initiated_close_releases_all_channels() -> None:
     client = open_client(1, 2)
     assert client.exchange(m.ConnectionClose(200, "bye"), channel=0) == [m.ConnectionCloseOk()]
     assert client.connection.is_closed
-    assert client.connection.reason == "closed by client: 200 bye"
+    assert client.connection.reason == "closed by client: 200"
     assert client.broker.calls == [("release", 1, []), ("release", 2, []), ("closed",)]
     assert client.connection.channels == {}
 

@@ -33,4 +33,4 @@ def test_invalid_expiration_is_rejected(text: str, reason: str) -> None:
     with pytest.raises(AmqpError) as caught:
         parse_expiration(text)
     assert caught.value.code == 406
-    assert caught.value.text == f"PRECONDITION_FAILED - invalid expiration '{text}': {reason}"
+    assert caught.value.client_text.reveal() == f"PRECONDITION_FAILED - invalid expiration '{text}': {reason}"

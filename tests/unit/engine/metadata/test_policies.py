@@ -156,8 +156,9 @@ def test_topic_permissions(cluster: MetadataReplica, client: TopologyClient) -> 
     authorize_publish(cluster.metadata, "/", "guest", "amq.topic", ("other",))
     with pytest.raises(AmqpError) as error:
         authorize_publish(cluster.metadata, "/", "anna", "amq.topic", ("anna.x", "other"))
-    assert str(error.value) == (
-        "403 ACCESS_REFUSED - access to topic 'other' in exchange 'amq.topic' in vhost '/' refused for "
+    assert error.value.code == 403
+    assert error.value.reply_text() == (
+        "ACCESS_REFUSED - access to topic 'other' in exchange 'amq.topic' in vhost '/' refused for "
         "user 'anna'"
     )
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Literal, Self
+from typing import Any, ClassVar, Literal, Self
 
 from msgspec import Struct
 
@@ -20,7 +20,14 @@ from brokers.embedded.engine.control.api.base import (
 from brokers.embedded.engine.control.listing import Listing, Query
 from brokers.embedded.engine.control.overview_rows import Traffic
 from brokers.embedded.engine.control.protocol import Params
-from brokers.embedded.engine.control.rows import Channel, Client, ClientAction, Connection, Consumer
+from brokers.embedded.engine.control.rows import (
+    Channel,
+    Client,
+    ClientAction,
+    Connection,
+    Consumer,
+    RefusedData,
+)
 from brokers.embedded.engine.control.traffic_rows import ExchangeTraffic, Publisher
 
 ClientKind = Literal["connections", "channels", "consumers"]
@@ -135,6 +142,20 @@ class ClientActionsHere(Command[list[ClientAction]]):
     """Return the node's part of ``client_acts``."""
 
     since: Integer
+
+
+@declare("refused_data", "read", timeout_s=LISTING_TIMEOUT_S, works_in_minority=True)
+class ListRefusedData(Command[Listing[RefusedData]]):
+    """Return the recent refusals, newest first, with the parts of messages that their errors have quoted."""
+
+    SINCE_FORMAT: ClassVar[int] = 19
+
+
+@declare("refused_data_here", "read", "called node", works_in_minority=True)
+class RefusedDataHere(Command[list[RefusedData]]):
+    """Return the node's part of ``refused_data``."""
+
+    SINCE_FORMAT: ClassVar[int] = 19
 
 
 class PublisherList(Struct, frozen=True):

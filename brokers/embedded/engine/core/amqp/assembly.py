@@ -28,6 +28,7 @@ from brokers.embedded.engine.core.amqp.properties import (
 from brokers.embedded.engine.core.amqp.routes import PUBLISH_IDS, check_route
 from brokers.embedded.engine.core.amqp.table import MAX_VALUES, check_value_count
 from brokers.embedded.engine.core.queue.deduplication import ENCODED_HEADER
+from brokers.text.client_data import ClientData, quote
 
 if TYPE_CHECKING:
     from brokers.embedded.engine.core.amqp.connection import Connection
@@ -140,7 +141,11 @@ def accept_header(connection: ClientConnection, header: bytes) -> bool:
         user = connection.user
         if claimed != user and not connection.may_impersonate():
             raise precondition_failed(
-                f"user_id property set to '{claimed}' but authenticated user was '{user}'"
+                quote(
+                    "user_id property set to '{claimed}' but authenticated user was '{user}'",
+                    claimed=ClientData(claimed or "", "user_id"),
+                    user=user,
+                )
             )
     if flags & EXPIRATION:
         parse_expiration(decode_properties(header).expiration or "")

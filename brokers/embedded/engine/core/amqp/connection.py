@@ -678,9 +678,7 @@ class Connection:
         header = buf[:size]
         if header != c.PROTOCOL_HEADER:
             self.write(c.PROTOCOL_HEADER)
-            self.drop(
-                c.AMQP_1_0_REFUSAL if header in c.AMQP_1_0_HEADERS else f"bad protocol header {header!r}"
-            )
+            self.drop(_describe_bad_header(header))
             return b""
         self.state = ConnectionState.STARTING
         properties = dict(self.broker.server_properties())
@@ -848,7 +846,8 @@ class Connection:
                 self.suspend_deliveries()
             self._postponed_close = method
             return
-        self.reason = self.reason or f"closed by client: {method.reply_code} {method.reply_text}"
+        # The client's reply text is left out, because libraries send the text of an exception in it.
+        self.reason = self.reason or f"closed by client: {method.reply_code}"
         self._release()
         self.state = ConnectionState.CLOSING
         self._deadline = self.current_time() + self.settings.close_timeout
@@ -897,6 +896,17 @@ class Connection:
         self.out_deliveries = []
         self.unsent_offsets = {}
         self.broker.closed(self)
+
+
+def _describe_bad_header(header: bytes) -> str:
+    """Name the protocol that the client seems to speak, without quoting its bytes."""
+    if header in c.AMQP_1_0_HEADERS:
+        return c.AMQP_1_0_REFUSAL
+    if header.startswith(b"\x16\x03"):
+        return "bad protocol header: the client uses TLS, but this port does not"
+    if header.startswith((b"GET ", b"HEAD ", b"POST ", b"PUT ")):
+        return "bad protocol header: the client uses HTTP"
+    return "bad protocol header: the client does not use AMQP 0-9-1"
 
 
 def _reraise(error: Exception) -> None:

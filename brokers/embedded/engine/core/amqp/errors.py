@@ -11,6 +11,7 @@ from functools import partial
 from typing import Literal
 
 from brokers.embedded.engine.core.amqp.constants import BROKER_CODES, CHANNEL_CODES, Reply
+from brokers.text.client_data import ClientText, quote, to_client_text
 
 Scope = Literal["channel", "connection"]
 
@@ -23,19 +24,23 @@ class AmqpError(Exception):
     ``code`` and ``text`` are the reply code and text. ``scope`` defaults from the code: soft errors close the
     channel and hard errors close the connection (AMQP 0-9-1, section 1.2). ``class_id`` and ``method_id``
     identify the failing method, or are 0.
+
+    Build a text that contains any part of a message with ``quote``. The attribute ``text`` and ``str()`` then have
+    a placeholder for that part, and only ``reply_text`` has all of it.
     """
 
     def __init__(
         self,
         code: int,
-        text: str,
+        text: str | ClientText,
         scope: Scope | None = None,
         class_id: int = 0,
         method_id: int = 0,
     ) -> None:
-        super().__init__(code, text)
+        super().__init__(code, str(text))
         self.code = code
-        self.text = text
+        self.text = str(text)
+        self.client_text = to_client_text(text)
         self.scope: Scope = scope or ("channel" if code in CHANNEL_CODES else "connection")
         self.class_id = class_id
         self.method_id = method_id
@@ -68,7 +73,8 @@ class AmqpError(Exception):
         return self
 
     def reply_text(self) -> str:
-        return truncate_reply_text(self.text)
+        """Return the text for the client that has caused the error, including its data."""
+        return truncate_reply_text(self.client_text.reveal())
 
 
 def truncate_reply_text(text: str) -> str:
@@ -104,9 +110,11 @@ class WorkLimitExceeded(AmqpError):
         )
 
 
-def error(code: Reply, explanation: str, scope: Scope | None = None) -> AmqpError:
+def error(code: Reply, explanation: str | ClientText, scope: Scope | None = None) -> AmqpError:
     """Build an error. For example, ``error(Reply.NOT_FOUND, "no such")`` has the text ``NOT_FOUND - no such``."""
-    return AmqpError(code.value, f"{code.name} - {explanation}", scope)
+    return AmqpError(
+        code.value, quote("{name} - {explanation}", name=code.name, explanation=explanation), scope
+    )
 
 
 connection_forced = partial(error, Reply.CONNECTION_FORCED)

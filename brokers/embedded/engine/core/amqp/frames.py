@@ -15,6 +15,7 @@ from brokers.embedded.engine.core.amqp.constants import (
 )
 from brokers.embedded.engine.core.amqp.errors import AmqpError, frame_error, unexpected_frame
 from brokers.embedded.engine.core.amqp.wire import Method, encode
+from brokers.text.client_data import ClientData, ClientText, quote
 
 FRAME: Final = struct.Struct(">BHI")
 """Type, channel, size of the payload."""
@@ -59,10 +60,11 @@ def content_frames(
     return out
 
 
-def _format_payload_start(payload: bytes) -> str:
-    """Format the start of a payload as in RabbitMQ's error texts."""
+def _describe_frame(kind: int, payload: bytes) -> ClientText:
+    """Format the type of a frame and the start of its payload as in RabbitMQ's error texts."""
     extent = "all" if len(payload) <= 16 else "first 16"
-    return f"{extent} octets = <<{','.join(map(str, payload[:16]))}>>"
+    octets = ClientData(",".join(map(str, payload[:16])))
+    return quote("type {kind}, {extent} octets = <<{octets}>>", kind=kind, extent=extent, octets=octets)
 
 
 def frame_too_large(kind: int, size: int, frame_max: int) -> AmqpError:
@@ -72,13 +74,17 @@ def frame_too_large(kind: int, size: int, frame_max: int) -> AmqpError:
 
 def invalid_frame_end(kind: int, payload: bytes, marker: int) -> AmqpError:
     return frame_error(
-        f"type {kind}, {_format_payload_start(payload)}: {{invalid_frame_end_marker,{marker}}}"
+        quote(
+            "{frame}: {{invalid_frame_end_marker,{marker}}}",
+            frame=_describe_frame(kind, payload),
+            marker=marker,
+        )
     )
 
 
 def unknown_frame(kind: int, payload: bytes) -> AmqpError:
-    return frame_error(f"type {kind}, {_format_payload_start(payload)}: unknown_frame")
+    return frame_error(quote("{frame}: unknown_frame", frame=_describe_frame(kind, payload)))
 
 
 def frame_not_expected(kind: int, payload: bytes) -> AmqpError:
-    return unexpected_frame(f"type {kind}, {_format_payload_start(payload)}")
+    return unexpected_frame(_describe_frame(kind, payload))

@@ -22,6 +22,7 @@ from brokers.embedded.engine.core.amqp.table import (
     raw_fields,
     short_string,
 )
+from brokers.text.client_data import ClientData, ClientText, quote
 
 HEADER = struct.Struct(">HHQH")
 """Class, weight, size of the body, property flags."""
@@ -184,14 +185,16 @@ def encode_header(properties: BasicProperties, body_size: int) -> bytes:
             try:
                 parts.append(short_string(value))
             except ValueError as exc:
-                raise ValueError(f"property {name}: {exc}") from exc
+                raise ValueError(
+                    quote("property {name}: {error}", name=name, error=ClientText.from_error(exc))
+                ) from exc
         elif width == _TABLE:
             parts.append(encode_table(value))
         else:
             try:
                 parts.append(int(value).to_bytes(width, "big"))
             except OverflowError as exc:
-                raise ValueError(f"property {name} does not fit {width} octets: {value}") from exc
+                raise ValueError(f"property {name} does not fit {width} octets") from exc
     parts[0] = HEADER.pack(CLASS_BASIC, 0, body_size, flags)
     return b"".join(parts)
 
@@ -204,17 +207,20 @@ MAX_TTL_MS = 315_360_000_000
 _NUMBER = re.compile(r"([+-]?[0-9]+)(.*)", re.DOTALL)
 
 
-def parse_expiration(text: str, *, quotes_value: bool = True) -> int:
+def parse_expiration(text: str) -> int:
     """Parse an ``expiration`` in milliseconds. Raise RabbitMQ's 406 error if it is invalid or out of range."""
     match = _NUMBER.fullmatch(text)
     if match is None:
-        problem = "no_integer"
+        problem = quote("no_integer")
     elif match[2]:
-        problem = f'{{leftover_string,"{match[2]}"}}'
+        problem = quote('{{leftover_string,"{rest}"}}', rest=ClientData(match[2]))
     elif len(match[1]) <= 20 and 0 <= int(match[1]) <= MAX_TTL_MS:
         return int(match[1])
     else:
-        problem = f"{{value_{'negative' if match[1].startswith('-') else 'too_large'},{match[1]}}}"
+        kind = "negative" if match[1].startswith("-") else "too_large"
+        problem = quote("{{value_{kind},{number}}}", kind=kind, number=ClientData(match[1]))
     raise precondition_failed(
-        f"invalid expiration '{text}': {problem}" if quotes_value else "invalid expiration"
+        quote(
+            "invalid expiration '{value}': {problem}", value=ClientData(text, "expiration"), problem=problem
+        )
     )

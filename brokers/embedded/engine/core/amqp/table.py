@@ -32,6 +32,7 @@ from collections.abc import Callable, Iterator, Mapping
 from decimal import Decimal
 
 from brokers.embedded.engine.core.amqp.errors import AmqpError, syntax_error
+from brokers.text.client_data import ClientData, quote
 
 Table = dict[str, object]
 
@@ -256,7 +257,13 @@ def short_string(text: str, errors: str = "surrogateescape") -> bytes:
     """Encode an AMQP short string. Raise ``ValueError`` if it exceeds 255 bytes."""
     raw = text.encode("utf-8", errors)
     if len(raw) > 255:
-        raise ValueError(f"{text[:40]!r}... has {len(raw)} octets; a short string is limited to 255")
+        raise ValueError(
+            quote(
+                "{start}... has {size} octets; a short string is limited to 255",
+                start=ClientData(repr(text[:40])),
+                size=len(raw),
+            )
+        )
     return bytes((len(raw),)) + raw
 
 
@@ -304,7 +311,7 @@ def _encode_value(value: object, depth: int) -> bytes:
         return b"A" + _U32.pack(len(content)) + content
     if isinstance(value, Decimal):
         return _encode_decimal(value)
-    raise ValueError(f"a field table cannot hold a value of type {type(value).__name__}: {value!r}")
+    raise ValueError(f"a field table cannot hold a value of type {type(value).__name__}")
 
 
 def _encode_int(value: int) -> bytes:

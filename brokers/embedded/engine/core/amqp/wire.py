@@ -14,6 +14,7 @@ from typing import Annotated, Any, ClassVar, TypeVar, dataclass_transform, get_a
 
 from brokers.embedded.engine.core.amqp.errors import AmqpError, command_invalid, syntax_error
 from brokers.embedded.engine.core.amqp.table import Table, check_value_count, decode_table, encode_table
+from brokers.text.client_data import ClientData, quote
 
 Bit = Annotated[bool, "bit"]
 Octet = Annotated[int, "octet"]
@@ -192,4 +193,12 @@ def _encode_argument(method: Method, name: str, kind: str, value: Any) -> bytes:
         raw: bytes = value.encode("utf-8", "surrogateescape" if kind == "key" else "strict")
         return bytes((len(raw),)) + raw
     except (OverflowError, ValueError) as exc:
-        raise ValueError(f"{name} of {method.name} does not fit a {kind}: {value!r}") from exc
+        data = ClientData(repr(value)[:160])
+        text = quote(
+            "{name} of {method} does not fit a {kind}: {data}",
+            name=name,
+            method=method.name,
+            kind=kind,
+            data=data,
+        )
+        raise ValueError(text) from exc

@@ -48,8 +48,9 @@ class Message:
     """Why the message cannot be forwarded. Its content may then be incomplete."""
 
     def describe_target(self) -> str:
+        """Name the exchange or queue for the link's status. The routing key is client data, so it is left out."""
         exchange, key = ("", self.direct_queue) if self.direct_queue else split_route(self.route)
-        return f"exchange {exchange!r} with routing key {key!r}" if exchange else f"queue {key!r}"
+        return f"exchange {exchange!r}" if exchange else f"queue {key!r}"
 
     def encode_publish(self, frame_max: int) -> list[bytes | memoryview]:
         method = _PUBLISH + self.route + (b"\1" if self.is_mandatory else b"\0")

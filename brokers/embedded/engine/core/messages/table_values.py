@@ -134,11 +134,11 @@ def fields_to_json(instance: object) -> dict[str, Any]:
 def arguments_from_json(value: object) -> dict[str, object]:
     """Decode the output of ``arguments_to_json``. Raise ``ValueError`` if it is malformed."""
     if not isinstance(value, dict):
-        raise ValueError(f"arguments must be an object, not {value!r}")
+        raise ValueError(f"arguments must be an object, not {type(value).__name__}")
     try:
         return {str(key): from_json(item) for key, item in value.items()}
     except (TypeError, AttributeError, ArithmeticError, RecursionError) as error:
-        raise ValueError(f"malformed arguments: {error!r}") from error
+        raise ValueError(f"malformed arguments ({type(error).__name__})") from error
 
 
 def to_compact_json(value: object, *, sort_keys: bool = False) -> str:

@@ -27,6 +27,7 @@ from brokers.embedded.engine.core.metadata.topology import (
 from brokers.embedded.engine.core.mqtt.topics import get_permission_name
 from brokers.embedded.engine.core.routing.budget import WorkBudget
 from brokers.embedded.engine.core.routing.patterns import matches
+from brokers.text.client_data import ROUTING_KEY, ClientData, quote
 from brokers.text.patterns.regex import compile_stored
 
 CONSOLE_USER = "amq.console"
@@ -101,10 +102,15 @@ class Authorizer(ABC):
         ``key`` None stands for every key. Raises ``AmqpError`` 406 when ``budget`` is used up.
         """
         if not self._allows_topic(access, exchange, key, budget):
-            topic = "all topics" if key is None else f"topic '{key}'"
+            topic = "all topics" if key is None else quote("topic '{key}'", key=ClientData(key, ROUTING_KEY))
             raise errors.access_refused(
-                f"access to {topic} in exchange '{exchange}' in vhost '{self._vhost}' "
-                f"refused for user '{self._user}'"
+                quote(
+                    "access to {topic} in exchange '{exchange}' in vhost '{vhost}' refused for user '{user}'",
+                    topic=topic,
+                    exchange=exchange,
+                    vhost=self._vhost,
+                    user=self._user,
+                )
             )
 
     def _check(self, access: Access, kind: ResourceKind, name: str) -> None:

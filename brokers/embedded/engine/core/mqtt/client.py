@@ -26,6 +26,7 @@ from brokers.embedded.engine.core.mqtt.pending import PendingSubscribe
 from brokers.embedded.engine.core.mqtt.publishes import RECEIVE_MAXIMUM, Publishes, to_route
 from brokers.embedded.engine.core.routing.budget import WorkBudget
 from brokers.embedded.engine.core.routing.topic import TopicTrie
+from brokers.text.client_data import ClientData, quote
 
 if TYPE_CHECKING:
     from brokers.embedded.engine.core.amqp.consumer import Consumer
@@ -267,7 +268,9 @@ class MqttFrontEnd:
         name = reader.read_binary()
         level = reader.read_integer(1)
         if name not in (b"MQTT", b"MQIsdp"):
-            raise packets.protocol_error(f"the protocol name is {name[:20]!r}")
+            raise packets.protocol_error(
+                quote("the protocol name is {name}", name=ClientData(repr(name[:20])))
+            )
         self._has_connect = True
         self.is_v5 = level == 5
         if (name, level) not in packets.VERSION_NAMES:
@@ -660,7 +663,8 @@ class MqttFrontEnd:
             is_new_shared = topics.is_shared(topic_filter) and topic_filter not in known
             if not topics.is_valid_filter(topic_filter):
                 reasons.append(Reason.TOPIC_FILTER_INVALID)
-                self.report_refusal(MqttError(Reason.TOPIC_FILTER_INVALID, repr(topic_filter[:80])))
+                text = quote("{topic_filter}", topic_filter=ClientData(repr(topic_filter[:80])))
+                self.report_refusal(MqttError(Reason.TOPIC_FILTER_INVALID, text))
             elif refusal := (yield from self._authorize(partial(self._check_subscription, subscription))):
                 self.report_refusal(refusal)
                 reasons.append(Reason.NOT_AUTHORIZED)

@@ -22,6 +22,7 @@ from brokers.embedded.engine.core.mqtt import messages, packets
 from brokers.embedded.engine.core.mqtt.messages import StoredProperties
 from brokers.embedded.engine.core.mqtt.packets import Properties, Property, Reason, encode_ack, encode_varint
 from brokers.embedded.engine.core.mqtt.topics import is_valid_topic, swap_separators
+from brokers.text.client_data import ClientData, quote
 
 if TYPE_CHECKING:
     from brokers.embedded.engine.core.mqtt.client import MqttFrontEnd
@@ -174,9 +175,10 @@ class Deliveries:
         if not (is_allowed and self._write(flags, topic, packet_id, properties.encoded, remaining_s, body)):
             if is_allowed or not is_valid_topic(topic):  # ``may_receive`` reports a missing permission.
                 reason = packets.Reason.PACKET_TOO_LARGE if is_allowed else packets.Reason.TOPIC_NAME_INVALID
-                self._client.report_refusal(
-                    packets.MqttError(reason, f"the client cannot receive a message for {topic[:80]!r}")
+                text = quote(
+                    "the client cannot receive a message for {topic}", topic=ClientData(repr(topic[:80]))
                 )
+                self._client.report_refusal(packets.MqttError(reason, text))
             self._settle([tag], Outcome.REJECT)
         elif qos:
             self._in_flight[packet_id] = (

@@ -25,6 +25,7 @@ from brokers.embedded.engine.core.mqtt.packets import (
 )
 from brokers.embedded.engine.core.mqtt.topics import is_valid_text, is_valid_topic, swap_separators
 from brokers.embedded.engine.core.mqtt.versions import RETAINED_AT_HEADER, Version
+from brokers.text.client_data import ClientData, quote
 
 QOS_HEADER: Final = "x-mqtt-publish-qos"
 OWNER_HEADER: Final = "x-mqtt-owner"
@@ -71,7 +72,8 @@ def to_header(qos: int, properties: Properties, extra: Table, body_size: int, no
         headers[_PAYLOAD_FORMAT_HEADER] = properties[Property.PAYLOAD_FORMAT]
     if (response_topic := properties.get(Property.RESPONSE_TOPIC)) is not None:
         if not is_valid_topic(response_topic.encode()):
-            raise protocol_error(f"the response topic {response_topic!r:.80} is not a valid topic name")
+            data = ClientData(repr(response_topic)[:80])
+            raise protocol_error(quote("the response topic {topic} is not a valid topic name", topic=data))
         headers[_RESPONSE_TOPIC_HEADER] = swap_separators(response_topic.encode()).decode()
     correlation_id = expiration = None
     if (correlation := properties.get(Property.CORRELATION_DATA)) is not None:

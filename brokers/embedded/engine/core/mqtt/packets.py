@@ -10,6 +10,7 @@ from typing import Any, Final
 from brokers.embedded.engine.core.amqp.constants import Reply
 from brokers.embedded.engine.core.amqp.errors import AmqpError
 from brokers.embedded.engine.core.mqtt.topics import is_valid_text
+from brokers.text.client_data import ClientText, quote
 
 CONNECT = 0x10
 CONNACK = 0x20
@@ -67,8 +68,9 @@ class Reason(IntEnum):
 class MqttError(AmqpError):
     """An error that closes the connection with a specific reason code."""
 
-    def __init__(self, reason: Reason, explanation: str) -> None:
-        super().__init__(Reply.NOT_ALLOWED.value, f"{reason.name} - {explanation}")
+    def __init__(self, reason: Reason, explanation: str | ClientText) -> None:
+        text = quote("{name} - {explanation}", name=reason.name, explanation=explanation)
+        super().__init__(Reply.NOT_ALLOWED.value, text)
         self.reason = reason
 
     def __str__(self) -> str:
@@ -147,7 +149,7 @@ def malformed(explanation: str) -> MqttError:
     return MqttError(Reason.MALFORMED_PACKET, explanation)
 
 
-def protocol_error(explanation: str) -> MqttError:
+def protocol_error(explanation: str | ClientText) -> MqttError:
     return MqttError(Reason.PROTOCOL_ERROR, explanation)
 
 

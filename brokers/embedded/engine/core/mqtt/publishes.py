@@ -41,6 +41,7 @@ from brokers.embedded.engine.core.mqtt.topics import (
     swap_separators,
 )
 from brokers.embedded.engine.core.mqtt.versions import Version
+from brokers.text.client_data import ClientData, quote
 
 if TYPE_CHECKING:
     from brokers.embedded.engine.core.mqtt.client import MqttFrontEnd
@@ -341,6 +342,10 @@ def to_route(exchange: str, topic: bytes) -> bytes:
     if not is_valid_topic(topic):
         raise MqttError(
             Reason.TOPIC_NAME_INVALID,
-            f"the topic {topic[:80]!r} must be 1 to {MAX_TOPIC_BYTES} bytes of UTF-8 without wildcards",
+            quote(
+                "the topic {topic} must be 1 to {limit} bytes of UTF-8 without wildcards",
+                topic=ClientData(repr(topic[:80])),
+                limit=MAX_TOPIC_BYTES,
+            ),
         )
     return short_string(exchange) + bytes((len(topic),)) + swap_separators(topic)

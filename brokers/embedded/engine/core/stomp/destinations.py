@@ -17,6 +17,7 @@ from brokers.embedded.engine.core.stomp.frames import (
     get_integer,
     parse_integer,
 )
+from brokers.text.client_data import ClientData, quote
 
 
 class Prefix(StrEnum):
@@ -55,16 +56,23 @@ def parse_destination(text: str, topic_exchange: str) -> Destination:
         raise StompError("Invalid destination", "Destination cannot be blank")
     match = _DESTINATION.fullmatch(text if "/" in text else f"{Prefix.QUEUE}/{text}")
     if match is None:
-        detail = f"'{text}' is not a valid destination.\nValid destination types are: {', '.join(Prefix)}.\n"
+        detail = quote(
+            "'{destination}' is not a valid destination.\nValid destination types are: {types}.\n",
+            destination=ClientData(text, "destination"),
+            types=", ".join(Prefix),
+        )
         raise StompError("Unknown destination", detail)
     prefix = Prefix(match[1])
     path = match[2] or ""
     if prefix is Prefix.TEMP_QUEUE:
-        raise StompError("Invalid destination", f"'{text}' is valid only in the 'reply-to' header\n")
+        data = ClientData(text, "destination")
+        detail = quote("'{destination}' is valid only in the 'reply-to' header\n", destination=data)
+        raise StompError("Invalid destination", detail)
     parts = [path[1:]] if prefix is Prefix.REPLY_QUEUE else path[1:].split("/")
     name, *rest = (part.replace("%2F", "/") for part in parts)
     if not name or len(rest) > (prefix is Prefix.EXCHANGE):
-        raise StompError("Invalid destination", f"'{path}' is not a valid {prefix[1:]} destination\n")
+        detail = quote("'{path}' is not a valid {kind} destination\n", path=ClientData(path), kind=prefix[1:])
+        raise StompError("Invalid destination", detail)
     if prefix is Prefix.EXCHANGE:
         return Destination(prefix, name, rest[0] if rest else "")
     return Destination(prefix, topic_exchange if prefix is Prefix.TOPIC else "", name)

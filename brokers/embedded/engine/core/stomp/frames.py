@@ -8,6 +8,7 @@ from typing import Final
 
 from brokers.embedded.engine.core.amqp.constants import Reply
 from brokers.embedded.engine.core.amqp.errors import AmqpError, frame_error
+from brokers.text.client_data import ClientData, ClientText, quote, to_client_text
 
 Headers = dict[str, str]
 
@@ -29,11 +30,13 @@ class StompError(AmqpError):
     Clients match on both, so they have RabbitMQ's wording where it has the same error.
     """
 
-    def __init__(self, message: str, detail: str, *, is_fatal: bool = False) -> None:
-        # The text is logged, so it must not have the client's control characters.
-        super().__init__(Reply.COMMAND_INVALID.value, f"{message} - {detail.strip()[:200]!r}")
+    def __init__(self, message: str, detail: str | ClientText, *, is_fatal: bool = False) -> None:
+        super().__init__(
+            Reply.COMMAND_INVALID.value, quote("{message}: {detail}", message=message, detail=detail)
+        )
+        self.text = " ".join(self.text.split())  # A detail has line breaks.
         self.message = message
-        self.detail = detail
+        self.detail = to_client_text(detail)
         self.is_fatal = is_fatal
 
 
@@ -96,7 +99,8 @@ class Parser:
         if (length := self._frame.headers.get("content-length")) is not None:
             self._content_length = parse_integer(length)
             if self._content_length is None or self._content_length < 0:
-                raise frame_error(f"content-length {length[:40]!r} is not a number of bytes")
+                value = ClientData(repr(length[:40]))
+                raise frame_error(quote("content-length {length} is not a number of bytes", length=value))
         return start + match.end() - head_start - held
 
     def _read_body(self, frame: Frame, buf: bytes, start: int) -> int:
@@ -126,7 +130,9 @@ def _parse_head(text: str) -> Frame:
     for line in lines:
         name, colon, value = line.partition(":")
         if not colon:
-            raise frame_error(f"a header of a {command[:40]!r} frame has no colon")
+            # After a NUL byte in a body without content-length, the rest of the body is taken for a command.
+            data = ClientData(repr(command[:40]))
+            raise frame_error(quote("a header of a {command} frame has no colon", command=data))
         if "\\" in line and command != "CONNECT":  # CONNECT precedes the version that enables escapes.
             name = _ESCAPE_SEQUENCE.sub(_unescape, name)
             value = _ESCAPE_SEQUENCE.sub(_unescape, value)
@@ -136,7 +142,8 @@ def _parse_head(text: str) -> Frame:
 
 def _unescape(match: re.Match[str]) -> str:
     if match[0] not in _UNESCAPED:
-        raise frame_error(f"a header has the undefined escape sequence {match[0]!r}")
+        data = ClientData(repr(match[0]))
+        raise frame_error(quote("a header has the undefined escape sequence {sequence}", sequence=data))
     return _UNESCAPED[match[0]]
 
 
@@ -164,7 +171,9 @@ def get_integer(headers: Headers, name: str, default: int = 0) -> int:
     if name not in headers:
         return default
     if (value := parse_integer(headers[name])) is None:
-        raise StompError("Invalid header", f"'{name}' must be an integer, not '{headers[name]}'.\n")
+        data = ClientData(headers[name], name)
+        detail = quote("'{name}' must be an integer, not '{value}'.\n", name=name, value=data)
+        raise StompError("Invalid header", detail)
     return value
 
 

@@ -22,7 +22,6 @@ from brokers.embedded.engine.core.amqp.errors import (
     AuthorizationPending,
     access_refused,
     precondition_failed,
-    truncate_reply_text,
 )
 from brokers.embedded.engine.core.amqp.limits import ITEM_OVERHEAD_BYTES
 from brokers.embedded.engine.core.amqp.routes import join_route, split_route
@@ -43,6 +42,7 @@ from brokers.embedded.engine.core.stomp.frames import (
     parse_integer,
 )
 from brokers.embedded.engine.core.stomp.headers import from_content_header, to_content_header
+from brokers.text.client_data import ClientData, ClientText, quote
 
 if TYPE_CHECKING:
     from collections.abc import Generator
@@ -227,11 +227,11 @@ class StompFrontEnd:
         self._write_error("Server cancelled subscription", detail, {"subscription": name})
 
     def on_error(self, error: AmqpError) -> None:
-        name, _, detail = error.text.partition(" - ")
+        name, _, detail = error.client_text.reveal().partition(" - ")
         message = name.lower()
         if isinstance(error, StompError):
             message = error.message
-            detail = error.detail
+            detail = error.detail.reveal()
         elif self._version and not self._session:
             message = "Bad CONNECT"
             if error.code == Reply.ACCESS_REFUSED:
@@ -265,14 +265,15 @@ class StompFrontEnd:
             if receipt is not None and len(receipt) > MAX_RECEIPT_LENGTH:
                 raise StompError("Invalid header", f"'receipt' exceeds {MAX_RECEIPT_LENGTH} characters.\n")
             if frame.command not in _HANDLERS:
-                raise StompError("Bad command", f'Could not interpret command "{frame.command}"\n')
+                detail = quote('Could not interpret command "{command}"\n', command=ClientData(frame.command))
+                raise StompError("Bad command", detail)
             yield from _HANDLERS[frame.command](self, frame) or ()
         except StompError as error:
             # As in RabbitMQ, the connection stays open, but not if a transaction could commit without this frame.
             if error.is_fatal or not self._session or frame.headers.get("transaction") in self._transactions:
                 raise
             self._connection.broker.refused(self._connection, error)
-            self._write_error(error.message, error.detail, _receipt_headers(receipt))
+            self._write_error(error.message, error.detail.reveal(), _receipt_headers(receipt))
 
     def _connect(self, frame: Frame) -> Steps:
         if self._session:
@@ -360,7 +361,8 @@ class StompFrontEnd:
             route = join_route(destination.exchange, destination.key)
             header = to_content_header(headers, len(frame.body))
         except ValueError as error:
-            raise StompError("Invalid header", f"The message cannot be stored: {error}\n") from None
+            detail = quote("The message cannot be stored: {error}\n", error=ClientText.from_error(error))
+            raise StompError("Invalid header", detail) from None
         message = _Message(route, header, frame.body, headers.get("receipt"))
         is_shared_queue = destination.prefix is Prefix.QUEUE
         is_remembered = is_shared_queue and destination.key in self._declared_queues
@@ -411,7 +413,7 @@ class StompFrontEnd:
                 self._write_receipt(receipt)
             else:
                 error = _rejection_error()
-                self._write_error(error.message, error.detail, _receipt_headers(receipt))
+                self._write_error(error.message, error.detail.reveal(), _receipt_headers(receipt))
                 self._connection.drop(error.text)
 
         if receipt is not None:
@@ -430,17 +432,26 @@ class StompFrontEnd:
         destination = self._parse_destination(frame)
         tag = _consumer_tag(frame)
         if tag in self._subscriptions:
-            detail = f"A subscription identified by '{tag}' already exists."
+            detail = quote("A subscription identified by '{tag}' already exists.", tag=ClientData(tag))
             raise StompError("Duplicated subscription identifier", detail, is_fatal=True)
         mode = headers.get("ack", "auto")
         prefetch = get_integer(headers, "prefetch-count")
         if mode not in ("auto", "client", "client-individual"):
             raise StompError(
-                "Invalid header", f"'ack' must be auto, client or client-individual, not '{mode}'.\n"
+                "Invalid header",
+                quote(
+                    "'ack' must be auto, client or client-individual, not '{mode}'.\n",
+                    mode=ClientData(mode, "ack"),
+                ),
             )
         if not 0 <= prefetch <= MAX_SHORT:
             raise StompError(
-                "Invalid header", f"'prefetch-count' must be 0 to {MAX_SHORT}, not {prefetch}.\n"
+                "Invalid header",
+                quote(
+                    "'prefetch-count' must be 0 to {limit}, not {count}.\n",
+                    limit=MAX_SHORT,
+                    count=ClientData(str(prefetch), "prefetch-count"),
+                ),
             )
         arguments = destinations.consumer_arguments(headers)
         queue = destination.key
@@ -476,8 +487,9 @@ class StompFrontEnd:
     def _unsubscribe(self, frame: Frame) -> Steps:
         tag = _consumer_tag(frame)
         if tag not in self._subscriptions:
-            detail = (
-                f"UNSUBSCRIBE must refer to an existing subscription.\n'{tag[len(_ID_TAG) :]}' not found.\n"
+            detail = quote(
+                "UNSUBSCRIBE must refer to an existing subscription.\n'{name}' not found.\n",
+                name=ClientData(tag[len(_ID_TAG) :]),
             )
             raise StompError("No subscription found", detail)
         subscription = self._subscriptions.pop(tag)
@@ -497,7 +509,8 @@ class StompFrontEnd:
         tag = parse_integer(number) or 0
         # Tags start at 1 on every connection, so an ID from before a reconnect could match another message.
         if not prefix.endswith(f"@@{self._session}") or tag not in self._connection.channel.unacked:
-            raise StompError("Message not found", f"'{headers[name]}' is not an unacknowledged message\n")
+            detail = quote("'{id}' is not an unacknowledged message\n", id=ClientData(headers[name], name))
+            raise StompError("Message not found", detail)
         outcome = Outcome.ACK
         if frame.command == "NACK":
             is_requeued = get_boolean(headers, "requeue", self._settings.requeues_nacked)
@@ -554,7 +567,8 @@ class StompFrontEnd:
     def _begin(self, frame: Frame) -> None:
         name = _transaction_name(frame)
         if name in self._transactions:
-            raise StompError("Bad transaction", f"Transaction '{name}' has already begun\n")
+            detail = quote("Transaction '{name}' has already begun\n", name=ClientData(name, "transaction"))
+            raise StompError("Bad transaction", detail)
         transaction = self._transactions[name] = _Transaction()
         self._account_transaction_bytes(transaction, self._parser.size)
         self._write_receipt(frame.headers.get("receipt"))
@@ -585,7 +599,8 @@ class StompFrontEnd:
     def _get_transaction(self, frame: Frame) -> _Transaction:
         name = _transaction_name(frame)
         if name not in self._transactions:
-            raise StompError("Bad transaction", f"Invalid transaction identifier: '{name}'\n")
+            detail = quote("Invalid transaction identifier: '{name}'\n", name=ClientData(name, "transaction"))
+            raise StompError("Bad transaction", detail)
         return self._transactions[name]
 
     def _account_transaction_bytes(self, transaction: _Transaction, size: int) -> None:
@@ -652,7 +667,9 @@ def _parse_heartbeats(text: str) -> list[int]:
     intervals = [parse_integer(part) for part in text.split(",", 2)]
     valid = [ms and max(ms, MIN_HEARTBEAT_MS) for ms in intervals if ms is not None and 0 <= ms < 2**32]
     if not len(valid) == len(intervals) == 2:
-        raise StompError("Bad CONNECT", f"'heart-beat' must be two numbers of milliseconds, not '{text}'")
+        data = ClientData(text, "heart-beat")
+        detail = quote("'heart-beat' must be two numbers of milliseconds, not '{value}'", value=data)
+        raise StompError("Bad CONNECT", detail)
     return valid
 
 
@@ -682,7 +699,7 @@ def _validate(method: m.Method) -> None:
     try:
         m.decode_method(m.encode(method))
     except ValueError as error:
-        raise precondition_failed(truncate_reply_text(str(error))) from None
+        raise precondition_failed(ClientText.from_error(error)) from None
 
 
 def _rejection_error() -> StompError:

@@ -10,12 +10,13 @@ from dataclasses import dataclass, field, replace
 from itertools import islice
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from brokers.embedded.engine.control.rows import REFUSAL_BURST_S, Refusal
+from brokers.embedded.engine.control.rows import REFUSAL_BURST_S, Refusal, RefusedData
 from brokers.embedded.engine.core.amqp.constants import AMQP_1_0_REFUSAL, AMQP_PROTOCOL
 from brokers.embedded.engine.core.amqp.routes import PUBLISH_IDS
 from brokers.embedded.engine.core.metadata.authorization import CONSOLE_USER, DEFAULT_EXCHANGE_NAME
 from brokers.embedded.engine.node.observers import observer
 from brokers.embedded.engine.safe_log import escape_field, unauthenticated_log
+from brokers.text.client_data import ClientData
 
 if TYPE_CHECKING:
     from brokers.embedded.engine.core.amqp.channel import Channel
@@ -85,6 +86,8 @@ class _Entry:
     bursts: list[float] = field(default_factory=list)
     logged_since: float = 0.0
     log_lines: int = 0
+    data: tuple[ClientData, ...] = ()
+    """The values for the placeholders in ``row.text``. They are not in the row, which every viewer receives."""
 
 
 class Refusals:
@@ -145,6 +148,7 @@ class Refusals:
             count,
             None if is_publish and not queues else queues,
             is_harmless,
+            error.client_text.data,
         )
 
     @observer
@@ -157,6 +161,7 @@ class Refusals:
         count: int = 1,
         queues: Sequence[tuple[str, str]] | None = (),
         is_harmless: bool = False,
+        data: Sequence[ClientData] = (),
     ) -> None:
         """Count refusals. ``queues`` are those that the client consumes from, or None for a mere publisher."""
         now = self._clock() / 1000
@@ -194,6 +199,8 @@ class Refusals:
             connections=tuple(dict.fromkeys((client.id, *row.connections)))[:MAX_EXAMPLES],
         )
         entry.row = row
+        # Before the login, no virtual host has masking rules for the data, and it can be a password.
+        entry.data = tuple(map(_clean_data, data)) if client.vhost else ()
         if now - entry.logged_since >= LOG_INTERVAL_S:
             entry.logged_since = now
             entry.log_lines = 0
@@ -251,7 +258,19 @@ class Refusals:
                 del self._owned[owner]
 
     def report(self) -> tuple[Refusal, ...]:
-        """Return the refusals. If there are too many, repeated faults come first, and users take turns."""
+        """Return the refusals, without client data."""
+        now = self._clock() / 1000
+        return tuple(
+            replace(entry.row, burst_ages=tuple(int(now - at) for at in entry.bursts))
+            for entry in self._select_reported()
+        )
+
+    def report_data(self) -> list[RefusedData]:
+        """Return the refusals with the client data that their latest errors have quoted."""
+        return [RefusedData(entry.row, entry.data) for entry in self._select_reported()]
+
+    def _select_reported(self) -> list[_Entry]:
+        """Return the entries. If there are too many, repeated faults come first, and users take turns."""
         now = self._clock() / 1000
         while self._entries and now - next(iter(self._entries.values())).row.last_at > RETENTION_S:
             self._remove_oldest()
@@ -263,10 +282,7 @@ class Refusals:
             return not entry.row.is_fault, turns[group] - len(entry.bursts)
 
         entries = [entry for entry in reversed(self._entries.values()) if entry.row.user != CONSOLE_USER]
-        return tuple(
-            replace(entry.row, burst_ages=tuple(int(now - at) for at in entry.bursts))
-            for entry in sorted(entries, key=take_turn)[:MAX_REPORTED_ENTRIES]
-        )
+        return sorted(entries, key=take_turn)[:MAX_REPORTED_ENTRIES]
 
 
 def classify(text: str) -> str:
@@ -277,3 +293,8 @@ def classify(text: str) -> str:
 
 def _clean(text: str) -> str:
     return escape_field(text, MAX_TEXT_CHARS)
+
+
+def _clean_data(data: ClientData) -> ClientData:
+    value = _clean(data.value)
+    return data if value == data.value else ClientData(value)

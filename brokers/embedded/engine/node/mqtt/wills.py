@@ -97,7 +97,7 @@ class Wills(Forwarder[DueWill]):
                 current = await self._cluster.calls.call_node(self._cluster.local.me.id, command)
         except (ControlError, TimeoutError) as error:
             # The retained queue must not delay the others. It checks the version when the will arrives.
-            _log.debug("the retained value of %r is unknown: %r", key, error)
+            _log.debug("the retained value for %s is unknown: %r", due, error)
         version = Version(due.will.ended_at, due.will.id, WILL_SEQUENCE)
         if current is None or version.replaces(current, 0):
             self._run_soon(self._send, due)
@@ -127,7 +127,9 @@ class Wills(Forwarder[DueWill]):
         except AmqpError as error:
             owner = Client("", will.owner, due.vhost.name, due.client_id)
             text = f"{due} is dropped: {error.text}"
-            self._refusals.record(owner, text, classify(error.text), ("exchange", will.exchange))
+            self._refusals.record(
+                owner, text, classify(error.text), ("exchange", will.exchange), data=error.client_text.data
+            )
             self._on_done(due, True)
             return
         by_group = metadata.state.by_group

@@ -150,5 +150,5 @@ def check_properties(properties: BasicProperties) -> None:
     Raise ``AmqpError`` 406 for an invalid expiration, CC or BCC.
     """
     if properties.expiration is not None:
-        parse_expiration(properties.expiration, quotes_value=False)  # Other users see an operation's error.
+        parse_expiration(properties.expiration)
     check_sender_routes(properties.headers or {})

@@ -1,0 +1,35 @@
+"""The names of the console's own queues, and whose permissions apply to them. See decision 0164.
+
+Give a new queue of the console a name that starts with ``mqconsole-``. No role's pattern then matches it. If it
+holds the messages of one other queue, name it after that queue, and add its prefix to ``_COPY_PREFIXES``.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from brokers.embedded.engine.core.metadata.site import LOCAL_VHOSTS
+from brokers.embedded.engine.core.metadata.topology import DELETED_PREFIX
+
+TASK_EVENT_QUEUE_PREFIX: Final = "celeryev.mqconsole-"
+HISTORY_STREAM_PREFIX: Final = "mqconsole-history-"
+"""A history stream's name is this prefix followed by the queue's name."""
+
+_COPY_PREFIXES: Final = (HISTORY_STREAM_PREFIX,)
+"""A queue whose name is one of these prefixes followed by another queue's name has that queue's permissions."""
+_RESERVED_PREFIXES: Final = ("mqconsole-", "mqconsole.", TASK_EVENT_QUEUE_PREFIX, DELETED_PREFIX)
+
+
+def is_console_vhost(vhost: str) -> bool:
+    """Return whether the virtual host is the console's own. It can hold the messages of any other one."""
+    return vhost in LOCAL_VHOSTS
+
+
+def find_governing_queue(name: str) -> str | None:
+    """Return the name of the application's queue whose permissions apply to the queue ``name``.
+
+    Return None if the queue belongs to the console, and can hold any message of its virtual host.
+    """
+    while prefix := next(filter(name.startswith, _COPY_PREFIXES), None):
+        name = name.removeprefix(prefix)
+    return None if name.startswith(_RESERVED_PREFIXES) else name
