@@ -28,16 +28,18 @@ def predict_losses(
     route: Router,
     *,
     has_fixed_ttl: bool = False,
+    can_fill_up: Callable[[Queue], bool] = lambda _queue: False,
 ) -> dict[str, Count]:
     """Return the number of messages that ``queue`` can lose through a change of policies, by policy key.
 
-    With ``has_fixed_ttl``, messages keep the TTL that they were enqueued with.
+    With ``has_fixed_ttl``, messages keep the TTL that they were enqueued with. In a queue that ``can_fill_up``,
+    later messages push the backlog out at any length limit.
     """
     old = behavior_of(queue, matcher.definition(queue, before))
     new = strictest_behavior(
         [behavior_of(queue, option) for option in matcher.possible_definitions(queue, after)]
     )
-    losses = _compare_settings(queue, old, new, route, has_fixed_ttl)
+    losses = _compare_settings(queue, old, new, route, has_fixed_ttl, can_fill_up)
     return {key: count for key, count in losses if key == "expires" or not count.is_zero}
 
 
@@ -55,7 +57,12 @@ def can_lose_while_waiting(vhost: str, behavior: QueueBehavior, route: Router) -
 
 
 def _compare_settings(
-    queue: Queue, before: QueueBehavior, after: QueueBehavior, route: Router, has_fixed_ttl: bool
+    queue: Queue,
+    before: QueueBehavior,
+    after: QueueBehavior,
+    route: Router,
+    has_fixed_ttl: bool,
+    can_fill_up: Callable[[Queue], bool],
 ) -> Iterator[tuple[str, Count]]:
     old = before.settings
     new = after.settings
@@ -74,7 +81,11 @@ def _compare_settings(
             ("max-length-bytes", queue.byte_count, *sizes),
         ):
             if limit is not None and (starts_dropping or is_stricter(limit, old_limit)):
-                yield key, _count_excess(backlog, usage, limit)
+                excess = _count_excess(backlog, usage, limit)
+                is_exposed = excess.is_zero and drops_head and not new.stream and not backlog.is_zero
+                if is_exposed and can_fill_up(queue) and drops_dead_letters(queue.vhost, after, route):
+                    excess = UNKNOWN
+                yield key, excess
     if after.ttl is not None and is_stricter(after.ttl, before.ttl):
         # Even if the backlog stays, its age shows whether the messages behind it will expire.
         is_in_time = queue.oldest_age is not None and 1000 * queue.oldest_age < after.ttl

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from typing import Final
 
 from brokers.domain.types import Queue
 from brokers.embedded.engine.core.queue.priorities import MAX_NORMAL_PRIORITY
@@ -55,6 +56,9 @@ class QueueBehavior:
         )
 
 
+NO_LIMITS: Final = QueueBehavior(QueueSettings())
+
+
 def behavior_of(queue: Queue, definition: Mapping[str, object]) -> QueueBehavior:
     """Return the TTL, limits and priorities of an embedded cluster's ``queue`` under the policy ``definition``."""
     max_priority = queue.arguments.get("x-max-priority")
@@ -65,6 +69,16 @@ def behavior_of(queue: Queue, definition: Mapping[str, object]) -> QueueBehavior
         Priorities(max_priority if isinstance(max_priority, int) else 0, is_two_tier),
         "x-delivery-limit" in queue.arguments or "delivery-limit" in definition,
     )
+
+
+def backlog_ttl(queue: Queue, behavior: QueueBehavior) -> int | None:
+    """Return the longest TTL that a message in ``queue`` may have. It keeps the TTL with which it arrived."""
+    if behavior.settings.stream:
+        return behavior.ttl
+    if queue.storage is not None and (reported := queue.storage.max_ttl) is not None:
+        return None if reported >= UNLIMITED else reported
+    # A policy may be newer than the messages, but an argument is as old as the queue.
+    return behavior_of(queue, {}).ttl
 
 
 def strictest_behavior(behaviors: Sequence[QueueBehavior]) -> QueueBehavior:

@@ -18,6 +18,8 @@ from brokers.text.translatable import gettext_noop, join_texts
 
 Alteration = Literal["amqp10", "user_id", "routing_headers"]
 
+PERSISTENT: Final = 2
+"""The ``delivery_mode`` of a message that a durable classic queue writes to disk."""
 INSPECTION_TIMEOUT_S: Final = 4.0
 """The time limit for reading the selected messages to preview an operation.
 
@@ -119,6 +121,9 @@ class MessageSummary:
     priorities: set[int] = field(default_factory=set)
     alterations: Counter[Alteration] = field(default_factory=Counter)
     has_deduplication_header: bool = False
+    persistent: int = 0
+    without_expiration: int = 0
+    """The numbers of messages that are known to have ``delivery_mode`` 2, and to have no ``expiration``."""
 
     def add(
         self, key: str, size: int, properties: Mapping[str, Any], publisher: ClientPublisher | None
@@ -130,5 +135,7 @@ class MessageSummary:
         priority = properties.get("priority")
         self.priorities.add(priority if isinstance(priority, int) else 0)
         self.has_deduplication_header |= DEDUPLICATION_HEADER in (properties.get("headers") or ())
+        self.persistent += properties.get("delivery_mode") == PERSISTENT
+        self.without_expiration += properties.get("expiration") is None
         if publisher is not None:
             self.alterations.update(publisher.alterations(properties))

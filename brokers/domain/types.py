@@ -228,6 +228,11 @@ class Queue(rows.Queue):
         return self.gate is not None and self.gate.paused is not None
 
     @property
+    def is_stalled(self) -> bool:
+        """True if the queue is paused or is not known to have a consumer."""
+        return self.is_paused or not self.consumers
+
+    @property
     def is_breaker_open(self) -> bool:
         return self.gate is not None and self.gate.is_breaker_open
 

@@ -74,7 +74,7 @@ def test_a_replay_inspects_the_whole_selection(
     shop: Broker, embedded: Broker, name: str, source_type: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # After this timeout, a plan assumes that every bound queue gets all messages.
-    monkeypatch.setattr("brokers.framework.operations.destinations.ROUTING_TIMEOUT_S", WAIT_TIMEOUT_S)
+    monkeypatch.setattr("brokers.framework.operations.routing.ROUTING_TIMEOUT_S", WAIT_TIMEOUT_S)
     broker = shop if name == "shop" else embedded
     declare(broker, SOURCE, source_type)
     declare(broker, TARGET, "quorum")

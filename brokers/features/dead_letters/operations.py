@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import secrets
 import time
-from collections.abc import Generator, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
+from functools import cache
+from itertools import islice
 from typing import ClassVar, Final, NamedTuple, TypeVar
 
 from pydantic import Field
@@ -27,10 +29,12 @@ from brokers.adapters.interfaces.dead_letters import (
     RedriveTarget,
     edited_properties,
 )
+from brokers.adapters.interfaces.topology import DELAYED_EXCHANGE_TYPE
 from brokers.adapters.republishing import INSPECTION_TIMEOUT_S, MessageSummary
 from brokers.domain.counts import Count
-from brokers.domain.effects import Effect
+from brokers.domain.effects import Effect, side_effect
 from brokers.domain.errors import ClusterError, NotFound
+from brokers.domain.types import Queue
 from brokers.framework.operations.base import (
     READS_QUEUES,
     RETRYABLE_ERRORS,
@@ -52,7 +56,8 @@ from brokers.framework.operations.destinations import (
     MessageVolume,
     Sample,
     destination_params,
-    predict_routed_volumes,
+    find_queues,
+    volumes_of,
 )
 from brokers.framework.operations.filters import Filter, message_filters
 from brokers.framework.operations.parameters import (
@@ -61,8 +66,10 @@ from brokers.framework.operations.parameters import (
     Name,
     NonNegativeInt,
 )
+from brokers.framework.operations.relocation import Relocation
 from brokers.framework.operations.results import Cursor, Result, StoredModel
 from brokers.framework.operations.risks import allows_alteration
+from brokers.framework.operations.routing import ExchangeGraph, Routing
 from brokers.framework.operations.routing_access import has_routing_headers
 from brokers.framework.operations.search_gaps import describe_search_gaps
 from brokers.framework.operations.selection import (
@@ -99,6 +106,10 @@ class TooManyDeadLetteredAgain(ClusterError):
 MIN_INSPECTED_MESSAGES: Final = 10_000
 """Messages that a redrive preview inspects even after its timeout, so that warnings do not vary with load."""
 INSPECTION_PAGE_SIZE: Final = 500
+MAX_KEY_SAMPLE_MESSAGES: Final = 1000
+"""Messages whose routing keys show where a destination would dead-letter them."""
+WHOLE_QUEUE_SHARE: Final = 0.9
+"""A selection with this share of the ready messages is the whole queue. A few arrivals must not change that."""
 
 
 class SelectionParameters(QueuedMessageParameters):
@@ -115,10 +126,6 @@ class SelectionParameters(QueuedMessageParameters):
         default=0,
         description="Number of matching messages that stay in the queue because of the oldest limit.",
     )
-
-    @property
-    def is_whole_queue(self) -> bool:
-        return criteria_of(self.selection) <= {"end", "cursor"} and not self.oldest
 
 
 class RedriveParameters(SelectionParameters, DestinationParameters):
@@ -287,6 +294,7 @@ class Redrive(
     ) -> Plan[RedriveParameters]:
         if params.edit and len(params.positions or ()) != 1:
             raise PreconditionFailed(_("Only a single message can be edited."))
+        queue = cluster.recount(cluster.queue(params.vhost, params.name))
         resolved, origin_queues, filters = resolve_selection(row, cluster, params)
         sample, origins = _inspect(cluster, resolved, origin_queues)
         origin_queues = sorted(origins - {""})  # The summary lacks the causes that are not counted yet.
@@ -298,12 +306,16 @@ class Redrive(
             resolved = resolved.replace(origins=origin_queues, is_confined=not row.allows(WRITES_CLUSTER))
         if params.queue == params.name:
             raise PreconditionFailed(_("The messages are already in that queue. Choose another destination."))
-        queue = cluster.queue(params.vhost, params.name)
         # A queue is an origin of the whole selection only if no other queue dead-lettered any of it.
         returns_to = origins if params.queue is None or len(origins) == 1 else ()
-        resolved = resolved.replace(
-            **destination_params(_destination_volumes(cluster, resolved, sample, origins), sample, returns_to)
+        volumes, relocation = _predict_destinations(cluster, resolved, sample, origins)
+        is_readdressed = params.queue is not None and not row.allows(WRITES_CLUSTER)
+        relocation = relocation.with_dead_letter_routes(
+            cluster,
+            find_queues(cluster, params.vhost, volumes),
+            _key_reader(cluster, resolved, is_readdressed),
         )
+        resolved = resolved.replace(**destination_params(volumes, sample, returns_to), relocation=relocation)
         lines = [
             _("%(messages)s in %(queue)s will be %(action)s.")
             % {
@@ -351,7 +363,7 @@ class Redrive(
             Effect("move", "message", *queue.key, Count.estimated(resolved.count)),
             *sample.alteration_risks(cluster, params),
         ]
-        if params.is_whole_queue:
+        if _is_whole_queue(resolved.count, queue):
             effects.append(Effect("republish", "queue", *queue.key))
         if params.edit:
             effects.append(Effect("alter", "message", *queue.key))
@@ -373,7 +385,15 @@ class Redrive(
     def indirect_risks(
         self, cluster: Cluster, params: RedriveParameters, transfers: Sequence[Transfer]
     ) -> Iterable[Effect]:
-        return dead_letter_risks(cluster, transfers, drained_queue=params.name)
+        yield from dead_letter_risks(cluster, transfers, drained_queue=params.name)
+        if not params.exchange:
+            return
+        if (
+            DELAYED_EXCHANGE_TYPE
+            in ExchangeGraph.read(cluster.topology(), params.vhost, params.exchange).types
+        ):
+            text = _("%s can delay messages, and drops those that match no binding when they are due.")
+            yield side_effect("drop", "delayed-exchange", text % params.exchange, (params.vhost, None))
 
     def compare_counts(
         self, cluster: Cluster, params: RedriveParameters, result: RedriveResult
@@ -768,18 +788,53 @@ def _first_messages(browser: MessageBrowser, params: SelectionParameters) -> Ite
             return
 
 
-def _destination_volumes(
+def _is_whole_queue(selected: int, queue: Queue) -> bool:
+    """Return whether the selection leaves almost no backlog, whatever its criteria. One message is no backlog."""
+    return selected > 1 and selected >= WHOLE_QUEUE_SHARE * queue.ready_count.known_part
+
+
+def _predict_destinations(
     cluster: Cluster, params: RedriveParameters, sample: Sample, origins: set[str]
-) -> dict[str, MessageVolume]:
+) -> tuple[dict[str, MessageVolume], Relocation]:
+    relocation = Relocation(
+        has_expiration=sample.summary.without_expiration < sample.total,
+        has_transient=sample.summary.persistent < sample.total,
+    )
     if params.queue is not None:
-        return sample.with_key(params.queue).volumes_by_key()
-    if params.exchange is not None:
-        key = params.routing_key
-        return predict_routed_volumes(
-            cluster, params.vhost, params.exchange, sample if key is None else sample.with_key(key)
-        )
-    loads = sample.volumes_by_key(origins)
-    return {name: load for name, load in loads.items() if not params.is_confined or name in params.origins}
+        return sample.with_key(params.queue).volumes_by_key(), relocation
+    if params.exchange is None:
+        volumes = sample.volumes_by_key(origins)
+        allowed = params.origins if params.is_confined else volumes
+        return {name: volume for name, volume in volumes.items() if name in allowed}, relocation
+    if params.routing_key is not None:
+        sample = sample.with_key(params.routing_key)
+    routing = Routing.trace(cluster, params.vhost, params.exchange, sample.counts)
+    relocation = relocation.with_routing(params.exchange, routing, has_all_keys=not sample.uninspected)
+    return volumes_of(routing, sample), relocation
+
+
+def _key_reader(
+    cluster: Cluster, params: RedriveParameters, is_readdressed: bool
+) -> Callable[[str], Collection[str]]:
+    """Return a function that finds the routing keys with which the messages arrive in a queue."""
+
+    @cache
+    def read_causes() -> list[Mapping[str, str]]:
+        messages = islice(_first_messages(cluster.unmasked().browser(), params), MAX_KEY_SAMPLE_MESSAGES)
+        return [message["cause"] for message in messages]
+
+    def read_keys(queue: str) -> Collection[str]:
+        if params.exchange is not None and params.routing_key is not None:
+            return [params.routing_key]
+        # A client reaches a single queue only through the default exchange.
+        if params.exchange is None and (is_readdressed or cluster.client_publisher() is not None):
+            return [queue]
+        causes = read_causes()
+        if params.queue is None:
+            causes = [cause for cause in causes if cause["queue"] == queue] or causes
+        return {cause["routing_key"] for cause in causes}
+
+    return read_keys
 
 
 def describe_skipped_messages(result: RemovalResult) -> str:

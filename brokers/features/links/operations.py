@@ -23,9 +23,10 @@ from brokers.adapters.interfaces.shovels import (
     without_credentials,
 )
 from brokers.domain.counts import UNKNOWN, Count
+from brokers.domain.definition_items import planned_queue
 from brokers.domain.effects import Effect, side_effect
 from brokers.domain.health import Health
-from brokers.domain.types import Capability
+from brokers.domain.types import Capability, Queue
 from brokers.framework.operations.base import (
     WRITES_CLUSTER,
     OperationType,
@@ -36,6 +37,7 @@ from brokers.framework.operations.base import (
     refuse_if,
 )
 from brokers.framework.operations.cluster_checks import format_names
+from brokers.framework.operations.destinations import find_queues
 from brokers.framework.operations.parameters import (
     Internal,
     JsonObject,
@@ -45,7 +47,13 @@ from brokers.framework.operations.parameters import (
 )
 from brokers.framework.operations.readback import METADATA_TIMEOUT_S, format_value, verify_deleted
 from brokers.framework.operations.results import Result
-from brokers.framework.operations.side_effects import displacement_risks, federation_risks, forwarding_risks
+from brokers.framework.operations.routing import reachable_queues
+from brokers.framework.operations.side_effects import (
+    displacement_risks,
+    federation_risks,
+    forwarding_risks,
+    relocation_risks,
+)
 from brokers.framework.permissions.authorization import CLUSTER, Access
 from brokers.text import plurals
 from brokers.text.naming import queue_name
@@ -154,12 +162,36 @@ def _restart_risks(cluster: Cluster, params: LinkParameters) -> Iterator[Effect]
 def _forwarding_effects(cluster: Cluster, value: Mapping[str, Any]) -> Iterator[Effect]:
     """Yield the effects of a running link. Only a destination in this cluster can be checked."""
     yield Effect("move", "message", name=value.get("src-queue"), count=UNKNOWN)
-    for uri in map(urlsplit, list_uris(value.get("dest-uri"))):
-        vhost = unquote(uri.path[1:]) or "/"
-        if not uri.hostname and "dest-queue" in value:
-            yield from displacement_risks(cluster, vhost, [value["dest-queue"]])
-        elif not uri.hostname and value.get("dest-exchange"):
-            yield from forwarding_risks(cluster, vhost, value["dest-exchange"])
+    sources = [
+        (vhost, value["src-queue"]) for vhost in _local_vhosts(value.get("src-uri")) if "src-queue" in value
+    ]
+    for vhost in _local_vhosts(value.get("dest-uri")):
+        if "dest-queue" in value:
+            destinations = [_find_destination(cluster, vhost, value)]
+            behaviors = cluster.topology().behaviors(destinations)
+            planned = {queue.key: (queue, behaviors[queue.key]) for queue in destinations}
+            yield from displacement_risks(cluster, vhost, [value["dest-queue"]], planned=planned)
+        elif exchange := value.get("dest-exchange"):
+            names = reachable_queues(cluster, vhost, exchange, value.get("dest-exchange-key"))
+            destinations = find_queues(cluster, vhost, names)
+            yield from forwarding_risks(cluster, vhost, exchange)
+        else:
+            continue
+        for source in sources:
+            yield from relocation_risks(cluster, source, destinations)
+
+
+def _find_destination(cluster: Cluster, vhost: str, value: Mapping[str, Any]) -> Queue:
+    """Return a shovel's destination queue, or else the one that it declares."""
+    name = value["dest-queue"]
+    arguments = value.get("dest-queue-args")
+    declared = planned_queue(vhost, name, arguments if isinstance(arguments, Mapping) else {})
+    return cluster.find_queue(vhost, name) or declared
+
+
+def _local_vhosts(uris: object) -> list[str]:
+    """Return the virtual hosts of the URIs that have no host, and therefore refer to this cluster."""
+    return [unquote(uri.path[1:]) or "/" for uri in map(urlsplit, list_uris(uris)) if not uri.hostname]
 
 
 def _interruption_warnings(

@@ -10,7 +10,7 @@ from typing import Final, Generic, TypeVar
 
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.shovels import Endpoint
-from brokers.adapters.interfaces.topology import DELAYED_EXCHANGE_TYPE, Overflow, PolicyRow
+from brokers.adapters.interfaces.topology import DELAYED_EXCHANGE_TYPE, Overflow, PolicyRow, QueueBehavior
 from brokers.domain.errors import TemporarilyUnavailable
 from brokers.domain.types import Queue
 from brokers.features.moves import delays
@@ -53,6 +53,12 @@ from brokers.framework.operations.conservation import (
 )
 from brokers.framework.operations.risks import is_accepted, risk_refusal
 from brokers.framework.operations.side_effects import create_router
+from brokers.framework.operations.storage import (
+    Durability,
+    StorageChange,
+    storage_of_arrivals,
+    storage_of_backlog,
+)
 from brokers.system import clock
 from brokers.system.polling import Poller
 from brokers.text import plurals
@@ -133,8 +139,29 @@ def describe_transfers(
             requeues_rejected=link.shovel_cluster.shovels().requeues_rejected,
             retries_rejected=True,
             lacks_dead_letter_exchange=is_left_behind(behavior.settings.dead_letter_exchange),
+            storage=_storage_change(params, (source, sources[source.key]), (destination, behavior)),
         )
     return transfers
+
+
+def _storage_change(
+    params: MoveParameters, source: tuple[Queue, QueueBehavior], destination: tuple[Queue, QueueBehavior]
+) -> StorageChange:
+    """Compare a queue with its successor, which takes over its clients. The user has chosen its replication."""
+    queue, behavior = source
+    before = storage_of_backlog(queue, behavior)
+    before = replace(
+        before,
+        durability=min(before.durability, Durability.DISK),
+        is_temporary=queue.exclusive or queue.auto_delete,
+        expires=None if destination[1].needs_consumers else behavior.settings.expires,
+    )
+    is_reported = queue.storage is not None and queue.storage.max_ttl is not None
+    if not is_reported and not isinstance(params, MoveQueueParameters):
+        # RabbitMQ does not report the backlog's TTL. A virtual host takes its policies along, and needs an admin.
+        before = replace(before, ttl=behavior.ttl)
+    has_expiration = params.inspection_of(queue.name).has_expiration
+    return StorageChange(before, storage_of_arrivals(*destination), has_expiration=has_expiration)
 
 
 class MoveRun(Transport, Generic[AnyMoveCursor]):

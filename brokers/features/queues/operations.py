@@ -44,6 +44,7 @@ from brokers.framework.operations.cluster_checks import (
     format_queue_names,
     leadership_problem,
 )
+from brokers.framework.operations.inflows import arrival_risks, running_transfers
 from brokers.framework.operations.parameters import JsonObject, Name, QueueParameters
 from brokers.framework.operations.readback import METADATA_TIMEOUT_S, differences
 from brokers.framework.operations.results import Result
@@ -92,6 +93,9 @@ class DeclareQueue(QueueOperation[DeclareQueueParameters, DeclareQueueResult]):
     ) -> Plan[DeclareQueueParameters]:
         if cluster.find_queue(params.vhost, params.name) is None:
             effects = [Effect("create", "queue", params.vhost, params.name)]
+            effects += arrival_risks(
+                running_transfers(row, cluster, params.vhost), (params.vhost, params.name)
+            )
             return Plan(tuple(_declare_lines(params)), (), {}, params, effects=effects)
         raise RequestRejected(
             _("Queue %s already exists. Choose another name.") % queue_name(params.vhost, params.name)

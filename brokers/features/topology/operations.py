@@ -40,6 +40,7 @@ from brokers.framework.operations.base import (
 )
 from brokers.framework.operations.cluster_checks import format_names
 from brokers.framework.operations.filters import message_filters
+from brokers.framework.operations.inflows import find_inflows
 from brokers.framework.operations.parameters import (
     JsonObject,
     Name,
@@ -60,7 +61,7 @@ from brokers.framework.operations.selection import (
 from brokers.framework.operations.side_effects import (
     EXPIRY_NOTICE,
     auto_delete_effects,
-    displacement_risks,
+    binding_risks,
     federation_risks,
     forwarding_risks,
     policy_risks,
@@ -342,8 +343,7 @@ class Bind(TopologyOperation[BindingParameters, BindingResult]):
             _("Messages that were published earlier are not affected."),
         ]
         effects = [Effect("create", "binding", params.vhost, params.source)]
-        if params.destination_type == "queue":
-            effects += displacement_risks(cluster, params.vhost, [params.destination], 1, 1)
+        effects += binding_risks(cluster, params.binding, find_inflows(row, cluster, params.vhost))
         return Plan(tuple(lines), (), params.public_values(), params, effects=effects)
 
     def run(self, cluster: Cluster, params: BindingParameters, report: Report) -> BindingResult:
@@ -448,7 +448,7 @@ class SetPolicy(TopologyOperation[SetPolicyParameters, NameResult]):
         is_change = before is None or replace(before, queues=0, exchanges=0) != policy
         effects = [
             Effect("change" if before else "create", "policy", params.vhost, params.name),
-            *policy_risks(cluster, [policy], before),
+            *policy_risks(cluster, [policy], before, find_inflows(row, cluster, params.vhost)),
             *federation_risks(cluster, [policy, before or policy] if is_change else []),
         ]
         return Plan(
@@ -581,7 +581,7 @@ class DeletePolicy(TopologyOperation[PolicyParameters, NameResult]):
         basis = {"policy": str(policy)}
         effects = [
             Effect("delete", "policy", params.vhost, params.name),
-            *policy_risks(cluster, [], policy),
+            *policy_risks(cluster, [], policy, find_inflows(row, cluster, params.vhost)),
             *federation_risks(cluster, [policy]),
         ]
         return Plan(tuple(lines), (), basis, params, effects=effects)

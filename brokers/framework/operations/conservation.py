@@ -2,7 +2,7 @@
 
 Before the operation, ``preflight`` predicts from ``Transfer`` records whether a destination queue could drop or
 reorder messages. Afterward, ``reconcile`` compares the expected and the actual counts in ``CountComparison``
-records. The rules about length limits, TTL, delivery limits and priorities are in this module only.
+records. The rules that depend on the number of messages and on priorities are here. ``storage`` has the others.
 """
 
 from __future__ import annotations
@@ -14,10 +14,15 @@ from typing import Final
 
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.topology import Overflow, QueueBehavior
-from brokers.adapters.queue_behavior import Priorities, is_stricter
+from brokers.adapters.queue_behavior import NO_LIMITS, Priorities
 from brokers.domain.counts import Count
 from brokers.domain.effects import Action, Effect, side_effect
 from brokers.domain.types import Queue, QueueKey
+from brokers.framework.operations.storage import (
+    StorageChange,
+    storage_of_arrivals,
+    storage_of_original,
+)
 from brokers.system import clock
 from brokers.text.naming import queue_name
 from brokers.text.translatable import gettext as _
@@ -53,6 +58,17 @@ class Transfer:
     """True if one publish reaches other queues too. They keep a message that this queue rejects."""
     converted: int = 0
     """Messages known to have lost AMQP 1.0 properties in RabbitMQ's conversion to AMQP 0-9-1."""
+    storage: StorageChange | None = None
+    """Set by an operation that removes the messages from their source. None for copies."""
+
+    @property
+    def storage_change(self) -> StorageChange:
+        if self.storage is not None:
+            return self.storage
+        before = storage_of_original(self.source or NO_LIMITS)
+        if self.behavior.needs_consumers:
+            before = replace(before, expires=None)
+        return StorageChange(before, storage_of_arrivals(self.destination, self.behavior))
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,18 +102,11 @@ def preflight(transfer: Transfer) -> Iterator[Effect]:
     """Yield the ways in which the destination could lose or reorder the messages of ``transfer``."""
     if transfer.messages == 0:
         return
-    name = queue_name(*transfer.destination.key)
-    settings = transfer.behavior.settings
-    limits = "/".join(str(limit) for limit in (settings.max_length, settings.max_bytes) if limit is not None)
-    # A cause includes its limit, so that accepting it does not accept a limit that is set later.
+    if text := _length_risk(transfer):
+        yield _risk(transfer, "drop", _length_cause(transfer), text)
+    yield from storage_risks(transfer.destination, transfer.storage_change)
     checks: tuple[tuple[Action, str, Callable[[Transfer], str | None]], ...] = (
-        ("drop", f"{settings.overflow}={limits}", _length_risk),
-        ("drop", f"message-ttl={transfer.behavior.ttl}", _ttl_risk),
-        ("drop", f"expires={settings.expires}", _expiry_risk),
-        ("drop", "deduplication", _deduplication_risk),
-        ("drop", f"delivery-limit={settings.delivery_limit}", _delivery_limit_risk),
         ("drop", "dead-letter-exchange", _dead_letter_risk),
-        ("drop", "last-value", _last_value_risk),
         ("reorder", "priority", _priority_risk),
         ("reorder", "retry", _retry_risk),
         ("duplicate", "fan-out", _fan_out_risk),
@@ -105,12 +114,14 @@ def preflight(transfer: Transfer) -> Iterator[Effect]:
     )
     for action, cause, check in checks:
         if text := check(transfer):
-            yield side_effect(
-                action,
-                cause,
-                _("%(queue)s: %(text)s") % {"queue": name, "text": text},
-                transfer.destination.key,
-            )
+            yield _risk(transfer, action, cause, text)
+
+
+def storage_risks(destination: Queue, change: StorageChange) -> Iterator[Effect]:
+    """Yield a risk of loss for each way in which ``destination`` stores the messages less safely."""
+    for degradation in change.degradations():
+        text = _about(destination, degradation.describe())
+        yield side_effect("drop", degradation.cause, text, destination.key)
 
 
 def overflow_risks(transfer: Transfer) -> list[Effect]:
@@ -118,10 +129,19 @@ def overflow_risks(transfer: Transfer) -> list[Effect]:
     return [risk for risk in preflight(transfer) if risk.cause.startswith(Overflow.DROP_HEAD)]
 
 
-def _last_value_risk(transfer: Transfer) -> str | None:
-    if transfer.destination.mqtt_role != "retained":
-        return None
-    return _("it keeps one message per MQTT topic, so each message replaces the retained one or is dropped.")
+def _risk(transfer: Transfer, action: Action, cause: str, text: str) -> Effect:
+    return side_effect(action, cause, _about(transfer.destination, text), transfer.destination.key)
+
+
+def _about(queue: Queue, text: str) -> str:
+    return _("%(queue)s: %(text)s") % {"queue": queue_name(*queue.key), "text": text}
+
+
+def _length_cause(transfer: Transfer) -> str:
+    """Include the limits, so that accepting this risk does not accept a limit that is set later."""
+    settings = transfer.behavior.settings
+    limits = "/".join(str(limit) for limit in (settings.max_length, settings.max_bytes) if limit is not None)
+    return f"{settings.overflow}={limits}"
 
 
 def _conversion_risk(transfer: Transfer) -> str | None:
@@ -220,10 +240,11 @@ def compare_destination_depth(
     limit = exceeded_limit(replace(transfer, destination=before))
     if limit and (drops_head or (is_full and not is_upper_bound)):
         return replace(shortfall, possible_cause=limit)
-    if _deduplication_risk(transfer):
+    degraded = {degradation.aspect for degradation in transfer.storage_change.degradations()}
+    if "deduplication" in degraded:
         return replace(shortfall, possible_cause=_("deduplication"))
     has_ttl_elapsed = behavior.ttl is not None and behavior.ttl <= 1000 * (time.time() - baseline.time)
-    if has_ttl_elapsed and _ttl_risk(transfer):
+    if has_ttl_elapsed and "message-ttl" in degraded:
         return replace(shortfall, possible_cause=f"TTL: {behavior.ttl:,} ms")
     if is_upper_bound or has_ttl_elapsed or behavior.settings.deduplication is not None:
         return conserved
@@ -319,62 +340,11 @@ def _length_risk(transfer: Transfer) -> str | None:
     return None
 
 
-def _ttl_risk(transfer: Transfer) -> str | None:
-    ttl = transfer.behavior.ttl
-    if not is_stricter(ttl, transfer.source.ttl if transfer.source else None):
-        return None
-    return _("its messages expire after %s ms. Raise or remove the TTL first.") % f"{ttl:,}"
-
-
-def _expiry_risk(transfer: Transfer) -> str | None:
-    expires = transfer.behavior.settings.expires
-    before = transfer.source.settings.expires if transfer.source else None
-    if transfer.destination.consumers or not (
-        transfer.behavior.needs_consumers or is_stricter(expires, before)
-    ):
-        return None
-    return _("it is deleted after %s ms without consumers. Remove 'expires' first.") % f"{expires:,}"
-
-
-def _deduplication_risk(transfer: Transfer) -> str | None:
-    if transfer.behavior.settings.deduplication is None:
-        return None
-    if transfer.source and transfer.source.settings.deduplication is not None:
-        return None
-    return _("it drops messages whose deduplication key it has already seen.")
-
-
-def _delivery_limit_risk(transfer: Transfer) -> str | None:
-    settings = transfer.behavior.settings
-    source = transfer.source
-    # RabbitMQ's default limit applies to every quorum queue, so the plans mention it as a warning instead.
-    if source is None or not transfer.behavior.has_explicit_delivery_limit:
-        return None
-    if settings.dead_letter_exchange is not None:
-        return None
-    if not is_stricter(settings.delivery_limit, source.settings.delivery_limit):
-        return None
-    return (
-        _(
-            "it drops a message after %s redeliveries. Raise delivery-limit or set a dead-letter exchange first."
-        )
-        % f"{settings.delivery_limit:,}"
-    )
-
-
 def _dead_letter_risk(transfer: Transfer) -> str | None:
-    exchange = transfer.behavior.settings.dead_letter_exchange
-    if transfer.lacks_dead_letter_exchange:
-        return (
-            _("its dead-letter exchange %s does not exist, so dead letters are dropped. Create it first.")
-            % exchange
-        )
-    had_exchange = transfer.source is not None and transfer.source.settings.dead_letter_exchange is not None
-    if had_exchange and exchange is None and transfer.behavior.ttl is not None:
-        return _(
-            "it drops expired messages, which the source dead-letters. Set a dead-letter exchange first."
-        )
-    return None
+    if not transfer.lacks_dead_letter_exchange:
+        return None
+    text = _("its dead-letter exchange %s does not exist, so dead letters are dropped. Create it first.")
+    return text % transfer.behavior.settings.dead_letter_exchange
 
 
 def _retry_risk(transfer: Transfer) -> str | None:

@@ -10,15 +10,11 @@ from typing import Any, Final
 from pydantic import Field
 
 from brokers.adapters.interfaces.cluster import Cluster
-from brokers.adapters.interfaces.topology import Binding, Topology
-from brokers.adapters.listing import all_rows
-from brokers.adapters.planned_routes import KEY_ROUTED_TYPES
 from brokers.adapters.republishing import CONVERSION_NOTICE, DEDUPLICATION_HEADER, MessageSummary
 from brokers.domain.counts import Count
 from brokers.domain.effects import Effect
-from brokers.domain.errors import NotFound, RequestRejected, TemporarilyUnavailable
 from brokers.domain.types import Queue, QueueKey
-from brokers.framework.operations.base import Job, refuse_if
+from brokers.framework.operations.base import Job, PreconditionFailed, refuse_if
 from brokers.framework.operations.conservation import (
     Baseline,
     CountComparison,
@@ -28,16 +24,17 @@ from brokers.framework.operations.conservation import (
     preflight,
     record_consumer_presence,
     recount_length_limited_queues,
+    storage_risks,
 )
 from brokers.framework.operations.parameters import Internal, Parameters, QueueParameters
+from brokers.framework.operations.relocation import Relocation
 from brokers.framework.operations.results import Cursor, OmitIfEmpty, Result
 from brokers.framework.operations.risks import allows_alteration, risk_refusal, risks_of_alterations
+from brokers.framework.operations.routing import Routing
 from brokers.system import clock
 from brokers.text.translatable import format_plural
 from brokers.text.translatable import gettext as _
 
-ROUTING_TIMEOUT_S: Final = 2.0
-"""Time for tracing routing keys. If that is not enough, every queue behind the exchange counts as a destination."""
 MAX_SINGLE_LOOKUPS: Final = 20
 """Above this number of destinations, listing all queues once is cheaper than one request per queue."""
 RECHECK_INTERVAL_S: Final = 1.0
@@ -66,6 +63,9 @@ class DestinationParameters(QueueParameters):
     )
     priorities: Internal[list[int | None] | None] = Field(
         default=None, description="Distinct message priorities, if all messages were inspected."
+    )
+    relocation: Internal[Relocation | None] = Field(
+        default=None, description="Set if the messages leave their queue, instead of being copied."
     )
 
     @property
@@ -151,66 +151,24 @@ def predict_routed_volumes(
     cluster: Cluster, vhost: str, exchange: str, sample: Sample
 ) -> dict[str, MessageVolume]:
     """Return the messages and bytes per queue that ``exchange`` routes to. ``sample`` is keyed by routing key."""
-    if not exchange:
+    return volumes_of(Routing.trace(cluster, vhost, exchange, sample.counts), sample)
+
+
+def volumes_of(routing: Routing, sample: Sample) -> dict[str, MessageVolume]:
+    """Return the messages and bytes per queue. ``routing`` has the keys of ``sample``."""
+    if routing.graph is None:
         return sample.volumes_by_key()
-    topology = cluster.topology()
-    queues, exchange_types = _reachable(topology, vhost, exchange)
-    if queues:
-        queues -= history_streams(cluster, vhost)
-    routed = None
-    if queues and exchange_types <= KEY_ROUTED_TYPES:
-        routed = _keys_by_queue(topology, vhost, exchange, sample.counts)
-    if routed is None:
-        return {name: sample.max_volume(sample.counts, is_exact=False) for name in sorted(queues)}
+    names = sorted(routing.queues)
+    if routing.queues_by_key is None:
+        return {name: sample.max_volume(sample.counts, is_exact=False) for name in names}
+    keys_by_queue = defaultdict(list)
+    for key, reached in routing.queues_by_key.items():
+        for name in reached:
+            keys_by_queue[name].append(key)
     volumes = {
-        name: sample.max_volume(routed[name], is_exact=not sample.uninspected) for name in sorted(queues)
+        name: sample.max_volume(keys_by_queue[name], is_exact=not sample.uninspected) for name in names
     }
     return {name: volume for name, volume in volumes.items() if volume.messages}
-
-
-def _keys_by_queue(
-    topology: Topology, vhost: str, exchange: str, keys: Collection[str]
-) -> Mapping[str, list[str]] | None:
-    """Return the routing keys that reach each queue, or None if they cannot be traced."""
-    keys_by_queue = defaultdict(list)
-    try:
-        routes = topology.route_all(vhost, exchange, keys)
-        deadline = clock.monotonic() + ROUTING_TIMEOUT_S
-        for number, (key, routed) in enumerate(zip(keys, routes, strict=True)):
-            if number and clock.monotonic() > deadline:
-                return None
-            for reached in routed.reached:
-                keys_by_queue[reached.queue].append(key)
-    except TemporarilyUnavailable:
-        raise
-    except RequestRejected:  # only the broker knows the route
-        return None
-    return keys_by_queue
-
-
-def _reachable(topology: Topology, vhost: str, start: str) -> tuple[set[str], set[str]]:
-    """Return the queues behind an exchange, and the types of the exchanges on the way."""
-    queues = set[str]()
-    types = set[str]()
-    seen = {start}
-    pending = [start]
-    while pending:
-        try:
-            exchange = topology.exchange(vhost, pending.pop())
-        except NotFound:  # an alternate exchange does not have to exist
-            continue
-        types.add(exchange.type)
-        bindings = _bindings_from(topology, vhost, exchange.name)
-        queues |= {binding.destination for binding in bindings if binding.kind == "queue"}
-        following = {binding.destination for binding in bindings if binding.kind != "queue"}
-        following |= {exchange.alternate} if exchange.alternate else set()
-        pending += following - seen
-        seen |= following
-    return queues, types
-
-
-def _bindings_from(topology: Topology, vhost: str, exchange: str) -> list[Binding]:
-    return all_rows(lambda query: topology.bindings(vhost, source=exchange, query=query))
 
 
 def destination_params(
@@ -266,6 +224,11 @@ class Destinations:
             return []
         source = self._cluster.queue(self._params.vhost, self._params.name)
         behaviors = self._cluster.topology().behaviors([source, *queues])
+        changes = {}
+        if relocation := self._params.relocation:
+            changes = relocation.storage_changes(
+                self._cluster, source, queues, behaviors, self._params.returns_to
+            )
         transfers = []
         priorities = self._params.priorities
         copies = sum(volume.messages for volume in self._volumes.values())
@@ -283,6 +246,7 @@ class Destinations:
                     source=behavior if queue.name in self._params.returns_to else behaviors[source.key],
                     priorities=None if priorities is None else frozenset(priorities),
                     is_fanned_out=self._params.has_exchange and copies > self._params.count,
+                    storage=changes.get(queue.name),
                 )
             )
         return transfers
@@ -296,6 +260,12 @@ class Destinations:
         started = clock.monotonic()
         if started < self._next_check:
             return
+        relocation = self._params.relocation
+        if relocation and relocation.is_rerouted(self._cluster, self._vhost):
+            text = _(
+                "The bindings behind %s have changed, so the messages could reach other queues. Start again."
+            )
+            raise PreconditionFailed(text % relocation.exchange)
         # After the first check, the run's own messages keep the statistics out of date.
         transfers = self.transfers(waits_for_sizes=not self._next_check)
         handled = count_handled()
@@ -307,6 +277,9 @@ class Destinations:
             for transfer in transfers
         ]
         risks = [risk for remainder in remainders for risk in preflight(remainder)]
+        # The remainders are lower bounds. Until the last message, any destination can receive another one.
+        for transfer in transfers if handled < self._params.count else ():
+            risks += storage_risks(transfer.destination, transfer.storage_change)
         refuse_if(risk_refusal(risks, self._params))
         # A check of many destinations is slow. Check less often then, so that most time is spent on sending.
         now = clock.monotonic()
@@ -360,10 +333,3 @@ def refuse_remaining_risks(transfer: Transfer, written: int, baseline: Baseline,
     growth = transfer.destination.message_count.known_part - baseline.depth
     handled = max(written, growth) if job.was_interrupted else written  # The last batches may be unrecorded.
     refuse_if(risk_refusal(preflight(_remaining_transfer(transfer, handled, baseline)), job.params))
-
-
-def history_streams(cluster: Cluster, vhost: str) -> set[str]:
-    """Return the streams that are meant to discard old messages, and only hold copies of what a queue receives."""
-    if (histories := cluster.histories()) is None:
-        return set()
-    return {histories.stream_name(key) for key in histories.limits_by_queue() if key[0] == vhost}

@@ -13,10 +13,9 @@ from typing import Final
 
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.histories import HISTORY_STREAM_PREFIX
-from brokers.adapters.interfaces.topology import ParameterKey, PolicyRow, QueueBehavior
+from brokers.adapters.interfaces.topology import Binding, ParameterKey, PolicyRow, QueueBehavior
 from brokers.adapters.listing import ALL, all_rows
 from brokers.adapters.policy_effect import Router, predict_losses
-from brokers.adapters.republishing import MessageSummary
 from brokers.domain.counts import UNKNOWN
 from brokers.domain.definition_items import UPSTREAM_SET, Item, items_of, mask_value
 from brokers.domain.effects import Action, Effect, side_effect
@@ -27,12 +26,14 @@ from brokers.framework.operations.conservation import (
     Transfer,
     overflow_risks,
     recount_length_limited_queues,
+    storage_risks,
 )
 from brokers.framework.operations.destinations import (
-    Sample,
     find_queues,
-    predict_routed_volumes,
 )
+from brokers.framework.operations.inflows import Inflow, diversion_risks, with_inflows
+from brokers.framework.operations.relocation import Relocation
+from brokers.framework.operations.routing import can_fill_up, reachable_queues
 from brokers.text.naming import queue_name
 from brokers.text.translatable import gettext as _
 from brokers.text.translatable import gettext_noop
@@ -54,9 +55,15 @@ POLICY_LOSS_TEXTS: Final = {
 
 
 def policy_risks(
-    cluster: Cluster, added: Sequence[PolicyRow], removed: PolicyRow | None = None
+    cluster: Cluster,
+    added: Sequence[PolicyRow],
+    removed: PolicyRow | None = None,
+    inflows: Sequence[Inflow] = (),
 ) -> Iterator[Effect]:
-    """Yield the losses in existing queues if the policies ``added`` are set and ``removed`` is deleted."""
+    """Yield the losses in existing queues if the policies ``added`` are set and ``removed`` is deleted.
+
+    ``inflows`` are those of the policies' virtual host.
+    """
     if not (changed := [*added, *filter(None, [removed])]):
         return
     topology = cluster.topology()
@@ -76,8 +83,18 @@ def policy_risks(
     losses = defaultdict(list)
     has_fixed_ttl = topology.has_fixed_ttl()
     for queue in cluster.recount_all(affected):
-        for key, count in predict(queue, has_fixed_ttl=has_fixed_ttl).items():
+        predicted = predict(
+            with_inflows(queue, inflows),
+            has_fixed_ttl=has_fixed_ttl,
+            can_fill_up=partial(can_fill_up, topology),
+        )
+        for key, count in predicted.items():
             losses[key].append((queue, count))
+    for policy in changed:
+        exchanges = {
+            name for inflow in inflows for name in inflow.exchanges if policy.applies_to(name, "exchanges")
+        }
+        yield from diversion_risks(inflows, policy.vhost, exchanges)
     for key, entries in losses.items():
         text = POLICY_LOSS_TEXTS.get(key, "") or _(
             "With this %(key)s, messages in %(queues)s can be dropped or dead-lettered."
@@ -120,13 +137,6 @@ def node_loss_effects(cluster: Cluster, *nodes: str) -> list[Effect]:
         return [Effect("drop", "queue", count=UNKNOWN), Effect("drop", "message", count=UNKNOWN)]
     lost = [queue for node in nodes for queue in in_memory_queues(queues, node) if not queue.is_internal]
     return list(dict.fromkeys((*queue_deletions(lost, "drop"), *disconnection_effects(queues, *nodes))))
-
-
-def reachable_queues(cluster: Cluster, vhost: str, exchange: str | None, key: str | None = None) -> list[str]:
-    """Return the queues that ``exchange`` can route to with the routing ``key``, or with any key."""
-    sample = Sample(1, MessageSummary())
-    sample = sample if key is None else sample.with_key(key)
-    return [] if exchange is None else list(predict_routed_volumes(cluster, vhost, exchange, sample))
 
 
 def create_router(cluster: Cluster) -> Router:
@@ -188,6 +198,34 @@ def forwarding_risks(
             (vhost, None),
         )
     yield from displacement_risks(cluster, vhost, names, messages)
+
+
+def binding_risks(cluster: Cluster, binding: Binding, inflows: Sequence[Inflow]) -> Iterator[Effect]:
+    """Yield the risks that a new binding diverts stored messages, or that its traffic pushes a backlog out."""
+    vhost = binding.vhost
+    yield from diversion_risks(inflows, vhost, [binding.source])
+    names = [binding.destination]
+    if binding.kind != "queue":
+        names = reachable_queues(cluster, vhost, binding.destination)
+    full = {risk.name for risk in displacement_risks(cluster, vhost, names, 1, 1)}
+    # The traffic has no limit, but only a backlog that no consumer drains waits for it.
+    for risk in displacement_risks(cluster, vhost, names):
+        queue = with_inflows(cluster.recount(cluster.queue(vhost, risk.name or "")), inflows)
+        holds_backlog = queue.expects_consumers and queue.is_stalled and queue.message_count.may_be_positive
+        if holds_backlog or risk.name in full:
+            yield risk
+
+
+def relocation_risks(cluster: Cluster, source: QueueKey, destinations: Sequence[Queue]) -> Iterator[Effect]:
+    """Yield the ways in which ``destinations`` store messages less safely than ``source``, if it has any."""
+    queue = cluster.find_queue(*source)
+    if queue is None or queue.type == "stream" or not cluster.recount(queue).message_count.may_be_positive:
+        return
+    behaviors = cluster.topology().behaviors([queue, *destinations])
+    relocation = Relocation(has_expiration=queue.evidence.expired_s is not None)
+    changes = relocation.storage_changes(cluster, queue, destinations, behaviors)
+    for destination in destinations:
+        yield from storage_risks(destination, changes[destination.name])
 
 
 def federation_risks(

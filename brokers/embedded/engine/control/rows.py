@@ -440,6 +440,8 @@ class QueueStorage:
     unacked_bytes: int | None
     head_timestamp: int | None
     """The ``timestamp`` property of the oldest message, if it has one."""
+    max_ttl: int | None = None
+    """The longest queue TTL (ms) of a stored or new message, or ``UNLIMITED``. None from a node of 1.0.0."""
 
 
 @dataclass(frozen=True, slots=True)

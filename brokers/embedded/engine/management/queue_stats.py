@@ -454,6 +454,7 @@ class QueueRows(Component):
             ready_bytes=None if is_measuring else dispatcher.ready and dispatcher.ready_bytes,
             unacked_bytes=dispatcher.held.size and dispatcher.unacked_bytes(),
             head_timestamp=stats.oldest[2] if stats.oldest else None,
+            max_ttl=leader.limits.max_ttl,
         )
         next_sample_s = None
         if not (settings.stream or leader.is_read_only or dispatcher.recipients is not None):

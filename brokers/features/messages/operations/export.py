@@ -118,7 +118,7 @@ class Export(
         resolved, _origin_queues, filters = resolve_selection(row, cluster, params)
         unreadable = 0
         required_bytes = queue.byte_count.value
-        if required_bytes is None or not params.is_whole_queue:
+        if required_bytes is None or params.history or resolved.count != queue.messages:
             required_bytes = count_selection(cluster, resolved).body_bytes
         if not dead_letters.can_read_beyond_summary and params.positions is None and not params.history:
             grouping = dead_letters.groups(queue.key)

@@ -23,8 +23,9 @@ from brokers.framework.operations.base import (
 )
 from brokers.framework.operations.parameters import Internal, JsonObject, Name, VHostParameters
 from brokers.framework.operations.results import Result
+from brokers.framework.operations.routing import reachable_queues
 from brokers.framework.operations.routing_access import has_routing_headers
-from brokers.framework.operations.side_effects import displacement_risks, reachable_queues
+from brokers.framework.operations.side_effects import displacement_risks
 from brokers.framework.permissions.authorization import Access
 from brokers.text.bodies.editable_body import encode_text, encoding_of
 from brokers.text.bodies.masking import MASK

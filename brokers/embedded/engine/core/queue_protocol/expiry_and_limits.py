@@ -37,6 +37,7 @@ from brokers.embedded.engine.core.queue.state import (
     RetryScheduled,
     Returned,
 )
+from brokers.embedded.engine.core.queue.ttl_history import add_period
 
 MAX_PENDING_DEAD_LETTERS = 65_536
 """When this many messages wait to be dead-lettered, expiry and drop-head overflow pause."""
@@ -605,6 +606,16 @@ class ExpiryAndLimits:
         if not (messages.flags & EXPIRATION or self._dispatcher.recipients is not None):
             return messages.stamp + self._queue_ttl(position)
         return messages.stamp + self._message_ttls(entry, messages, position)[position - base]
+
+    @property
+    def max_ttl(self) -> int:
+        """The longest queue TTL (ms) of a stored message or of the next one, or ``NEVER``."""
+        state = self._state
+        current = _effective_ttl(self.settings.ttl, NEVER)
+        periods = add_period(
+            state.ttls or [(0, self._initial_ttl)], state.next_position, current, state.settled
+        )
+        return max(ttl for _, ttl in periods)
 
     def _queue_ttl(self, position: int) -> int:
         """Return the queue's TTL (ms) when a message arrived. It is the same for all messages of a log entry."""

@@ -1,0 +1,168 @@
+"""A plan predicts whether the broker keeps the messages, also if an operator prepares the loss in several steps."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any, Final
+
+import pytest
+from pika.adapters.blocking_connection import BlockingChannel
+
+from brokers import models
+from brokers.adapters.interfaces.topology import PolicyRow
+from brokers.domain.effects import Authority, required_authority
+from brokers.framework.operations import OPERATION_TYPES, runner
+from brokers.framework.operations.base import Plan
+from tests.cluster.clients import channel_on
+from tests.cluster.harness import Cluster
+from tests.cluster.test_redrive import reject
+from tests.operations import run_to_success, run_until_finished
+
+BACKLOG: Final = 4
+TO_DEAD: Final = {"dead-letter-exchange": "", "dead-letter-routing-key": "dead"}
+BY_KEY: Final = {"dead-letter-exchange": "amq.direct"}
+
+
+class Shop:
+    """The queue ``dead`` has the dead letters of ``work``, whose routing key is ``work``."""
+
+    def __init__(self, cluster: Cluster, channel: BlockingChannel) -> None:
+        self.cluster = cluster
+        self.channel = channel
+        self.row = models.Cluster.objects.get(slug="local")
+        channel.confirm_delivery()
+        self.declare("dead")
+        self.declare("work")
+        self.set_policy("work", TO_DEAD)
+        for number in range(BACKLOG):
+            channel.basic_publish("", "work", b"%d" % number)
+        reject(channel, "work", BACKLOG)
+        self.wait_for_counts(dead=BACKLOG, work=0)
+
+    def declare(self, name: str, **options: Any) -> None:
+        self.channel.queue_declare(name, **{"durable": True, **options})
+
+    def set_policy(self, queues: str, definition: dict[str, Any]) -> None:
+        policy = PolicyRow(queues, f"^({queues})$", "queues", 0, definition, vhost="/")
+        self.row.adapter().administration().set_policy(policy)
+
+    def plan(self, kind: str, /, **params: Any) -> Plan[Any]:
+        operation_type = OPERATION_TYPES[kind]
+        return operation_type.plan(
+            self.row, self.row.adapter(), operation_type.load({"vhost": "/", **params})
+        )
+
+    def causes(self, kind: str, /, **params: Any) -> list[str]:
+        plan = self.plan(kind, **params)
+        assert plan.effects, plan.refusal
+        return [effect.cause for effect in plan.effects if effect.cause]
+
+    def policy_causes(self, queue: str, definition: dict[str, Any]) -> list[str]:
+        return self.causes("set-policy", name="new", pattern=f"^{queue}$", priority=9, definition=definition)
+
+    def confirm_redrive(self, **params: Any) -> models.Operation:
+        plan = self.plan("redrive", name="dead", stop_after=None, **params)
+        return runner.confirm(OPERATION_TYPES["redrive"], self.row, plan)
+
+    def wait_for_counts(self, **counts: int) -> None:
+        adapter = self.row.adapter()
+        self.cluster.wait_for(
+            lambda: {name: adapter.queue("/", name).messages for name in counts} == counts,
+            f"counts are {counts}",
+        )
+
+
+@pytest.fixture
+def shop(db: None, cluster: Cluster, settings: Any) -> Iterator[Shop]:
+    settings.MQ_HOME = cluster.config.home
+    with channel_on(cluster, cluster.names[0]) as channel:
+        yield Shop(cluster, channel)
+
+
+@pytest.mark.parametrize(
+    ("definition", "bound_key", "is_kept"),
+    [(TO_DEAD, "other", True), (BY_KEY, "work", True), (BY_KEY, "other", False), ({}, "work", False)],
+)
+def test_a_return_to_a_queue_with_a_ttl_is_a_risk_only_if_the_messages_are_lost(
+    shop: Shop, definition: dict[str, Any], bound_key: str, is_kept: bool
+) -> None:
+    shop.channel.queue_bind("dead", "amq.direct", bound_key)
+    shop.set_policy("work", {"message-ttl": 1, **definition})
+    assert shop.causes("redrive", name="dead") == ([] if is_kept else ["message-ttl=1"])
+    operation = run_until_finished(shop.confirm_redrive(accept_risks=["loss"]))
+    assert operation.result["done"] == BACKLOG
+    shop.wait_for_counts(work=0, dead=BACKLOG if is_kept else 0)
+
+
+def test_an_equal_ttl_is_a_risk_for_a_backlog_that_is_older_than_the_ttl_setting(shop: Shop) -> None:
+    shop.declare("other")
+    shop.declare("third")
+    shop.set_policy("dead|other|third", {"message-ttl": 3_600_000})
+    assert shop.causes("redrive", name="dead", queue="other") == ["message-ttl=3600000"]
+    run_to_success(shop.confirm_redrive(queue="other", accept_risks=["loss"]))
+    assert shop.causes("redrive", name="other", queue="third") == []
+
+
+def test_a_temporary_queue_is_a_risk_only_if_it_gets_the_only_copy(shop: Shop) -> None:
+    shop.declare("debug", durable=False, auto_delete=True)
+    shop.channel.queue_bind("debug", "amq.topic", "#")
+    for destination in ({"queue": "debug"}, {"exchange": "amq.topic"}):
+        assert shop.causes("redrive", name="dead", **destination) == ["memory", "auto-delete"]
+    assert shop.causes("replay", name="dead", to_queue="debug") == []
+    shovel = {"src-queue": "dead", "dest-queue": "debug"}
+    uris = {"src_uri": "amqp://", "dest_uri": "amqp://"}
+    assert shop.causes("set-shovel", name="new", definition=shovel, **uris) == ["memory", "auto-delete"]
+    shop.channel.queue_bind("work", "amq.topic", "work")
+    assert shop.causes("redrive", name="dead", exchange="amq.topic") == []
+
+
+def test_the_selected_messages_decide_whether_the_whole_queue_is_redriven(shop: Shop) -> None:
+    whole: list[dict[str, Any]] = [{}, {"oldest": 10**9}, {"since": 1}, {"positions": list(range(BACKLOG))}]
+    for criteria in whole:
+        assert required_authority(shop.plan("redrive", name="dead", **criteria).effects) is Authority.PASSWORD
+    for criteria in ({"oldest": 2}, {"end": 2}):
+        assert required_authority(shop.plan("redrive", name="dead", **criteria).effects) is Authority.OPERATE
+
+
+def test_a_binding_after_the_plan_cannot_divert_a_redrive(shop: Shop) -> None:
+    shop.declare("debug", durable=False, auto_delete=True)
+    operation = shop.confirm_redrive(exchange="amq.direct")
+    binding = {
+        "source": "amq.direct",
+        "destination_type": "queue",
+        "destination": "debug",
+        "routing_key": "work",
+    }
+    assert shop.causes("bind", **binding) == ["diversion"]
+    shop.channel.queue_bind("debug", "amq.direct", "work")
+    assert "have changed" in run_until_finished(operation).error
+    shop.wait_for_counts(dead=BACKLOG)
+
+
+def test_a_policy_counts_the_messages_that_are_on_their_way(shop: Shop) -> None:
+    shop.set_policy("work", {"message-ttl": 3_600_000, **TO_DEAD})
+    short_ttl = {"message-ttl": 1, **TO_DEAD}
+    assert shop.policy_causes("work", short_ttl) == []
+    operation = shop.confirm_redrive()
+    assert shop.policy_causes("work", short_ttl) == ["message-ttl"]
+    run_to_success(operation)
+    shop.wait_for_counts(dead=0, work=BACKLOG)
+    assert shop.policy_causes("dead", {"message-ttl": 1}) == ["message-ttl"]
+
+
+def test_a_limit_and_a_binding_cannot_push_a_backlog_out_in_any_order(shop: Shop) -> None:
+    limit = {"max-length": BACKLOG + 1}
+    shop.declare("small")
+    shop.set_policy("small", limit)
+    assert shop.causes("redrive", name="dead", queue="small") == []
+    shop.channel.queue_bind("small", "amq.fanout")
+    assert shop.causes("redrive", name="dead", queue="small") == ["max-length=5"]
+
+    assert shop.policy_causes("dead", limit) == []
+    shop.set_policy("dead", limit)
+    binding = {"source": "amq.fanout", "destination_type": "queue", "destination": "dead", "routing_key": ""}
+    assert shop.causes("bind", **binding) == ["drop-head=5"]
+
+    shop.set_policy("dead", {"max-length": 100})
+    shop.channel.queue_bind("dead", "amq.fanout")
+    assert shop.policy_causes("dead", limit) == ["max-length"]

@@ -1,0 +1,121 @@
+"""The comparison of how long and how safely messages are stored."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+from math import inf
+from typing import Any, Final
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from brokers.adapters.queue_behavior import backlog_ttl, behavior_of
+from brokers.domain.types import Queue
+from brokers.embedded.engine.control.rows import QueueStorage
+from brokers.embedded.engine.core.queue.settings import UNLIMITED
+from brokers.framework.operations.storage import Durability, MessageStorage, StorageChange
+
+SAFE: Final = MessageStorage()
+IN_MEMORY: Final = MessageStorage(Durability.MEMORY, persists_transient=False)
+CLASSIC: Final = MessageStorage(Durability.DISK, persists_transient=False)
+RETRY: Final = MessageStorage(ttl=5, dead_letters=SAFE)
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "facts", "causes"),
+    [
+        (SAFE, SAFE, {}, []),
+        (SAFE, IN_MEMORY, {}, ["memory"]),
+        (SAFE, IN_MEMORY, {"is_return": True}, ["memory"]),
+        (IN_MEMORY, IN_MEMORY, {}, []),
+        (SAFE, CLASSIC, {}, ["replicas"]),
+        (SAFE, CLASSIC, {"is_return": True, "has_transient": True}, []),
+        (MessageStorage(Durability.DISK), CLASSIC, {}, []),
+        (MessageStorage(Durability.DISK), CLASSIC, {"has_transient": True}, ["delivery-mode"]),
+        (SAFE, MessageStorage(is_temporary=True), {"is_return": True}, ["auto-delete"]),
+        (SAFE, MessageStorage(expires=9), {}, ["expires=9"]),
+        (MessageStorage(ttl=5), MessageStorage(ttl=5), {}, []),
+        (MessageStorage(ttl=5), MessageStorage(ttl=4), {}, ["message-ttl=4"]),
+        (SAFE, RETRY, {}, ["message-ttl=5"]),
+        (SAFE, RETRY, {"is_return": True}, []),
+        (SAFE, MessageStorage(ttl=5), {"is_return": True}, ["message-ttl=5"]),
+        (SAFE, replace(RETRY, dead_letters=IN_MEMORY), {"is_return": True}, ["message-ttl=5"]),
+        (SAFE, replace(RETRY, dead_letters=MessageStorage(ttl=9)), {"is_return": True}, ["message-ttl=5"]),
+        (SAFE, replace(RETRY, dead_letters=RETRY), {"is_return": True}, []),
+        (RETRY, MessageStorage(ttl=9), {}, ["dead-letter-exchange"]),
+        (MessageStorage(dead_letters=SAFE), SAFE, {}, []),
+        (MessageStorage(dead_letters=SAFE), SAFE, {"has_expiration": True}, ["dead-letter-exchange"]),
+        (SAFE, MessageStorage(max_length=9, max_bytes=8), {}, ["max-length=9", "max-length-bytes=8"]),
+        (SAFE, MessageStorage(max_length=9, delivery_limit=1, dead_letters=SAFE), {}, []),
+        (SAFE, MessageStorage(delivery_limit=1, dead_letters=IN_MEMORY), {}, ["delivery-limit=1"]),
+        (SAFE, MessageStorage(deduplicates=True), {}, ["deduplication"]),
+        (SAFE, MessageStorage(is_last_value=True), {}, ["last-value"]),
+    ],
+)
+def test_degradations(
+    before: MessageStorage, after: MessageStorage, facts: dict[str, Any], causes: list[str]
+) -> None:
+    degradations = StorageChange(before, after, **facts).degradations()
+    assert [degradation.cause for degradation in degradations] == causes
+    assert all(degradation.describe() for degradation in degradations)
+
+
+LIMITS: Final = st.none() | st.integers(1, 3)
+RARELY: Final = st.sampled_from([False, False, False, True])
+
+
+def storages(dead_letters: st.SearchStrategy[MessageStorage | None]) -> st.SearchStrategy[MessageStorage]:
+    return st.builds(
+        MessageStorage,
+        durability=st.sampled_from(Durability),
+        is_temporary=RARELY,
+        ttl=LIMITS,
+        dead_letters=dead_letters,
+    )
+
+
+CHAINS: Final = storages(st.none() | storages(st.none() | storages(st.none())))
+
+
+def visited(storage: MessageStorage | None) -> Iterator[MessageStorage]:
+    """Yield the queues that a message passes if no consumer takes it."""
+    while storage is not None:
+        yield storage
+        storage = None if storage.ttl is None else storage.dead_letters
+
+
+def lifetime(storage: MessageStorage) -> float:
+    return sum(inf if step.ttl is None else step.ttl for step in visited(storage))
+
+
+def survives_a_restart(storage: MessageStorage) -> bool:
+    return all(step.durability > Durability.MEMORY and not step.is_temporary for step in visited(storage))
+
+
+@given(storages(st.sampled_from([None, SAFE])), CHAINS, st.booleans())
+def test_without_a_degradation_a_message_is_not_lost_sooner(
+    before: MessageStorage, after: MessageStorage, is_return: bool
+) -> None:
+    if not StorageChange(before, after, is_return).degradations():
+        assert lifetime(after) >= lifetime(before)
+        assert survives_a_restart(after) or not survives_a_restart(before)
+
+
+@given(CHAINS, st.booleans(), st.booleans())
+def test_equal_storage_is_no_degradation(
+    storage: MessageStorage, is_return: bool, has_expiration: bool
+) -> None:
+    assert not StorageChange(storage, storage, is_return, has_expiration).degradations()
+
+
+@pytest.mark.parametrize(
+    ("reported", "arguments", "expected"),
+    [(UNLIMITED, {}, None), (900, {}, 900), (None, {}, None), (None, {"x-message-ttl": 700}, 700)],
+)
+def test_the_backlog_has_the_ttl_of_a_policy_only_if_the_broker_reports_it(
+    reported: int | None, arguments: dict[str, int], expected: int | None
+) -> None:
+    queue = Queue("/", "orders", arguments=arguments, storage=QueueStorage(True, 0, 0, 0, None, reported))
+    assert backlog_ttl(queue, behavior_of(queue, {"message-ttl": 5})) == expected
