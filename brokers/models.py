@@ -317,6 +317,9 @@ class Operation(models.Model):
 
     VARIANT_SUFFIX = "-selected"
     """Ends the ``kind`` of an operation that older workers must not run. See ``MessageOperation``."""
+    ID_VARIANT_SUFFIX = "-by-id"
+    """Likewise for a selection by ID, which the workers of 1.0.0 would ignore."""
+    VARIANT_SUFFIXES = (VARIANT_SUFFIX, ID_VARIANT_SUFFIX)
     OPEN_STATES = (State.PLANNED, State.CONFIRMED, State.RUNNING, State.PAUSED)
     """The states of an operation that has not finished."""
 
@@ -393,12 +396,18 @@ class Operation(models.Model):
                 operation_state_changed.send(sender=Operation, pks=[self.pk])
 
     @classmethod
-    def kinds_of(cls, type_name: str) -> tuple[str, str]:
-        return type_name, type_name + cls.VARIANT_SUFFIX
+    def kinds_of(cls, type_name: str) -> tuple[str, ...]:
+        return type_name, *(type_name + suffix for suffix in cls.VARIANT_SUFFIXES)
+
+    @classmethod
+    def type_name_of(cls, kind: str) -> str:
+        for suffix in cls.VARIANT_SUFFIXES:
+            kind = kind.removesuffix(suffix)
+        return kind
 
     @property
     def type_name(self) -> str:
-        return self.kind.removesuffix(self.VARIANT_SUFFIX)
+        return self.type_name_of(self.kind)
 
     @property
     def title(self) -> str:

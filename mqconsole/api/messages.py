@@ -9,6 +9,7 @@ from urllib.parse import urlencode
 from ninja import Query, Router
 from pydantic import BaseModel, Field
 
+from brokers.adapters.interfaces.browser import ID_FIELDS
 from brokers.adapters.interfaces.messages import DEFAULT_PREVIEW_BYTES
 from brokers.framework.message_audit import record_message_access
 from brokers.framework.operations.selection import MessageParameters, describe_omissions
@@ -37,6 +38,8 @@ class MessageFilter(BaseModel):
     search: str = ""
     key: str = ""
     header: list[str] = Field([], description="`NAME=VALUE`.")
+    id: list[str] = Field([], description="Exact IDs, of which a message must have one.")
+    id_field: str = Field("", description=f"One of {', '.join(ID_FIELDS)}. By default, any of them.")
     cursor: str = ""
     snapshot: str = ""
     limit: int = Field(DEFAULT_PAGE_SIZE, ge=1, le=MAX_PAGE_SIZE)
@@ -79,7 +82,8 @@ def list_messages(request: ApiRequest, cluster: str, filters: Query[MessageFilte
     deadline = time.monotonic() + SEARCH_TIMEOUT_S
     while queues and limit > 0 and time.monotonic() < deadline:
         queue = queues.pop(0)
-        record_message_access(row, "searched" if selection.search or selection.headers else "viewed", queue)
+        is_search = selection.search or selection.headers or selection.ids
+        record_message_access(row, "searched" if is_search else "viewed", queue)
         # Bounding a continued search again would hide the messages that retention has removed since its start.
         is_continued = filters.resume_at is not None and selection.end is not None
         bound = selection if is_continued else browser.bound(queue, selection)

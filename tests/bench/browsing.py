@@ -31,7 +31,7 @@ from playwright.sync_api import Page, sync_playwright
 from brokers.adapters.interfaces.browser import MessageSelection, ScanPage
 from brokers.embedded.engine.control import api
 from brokers.embedded.supervisor.child import PROJECT_ROOT
-from tests.bench import backups
+from tests.bench import backups, id_lookup
 from tests.bench.console_pages import CLUSTER, DEFAULT_VHOST_SEGMENT
 from tests.bench.orders import BODY_BYTES, measure_p99_ms, order_id, publish_orders
 from tests.bench.processes import descendants, resident_mb
@@ -98,6 +98,7 @@ class Bench:
         self.cluster = console.cluster
         self.messages: int = options.messages
         self.transferred = self.messages // 10
+        self.id_messages: int = options.id_messages
         self.runs: int = options.runs
         self.reference: Path | None = options.reference
         self.row = models.Cluster.objects.get(slug="local")
@@ -216,6 +217,11 @@ def measure_search(bench: Bench) -> Iterator[Row]:
 
 def measure_spread_search(bench: Bench) -> Iterator[Row]:
     return _compare_with_grep(bench, bench.create_dataset(SPREAD_QUEUES), f"{SPREAD_QUEUES} queues")
+
+
+def measure_id_lookup(bench: Bench) -> Iterator[Row]:
+    for task, seconds, target in id_lookup.measure(bench.id_messages, bench.runs):
+        yield Row(task, "s", target, seconds)
 
 
 def measure_first_row(bench: Bench) -> Iterator[Row]:
@@ -395,6 +401,7 @@ def measure_backup(bench: Bench) -> Iterator[Row]:
 # Tasks that delete queues follow those that read segment files, which compaction could otherwise replace.
 TASKS: Final = {
     "publishing": measure_publishing,  # First, because the reference cluster has no backlog either.
+    "id-lookup": measure_id_lookup,
     "memory": measure_memory,
     "search": measure_search,
     "first-row": measure_first_row,
@@ -422,6 +429,7 @@ def run_task(bench: Bench, name: str) -> bool:
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m tests.bench.browsing", description=__doc__)
     parser.add_argument("--messages", type=int, default=1_000_000, help="a tenth are replayed and redriven")
+    parser.add_argument("--id-messages", type=int, default=10_000_000, help="for the task id-lookup")
     parser.add_argument("--only", nargs="+", action="extend", choices=TASKS, help="run only these tasks")
     parser.add_argument("--runs", type=int, default=3)
     parser.add_argument("--reference", type=Path, help="checkout whose publish rate is the baseline")

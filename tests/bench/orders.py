@@ -20,6 +20,7 @@ from tests.bench.rawclient import RawClient, publish
 BODY_BYTES: Final = 1024
 WINDOW: Final = 500
 """Max unconfirmed messages, as in the pipelined workloads of ``make bench``."""
+BULK_WINDOW: Final = 20_000
 VARIANTS: Final = 100
 _PLACEHOLDER: Final = "ORD-#########"
 _FLAGS_OFFSET: Final = 12
@@ -61,13 +62,27 @@ def publish_orders(port: int, queue: str, numbers: range, rejected_by: Sequence[
     With ``rejected_by``, the messages are dead letters of these queues in turn.
     """
     templates = [_template(queue, variant, rejected_by) for variant in range(VARIANTS)]
+    return _publish_pipelined(port, queue, templates, numbers, WINDOW)
+
+
+def publish_small_orders(port: int, queue: str, numbers: range) -> float:
+    """Publish messages that have little more than a ``message_id``, as fast as possible."""
+    body = b'{"total":42}'
+    header = encode_header(BasicProperties(delivery_mode=2, message_id=_PLACEHOLDER), len(body))
+    template = publish(queue, header[_FLAGS_OFFSET:], body).split(_PLACEHOLDER.encode())
+    return _publish_pipelined(port, queue, [template] * VARIANTS, numbers, BULK_WINDOW)
+
+
+def _publish_pipelined(
+    port: int, queue: str, templates: list[list[bytes]], numbers: range, window: int
+) -> float:
     client = RawClient(port)
     with client.socket:
         client.confirm()
         sent = confirmed = 0
         started = time.perf_counter()
         while confirmed < len(numbers):
-            batch = numbers[sent : confirmed + WINDOW]
+            batch = numbers[sent : confirmed + window]
             client.socket.sendall(b"".join(order_id(n).encode().join(templates[n % VARIANTS]) for n in batch))
             sent += len(batch)
             for kind, payload in client.frames():

@@ -65,9 +65,10 @@ def publish(trial: Trial, random: Random, numbers: range) -> list[Sent]:
     with trial.channel() as channel:
         for sent in messages:
             body = json.dumps({"number": sent.number, "color": sent.color})
-            channel.basic_publish(
-                trial.kind, sent.key, body, pika.BasicProperties(headers={"error": sent.error})
+            properties = pika.BasicProperties(
+                headers={"error": sent.error}, message_id=f"m-{sent.number}", correlation_id=sent.color
             )
+            channel.basic_publish(trial.kind, sent.key, body, properties)
     history = MessageSelection(history=True)
     until(lambda: trial.adapter.browser().bound(trial.queue, history).end == numbers.stop, "all are retained")
     return messages
@@ -112,8 +113,12 @@ def choose(
         "search": (f"color={example.color}", lambda sent: sent.color == example.color),
         "routing_key": (example.key[:3] + "*", lambda sent: sent.key == example.key),
         "headers": ({"error": example.error}, lambda sent: sent.error == example.error),
+        "ids": (
+            (example.color, f"m-{messages[0].number}", "absent"),
+            lambda sent: sent.color == example.color or sent == messages[0],
+        ),
     }
-    assert candidates.keys() == ALL_CRITERIA - {"history", "cursor", "snapshot"}
+    assert candidates.keys() == ALL_CRITERIA - {"history", "cursor", "snapshot", "id_field"}
     names = random.sample(
         [name for name in candidates if name in criteria], random.choice((0, 1, 1, 2, 2, 3))
     )

@@ -240,7 +240,7 @@ def run_until_finished(operation: Operation) -> Operation:
 
 def test_every_message_transfer_operation_is_covered() -> None:
     transfers = {
-        name.removesuffix(Operation.VARIANT_SUFFIX)
+        Operation.type_name_of(name)
         for name, kind in OPERATION_TYPES.items()
         if isinstance(kind, MessageTransfer)
     }

@@ -888,7 +888,7 @@ def test_each_operation_has_an_example() -> None:
     A migration includes every virtual host, so test_replace_rabbitmq.py runs its steps on a separate cluster.
     """
     expected = {
-        name.removesuffix(Operation.VARIANT_SUFFIX)
+        Operation.type_name_of(name)
         for name, kind in OPERATION_TYPES.items()
         if kind.required_capability not in ("standby", "mqtt") and not isinstance(kind, MigrationOperation)
     }

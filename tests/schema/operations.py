@@ -75,7 +75,7 @@ def describe_operations() -> Fields:
 
     fields: Fields = {}
     for name, kind in OPERATION_TYPES.items():
-        if name.endswith(Operation.VARIANT_SUFFIX):
+        if name.endswith(Operation.VARIANT_SUFFIXES):
             continue
         fields[f"{name}.result"] = _describe(kind.result_model, f"{name}.result", fields)
         if isinstance(kind, BackgroundOperation):

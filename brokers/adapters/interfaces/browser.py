@@ -13,6 +13,8 @@ from brokers.adapters.republishing import MessageSummary
 from brokers.domain.content import SourceKey
 from brokers.domain.errors import RequestRejected
 from brokers.domain.stream_gaps import Gap
+from brokers.embedded.engine.control.identifiers import ID_FIELDS as ID_FIELDS
+from brokers.embedded.engine.control.identifiers import check_ids
 from brokers.embedded.engine.control.message_outcomes import OUTCOMES
 from brokers.embedded.engine.control.message_rows import Message
 from brokers.embedded.engine.control.message_selection import MessageSelection as MessageSelection
@@ -23,9 +25,11 @@ from brokers.text.translatable import gettext_noop
 # Each broker and operation lists the criteria that it honors, so that a new field is refused by default.
 RANGE_CRITERIA: Final = frozenset({"history", "since", "until", "first", "end", "cursor"})
 CONTENT_CRITERIA: Final = frozenset({"search", "routing_key", "headers"})
+ID_CRITERIA: Final = frozenset({"ids", "id_field"})
 ALL_CRITERIA: Final = (
     RANGE_CRITERIA
     | CONTENT_CRITERIA
+    | ID_CRITERIA
     | {"positions", "causes", "outcomes", "consumer", "settled_since", "snapshot"}
 )
 FORMAT_17_QUEUE_CRITERIA: Final = frozenset({"end", "positions", "causes", "search", "cursor"})
@@ -51,6 +55,7 @@ def check_selection(
         raise RequestRejected(_("The outcome must be one of: %s.") % ", ".join(OUTCOMES))
     try:
         MessageSearch.parse(selection.search)
+        check_ids(selection.ids, selection.id_field)
     except ValueError as error:
         raise RequestRejected(str(error)) from error
 

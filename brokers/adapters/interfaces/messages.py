@@ -19,6 +19,7 @@ from brokers.embedded.engine.control.celery_tasks import CeleryTask as CeleryTas
 from brokers.embedded.engine.control.celery_tasks import parse_task as parse_task
 from brokers.embedded.engine.control.error_headers import Failure as Failure
 from brokers.embedded.engine.control.error_headers import recorded_failure as recorded_failure
+from brokers.embedded.engine.control.identifiers import list_ids as list_ids
 from brokers.embedded.engine.control.message_rows import DelayedSummary
 from brokers.embedded.engine.control.message_rows import Message as Message
 from brokers.embedded.engine.core.messages.search import MAX_JSON_BYTES as MAX_JSON_BYTES

@@ -13,6 +13,7 @@ from typing import Final
 from brokers.adapters.amqp.client import AmqpClient
 from brokers.adapters.interfaces.browser import (
     CONTENT_CRITERIA,
+    ID_CRITERIA,
     RANGE_CRITERIA,
     MessageCount,
     MessageSelection,
@@ -46,7 +47,9 @@ from brokers.embedded.engine.core.messages.search import NO_MATCH, SearchResult
 from brokers.system import clock
 from brokers.text.translatable import gettext as _
 
-STREAM_CRITERIA: Final = CONTENT_CRITERIA | {"history", "since", "until", "first", "end", "positions"}
+STREAM_CRITERIA: Final = (
+    CONTENT_CRITERIA | ID_CRITERIA | {"history", "since", "until", "first", "end", "positions"}
+)
 SEARCH_TIMEOUT_S: Final = 2.0
 """The time that one page may spend searching."""
 SEARCH_CHUNK_MESSAGES: Final = 1000

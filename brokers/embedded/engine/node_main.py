@@ -20,6 +20,7 @@ import uvloop
 from brokers.embedded.engine import rabbitmq_conf, secret_files
 from brokers.embedded.engine.config import ClusterConfig, ConfigError, NodeConfig
 from brokers.embedded.engine.json_log import create_formatter
+from brokers.embedded.engine.management.reading.id_indexer import UPDATE_INTERVAL_S
 from brokers.embedded.engine.node.heap import RECLAIM_INTERVAL_S, HeapReclaimer
 from brokers.embedded.engine.node_process import Node
 from brokers.embedded.engine.safe_log import RateLimit
@@ -79,6 +80,7 @@ async def serve(config: ClusterConfig, me: NodeConfig) -> int:
         print(f"{me.name} cannot start: {error}", file=sys.stderr)
         return 2
     node.scheduler.periodic_work.append((HeapReclaimer().reclaim, RECLAIM_INTERVAL_S))
+    node.scheduler.periodic_work.append((node.id_indexer.update, UPDATE_INTERVAL_S))
     maintenance: asyncio.Task[None] | None = None
     try:
         maintenance = loop.create_task(node.api.run())

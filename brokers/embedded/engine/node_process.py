@@ -103,6 +103,7 @@ class Node:
         self.view = management.view
         self.api = management.api
         self.control = management.control
+        self.id_indexer = management.id_indexer
         self.shutdown = Shutdown(cluster, messaging, maintenance.draining, self.view.report_shutdown)
         self.peers.handler = PeerDispatcher(
             cluster,

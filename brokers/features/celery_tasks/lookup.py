@@ -8,6 +8,7 @@ import re
 import time
 from collections import defaultdict, deque
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from typing import Final, NamedTuple
 
@@ -19,7 +20,7 @@ from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.messages import DEFAULT_PREVIEW_BYTES, CeleryTask, Message, parse_task
 from brokers.adapters.interfaces.retained import HistoryNotEnabled
 from brokers.adapters.listing import all_rows
-from brokers.domain.errors import ClusterError, NotFound
+from brokers.domain.errors import ClusterError, NotFound, RequestRejected
 from brokers.domain.types import CELERY_CONSUMER_TAG, CELERY_CONTROL_SUFFIX, QueueKey
 from brokers.features.celery_tasks.events import TaskRun
 from brokers.framework.db.leases import MAX_CLOCK_SKEW
@@ -29,7 +30,6 @@ logger = logging.getLogger(__name__)
 
 MAX_CANDIDATE_QUEUES: Final = 20
 MIN_SEARCH_MESSAGES: Final = 500
-MAX_SEARCH_MESSAGES: Final = 32_000
 MAX_MATCHES: Final = 20
 MAX_ROUTES: Final = 10_000
 REFRESH_INTERVAL_S: Final = 60.0
@@ -69,12 +69,9 @@ def _search_backward(
     browser: MessageBrowser, queue: QueueKey, task_id: str, finished_at: float
 ) -> Iterator[TaskMessage | None]:
     """Yield the attempts of a task, newest first, and None between two ranges of the history."""
-    # An ID can contain the syntax of a search, so match it loosely and compare the result.
-    search = "id=" + re.sub(r"[^A-Za-z0-9_.:-](.*[^A-Za-z0-9_.:-])?", "*", task_id)
     at = finished_at + MAX_CLOCK_SKEW.total_seconds()
-    selection = browser.bound(
-        queue, MessageSelection(history=True, search=search, until=at if at < time.time() else None)
-    )
+    history = MessageSelection(history=True, until=at if at < time.time() else None)
+    selection = _bound_task(browser, queue, history, task_id)
     end = selection.end or 0
     length = MIN_SEARCH_MESSAGES
     while end > selection.first:
@@ -86,9 +83,21 @@ def _search_backward(
             if (task := parse_task(message["headers"], message["payload"])) and task.id == task_id:
                 yield TaskMessage(queue[1], message, task)
         end = page.resume_at or part.first
-        length = min(4 * length, MAX_SEARCH_MESSAGES)
+        length *= 4
         if end > selection.first:
             yield None
+
+
+def _bound_task(
+    browser: MessageBrowser, queue: QueueKey, history: MessageSelection, task_id: str
+) -> MessageSelection:
+    """Return a bounded selection that includes the attempts of a task."""
+    # Other characters may have been escaped, or are the syntax of a search. The caller compares the result.
+    pattern = re.sub(r"[^A-Za-z0-9_.:-](.*[^A-Za-z0-9_.:-])?", "*", task_id)
+    if "*" not in pattern:
+        with suppress(RequestRejected):  # The nodes are not upgraded yet. Any other cause repeats below.
+            return browser.bound(queue, replace(history, ids=(task_id,), id_field="task_id"))
+    return browser.bound(queue, replace(history, search=f"id={pattern}"))
 
 
 class QueueFinder:

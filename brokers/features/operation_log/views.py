@@ -84,7 +84,7 @@ def operation_filter_choices(cluster: Cluster) -> dict[str, Any]:
     """Return the options of the filters ``kind``, ``state`` and ``user``, as template context."""
     operations = visible_operations(cluster)
     stored = operations.order_by("kind").values_list("kind", flat=True).distinct()
-    kinds = sorted({kind.removesuffix(Operation.VARIANT_SUFFIX) for kind in stored})
+    kinds = sorted({Operation.type_name_of(kind) for kind in stored})
     user_operations = operations.exclude(created_by=None).order_by("created_by__username")
     usernames = user_operations.values_list("created_by__username", "created_by__username").distinct()
     return {

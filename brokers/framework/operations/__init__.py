@@ -51,7 +51,7 @@ def _discover_types(kind: type[OperationType] = OperationType) -> Iterator[Opera
         if isinstance(instance, BulkOperation):
             yield BackgroundBulkOperation(instance)
         if isinstance(instance, MessageOperation):
-            yield instance.variant()
+            yield from map(instance.variant, Operation.VARIANT_SUFFIXES)
     for subclass in kind.__subclasses__():
         yield from _discover_types(subclass)
 

@@ -40,6 +40,12 @@ def message_filters(selection: MessageSelection) -> Iterator[Filter]:
         yield Filter(text=_("Only individually selected messages (%s)") % f"{len(positions):,}")
     if search:
         yield Filter(text=_("Only messages that match a search"), content=search)
+    if selection.ids:
+        ids = ", ".join(selection.ids)
+        yield Filter(
+            text=_("Only messages with one of the given IDs"),
+            content=f"{selection.id_field}={ids}" if selection.id_field else ids,
+        )
     if since is not None:
         yield Filter(text=_("Only messages published since %s") % format_utc(since))
     if until is not None:

@@ -17,6 +17,7 @@ from brokers.adapters.interfaces.browser import (
     ALL_CRITERIA,
     COUNT_PAGE_SIZE,
     FORMAT_17_QUEUE_CRITERIA,
+    ID_FIELDS,
     MessageBrowser,
     MessageCount,
     MessageSelection,
@@ -88,6 +89,10 @@ class MessageParameters(QueueParameters):
     search: str = Field(default="", description="Only messages that match this search query.")
     key: Name = Field(default="", description="Only messages whose routing key matches this pattern.")
     headers: dict[str, str] = Field(default={}, description="Only messages with these header values.")
+    ids: Names = Field(default=[], description="Only messages that have one of these exact IDs.")
+    id_field: Name = Field(
+        default="", description=f"The field that has the ID: {', '.join(ID_FIELDS)}. By default, any of them."
+    )
     cursor: str = Field(default="", description="History to which the positions belong, from a message list.")
     snapshot: str = Field(default="", description="Point in time of the outcomes, from a message list.")
     count: Internal[int] = Field(default=0, description="Number of selected messages.")
@@ -129,7 +134,7 @@ class MessageParameters(QueueParameters):
 
     @property
     def is_search(self) -> bool:
-        return bool(self.search or self.headers or self.key)
+        return bool(self.search or self.headers or self.key or self.ids)
 
 
 class QueuedMessageParameters(MessageParameters):
@@ -158,12 +163,16 @@ class MessageOperation(QueueOperation[Selecting, R]):
     """An operation on a selection of messages."""
 
     def executor_for(self, params: Selecting) -> OperationType[Selecting, R]:
-        return self if criteria_of(params.selection) <= params.released_criteria else self.variant()
+        if params.ids:
+            return self.variant(models.Operation.ID_VARIANT_SUFFIX)
+        if criteria_of(params.selection) <= params.released_criteria:
+            return self
+        return self.variant(models.Operation.VARIANT_SUFFIX)
 
-    def variant(self) -> Self:
+    def variant(self, suffix: str) -> Self:
         """Return this type under a name that older workers do not run, because they would ignore a criterion."""
         variant = copy(self)
-        vars(variant).update(name=self.name + models.Operation.VARIANT_SUFFIX, public=False)
+        vars(variant).update(name=self.name + suffix, public=False)
         return variant
 
 

@@ -94,7 +94,7 @@ class ClusterView(StepUpMixin, View):
         action: Action = "viewed"
         if position and "download" in query:
             action = "downloaded"
-        elif not position and query.get("search", "").strip():
+        elif not position and (query.get("search", "").strip() or any(query.getlist("id"))):
             action = "searched"
         record_message_access(self.cluster, action, _queue_from_url(self.names), **position)
 

@@ -20,8 +20,9 @@ _CRITERIA_BY_PARAMETER: Final = {
     "outcome": "outcomes",
     "group": "causes",
     "key": "routing_key",
+    "id": "ids",
     **dict.fromkeys(
-        ("position", "failure", "header", "queue", "cursor", "snapshot", "history", "listed"), ""
+        ("position", "failure", "header", "id_field", "queue", "cursor", "snapshot", "history", "listed"), ""
     ),
 }
 """The field of ``MessageSelection`` that a URL parameter sets, if there is an input for it."""

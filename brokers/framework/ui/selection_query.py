@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable
 from datetime import UTC, datetime
 from typing import Final
@@ -26,7 +27,14 @@ _KEYS: Final = {
     "positions": "position",
     "routing_key": "key",
     "headers": "header",
+    "ids": "id",
 }
+_PROBABLE_ID: Final = re.compile(r'(?=\D*\d)[^\s"*=]{6,255}')
+
+
+def is_probable_id(search: str) -> bool:
+    """Return whether a search query is one long word with a digit, for which a lookup by ID is worth offering."""
+    return _PROBABLE_ID.fullmatch(search) is not None
 
 
 def selection_from_query(query: QueryDict) -> MessageSelection:
@@ -46,6 +54,8 @@ def selection_from_query(query: QueryDict) -> MessageSelection:
         search=parse_search(query),
         routing_key=query.get("key", "").strip(),
         headers=parse_headers("\n".join(query.getlist("header"))),
+        ids=tuple(filter(None, map(str.strip, query.getlist("id")))),
+        id_field=query.get("id_field", ""),
         cursor=query.get("cursor", ""),
         snapshot=query.get("snapshot", ""),
     )

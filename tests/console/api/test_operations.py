@@ -138,9 +138,7 @@ def send(fake: FakeCluster, token: Callable[..., str]) -> Callable[..., tuple[in
 
 def test_every_operation_type_is_available_in_the_api() -> None:
     """The exceptions are recovery (its archive is chosen interactively) and bulk variants of other types."""
-    missing = {name.removesuffix(Operation.VARIANT_SUFFIX) for name in OPERATION_TYPES} - set(
-        PUBLIC_OPERATIONS
-    )
+    missing = {Operation.type_name_of(name) for name in OPERATION_TYPES} - set(PUBLIC_OPERATIONS)
     assert {name for name in missing if not isinstance(OPERATION_TYPES[name], BackgroundBulkOperation)} == {
         "recovery"
     }

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from brokers.adapters.interfaces.browser import (
     ALL_CRITERIA,
+    ID_FIELDS,
     MessageBrowser,
     MessageSelection,
     ScanPage,
@@ -17,6 +18,7 @@ from brokers.adapters.interfaces.browser import (
 from brokers.adapters.interfaces.messages import Message, MessageSearch, body_of
 from brokers.domain.content import SourceKey
 from brokers.domain.errors import RequestRejected
+from brokers.embedded.engine.control.celery_tasks import read_task_ids
 from brokers.embedded.engine.control.history_filter import HistoryFilter
 from brokers.embedded.engine.core.amqp.routes import join_route
 
@@ -49,7 +51,14 @@ def is_selected(selection: MessageSelection, row: Message) -> bool:
             or HistoryFilter(selection.routing_key).matches(join_route("", row["routing_key"]), b"", b"")
         )
         and all(str(row["headers"].get(name)) == value for name, value in selection.headers.items())
+        and (not selection.ids or _has_id(row, selection))
     )
+
+
+def _has_id(row: Message, selection: MessageSelection) -> bool:
+    ids = {**row["properties"], **read_task_ids(row["headers"], body_of(row))}
+    names = [selection.id_field] if selection.id_field else ID_FIELDS
+    return any(ids.get(name) in selection.ids for name in names)
 
 
 def truncate(row: Message, max_bytes: int) -> Message:

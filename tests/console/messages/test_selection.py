@@ -12,12 +12,14 @@ import pytest
 from django.core.management import call_command
 from django.test import Client
 
-from brokers.adapters.interfaces.browser import MessageSelection
+from brokers.adapters.interfaces.browser import MessageSelection, ScanPage
+from brokers.features.messages.views import browser
 from brokers.framework.operations import OPERATION_TYPES, runner
-from brokers.models import Cluster, Operation
+from brokers.models import Cluster, MaskingRule, Operation
 from mqconsole.accounts.models import User
 from mqconsole.audit.models import Event
 from tests.console.accounts.test_authorization import api_of
+from tests.console.fakes.browser import FakeBrowser
 from tests.console.fakes.cluster import FakeCluster
 from tests.console.fakes.dead_letters import FakeDeadLetters
 from tests.console.fakes.messages import message
@@ -34,7 +36,13 @@ def _history(row: Cluster, fake: FakeCluster, monkeypatch: pytest.MonkeyPatch) -
     monkeypatch.setattr(fake, "dead_letters", FakeDeadLetters)
     for name in ("hello", "other"):
         fake.messages().stored["/", name] = [
-            message(n, state="settled", outcome="acked" if n % 2 else "rejected") for n in range(6)
+            message(
+                n,
+                state="settled",
+                outcome="acked" if n % 2 else "rejected",
+                properties={"message_id": f"order-{n}"},
+            )
+            for n in range(6)
         ]
 
 
@@ -105,6 +113,49 @@ def test_a_new_criterion_is_stored_under_a_type_that_older_workers_do_not_run(ro
     assert runner.plan_and_confirm(kind, row, {**HELLO, "outcomes": ["acked"]}).kind == "replay-selected"
     with pytest.raises(runner.AlreadyInProgress):
         runner.plan_and_confirm(kind, row, HELLO)
+
+
+def test_ids_are_stored_under_a_type_that_the_workers_of_1_0_0_do_not_run(row: Cluster) -> None:
+    operation = runner.plan_and_confirm(OPERATION_TYPES["replay"], row, {**HELLO, "ids": ["order-3"]})
+    assert operation.kind == "replay-by-id"
+    assert operation.type_name == "replay"
+    assert operation.params["count"] == 1
+
+
+def test_messages_are_listed_by_id(create_user: Callable[[str], User]) -> None:
+    api = api_of(create_user("operator"), "operate")
+    url = f"{URL}/messages?queue=%252F/hello&history=1"
+    [result] = api.get(f"{url}&id=order-1&id=order-3&id_field=message_id").json()["queues"]
+    assert [row["position"] for row in result["messages"]] == [3, 1]
+    assert "at least one ID" in api.get(f"{url}&id_field=task_id").content.decode()
+    listed = StringIO()
+    call_command("messages", "hello", "--history", "--id=order-2", "--id-field=message_id", stdout=listed)
+    assert [line.split()[1] for line in listed.getvalue().splitlines()] == ["2"]
+
+
+def test_a_user_with_masking_rules_cannot_confirm_an_id(create_user: Callable[[str], User]) -> None:
+    MaskingRule.objects.create(kind="header", value="message_id")
+    api = api_of(create_user("operator"), "operate")
+    for value in ("order-1", "absent"):
+        response = api.get(f"{URL}/messages?queue=%252F/hello&history=1&id={value}")
+        assert "unmask_messages" in response.content.decode()
+
+
+def test_a_slow_search_for_a_pasted_id_offers_the_lookup(
+    client: Client, create_user: Callable[[str], User], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    client.force_login(create_user("operator"))
+    url = "/clusters/local/queues/~2F/hello/history/"
+    with monkeypatch.context() as patch:
+        patch.setattr(browser, "SEARCH_TIME_BUDGET_S", 0)
+        patch.setattr(FakeBrowser, "scan", lambda *_, **__: ScanPage([], 1, 1, 1))
+        assert (
+            f'href="{url}?id=order-3">Look up as ID' in client.get(f"{url}?search=order-3").content.decode()
+        )
+        assert "Look up as ID" not in client.get(f"{url}?search=timeout").content.decode()
+    assert [row["position"] for row in client.get(f"{url}?id=order-3").context["rows"]] == [3]
+    monkeypatch.setattr(FakeRetained, "message", lambda *_: message(3, properties={"message_id": "order-3"}))
+    assert client.get(f"{url}3/").context["related_url"] == "/clusters/local/search/messages/?id=order-3"
 
 
 @pytest.mark.parametrize("name", ["redrive", "discard"])

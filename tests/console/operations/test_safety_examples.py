@@ -25,7 +25,7 @@ EFFECT: Final = {
 def test_every_operation_type_has_an_example() -> None:
     examples = (*VHOST_EXAMPLES, *CLUSTER_EXAMPLES)
     assert {example.type for example in examples} == {
-        name.removesuffix(Operation.VARIANT_SUFFIX) for name in OPERATION_TYPES
+        Operation.type_name_of(name) for name in OPERATION_TYPES
     }
     assert len({example.name for example in examples}) == len(examples)
 

@@ -7,6 +7,7 @@ from typing import Final
 
 from brokers.adapters.interfaces.browser import (
     CONTENT_CRITERIA,
+    ID_CRITERIA,
     MessageSelection,
     check_selection,
 )
@@ -15,19 +16,18 @@ from brokers.adapters.rabbitmq.dead_letters.identity import QueueEnd, UnackedMes
 from brokers.domain.errors import RequestRejected
 from brokers.domain.types import QueueKey
 from brokers.embedded.engine.control.history_filter import HistoryFilter
-from brokers.embedded.engine.core.messages.search import MessageSearch
 from brokers.embedded.engine.core.messages.searchable_body import SearchGap
 from brokers.text.translatable import gettext as _
 from brokers.text.translatable import gettext_noop
 
-QUEUE_CRITERIA: Final = CONTENT_CRITERIA | {"end", "positions", "causes"}
+QUEUE_CRITERIA: Final = CONTENT_CRITERIA | ID_CRITERIA | {"end", "positions", "causes"}
 _UNSUPPORTED: Final = gettext_noop("RabbitMQ does not report the data for these filters: %s. Remove them.")
 
 
 def build_filter(selection: MessageSelection, supported: frozenset[str]) -> HistoryFilter:
     """Return the filter for the content. Raises ``RequestRejected`` for a criterion that is not ``supported``."""
     check_selection(selection, supported, _UNSUPPORTED)
-    return HistoryFilter(selection.routing_key, selection.headers, MessageSearch.parse(selection.search))
+    return HistoryFilter.of(selection)
 
 
 class MessageScan:

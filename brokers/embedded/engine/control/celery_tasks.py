@@ -19,6 +19,10 @@ MAX_NAME_CHARS: Final = 200
 MAX_ARGUMENT_CHARS: Final = 2000
 MAX_MEMBERS: Final = 32
 """Maximum number of top-level JSON fields that are read from a body. Protocol 1 defines 15."""
+MAX_PROTOCOL_1_BYTES: Final = 64 << 10
+"""The start of a body in which the IDs of a task are looked for."""
+ID_HEADERS: Final = {"task_id": "id", "parent_id": "parent_id", "root_id": "root_id"}
+"""The header, or in protocol 1 the JSON field, that has each ID of a task."""
 
 _MEMBER_NAME: Final = re.compile(r'\s*[{,]\s*"(\w{1,40})"\s*:\s*')
 _DECODER: Final = json.JSONDecoder()
@@ -53,6 +57,23 @@ def task_name(headers: Mapping[str, object], body: bytes) -> str:
         return _escape_text(headers["task"])
     members = _protocol_1_members(body.decode(errors="replace")) if b'"task"' in body else {}
     return _escape_text(members.get("task"))
+
+
+def read_task_ids(headers: Mapping[str, object], body: bytes) -> dict[str, str]:
+    """Return the unescaped IDs of the task in a message, by their names in ``ID_HEADERS``.
+
+    Each one occurs literally in the stored message, so a search may skip the messages without its bytes.
+    """
+    if _is_task(headers):
+        return _select_ids(headers)
+    if b'"task"' not in body:
+        return {}
+    text = body[:MAX_PROTOCOL_1_BYTES].decode(errors="surrogateescape")
+    return {name: value for name, value in _select_ids(_protocol_1_members(text)).items() if value in text}
+
+
+def _select_ids(fields: Mapping[str, object]) -> dict[str, str]:
+    return {name: value for name, key in ID_HEADERS.items() if isinstance(value := fields.get(key), str)}
 
 
 def parse_task(headers: Mapping[str, object], body: str) -> CeleryTask | None:

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from typing import Annotated
+
+from brokers.embedded.engine.core.formats import Since
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -38,3 +41,7 @@ class MessageSelection:
     """Identifies the queue's history, so that the positions cannot come to mean other messages."""
     snapshot: str = ""
     """Identifies the point in time at which ``outcomes`` and ``consumer`` are evaluated. Empty means now."""
+    ids: Annotated[tuple[str, ...], Since(19)] = ()
+    """Any of these exact identifiers. The embedded broker finds them with an index."""
+    id_field: Annotated[str, Since(19)] = ""
+    """The one of ``ID_FIELDS`` that must have one of the ``ids``, which are then required. Empty means any."""

@@ -32,6 +32,8 @@ from brokers.embedded.engine.management.nodes import NodesApi
 from brokers.embedded.engine.management.overview import OverviewApi
 from brokers.embedded.engine.management.queue_stats import QueueRows
 from brokers.embedded.engine.management.reading.api import ReadingComponents
+from brokers.embedded.engine.management.reading.id_indexer import ID_INDEX_FORMAT, IdIndexer
+from brokers.embedded.engine.management.reading.process import Reader
 from brokers.embedded.engine.management.redrive import RedriveApi
 from brokers.embedded.engine.management.replay import ReplayApi, RetentionLeaseApi
 from brokers.embedded.engine.management.rotation import RotationApi
@@ -95,7 +97,13 @@ class ManagementAssembly:
             lookup_secret=lambda hello: lookup_secret(hello) or machines.lookup_invitation_secret(hello),
         )
         attachments = AttachmentsApi(*layers, credentials)
-        reading = ReadingComponents()
+        reader = Reader()
+        self.id_indexer = IdIndexer(
+            cluster.replication.log.id_indexes,
+            reader,
+            is_allowed=lambda: cluster.peers.format >= ID_INDEX_FORMAT and not messaging.alarms.active,
+        )
+        reading = ReadingComponents(reader, self.id_indexer)
         for api in (
             self.api,
             base.locator,

@@ -8,6 +8,7 @@ segment is *lossy* if corruption has destroyed records whose identity is unknown
 - ``log``, ``errors``: the public interface.
 - ``format``: the byte layout of records and segments. ``table``, ``sidecar``: segment indexes.
 - ``catalog``, ``groups``, ``segment``: in-memory state. ``reading``, ``view``: reads from the cache or disk.
+- ``id_index``: the files with which a message is found by its identifier.
 - ``writer``, ``batch``: group commit. ``files``, ``disk``: file creation, fsync ordering and system calls.
 - ``recovery``, ``scan``, ``losses``: rebuild group state and distinguish a torn tail from corruption.
 - ``copies``, ``repair``: a second copy of everything but messages, verification, and repair of single records.

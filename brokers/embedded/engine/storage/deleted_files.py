@@ -51,7 +51,7 @@ class DeletedFiles:
     def add(self, segment: Segment) -> None:
         """Open the files of a segment before they are deleted or replaced. They must get no further handles."""
         descriptors, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-        for path in (segment.path, copy_path(segment.path)):
+        for path in (segment.path, copy_path(segment.path), segment.id_index_path):
             if len(self._files) < min(MAX_DELETED_FILES, int(descriptors * MAX_DESCRIPTOR_FRACTION)):
                 try:
                     size = path.stat().st_size

@@ -20,6 +20,7 @@ from brokers.embedded.engine.storage.deleted_files import MAX_DELETED_FILES
 from brokers.embedded.engine.storage.disk import DISK_FULL_ERRNOS, Disk
 from brokers.embedded.engine.storage.errors import FolderInUse, LogFull
 from brokers.embedded.engine.storage.groups import GroupLog
+from brokers.embedded.engine.storage.id_index import IdIndexFiles
 from brokers.embedded.engine.storage.lineage import Lineage
 from brokers.embedded.engine.storage.losses import Damage
 from brokers.embedded.engine.storage.reading import read_entries, read_snapshot
@@ -70,6 +71,7 @@ class Log:
     _writer: Writer
     compactor: Compactor
     repairer: Repairer
+    id_indexes: IdIndexFiles
     damages: list[Damage]
     """Corruption detected at startup that ``repairer`` cannot undo.
 
@@ -131,6 +133,7 @@ class Log:
             writer,
             compactor,
             repairer,
+            IdIndexFiles(catalog),
             recovered.damages,
             recovered.end,
             settings.segment_bytes,

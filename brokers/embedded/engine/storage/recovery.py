@@ -43,7 +43,7 @@ from brokers.embedded.engine.storage.reading import read_entries, read_snapshot
 from brokers.embedded.engine.storage.repair import Repairer
 from brokers.embedded.engine.storage.reserve import ReserveFile
 from brokers.embedded.engine.storage.scan import Buffer, ScanResult, scan
-from brokers.embedded.engine.storage.segment import Segment, log_path, sidecar_path
+from brokers.embedded.engine.storage.segment import ID_INDEX_SUFFIX, Segment, log_path, sidecar_path
 from brokers.embedded.engine.storage.sidecar import Sidecar
 from brokers.embedded.engine.storage.sync_marker import ZERO_POSITION, Position
 from brokers.embedded.engine.storage.table import Index, SegmentTable
@@ -118,6 +118,9 @@ def recover(folder: Path, catalog: Catalog, disk: Disk, reserve: ReserveFile, sy
             segment = result.unfinished = last.segment
             segment.handle = segment.create_handle(disk.open(segment.path, os.O_RDWR), last.index)
     result.gaps = _replay(catalog, [loaded[number] for number in sorted(loaded)], disk, folder)
+    id_indexes = {segment.id_index_path for segment in catalog.segments.values()}
+    for path in set(folder.glob("*" + ID_INDEX_SUFFIX)) - id_indexes:  # These have outlived their segments.
+        path.unlink()
     return result
 
 

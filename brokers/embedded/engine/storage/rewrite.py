@@ -209,8 +209,10 @@ class SegmentRewriter:
                 copy_path(target.path).unlink(missing_ok=True)
             self._disk.sync_folder(self._folder)
             target.path.with_suffix(SUSPECT_SUFFIX).unlink(missing_ok=True)
+            old_id_index = target.id_index_path
             with catalog.lock:
                 self._update_catalog()
+            old_id_index.unlink(missing_ok=True)  # After the update: see ``IdIndexFiles.write``.
         else:
             for path, _ in self._files:
                 self._disk.remove(path)

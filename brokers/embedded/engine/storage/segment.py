@@ -20,6 +20,7 @@ from brokers.embedded.engine.storage.table import Index, SegmentTable
 
 SUSPECT_SUFFIX = ".suspect"
 """Suffix of the empty file that marks a segment in which damage was found (see ``repair``)."""
+ID_INDEX_SUFFIX = ".ids"
 
 
 def log_path(folder: Path, number: int) -> Path:
@@ -29,6 +30,11 @@ def log_path(folder: Path, number: int) -> Path:
 def sidecar_path(folder: Path, number: int) -> Path:
     """Return the path of the index file of segment ``number``."""
     return folder / f"{number:08d}.idx"
+
+
+def id_index_path(folder: Path, number: int, salt: int) -> Path:
+    """Return the path of a segment's identifier index (see ``id_index``). A compacted segment has another one."""
+    return folder / f"{number:08d}.{salt:08x}{ID_INDEX_SUFFIX}"
 
 
 class SegmentHandle:
@@ -73,6 +79,10 @@ class Segment:
         """Groups with a ``REPAIRED`` record in this segment."""
         self.has_unidentified_loss = False
         """True if corruption has destroyed records of this segment that cannot be identified."""
+
+    @property
+    def id_index_path(self) -> Path:
+        return id_index_path(self.path.parent, self.number, self.salt)
 
     def create_handle(self, fd: int, index: Index) -> SegmentHandle:
         """Wrap ``fd`` in a handle that takes ownership of it, and track the handle in ``readers``."""

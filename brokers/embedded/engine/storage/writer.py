@@ -452,4 +452,6 @@ class Writer:
         if not self._reserve.is_incomplete:  # Otherwise a file may be recycled as the reserve.
             for segment in segments:
                 self.deleted_files.add(segment)
+        for segment in segments:
+            segment.id_index_path.unlink(missing_ok=True)
         remove_segments(self._disk, self._folder, numbers, self._reserve, in_use)

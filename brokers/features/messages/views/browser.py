@@ -21,8 +21,8 @@ from django.urls import reverse
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
-from brokers.adapters.interfaces.browser import MessageBrowser, MessageSelection, ScanPage
-from brokers.adapters.interfaces.messages import Message
+from brokers.adapters.interfaces.browser import ID_CRITERIA, MessageBrowser, MessageSelection, ScanPage
+from brokers.adapters.interfaces.messages import Message, list_ids
 from brokers.domain.content import SourceKey
 from brokers.domain.errors import NotFound, RequestRejected, TemporarilyUnavailable
 from brokers.domain.stream_gaps import describe_gaps
@@ -38,7 +38,7 @@ from brokers.framework.ui.message_display import (
     message_details,
     with_previews,
 )
-from brokers.framework.ui.selection_query import selection_from_query, selection_to_query
+from brokers.framework.ui.selection_query import is_probable_id, selection_from_query, selection_to_query
 from brokers.system import clock
 
 SEARCH_TIME_BUDGET_S: Final = 0.25
@@ -128,7 +128,14 @@ class MessageBrowserView(QueueView):
     @property
     def criteria(self) -> Collection[str]:
         """The fields of ``MessageSelection`` that the filter bar offers."""
-        return self.browser.criteria(self.is_history) - {"causes"}
+        criteria = self.browser.criteria(self.is_history) - {"causes"}
+        return criteria if self._can_look_up_ids else criteria - ID_CRITERIA
+
+    @property
+    def _can_look_up_ids(self) -> bool:
+        """False if masking rules apply. The adapter then refuses IDs, because they could confirm a guess."""
+        masking = self.cluster.masking
+        return not (masking.mask_for(self.names["vhost"]) if "vhost" in self.names else masking.rules)
 
     @cached_property
     def query(self) -> QueryDict:
@@ -217,9 +224,20 @@ class MessageBrowserView(QueueView):
                 for text in describe_search_gaps(counts)
             ],
             "next_query": "" if progress.resume_at is None else urlencode(next_query),
+            "id_lookup_query": self._id_lookup_query(selection),
             "actions": self._action_links(selection),
             "picked_query": self._action_query(replace(selection, positions=None)),
         }
+
+    def _id_lookup_query(self, selection: MessageSelection) -> str:
+        """Return the query string that looks up a pasted ID instead of searching for it, or ""."""
+        if selection.ids or "ids" not in self.criteria or not is_probable_id(selection.search):
+            return ""
+        query = self.query.copy()
+        query.pop("search")
+        query.pop("resume", None)
+        query["id"] = selection.search
+        return query.urlencode()
 
     def bound(self, selection: MessageSelection) -> MessageSelection:
         """Exclude later messages, so that further pages and the actions apply to the same set."""
@@ -304,5 +322,14 @@ class MessageBrowserView(QueueView):
         return self.show(
             message=message_details([row], self.key[1])[0],
             trace=trace_lines(row),
+            related_url=self._related_url(row),
             actions=self._action_links(selection),
         )
+
+    def _related_url(self, row: Message) -> str:
+        """Return the URL of the messages in all queues that share an ID with ``row``, or ""."""
+        path = reverse("message-search", args=(self.cluster.slug,))
+        ids = list_ids(row["properties"], row["headers"])
+        if not ids or self.cluster.masking.rules or not can_open(self.cluster, path):
+            return ""
+        return f"{path}?{urlencode({'id': ids}, doseq=True)}"

@@ -56,9 +56,11 @@ class InlineReader(Reader):
         self.during_job = during_job
 
     async def run(self, job: Callable[[LogView], Any], view: LogView, *, is_small: bool) -> Any:
+        if not is_small:
+            self.job_count += 1
         self.during_job()
         result = copy.deepcopy(job)(view)
-        NativeClassDetector(io.BytesIO()).dump((job, view, result))
+        NativeClassDetector(io.BytesIO()).dump((job, replace(view, handles=[]), result))
         return result
 
 

@@ -10,6 +10,7 @@ from brokers.embedded.engine.control.message_selection import MessageSelection
 from brokers.embedded.engine.control.protocol import bad_params
 from brokers.embedded.engine.management.base import LeaderQueue, ManagementApi, check_cursor
 from brokers.embedded.engine.management.reading.causes import CauseIndex
+from brokers.embedded.engine.management.reading.id_indexer import IdIndexer
 from brokers.embedded.engine.management.reading.process import Reader
 from brokers.embedded.engine.management.reading.scanner import Scanner, Source
 from brokers.embedded.engine.node.layers import ClusterComponents, MessagingComponents
@@ -18,7 +19,8 @@ from brokers.embedded.engine.node.queues.replicas import QueueReplica
 
 @dataclass
 class ReadingComponents:
-    reader: Reader = field(default_factory=Reader)
+    reader: Reader
+    id_indexer: IdIndexer
     cause_indexes: dict[int, CauseIndex] = field(default_factory=dict)
     """The indexes by Raft group."""
 
@@ -33,9 +35,8 @@ class ReadingApi(ManagementApi):
     def _source(self, replica: QueueReplica) -> Source:
         index = self._reading.cause_indexes.get(replica.group)
         names = {number: node.name for number, node in self._state.nodes.items()}
-        return Source(
-            replica, self._reading.reader, names, index if index and index.leader is replica.leader else None
-        )
+        known_causes = index if index and index.leader is replica.leader else None
+        return Source(replica, self._reading.reader, names, known_causes, self._reading.id_indexer)
 
     def _scanner(
         self, queue: LeaderQueue, selection: MessageSelection, *, newest_first: bool = False

@@ -15,7 +15,6 @@ from brokers.embedded.engine.control.dead_letter_causes import cause_of
 from brokers.embedded.engine.control.history_filter import HistoryFilter
 from brokers.embedded.engine.control.message_selection import MessageSelection
 from brokers.embedded.engine.core.amqp.errors import WorkLimitExceeded
-from brokers.embedded.engine.core.messages.search import MessageSearch
 from brokers.embedded.engine.core.messages.searchable_body import SearchGap
 from brokers.embedded.engine.core.queue.entries import GAP, JOURNAL, LOST, EntryMessages, split_messages
 from brokers.embedded.engine.core.queue.journal import Journal, decode_journal, journal_link
@@ -67,13 +66,11 @@ class ScanJob(Generic[AnySink]):
         selection = self.selection
         deadline = thread_time() + JOB_CPU_S
         gaps = Counter[str]()
-        criteria = HistoryFilter(
-            selection.routing_key, selection.headers, MessageSearch.parse(selection.search)
-        )
+        criteria = HistoryFilter.of(selection)
         is_filtered = not criteria.matches_all or bool(selection.causes)
         reached = self.first + len(self.mask) if self.newest_first else self.first
         for parts, payloads in self._read_chunks(view):
-            for message in self._find_candidates(parts, payloads, criteria.search.hints):
+            for message in self._find_candidates(parts, payloads, criteria.hints):
                 if not is_filtered or self._matches(message, criteria, gaps):
                     self.sink.add(message)
                 if self.sink.is_full or ((is_filtered or self.sink.decodes) and thread_time() > deadline):

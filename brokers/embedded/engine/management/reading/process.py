@@ -46,6 +46,8 @@ class Reader:
     def __init__(self) -> None:
         self.slots = asyncio.Semaphore(MAX_PREPARED_JOBS)
         """Held while a view exists, which bounds the memory and the open files of all searches together."""
+        self.job_count = 0
+        """The number of jobs that were passed to the process."""
         self._thread = ThreadPoolExecutor(1, "reader")
         self._child: tuple[subprocess.Popen[bytes], socket.socket] | None = None
         """Used only in ``_thread``."""
@@ -64,6 +66,7 @@ class Reader:
         """
         if is_small:
             return await asyncio.to_thread(job, view)
+        self.job_count += 1
         loop = asyncio.get_running_loop()
         if self._idle_timer is not None:
             self._idle_timer.cancel()

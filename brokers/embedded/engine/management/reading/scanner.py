@@ -15,6 +15,7 @@ from itertools import chain, islice
 from time import perf_counter
 from typing import Final, Protocol
 
+from brokers.embedded.engine.control.identifiers import check_ids
 from brokers.embedded.engine.control.message_codec import parse_search
 from brokers.embedded.engine.control.message_outcomes import OUTCOMES, UNKNOWN, UNSETTLED_STATES
 from brokers.embedded.engine.control.message_selection import MessageSelection
@@ -29,6 +30,9 @@ from brokers.embedded.engine.core.queue_protocol.stream import MAX_CLOCK_SKEW_MS
 from brokers.embedded.engine.core.raft.records import UnreadableRecord
 from brokers.embedded.engine.management.message_traces import OutcomeLabels
 from brokers.embedded.engine.management.reading import masks
+from brokers.embedded.engine.management.reading.id_indexer import IdIndexer
+from brokers.embedded.engine.management.reading.id_keys import list_selection_keys
+from brokers.embedded.engine.management.reading.id_lookup import IdLookup
 from brokers.embedded.engine.management.reading.jobs import (
     SELECTED,
     AnyJournalSink,
@@ -72,6 +76,7 @@ class Source:
     reader: Reader
     node_names: Mapping[int, str] = field(default_factory=dict)
     known_causes: KnownCauses | None = None
+    id_indexer: IdIndexer | None = None
 
     def create_view(self, index_ranges: Iterable[range]) -> LogView:
         """Return a view with as many of the leading log indexes as fit."""
@@ -147,6 +152,9 @@ class Scanner:
         self._has_applied_times = False
         self._is_at_unreadable_entry = False
         self._pacer = Pacer()
+        self._id_lookup: IdLookup | None = None
+        if source.id_indexer is not None and (keys := list_selection_keys(selection)):
+            self._id_lookup = IdLookup(source, source.id_indexer, keys, newest_first=newest_first)
 
     @property
     def is_done(self) -> bool:
@@ -207,6 +215,8 @@ class Scanner:
         await self._pacer.pace()
         window = self._window
         if window is None or window.first >= self.end or window.end <= self.first:
+            if await self._skip_ruled_out():
+                return sink
             window = self._window = await self._create_window()
         async with self._source.reader.slots:
             # Nothing is awaited until the view exists, so compaction cannot move the messages in between.
@@ -278,12 +288,23 @@ class Scanner:
                 first = next(chosen.runs(first, end), (end, end))[0]
             self._advance(next(self._stored_runs(first, end), (end, end))[0])
 
+    async def _skip_ruled_out(self) -> bool:
+        """Skip absent messages, and those that the identifier index rules out. Return False at a candidate."""
+        self._skip_absent()
+        if self.is_done or self._id_lookup is None:
+            return self.is_done
+        start = self.end if self._newest_first else self.first
+        boundary = await self._id_lookup.skip(self.first, self.end)
+        self._advance(boundary)
+        return boundary != start
+
     async def _create_window(self) -> _Window:
         self._window = None
-        self._skip_absent()
         selection = self._selection
         state = self._replica.state
         size = self._window_size
+        if (lookup := self._id_lookup) is not None:
+            size = min(size, self.end - lookup.first if self._newest_first else lookup.end - self.first)
         while True:
             size = min(size, self.end - self.first)
             first = self.end - size if self._newest_first else self.first
@@ -296,6 +317,8 @@ class Scanner:
         mask = masks.to_mask(
             [(first, end)] if self._chosen is None else self._chosen.runs(first, end), first, end
         )
+        if lookup is not None:
+            mask = masks.subtract(mask, masks.to_mask(lookup.ruled_out.runs(first, end), first, end))
         content = replace(selection, positions=None)
         untraced = b""
         known = self._source.known_causes if selection.causes and not selection.history else None
@@ -451,7 +474,7 @@ def _is_at(state: QueueState, location: Location, position: int) -> bool:
 
 
 def _has_content_filter(selection: MessageSelection) -> bool:
-    return bool(selection.search or selection.causes or selection.headers or selection.routing_key)
+    return any((selection.search, selection.causes, selection.headers, selection.routing_key, selection.ids))
 
 
 def _is_countable(content: MessageSelection, mask: bytes, sink: Sink) -> bool:
@@ -474,6 +497,10 @@ def _is_small(content: MessageSelection, mask: bytes, sink: Sink, view: LogView)
 
 def _validate(selection: MessageSelection) -> None:
     parse_search(selection.search)
+    try:
+        check_ids(selection.ids, selection.id_field)
+    except ValueError as error:
+        raise bad_params(str(error)) from error
     allowed = OUTCOMES if selection.history else UNSETTLED_STATES
     for outcome in selection.outcomes:
         if outcome not in allowed:
