@@ -359,6 +359,12 @@ class Operation(models.Model):
     attempts = models.PositiveIntegerField(
         default=0, help_text="Attempts since the last run that ended cleanly."
     )
+    in_flight = models.JSONField(
+        null=True, help_text="The IDs of the messages that may have been published since the last checkpoint."
+    )
+    possible_duplicates = models.PositiveBigIntegerField(
+        default=0, db_default=0, help_text="Copies that may repeat those of an interrupted attempt."
+    )
     created = models.DateTimeField(default=timezone.now, db_index=True)
     started = models.DateTimeField(null=True)
     finished = models.DateTimeField(null=True)

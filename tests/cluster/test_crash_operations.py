@@ -251,12 +251,9 @@ def test_redrive_and_replay(stack: Stack, victim: str) -> None:
     assert_all_present(received)
     deliveries_by_position = Counter(headers["x-redriven-position"] for _, headers in received)
     assert len(deliveries_by_position) == row["params"]["count"]
-    marked = {h["x-redriven-position"] for _, h in received if h.get("x-redrive-duplicate")}
-    duplicated = {position for position, times in deliveries_by_position.items() if times > 1}
-    assert duplicated <= marked
+    assert set(deliveries_by_position.values()) == {1}
+    assert not any("x-redrive-duplicate" in headers for _, headers in received)
     assert has_removed_selected(stack, dlq, row)
-    if same_leader:
-        assert not duplicated
 
     row = assert_succeeded(stack, replay)
     received = drain_queue(stack, copies)
@@ -265,8 +262,7 @@ def test_redrive_and_replay(stack: Stack, victim: str) -> None:
     assert {origin["replay"] for origin in origins} == {row["params"]["replay"]}
     assert set(Counter(origin["position"] for origin in origins).values()) == set(counts.values())
     assert row["result"]["published"] >= MESSAGE_COUNT
-    if victim != "node":
-        assert set(counts.values()) == {1}
+    assert set(counts.values()) == {1}
 
 
 @pytest.mark.parametrize("victim", ["console", "node"], indirect=True)

@@ -12,6 +12,7 @@ from brokers.adapters.interfaces.dead_letters import BatchResult, RedriveTarget
 from brokers.adapters.rabbitmq.consume import QueueReader
 from brokers.adapters.rabbitmq.dead_letters.identity import UnackedMessage
 from brokers.domain.errors import ClusterUnavailable, RequestRejected, TemporarilyUnavailable
+from brokers.domain.runners import Runner, run_as
 from brokers.domain.types import QueueKey
 from tests.peers.clients import DEAD_LETTER_COUNT, FailingClients
 
@@ -20,7 +21,6 @@ def redrive(
     cluster: Cluster,
     key: QueueKey,
     chosen: MessageSelection,
-    is_possible_duplicate: bool = False,
     switch_process: bool = False,
 ) -> list[BatchResult]:
     """Run a whole redrive in batches of seven. With ``switch_process``, no state is kept between batches."""
@@ -37,7 +37,6 @@ def redrive(
             7,
             RedriveTarget(),
             watch=0,
-            is_possible_duplicate=is_possible_duplicate,
         )
         batches.append(done)
         if done.next_position is None:
@@ -99,18 +98,21 @@ def test_console_crash_during_a_batch_loses_no_message(
         consumption._client._frames.close()
         raise ClusterUnavailable("dead")
 
+    crashed = Runner.create_unstored()
     with monkeypatch.context() as patched:
         patched.setattr(QueueReader, "settle", crash)
-        with pytest.raises(ClusterUnavailable, match="dead"):
+        with run_as(crashed), pytest.raises(ClusterUnavailable, match="dead"):
             redrive(cluster, key, MessageSelection(end=grouping.end))
-    batches = redrive(cluster, key, MessageSelection(end=grouping.end), is_possible_duplicate=True)
+    with run_as(Runner(crashed.operation, crashed.started, crashed.in_flight)):
+        batches = redrive(cluster, key, MessageSelection(end=grouping.end))
     kept = sum((Counter(batch.skipped) for batch in batches), Counter())
     assert kept == {f"skipped because the source queue {programs.mail!r} was deleted": DEAD_LETTER_COUNT // 2}
     arrived = programs.take(programs.orders)
     assert {number for number, _ in arrived} == set(range(DEAD_LETTER_COUNT // 2))
     marked = {number for number, is_duplicate in arrived if is_duplicate}
-    for number, times in Counter(number for number, _ in arrived).items():
-        assert times == 1 or number in marked
+    assert marked == {
+        number for number, times in Counter(number for number, _ in arrived).items() if times > 1
+    }
     assert programs.count(programs.dead) == DEAD_LETTER_COUNT // 2
 
 

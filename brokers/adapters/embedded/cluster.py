@@ -18,6 +18,7 @@ from brokers.adapters.control.logs import Logs
 from brokers.adapters.control.mqtt import Mqtt
 from brokers.adapters.control.standby import Standby
 from brokers.adapters.control.traffic_control import TrafficControl
+from brokers.adapters.embedded import runners
 from brokers.adapters.embedded.administration import EmbeddedAdministration
 from brokers.adapters.embedded.browser import EmbeddedBrowser
 from brokers.adapters.embedded.clients import EmbeddedClients
@@ -53,6 +54,7 @@ from brokers.domain.errors import (
     UpgradeRequired,
 )
 from brokers.domain.health import LINK_CHECKS, Health
+from brokers.domain.runners import current_runner
 from brokers.domain.types import (
     CONSOLE_VHOST,
     Capability,
@@ -61,6 +63,7 @@ from brokers.domain.types import (
     LeadershipTransfer,
     Node,
     Queue,
+    QueueKey,
     SiteRole,
 )
 from brokers.embedded.engine.config import LOOPBACK, ClusterConfig, ConfigError, NodeConfig
@@ -83,6 +86,7 @@ from brokers.embedded.engine.control.protocol import (
     NO_QUORUM,
     NOT_FOUND,
     OUTCOME_UNKNOWN,
+    SUPERSEDED,
     TIMEOUT,
     UNAVAILABLE,
     UNKNOWN_METHOD,
@@ -91,6 +95,7 @@ from brokers.embedded.engine.control.protocol import (
 )
 from brokers.embedded.engine.control.rows import Queue as QueueStatus
 from brokers.embedded.engine.core.metadata.authorization import CONSOLE_USER
+from brokers.embedded.engine.core.queue.intervals import IntervalSet
 from brokers.embedded.engine.plugins import active_plugins
 from brokers.embedded.engine.processes import node_name
 from brokers.embedded.supervisor import amqp_tunnel, console_host
@@ -117,6 +122,8 @@ _ERRORS: Final[Mapping[str, type[ClusterError]]] = {
     NO_QUORUM: TemporarilyUnavailable,
     VERSION_MISMATCH: UpgradeRequired,
     UNKNOWN_METHOD: UpgradeRequired,
+    # The retry takes a new term, which fails if another process has the lease.
+    SUPERSEDED: TemporarilyUnavailable,
     BUSY: TemporarilyUnavailable,
 }
 
@@ -352,6 +359,9 @@ class EmbeddedCluster(Adapter):
     def retained(self) -> Retained:
         return EmbeddedRetained(self._call)
 
+    def fence(self, source: QueueKey, destinations: Sequence[QueueKey], first: int) -> IntervalSet:
+        return runners.register(self._call, source, destinations, first)
+
     def connector(
         self, excluded_node: str = "", vhost: str = "/", connection_name: str = ""
     ) -> Callable[[], AmqpClient]:
@@ -387,6 +397,8 @@ class EmbeddedCluster(Adapter):
         signal_node(self._home, node.name, node.pid, fault)
 
     def _call(self, command: api.Command[api.Result], node: str | None = None) -> api.Result:
+        if command.effect != "read":
+            current_runner().check_lease()
         try:
             if self._is_console:
                 console_host.with_token(self._home, command)

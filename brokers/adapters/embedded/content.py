@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
 from brokers.adapters.control.calls import Call, ControlCalls, queue_params
+from brokers.adapters.embedded.runners import call_fenced, identify
 from brokers.adapters.interfaces.content import Content
 from brokers.domain.content import (
     DELAYED,
@@ -20,6 +21,7 @@ from brokers.domain.content import (
 )
 from brokers.domain.definition_items import Item, Omission, items_of, missing_password, unsupported_setting
 from brokers.domain.errors import ClusterError, TemporarilyUnavailable
+from brokers.domain.runners import current_runner
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.definitions import OPERATOR_POLICY, SECTIONS, VHOST_FIELDS, VHOST_LIMITS
 from brokers.embedded.engine.control.rabbitmq_sessions import convert_sessions
@@ -54,6 +56,7 @@ class EmbeddedContent(ControlCalls, Content):
         super().__init__(call)
         self._leaders: dict[SourceKey, str] = {}
         """The last known leader of each queue."""
+        self._runner = current_runner()  # The writes run in other threads.
 
     def definitions(self) -> tuple[str, Definitions]:
         response = self._call(api.ExportDefinitions())
@@ -146,7 +149,7 @@ class EmbeddedContent(ControlCalls, Content):
         while True:
             try:
                 node = self._leaders.get(queue) or self._find_leader(queue)
-                response = self._call(command, node)
+                response = call_fenced(self._call, command, node, runner=identify(self._runner, ()))
             except TemporarilyUnavailable:
                 self._leaders.pop(queue, None)  # The next attempt looks up the leader again.
                 if clock.monotonic() > deadline:

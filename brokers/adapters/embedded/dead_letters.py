@@ -10,6 +10,7 @@ from msgspec import UNSET
 
 from brokers.adapters.control.calls import ControlCalls, queue_params
 from brokers.adapters.embedded.browser import EmbeddedBrowser, select
+from brokers.adapters.embedded.runners import call_fenced, identify
 from brokers.adapters.embedded.texts import translatable
 from brokers.adapters.interfaces.browser import (
     MessageSelection,
@@ -21,6 +22,7 @@ from brokers.adapters.interfaces.dead_letters import (
     DeadLetterSummary,
     RedriveTarget,
 )
+from brokers.domain.runners import current_runner
 from brokers.domain.types import QueueKey
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.text_codes import with_code
@@ -48,7 +50,7 @@ class EmbeddedDeadLetters(ControlCalls, DeadLetters):
         target: RedriveTarget,
         *,
         watch: int,
-        is_possible_duplicate: bool = False,
+        was_interrupted: bool = False,
         edit: Mapping[str, Any] | None = None,
     ) -> BatchResult:
         command = api.Redrive(
@@ -59,12 +61,22 @@ class EmbeddedDeadLetters(ControlCalls, DeadLetters):
             routing_key=target.key,
             to_queue=target.queue,
             allowed_origins=target.allowed_origins,
-            may_be_duplicate=is_possible_duplicate,
+            may_be_duplicate=was_interrupted,
             edit=edit,
             is_readdressed=target.is_readdressed,
             **queue_params(queue),
         )
-        return _batch_result(self._call(select(command, selection, first)))
+        runner = current_runner()
+        identity = identify(runner, queue)
+        planned = target.planned_queues if identity is not None and was_interrupted else ()
+        row = call_fenced(
+            self._call, select(command, selection, first), runner=identity, planned_queues=planned
+        )
+        if row.possible_duplicates is not None:
+            runner.possible_duplicates += row.possible_duplicates
+        elif row.may_be_duplicate:
+            runner.possible_duplicates += row.done
+        return _batch_result(row)
 
     def count_returned(self, queue: QueueKey, run: str, watched: int, since: float) -> tuple[int, int]:
         response = self._call(api.CountReturned(run, watched, round(since * 1000), **queue_params(queue)))
@@ -73,9 +85,8 @@ class EmbeddedDeadLetters(ControlCalls, DeadLetters):
     def discard(
         self, queue: QueueKey, run: str, selection: MessageSelection, first: int, count: int
     ) -> BatchResult:
-        return _batch_result(
-            self._call(select(api.Discard(run, count, **queue_params(queue)), selection, first))
-        )
+        command = select(api.Discard(run, count, **queue_params(queue)), selection, first)
+        return _batch_result(call_fenced(self._call, command, runner=identify(current_runner(), queue)))
 
 
 def _batch_result(row: api.Batch) -> BatchResult:

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 from brokers.adapters.control.calls import ControlCalls, queue_params
 from brokers.adapters.embedded.browser import ReplayCommand, select_retained
+from brokers.adapters.embedded.runners import call_fenced, identify
 from brokers.adapters.interfaces.browser import (
     MessageSelection,
 )
@@ -16,6 +17,7 @@ from brokers.adapters.interfaces.retained import (
     Retained,
     TimelineBucket,
 )
+from brokers.domain.runners import current_runner
 from brokers.domain.types import QueueKey
 from brokers.embedded.engine.control import api
 
@@ -40,12 +42,14 @@ class EmbeddedRetained(ControlCalls, Retained):
         selection: MessageSelection,
         target: ReplayTarget,
         rate: int,
+        published: Sequence[tuple[int, int]] = (),
     ) -> Replay:
         command = api.StartReplay(job, *position_range, rate, **queue_params(queue))
-        return self._call(_set_target(select_retained(command, selection), target))
+        command = _set_target(select_retained(command, selection), target)
+        return call_fenced(self._call, command, runner=identify(current_runner(), queue))
 
-    def replay_status(self, job: str, node: str) -> Replay:
-        return self._call(api.GetReplayStatus(job, node))
+    def replay_status(self, job: str, node: str, saved: int = 0) -> Replay:
+        return self._call(api.GetReplayStatus(job, node, saved))
 
     def replay_cancel(self, job: str, node: str) -> Replay:
         return self._call(api.CancelReplay(job, node))

@@ -29,6 +29,7 @@ from brokers.domain.types import (
     SiteRole,
 )
 from brokers.embedded.engine.core.metadata.topology import UNLIMITED_NACKS_TAG
+from brokers.embedded.engine.core.queue.intervals import IntervalSet
 from brokers.text.translatable import gettext as _
 
 if TYPE_CHECKING:
@@ -225,6 +226,16 @@ class Cluster(ABC):
         """Return the interface for recording copies of a queue's messages for later replay.
 
         Return None if the broker's queues keep consumed messages themselves.
+        """
+        return None
+
+    def close_superseded_connections(self) -> None:  # noqa: B027  optional
+        """Close the connections of the operation's earlier runners, if the broker cannot reject their terms."""
+
+    def fence(self, source: QueueKey, destinations: Sequence[QueueKey], first: int) -> IntervalSet | None:
+        """Make ``destinations`` reject the messages that the operation's earlier runners publish from ``source``.
+
+        Return the source positions from ``first`` on that they have stored, or None if the broker cannot know.
         """
         return None
 

@@ -47,6 +47,8 @@ class RedriveTarget:
     """
     is_readdressed: bool = False
     """True if the name of ``queue`` must become the only routing key of a message. On RabbitMQ, it always does."""
+    planned_queues: tuple[str, ...] = ()
+    """The queues that the plan expects to receive messages. They are asked what an interrupted batch has stored."""
 
     @property
     def is_return(self) -> bool:
@@ -89,7 +91,7 @@ class BatchResult:
     reachable_queues: tuple[str, ...] = ()
     """Other queues of the virtual host that the batch's messages may reach if they are dead-lettered again."""
     is_possible_duplicate: bool = False
-    """True if the messages were marked as possible duplicates."""
+    """True if all messages were marked as possible duplicates, because the cluster has format 18."""
     has_restarted: bool = False
     """True if the operation restarted at the head of the queue, so that ``skipped`` recounts earlier messages."""
 
@@ -133,14 +135,14 @@ class DeadLetters(ABC):
         target: RedriveTarget,
         *,
         watch: int,
-        is_possible_duplicate: bool = False,
+        was_interrupted: bool = False,
         edit: Mapping[str, Any] | None = None,
     ) -> BatchResult:
         """Republish a batch of dead letters, and remove each once its destination queues confirm it.
 
         ``run`` is the operation's ID. Repeating a call with the same ``run`` and ``first`` reports on the same
         batch instead of sending another. ``watch`` is the position from which to count messages that are
-        dead-lettered again. ``is_possible_duplicate`` marks messages that may have been sent before. Raises
+        dead-lettered again. With ``was_interrupted``, an earlier attempt may have sent this batch. Raises
         ``TemporarilyUnavailable`` while confirms are pending, and ``OutcomeUnknown``.
         """
 

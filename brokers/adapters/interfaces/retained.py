@@ -76,16 +76,20 @@ class Retained(ABC):
         selection: MessageSelection,
         target: ReplayTarget,
         rate: int,
+        published: Sequence[tuple[int, int]] = (),
     ) -> Replay:
         """Start or resume republishing the past messages of a queue that match ``selection`` in ``position_range``.
 
-        If a replay named ``job`` is already running on the node, only its status is returned. ``rate`` is in
-        messages per second, or 0 for unlimited. Raises ``OutcomeUnknown``.
+        This replaces the replays of the operation's earlier runners. ``rate`` is in messages per second, or 0 for
+        unlimited. ``published`` is the ``published_ahead`` of the last checkpoint. Raises ``OutcomeUnknown``.
         """
 
     @abstractmethod
-    def replay_status(self, job: str, node: str) -> Replay:
-        """Return a replay's progress. Raises ``NotFound`` if the node has restarted since it began."""
+    def replay_status(self, job: str, node: str, saved: int = 0) -> Replay:
+        """Return a replay's progress. Raises ``NotFound`` if the node has restarted since it began.
+
+        A replay that ``is_fenced`` needs the cursor of the last checkpoint in ``saved``, and stays close to it.
+        """
 
     @abstractmethod
     def replay_cancel(self, job: str, node: str) -> Replay:

@@ -34,7 +34,7 @@ from brokers.adapters.interfaces.messages import Messages
 from brokers.adapters.interfaces.nodes import Nodes
 from brokers.adapters.interfaces.shovels import Shovels
 from brokers.adapters.interfaces.tails import Tail, TailSource
-from brokers.adapters.rabbitmq import connection_test, responses
+from brokers.adapters.rabbitmq import connection_test, responses, runners
 from brokers.adapters.rabbitmq.administration import RabbitMQAdministration
 from brokers.adapters.rabbitmq.browser import RabbitMQBrowser
 from brokers.adapters.rabbitmq.clients import RabbitMQClients
@@ -87,6 +87,7 @@ from brokers.domain.errors import (
     TemporarilyUnavailable,
 )
 from brokers.domain.health import Health
+from brokers.domain.runners import current_runner
 from brokers.domain.types import (
     Capability,
     ClusterUpdate,
@@ -149,7 +150,7 @@ class RabbitMQCluster(Adapter):
         self._summaries = SummaryCache()
         self._protocols = ProtocolCache(self._management)
         self._counts = QueueCounts(self._management, self._connect_amqp)
-        self._replays: dict[str, ActiveReplay] = {}
+        self._replays: dict[tuple[str, int], ActiveReplay] = {}
         self._release = ""
         """The RabbitMQ version, which determines the supported features.
 
@@ -415,7 +416,13 @@ class RabbitMQCluster(Adapter):
     def _connect_amqp(self, vhost: str) -> AmqpClient:
         """Open an AMQP connection to any node."""
         settings = self._settings
-        return amqp_client.connect(self.amqp_addresses(), settings.user, settings.password, vhost)
+        runner = current_runner()
+        runner.check_lease()
+        name = runners.connection_name(runner)
+        return amqp_client.connect(self.amqp_addresses(), settings.user, settings.password, vhost, name)
+
+    def close_superseded_connections(self) -> None:
+        runners.close_superseded(self._management, self._settings.user, current_runner())
 
     def _open_stream(self, vhost: str, name: str) -> Stream:
         """Open a stream for reading over AMQP 0-9-1. Raises ``NotFound``.

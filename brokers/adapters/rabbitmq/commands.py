@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from typing import Any, Final, Self
 
 from brokers.domain.errors import ClusterUnavailable, OutcomeUnknown, RequestRejected
+from brokers.domain.runners import current_runner
 from brokers.text.translatable import gettext as _
 
 TRANSPORTS: Final = ("local", "ssh", "kubectl", "docker")
@@ -74,6 +75,7 @@ class Commands:
         return ["docker", "exec", self.to, *command] if self.by == "docker" else list(command)
 
     def _run(self, *command: str) -> str:
+        current_runner().check_lease()
         argv = self.build_argv(*command)
         try:
             result = subprocess.run(  # noqa: S603  the programs are fixed; see the module docstring

@@ -54,6 +54,7 @@ from brokers.domain.definition_items import (
 )
 from brokers.domain.entries import BlockReader, MessageBlock
 from brokers.domain.errors import ClusterUnavailable, NotFound, RequestRejected
+from brokers.domain.runners import current_runner
 from brokers.domain.stream_gaps import Gap, merge
 from brokers.domain.types import Queue, Replica
 from brokers.embedded.engine.control.definitions import (
@@ -328,23 +329,31 @@ class RabbitMQContent(Content):
     def write(self, queue: SourceKey, data: bytes, place: BatchPosition, mark: str | None) -> tuple[int, int]:
         """Publish a batch of messages from a backup.
 
-        RabbitMQ does not deduplicate, so a retry creates duplicates.
+        RabbitMQ does not deduplicate, so the runner counts the messages of a repeated batch as possible duplicates.
         """
         vhost, name, *delayed = queue
         if delayed:
             raise RequestRejected(_("messages of a delayed exchange cannot be restored to RabbitMQ"))
+        messages = list(_iter_messages(data))
+        runner = current_runner()
+        source = f"{place.origin} {place.serial}"
         client = self._connect(vhost)
         try:
             client.enable_confirms()
-            for position, header, body in _iter_messages(data):
+            runner.begin_publish(source, range(len(messages)))
+            tags = []
+            for position, header, body in messages:
                 field = encode_restored_from_field(mark or place.origin, position)
                 header = rewrite_header(
                     self._publisher.prepare(header, len(body)), {RESTORED_FROM: field}, DEDUPLICATION_HEADERS
                 )
-                client.publish("", name, header, body, field)
-            outcomes = Counter(client.wait_for_confirms().values())
+                tags.append(client.publish("", name, header, body, field))
+            by_tag = client.wait_for_confirms()
         finally:
             client.close()
+        confirmed = {index for index, tag in enumerate(tags) if by_tag[tag] == "confirmed"}
+        runner.end_publish(source, confirmed, set(range(len(tags))) - confirmed)
+        outcomes = Counter(by_tag.values())
         if outcomes["unroutable"]:
             raise RequestRejected(_("queue %s no longer exists") % repr(name))
         return outcomes["confirmed"], outcomes["refused"]

@@ -19,6 +19,7 @@ import msgspec
 from brokers.adapters.rabbitmq import responses
 from brokers.adapters.rabbitmq.decoding import Mismatch, decode, prune_json, sanitize_json, select_columns
 from brokers.domain.errors import ClusterUnavailable, NotFound, OutcomeUnknown, RequestRejected
+from brokers.domain.runners import current_runner
 from brokers.system.network import safe_http
 from brokers.text.client_data import redact_client_data
 from brokers.text.translatable import gettext as _
@@ -160,6 +161,8 @@ class Management:
             raise RequestRejected(
                 _("RabbitMQ's management API cannot address an object whose name is one or two dots")
             )
+        if method != "GET":
+            current_runner().check_lease()
         request_path = "/api/" + "/".join(quote(part, safe="") for part in path)
         if query:
             request_path += "?" + urlencode(query)

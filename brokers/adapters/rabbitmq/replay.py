@@ -1,21 +1,22 @@
 """Replays past messages on RabbitMQ: reads them from a stream and publishes copies with confirms.
 
-There is no background thread: each status request advances the replay for a short time. Reported progress is
-therefore exact, and messages are duplicated only if the process dies.
+There is no background thread: each status request publishes one batch, and the operation saves its progress
+before the next one. A takeover therefore repeats at most that batch (see ``domain.runners``).
 """
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Final, Literal
 
-from brokers.adapters.amqp.client import AmqpClient
+from brokers.adapters.amqp.client import AmqpClient, PublishOutcome
 from brokers.adapters.interfaces.retained import Replay, ReplayTarget
 from brokers.adapters.rabbitmq.stream import Stream, StreamMessage, offset_after
 from brokers.adapters.republishing import Alteration, ClientPublisher, describe_stop, properties_of
-from brokers.domain.errors import ClusterError, NotFound, RequestRejected
+from brokers.domain.errors import NotFound, RequestRejected
+from brokers.domain.runners import current_runner
 from brokers.domain.stream_gaps import Gap, count_messages
 from brokers.domain.types import QueueKey
 from brokers.embedded.engine.control.history_filter import HistoryFilter
@@ -24,18 +25,17 @@ from brokers.embedded.engine.core.amqp.routes import split_route
 from brokers.embedded.engine.core.amqp.table import encode_field
 from brokers.embedded.engine.core.messages.dead_lettering import rewrite_header
 from brokers.embedded.engine.core.queue.deduplication import DEDUPLICATION_HEADERS
+from brokers.embedded.engine.core.queue.intervals import IntervalSet
 from brokers.system import clock
 from brokers.text.translatable import gettext as _
 from brokers.text.translatable import join_texts
 
 STEP_DURATION_S: Final = 2.0
-"""The time for which each status request advances the replay."""
+"""The max time for which a status request searches for the next batch, or waits for the rate limit."""
 MAX_BATCH_MESSAGES: Final = 500
 """The maximum number of unconfirmed messages."""
 MAX_BATCH_BYTES: Final = 4 << 20
 """The total body size of a batch. A larger message is sent alone."""
-RETRY_INTERVAL_S: Final = 0.25
-"""The time to wait before retrying a full queue."""
 CONSOLE_NODE: Final = "console"
 """Reported instead of a node name, because the replay runs in the console."""
 
@@ -52,6 +52,8 @@ class ReplayOptions:
     target: ReplayTarget
     rate: int
     positions: tuple[int, ...] | None = None
+    published: Sequence[tuple[int, int]] = ()
+    """The ranges of positions after ``first`` that an earlier attempt has published."""
 
 
 class ActiveReplay:
@@ -75,10 +77,13 @@ class ActiveReplay:
         self._next = max(options.first, stream.first)
         """All messages before this position have been published, filtered out or rejected."""
         self._gone = min(options.end, self._next) - options.first
-        self._published = self._unroutable = 0
         self._gaps: list[Gap] = []
-        self._rejected: list[StreamMessage] = []
-        """The messages that a full queue rejected, which are retried."""
+        self._first_rejected: int | None = None
+        """The first message that a full queue rejected. The replay fails there, and the operation retries it."""
+        self._confirmed = IntervalSet(0, options.published)
+        self._unroutable = IntervalSet()
+        self._due = 0.0
+        """The monotonic time at which the rate limit allows the next batch."""
         try:
             stream.require_end_offset(options.end)
             self._client = connect()
@@ -89,56 +94,57 @@ class ActiveReplay:
         self._items = stream.read(options.first, options.end)
 
     def advance(self) -> Replay:
-        """Replay messages for ``STEP_DURATION_S`` and wait for all confirms. A ``ClusterError`` ends the replay."""
-        started_at = clock.monotonic()
-        read_count = 0
+        """Publish the next batch and wait for its confirms. After a ``ClusterError``, close the replay."""
+        deadline = clock.monotonic() + STEP_DURATION_S
         rate = self._options.rate
         try:
-            # Raised one call late, so that the caller has recorded the messages that were published before.
-            if self._alterations and not self._rejected:
-                position = _("Position %s:") % f"{self._next:,}"
-                raise RequestRejected(join_texts(" ", (position, describe_stop(self._alterations))))
             self._client.send_heartbeat()
             self._stream.send_heartbeat()
-            while self._state == "running" and (elapsed := clock.monotonic() - started_at) < STEP_DURATION_S:
-                if rate and read_count > elapsed * rate:
-                    clock.sleep(min(RETRY_INTERVAL_S, read_count / rate - elapsed))
-                elif self._rejected:
-                    self._rejected = self._publish(self._rejected)
-                    clock.sleep(RETRY_INTERVAL_S if self._rejected else 0)
-                elif self._alterations:
+            clock.sleep(max(0.0, self._due - clock.monotonic()))
+            started_at = clock.monotonic()
+            published_count = 0
+            while self._state == "running" and not published_count and clock.monotonic() < deadline:
+                # Raised one call late, so that the caller has recorded the messages that were published before.
+                if self._alterations:
+                    position = _("Position %s:") % f"{self._next:,}"
+                    raise RequestRejected(join_texts(" ", (position, describe_stop(self._alterations))))
+                published_count = self._publish_batch(
+                    max(1, min(MAX_BATCH_MESSAGES, rate // 4)) if rate else MAX_BATCH_MESSAGES
+                )
+                if self._alterations:
                     break
-                else:
-                    read_count += self._publish_batch(
-                        max(1, min(MAX_BATCH_MESSAGES, rate // 4)) if rate else MAX_BATCH_MESSAGES
-                    )
-        except ClusterError as error:
-            self.close()
-            # The caller would interpret NotFound as an unknown replay.
-            raise RequestRejected(str(error)) if isinstance(error, NotFound) else error from error
+        except NotFound as error:  # The caller would interpret it as an unknown replay.
+            raise RequestRejected(str(error)) from error
+        self._due = started_at + published_count / rate if rate else 0.0
         return self.status()
 
     @property
     def _cursor(self) -> int:
-        return self._rejected[0].position if self._rejected else min(self._next, self._options.end)
+        return min(self._next, self._options.end) if self._first_rejected is None else self._first_rejected
 
     @property
-    def _state(self) -> Literal["running", "done", "cancelled"]:
+    def _state(self) -> Literal["running", "done", "failed", "cancelled"]:
+        if self._first_rejected is not None:
+            return "failed"
         if self._cursor >= self._options.end:
             return "done"
         return "cancelled" if self._client.closed else "running"
 
     def status(self) -> Replay:
+        cursor = self._cursor
+        error = _("a full queue rejected the messages from position %s on") % f"{cursor:,}"
         return Replay(
             node=CONSOLE_NODE,
             state=self._state,
-            cursor=self._cursor,
+            cursor=cursor,
             end=self._options.end,
-            published=self._published,
-            unroutable=self._unroutable,
+            published=self._confirmed.count(self._options.first, cursor),
+            unroutable=self._unroutable.count(self._options.first, cursor),
             gone=self._gone,
-            waiting=_("a full queue is rejecting messages") if self._rejected else "",
-            error="",
+            waiting="",
+            error=error if self._state == "failed" else "",
+            is_fenced=True,
+            published_ahead=tuple(self._confirmed.runs(cursor)),
             # A replay that resumes at the cursor finds later unreadable ranges again.
             unreadable=count_messages(gap for gap in self._gaps if gap.end <= self._cursor),
         )
@@ -151,7 +157,7 @@ class ActiveReplay:
     def _publish_batch(self, max_messages: int) -> int:
         """Publish the next batch, stopping before a message that would lose properties without the user's consent.
 
-        Return the number of messages and unreadable ranges that were read.
+        Return the number of messages that were sent.
         """
         items = self._read_batch(max_messages)
         end = offset_after(items[-1]) if items else self._options.end
@@ -159,7 +165,7 @@ class ActiveReplay:
         for item in items:
             if isinstance(item, Gap):
                 self._gaps.append(item)
-            elif self._options.positions is not None and item.position not in self._options.positions:
+            elif not self._is_pending(item.position):
                 continue
             elif self._options.message_filter.matches(item.route, item.header, item.body):
                 if not self._options.target.allows_alteration:
@@ -168,9 +174,13 @@ class ActiveReplay:
                     end = item.position
                     break
                 messages.append(item)
-        self._rejected = self._publish(messages)
+        self._publish(messages)
         self._next = end
-        return len(items)
+        return len(messages)
+
+    def _is_pending(self, position: int) -> bool:
+        positions = self._options.positions
+        return (positions is None or position in positions) and position not in self._confirmed
 
     def _read_batch(self, max_items: int) -> list[StreamMessage | Gap]:
         """Return the next batch of messages and unreadable offset ranges, or an empty list at the end."""
@@ -187,18 +197,26 @@ class ActiveReplay:
             size += len(item.body)
         return items
 
-    def _publish(self, messages: Sequence[StreamMessage]) -> list[StreamMessage]:
-        """Publish messages and wait for their confirms. Return those that a full queue rejected."""
-        sent = {self._send(message): message for message in messages}
-        outcomes = self._client.wait_for_confirms()
-        counts = Counter(outcomes.values())
-        self._published += counts["confirmed"]
-        self._unroutable += counts["unroutable"]
-        if counts["unroutable"] and self._options.target.queue is not None:
-            raise RequestRejected(_("queue %s no longer exists") % repr(self._options.target.queue))
-        return [
-            rejected_message for number, rejected_message in sent.items() if outcomes[number] == "refused"
-        ]
+    def _publish(self, messages: Sequence[StreamMessage]) -> None:
+        """Publish messages and wait for their confirms."""
+        runner = current_runner()
+        source = self._options.job
+        queue = self._options.target.queue
+        runner.begin_publish(source, [message.position for message in messages])
+        sent = {self._send(message): message.position for message in messages}
+        positions: defaultdict[PublishOutcome, list[int]] = defaultdict(list)
+        for tag, outcome in self._client.wait_for_confirms().items():
+            positions[outcome].append(sent[tag])
+        # If one queue of an exchange rejects a message, the others have stored it.
+        rejected = positions["unroutable"] + (positions["refused"] if queue is not None else [])
+        runner.end_publish(source, positions["confirmed"], rejected)
+        if positions["unroutable"] and queue is not None:
+            raise RequestRejected(_("queue %s no longer exists") % repr(queue))
+        for position in positions["confirmed"]:
+            self._confirmed.add(position, position + 1)
+        for position in positions["unroutable"]:
+            self._unroutable.add(position, position + 1)
+        self._first_rejected = min(positions["refused"], default=None)
 
     def _send(self, message: StreamMessage) -> int:
         vhost, queue = self._options.queue

@@ -35,10 +35,11 @@ from brokers.adapters.rabbitmq import responses
 from brokers.adapters.rabbitmq.dead_letters.scan import build_filter
 from brokers.adapters.rabbitmq.histories import RabbitMQHistories
 from brokers.adapters.rabbitmq.management import Management
-from brokers.adapters.rabbitmq.replay import ActiveReplay, ReplayOptions
+from brokers.adapters.rabbitmq.replay import CONSOLE_NODE, ActiveReplay, ReplayOptions
 from brokers.adapters.rabbitmq.stream import MAX_UNCONVERTIBLE_PER_PAGE, Stream, StreamMessage, offset_after
 from brokers.adapters.republishing import INSPECTION_TIMEOUT_S, ClientPublisher, properties_of
 from brokers.domain.errors import NotFound, RequestRejected
+from brokers.domain.runners import current_runner
 from brokers.domain.stream_gaps import Gap, clip, describe_gaps, merge
 from brokers.domain.types import QueueKey
 from brokers.embedded.engine.control.message_codec import message_to_json, wire_headers_of
@@ -65,7 +66,7 @@ Matcher = Callable[[StreamMessage], SearchResult]
 class RabbitMQRetained(Retained):
     """Reads and replays streams.
 
-    ``connect`` opens an AMQP connection to a virtual host; ``replays`` are the replays running in this process.
+    ``connect`` opens an AMQP connection to a virtual host; ``replays`` has this process's replays by ID and term.
     """
 
     def __init__(
@@ -74,7 +75,7 @@ class RabbitMQRetained(Retained):
         connect: Callable[[str], AmqpClient],
         open_stream: Callable[[str, str], Stream],
         publisher: ClientPublisher,
-        replays: dict[str, ActiveReplay],
+        replays: dict[tuple[str, int], ActiveReplay],
     ) -> None:
         self._api = management
         self._connect = connect
@@ -209,40 +210,49 @@ class RabbitMQRetained(Retained):
         selection: MessageSelection,
         target: ReplayTarget,
         rate: int,
+        published: Sequence[tuple[int, int]] = (),
     ) -> Replay:
-        replay = self._replays.get(job)
-        if replay is None or replay.status().state != "running":
-            options = ReplayOptions(
-                job,
-                queue,
-                *position_range,
-                build_filter(selection, STREAM_CRITERIA - {"since", "until"}),
-                target,
-                rate,
-                selection.positions,
-            )
-            replay = ActiveReplay(
-                options, self._open_history(queue), partial(self._connect, target.vhost), self._publisher
-            )
-            self._replays[job] = replay
-        return self._close_if_finished(job, replay.status())
+        options = ReplayOptions(
+            job,
+            queue,
+            *position_range,
+            build_filter(selection, STREAM_CRITERIA - {"since", "until"}),
+            target,
+            rate,
+            selection.positions,
+            published,
+        )
+        self._close(job)
+        self._replays[job, current_runner().term] = ActiveReplay(
+            options, self._open_history(queue), partial(self._connect, target.vhost), self._publisher
+        )
+        return self.replay_status(job, CONSOLE_NODE)
 
-    def replay_status(self, job: str, node: str) -> Replay:
-        """Publish the replay's next messages for about two seconds, and return its progress."""
-        return self._close_if_finished(job, self._get_replay(job).advance())
+    def replay_status(self, job: str, node: str, saved: int = 0) -> Replay:
+        """Publish the replay's next batch, and return its progress."""
+        replay = self._get_replay(job)
+        try:
+            status = replay.advance()
+        except BaseException:
+            self._close(job)
+            raise
+        if status.state != "running":
+            self._close(job)
+        return status
 
     def replay_cancel(self, job: str, node: str) -> Replay:
-        return self._close_if_finished(job, self._get_replay(job).status(), is_cancelled=True)
+        status = self._get_replay(job).status()
+        self._close(job)
+        return status
 
     def _get_replay(self, job: str) -> ActiveReplay:
-        if job not in self._replays:
+        if (replay := self._replays.get((job, current_runner().term))) is None:
             raise NotFound(_("message replay %s is not running in this process of the console") % job)
-        return self._replays[job]
+        return replay
 
-    def _close_if_finished(self, job: str, status: Replay, *, is_cancelled: bool = False) -> Replay:
-        if is_cancelled or status.state == "done":
-            self._replays.pop(job).close()
-        return status
+    def _close(self, job: str) -> None:
+        if (replay := self._replays.pop((job, current_runner().term), None)) is not None:
+            replay.close()
 
 
 def _build_matcher(selection: MessageSelection) -> Matcher:

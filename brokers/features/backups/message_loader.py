@@ -18,6 +18,7 @@ from brokers.backup_storage.parts import batch_message_blocks, clip_blocks
 from brokers.backup_storage.reader import BackupReader
 from brokers.domain.content import MAX_POSITION, BatchPosition, SourceKey
 from brokers.domain.entries import MessageBlock
+from brokers.domain.runners import current_runner
 from brokers.framework.operations.results import Cursor, OmitIfEmpty
 
 MAX_BATCH_BYTES: Final = 1 << 20
@@ -86,6 +87,7 @@ class WriteCursor(Cursor):
         self.at = batch.after
         self.written += batch.written
         self.refused += batch.refused
+        self.may_have_duplicates |= current_runner().possible_duplicates > 0
 
     @property
     def handled(self) -> int:
@@ -122,6 +124,19 @@ def restore_messages(
         backup, targets, cursor or RestoreCursor(), max_batch_messages or content.max_batch_messages
     )
 
+    def write(batch: _Batch) -> tuple[int, int]:
+        target = batch.target
+        position = BatchPosition(batch_origin_id(run_id, target.saved.key, target.key), batch.serial)
+        return content.write(target.key, batch.data, position, target.mark)
+
+    if (
+        content.max_concurrent_batches == 1
+    ):  # The runner records each batch, which only its own thread can do.
+        with closing(batches):
+            for batch in batches:
+                yield BatchResult(batch.target, batch.after, *write(batch), batch.size)
+        return
+
     def finish_oldest() -> BatchResult:
         batch, future = pending.popleft()
         return BatchResult(batch.target, batch.after, *future.result(), batch.size)
@@ -129,11 +144,7 @@ def restore_messages(
     with closing(batches), ThreadPoolExecutor(content.max_concurrent_batches) as pool:
         try:
             for batch in batches:
-                target = batch.target
-                position = BatchPosition(batch_origin_id(run_id, target.saved.key, target.key), batch.serial)
-                pending.append(
-                    (batch, pool.submit(content.write, target.key, batch.data, position, target.mark))
-                )
+                pending.append((batch, pool.submit(write, batch)))
                 if len(pending) >= content.max_concurrent_batches:
                     yield finish_oldest()
             while pending:

@@ -338,6 +338,7 @@ class RetryTasks(
                     replay = TaskReplay(
                         failure=failure.pk, queue=original.queue, first=original.message["position"]
                     )
+                    yield checkpoint(replay)
                 else:
                     replay = None
                     outcome = original
@@ -350,10 +351,10 @@ class RetryTasks(
                         clock.sleep(POLL_INTERVAL_S)
                         monitor.poll()
                 finally:
-                    monitor.stop()
                     if monitor.result().published:
                         outcome = "published"
                         failures.filter(pk=failure.pk).update(state=models.FailedTask.State.RETRIED)
+                    monitor.stop()
             counts[outcome] += 1
             done_id = failure.pk
             yield checkpoint(cost=1)

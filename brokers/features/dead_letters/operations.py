@@ -5,7 +5,7 @@ from __future__ import annotations
 import secrets
 import time
 from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from dataclasses import replace
 from functools import cache
 from itertools import islice
@@ -34,6 +34,7 @@ from brokers.adapters.republishing import INSPECTION_TIMEOUT_S, MessageSummary
 from brokers.domain.counts import Count
 from brokers.domain.effects import Effect, side_effect
 from brokers.domain.errors import ClusterError, NotFound
+from brokers.domain.runners import current_runner
 from brokers.domain.types import Queue
 from brokers.framework.operations.base import (
     READS_QUEUES,
@@ -97,6 +98,8 @@ MAX_FINAL_POLLS: Final = 4
 """Max number of checks, after a small redrive has finished, for messages that were dead-lettered again."""
 MAX_WATCHED_QUEUES: Final = 20
 """Max number of other dead-letter queues that are checked for redriven messages that failed again."""
+STOPPED_BATCH: Final = "stopped batch"
+"""Names the messages in ``Runner.in_flight`` that the destinations had stored when the redrive was stopped."""
 
 
 class TooManyDeadLetteredAgain(ClusterError):
@@ -169,10 +172,7 @@ class RemovalCursor(Cursor):
     was_interrupted: bool = Field(default=False, validation_alias="lost", serialization_alias="lost")
     """True if a worker stopped mid-batch. If the broker node also failed, that batch is not counted."""
     in_doubt: int = 0
-    """The number of the next messages that an interrupted worker may already have republished.
-
-    In an unordered queue, any remaining message may be one of them.
-    """
+    """The number of the next messages that an interrupted batch may contain."""
     may_have_lost_acks: bool = False
     """True if the run was interrupted after removing messages, which the broker may then have requeued."""
     _is_first_batch: bool = True
@@ -427,6 +427,7 @@ class Redrive(
             params.queue,
             allowed,
             allows_alteration=allows_alteration(params),
+            planned_queues=tuple(params.destinations),
         )
         cursor = job.cursor
         destinations = Destinations(cluster, params.vhost, params)
@@ -440,29 +441,24 @@ class Redrive(
             cursor.in_doubt = _next_batch(cursor.done, limit)[0]
         other_queues = OtherDeadLetterQueues(dead_letters, queue[0], params.run, cursor)
         while (at := cursor.at) is not None and (left := cursor.remaining(params)):
-            with _reporting_duplicates(cursor.in_doubt):
-                _check_stop_limit(
-                    cursor, limit
-                )  # A run can be paused between a checkpoint and the check below.
-                destinations.recheck(lambda: cursor.handled)
-                max_messages, is_ramping_up = _next_batch(cursor.done, limit)
-                batch = dead_letters.redrive(
-                    queue,
-                    params.run,
-                    params.selection,
-                    at,
-                    job.batch_size(min(max_messages, left)),
-                    redrive_target,
-                    watch=cursor.watched,
-                    is_possible_duplicate=cursor.in_doubt > 0,
-                    edit=params.edit,
-                )
+            _check_stop_limit(cursor, limit)  # A run can be paused between a checkpoint and the check below.
+            destinations.recheck(lambda: cursor.handled)
+            max_messages, is_ramping_up = _next_batch(cursor.done, limit)
+            batch = dead_letters.redrive(
+                queue,
+                params.run,
+                params.selection,
+                at,
+                job.batch_size(min(max_messages, left)),
+                redrive_target,
+                watch=cursor.watched,
+                was_interrupted=cursor.in_doubt > 0,
+                edit=params.edit,
+            )
+            current_runner().set_in_flight(STOPPED_BATCH, ())
+            # Unless the broker has marked the whole batch, it knows which messages the interrupted one had.
             batch_handled = batch.count + sum(batch.skipped.values())
-            if dead_letters.preserves_order:
-                # A batch that is not a possible duplicate is the interrupted one, confirmed by the same leader.
-                cursor.in_doubt = (
-                    max(0, cursor.in_doubt - batch_handled) if batch.is_possible_duplicate else 0
-                )
+            cursor.in_doubt = max(0, cursor.in_doubt - batch_handled) if batch.is_possible_duplicate else 0
             cursor.add(batch)
             cursor.originals += map(dict, batch.originals)
             cursor.dead_lettered_again += batch.dead_lettered_again
@@ -496,6 +492,15 @@ class Redrive(
             cluster, params.vhost, result.dead_lettered_again_in(params.name), params.run
         )
         return result
+
+    def halt(self, cluster: Cluster, job: Job[RedriveParameters, RedriveCursor]) -> None:
+        """Stop the batch of a frozen leader, and record which of its messages have arrived."""
+        params = job.params
+        if (at := job.cursor.at) is None:
+            return
+        stored = Destinations(cluster, params.vhost, params).fence(at)
+        if stored is not None:
+            current_runner().set_in_flight(STOPPED_BATCH, stored)
 
     def partial_result(self, cursor: RedriveCursor) -> PartialRedriveResult:
         return PartialRedriveResult(
@@ -540,24 +545,6 @@ class Redrive(
                 % f"{unwatched:,}"
             )
         return text + _(".") + describe_messages_not_found(result) + describe_skipped_messages(result)
-
-
-@contextmanager
-def _reporting_duplicates(in_doubt: int) -> Iterator[None]:
-    """Add a warning to any ``ClusterError`` that ``in_doubt`` messages may have been delivered but not removed.
-
-    Verification would report this otherwise, but a failed redrive is not verified.
-    """
-    try:
-        yield
-    except ClusterError as error:
-        if not in_doubt:
-            raise
-        text = _(
-            "the run was interrupted, so up to %s messages may have been delivered although they are still in the "
-            "queue"
-        )
-        raise type(error)(join_texts("; ", (str(error), text % f"{in_doubt:,}"))) from error
 
 
 def _check_stop_limit(cursor: RedriveCursor, limit: int | None) -> None:

@@ -26,6 +26,7 @@ from brokers.domain.errors import (
     RequestRejected,
     TemporarilyUnavailable,
 )
+from brokers.domain.runners import Runner, run_as
 from brokers.domain.types import Capability, Queue, QueueKey
 from brokers.framework.message_audit import record_message_access
 from brokers.framework.operations.filters import Filter
@@ -400,6 +401,8 @@ class BackgroundOperation(OperationType[P, R], Generic[P, R, C]):
     """The items that progress and the rate limit count; empty if the operation cannot be rate limited."""
     runs_on_cluster: ClassVar[bool] = False
     """True if the cluster does the work and continues without a worker, until ``halt`` is called."""
+    runs_ahead: ClassVar[bool] = False
+    """True if the cluster works ahead of the last checkpoint, so that every stop needs ``halt``."""
     must_halt: ClassVar[bool] = False
     """True if the operation stays open, instead of failing, while the cluster is unavailable for ``halt``."""
     has_instructions: ClassVar[bool] = False
@@ -461,6 +464,8 @@ class BackgroundOperation(OperationType[P, R], Generic[P, R, C]):
         Such work remains after a crash or a timeout, or if ``runs_on_cluster`` is set. Called before such an
         operation is paused, canceled or failed. Raises ``ClusterError`` if the work is unreachable and will not
         stop on its own. The call is then retried for a while, and the error is reported with the failure.
+
+        Changes to ``job.cursor`` are saved, so that the partial result includes the work that was stopped.
         """
 
     def partial_result(self, cursor: C) -> StoredModel:
@@ -479,13 +484,16 @@ class BackgroundOperation(OperationType[P, R], Generic[P, R, C]):
     def run(self, cluster: Cluster, params: P, report: Report) -> R:
         """Run all steps inline, without rate limiting or checkpoints."""
         steps = self.steps(cluster, self.new_job(params))
-        while True:
-            try:
-                step = next(steps)
-            except StopIteration as end:
-                result: R = end.value
-                return result
-            report(percent(step.done, step.total), step.note)
+        runner = Runner.create_unstored()
+        with run_as(runner):
+            while True:
+                try:
+                    step = next(steps)
+                except StopIteration as end:
+                    result: R = end.value
+                    return result
+                runner.record_checkpoint()
+                report(percent(step.done, step.total), step.note)
 
 
 def percent(done: int, total: int | None) -> int:

@@ -6,7 +6,7 @@ to the queues that the operation declared, and that lets no message name another
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -100,10 +100,11 @@ class _ConfinedWriter:
         selection: MessageSelection,
         target: ReplayTarget,
         rate: int,
+        published: Sequence[tuple[int, int]] = (),
     ) -> Replay:
         _require((target.vhost, target.queue) in self.queues)
         target = replace(target, is_readdressed=(target.vhost, target.queue) != queue)
-        return retained.replay(job, queue, position_range, selection, target, rate)
+        return retained.replay(job, queue, position_range, selection, target, rate, published)
 
 
 def _require(is_allowed: bool) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
@@ -14,7 +15,8 @@ from brokers.adapters.republishing import CONVERSION_NOTICE, DEDUPLICATION_HEADE
 from brokers.domain.counts import Count
 from brokers.domain.effects import Effect
 from brokers.domain.types import Queue, QueueKey
-from brokers.framework.operations.base import Job, PreconditionFailed, refuse_if
+from brokers.embedded.engine.core.queue.intervals import IntervalSet
+from brokers.framework.operations.base import RETRYABLE_ERRORS, Job, PreconditionFailed, refuse_if
 from brokers.framework.operations.conservation import (
     Baseline,
     CountComparison,
@@ -32,8 +34,11 @@ from brokers.framework.operations.results import Cursor, OmitIfEmpty, Result
 from brokers.framework.operations.risks import allows_alteration, risk_refusal, risks_of_alterations
 from brokers.framework.operations.routing import Routing
 from brokers.system import clock
+from brokers.text.naming import queue_name
 from brokers.text.translatable import format_plural
 from brokers.text.translatable import gettext as _
+
+logger = logging.getLogger(__name__)
 
 MAX_SINGLE_LOOKUPS: Final = 20
 """Above this number of destinations, listing all queues once is cheaper than one request per queue."""
@@ -284,6 +289,20 @@ class Destinations:
         # A check of many destinations is slow. Check less often then, so that most time is spent on sending.
         now = clock.monotonic()
         self._next_check = now + max(RECHECK_INTERVAL_S, RECHECK_BACKOFF_FACTOR * (now - started))
+
+    def fence(self, first: int) -> IntervalSet | None:
+        """Stop the operation's earlier runners at the destinations. See ``Cluster.fence`` for the result.
+
+        It is None if a destination is unavailable, because that must not prevent a cancellation.
+        """
+        source = (self._params.vhost, self._params.name)
+        try:
+            return self._cluster.fence(source, [(self._vhost, name) for name in self._volumes], first)
+        except RETRYABLE_ERRORS as error:
+            logger.warning(
+                "the messages in flight from %s could not be stopped: %s", queue_name(*source), error
+            )
+            return None
 
     def compare_counts(self, result: DestinationResult, undelivered: int) -> Iterator[CountComparison]:
         """Count the messages that each destination retained.

@@ -59,8 +59,8 @@ def check_cluster(operation: Operation) -> None:
 
 
 @transaction.atomic
-def check_database(restored_from: str = "") -> None:
-    """Stop outdated work if the database was restored, and start a new generation.
+def check_database(restored_from: str = "") -> int:
+    """Stop outdated work if the database was restored, and return a new generation, which exceeds all earlier ones.
 
     Call this before acting on a stored decision, and after storing one, so that earlier copies are recognized.
     ``restored_from`` names the backup that the caller has just restored.
@@ -92,6 +92,7 @@ def check_database(restored_from: str = "") -> None:
     row.save()
     # With a full disk, the error is logged and operators can still act.
     transaction.on_commit(lambda: _write_generation_file(row.generation, last_id), robust=True)
+    return row.generation
 
 
 def _read_location() -> str:

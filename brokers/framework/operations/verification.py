@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from brokers.adapters.interfaces.cluster import Cluster
@@ -15,8 +15,8 @@ from brokers.framework.operations.results import R
 from brokers.models import Operation
 from brokers.system import clock
 from brokers.system.polling import Poller
+from brokers.text.translatable import format_plural, join_texts
 from brokers.text.translatable import gettext as _
-from brokers.text.translatable import join_texts
 
 RETRY_TIMEOUT_S: Final = 10.0
 """Time for which the verification is retried while the cluster is unavailable."""
@@ -51,6 +51,39 @@ def verify_outcome(kind: OperationType[P, R], cluster: Cluster, params: P, resul
         )
         return Outcome(Operation.State.PARTIAL, stored, summary)
     return Outcome(Operation.State.FAILED, stored, error=join_texts(" ", _truncate_problems(problems)))
+
+
+def with_duplicates(outcome: Outcome, operation: Operation) -> Outcome:
+    """Add to the ``outcome`` of a background operation what its interruptions may have caused.
+
+    ``result["possible_duplicates"]`` counts the copies that may be duplicates. In an unfinished operation,
+    ``result["in_flight"]`` counts the messages that may have been published although no count includes them.
+    """
+    result = dict(outcome.result)
+    sentences = []
+    if duplicates := operation.possible_duplicates:
+        result["possible_duplicates"] = duplicates
+        sentences.append(
+            format_plural(
+                "After an interruption, up to %(count)s message may be a duplicate.",
+                "After an interruption, up to %(count)s messages may be duplicates.",
+                duplicates,
+            )
+        )
+    if in_flight := sum(map(len, (operation.in_flight or {}).values())):
+        result["in_flight"] = in_flight
+        sentences.append(
+            format_plural(
+                "Up to %(count)s more message may have reached its destination.",
+                "Up to %(count)s more messages may have reached their destination.",
+                in_flight,
+            )
+        )
+    if not sentences:
+        return outcome
+    if outcome.error:
+        return replace(outcome, result=result, error=join_texts(" ", (outcome.error, *sentences)))
+    return replace(outcome, result=result, step=join_texts(" ", filter(None, (outcome.step, *sentences))))
 
 
 def _read_back(kind: OperationType[P, R], cluster: Cluster, params: P, result: R) -> list[str]:

@@ -2,14 +2,13 @@
 
 A process takes a lease on the operation and keeps renewing it. If the process dies, another resumes from the
 cursor when the lease expires, or immediately if it can detect the exit. Every write is conditional on the lease
-token, so a process that was presumed dead cannot write.
+token, so a process that was presumed dead cannot write. ``domain.runners`` extends this to the clusters.
 """
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Generator
-from datetime import timedelta
 from typing import Any, Final, NoReturn
 
 from django.db import DatabaseError, transaction
@@ -17,14 +16,17 @@ from django.db.models import Q, QuerySet
 from django.utils import timezone
 
 from brokers.adapters.installation import is_process_outdated, is_release_replaced
+from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.statistics import forbid_statistics
 from brokers.domain.errors import ClusterError
+from brokers.domain.runners import Superseded, run_as
 from brokers.framework.db import leases
 from brokers.framework.operations import OPERATION_TYPES, background_type_names, guard, identity
 from brokers.framework.operations.base import RETRYABLE_ERRORS, BackgroundOperation, Job, Step, percent
 from brokers.framework.operations.confinement import adapter_for
+from brokers.framework.operations.leased_runner import LEASE_DURATION, LeasedRunner
 from brokers.framework.operations.results import Result
-from brokers.framework.operations.verification import verify_outcome
+from brokers.framework.operations.verification import Outcome, verify_outcome, with_duplicates
 from brokers.models import Operation
 from brokers.system import clock, trace_context
 from brokers.system.polling import Poller
@@ -34,8 +36,6 @@ from brokers.text.translatable import join_texts
 logger = logging.getLogger(__name__)
 
 TASK_NAME: Final = "brokers.tasks.run_operation"
-LEASE_DURATION: Final = timedelta(seconds=20)
-"""A process that has not renewed its lease for this long is presumed dead."""
 TIME_SLICE_S: Final = 20.0
 """Time after which a worker re-enqueues an operation, so that other operations can run."""
 RETRY_TIMEOUT_S: Final = 120.0
@@ -50,10 +50,6 @@ _HAS_OUTDATED_HOLDER: Final = Q(step__regex=r"^waiting: /.* has format \d+, but 
 """After an upgrade, releases up to 1.0.0rc1 keep the lease and retry with this step, until the operation fails."""
 
 State = Operation.State
-
-
-class _LeaseLost(Exception):
-    """Another process has taken over the operation, or it has ended."""
 
 
 def start(operation: Operation) -> None:
@@ -124,8 +120,10 @@ def cancel(operation: Operation) -> None:
         # An earlier release may have stored a type that was removed since.
         kind = OPERATION_TYPES.get(operation.kind)
         if isinstance(kind, BackgroundOperation):  # store the partial result
-            operation.result = kind.stored_partial_result(operation)
-            queryset.update(result=operation.result)
+            partial = Outcome(State.CANCELLED, kind.stored_partial_result(operation), operation.step)
+            outcome = with_duplicates(partial, operation)
+            operation.result = outcome.result
+            queryset.update(result=outcome.result, step=outcome.step)
     elif unleased.exists():
         start(operation)
 
@@ -169,11 +167,15 @@ def run_slice(
     if operation is None:
         return False
     with trace_context.operation_span(pk, operation.kind, operation.cluster.slug) as span:
-        run = _Attempt(operation, on_step, span)
+        runner = LeasedRunner(operation)
         try:
-            with leases.keep_alive(Operation.objects.filter(pk=pk), LEASE_DURATION, operation.lease):
+            run = _Attempt(operation, runner, on_step, span)
+            with (
+                leases.keep_alive(Operation.objects.filter(pk=pk), LEASE_DURATION, operation.lease),
+                run_as(runner),
+            ):
                 return run.execute(clock.monotonic() + seconds)
-        except _LeaseLost:
+        except Superseded:
             logger.info("this process no longer runs operation %d", pk)
             return False
         finally:
@@ -224,20 +226,27 @@ class _Attempt:
     """One process's attempt at running an operation."""
 
     def __init__(
-        self, operation: Operation, on_step: Callable[[Operation], None] | None, span: trace_context.Span
+        self,
+        operation: Operation,
+        runner: LeasedRunner,
+        on_step: Callable[[Operation], None] | None,
+        span: trace_context.Span,
     ) -> None:
         kind = OPERATION_TYPES[operation.kind]
         if not isinstance(kind, BackgroundOperation):
             raise TypeError(f"operation type {operation.kind!r} is not a background operation")
         self._kind = kind
         self._operation = operation
+        self._runner = runner
+        self._write = runner.write
         self._on_step = on_step
         self._span = span
         self._authorized_until = 0.0
         # The previous lease may have expired in the middle of a step.
         self._was_interrupted = kind.runs_on_cluster or operation.attempts > 0
+        self._is_takeover = operation.attempts > 0 and not kind.runs_on_cluster
         self._generator: Generator[Step, None, Result] | None = None
-        self._write(attempts=operation.attempts + 1)
+        self._write(attempts=operation.attempts + 1, **runner.progress)
 
     def execute(self, deadline: float) -> bool:
         """Run steps until ``deadline``, retrying transient errors. Return whether work remains."""
@@ -267,7 +276,7 @@ class _Attempt:
             except ClusterError as error:
                 self._fail(str(error))
                 return False
-            except (_LeaseLost, DatabaseError):
+            except (Superseded, DatabaseError):
                 raise
             except Exception:
                 if not is_release_replaced():  # A late import would mix two releases. Let the lease expire.
@@ -279,6 +288,7 @@ class _Attempt:
         operation = self._operation
         cluster = adapter_for(operation)
         identity.check_cluster(operation)
+        self._start_term(cluster)
         if self._was_interrupted:
             self._kind.rollback(cluster, self._job.cursor)
         if self._handle_stop_request():
@@ -318,6 +328,18 @@ class _Attempt:
         finally:
             steps.close()
 
+    def _start_term(self, cluster: Cluster) -> None:
+        self._runner.renew_term()
+        if self._is_takeover:
+            try:
+                cluster.close_superseded_connections()
+            except ClusterError as error:  # The operation may be what repairs the cluster.
+                logger.warning(
+                    "operation %d could not close its former connections: %s", self._operation.pk, error
+                )
+            else:
+                self._is_takeover = False
+
     @property
     def _job(self) -> Job:
         operation = self._operation
@@ -331,12 +353,14 @@ class _Attempt:
 
     def _checkpoint(self, step: Step) -> None:
         self._was_interrupted = self._kind.runs_on_cluster
+        self._runner.record_checkpoint()
         self._write(
             cursor=step.cursor.as_json(),
             finished_units=step.done,
             total_units=step.total,
             progress=percent(step.done, step.total),
             step=step.note,
+            **self._runner.progress,
         )
         self._report_step()
 
@@ -376,10 +400,20 @@ class _Attempt:
 
     def _halt(self) -> None:
         """Stop all local and remote work, which must happen before the operation is paused or ended."""
+        self._close_steps()
+        if self._was_interrupted or self._kind.runs_ahead:
+            cluster = self._operation.cluster.adapter()
+            self._start_term(cluster)
+            job = self._job
+            before = job.cursor.as_json()
+            self._kind.halt(cluster, job)
+            after = job.cursor.as_json()
+            self._write(cursor=self._operation.cursor if after == before else after, **self._runner.progress)
+
+    def _close_steps(self) -> None:
+        """Run the cleanup of the steps, which needs the lease."""
         if self._generator is not None:
             self._generator.close()
-        if self._was_interrupted:
-            self._kind.halt(self._operation.cluster.adapter(), self._job)
 
     def _sleep(self, seconds: float) -> bool:
         """Sleep while renewing the lease. Return False if the operation was paused or canceled."""
@@ -393,6 +427,7 @@ class _Attempt:
 
     def _release(self) -> bool:
         """Release the lease cleanly, so that the next attempt can resume without a rollback."""
+        self._close_steps()
         self._write(attempts=int(self._was_interrupted), release=True)
         return True
 
@@ -400,7 +435,7 @@ class _Attempt:
         """End this attempt but not the operation, which the next attempt resumes as after a crash."""
         logger.warning("operation %d is waiting: %s", self._operation.pk, reason)
         self._write(step=_("waiting: %s") % reason, release=True)
-        raise _LeaseLost
+        raise Superseded
 
     def _leave_if_outdated(self) -> None:
         if is_process_outdated():
@@ -413,16 +448,10 @@ class _Attempt:
         )
         if outcome.state != State.DONE:
             self._leave_if_outdated()
-        self._write(
-            state=outcome.state,
-            result=outcome.result,
-            progress=100,
-            step=outcome.step,
-            error=outcome.error,
-            finished=timezone.now(),
-            release=True,
-        )
-        self._report_end(outcome.state)
+        # The messages that were in doubt have been repeated, or have left their source.
+        operation.in_flight = {}
+        operation.possible_duplicates = self._runner.possible_duplicates
+        self._save_outcome(outcome, progress=100)
 
     def _fail(self, reason: str) -> None:
         self._leave_if_outdated()
@@ -437,13 +466,28 @@ class _Attempt:
 
     def _end(self, state: Operation.State, error: str = "") -> None:
         result = self._kind.stored_partial_result(self._operation)
-        fields = {"error": error, "result": result, **self._cleared_instructions}
-        self._write(state=state, control_request="", finished=timezone.now(), release=True, **fields)
-        self._report_end(state)
+        step = "" if self._kind.has_instructions else self._operation.step
+        self._save_outcome(Outcome(state, result, step, error), control_request="")
+
+    def _save_outcome(self, outcome: Outcome, **changes: Any) -> None:
+        operation = self._operation
+        outcome = with_duplicates(outcome, operation)
+        self._write(
+            state=outcome.state,
+            result=outcome.result,
+            step=outcome.step,
+            error=outcome.error,
+            in_flight=operation.in_flight,
+            possible_duplicates=operation.possible_duplicates,
+            finished=timezone.now(),
+            release=True,
+            **changes,
+        )
+        self._report_end(outcome.state)
 
     @property
     def _cleared_instructions(self) -> dict[str, str]:
-        """Return the field update that clears any instructions shown to the user when the run pauses or ends."""
+        """Return the field update that clears any instructions shown to the user when the run pauses."""
         return {"step": ""} if self._kind.has_instructions else {}
 
     def _report_end(self, state: Operation.State) -> None:
@@ -454,19 +498,3 @@ class _Attempt:
         requester = operation.created_by or "the console"
         logger.info("operation %s (%s) by %s: %s", operation.pk, operation, requester, state)
         self._report_step()
-
-    def _write(self, *, release: bool = False, **changes: Any) -> None:
-        """Save ``changes`` and renew or release the lease. Raises ``_LeaseLost`` if it is no longer held."""
-        now = timezone.now()
-        queryset = Operation.objects.filter(pk=self._operation.pk)
-        token = self._operation.lease
-        changes["changed"] = now
-        holds_lease = (
-            leases.release(queryset, token, **changes)
-            if release
-            else leases.renew(queryset, LEASE_DURATION, token, **changes)
-        )
-        if not holds_lease:
-            raise _LeaseLost
-        for name, value in changes.items():
-            setattr(self._operation, name, value)

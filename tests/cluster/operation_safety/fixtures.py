@@ -195,7 +195,8 @@ class VirtualHost:
     def _create_upload(self) -> None:
         export = self._site.operate("export", vhost=self.name, name="orders")
         [path] = export_directory().glob(f"{export.pk}[.-]*")
-        response = self._site.post(f"queues/{self.name}/orders/uploads", path.read_bytes(), "operate")
+        with self._site.locks["import-messages"]:  # The console checks one upload at a time.
+            response = self._site.post(f"queues/{self.name}/orders/uploads", path.read_bytes(), "operate")
         self.variables["upload"] = response.json()["upload"]
 
     def _create_archive(self) -> None:

@@ -167,7 +167,7 @@ def test_redrive_all(operator: Client, dead_letters: FakeDeadLetters) -> None:
     assert operation.reason == "fixed"
     assert operation.step == "Redrove 8 messages."
     assert list(dead_letters.messages) == [8]  # it arrived after the plan was created
-    assert dead_letters.calls[0]["onward"] == RedriveTarget()
+    assert dead_letters.calls[0]["onward"] == RedriveTarget(planned_queues=("orders",))
     assert operation.created_by is not None
 
 
@@ -343,7 +343,7 @@ def test_redrive_resumes_after_a_cluster_crash_and_marks_possible_duplicates(
     assert operation.state == "done"
     assert operation.result["done"] == 8
     # All messages were in the lost batch and are now sent in smaller batches.
-    assert [call["is_possible_duplicate"] for call in dead_letters.calls] == [False, *6 * [True]]
+    assert [call["was_interrupted"] for call in dead_letters.calls] == [False, *6 * [True]]
 
 
 def test_every_message_of_a_lost_batch_is_marked_as_a_possible_duplicate(
@@ -357,7 +357,7 @@ def test_every_message_of_a_lost_batch_is_marked_as_a_possible_duplicate(
     job = Job(1, params, RedriveCursor(), was_interrupted=True)
     while (step := next(Redrive().steps(fake, job))).cursor.at != 8:
         job = Job(1, params, step.cursor)
-    assert [call["is_possible_duplicate"] for call in dead_letters.calls] == [True, True, False, False]
+    assert [call["was_interrupted"] for call in dead_letters.calls] == [True, True, False, False]
 
 
 def test_discard_requires_typing_the_queue_name(operator: Client, dead_letters: FakeDeadLetters) -> None:
@@ -370,18 +370,6 @@ def test_discard_requires_typing_the_queue_name(operator: Client, dead_letters: 
     assert operation.state == Operation.State.PARTIAL
     assert "Discarded 5 messages. Left in the queue: 1 held by consumers." in operation.step
     assert sorted(dead_letters.messages) == [5, 6, 7]
-
-
-def test_all_remaining_messages_are_marked_when_order_is_not_preserved(
-    fake: FakeCluster, dead_letters: FakeDeadLetters, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(dead_letter_operations, "MAX_BATCH_MESSAGES", 1)
-    monkeypatch.setattr(dead_letters, "preserves_order", False)
-    params = Redrive().load(
-        {"vhost": "/", "name": "orders.dead", "until": 8, "count": 8, "run": "a", "stop_after": None}
-    )
-    list(Redrive().steps(fake, Job(1, params, RedriveCursor(), was_interrupted=True)))
-    assert {call["is_possible_duplicate"] for call in dead_letters.calls} == {True}
 
 
 @pytest.mark.parametrize("form", [{"position": "-1"}, {"group": "a b"}, {"until": "x"}, {"rate": "fast"}])

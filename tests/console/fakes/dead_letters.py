@@ -110,14 +110,14 @@ class FakeDeadLetters(DeadLetters):
         target: RedriveTarget,
         *,
         watch: int,
-        is_possible_duplicate: bool = False,
+        was_interrupted: bool = False,
         edit: Mapping[str, Any] | None = None,
     ) -> BatchResult:
         self.calls.append(
             {
                 "first": first,
                 "onward": target,
-                "is_possible_duplicate": is_possible_duplicate,
+                "was_interrupted": was_interrupted,
                 "edit": edit,
                 "watch": watch,
             }
@@ -134,7 +134,7 @@ class FakeDeadLetters(DeadLetters):
             returned,
             watch + returned,
             tuple(self.returned_by_queue),
-            is_possible_duplicate,
+            was_interrupted,
         )
 
     def count_returned(self, queue: QueueKey, run: str, watched: int, since: float) -> tuple[int, int]:

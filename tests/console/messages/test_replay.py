@@ -107,13 +107,14 @@ class FakeRetained(Retained):
         selection: MessageSelection,
         target: ReplayTarget,
         rate: int,
+        published: Sequence[tuple[int, int]] = (),
     ) -> Replay:
         self.started.append((*position_range, target, rate))
         started_replay = Replay(self.node, "running", position_range[0], position_range[1], 0, 0, 0, "", "")
         self.running[self.node] = started_replay
         return started_replay
 
-    def replay_status(self, job: str, node: str) -> Replay:
+    def replay_status(self, job: str, node: str, saved: int = 0) -> Replay:
         if self.status_error is not None:
             raise self.status_error
         if node not in self.running:
@@ -270,10 +271,14 @@ def test_a_changed_plan_is_shown_again(operator: Client, retained: FakeRetained)
 
 def test_paused_replay_resumes_at_the_nodes_cursor(operator: Client, retained: FakeRetained) -> None:
     operation = confirm_replay(operator)
-    worker.run_slice(operation.pk, on_step=worker.pause)
+
+    def pause_after_more_progress(running: Operation) -> None:
+        retained.running["node1"] = replace(retained.running["node1"], cursor=23, published=13)
+        worker.pause(running)
+
+    worker.run_slice(operation.pk, on_step=pause_after_more_progress)
     operation.refresh_from_db()
     assert operation.state == "paused"
-    retained.running["node1"] = replace(retained.running["node1"], cursor=23, published=13)
     worker.resume(operation)
     run_to_end(operation)
     assert [start[:2] for start in retained.started] == [(10, 60), (23, 60)]
@@ -289,7 +294,7 @@ def test_another_worker_resumes_after_a_crash(operator: Client, retained: FakeRe
     retained.replay_status("x", "node1")
     Operation.objects.filter(pk=operation.pk).update(cursor=first.cursor.as_json())
     run_to_end(operation)
-    assert len(retained.started) == 1
+    assert [start[:2] for start in retained.started] == [(10, 60), (20, 60)]
     assert operation.result["published"] == 50
 
 

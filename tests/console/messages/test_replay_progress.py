@@ -1,4 +1,4 @@
-"""Resuming a replay whose start had an unknown outcome finds the running replay instead of starting another."""
+"""With format 18, a replay whose start had an unknown outcome is stopped before another one continues it."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class FakeRetained:
             raise OutcomeUnknown("node1 was lost before it answered")
         return self.jobs["node2"]
 
-    def replay_status(self, job: str, node: str) -> Replay:
+    def replay_status(self, job: str, node: str, saved: int = 0) -> Replay:
         if node == "node1":
             raise ClusterUnavailable("node1 does not answer")
         if node not in self.jobs:
@@ -40,7 +40,7 @@ class FakeRetained:
         return self.jobs[node]
 
     def replay_cancel(self, job: str, node: str) -> Replay:
-        self.jobs[node] = replace(self.jobs[node], state="cancelled")
+        self.jobs[node] = replace(self.replay_status(job, node), state="cancelled")
         return self.jobs[node]
 
 
@@ -58,36 +58,35 @@ def test_start_with_an_unknown_outcome_is_not_repeated(fake: FakeCluster, retain
     with pytest.raises(OutcomeUnknown):
         next(ReplayOperation().steps(fake, Job(1, ReplayOperation().load(PARAMS), ReplayCursor())))
     retained.jobs["node2"] = RUNNING
+    retained.is_responding = True
     steps = ReplayOperation().steps(
         fake, Job(1, ReplayOperation().load(PARAMS), ReplayCursor(), was_interrupted=True)
     )
     step = next(steps)
     assert step.done == 4
-    assert step.cursor.node == "node2"
     assert step.cursor.published == 4
-    retained.jobs["node2"] = replace(RUNNING, state="done", cursor=10, published=10)
+    assert retained.jobs["node2"].state == "cancelled"
+    assert next(steps).cursor.node == "node2"
+    retained.jobs["node2"] = replace(RUNNING, state="done", cursor=10, published=6)
     next(steps)
     with pytest.raises(StopIteration) as end:
         next(steps)
     assert end.value.value.published == 10
-    assert retained.start_positions == [0]
+    assert retained.start_positions == [0, 4]
 
 
 def test_start_that_never_took_effect_is_repeated(fake: FakeCluster, retained: FakeRetained) -> None:
     steps = ReplayOperation().steps(
         fake, Job(1, ReplayOperation().load(PARAMS), ReplayCursor(), was_interrupted=True)
     )
+    next(steps)
     assert next(steps).cursor.node == "node2"
     assert retained.start_positions == [0]
 
 
-def test_replay_that_ended_on_another_node_does_not_count_as_running(
-    fake: FakeCluster, retained: FakeRetained
-) -> None:
-    retained.jobs["node3"] = replace(RUNNING, node="node3", state="cancelled")
-    next(
-        ReplayOperation().steps(
-            fake, Job(1, ReplayOperation().load(PARAMS), ReplayCursor(), was_interrupted=True)
-        )
-    )
-    assert retained.start_positions == [0]
+def test_fenced_replay_restarts_from_its_checkpoint(fake: FakeCluster, retained: FakeRetained) -> None:
+    retained.jobs["node2"] = replace(RUNNING, is_fenced=True)
+    cursor = ReplayCursor(at=2, published=2, node="node2", is_fenced=True)
+    job = Job(1, ReplayOperation().load(PARAMS), cursor, was_interrupted=True)
+    assert next(ReplayOperation().steps(fake, job)).cursor.published == 2
+    assert retained.start_positions == [2]

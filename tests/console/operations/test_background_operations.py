@@ -26,6 +26,7 @@ from brokers.embedded.engine.config import ClusterConfig
 from brokers.framework.db import leases
 from brokers.framework.operations import OPERATION_TYPES, runner, worker
 from brokers.framework.operations.base import WRITES_CLUSTER, BackgroundOperation, Job, Plan, Step
+from brokers.framework.operations.leased_runner import LEASE_DURATION
 from brokers.framework.operations.parameters import Parameters
 from brokers.framework.operations.results import Cursor, Result
 from brokers.management.common import run_operation
@@ -152,7 +153,7 @@ def test_outdated_process_leaves_its_operation_to_the_new_release(
 def test_lease_is_taken_from_an_earlier_release_that_refuses_the_format(
     operation: Operation, upgraded_home: Path
 ) -> None:
-    token = leases.acquire(Operation.objects.all(), worker.LEASE_DURATION, step="waiting: no node responds")
+    token = leases.acquire(Operation.objects.all(), LEASE_DURATION, step="waiting: no node responds")
     assert worker.unclaimed_operations() == []
     with pytest.raises(ClusterUnavailable) as refusal:
         EmbeddedCluster(upgraded_home).snapshot()
@@ -160,7 +161,7 @@ def test_lease_is_taken_from_an_earlier_release_that_refuses_the_format(
     assert worker.unclaimed_operations() == [operation.pk]
     worker.run_slice(operation.pk)
     assert refresh(operation).state == "done"
-    assert not leases.renew(Operation.objects.all(), worker.LEASE_DURATION, token)
+    assert not leases.renew(Operation.objects.all(), LEASE_DURATION, token)
 
 
 def test_import_of_replaced_code_does_not_fail_the_operation(

@@ -5,7 +5,7 @@ requeued when the connection closes for any reason. Paging and batched redrives 
 finish, so that a batch does not start at the head again.
 
 A redriven message is acknowledged after its destination has confirmed it. A failure in between leaves it in
-both queues, and the next attempt marks its messages as possible duplicates.
+both queues, and the next attempt marks it as a possible duplicate (see ``domain.runners``).
 """
 
 from __future__ import annotations
@@ -205,13 +205,13 @@ class RabbitMQDeadLetters(DeadLetters):
         target: RedriveTarget,
         *,
         watch: int,
-        is_possible_duplicate: bool = False,
+        was_interrupted: bool = False,
         edit: Mapping[str, Any] | None = None,
     ) -> BatchResult:
         with self._batch(queue, run, selection, first) as scan:
             has_restarted = scan.next_position is None
             deadline = clock.monotonic() + MAX_SKIP_TIME_S
-            options = SendOptions(queue[1], run, target, is_possible_duplicate, edit)
+            options = SendOptions(queue[1], run, target, edit)
             skipped = Counter[str]()
             originals: list[Message] = []
             reachable: set[str] = set()
@@ -245,8 +245,7 @@ class RabbitMQDeadLetters(DeadLetters):
             returned,
             watched_position,
             tuple(sorted(reachable)),
-            is_possible_duplicate,
-            has_restarted,
+            has_restarted=has_restarted,
         )
 
     def discard(

@@ -18,12 +18,14 @@ from brokers.domain.errors import (
     RequestRejected,
     TemporarilyUnavailable,
 )
+from brokers.domain.runners import current_runner
 from brokers.embedded.engine.control.dead_letter_causes import LastDeath, last_death
 from brokers.embedded.engine.control.protocol import ControlError
 from brokers.embedded.engine.control.republishing import (
     REDRIVEN_POSITION_HEADER,
     RedriveMarker,
     apply_edit,
+    mark_duplicate,
 )
 from brokers.embedded.engine.control.text_codes import TEMPLATES, TextCode
 from brokers.embedded.engine.core.amqp.properties import decode_properties
@@ -35,6 +37,8 @@ MAX_BATCH_MESSAGES: Final = 256
 """The maximum number of unconfirmed messages."""
 MAX_BATCH_BYTES: Final = 1 << 20
 """The total body size of a batch. A larger message is sent alone."""
+SOURCE: Final = "dead letters"
+"""Names the messages of a redrive in ``Runner.in_flight``."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,7 +48,6 @@ class SendOptions:
     queue: str
     run: str
     target: RedriveTarget
-    is_possible_duplicate: bool = False
     edit: Mapping[str, Any] | None = None
 
 
@@ -81,9 +84,12 @@ class Republisher:
         self, batch: Sequence[UnackedMessage], options: SendOptions, skipped: Counter[str]
     ) -> list[UnackedMessage]:
         in_flight: dict[int, UnackedMessage] = {}
+        runner = current_runner()
+        positions = {message.position for message in batch}
+        repeated = runner.begin_publish(SOURCE, positions)
         try:
             for message in batch:
-                if tag := self._publish(message, options, skipped):
+                if tag := self._publish(message, options, skipped, is_repeated=message.position in repeated):
                     in_flight[tag] = message
             outcomes = self._client.wait_for_confirms()
         except (ClusterUnavailable, TemporarilyUnavailable) as error:
@@ -92,6 +98,7 @@ class Republisher:
             if len(batch) > 1 or options.edit is not None:  # The user can correct an edited message.
                 raise with_possible_duplicates(error, len(batch)) from error
             skipped[gettext_noop("too large for RabbitMQ, or has a property that RabbitMQ rejects")] += 1
+            runner.end_publish(SOURCE, (), positions)
             self._client = self._open_client()
             return []
         except ClusterError as error:
@@ -105,6 +112,8 @@ class Republisher:
                 skipped[gettext_noop(TEMPLATES[TextCode.SKIPPED_QUEUE_FULL])] += 1
             else:
                 skipped[_unroutable_reason(message, options)] += 1
+        stored = {message.position for message in confirmed}
+        runner.end_publish(SOURCE, stored, positions - stored)
         return confirmed
 
     def unaccepted_alterations(self, message: UnackedMessage, options: SendOptions) -> list[Alteration]:
@@ -116,7 +125,9 @@ class Republisher:
     def close(self) -> None:
         self._client.close()
 
-    def _publish(self, message: UnackedMessage, options: SendOptions, skipped: Counter[str]) -> int:
+    def _publish(
+        self, message: UnackedMessage, options: SendOptions, skipped: Counter[str], *, is_repeated: bool
+    ) -> int:
         """Publish a message and return its sequence number, or 0 if it is skipped."""
         header = message.delivery.header
         body = message.delivery.body
@@ -135,13 +146,10 @@ class Republisher:
             except ControlError as error:
                 raise RequestRejected(error.text) from error
         header = self._publisher.prepare(header, len(body))
-        marker = RedriveMarker(
-            options.queue,
-            options.run,
-            may_be_duplicate=options.is_possible_duplicate,
-            drop=DELIVERY_COUNT_HEADERS,
-        )
+        marker = RedriveMarker(options.queue, options.run, drop=DELIVERY_COUNT_HEADERS)
         header = marker.mark(header, message.position)[1]
+        if is_repeated:
+            header = mark_duplicate(header)
         exchange, key = _exchange_and_key(message, origin, options.target)
         return self._client.publish(
             exchange, key, header, body, encode_long_field(REDRIVEN_POSITION_HEADER, message.position)

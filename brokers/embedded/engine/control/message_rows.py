@@ -172,7 +172,7 @@ class Replay:
 
     Attributes:
         cursor: All messages before this position have been processed.
-        published: Messages published since the replay was last started.
+        published: Messages before the cursor that were published since the replay was last started.
         unroutable: Messages that matched no queue.
         gone: Messages that retention removed before the replay reached them.
         waiting: The reason why the replay is stalled, if it is.
@@ -190,6 +190,12 @@ class Replay:
     unreadable: int = 0
     """Messages that RabbitMQ could not deliver over AMQP 0-9-1. They may or may not match the selection."""
     id: str = ""
+    is_fenced: bool = False
+    """True if a later runner replaces this one, and continues from any checkpoint without repeating a message."""
+    possible_duplicates: int = 0
+    """Messages that were published although a queue had forgotten whether an earlier runner stored them."""
+    published_ahead: tuple[tuple[int, int], ...] = ()
+    """On RabbitMQ, the ranges of positions after the cursor that were published."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -95,6 +95,7 @@ BUSY: Final = "busy"
 UNAVAILABLE: Final = "unavailable"
 OUTCOME_UNKNOWN: Final = "outcome-unknown"
 CONSOLE_REPLACED: Final = "console-replaced"
+SUPERSEDED: Final = "superseded"
 INTERNAL: Final = "internal"
 
 
@@ -137,6 +138,7 @@ no_quorum = partial(ControlError, NO_QUORUM)
 timed_out = partial(ControlError, TIMEOUT)
 too_busy = partial(ControlError, BUSY)
 unavailable = partial(ControlError, UNAVAILABLE)
+superseded = partial(ControlError, SUPERSEDED)
 outcome_unknown = partial(ControlError, OUTCOME_UNKNOWN)
 
 

@@ -47,16 +47,12 @@ _EMPTY_TABLE = bytes(4)
 class RedriveMarker:
     """Rewrites the headers of one batch of dead letters from ``queue``. ``run`` is the ID of the operation."""
 
-    def __init__(
-        self, queue: str, run: str, *, may_be_duplicate: bool, drop: frozenset[str] = frozenset()
-    ) -> None:
+    def __init__(self, queue: str, run: str, *, drop: frozenset[str] = frozenset()) -> None:
         self._marks = {
             REDRIVEN_FROM_HEADER: encode_field(REDRIVEN_FROM_HEADER, queue),
             REDRIVEN_POSITION_HEADER: b"",
             REDRIVE_ID_HEADER: encode_field(REDRIVE_ID_HEADER, run),
         }
-        if may_be_duplicate:
-            self._marks[DUPLICATE_HEADER] = encode_field(DUPLICATE_HEADER, True)
         self._drop = DEDUPLICATION_HEADERS | {DUPLICATE_HEADER} | drop
         self._deaths: dict[bytes, tuple[LastDeath | None, bytes]] = {}
         """The origin and the republished form of death headers, which messages that failed together share."""
@@ -72,6 +68,11 @@ class RedriveMarker:
         origin, fields = death
         self._marks[REDRIVEN_POSITION_HEADER] = encode_long_field(REDRIVEN_POSITION_HEADER, position)
         return origin, rewrite_header(header[:start] + fields + header[end:], self._marks, self._drop)
+
+
+def mark_duplicate(header: bytes) -> bytes:
+    """Flag a redriven message that an interrupted attempt may have published already."""
+    return rewrite_header(header, {DUPLICATE_HEADER: encode_field(DUPLICATE_HEADER, True)})
 
 
 def readdress_to_queue(header: bytes, queue: str) -> tuple[bytes, bytes]:

@@ -37,6 +37,7 @@ from brokers.embedded.engine.management.reading.process import Reader
 from brokers.embedded.engine.management.redrive import RedriveApi
 from brokers.embedded.engine.management.replay import ReplayApi, RetentionLeaseApi
 from brokers.embedded.engine.management.rotation import RotationApi
+from brokers.embedded.engine.management.runners import RunnersApi
 from brokers.embedded.engine.management.salvage import SalvageApi
 from brokers.embedded.engine.management.tails import TailsApi
 from brokers.embedded.engine.management.topology import TopologyApi
@@ -138,6 +139,7 @@ class ManagementAssembly:
             ReplayApi(*layers, reading),
             RetentionLeaseApi(*layers),
             RotationApi(*layers, credentials, machines, self.control, attachments),
+            RunnersApi(*layers),
             SalvageApi(*layers, repairs),
             TailsApi(*layers),
             TopologyApi(*layers),

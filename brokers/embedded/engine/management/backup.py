@@ -22,9 +22,10 @@ from brokers.embedded.engine.core.metadata.topology import DELAY_QUEUE, QueueInf
 from brokers.embedded.engine.core.queue.entries import RESTORE_ORIGIN_FLAG
 from brokers.embedded.engine.core.queue.restore import build_restored_batch
 from brokers.embedded.engine.core.queue_protocol.leader import QueueLeader
-from brokers.embedded.engine.management.base import ManagementApi
+from brokers.embedded.engine.management.base import LeaderQueue, ManagementApi
 from brokers.embedded.engine.management.definitions import export, export_complete
 from brokers.embedded.engine.management.definitions_import import import_definitions
+from brokers.embedded.engine.management.runners import register_at_leader
 from brokers.embedded.engine.management.traffic_control import add_pauses
 from brokers.embedded.engine.node.cluster.rpc import queue_of
 from brokers.embedded.engine.node.layers import ClusterComponents, MessagingComponents
@@ -96,7 +97,7 @@ class BackupApi(ManagementApi):
             raise bad_params(f"'data' does not contain valid messages: {error}") from error
         if not batch.messages:
             raise bad_params("'data' contains no messages")
-        await self._restore_batch(info, origin, serial, batch.data)
+        await self._restore_batch(info, origin, serial, batch.data, command.runner)
         written = (
             self._readable_replica(info.group)
             .state.accepted_counts.get(origin, {})
@@ -104,12 +105,18 @@ class BackupApi(ManagementApi):
         )
         return api.Restored(written=written, refused=batch.messages - written)
 
-    async def _restore_batch(self, info: QueueInfo, origin: int, serial: int, batch: bytes) -> None:
+    async def _restore_batch(
+        self, info: QueueInfo, origin: int, serial: int, batch: bytes, runner: api.Runner | None
+    ) -> None:
         submitted_to: QueueLeader | None = None  # After a leader change, the batch must be submitted again.
         try:
             async with asyncio.timeout(CONFIRM_TIMEOUT_S):
                 while self._readable_replica(info.group).state.origins.get(origin, 0) < serial:
                     replica, leader = self._writable_leader(info)
+                    if runner is not None and leader is not submitted_to:
+                        await register_at_leader(
+                            self._queues, self._scheduler, LeaderQueue(info, replica, leader), runner
+                        )
                     if leader is not submitted_to and leader.offer_batch(batch):
                         submitted_to = leader
                         self._queues.leaders.schedule(replica)

@@ -13,16 +13,23 @@ from brokers.embedded.engine.node.queues.forwarder import Forwarder, PositionFor
 
 if TYPE_CHECKING:
     from brokers.embedded.engine.core.metadata.topology import QueueInfo
+    from brokers.embedded.engine.management.runners import Registrations
     from brokers.embedded.engine.node.queues.manager import Queues
 
 
 class ConfirmedPublisher:
     """Publishes from a coroutine and tracks the confirms by *position*, which must increase with each message.
 
-    With the ``copies`` of an earlier attempt, a message goes only to the queues that lack it.
+    With the ``copies`` of an earlier attempt, a message goes only to the queues that lack it. The same applies to
+    the copies of earlier runners in ``registrations``, which must cover a message's targets before it is published.
     """
 
-    def __init__(self, queues: Queues, copies: StoredCopies | Forwarding | None = None) -> None:
+    def __init__(
+        self,
+        queues: Queues,
+        copies: StoredCopies | Forwarding | None = None,
+        registrations: Registrations | None = None,
+    ) -> None:
         self.confirmed = 0
         """The number of messages that all their target queues have committed."""
         self.rejected: set[int] = set()
@@ -34,6 +41,7 @@ class ConfirmedPublisher:
         self.changed = asyncio.Event()
         self._queues = queues
         self.copies = copies
+        self._registrations = registrations
 
     def resume(self) -> ConfirmedPublisher:
         """Return a publisher for a retry, which skips the copies that this publisher has already stored."""
@@ -55,12 +63,17 @@ class ConfirmedPublisher:
         *,
         is_copy: bool = False,
     ) -> None:
+        registrations = self._registrations
         proxies = [
             self._queues.proxy(queue)
             for queue in targets
-            if self.copies is None or not self.copies.has(queue.group, position)
+            if not (self.copies is not None and self.copies.has(queue.group, position))
+            and not (registrations is not None and registrations.copies.has(queue.group, position))
         ]
-        self._forwarder.forward(position, proxies, route, header, body, is_copy=is_copy)
+        runner = None if registrations is None else registrations.tag
+        self._forwarder.forward(
+            position, proxies, route, header, body, is_copy=is_copy, runner=runner, position=position
+        )
 
     def select_receiving(
         self, targets: tuple[QueueInfo, ...], route: bytes, header: bytes

@@ -2,8 +2,11 @@
 
 A batch is first *reserved*, so that no consumer receives its messages. Redriven messages are published like those
 of a client, and are removed from the dead-letter queue only when all target queues have committed them. A batch
-continues if its caller disconnects, and a repeated call returns its result. A message is therefore duplicated
-only if the leader is lost in between, and it then carries ``x-redrive-duplicate``.
+continues if its caller disconnects, and a repeated call returns its result. If the leader is lost in between, the
+next one registers with the target queues, and omits the copies that they have stored (``core.queue.runners``).
+
+A console of release 1.0.0, or of a cluster with format 18, names no runner. The batch is then sent again, with
+``x-redrive-duplicate``.
 """
 
 from __future__ import annotations
@@ -30,6 +33,7 @@ from brokers.embedded.engine.control.republishing import (
     REDRIVE_ID_HEADER,
     RedriveMarker,
     apply_edit,
+    mark_duplicate,
     original_as_json,
     readdress_to_queue,
 )
@@ -39,7 +43,7 @@ from brokers.embedded.engine.core.amqp.routes import join_route, split_route
 from brokers.embedded.engine.core.metadata.topology import DEFAULT_EXCHANGE, DELAY_QUEUE, QueueInfo
 from brokers.embedded.engine.core.queue.consumers import ConsumerState
 from brokers.embedded.engine.core.queue.entries import SettleOutcome
-from brokers.embedded.engine.core.queue.intervals import to_runs
+from brokers.embedded.engine.core.queue.intervals import IntervalSet, to_runs
 from brokers.embedded.engine.core.queue.journal import MessageEvent
 from brokers.embedded.engine.core.queue_protocol.leader import QueueLeader
 from brokers.embedded.engine.core.raft.records import UnreadableRecord
@@ -52,6 +56,7 @@ from brokers.embedded.engine.management.publisher import ConfirmedPublisher
 from brokers.embedded.engine.management.reading.api import ReadingApi, ReadingComponents, selection_of
 from brokers.embedded.engine.management.reading.scanner import Scanner
 from brokers.embedded.engine.management.reading.sinks import MessageBatch, Sink, StoredMessage
+from brokers.embedded.engine.management.runners import Registrations, refuse_superseded
 from brokers.embedded.engine.node.cluster.rpc import check_exists
 from brokers.embedded.engine.node.layers import ClusterComponents, MessagingComponents
 from brokers.embedded.engine.node.pacing import Pacer
@@ -73,8 +78,10 @@ class RedriveBatch:
     command: api.Discard
     """The command that started the batch, which may be a ``Redrive``."""
     leader: QueueLeader
-    target_groups: set[int] = field(default_factory=set)
-    """The Raft group IDs of the queues to which the batch's messages were published."""
+    registrations: Registrations | None
+    possible_duplicates: int = 0
+    targets: dict[int, QueueInfo] = field(default_factory=dict)
+    """The queues to which the batch's messages were published, by Raft group ID."""
     task: asyncio.Task[api.Batch] = field(init=False)
 
 
@@ -119,11 +126,12 @@ class RedriveApi(ReadingApi):
         batch = self._batches.get(info.group)
         if batch is not None and batch.leader is not leader:
             batch = None
+        refuse_superseded(command.runner, None if batch is None else batch.command.runner)
         if batch is None or (batch.command.run, batch.command.first) != (command.run, command.first):
             if batch is not None and not batch.task.done():
                 raise too_busy(f"another redrive of queue {info.name!r} is in progress; try again shortly")
             count = min(command.count, MAX_BATCH_MESSAGES)
-            batch = RedriveBatch(command, leader)
+            batch = RedriveBatch(command, leader, self._get_registrations(command, batch))
             work = self._process(batch, info, replica, scanner, count)
             batch.task = asyncio.get_running_loop().create_task(work)
             self._batches[info.group] = batch
@@ -144,6 +152,15 @@ class RedriveApi(ReadingApi):
             return structs.replace(result, returned=returned, watched=watched)
         return result
 
+    def _get_registrations(self, command: api.Discard, previous: RedriveBatch | None) -> Registrations | None:
+        if command.runner is None:
+            return None
+        registrations = None if previous is None else previous.registrations
+        if registrations is None or registrations.runner != command.runner:
+            registrations = Registrations(self._calls, self._queues, command.runner, command.first)
+        registrations.record_checkpoint(command.first)
+        return registrations
+
     # -- batches --------------------------------------------------------------------------------------
 
     async def _process(
@@ -154,11 +171,16 @@ class RedriveApi(ReadingApi):
         scanner: Scanner,
         count: int,
     ) -> api.Batch:
+        redrive = batch.command if isinstance(batch.command, api.Redrive) else None
+        registrations = batch.registrations
+        if registrations is not None and redrive is not None and redrive.may_be_duplicate:
+            queues = self._vhost(info.vhost).queues
+            planned = [queues[name] for name in redrive.planned_queues if name in queues]
+            await registrations.register(registrations.find_unregistered(planned))
         messages = (await scanner.fill(MessageBatch(count))).messages
         self._reservations += 1
         key = (self._local.me.id, -self._reservations)
         leader = batch.leader
-        redrive = batch.command if isinstance(batch.command, api.Redrive) else None
         check_leader(replica, leader)
         reservation = ConsumerState(key, 0, is_stopped=True)
         positions = [m.position for m in messages if m.position not in replica.state.dying]
@@ -178,14 +200,18 @@ class RedriveApi(ReadingApi):
             if replica.leader is leader:
                 leader.dispatcher.detach(key)
                 self._queues.leaders.schedule(replica)
+        if registrations is not None and skipped[coded_text(TextCode.SKIPPED_QUEUE_FULL)]:
+            # A queue also rejects the messages of a superseded runner. That must not be reported as a full queue.
+            await registrations.register(list(batch.targets.values()))
         return api.Batch(
             next=scanner.next_position,
-            done=len(done),
+            done=len(done) + _count_unreported(batch, replica, scanner.next_position, done),
             kept={reason: number for reason, number in skipped.items() if number},
             kept_codes={reason: code_fields(reason) for reason in +skipped},
             originals=originals,
             reached=await self._dead_letter_queues(batch, info),
-            may_be_duplicate=redrive is not None and redrive.may_be_duplicate,
+            may_be_duplicate=redrive is not None and redrive.may_be_duplicate and registrations is None,
+            possible_duplicates=None if registrations is None else batch.possible_duplicates,
         )
 
     async def _dead_letter_queues(self, batch: RedriveBatch, info: QueueInfo) -> list[str]:
@@ -193,7 +219,7 @@ class RedriveApi(ReadingApi):
         queue_names: set[str] = set()
         routes = {
             (settings.dead_letter_exchange, settings.dead_letter_key)
-            for group in batch.target_groups
+            for group in batch.targets
             if (settings := self._queues.settings(group)) is not None
         }
         vhost = self._state.vhosts[info.vhost]
@@ -216,9 +242,10 @@ class RedriveApi(ReadingApi):
         """Publish the messages, and return the positions of those that all target queues confirmed."""
         # The copies of an earlier redrive lack this edit, so they do not count.
         copies = batch.leader.limits.forwarding if options.edit is None else None
-        publisher = ConfirmedPublisher(self._queues, copies)
+        registrations = batch.registrations
+        publisher = ConfirmedPublisher(self._queues, copies, registrations)
         pacer = Pacer()
-        marker = RedriveMarker(info.name, options.run, may_be_duplicate=options.may_be_duplicate)
+        marker = RedriveMarker(info.name, options.run)
         published = []
         for message in messages:
             if pacer.is_due:
@@ -239,9 +266,18 @@ class RedriveApi(ReadingApi):
             except WorkLimitExceeded:
                 skipped[coded_text(TextCode.SKIPPED_WORK_LIMIT)] += 1
                 continue
+            may_be_duplicate = options.may_be_duplicate
+            if registrations is not None:
+                if not registrations.covers(queues):
+                    await registrations.register(registrations.find_unregistered(queues))
+                    check_leader(replica, batch.leader)
+                may_be_duplicate = registrations.may_repeat(message.position, queues)
+            if may_be_duplicate:
+                header = mark_duplicate(header)
+                batch.possible_duplicates += 1
             published.append(message.position)
             for queue in queues:
-                batch.target_groups.add(queue.group)
+                batch.targets[queue.group] = queue
             publisher.publish(message.position, queues, route, header, body)
         self._scheduler.wake()
         while publisher.in_flight:
@@ -318,6 +354,20 @@ class RedriveApi(ReadingApi):
         while last not in replica.state.settled:
             await asyncio.sleep(POLL_INTERVAL_S)
             check_leader(replica, leader)
+
+
+def _count_unreported(batch: RedriveBatch, replica: QueueReplica, end: int | None, done: list[int]) -> int:
+    """Count the messages in the batch's range that an earlier runner has redriven and removed, but not reported."""
+    if batch.registrations is None:
+        return 0
+    removed = IntervalSet()
+    for stored in batch.registrations.copies.by_group.values():
+        for run in stored.runs(batch.command.first, replica.state.next_position if end is None else end):
+            for first, stop in replica.state.settled.runs(*run):
+                removed.add(first, stop)
+    for first, stop in to_runs(done):
+        removed.remove(first, stop)
+    return len(removed)
 
 
 class _SkipMessage(Exception):

@@ -1,15 +1,19 @@
 """Replay: republishes the retained messages of a queue, including those that were already acked.
 
 A job reads the local replica's log and publishes like a client with publisher confirms. It therefore survives
-leader changes of both the source and the target. If its node stops, the job is restarted from its *cursor*, the
-queue position below which all messages are confirmed. Messages confirmed after the cursor was last read are then
-published twice, with the same ``replay`` and ``position`` in ``x-replayed-from``.
+leader changes of both the source and the target. If its node stops or freezes, another job starts from the saved
+*cursor*, the queue position below which all messages are confirmed. It registers with each target queue, which
+then rejects the former job, and omits the messages that the queue has stored (``core.queue.runners``).
+
+A console of release 1.0.0, or of a cluster with format 18, names no runner. Its takeover can repeat messages.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+from collections import deque
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Final, Literal
@@ -36,6 +40,8 @@ from brokers.embedded.engine.core.mqtt.messages import EXPIRES_AT_HEADER
 from brokers.embedded.engine.core.mqtt.topics import RETAINED_QUEUE
 from brokers.embedded.engine.core.queue.deduplication import DEDUPLICATION_HEADERS
 from brokers.embedded.engine.core.queue.forwarding import StoredCopies
+from brokers.embedded.engine.core.queue.intervals import IntervalSet, count_positions
+from brokers.embedded.engine.core.queue.runners import MAX_UNSAVED_MESSAGES
 from brokers.embedded.engine.core.raft.records import UnreadableRecord
 from brokers.embedded.engine.core.routing.consistent_hash import lazy_headers
 from brokers.embedded.engine.core.routing.router import route as find_queues
@@ -49,6 +55,7 @@ from brokers.embedded.engine.management.publisher import ConfirmedPublisher
 from brokers.embedded.engine.management.reading.api import ReadingApi, ReadingComponents
 from brokers.embedded.engine.management.reading.scanner import Scanner
 from brokers.embedded.engine.management.reading.sinks import MessageBatch, Rows, StoredMessage, Totals
+from brokers.embedded.engine.management.runners import Registrations, refuse_superseded
 from brokers.embedded.engine.node.cluster.rpc import RpcDispatcher, check_exists
 from brokers.embedded.engine.node.layers import ClusterComponents, MessagingComponents
 from brokers.embedded.engine.node.pacing import Pacer
@@ -145,10 +152,11 @@ class ReplayJob(Component):
         destination: Destination,
         rate: float,
         stopped: ReplayJob | None,
+        runner: api.Runner | None,
     ) -> None:
         """Create a job. ``rate`` is per second, or 0.
 
-        A job that resumes a ``stopped`` one omits the copies which that one has stored beyond its cursor.
+        Without a ``runner``, a job that resumes a ``stopped`` one omits the copies which that one has stored.
         """
         super().__init__(cluster, messaging)
         self.id = job_id
@@ -156,7 +164,12 @@ class ReplayJob(Component):
         self.error = ""
         self.waiting = ""
         """The reason why the job is blocked, or an empty string."""
-        self.unroutable = 0
+        self.runner = runner
+        self._published = 0
+        self._unroutable = 0
+        """These counts end at the cursor, because the next job handles the later messages again."""
+        self._unroutable_positions = IntervalSet()
+        self._possible_duplicates = 0
         self.ended_at = 0.0
         self._source = source
         self._replica = replica
@@ -168,11 +181,16 @@ class ReplayJob(Component):
         self._rate = rate
         self._origin_key = (0, 0)
         self._origin_prefix = b""
-        self._publisher: ConfirmedPublisher = (
-            stopped._publisher.resume()
-            if stopped is not None and stopped._source.group == source.group
-            else ConfirmedPublisher(self._queues, StoredCopies())
+        self._registrations = (
+            None if runner is None else Registrations(self._calls, self._queues, runner, scanner.first)
         )
+        self._unsaved: deque[int] = deque()
+        """The positions that a runner has published since its operation's last checkpoint."""
+        self._publisher: ConfirmedPublisher = ConfirmedPublisher(
+            self._queues, StoredCopies(), self._registrations
+        )
+        if runner is None and stopped is not None and stopped._source.group == source.group:
+            self._publisher = stopped._publisher.resume()
         self._is_canceled = False
         self._last_polled_at = self._scheduler.now()
         self._task = asyncio.create_task(self._run())
@@ -188,19 +206,30 @@ class ReplayJob(Component):
     def report(self) -> Replay:
         """Return the job's status, and reset its ``UNPOLLED_TIMEOUT_S`` timer."""
         self._last_polled_at = self._scheduler.now()
-        self._publisher.confirmed_positions.remove(0, self.cursor)
+        self._published += count_positions(self._publisher.confirmed_positions.remove(0, self.cursor))
+        self._unroutable += count_positions(self._unroutable_positions.remove(0, self.cursor))
         return Replay(
             id=self.id,
             node=self._local.me.name,
             state=self.state,
             cursor=self.cursor,
             end=self._end_position,
-            published=self._publisher.confirmed,
-            unroutable=self.unroutable,
+            published=self._published,
+            unroutable=self._unroutable,
             gone=self._scan.gaps[SearchGap.REMOVED] + self._scan.gaps[SearchGap.DAMAGED],
             waiting=self.waiting,
             error=self.error,
+            is_fenced=self.runner is not None,
+            possible_duplicates=self._possible_duplicates,
         )
+
+    def record_checkpoint(self, saved: int) -> None:
+        """Let the job continue, because its operation has saved the progress below the position ``saved``."""
+        while self._unsaved and self._unsaved[0] < saved:
+            self._unsaved.popleft()
+        if self._registrations is not None:
+            self._registrations.record_checkpoint(saved)
+        self._publisher.changed.set()
 
     async def cancel(self, timeout_s: float) -> None:
         """Stop publishing, and wait up to ``timeout_s`` for the in-flight messages."""
@@ -272,14 +301,15 @@ class ReplayJob(Component):
             messages = (await self._scan.fill(MessageBatch(READ_BATCH_MESSAGES), 0)).messages
             for message in messages:
                 self._read_position = message.position
-                has_room = self._publisher.has_room(self._destination.vhost)
+                has_room = self._has_room()
                 if message is messages[0] or self._rate or pacer.is_due or not has_room:
                     await pacer.pace()
                     await self._wait_until_publishable(started_at, sent)
                     if self._should_stop:
                         return
                 if message.position not in self._publisher.confirmed_positions:
-                    self._publish(message)
+                    while unregistered := self._publish(message):
+                        await self._register(unregistered)
                     sent += 1
                 self._read_position = message.position + 1
             if self._should_stop:
@@ -291,6 +321,13 @@ class ReplayJob(Component):
                     "replay if the queue still exists"
                 )
         self._read_position = self._end_position
+
+    async def _register(self, queues: tuple[QueueInfo, ...]) -> None:
+        if self._registrations is not None:
+            await self._registrations.register(queues)
+
+    def _has_room(self) -> bool:
+        return len(self._unsaved) < MAX_UNSAVED_MESSAGES and self._publisher.has_room(self._destination.vhost)
 
     @property
     def _should_stop(self) -> bool:
@@ -307,12 +344,15 @@ class ReplayJob(Component):
                 await asyncio.sleep(POLL_INTERVAL_S)
             elif (ahead := due - self._scheduler.now()) > 0:
                 await asyncio.sleep(min(ahead, POLL_INTERVAL_S))
-            elif not publisher.has_room(self._destination.vhost):
-                await (publisher.wait() if publisher.in_flight else asyncio.sleep(POLL_INTERVAL_S))
+            elif not self._has_room():
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(POLL_INTERVAL_S):
+                        await publisher.wait()
             else:
                 return
 
-    def _publish(self, message: StoredMessage) -> None:
+    def _publish(self, message: StoredMessage) -> tuple[QueueInfo, ...]:
+        """Publish a message, or else return the queues with which the runner must register first."""
         vhost = self._metadata.state.vhosts.get(self._destination.vhost)
         if vhost is None:
             raise LookupError(f"vhost {self._destination.vhost!r} no longer exists")
@@ -326,11 +366,18 @@ class ReplayJob(Component):
         dropped = DEDUPLICATION_HEADERS if is_retained else _DROPPED_HEADERS
         header = rewrite_header(mark_republished(message.header), mark, dropped)
         if not (queues := self._publisher.select_receiving(queues, route, header)):
-            self.unroutable += 1
-            return
+            self._unroutable_positions.add(message.position, message.position + 1)
+            return ()
+        if (registrations := self._registrations) is not None:
+            if not registrations.covers(queues):
+                return registrations.find_unregistered(queues)
+            if registrations.may_repeat(message.position, queues):
+                self._possible_duplicates += 1
+            self._unsaved.append(message.position)
         if self._destination.queue is None:
             self._queues.exchange_taps.observe(vhost, route, header, message.body)
         self._publisher.publish(message.position, queues, route, header, message.body)
+        return ()
 
     def _encode_origin(self, message: StoredMessage) -> bytes:
         """Return the ``x-replayed-from`` field. Within one second, only its last bytes differ: the position."""
@@ -408,8 +455,14 @@ class ReplayApi(ReadingApi):
         destination = self._destination(command)
         rate = command.rate
         previous = self._jobs.get(job_id)
-        if previous is not None and previous.state == "running":
-            return previous.report()
+        while previous is not None:
+            refuse_superseded(command.runner, previous.runner)
+            if previous.state != "running":
+                break
+            if command.runner in (None, previous.runner):
+                return previous.report()
+            await previous.cancel(0)  # The registration of the new job accounts for its messages in flight.
+            previous = self._jobs.get(job_id)
         stopped = previous if previous is not None and previous.state != "done" else None
         first, end = command.first, command.end
         if end > replica.state.next_position:
@@ -421,7 +474,9 @@ class ReplayApi(ReadingApi):
         if command.selection is None or not command.selection.snapshot:
             scanner.first = scanner.expected_from = min(_selection_of(command, first, end).first, scanner.end)
         self._prune_finished_jobs()
-        job = self._jobs[job_id] = self._new_job(job_id, info, replica, scanner, destination, rate, stopped)
+        job = self._jobs[job_id] = self._new_job(
+            job_id, info, replica, scanner, destination, rate, stopped, command.runner
+        )
         return job.report()
 
     async def do_replay_status(self, command: api.GetReplayStatus) -> Replay:
@@ -439,6 +494,7 @@ class ReplayApi(ReadingApi):
                 raise not_found(f"{node_name} has not run replay {job_id!r} since it started")
             if isinstance(command, api.CancelReplay):
                 await job.cancel(CANCEL_TIMEOUT_S)
+            job.record_checkpoint(command.saved)
             return job.report()
         peer = next(
             (peer for peer in self._peers.connections if self._directory.node_name(peer) == node_name), None

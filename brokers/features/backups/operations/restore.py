@@ -302,8 +302,6 @@ class Restore(MessageTransfer[RestoreParameters, RestoreResult, RestoreBackupCur
         cursor = job.cursor
         is_resumed = cursor.counts is not None
         cursor.start(job.batch_size(content.max_batch_messages))
-        if job.was_interrupted and cursor.definitions is not None and not content.is_write_idempotent:
-            cursor.may_have_duplicates = True
         yield from _check_files(cluster, scope, job)
         if cursor.before is None:
             row = models.Operation.objects.get(pk=job.pk).cluster
@@ -363,6 +361,7 @@ class Restore(MessageTransfer[RestoreParameters, RestoreResult, RestoreBackupCur
             unsaved_bytes += batch.bytes
             if (
                 job.rate
+                or not content.is_write_idempotent
                 or unsaved_bytes >= CHECKPOINT_INTERVAL_BYTES
                 or clock.monotonic() - last_checkpoint_at >= CHECKPOINT_INTERVAL_S
             ):

@@ -153,8 +153,6 @@ class ImportMessages(
         total = target.saved.messages
         cursor = job.cursor
         cursor.start(job.batch_size(content.max_batch_messages))
-        if job.was_interrupted and cursor.baseline is not None and not content.is_write_idempotent:
-            cursor.may_have_duplicates = True
         for part in target.saved.parts[cursor.checked :]:
             upload.verify_file(part)
             if publisher is not None:

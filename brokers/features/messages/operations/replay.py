@@ -31,7 +31,9 @@ from brokers.domain.errors import (
     RequestRejected,
     TemporarilyUnavailable,
 )
+from brokers.domain.runners import current_runner
 from brokers.domain.types import Queue
+from brokers.embedded.engine.core.queue.intervals import count_positions
 from brokers.framework.operations.base import (
     WRITES_QUEUES,
     Job,
@@ -62,7 +64,7 @@ from brokers.framework.operations.parameters import (
     Parameters,
     QueueParameters,
 )
-from brokers.framework.operations.results import Result, StoredModel
+from brokers.framework.operations.results import OmitIfEmpty, Result, StoredModel
 from brokers.framework.operations.risks import allows_alteration
 from brokers.framework.operations.selection import (
     MessageOperation,
@@ -273,6 +275,9 @@ POLL_INTERVAL_S: Final = 0.5
 """Max interval between polls of the node that runs the replay."""
 NODE_TIMEOUT_S: Final = 10.0
 """Time for which the node that runs a replay may be unreachable before another node takes over."""
+MAX_STEP_INTERVAL_S: Final = 1.0
+FAST_POLL_MESSAGES: Final = 1000
+"""After a poll with this much progress, the next follows soon, because the node waits for checkpoints."""
 
 
 class ReplayParameters(MessageParameters, DestinationParameters):
@@ -333,6 +338,10 @@ class ReplayCursor(ReplayCounts, DestinationCursor):
     node: str | None = None
     before: ReplayCounts = ReplayCounts()
     """The part of the counts that precedes the node's current replay, which counts from zero."""
+    is_fenced: OmitIfEmpty[bool] = False
+    """True if a new replay can start from this cursor without knowing how far the node has come."""
+    published_ahead: OmitIfEmpty[list[tuple[int, int]]] = Field(default_factory=list)
+    """The ranges of positions after ``at`` that are known to be published. The counts omit them."""
 
     @property
     def totals(self) -> ReplayCounts:
@@ -350,9 +359,8 @@ class ReplayOperation(
 ):
     """Republishes messages from a queue's history. Planning resolves the filters to a range of positions.
 
-    A node does the work (``engine/management/replay.py``) and the worker monitors it. If the worker dies, the next
-    one resumes monitoring. If the node dies, another node restarts from the last saved position, so messages
-    after it may be published twice. Such duplicates have the same ``replay`` and ``position`` headers.
+    A node does the work (``engine/management/replay.py``) and the worker monitors it. After a failure of either,
+    a new runner starts from the last checkpoint, and fences the former one (``domain.runners``).
     """
 
     name: ClassVar[str] = "replay"
@@ -361,6 +369,7 @@ class ReplayOperation(
     parameter_model = ReplayParameters
     result_model = ReplayResult
     cursor_model = ReplayCursor
+    runs_ahead = True
 
     def extra_access(self, row: models.Cluster, params: ReplayParameters) -> Iterator[Access]:
         target = replay_target(params)
@@ -442,40 +451,50 @@ class ReplayOperation(
     def steps(
         self, cluster: Cluster, job: Job[ReplayParameters, ReplayCursor]
     ) -> Generator[Step[ReplayCursor], None, ReplayResult]:
-        monitor = ReplayMonitor(cluster, job)
         destinations = _destinations(cluster, job.params)
         destinations.start(job.cursor, was_interrupted=job.was_interrupted)
+        monitor = ReplayMonitor(cluster, job)
         poller = Poller(POLL_INTERVAL_S)
+        saved = job.cursor.model_copy()
+        saved_at = clock.monotonic()
         try:
             while True:
                 destinations.recheck(monitor.count_handled)
                 monitor.poll()
                 step = monitor.step()
                 step.cursor.baselines = destinations.baselines
-                yield step
+                # The worker ends its time slice after a step. A retry without progress must reach its timeout.
+                is_due = not monitor.has_failed and clock.monotonic() - saved_at >= MAX_STEP_INTERVAL_S
+                if is_due or step.cursor.as_json() != saved.as_json():
+                    if step.cursor.handled - saved.handled >= FAST_POLL_MESSAGES:
+                        poller = Poller(POLL_INTERVAL_S)
+                    yield step
+                    saved = step.cursor.model_copy(deep=True)
+                    saved_at = clock.monotonic()
                 if monitor.is_finished:
                     return ReplayResult(
                         **dict(monitor.result()), replay=job.params.replay, baselines=destinations.baselines
                     )
-                poller.sleep()
+                if monitor.runs_on_node:
+                    poller.sleep()
         finally:
             monitor.stop()
 
     def halt(self, cluster: Cluster, job: Job[ReplayParameters, ReplayCursor]) -> None:
-        """Cancel the replay on every node, because the node saved with its progress may be out of date.
-
-        Otherwise the node would keep replaying until it has not been polled for a minute.
-        """
-        try:
-            nodes = [node.name for node in cluster.status().nodes]
-        except ClusterError:
+        """Stop the replay on every node, also on a frozen one, and record how far it has come."""
+        cursor = job.cursor
+        if cursor.at is None and not job.was_interrupted:
             return
-        for node in nodes:
-            with suppress(ClusterError):
-                cluster.retained().replay_cancel(job.params.replay, node)
+        if not cursor.is_fenced:
+            ReplayMonitor(cluster, job).stop_unfenced_replay()
+        stored = _destinations(cluster, job.params).fence(
+            job.params.span[0] if cursor.at is None else cursor.at
+        )
+        if stored is not None:
+            cursor.published_ahead = list(stored.runs())
 
     def partial_result(self, cursor: ReplayCursor) -> ReplayCounts:
-        return cursor.totals
+        return cursor.totals.plus(ReplayCounts(published=count_positions(cursor.published_ahead)))
 
     def other_problems(
         self, cluster: Cluster, params: ReplayParameters, result: ReplayResult
@@ -500,24 +519,32 @@ class ReplayOperation(
 
 
 class ReplayMonitor:
-    """Starts a replay on a node, polls its progress, and restarts it on another node if that node fails."""
+    """Starts a replay at ``job.cursor``, and keeps that cursor up to date with the replay's progress.
+
+    If the replay stops, the monitor raises a retryable error, so that the next one has a new term.
+    """
 
     def __init__(self, cluster: Cluster, job: Job[ReplayParameters, ReplayCursor]) -> None:
-        params = job.params
-        cursor = job.cursor
         self._cluster = cluster
         self._retained = cluster.retained()
-        self._was_interrupted = job.was_interrupted
-        self._params = params
+        self._params = job.params
         self._rate = job.rate or 0
-        self._name: str = params.replay
-        self._position = params.span[0] if cursor.at is None else cursor.at
-        self._earlier_counts = cursor.before
-        self._saved_counts = cursor.totals
-        self._node = cursor.node
+        self._cursor = job.cursor
+        self._saved_position = self._position
+        has_predecessor = job.cursor.node is not None or job.was_interrupted
+        self._has_unfenced_predecessor = has_predecessor and not job.cursor.is_fenced
         self._status: Replay | None = None
         self._unreachable_since: float | None = None
-        self._has_started = False
+        self.runs_on_node = cluster.histories() is None
+        """True if the replay continues between polls. The console publishes to RabbitMQ only during them."""
+
+    @property
+    def _position(self) -> int:
+        return self._params.span[0] if self._cursor.at is None else self._cursor.at
+
+    @property
+    def has_failed(self) -> bool:
+        return self._status is not None and self._status.state in ("failed", "cancelled")
 
     @property
     def is_finished(self) -> bool:
@@ -525,96 +552,119 @@ class ReplayMonitor:
 
         Raises ``TemporarilyUnavailable`` if it failed, so that it is retried: a full queue may soon have room.
         """
-        status = self._status
-        if status is None or status.state == "running":
+        if self._status is None:
             return False
-        if status.state == "failed":
-            raise TemporarilyUnavailable(status.error)
-        return status.state == "done"
+        if self.has_failed:
+            raise TemporarilyUnavailable(self._status.error or _("the replay was stopped, and starts again"))
+        return self._status.state == "done"
 
     def count_handled(self) -> int:
         """Return the number of messages that the replay has published or skipped so far."""
-        if self._node is not None and self._cluster.histories() is None:
-            self.poll()  # a node keeps publishing between polls, whereas the console publishes only during them
-        return self._totals().handled
+        cursor = self._cursor
+        if self._status is not None and self.runs_on_node:
+            self.poll()
+        elif self._status is None and self._has_unfenced_predecessor:
+            self.stop_unfenced_replay()
+        elif self._status is None and cursor.is_fenced:
+            # The destinations hold what the previous runner has published since the checkpoint.
+            stored = _destinations(self._cluster, self._params).fence(self._position)
+            if stored is not None:
+                return cursor.handled + len(stored)
+        return cursor.handled + count_positions(cursor.published_ahead)
 
     def poll(self) -> None:
-        """Fetch the status from the node, or start the replay if no node is running it."""
-        if self._node is None:
-            self._start()
-            return
-        try:
-            self._status = self._retained.replay_status(self._name, self._node)
-            self._unreachable_since = None
-        except NotFound:
-            self._restart()
-            return
-        except ClusterUnavailable:
-            self._unreachable_since = self._unreachable_since or clock.monotonic()
-            if clock.monotonic() - self._unreachable_since < NODE_TIMEOUT_S:
-                return
-            self._restart()
-            return
-        if self._status.state == "cancelled" or (self._status.state == "failed" and not self._has_started):
-            # The replay was stopped cleanly, or failed for a reason that the operator fixed before resuming.
-            self._earlier_counts = self._totals()
-            self._position = self._status.cursor
-            self._start()
-
-    def _restart(self) -> None:
-        """Restart the replay from the last polled position, because its node failed or no longer knows it."""
-        self._earlier_counts = self._saved_counts if self._status is None else self._totals()
+        """Start the replay, or fetch its status. The caller must save the ``step`` before the next poll."""
         if self._status is not None:
-            self._position = self._status.cursor
-        self._start()
+            self._fetch_status(self._status)
+        elif self._has_unfenced_predecessor:
+            self.stop_unfenced_replay()
+            self._has_unfenced_predecessor = False
+        else:
+            self._start()
 
     def _start(self) -> None:
         params = self._params
-        queue = (params.vhost, params.name)
+        cursor = self._cursor
         span = (self._position, params.span[1])
-        # An earlier attempt may have started the replay without receiving the response.
-        self._status = (self._find_running() if self._was_interrupted else None) or self._retained.replay(
-            self._name, queue, span, params.selection, replay_target(params), self._rate
+        status = self._retained.replay(
+            params.replay,
+            (params.vhost, params.name),
+            span,
+            params.selection,
+            replay_target(params),
+            self._rate,
+            cursor.published_ahead,
         )
-        self._was_interrupted = False
-        self._node = self._status.node
+        cursor.before = cursor.totals
+        self._set_status(status)
+
+    def _fetch_status(self, previous: Replay) -> None:
+        saved = self._saved_position if previous.is_fenced else 0
+        try:
+            status = self._retained.replay_status(self._params.replay, previous.node, saved)
+        except NotFound as error:  # The node has restarted.
+            raise TemporarilyUnavailable(str(error)) from error
+        except ClusterUnavailable:
+            self._unreachable_since = self._unreachable_since or clock.monotonic()
+            if not self.runs_on_node or clock.monotonic() - self._unreachable_since >= NODE_TIMEOUT_S:
+                raise
+            return
         self._unreachable_since = None
-        self._has_started = True
+        self._set_status(status)
 
-    def _find_running(self) -> Replay | None:
-        """Return the replay's status if a node is already running it."""
-        for node in self._cluster.status().nodes:
-            try:
-                status = self._retained.replay_status(self._name, node.name)
-            except (NotFound, ClusterUnavailable):
-                # An unreachable node stops on its own when it is no longer polled.
-                continue
-            if status.state == "running":
-                return status
-        return None
+    def _set_status(self, status: Replay) -> None:
+        counted = 0 if self._status is None else self._status.possible_duplicates
+        current_runner().possible_duplicates += status.possible_duplicates - counted
+        self._status = status
+        self._advance_cursor(status)
+        self._cursor.node = status.node
+        self._cursor.is_fenced = status.is_fenced
+        self._cursor.published_ahead = list(status.published_ahead)
 
-    def _totals(self) -> ReplayCounts:
-        return self._saved_counts if self._status is None else self._earlier_counts.plus(self._status)
+    def _advance_cursor(self, status: Replay) -> None:
+        cursor = self._cursor
+        cursor.at = status.cursor
+        for name, count in cursor.before.plus(status):
+            setattr(cursor, name, count)
+
+    def stop_unfenced_replay(self) -> None:
+        """Cancel a replay that started with format 18 or from release 1.0.0, and continue from where it stopped.
+
+        If its node does not answer, any remaining message may be published twice.
+        """
+        cursor = self._cursor
+        # An interrupted attempt may have started a replay without receiving the response.
+        nodes = [node.name for node in self._cluster.status().nodes] if self.runs_on_node else []
+        statuses: dict[str | None, Replay] = {}
+        for node in dict.fromkeys(filter(None, (cursor.node, *nodes))):
+            with suppress(ClusterError):
+                statuses[node] = self._retained.replay_cancel(self._params.replay, node)
+        if cursor.node is None:
+            cursor.before = cursor.totals
+        elif self.runs_on_node and cursor.node not in statuses:
+            current_runner().possible_duplicates += max(0, self._params.count - cursor.handled)
+        for status in statuses.values():
+            if not status.is_fenced and status.cursor > self._position:
+                self._advance_cursor(status)
+        cursor.node = None
 
     def step(self) -> Step[ReplayCursor]:
-        status = self._status
-        totals = self._totals()
-        at = self._position if status is None else status.cursor
-        cursor = ReplayCursor(**dict(totals), at=at, node=self._node, before=self._earlier_counts)
+        cursor = self._cursor
+        at = self._saved_position = self._position
         first, end = self._params.span
         note = _("%(done)s replayed, at position %(at)s of %(end)s") % {
-            "done": plurals.messages(totals.published),
+            "done": plurals.messages(cursor.published),
             "at": f"{at:,}",
             "end": f"{end:,}",
         }
-        if status is None or self._unreachable_since is not None:
-            note = _("waiting for %s, which is unreachable") % self._node
-        elif status.waiting:
-            note = _("waiting: %s") % status.waiting
-        return Step(cursor, at - first, end - first, 0, note)
+        if self._unreachable_since is not None:
+            note = _("waiting for %s, which is unreachable") % cursor.node
+        elif self._status is not None and self._status.waiting:
+            note = _("waiting: %s") % self._status.waiting
+        return Step(cursor.model_copy(update={"at": at}), at - first, end - first, 0, note)
 
     def result(self) -> ReplayCounts:
-        totals = self._totals().model_copy()
+        totals = self._cursor.totals
         if not criteria_of(self._params.selection) <= RANGE_CRITERIA - {"since", "until"}:
             # A broker cannot filter messages that it no longer has, so it also counts those that did not match.
             missing = self._params.count - totals.published - totals.unroutable
@@ -622,14 +672,14 @@ class ReplayMonitor:
         return totals
 
     def stop(self) -> None:
-        """Cancel the replay on the node, which keeps its position for the next attempt."""
+        """Cancel the replay on the node."""
         status = self._status
-        if self._node is None or status is None or status.state != "running":
+        if status is None or status.state != "running":
             return
         try:
-            self._retained.replay_cancel(self._name, self._node)
+            self._retained.replay_cancel(self._params.replay, status.node)
         except ClusterError:
-            # The node is down, or stops on its own after a minute without polls.
+            # The node is down, or frozen. The next runner fences it, and it stops without checkpoints.
             return
 
 

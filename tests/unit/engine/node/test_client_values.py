@@ -17,7 +17,12 @@ from brokers.embedded.engine.control.dead_letter_causes import cause_of, last_de
 from brokers.embedded.engine.control.history_filter import HistoryFilter
 from brokers.embedded.engine.control.message_codec import message_to_json, parse_properties
 from brokers.embedded.engine.control.protocol import ControlError
-from brokers.embedded.engine.control.republishing import RedriveMarker, apply_edit, original_as_json
+from brokers.embedded.engine.control.republishing import (
+    RedriveMarker,
+    apply_edit,
+    mark_duplicate,
+    original_as_json,
+)
 from brokers.embedded.engine.core.amqp.errors import AmqpError
 from brokers.embedded.engine.core.amqp.properties import (
     BasicProperties,
@@ -87,17 +92,17 @@ def test_redriven_messages_do_not_affect_each_other(headers: list[bytes]) -> Non
         for header in headers
         for queue in "cd"
     ]
-    marker = RedriveMarker("q", "run", may_be_duplicate=False)
+    marker = RedriveMarker("q", "run")
     for position, header in enumerate(headers):
         origin, marked = marker.mark(header, position)
         assert origin == last_death(decode_properties(header).headers or {})
-        assert marked == RedriveMarker("q", "run", may_be_duplicate=False).mark(header, position)[1]
+        assert marked == RedriveMarker("q", "run").mark(header, position)[1]
         assert marked == mark_republished(marked)
 
 
 @given(routes, value_strategies.content_headers)
 def test_dead_letter_can_be_redriven(route: bytes, header: bytes) -> None:
-    check_header(RedriveMarker("q", "run", may_be_duplicate=True).mark(header, 2**63 - 1)[1])
+    check_header(mark_duplicate(RedriveMarker("q", "run").mark(header, 2**63 - 1)[1]))
     original_as_json(route, header, b"body")
     headers = decode_properties(header).headers or {}
     check_header(apply_edit({"payload": "new"}, header, b"body")[0])

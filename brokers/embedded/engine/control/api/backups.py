@@ -13,6 +13,7 @@ from brokers.embedded.engine.control.api.base import (
     Natural,
     Positive,
     QueueCommand,
+    Runner,
     Table,
     declare,
 )
@@ -165,6 +166,7 @@ class BackupWrite(QueueCommand[Restored]):
     data: bytes
     mark: str | None = None
     is_query: bool = False
+    runner: Annotated[Runner | None, Since(19)] = None
 
 
 class NodePoll(Struct):

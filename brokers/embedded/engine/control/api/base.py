@@ -89,6 +89,19 @@ class RequiredLogin(Struct):
     backend: str = "internal"
 
 
+class Runner(Struct, frozen=True):
+    """The process that runs an operation. Each of its successors has a higher ``term``. See decision 0162.
+
+    ``operation`` identifies the operation and the source of its messages. ``term`` and ``started``, the operation's
+    creation, are Unix times in nanoseconds.
+    """
+
+    SINCE_FORMAT: ClassVar[int] = 19
+    operation: str
+    term: Annotated[int, Meta(ge=1, le=2**63 - 1)]
+    started: Annotated[int, Meta(ge=1, le=2**63 - 1)]
+
+
 class Command(Struct, Generic[Result], kw_only=True, omit_defaults=True):
     """A request, whose fields are its parameters. ``declare`` sets the class variables."""
 

@@ -17,6 +17,7 @@ from brokers.embedded.engine.control.api.base import (
     Positive,
     QueueCommand,
     Result,
+    Runner,
     Table,
     VhostCommand,
     declare,
@@ -315,6 +316,25 @@ class Returned(Struct, frozen=True):
     watched: int
 
 
+class Registered(Struct, frozen=True):
+    """The ranges of source positions whose messages the queue has ``stored``. Those below ``floor`` are unknown."""
+
+    floor: int
+    stored: list[tuple[int, int]]
+
+
+@declare("register_runner", "idempotent", "queue leader", timeout_s=_BATCH_TIMEOUT_S, event=None)
+class RegisterRunner(QueueCommand[Registered]):
+    """Reject the messages of earlier runners from now on, and list those that they stored from ``first`` on.
+
+    Fail with ``superseded`` if a later runner has registered.
+    """
+
+    SINCE_FORMAT: ClassVar[int] = 19
+    runner: Runner
+    first: Natural = 0
+
+
 class Batch(Struct, frozen=True):
     """The result of a redrive or discard. With ``watch``, it includes that of ``count_returned``.
 
@@ -331,6 +351,8 @@ class Batch(Struct, frozen=True):
     may_be_duplicate: bool
     returned: int | UnsetType = UNSET
     watched: int | UnsetType = UNSET
+    possible_duplicates: Annotated[int | None, Since(19)] = None
+    """The messages that were marked as duplicates, or None without a ``runner``."""
 
 
 @declare("discard", "write", "queue leader", timeout_s=_BATCH_TIMEOUT_S)
@@ -340,6 +362,7 @@ class Discard(Selection[Batch]):
     run: str
     count: Positive = 100
     watch: Integer = -1
+    runner: Annotated[Runner | None, Since(19)] = None
 
 
 @declare("redrive", "write", "queue leader", timeout_s=_BATCH_TIMEOUT_S)
@@ -348,6 +371,9 @@ class Redrive(Discard):
 
     Without ``routing_key``, each message keeps its own. ``allowed_origins`` limits the source queues.
     ``is_readdressed`` makes the destination queue's name the only routing key of a message.
+
+    With ``may_be_duplicate``, an earlier batch was interrupted. Without a ``runner``, all messages are then marked.
+    With one, none is repeated, and those that the ``planned_queues`` have stored count as done.
     """
 
     exchange: str | None = None
@@ -357,6 +383,7 @@ class Redrive(Discard):
     may_be_duplicate: bool = False
     edit: Table | None = None
     is_readdressed: bool = False
+    planned_queues: Annotated[Sequence[str], Since(19)] = ()
 
 
 @declare("count_returned", "read", "queue leader", timeout_s=_BATCH_TIMEOUT_S)
@@ -417,20 +444,28 @@ class PlanReplay(ReplayRequest[ReplayPlan]):
 
 @declare("replay_start", "write", "queue leader", timeout_s=_HISTORY_TIMEOUT_S)
 class StartReplay(ReplayRequest[Replay]):
-    """Start the job ``id``, which stops if it is not polled for a minute. A ``rate`` of 0 means no limit."""
+    """Start the job ``id``, which stops if it is not polled for a minute. A ``rate`` of 0 means no limit.
+
+    A ``runner`` replaces the jobs of earlier ones on all nodes, and omits the messages that they have stored.
+    """
 
     id: str
     first: Natural
     end: Natural
     rate: Natural = 0
+    runner: Annotated[Runner | None, Since(19)] = None
 
 
 @declare("replay_status", "read")
 class GetReplayStatus(Command[Replay]):
-    """Return a job. Fail with ``not-found`` if its node has restarted, or ``unavailable`` if it is unreachable."""
+    """Return a job. Fail with ``not-found`` if its node has restarted, or ``unavailable`` if it is unreachable.
+
+    The job of a runner stays within 16,384 messages of the position ``saved``, its operation's last checkpoint.
+    """
 
     id: str
     node: str
+    saved: Annotated[Natural, Since(19)] = 0
 
 
 @declare("replay_cancel", "write", timeout_s=_HISTORY_TIMEOUT_S)

@@ -37,10 +37,13 @@ LOWER_WATERMARK: Final = 21
 """The entry kind that takes back the unused part of the watermark. It has the layout of ``WATERMARK``."""
 TTL: Final = 22
 """The entry kind that sets the TTL of the messages after it. See ``ttl_history``."""
+RUNNER: Final = 23
+"""The entry kind that registers the term of an operation's runner. See ``runners``."""
 SINCE_FORMATS: Final = dict.fromkeys(range(LOST, JUMP + 1), FIRST_FORMAT) | {
     CONSUMER_NODES: 18,
     LOWER_WATERMARK: 18,
     TTL: 18,
+    RUNNER: 19,
 }
 """The cluster format that introduced each kind. A layout never changes: a new field needs a new kind."""
 RESTORE_ORIGIN_FLAG: Final = 1 << 63
@@ -93,6 +96,8 @@ EXEMPT_KEY_FLAG: Final = 1 << 30
 """Marks an empty key, with which a proxy reports to the leader that the message has an ``ExemptHeader``."""
 CLAIM_KEY_FLAG: Final = 1 << 31
 """Marks a key that is recorded, but never drops its message. It needs ``deduplication.CLAIM_FORMAT``."""
+RUNNER_KEY_FLAG: Final = EXEMPT_KEY_FLAG | CLAIM_KEY_FLAG
+"""Both flags together mark a ``runners.SourceRange`` instead of a key."""
 
 
 class EntryLost(LookupError):
@@ -270,6 +275,12 @@ def batch_flags(batch: bytes) -> int:
     """Return the union of the property flags of a batch's messages (see ``PublishHead``)."""
     flags: int = _BATCH_HEADER.unpack_from(batch, BATCH_OFFSET)[3]
     return flags
+
+
+def add_batch_flag(batch: bytes, flag: int) -> bytes:
+    origin, serial, count, flags, body_bytes = _BATCH_HEADER.unpack_from(batch, BATCH_OFFSET)
+    header = _BATCH_HEADER.pack(origin, serial, count, flags | flag, body_bytes)
+    return batch[:BATCH_OFFSET] + header + batch[TABLE_OFFSET:]
 
 
 def renumber_batch(batch: bytes, origin: int, serial: int) -> bytes:

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import json
-from typing import Any
+from typing import Annotated, Any
 
 from msgspec import UNSET, Struct, UnsetType, convert
 
+from brokers.embedded.engine.core.formats import Since
 from brokers.embedded.engine.core.queue.entries import Run
 from brokers.embedded.engine.core.queue.forwarding import CopiesStored
 from brokers.embedded.engine.core.queue.offsets import Jumps
+from brokers.embedded.engine.core.queue.runners import StoredRunners
 from brokers.embedded.engine.core.queue.source_entries import Cursor, Promotion
 from brokers.embedded.engine.core.queue.term_history import TermStart
 from brokers.embedded.engine.core.queue.ttl_history import TtlHistory
@@ -63,6 +65,7 @@ class SnapshotHeader(Struct, kw_only=True):
     """The nodes, and ``is_exclusive``."""
     columns: list[int]
     """The lengths of the integer arrays that follow the header."""
+    runners: Annotated[StoredRunners | UnsetType, Since(19)] = UNSET
 
 
 def decode_header(data: bytes, supported_version: int) -> SnapshotHeader:

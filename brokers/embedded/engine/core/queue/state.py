@@ -28,6 +28,13 @@ from brokers.embedded.engine.core.queue.positions import RUN_BYTES, Location, Po
 from brokers.embedded.engine.core.queue.priorities import Priorities
 from brokers.embedded.engine.core.queue.relocations import MovedMessages
 from brokers.embedded.engine.core.queue.retention import SAMPLE_INTERVAL_BYTES, LogSize, RetentionMarks
+from brokers.embedded.engine.core.queue.runners import (
+    RunnerId,
+    RunnerTable,
+    StoredRunners,
+    decode_runner_entry,
+    is_range,
+)
 from brokers.embedded.engine.core.queue.snapshot_header import SnapshotHeader, decode_header
 from brokers.embedded.engine.core.queue.source_entries import (
     Cursor,
@@ -71,6 +78,7 @@ _BASE_ATTRIBUTES: Final = (
     "is_new_term",
     "jumps",
     "ttls",
+    "runners",
 )
 """The attributes that a standby copies from a base snapshot. It computes the others from its own log."""
 
@@ -203,6 +211,7 @@ class QueueState:
         self.dying: dict[int, Death] = {}
         self.retries: dict[int, Retry] = {}
         self.copies = StoredCopies()
+        self.runners = RunnerTable()
         self.accepted_counts: dict[int, dict[int, int]] = {}
         """The number of accepted messages in each partly rejected batch, by sender ID and batch number."""
         self.published = 0
@@ -256,7 +265,7 @@ class QueueState:
         failed_count = len(self.counts) + len(self.dying) + len(self.retries)
         index_bytes = RUN_BYTES * len(self.index) + GAP_BYTES * max(0, self.settled.count_runs() - 1)
         table_bytes = FAILED_MESSAGE_BYTES * failed_count + self.copies.memory_bytes()
-        return index_bytes + table_bytes + self.keys.memory_bytes()
+        return index_bytes + table_bytes + self.keys.memory_bytes() + self.runners.memory_bytes()
 
     def estimate_stored_bytes(self) -> int:
         """Return the size of the unsettled messages, including their properties.
@@ -360,6 +369,10 @@ class QueueState:
                 for first, end in self.settled.gaps(*run):
                     self.copies.add(group, first, end)
             return CopiesStored(group, runs)
+        if kind == entries.RUNNER:
+            runner = decode_runner_entry(payload)
+            self.runners.register(runner)
+            return runner
         if kind == entries.JUMP:
             self.jumps = offsets.add_jump(self.jumps, self.next_position, int.from_bytes(payload[1:], "big"))
             self.is_jump_due = False
@@ -486,10 +499,13 @@ class QueueState:
             self.priorities.publish(base, self.priorities.of_batch(entries.EntryMessages(payload), accepted))
 
     def _record_keys(self, payload: bytes, base: int, accepted: int) -> None:
-        """Record the batch's deduplication keys, and drop its duplicates."""
+        """Record the batch's deduplication keys and source positions, and drop its duplicates."""
         messages = entries.EntryMessages(payload)
+        keys = list(entries.decode_keys(payload))
+        if is_range(keys[-1]):  # The ranges follow the keys.
+            self.runners.record_batch(list(filter(is_range, keys)), accepted)
         dropped = -1
-        for key in entries.decode_keys(payload):
+        for key in keys:
             batch_index = key.batch_index & ~entries.CLAIM_KEY_FLAG
             if not dropped < batch_index < accepted:
                 continue
@@ -691,6 +707,8 @@ class QueueState:
             head.two_tier = True
         if self.copies.by_group:
             head.copies = self.copies.to_list()
+        if self.runners.records:
+            head.runners = self.runners.dump()
         if self.ttls:
             head.ttls = self.ttls
         if self.gate != OPEN_GATE:
@@ -734,6 +752,8 @@ class QueueState:
             for group, runs in head.copies:
                 for first, end in runs:
                     state.copies.add(group, first, end)
+        if isinstance(head.runners, StoredRunners):
+            state.runners = RunnerTable.load(head.runners)
         if isinstance(head.ttls, list):
             state.ttls = head.ttls
         if isinstance(head.gate, dict):
@@ -780,6 +800,7 @@ Applied = (
     | GateRecord
     | entries.ConsumerNodesRecord
     | CopiesStored
+    | RunnerId
     | int
 )
 """The result of applying an entry."""

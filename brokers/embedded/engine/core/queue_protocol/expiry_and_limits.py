@@ -222,6 +222,11 @@ class ExpiryAndLimits:
         self._admitted.append(_Admission(accepted, bodies, len(batch) if accepted else 0, is_overflow))
         return repeated_count + (count if is_overflow else accepted)
 
+    def admit_none(self) -> None:
+        """Account for a batch that is rejected for another reason than the limits, in place of ``admit``."""
+        if not self.accepts_all_publishes and self.settings.rejects_publishes:
+            self._admitted.append(_Admission(0, 0, 0, False))
+
     def _count_within_length(self, count: int, size: int) -> int:
         """Return how many of ``count`` messages fit. Those that consumers take at once never count as ready."""
         limit = self.settings.max_length

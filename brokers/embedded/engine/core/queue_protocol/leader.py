@@ -28,6 +28,7 @@ from brokers.embedded.engine.core.queue.entries import (
 from brokers.embedded.engine.core.queue.gate import Gate
 from brokers.embedded.engine.core.queue.gate_record import GateRecord
 from brokers.embedded.engine.core.queue.journal import JournalApplied
+from brokers.embedded.engine.core.queue.runners import RunnerId
 from brokers.embedded.engine.core.queue.settings import DEFAULT_SETTINGS, QueueSettings
 from brokers.embedded.engine.core.queue.state import (
     Closed,
@@ -428,6 +429,8 @@ class QueueLeader:
             others.append(lowered)
         while self.consumer_nodes.entries:
             others.append(self.consumer_nodes.entries.pop(0))
+        while self.publishes.runner_entries:
+            others.append(self.publishes.runner_entries.pop(0))
         if now >= self.publishes.forwarded_keys_expire_at:
             self.publishes.forwarded_keys_expire_at = NEVER
             others.append(encode_expire_keys(FORWARDED_RULE.scope, now))
@@ -487,6 +490,8 @@ class QueueLeader:
             self.gate.on_committed()
         elif isinstance(result, ConsumerNodesRecord):
             self.consumer_nodes.on_committed()
+        elif isinstance(result, RunnerId):
+            self.publishes.on_runner_registered(result)
         elif isinstance(result, Closed):
             self.delete_reason = result.reason
             self.limits.retry_deferred_dead_letters()

@@ -25,6 +25,7 @@ from brokers.embedded.engine.core.queue.deduplication import (
     HeldKeys,
     create_unique_key,
 )
+from brokers.embedded.engine.core.queue.runners import RunnerTag, SourceRange, encode_range
 from brokers.embedded.engine.core.queue_protocol import messages as m
 
 if TYPE_CHECKING:
@@ -214,6 +215,9 @@ class ProxyPublishes:
         self._batch_flag = 0
         self._confirms: list[ConfirmRange] = []
         self._keys: list[entries.DeduplicationKey] = []
+        self._runner: RunnerTag | None = None
+        """The runner of the current batch. The leader may reject it, so it shares the batch with no publisher."""
+        self._ranges: list[SourceRange] = []
         self.copier: PublishCopier | None = None
         """Set for a queue that stores a copy of a message for each recipient."""
         self.serial = 0
@@ -234,14 +238,25 @@ class ProxyPublishes:
         header: bytes,
         body: bytes | memoryview,
         is_copy: bool = False,
+        runner: RunnerTag | None = None,
+        position: int = 0,
     ) -> None:
         """Add a message to the current batch. ``sink`` gets a confirm for ``tag`` after the commit.
 
-        A message that ``is_copy`` already names its recipient, and bypasses ``copier``.
+        A message that ``is_copy`` already names its recipient, and bypasses ``copier``. The message of a
+        registered ``runner`` has the ``position`` in its source.
         """
         if self.copier is not None and not is_copy:
             self.copier.add(sink, tag, route, header, body)
             return
+        if runner is not self._runner:
+            self._switch_runner(runner)
+        if runner is not None:
+            ranges = self._ranges
+            if ranges and (last := ranges[-1]).first + last.size == position:
+                last.size += 1
+            else:
+                ranges.append(SourceRange(len(self.ends), position, 1))
         if type(header) is ExemptHeader:
             header = self._mark_exempt(header)
         header_size = len(header)
@@ -264,6 +279,17 @@ class ProxyPublishes:
             self.close_batch()
         if not self._proxy.is_flush_scheduled:  # This saves a call for each message.
             self._proxy.schedule_flush()
+
+    def _switch_runner(self, runner: RunnerTag | None) -> None:
+        if self.ends:
+            self._close_before_next_message()
+        self._runner = runner
+
+    def _close_before_next_message(self) -> None:
+        # The caller has already set these for the next message.
+        internal = self.has_internal_messages, self.has_internal_copies
+        self.close_batch()
+        self.has_internal_messages, self.has_internal_copies = internal
 
     def _mark_exempt(self, header: bytes) -> bytes:
         """Exempt the next message from deduplication, and return the header to store."""
@@ -290,23 +316,33 @@ class ProxyPublishes:
             self.copier.add(sink, tag, route, header, body, keys)
 
     def add_alone(
-        self, flag: int, sink: ConfirmSink, tag: int, route: bytes, header: bytes, body: bytes | memoryview
+        self,
+        flag: int,
+        sink: ConfirmSink,
+        tag: int,
+        route: bytes,
+        header: bytes,
+        body: bytes | memoryview,
+        runner: RunnerTag | None = None,
+        position: int = 0,
     ) -> None:
         """Add a message in a batch of its own, which has ``flag``."""
         self.set_batch_flag(flag)
-        self.add(sink, tag, route, header, body)
+        self.add(sink, tag, route, header, body, False, runner, position)
         self.set_batch_flag(0)
 
     def set_batch_flag(self, flag: int) -> None:
         """Put the next messages into batches with ``entries.RETRY_FLAG``, ``entries.FORWARDED_FLAG`` or neither."""
         if flag != self._batch_flag and self.ends:
-            internal = self.has_internal_messages, self.has_internal_copies
-            self.close_batch()
-            if flag:  # The caller has already set these for the next message.
-                self.has_internal_messages, self.has_internal_copies = internal
+            if flag:
+                self._close_before_next_message()
+            else:
+                self.close_batch()
         self._batch_flag = flag
 
     def add_next_key(self, key: bytes, rule: DeduplicationRule = UNIQUE_PUBLISH_RULE) -> None:
+        if self._runner is not None:
+            self._switch_runner(None)
         self._keys.append(create_unique_key(len(self.ends), key, rule))
 
     def count_held(self, size: int) -> None:
@@ -328,6 +364,10 @@ class ProxyPublishes:
                 sampler.offer(bytes(route), bytes(header), body)
         measurements = self._proxy.measurements
         measurements[self._proxy.group, "message_size"].add_all(list(map(len, parts[3::4])))
+        if self._runner is not None:
+            self._keys += [encode_range(self._runner, source) for source in self._ranges]
+            self._ranges = []
+            self._runner = None
         batch = Batch(self.serial, self._size, self._confirms, measurements.clock())
         content = (self.ends, parts, self._flags << 8 | self._batch_flag, self._body_bytes, self._keys)
         self._node_backlog.proxies[self._proxy] = None

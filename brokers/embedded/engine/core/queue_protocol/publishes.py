@@ -20,6 +20,7 @@ from brokers.embedded.engine.core.queue.delivery import Dispatcher
 from brokers.embedded.engine.core.queue.entries import DeduplicationKey, EntryMessages
 from brokers.embedded.engine.core.queue.journal import MessageEvent
 from brokers.embedded.engine.core.queue.priorities import has_high_priority
+from brokers.embedded.engine.core.queue.runners import RunnerId, decode_range, is_range
 from brokers.embedded.engine.core.queue.state import Enqueued, OutOfOrder, QueueState
 from brokers.embedded.engine.core.queue_protocol import messages as m
 from brokers.embedded.engine.core.queue_protocol.expiry_and_limits import NEVER, ExpiryAndLimits
@@ -97,8 +98,12 @@ class Publishes:
         self._origin_nodes: dict[int, int] = {}
         self.batches: deque[bytes] = deque()
         """The accepted batches that are not proposed yet."""
-        self._batch_properties: deque[tuple[list[DeduplicationKey], bool]] = deque()
-        """For each batch in ``batches``, its deduplication keys and whether it has a high-priority message."""
+        self._batch_properties: deque[tuple[list[DeduplicationKey], list[DeduplicationKey], bool]] = deque()
+        """For each batch in ``batches``: its keys, its source ranges, and whether a message has a high priority."""
+        self._registering: dict[int, int] = {}
+        """The newest term of each operation whose registration is not applied yet."""
+        self.runner_entries: list[bytes] = []
+        """The registrations that are not proposed yet."""
         self.has_seen_high_priority = False
         """True once this leader has accepted a high-priority message for a quorum queue."""
         self._uncommitted_sizes: deque[int] = deque()
@@ -122,6 +127,25 @@ class Publishes:
         if serial == accepted + 1 and is_open:
             self._accept(batch, origin, serial, count)
         return serial <= self._accepted_serials.get(origin, 0)
+
+    def register_runner(self, runner: RunnerId) -> int:
+        """Reject the batches of earlier runners from now on, and return the operation's newest term.
+
+        Watch ``QueueState.runners`` for the commit. Only then does it include all batches that were accepted.
+        """
+        term = self._registering.get(runner.operation) or self._state.runners.get_term(runner.operation)
+        if runner.term > term:
+            term = self._registering[runner.operation] = runner.term
+            self.runner_entries.append(runner.encode_entry())
+        return term
+
+    def on_runner_registered(self, runner: RunnerId) -> None:
+        if self._registering.get(runner.operation) == runner.term:
+            del self._registering[runner.operation]
+
+    def _is_current(self, runner: RunnerId) -> bool:
+        is_registered = self._state.runners.get_term(runner.operation) == runner.term
+        return is_registered and runner.operation not in self._registering
 
     def on_publish(self, node: int, message: m.Publish) -> None:
         if self.withheld is not None:
@@ -156,15 +180,19 @@ class Publishes:
     def _accept(self, batch: bytes, origin: int, serial: int, count: int) -> None:
         self._accepted_serials[origin] = serial
         unique_keys = None
+        ranges: list[DeduplicationKey] = []
         if batch[0] == entries.KEYED:
             batch, unique_keys = entries.split_keys(batch)
+            if is_range(unique_keys[-1]):
+                ranges = list(filter(is_range, unique_keys))
+                del unique_keys[-len(ranges) :]
         self.batches.append(batch)
         is_high = self._limits.settings.has_priority_tiers and has_high_priority(batch)
         self.has_seen_high_priority |= is_high
         keys = self._deduplication_keys(batch)
         if unique_keys:
             keys = self._merge_keys(unique_keys, keys)
-        self._batch_properties.append((keys, is_high))
+        self._batch_properties.append((keys, ranges, is_high))
         self._uncommitted_sizes.append(count)
         self.uncommitted_count += count
 
@@ -205,7 +233,13 @@ class Publishes:
         return payloads
 
     def _take_entry(self, now: int, unreported_end: int) -> bytes:
-        keys, is_high = self._batch_properties.popleft()
+        keys, ranges, is_high = self._batch_properties.popleft()
+        if ranges and not self._is_current(decode_range(ranges[0])[0].runner):
+            self._limits.admit_none()
+            # The current runner publishes these messages, so they must not be dead-lettered.
+            return entries.encode_publish(
+                now, entries.add_batch_flag(self.batches.popleft(), entries.RETRY_FLAG), 0
+            )
         batch: EntryMessages | None = None
         for index, key in enumerate(keys):
             if key.scope == FORWARDED_RULE.scope:
@@ -223,7 +257,9 @@ class Publishes:
                         keys[index] = key._replace(batch_index=key.batch_index | entries.CLAIM_KEY_FLAG)
         repeated_count = self._state.keys.count_repeated(keys, now) if keys else 0
         accepted_count = self._limits.admit(self.batches[0], repeated_count)
-        return entries.encode_publish(now, entries.take_batch(self.batches), accepted_count, keys, is_high)
+        return entries.encode_publish(
+            now, entries.take_batch(self.batches), accepted_count, keys + ranges, is_high
+        )
 
     def applied(self, result: Enqueued | OutOfOrder) -> None:
         """Handle the result of applying the oldest uncommitted batch."""

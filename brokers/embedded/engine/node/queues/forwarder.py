@@ -16,6 +16,7 @@ from brokers.embedded.engine.core.queue.forwarding import (
     Forwarding,
     StoredCopies,
 )
+from brokers.embedded.engine.core.queue.runners import RunnerTag
 from brokers.embedded.engine.core.queue_protocol.expiry_and_limits import NEVER
 from brokers.embedded.engine.core.queue_protocol.proxy import QueueProxy
 from brokers.embedded.engine.core.queue_protocol.proxy_publishes import VhostBacklog
@@ -133,6 +134,8 @@ class Forwarder(Generic[Receipt]):
         unique_keys: Sequence[bytes] = (),
         is_copy: bool = False,
         identity: bytes = b"",
+        runner: RunnerTag | None = None,
+        position: int = 0,
     ) -> None:
         """Publish a message to the queues of ``proxies``. Without any, it is confirmed immediately.
 
@@ -153,14 +156,17 @@ class Forwarder(Generic[Receipt]):
             proxy.publishes.has_internal_copies |= len(proxies) > 1
             sink = self._sinks.get(proxy) or self._sinks.setdefault(proxy, _TargetSink(self, proxy))
             sink.unanswered += 1
-            if keys := unique_keys or self._get_keys(receipt, proxy):
+            if runner is not None and proxy.publishes.copier is not None:
+                key = b"%d %d" % (runner.runner.operation, position)
+                proxy.publishes.add_unique(sink, tag, route, header, body, [key])
+            elif keys := unique_keys or self._get_keys(receipt, proxy):
                 proxy.publishes.add_unique(sink, tag, route, header, body, keys)
             elif self._needs_stored_overflow(proxy):
-                proxy.publishes.add_alone(FORWARDED_FLAG, sink, tag, route, header, body)
+                proxy.publishes.add_alone(FORWARDED_FLAG, sink, tag, route, header, body, runner, position)
             else:
                 if identity and proxy.publishes.copier is None:
                     proxy.publishes.add_next_key(identity, FORWARDED_RULE)
-                proxy.publishes.add(sink, tag, route, header, body, is_copy)
+                proxy.publishes.add(sink, tag, route, header, body, is_copy, runner, position)
 
     def is_final(self, proxy: QueueProxy) -> bool:
         """Return whether a rejection by the queue of ``proxy`` is final, so that the message is not retried."""
