@@ -402,6 +402,37 @@ def test_redrive_loses_nothing_when_leader_is_killed(cluster: Cluster) -> None:
     assert duplicated <= marked
 
 
+def test_takeover_of_a_redrive_repeats_and_marks_no_message(cluster: Cluster) -> None:
+    create_dead_letters(cluster, 400)
+    leader = cluster.leader(DLQ)
+    sent = 0
+    cursor: int | None = 0
+    runner = {"operation": "takeover", "term": 1, "started": 1}
+    term = 1
+    was_interrupted = False
+    killer = threading.Thread(target=cluster.kill, args=(leader,))
+    while cursor is not None:
+        if sent >= 40 and not killer.ident:
+            killer.start()
+        params = {"from": cursor, "runner": runner | {"term": term}, "planned_queues": [WORK]}
+        try:
+            response = call(
+                cluster, "redrive", DLQ, run="a", count=20, may_be_duplicate=was_interrupted, **params
+            )
+        except ControlError:
+            term += 1
+            was_interrupted = True
+            continue
+        was_interrupted = False
+        sent += response["done"]
+        cursor = response["next"]
+    killer.join()
+    received = drain_queue(cluster, WORK)
+    assert [properties.message_id for _, properties, _ in received] == [str(number) for number in range(400)]
+    assert not any("x-redrive-duplicate" in properties.headers for _, properties, _ in received)
+    assert sent == 400
+
+
 def test_redrive_of_oldest_selects_same_messages_after_lost_response(cluster: Cluster) -> None:
     create_dead_letters(cluster, 9, "work10", "dead10")
     adapter = EmbeddedCluster(cluster.config.home)

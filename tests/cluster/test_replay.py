@@ -11,6 +11,7 @@ import pytest
 from pika.adapters.blocking_connection import BlockingChannel
 
 from brokers.adapters.embedded.cluster import EmbeddedCluster
+from brokers.domain.runners import Runner, run_as
 from brokers.embedded.engine.control.protocol import ControlError
 from brokers.features.messages.operations.replay import ReplayCursor, ReplayOperation
 from brokers.framework.operations.base import Job
@@ -222,24 +223,35 @@ def test_replay_fails_with_cursor_when_target_queue_is_full(filled_cluster: Clus
     assert 0 < final_status["cursor"] <= 31
 
 
-def test_replay_operation_resumes_when_its_node_is_killed(filled_cluster: Cluster) -> None:
-    params = {"vhost": "/", "name": QUEUE, "first": 0, "end": 100, "to_queue": "copies", "replay": "op"}
-    steps = ReplayOperation().steps(
-        EmbeddedCluster(filled_cluster.config.home),
-        Job(1, ReplayOperation().load(params), ReplayCursor(), rate=25),
+@pytest.mark.parametrize("fault", ["kill", "freeze"])
+def test_takeover_repeats_no_message(filled_cluster: Cluster, fault: str) -> None:
+    cluster = filled_cluster
+    params = ReplayOperation().load(
+        {"vhost": "/", "name": QUEUE, "first": 0, "end": 100, "to_queue": "copies", "replay": "op"}
     )
-    step = next(steps)
-    while step.done < 5:
-        step = next(steps)
-    node = step.cursor.node
-    assert node is not None
-    filled_cluster.kill(node)
-    filled_cluster.wait_for_leader(QUEUE, node)
-    filled_cluster.wait_for_leader("copies", node)
-    filled_cluster.start_node(node)
-    filled_cluster.wait_until_running(node)
-    assert run_generator(steps).published == 100
-    end = filled_cluster.control.call("history", {"name": "copies"})["end"]
-    received = take_all(open_channel(filled_cluster, filled_cluster.running()[0]), "copies", end)
-    assert {int(body) for _, body in received} == set(range(100))
+    adapter = EmbeddedCluster(cluster.config.home)
+    runner = Runner.create_unstored()
+    with run_as(runner):
+        first_steps = ReplayOperation().steps(adapter, Job(1, params, ReplayCursor(), rate=25))
+        checkpoint = next(first_steps).cursor
+        cluster.wait_for(
+            lambda: cluster.control.call("history", {"name": "copies"})["end"] >= 5, "some are stored"
+        )
+        node = checkpoint.node
+        assert node is not None
+        (cluster.kill if fault == "kill" else cluster.pause)(node)
+        others = [name for name in cluster.names if name != node]
+        for queue in (QUEUE, "copies"):
+            cluster.wait_for_leader(queue, node)
+        runner.start_term(runner.term + 1)
+        job = Job(1, params, checkpoint, was_interrupted=True)
+        assert run_generator(ReplayOperation().steps(adapter, job)).published == 100
+        if fault == "freeze":
+            cluster.resume(node)
+            assert wait_until_finished(cluster, {"id": "op", "node": node})["state"] == "failed"
+        first_steps.close()
+    assert runner.possible_duplicates == 0
+    assert cluster.control.call("history", {"name": "copies"})["end"] == 100
+    received = take_all(open_channel(cluster, others[0]), "copies", 100)
+    assert [int(body) for _, body in received] == list(range(100))
     assert {properties.headers["x-replayed-from"]["replay"] for properties, _ in received} == {"op"}

@@ -80,6 +80,7 @@ from brokers.framework.operations.selection import (
     count_selection,
     preview_selection,
 )
+from brokers.framework.operations.side_effects import can_dead_letter_unconsumed
 from brokers.framework.operations.transfers import MessageTransfer, dead_letter_risks
 from brokers.framework.permissions.authorization import CLUSTER, SELECTED_QUEUES, Access, Resource
 from brokers.system import clock
@@ -469,7 +470,7 @@ class Redrive(
             yield Step(cursor, cursor.handled, params.count, batch.count, note)
             if cursor.at is None:
                 break
-            if is_ramping_up and batch.count:
+            if is_ramping_up and batch.count and _can_fail_again(destinations):
                 clock.sleep(POLL_INTERVAL_S)
             saved_count = cursor.returned
             other_queues.poll()
@@ -480,7 +481,8 @@ class Redrive(
             # It is too late to stop the run, but the summary should still be accurate.
             returned = 0
             for _attempt in range(MAX_FINAL_POLLS if cursor.done <= MIN_RAMP_UP_MESSAGES else 1):
-                clock.sleep(POLL_INTERVAL_S)
+                if _can_fail_again(destinations):
+                    clock.sleep(POLL_INTERVAL_S)
                 other_queues.poll()
                 returned = other_queues.count_returned(queue[1], cursor.watched)
                 if cursor.returned + returned >= cursor.done:
@@ -545,6 +547,17 @@ class Redrive(
                 % f"{unwatched:,}"
             )
         return text + _(".") + describe_messages_not_found(result) + describe_skipped_messages(result)
+
+
+def _can_fail_again(destinations: Destinations) -> bool:
+    """Return whether a destination may soon dead-letter a message. Otherwise the redrive need not wait for that."""
+    for transfer in destinations.checked:
+        settings = transfer.behavior.settings
+        has_limit = settings.max_length is not None or settings.max_bytes is not None
+        # A client that polls with ``basic.get`` is no consumer, but the counts between batches still notice it.
+        if transfer.destination.consumers != 0 or has_limit or can_dead_letter_unconsumed(transfer.behavior):
+            return True
+    return not destinations.checked
 
 
 def _check_stop_limit(cursor: RedriveCursor, limit: int | None) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
@@ -209,6 +209,8 @@ class Destinations:
         self._params = params
         self._volumes: Mapping[str, MessageVolume] = params.destinations
         self._next_check = 0.0
+        self.checked: Sequence[Transfer] = ()
+        """The destinations as the last ``recheck`` has read them."""
         self.baselines: dict[str, Baseline] = {}
         """The initial counts by queue name, which the operation must save with its checkpoints and its result."""
 
@@ -273,6 +275,7 @@ class Destinations:
             raise PreconditionFailed(text % relocation.exchange)
         # After the first check, the run's own messages keep the statistics out of date.
         transfers = self.transfers(waits_for_sizes=not self._next_check)
+        self.checked = transfers
         handled = count_handled()
         for queue in (transfer.destination for transfer in transfers):
             if queue.name in self.baselines:

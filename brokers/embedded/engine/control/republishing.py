@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
@@ -24,6 +25,7 @@ from brokers.embedded.engine.core.messages.dead_lettering import (
     death_fields_span,
     encode_long_field,
     mark_republished,
+    replace_last_fields,
     rewrite_header,
 )
 from brokers.embedded.engine.core.queue.deduplication import DEDUPLICATION_HEADERS
@@ -54,8 +56,14 @@ class RedriveMarker:
             REDRIVE_ID_HEADER: encode_field(REDRIVE_ID_HEADER, run),
         }
         self._drop = DEDUPLICATION_HEADERS | {DUPLICATE_HEADER} | drop
+        self._replaced = re.compile(
+            b"|".join(re.escape(name.encode()) for name in (*self._marks, *self._drop))
+        )
         self._deaths: dict[bytes, tuple[LastDeath | None, bytes]] = {}
         """The origin and the republished form of death headers, which messages that failed together share."""
+        self._before_position = (
+            self._marks[REDRIVEN_FROM_HEADER] + encode_long_field(REDRIVEN_POSITION_HEADER, 0)[:-8]
+        )
 
     def mark(self, header: bytes, position: int) -> tuple[LastDeath | None, bytes]:
         """Return a message's origin, and its content header with the redrive headers and without ``drop``."""
@@ -66,6 +74,9 @@ class RedriveMarker:
             if origin is not None and origin.reason != FAILED:  # Otherwise it depends on other headers.
                 self._deaths[header[start:end]] = death
         origin, fields = death
+        if fields and self._replaced.search(header) is None:  # The usual case needs no parsing.
+            marks = self._before_position + position.to_bytes(8, "big") + self._marks[REDRIVE_ID_HEADER]
+            return origin, replace_last_fields(header, start, end, fields + marks)
         self._marks[REDRIVEN_POSITION_HEADER] = encode_long_field(REDRIVEN_POSITION_HEADER, position)
         return origin, rewrite_header(header[:start] + fields + header[end:], self._marks, self._drop)
 

@@ -143,6 +143,13 @@ def death_fields_span(header: bytes) -> tuple[int, int]:
     return min(start, end), end
 
 
+def replace_last_fields(header: bytes, start: int, end: int, fields: bytes) -> bytes:
+    """Replace the headers from the offset ``start`` to the ``end`` of the table with the encoded ``fields``."""
+    table = _table_span(header, HEADER.unpack_from(header)[3])[0]
+    size = _size.pack(start - table - 4 + len(fields))
+    return b"".join((header[:table], size, header[table + 4 : start], fields, header[end:]))
+
+
 def build_dead_letter(
     route: bytes,
     header: bytes,
