@@ -25,6 +25,8 @@ INSPECTION_TIMEOUT_S: Final = 4.0
 
 Dialogs repeat this after each input.
 """
+MIN_INSPECTED_MESSAGES: Final = 10_000
+"""Messages that a redrive preview inspects even after its timeout, so that warnings do not vary with load."""
 CONVERSION_NOTICE: Final = gettext_noop(
     "Messages are read from RabbitMQ over AMQP 0-9-1. Any that were published with AMQP 1.0 or MQTT 5 lose "
     "properties such as subject, and not all such messages can be recognized."

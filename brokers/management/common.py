@@ -325,7 +325,7 @@ def add_selection_options(
     add_parameter_options(
         parser,
         model,
-        exclude=("vhost", "name", "since", "settled_since", "before", "headers", *exclude),
+        exclude=("vhost", "name", "since", "settled_since", "settled_before", "before", "headers", *exclude),
         flags=flags,
     )
     add_time = partial(parser.add_argument, type=parse_time, metavar="TIME")
@@ -334,6 +334,11 @@ def add_selection_options(
             "--settled-since",
             dest=DEST_PREFIX + "settled_since",
             help="only messages that left the queue since",
+        )
+        add_time(
+            "--settled-before",
+            dest=DEST_PREFIX + "settled_before",
+            help="only messages that left the queue before",
         )
     add_time("--since", dest=DEST_PREFIX + "since", help="only messages from this time on (ISO 8601, UTC)")
     add_time("--before", dest=DEST_PREFIX + "before", help="only messages before this time")

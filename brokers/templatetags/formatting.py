@@ -17,6 +17,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy as lazy
 
 from brokers.domain.types import Queue
+from brokers.features.messages.views.traces import outcome_label
 from brokers.framework.live.owners import describe_owner, describe_restriction
 from brokers.framework.live.state import Totals
 from brokers.framework.ui.labels import SITE_ROLE_STYLES, STATUS_STYLES, StatusStyle
@@ -40,6 +41,7 @@ from brokers.text.formatting import (
 register = template.Library()
 register.filter(describe_owner)
 register.filter(describe_restriction)
+register.filter(outcome_label)
 register.filter(number)
 register.filter(abbreviate)
 register.filter(rate)

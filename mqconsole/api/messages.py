@@ -26,12 +26,16 @@ router: Final = Router(tags=["Clusters"])
 class MessageFilter(BaseModel):
     queue: list[str] = Field(description="`VHOST/NAME`, with a percent-encoded virtual host.")
     history: int = Field(0, description="1 includes the messages that have left the queue.")
-    outcome: list[str] = []
+    outcome: list[str] = Field(
+        [], description="A state, or why the message left the queue, such as `rejected`."
+    )
+    disposition: list[str] = Field([], description="Where the message went: `dead_lettered` or `dropped`.")
     consumer: str = ""
     group: list[str] = []
     since: str = Field("", description="ISO 8601.")
     until: str = Field("", description="ISO 8601.")
     settled_since: str = Field("", description="ISO 8601.")
+    settled_before: str = Field("", description="ISO 8601.")
     first: int = 0
     end: int | None = None
     position: list[str] = []

@@ -30,6 +30,7 @@ from playwright.sync_api import Page, sync_playwright
 
 from brokers.adapters.interfaces.browser import MessageSelection, ScanPage
 from brokers.embedded.engine.control import api
+from brokers.embedded.engine.control.message_rows import DeadLetterSummary
 from brokers.embedded.supervisor.child import PROJECT_ROOT
 from tests.bench import backups, id_lookup
 from tests.bench.console_pages import CLUSTER, DEFAULT_VHOST_SEGMENT
@@ -128,6 +129,16 @@ class Bench:
         sources = [self.create_queue(arguments=arguments) for _ in range(causes)]
         publish_orders(leader_port(self.cluster, queue), queue, range(messages), sources)
         return [queue, *sources]
+
+    def wait_until_counted(self, queue: str) -> DeadLetterSummary:
+        command = api.GroupDeadLetters(vhost="/", name=queue)
+
+        def is_counted() -> bool:
+            summary = self.cluster.control.send(command)
+            return summary.counted == summary.messages
+
+        self.cluster.wait_for(is_counted, "all causes are counted", 5 * TIMEOUT_S)
+        return self.cluster.control.send(command)
 
     def create_dataset(self, queue_count: int) -> Dataset:
         folder = self.cluster.config.home / "cluster" / NODE / "log"
@@ -291,26 +302,38 @@ def measure_latency(bench: Bench) -> Iterator[Row]:
 def measure_dead_letters(bench: Bench) -> Iterator[Row]:
     cookie = f"sessionid={bench.console.session('admin')}"
 
-    def wait_until_counted(queue: str) -> None:
-        def is_counted() -> bool:
-            summary = bench.cluster.control.send(api.GroupDeadLetters(vhost="/", name=queue))
-            return summary.counted == summary.messages
-
-        bench.cluster.wait_for(is_counted, "all causes are counted", 5 * TIMEOUT_S)
-
     def load_page(queue: str, *sources: str) -> None:
-        wait_until_counted(queue)  # The page alone could come from the console's cache.
+        bench.wait_until_counted(queue)  # The page alone could come from the console's cache.
         url = f"{bench.console.url}{CLUSTER}dead-letters/{DEFAULT_VHOST_SEGMENT}/{queue}/"
         with urlopen(Request(url, headers={"Cookie": cookie}), timeout=TIMEOUT_S) as response:  # noqa: S310  always HTTP
             text = response.read().decode()
         assert all(source in text for source in sources), "the page lacks a cause"
 
     datasets = [bench.create_dead_letters(messages, CAUSES) for messages in (1000, bench.messages)]
-    small, large = (time_call(wait_until_counted, queues[0]) for queues in datasets)
+    small, large = (time_call(bench.wait_until_counted, queues[0]) for queues in datasets)
     yield Row("First count of all dead-letter causes", "s", "", large, small, "1,000 messages")
     load_page(*datasets[0])  # Compiles the templates.
     small, large = bench.medians(*(partial(time_call, load_page, *queues) for queues in datasets))
     yield Row("Dead-letter page with all causes", "s", "Ratio at most 2", large, small, "1,000 messages")
+
+
+def measure_redrive_plan(bench: Bench) -> Iterator[Row]:
+    from brokers.framework.operations import OPERATION_TYPES
+
+    def plan(queue: str, cause: str, expected: int) -> None:
+        params = {"vhost": "/", "name": queue, "groups": [cause]}
+        planned = OPERATION_TYPES["redrive"].plan(bench.row, bench.row.adapter(), params)
+        assert planned.refusal is None, planned.refusal
+        [volume] = planned.params.destinations.values()
+        assert (volume.messages, volume.bytes) == (expected, expected * BODY_BYTES), volume
+        assert planned.params.priorities is not None, "not all messages were inspected"
+
+    for causes, share in ((CAUSES, "a tenth"), (1, "all")):
+        queue, *_ = bench.create_dead_letters(bench.transferred, causes)
+        cause = bench.wait_until_counted(queue).groups[0]  # A user chooses it on the dead-letter page.
+        [seconds] = bench.medians(partial(time_call, plan, queue, cause.id, bench.transferred // causes))
+        task = f"Plan a redrive of one cause that has {share} of {bench.transferred:,} dead letters"
+        yield Row(task, "s", "1 s", seconds)
 
 
 def measure_transfers(bench: Bench) -> Iterator[Row]:
@@ -410,6 +433,7 @@ TASKS: Final = {
     "backup": measure_backup,
     "transfers": measure_transfers,
     "clicks": measure_clicks,
+    "redrive-plan": measure_redrive_plan,
     "dead-letters": measure_dead_letters,  # Last, because counting the causes continues in the background.
 }
 

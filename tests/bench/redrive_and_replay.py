@@ -17,7 +17,6 @@ from typing import Any
 import django
 import pika
 
-from brokers.features.dead_letters.operations import RedriveResult
 from tests.cluster.clients import channel_on
 from tests.cluster.harness import Cluster
 
@@ -75,6 +74,7 @@ def replay(cluster: Cluster, count: int, size: int, suffix: str) -> float:
 def run(cluster: Cluster, kind: Any, params: dict[str, Any]) -> float:
     """Run an operation and return its messages per second, excluding planning."""
     from brokers.adapters.embedded.cluster import EmbeddedCluster
+    from brokers.features.dead_letters.operations import RedriveResult
     from brokers.models import Cluster as Row
 
     adapter = EmbeddedCluster(cluster.config.home)

@@ -107,6 +107,12 @@ def choose(
         "settled_since": (None, bool)
         if example.outcome == "ready"
         else (int(at) - 1, lambda sent: sent.outcome != "ready"),
+        "settled_before": (None, bool)
+        if example.outcome == "ready"
+        else (int(at) + 86_400, lambda sent: sent.outcome != "ready"),
+        "dispositions": (("dropped",), lambda sent: sent.outcome == "rejected")
+        if example.outcome == "rejected"
+        else ((), bool),
         "first": (example.number, lambda sent: sent.number >= example.number),
         "end": (example.number + 1, lambda sent: sent.number <= example.number),
         "positions": (tuple(sorted(rows[sent.number]["position"] for sent in chosen)), chosen.__contains__),

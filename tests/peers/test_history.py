@@ -109,7 +109,7 @@ def test_acknowledged_messages_can_be_browsed_and_replayed(shop: Cluster, channe
         KEY, MessageSelection(history=True, search="number=7"), count=5, max_bytes=100, newest_first=True
     )
     assert [message["position"] for message in page.messages] == [7]
-    assert sum(bucket.published for bucket in retained.timeline(KEY)) == COUNT
+    assert sum(bucket.published for bucket in retained.timeline(KEY).buckets) == COUNT
 
     channel.queue_declare("copies")
     operation = replay(shop, since=start_time, key="order.*")

@@ -20,6 +20,7 @@ from brokers.embedded.engine.core.queue.source_entries import Cursor, Promotion
 from brokers.embedded.engine.core.queue.term_history import TermStart
 from brokers.embedded.engine.credentials import Rotation
 from brokers.embedded.engine.log_files import RunRecord
+from brokers.embedded.engine.management.reading.snapshot import NewerCriteria
 from brokers.embedded.engine.node.cluster.notices import StatisticsReport
 from brokers.embedded.engine.node.cluster.rpc import Call, Reply
 
@@ -50,6 +51,8 @@ ROOT_TYPES: Final[tuple[object, ...]] = (
     Cursor,
     Promotion,
     TermStart,
+    # The snapshot of a selection
+    NewerCriteria,
     # State files
     ClusterFile,
     MachineState,

@@ -14,17 +14,20 @@ from brokers.adapters.interfaces.browser import (
     RANGE_CRITERIA,
     MessageBrowser,
     MessageCount,
+    MessageDigests,
     MessageSelection,
+    OriginKey,
     ScanPage,
     check_selection,
     criteria_of,
     remainder,
 )
 from brokers.adapters.interfaces.dead_letters import END_POSITION, WHOLE_MESSAGE_BYTES
-from brokers.adapters.republishing import INSPECTION_TIMEOUT_S
+from brokers.adapters.republishing import INSPECTION_TIMEOUT_S, MIN_INSPECTED_MESSAGES, MessageSummary
 from brokers.domain.content import SourceKey
 from brokers.domain.errors import UpgradeRequired
 from brokers.embedded.engine.control import api
+from brokers.embedded.engine.control.message_outcomes import former_name
 from brokers.system import clock
 from brokers.text.translatable import gettext_noop
 
@@ -43,7 +46,7 @@ class EmbeddedBrowser(ControlCalls, MessageBrowser):
     def bound(self, queue: SourceKey, selection: MessageSelection) -> MessageSelection:
         check_selection(selection, ALL_CRITERIA)
         with suppress(UpgradeRequired):
-            return self._call(api.BoundSelection(selection, **queue_params(queue)))
+            return self._call(api.BoundSelection(_with_former_names(selection), **queue_params(queue)))
         if selection.history:
             check_selection(selection, FORMAT_17_REPLAY_CRITERIA | RANGE_CRITERIA, _UPGRADE_REQUIRED)
             since, until = (
@@ -70,7 +73,7 @@ class EmbeddedBrowser(ControlCalls, MessageBrowser):
         resume_at: int | None = None,
     ) -> ScanPage:
         check_selection(selection, ALL_CRITERIA)
-        rest = remainder(selection, resume_at, newest_first)
+        rest = remainder(_with_former_names(selection), resume_at, newest_first)
         is_export = max_bytes >= WHOLE_MESSAGE_BYTES
         with suppress(UpgradeRequired):
             part = self._call(
@@ -119,13 +122,41 @@ class EmbeddedBrowser(ControlCalls, MessageBrowser):
                 total.extrapolate(part.count)
             total.search_gaps.update(part.search_gaps)
             if not isinstance(part, api.Counted):
-                summary = part.summary
-                total.summary.inspected += summary.inspected
-                total.summary.counts.update(summary.counts)
-                total.summary.sizes.update(summary.sizes)
-                total.summary.priorities.update(summary.priorities)
-                total.summary.has_deduplication_header |= summary.has_deduplication_header
+                _add_summary(total.summary, part.summary)
         return total
+
+    def summarize_origins(
+        self, queue: SourceKey, selection: MessageSelection, key: OriginKey
+    ) -> MessageSummary | None:
+        summary = MessageSummary()
+        deadline = clock.monotonic() + INSPECTION_TIMEOUT_S
+        command = api.ScanMessages(selection, with_rows=False, origin_key=key, **queue_params(queue))
+        with suppress(UpgradeRequired):
+            while True:
+                part = self._call(command)
+                _add_summary(summary, part.summary)
+                if not part.remaining or (
+                    summary.inspected >= MIN_INSPECTED_MESSAGES and clock.monotonic() > deadline
+                ):
+                    return summary
+                command.selection = replace(selection, first=part.end)
+        return None
+
+    def digests(
+        self, queue: SourceKey, selection: MessageSelection, died_in: str, deadline: float
+    ) -> MessageDigests:
+        digests = MessageDigests()
+        command = api.DigestMessages(selection, died_in, **queue_params(queue))
+        with suppress(UpgradeRequired):
+            while clock.monotonic() <= deadline:
+                part = self._call(command)
+                digests.by_position.update(zip(part.positions, part.digests, strict=True))
+                digests.is_complete &= not part.search_gaps
+                if part.next is None:
+                    return digests
+                command.selection = replace(selection, first=part.next)
+            return replace(digests, is_complete=False)
+        return super().digests(queue, selection, died_in, deadline)
 
     def _count_part(
         self, queue: SourceKey, rest: MessageSelection, limit: int | None, is_inspected: bool
@@ -144,6 +175,20 @@ class EmbeddedBrowser(ControlCalls, MessageBrowser):
             return plan, plan.counted_to
         counted = self._call(select(api.BrowseCount(limit, **queue_params(queue)), rest, 0))
         return counted, counted.next
+
+
+def _add_summary(total: MessageSummary, part: api.ReplaySummary) -> None:
+    total.inspected += part.inspected
+    total.counts.update(part.counts)
+    total.sizes.update(part.sizes)
+    total.priorities.update(part.priorities)
+    total.has_deduplication_header |= part.has_deduplication_header
+    total.persistent += part.persistent
+    total.without_expiration += part.without_expiration
+
+
+def _with_former_names(selection: MessageSelection) -> MessageSelection:
+    return replace(selection, outcomes=tuple(map(former_name, selection.outcomes)))
 
 
 def select(command: SelectionCommand, selection: MessageSelection, first: int) -> SelectionCommand:

@@ -15,7 +15,7 @@ from brokers.adapters.interfaces.retained import (
     Replay,
     ReplayTarget,
     Retained,
-    TimelineBucket,
+    Timeline,
 )
 from brokers.domain.runners import current_runner
 from brokers.domain.types import QueueKey
@@ -28,8 +28,8 @@ class EmbeddedRetained(ControlCalls, Retained):
     def message(self, queue: QueueKey, position: int, max_bytes: int) -> Message:
         return self._call(api.ReadMessage(position, max_bytes, **queue_params(queue)))
 
-    def timeline(self, queue: QueueKey) -> Sequence[TimelineBucket]:
-        return self._call(api.GetTimeline(**queue_params(queue))).buckets
+    def timeline(self, queue: QueueKey) -> Timeline:
+        return self._call(api.GetTimeline(**queue_params(queue)))
 
     def check_target(self, queue: QueueKey, target: ReplayTarget) -> None:
         self._call(_set_target(api.PlanReplay(0, 0, **queue_params(queue)), target))

@@ -13,12 +13,14 @@ from brokers.adapters.republishing import MessageSummary
 from brokers.domain.content import SourceKey
 from brokers.domain.errors import RequestRejected
 from brokers.domain.stream_gaps import Gap
+from brokers.embedded.engine.control.dead_letter_causes import OriginKey as OriginKey
 from brokers.embedded.engine.control.identifiers import ID_FIELDS as ID_FIELDS
 from brokers.embedded.engine.control.identifiers import check_ids
-from brokers.embedded.engine.control.message_outcomes import OUTCOMES
+from brokers.embedded.engine.control.message_outcomes import FORMER_OUTCOMES, OUTCOMES
 from brokers.embedded.engine.control.message_rows import Message
 from brokers.embedded.engine.control.message_selection import MessageSelection as MessageSelection
 from brokers.embedded.engine.core.messages.search import MessageSearch
+from brokers.system import clock
 from brokers.text.translatable import gettext as _
 from brokers.text.translatable import gettext_noop
 
@@ -26,11 +28,14 @@ from brokers.text.translatable import gettext_noop
 RANGE_CRITERIA: Final = frozenset({"history", "since", "until", "first", "end", "cursor"})
 CONTENT_CRITERIA: Final = frozenset({"search", "routing_key", "headers"})
 ID_CRITERIA: Final = frozenset({"ids", "id_field"})
+SETTLED_CRITERIA: Final = frozenset({"dispositions", "settled_since", "settled_before"})
+"""The criteria that apply only to the messages that have left their queue."""
 ALL_CRITERIA: Final = (
     RANGE_CRITERIA
     | CONTENT_CRITERIA
     | ID_CRITERIA
-    | {"positions", "causes", "outcomes", "consumer", "settled_since", "snapshot"}
+    | SETTLED_CRITERIA
+    | {"positions", "causes", "outcomes", "consumer", "snapshot"}
 )
 FORMAT_17_QUEUE_CRITERIA: Final = frozenset({"end", "positions", "causes", "search", "cursor"})
 FORMAT_17_REPLAY_CRITERIA: Final = CONTENT_CRITERIA | {"history", "first", "end", "cursor"}
@@ -51,7 +56,7 @@ def check_selection(
     """Raise ``RequestRejected`` if a criterion is invalid or is not ``supported``."""
     if unsupported := criteria_of(selection) - supported:
         raise RequestRejected(_(error_text) % ", ".join(sorted(unsupported)))
-    if not set(selection.outcomes) <= set(OUTCOMES):
+    if not set(selection.outcomes) <= {*OUTCOMES, *FORMER_OUTCOMES}:
         raise RequestRejected(_("The outcome must be one of: %s.") % ", ".join(OUTCOMES))
     try:
         MessageSearch.parse(selection.search)
@@ -119,6 +124,14 @@ class MessageCount:
         self.messages += unread
 
 
+@dataclass(slots=True)
+class MessageDigests:
+    """The digest of each selected message, which it shares with its dead letters, or 0 if the broker has none."""
+
+    by_position: dict[int, int] = field(default_factory=dict)
+    is_complete: bool = True
+
+
 class MessageBrowser(ABC):
     """Finds messages without removing them.
 
@@ -155,6 +168,31 @@ class MessageBrowser(ABC):
         yield (page := self.scan(queue, selection, **options))
         while page.resume_at is not None:
             yield (page := self.scan(queue, selection, **options | {"resume_at": page.resume_at}))
+
+    def digests(
+        self, queue: SourceKey, selection: MessageSelection, died_in: str, deadline: float
+    ) -> MessageDigests:
+        """List the selected messages until ``deadline`` (``clock.monotonic``).
+
+        ``died_in`` limits them to the dead letters of that queue, unless it is empty.
+        """
+        digests = MessageDigests(is_complete=False)
+        if died_in or clock.monotonic() > deadline:
+            return digests
+        has_gaps = False
+        for page in self.pages(queue, selection, count=COUNT_PAGE_SIZE, max_bytes=0):
+            digests.by_position.update((row["position"], 0) for row in page.messages)
+            has_gaps |= bool(page.gaps) or any(page.search_gaps.values())
+            digests.is_complete = page.resume_at is None and not has_gaps
+            if clock.monotonic() > deadline:
+                break
+        return digests
+
+    def summarize_origins(
+        self, queue: SourceKey, selection: MessageSelection, key: OriginKey
+    ) -> MessageSummary | None:
+        """Return the statistics of dead letters by their origin, or None if only their rows can show that."""
+        return None
 
     def count(self, queue: SourceKey, selection: MessageSelection, limit: int | None = None) -> MessageCount:
         """Count the selected messages, or the oldest ``limit`` of them. This may read all of them."""

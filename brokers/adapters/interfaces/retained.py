@@ -15,16 +15,33 @@ from brokers.adapters.interfaces.browser import (
 )
 from brokers.domain.errors import RequestRejected
 from brokers.domain.types import QueueKey
+from brokers.embedded.engine.control.api import Timeline as Timeline
+from brokers.embedded.engine.control.message_outcomes import DISPOSITIONS as DISPOSITIONS
+from brokers.embedded.engine.control.message_outcomes import FORMER_OUTCOMES as FORMER_OUTCOMES
 from brokers.embedded.engine.control.message_outcomes import OUTCOMES as OUTCOMES
 from brokers.embedded.engine.control.message_outcomes import UNSETTLED_STATES as UNSETTLED_STATES
-from brokers.embedded.engine.control.message_rows import Message, Replay, TimelineBucket
+from brokers.embedded.engine.control.message_outcomes import Disposition as Disposition
+from brokers.embedded.engine.control.message_outcomes import current_name as current_name
+from brokers.embedded.engine.control.message_rows import HistoryReach as HistoryReach
+from brokers.embedded.engine.control.message_rows import Message, Replay
 from brokers.embedded.engine.control.message_rows import Receiver as Receiver
+from brokers.embedded.engine.control.message_rows import TimelineBucket as TimelineBucket
 from brokers.embedded.engine.control.rows import name_consumer as name_consumer
 
 PREVIEW_BYTES: Final = 1024
 """The number of body bytes shown per message in a list."""
 UNREPORTED_OUTCOME: Final = "untold"
 """The outcome shown for a past message if the broker does not report whether it was acked, rejected or expired."""
+
+
+def outcome_of(row: Message) -> tuple[str, Disposition | None]:
+    """Return a message's state or the reason why it left its queue, and where it went."""
+    if (reason := row.get("settle_reason")) is not None:
+        return reason, row["disposition"]
+    outcome = row.get("outcome") or row.get("state", "ready")
+    if outcome == "dead_lettered":  # The row is from a node of 1.0.0.
+        return current_name(row.get("reason") or "unknown"), "dead_lettered"
+    return current_name(outcome), None
 
 
 class HistoryNotEnabled(RequestRejected):
@@ -60,8 +77,8 @@ class Retained(ABC):
         """Return one message of a queue's history, with up to ``max_bytes`` of its body."""
 
     @abstractmethod
-    def timeline(self, queue: QueueKey) -> Sequence[TimelineBucket]:
-        """Return a histogram of a queue's message history by publish time, or nothing if the history is empty."""
+    def timeline(self, queue: QueueKey) -> Timeline:
+        """Return a histogram of a queue's message history by publish time, and the history's reach if known."""
 
     @abstractmethod
     def check_target(self, queue: QueueKey, target: ReplayTarget) -> None:

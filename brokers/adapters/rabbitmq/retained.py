@@ -29,6 +29,7 @@ from brokers.adapters.interfaces.retained import (
     Replay,
     ReplayTarget,
     Retained,
+    Timeline,
     TimelineBucket,
 )
 from brokers.adapters.rabbitmq import responses
@@ -141,19 +142,20 @@ class RabbitMQRetained(Retained):
                 )
             return _to_messages(stream, messages, max_bytes)[0]
 
-    def timeline(self, queue: QueueKey) -> Sequence[TimelineBucket]:
+    def timeline(self, queue: QueueKey) -> Timeline:
         with self._open_history(queue) as stream:
             if stream.first == stream.end:
-                return ()
+                return Timeline([])
             now = int(time.time())
             oldest_at = stream.write_times([stream.first]).get(stream.first, now - 1)
             bucket_s = max(1, -(-(now - oldest_at) // TIMELINE_BUCKETS))
             times = [oldest_at + bucket_s * number for number in range(TIMELINE_BUCKETS + 1)]
             boundaries = [stream.first, *stream.offsets_at(times[1:-1]), stream.end]
-        return [
+        buckets = [
             TimelineBucket(times[number], times[number + 1], boundaries[number], boundaries[number + 1], 0)
             for number in range(TIMELINE_BUCKETS)
         ]
+        return Timeline(buckets)
 
     def check_target(self, queue: QueueKey, target: ReplayTarget) -> None:
         resource, name = (

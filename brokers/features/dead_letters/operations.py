@@ -17,6 +17,7 @@ from brokers import models
 from brokers.adapters.interfaces.browser import (
     MessageBrowser,
     MessageSelection,
+    OriginKey,
     criteria_of,
 )
 from brokers.adapters.interfaces.cluster import Cluster
@@ -30,7 +31,7 @@ from brokers.adapters.interfaces.dead_letters import (
     edited_properties,
 )
 from brokers.adapters.interfaces.topology import DELAYED_EXCHANGE_TYPE
-from brokers.adapters.republishing import INSPECTION_TIMEOUT_S, MessageSummary
+from brokers.adapters.republishing import INSPECTION_TIMEOUT_S, MIN_INSPECTED_MESSAGES, MessageSummary
 from brokers.domain.counts import Count
 from brokers.domain.effects import Effect, side_effect
 from brokers.domain.errors import ClusterError, NotFound
@@ -107,8 +108,6 @@ class TooManyDeadLetteredAgain(ClusterError):
     """More redriven messages were dead-lettered again than ``stop_after`` allows."""
 
 
-MIN_INSPECTED_MESSAGES: Final = 10_000
-"""Messages that a redrive preview inspects even after its timeout, so that warnings do not vary with load."""
 INSPECTION_PAGE_SIZE: Final = 500
 MAX_KEY_SAMPLE_MESSAGES: Final = 1000
 """Messages whose routing keys show where a destination would dead-letter them."""
@@ -760,12 +759,23 @@ def _inspect(
 
     The summary is grouped by original queue, or by routing key for a redrive to an exchange.
     """
-    summary = MessageSummary()
+    browser = cluster.unmasked().browser()
     origins = set(origin_queues)
-    publisher = cluster.client_publisher()
-    group_by = "queue" if params.exchange is None else "routing_key"
+    group_by: OriginKey = "queue" if params.exchange is None else "routing_key"
     edit = params.edit
-    for message in _first_messages(cluster.unmasked().browser(), params):
+    by_queue = None if edit else browser.summarize_origins(params.source, params.selection, "queue")
+    if by_queue is not None:
+        origins.update(by_queue.counts)
+        by_key = (
+            by_queue
+            if group_by == "queue"
+            else browser.summarize_origins(params.source, params.selection, group_by)
+        )
+        if by_key is not None:
+            return Sample(params.count, by_key), origins
+    summary = MessageSummary()
+    publisher = cluster.client_publisher()
+    for message in _first_messages(browser, params):
         origins.add(message["cause"]["queue"])
         size = message["payload_bytes"]
         if edit and edit.get("payload") is not None:

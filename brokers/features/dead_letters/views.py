@@ -32,6 +32,7 @@ from brokers.features.celery_tasks.views import task_part, task_sections
 from brokers.features.dead_letters.operations import Discard, Redrive
 from brokers.features.messages.operations.export import Export
 from brokers.features.messages.views.browser import DISCARD, EXPORT, Action, MessageBrowserView
+from brokers.features.messages.views.traces import outcome_label
 from brokers.framework.live.page import Context, Part, PollingPage, Rows
 from brokers.framework.live.state import Delta, State
 from brokers.framework.live.watcher import get_state
@@ -228,7 +229,14 @@ class DeadLetterMessagesView(MessageBrowserView):
         )
         causes = {
             group.id: " · ".join(
-                filter(None, (group.exception or group.reason, group.routing_key, group.task or group.shape))
+                filter(
+                    None,
+                    (
+                        group.exception or str(outcome_label(group.reason)),
+                        group.routing_key,
+                        group.task or group.shape,
+                    ),
+                )
             )
             for group in groups
         }

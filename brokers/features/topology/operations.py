@@ -598,7 +598,7 @@ MAX_BATCH_MESSAGES: Final = 2000
 
 
 class DelayedMessagesParameters(ExchangeParameters, QueuedMessageParameters):
-    criteria = CONTENT_CRITERIA | {"since", "until", "first", "end", "positions", "cursor"}
+    criteria = CONTENT_CRITERIA | {"since", "until", "first", "end", "positions", "cursor", "snapshot"}
     released_criteria = frozenset({"end", "positions", "cursor"})
 
     @property

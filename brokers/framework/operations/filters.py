@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 
 from brokers.adapters.interfaces.browser import MessageSelection
+from brokers.adapters.interfaces.retained import current_name
 from brokers.framework.operations.results import OmitIfNone, StoredModel
 from brokers.text.formatting import format_utc
 from brokers.text.translatable import gettext as _
@@ -33,7 +34,15 @@ def message_filters(selection: MessageSelection) -> Iterator[Filter]:
     for cause in selection.causes:
         yield Filter(text=_("Only the cause with ID %s") % cause)
     if selection.outcomes:
-        yield Filter(text=_("Only messages with the outcome %s") % ", ".join(selection.outcomes))
+        yield Filter(
+            text=_("Only messages with the outcome %s") % ", ".join(map(current_name, selection.outcomes))
+        )
+    if set(selection.dispositions) == {"dead_lettered"}:
+        yield Filter(text=_("Only messages that were dead-lettered"))
+    elif set(selection.dispositions) == {"dropped"}:
+        yield Filter(text=_("Only messages that were dropped instead of dead-lettered"))
+    elif selection.dispositions:
+        yield Filter(text=_("Only messages that were dead-lettered or dropped"))
     if selection.consumer:
         yield Filter(text=_("Only messages that a matching consumer received"), content=selection.consumer)
     if positions is not None:
@@ -53,6 +62,10 @@ def message_filters(selection: MessageSelection) -> Iterator[Filter]:
     if selection.settled_since is not None:
         yield Filter(
             text=_("Only messages that left the queue since %s") % format_utc(selection.settled_since)
+        )
+    if selection.settled_before is not None:
+        yield Filter(
+            text=_("Only messages that left the queue before %s") % format_utc(selection.settled_before)
         )
     if selection.routing_key:
         yield Filter(

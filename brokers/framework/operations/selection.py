@@ -18,6 +18,7 @@ from brokers.adapters.interfaces.browser import (
     COUNT_PAGE_SIZE,
     FORMAT_17_QUEUE_CRITERIA,
     ID_FIELDS,
+    SETTLED_CRITERIA,
     MessageBrowser,
     MessageCount,
     MessageSelection,
@@ -26,7 +27,7 @@ from brokers.adapters.interfaces.browser import (
     criteria_of,
 )
 from brokers.adapters.interfaces.cluster import Cluster
-from brokers.adapters.interfaces.retained import PREVIEW_BYTES, Message
+from brokers.adapters.interfaces.retained import PREVIEW_BYTES, Disposition, Message
 from brokers.domain.content import SourceKey
 from brokers.domain.errors import RequestRejected, TemporarilyUnavailable
 from brokers.domain.stream_gaps import describe_gaps
@@ -72,7 +73,13 @@ class MessageParameters(QueueParameters):
 
     history: bool = Field(default=False, description="Include the messages that have left the queue.")
     outcomes: Names = Field(
-        default=[], description="Only messages with one of these states or outcomes, such as rejected."
+        default=[],
+        description="Only messages with one of these states or reasons for leaving, such as rejected.",
+    )
+    dispositions: list[Disposition] = Field(
+        default=[],
+        max_length=MAX_LIST_LENGTH,
+        description="Only messages that were dead-lettered, or dropped instead.",
     )
     consumer: Name = Field(
         default="", description="Only messages whose consumer's identity contains this text."
@@ -82,6 +89,9 @@ class MessageParameters(QueueParameters):
     before: UnixTime | None = Field(default=None, description="Only messages before this Unix time.")
     settled_since: UnixTime | None = Field(
         default=None, description="Only messages that left the queue from this Unix time on."
+    )
+    settled_before: UnixTime | None = Field(
+        default=None, description="Only messages that left the queue before this Unix time."
     )
     first: NonNegativeInt = Field(default=0, description="Only messages from this position on.")
     end: NonNegativeInt | None = Field(default=None, description="Only messages before this position.")
@@ -140,7 +150,7 @@ class MessageParameters(QueueParameters):
 class QueuedMessageParameters(MessageParameters):
     """Selects among the messages that are still in a queue."""
 
-    criteria = ALL_CRITERIA - {"history", "settled_since"}
+    criteria = ALL_CRITERIA - SETTLED_CRITERIA - {"history"}
     released_criteria = FORMAT_17_QUEUE_CRITERIA
 
     until: NonNegativeInt | None = Field(

@@ -13,11 +13,13 @@ from brokers.framework.operations.base import Plan
 from brokers.framework.ui.form_values import format_timestamp, parse_timestamp
 from brokers.framework.ui.message_display import with_previews
 from brokers.framework.ui.queue_dialogs import QueueOperationView
+from brokers.framework.ui.selection_query import TIME_CRITERIA
 
 PREVIEW_MESSAGE_COUNT: Final = 5
 _CRITERIA_BY_PARAMETER: Final = {
-    **{name: name for name in ("search", "consumer", "since", "until", "settled_since", "first", "end")},
+    **{name: name for name in ("search", "consumer", *TIME_CRITERIA, "first", "end")},
     "outcome": "outcomes",
+    "disposition": "dispositions",
     "group": "causes",
     "key": "routing_key",
     "id": "ids",
@@ -42,7 +44,7 @@ def selection_inputs(query: QueryDict, criteria: Collection[str]) -> dict[str, A
             filters[name] = "".join(values)
         else:
             other_filters += [(name, value) for value in values]
-    for name in filters.keys() & {"since", "until", "settled_since"}:
+    for name in filters.keys() & TIME_CRITERIA:
         with suppress(ValueError):  # Parsing the selection reports the error.
             filters[name] = format_timestamp(parse_timestamp(filters[name]))
     return {"filters": filters, "other_filters": other_filters}

@@ -9,8 +9,10 @@ from typing import Final
 from urllib.parse import quote, unquote
 
 from django.http import QueryDict
+from django.utils.translation import gettext as _
 
 from brokers.adapters.interfaces.browser import MessageSelection, criteria_of
+from brokers.adapters.interfaces.retained import DISPOSITIONS, Disposition
 from brokers.domain.types import QueueKey
 from brokers.framework.operations.selection import parse_headers
 from brokers.framework.ui.form_values import (
@@ -21,8 +23,10 @@ from brokers.framework.ui.form_values import (
     parse_whole_number,
 )
 
+TIME_CRITERIA: Final = ("since", "until", "settled_since", "settled_before")
 _KEYS: Final = {
     "outcomes": "outcome",
+    "dispositions": "disposition",
     "causes": "group",
     "positions": "position",
     "routing_key": "key",
@@ -43,11 +47,13 @@ def selection_from_query(query: QueryDict) -> MessageSelection:
     return MessageSelection(
         history=bool(parse_whole_number(query.get("history", ""), "history", 1)),
         outcomes=tuple(filter(None, query.getlist("outcome"))),
+        dispositions=tuple(map(_parse_disposition, filter(None, query.getlist("disposition")))),
         consumer=query.get("consumer", "").strip(),
         causes=tuple(causes),
         since=parse_timestamp(query.get("since", "").strip()),
         until=parse_timestamp(query.get("until", "").strip()),
         settled_since=parse_timestamp(query.get("settled_since", "").strip()),
+        settled_before=parse_timestamp(query.get("settled_before", "").strip()),
         first=parse_position(query.get("first", "")) or 0,
         end=parse_position(query.get("end", "")),
         positions=None if positions is None else tuple(positions),
@@ -61,6 +67,12 @@ def selection_from_query(query: QueryDict) -> MessageSelection:
     )
 
 
+def _parse_disposition(text: str) -> Disposition:
+    if text not in DISPOSITIONS:
+        raise ValueError(_("The disposition must be one of: %s.") % ", ".join(DISPOSITIONS))
+    return DISPOSITIONS[DISPOSITIONS.index(text)]
+
+
 def queues_from_query(query: QueryDict) -> list[QueueKey]:
     parts = (text.partition("/") for text in dict.fromkeys(query.getlist("queue")) if text)
     return [(unquote(vhost), name) for vhost, _slash, name in parts]
@@ -71,7 +83,7 @@ def selection_to_query(selection: MessageSelection, queues: Iterable[QueueKey] =
     pairs = [("queue", f"{quote(vhost, safe='')}/{name}") for vhost, name in queues]
     for name in sorted(criteria_of(selection)):
         value = getattr(selection, name)
-        if name in ("since", "until", "settled_since"):
+        if name in TIME_CRITERIA:
             value = datetime.fromtimestamp(value, UTC).isoformat()
         elif name == "headers":
             value = tuple(map("=".join, value.items()))

@@ -10,6 +10,7 @@ from itertools import chain, islice
 from typing import Final
 
 from brokers.adapters.interfaces.messages import DEFAULT_PREVIEW_BYTES
+from brokers.adapters.interfaces.retained import outcome_of
 from brokers.framework.message_audit import record_message_access
 from brokers.framework.operations.selection import MessageParameters, describe_omissions
 from brokers.management.common import (
@@ -60,8 +61,7 @@ class Command(ClusterCommand):
             for warning in describe_omissions(page):
                 self.stderr.write(f"{name}: {warning}")
             for row in page.messages:
+                outcome = ",".join(filter(None, outcome_of(row)))
                 # The representation escapes a body's terminal control characters.
-                text = (
-                    f"{name}  {row['position']}  {row.get('outcome', row['state'])}  {row['payload']!r:.200}"
-                )
+                text = f"{name}  {row['position']}  {outcome}  {row['payload']!r:.200}"
                 yield json.dumps({"queue": name, **row}) if options.json else text

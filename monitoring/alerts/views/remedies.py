@@ -139,9 +139,6 @@ _LINKS_BY_RULE: Final = {
 _LINKS_BY_KIND: Final = {SubjectKind.NODE: (_NODE,), SubjectKind.QUEUE: (_QUEUE,)}
 
 
-_LOST_OUTCOMES: Final = ("rejected", "expired", "dropped", "delivery_limit")
-
-
 def link_to_messages(alert: Alert, slug: str) -> list[SuggestedAction]:
     """Return the link to the lost or dead-lettered messages that ``alert`` is about, if they can be listed."""
     if alert.subject_kind != SubjectKind.QUEUE:
@@ -158,14 +155,12 @@ def link_to_messages(alert: Alert, slug: str) -> list[SuggestedAction]:
     is_retained = alert.rule.metric == "discarded" and reason not in ("refused", "overtaken")
     if not is_retained or alert.cluster.kind != Cluster.Kind.EMBEDDED:
         return []
-    query = [
-        ("outcome", outcome) for outcome in (("dead_lettered",) if reason == "no_route" else _LOST_OUTCOMES)
-    ]
+    query = [("disposition", "dropped")]
     # Older losses belong to an earlier alert, and may have been replayed already.
     start = alert.started - timedelta(seconds=alert.rule.keep_firing or alert.rule.window)
     query.append(("settled_since", start.isoformat(timespec="seconds")))
     if alert.resolved:
-        query.append(("until", alert.resolved.isoformat(timespec="seconds")))
+        query.append(("settled_before", alert.resolved.isoformat(timespec="seconds")))
     return [
         SuggestedAction(
             _("View lost messages"), f"{reverse('queue-history', args=(slug, *queue))}?{urlencode(query)}"

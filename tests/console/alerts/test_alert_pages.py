@@ -141,7 +141,7 @@ def test_every_builtin_rule_has_an_alert_page(viewer: Client, row: Cluster) -> N
         response = viewer.get(f"{ALERTS_URL}of/{firing_alert.pk}/")
         assert response.status_code == 200, slug
         assert "Meaning" in response.content.decode(), slug
-        assert ("/invoices/history/?outcome=rejected" in response.text) == (slug == "messages-discarded")
+        assert ("/invoices/history/?disposition=dropped" in response.text) == (slug == "messages-discarded")
 
 
 @pytest.mark.parametrize("is_resolved", [False, True])
@@ -152,10 +152,10 @@ def test_an_alert_links_to_its_own_losses(viewer: Client, row: Cluster, is_resol
     alert = create_alert(row, "messages-discarded", "payouts", "queue", "Lost.", started=started, **fields)
     (query,) = set(re.findall(r'/payouts/history/\?([^"]+)', viewer.get(f"{ALERTS_URL}of/{alert.pk}/").text))
     selection = selection_from_query(QueryDict(unescape(query)))
-    assert set(selection.outcomes) == {"rejected", "expired", "dropped", "delivery_limit"}
+    assert selection.dispositions == ("dropped",)
     assert selection.settled_since == (started - timedelta(minutes=5)).timestamp()
     assert selection.since is None, "a message can have arrived long before it was lost"
-    assert selection.until == (now.timestamp() if is_resolved else None)
+    assert selection.settled_before == (now.timestamp() if is_resolved else None)
 
 
 def test_acknowledge_alert(operator: Client, row: Cluster) -> None:

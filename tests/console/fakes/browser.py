@@ -16,6 +16,7 @@ from brokers.adapters.interfaces.browser import (
     remainder,
 )
 from brokers.adapters.interfaces.messages import Message, MessageSearch, body_of
+from brokers.adapters.interfaces.retained import outcome_of
 from brokers.domain.content import SourceKey
 from brokers.domain.errors import RequestRejected
 from brokers.embedded.engine.control.celery_tasks import read_task_ids
@@ -29,10 +30,12 @@ if TYPE_CHECKING:
 def is_selected(selection: MessageSelection, row: Message) -> bool:
     position = row["position"]
     at = row.get("at") or 0
+    outcome, disposition = outcome_of(row)
     fields = {"exchange": row["exchange"], "routing_key": row["routing_key"], **row["properties"]}
     return (
         (selection.history or row["state"] != "settled")
-        and (not selection.outcomes or row.get("outcome", row["state"]) in selection.outcomes)
+        and (not selection.outcomes or not {outcome, row.get("outcome")}.isdisjoint(selection.outcomes))
+        and (not selection.dispositions or disposition in selection.dispositions)
         and selection.consumer in str([step["by"] for step in row.get("steps", ())])
         and (not selection.causes or row.get("group") in selection.causes)
         and (selection.since is None or at >= selection.since)

@@ -12,6 +12,7 @@ from django.test import Client
 
 from brokers.adapters.interfaces.browser import ScanPage
 from brokers.adapters.interfaces.dead_letters import RedriveTarget
+from brokers.adapters.interfaces.retained import Timeline
 from brokers.domain.errors import ClusterError
 from brokers.features.dead_letters.operations import Redrive
 from brokers.features.messages.views import browser, search
@@ -40,7 +41,9 @@ def searchable_cluster(fake: FakeCluster, row: Cluster, monkeypatch: pytest.Monk
         stored["/", name] = [
             retained_message(n, at=at, payload=f"id m-{name}{n}") for n, at in enumerate(times)
         ]
-    retained = Mock(timeline=lambda _key: (), message=lambda key, position, _size: stored[key][position])
+    retained = Mock(
+        timeline=lambda _key: Timeline([]), message=lambda key, position, _size: stored[key][position]
+    )
     monkeypatch.setattr(fake, "retained", lambda: retained, raising=False)
     monkeypatch.setattr(
         FakeBrowser, "scan", lambda *args, count, **options: scan(*args, count=min(count, 2), **options)
@@ -141,6 +144,8 @@ def test_no_match_is_reported_only_if_everything_was_searched(
 
 def test_an_action_carries_the_listed_selection(operator: Client, searchable_cluster: FakeCluster) -> None:
     rows = searchable_cluster.messages().stored["/", "b"]
+    for row in rows:
+        row["reason"] = "delivery_limit"
     rows[2]["outcome"] = "rejected"
     rows[5]["outcome"] = "expired"
     html = operator.get(f"{HISTORY_URL}?outcome=rejected&outcome=expired&search=id").text

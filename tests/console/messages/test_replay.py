@@ -15,11 +15,13 @@ from django.urls import reverse
 
 from brokers.adapters.interfaces.browser import MessageSelection
 from brokers.adapters.interfaces.retained import (
+    HistoryReach,
     Message,
     Receiver,
     Replay,
     ReplayTarget,
     Retained,
+    Timeline,
     TimelineBucket,
 )
 from brokers.domain.errors import ClusterUnavailable, NotFound
@@ -86,14 +88,17 @@ class FakeRetained(Retained):
         self.running: dict[str, Replay] = {}
         self.started: list[tuple[int, int, ReplayTarget, int]] = []
         self.status_error: Exception | None = None
+        self.reach: HistoryReach | None = None
 
     def message(self, queue: QueueKey, position: int, max_bytes: int) -> Message:
         if position >= 100:
             raise NotFound("no such position")
         return retained_message(position)
 
-    def timeline(self, queue: QueueKey) -> Sequence[TimelineBucket]:
-        return [TimelineBucket(0.0, 1.0, 0, 40, 40), TimelineBucket(1.0, 2.0, 40, 100, 10)]
+    def timeline(self, queue: QueueKey) -> Timeline:
+        return Timeline(
+            [TimelineBucket(0.0, 1.0, 0, 40, 40), TimelineBucket(1.0, 2.0, 40, 100, 10)], self.reach
+        )
 
     def check_target(self, queue: QueueKey, target: ReplayTarget) -> None:
         if target.queue == "nowhere":
@@ -179,6 +184,22 @@ def test_history_escapes_message_contents(viewer: Client, retained: FakeRetained
         assert XSS_PAYLOAD not in html
         assert "&lt;script&gt;alert(1)" in html
     assert 'id="timeline"' in viewer.get(HISTORY_URL).content.decode()
+
+
+def test_history_states_its_reach_and_the_deciding_limit(operator: Client, retained: FakeRetained) -> None:
+    retained.reach = HistoryReach(
+        messages=940_000,
+        bytes=1 << 30,
+        oldest_at=1_790_000_000.0,
+        age_s=600.0,
+        limit="size",
+        max_bytes=1 << 30,
+        max_age_s=86_400.0,
+    )
+    html = operator.get(HISTORY_URL).text
+    assert "940,000 messages" in html
+    assert "The size limit of 1.0 GiB decides this." in html
+    assert f"retention-bytes%3A+{2 << 30}" in html
 
 
 def test_message_page_shows_its_trace(viewer: Client, retained: FakeRetained) -> None:

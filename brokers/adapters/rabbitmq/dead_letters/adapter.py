@@ -41,7 +41,12 @@ from brokers.adapters.rabbitmq.consume import QueueReader, read_constraints
 from brokers.adapters.rabbitmq.dead_letters.identity import QueueEnd, UnackedMessage, encode_redrive_id_header
 from brokers.adapters.rabbitmq.dead_letters.queues import DeadLetterQueues
 from brokers.adapters.rabbitmq.dead_letters.redrive import Republisher, SendOptions, with_possible_duplicates
-from brokers.adapters.rabbitmq.dead_letters.scan import QUEUE_CRITERIA, MessageScan, build_filter
+from brokers.adapters.rabbitmq.dead_letters.scan import (
+    ORIGINAL_KEYS_SNAPSHOT,
+    QUEUE_CRITERIA,
+    MessageScan,
+    build_filter,
+)
 from brokers.adapters.rabbitmq.dead_letters.summary import CachedSummary, SummaryCache, summarize_dead_letters
 from brokers.adapters.rabbitmq.management import Management
 from brokers.adapters.rabbitmq.rows import nodes_down
@@ -135,6 +140,8 @@ class RabbitMQDeadLetters(DeadLetters):
     def bound(self, queue: QueueKey, selection: MessageSelection) -> MessageSelection:
         """Implement ``MessageBrowser.bound``. Chosen rows need no cutoff."""
         has_filter = not build_filter(selection, QUEUE_CRITERIA).matches_all
+        if selection.routing_key:
+            selection = replace(selection, snapshot=ORIGINAL_KEYS_SNAPSHOT)
         if selection.end is not None or selection.positions is not None:
             return replace(selection, end=END_POSITION) if selection.end is None else selection
         if has_filter:  # A search lists messages that are newer than the cached summary.

@@ -20,14 +20,18 @@ from brokers.embedded.engine.core.messages.searchable_body import SearchGap
 from brokers.text.translatable import gettext as _
 from brokers.text.translatable import gettext_noop
 
-QUEUE_CRITERIA: Final = CONTENT_CRITERIA | ID_CRITERIA | {"end", "positions", "causes"}
+QUEUE_CRITERIA: Final = CONTENT_CRITERIA | ID_CRITERIA | {"end", "positions", "causes", "snapshot"}
+ORIGINAL_KEYS_SNAPSHOT: Final = "original-keys"
+"""Marks a bounded selection whose routing key also matches original keys. Those of 1.0.0 must not gain these."""
 _UNSUPPORTED: Final = gettext_noop("RabbitMQ does not report the data for these filters: %s. Remove them.")
 
 
 def build_filter(selection: MessageSelection, supported: frozenset[str]) -> HistoryFilter:
     """Return the filter for the content. Raises ``RequestRejected`` for a criterion that is not ``supported``."""
-    check_selection(selection, supported, _UNSUPPORTED)
-    return HistoryFilter.of(selection)
+    is_own_snapshot = selection.snapshot in ("", ORIGINAL_KEYS_SNAPSHOT)
+    check_selection(selection, supported if is_own_snapshot else supported - {"snapshot"}, _UNSUPPORTED)
+    matches_original_key = selection.end is None or selection.snapshot == ORIGINAL_KEYS_SNAPSHOT
+    return HistoryFilter.of(selection, matches_original_key=matches_original_key)
 
 
 class MessageScan:

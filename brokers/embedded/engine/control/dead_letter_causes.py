@@ -8,14 +8,15 @@ from collections import Counter
 from collections.abc import Iterator, Mapping
 from functools import lru_cache
 from hashlib import blake2b
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 from brokers.embedded.engine.control.celery_tasks import task_name
-from brokers.embedded.engine.control.error_headers import recorded_failure
+from brokers.embedded.engine.control.error_headers import ORIGIN_HEADERS, recorded_failure
 from brokers.embedded.engine.control.message_rows import Bucket, DeadLetterGroup, DeadLetterSummary
-from brokers.embedded.engine.core.amqp.properties import HEADERS, property_offset
+from brokers.embedded.engine.core.amqp.properties import HEADERS, decode_properties, property_offset
 from brokers.embedded.engine.core.amqp.routes import split_route
-from brokers.embedded.engine.core.amqp.table import decode_table
+from brokers.embedded.engine.core.amqp.table import decode_table, value_end
+from brokers.embedded.engine.core.messages.dead_lettering import ENCODED_X_DEATH, death_fields_span
 from brokers.text.content_encoding import ContentEncoding, DecompressionError
 
 EXCEPTION_HEADERS = (
@@ -52,6 +53,10 @@ class LastDeath(NamedTuple):
     queue: str
     exchange: str
     routing_key: str
+
+
+OriginKey = Literal["queue", "routing_key"]
+"""The field of ``LastDeath`` that decides where a redrive sends a message."""
 
 
 class Cause(NamedTuple):
@@ -150,6 +155,25 @@ def last_death(headers: Mapping[str, object]) -> LastDeath | None:
     if death is None and (failure := recorded_failure(headers)) is not None:
         return LastDeath(FAILED, failure.queue, failure.exchange, failure.routing_key)
     return death
+
+
+def find_last_death(header: bytes) -> LastDeath | None:
+    """Return ``last_death`` for a content header, if it names an origin. Equal deaths are decoded only once."""
+    if ENCODED_X_DEATH in header:
+        start, end = death_fields_span(header)
+        field = header[start : value_end(header, start + len(ENCODED_X_DEATH))] if start < end else b""
+        decode = _decode_x_death if len(field) <= MAX_CACHED_TABLE_BYTES else _decode_x_death.__wrapped__
+        if (death := decode(field)) is not None:
+            return death
+    if any(name.encode() in header for name in ORIGIN_HEADERS):
+        return last_death(decode_properties(header).headers or {})
+    return None
+
+
+@lru_cache(maxsize=1024)
+def _decode_x_death(field: bytes) -> LastDeath | None:
+    table = len(field).to_bytes(4) + field
+    return _latest_x_death(decode_table(table, 0, len(table))[0])
 
 
 def _latest_x_death(headers: Mapping[str, object]) -> LastDeath | None:

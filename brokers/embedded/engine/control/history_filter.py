@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Final, Self
 
+from brokers.embedded.engine.control.dead_letter_causes import find_last_death
 from brokers.embedded.engine.control.identifiers import ID_FIELDS, encode_id, read_ids
 from brokers.embedded.engine.control.message_selection import MessageSelection
 from brokers.embedded.engine.core.amqp.properties import decode_properties
@@ -30,16 +31,19 @@ class HistoryFilter:
     routing_key: str = ""
     headers: Mapping[str, str] = field(default_factory=dict)
     search: MessageSearch = field(default_factory=MessageSearch)
+    matches_original_key: bool = True
+    """True if a dead letter also matches by its former routing key, which the dead-letter page shows."""
     ids: frozenset[bytes] = frozenset()
     id_fields: tuple[str, ...] = ID_FIELDS
 
     @classmethod
-    def of(cls, selection: MessageSelection) -> Self:
+    def of(cls, selection: MessageSelection, *, matches_original_key: bool = True) -> Self:
         """Return the filter for the criteria of a valid ``selection`` that depend only on a message's content."""
         return cls(
             routing_key=selection.routing_key,
             headers=selection.headers,
             search=MessageSearch.parse(selection.search),
+            matches_original_key=matches_original_key,
             ids=frozenset(map(encode_id, selection.ids)),
             id_fields=(selection.id_field,) if selection.id_field else ID_FIELDS,
         )
@@ -66,7 +70,7 @@ class HistoryFilter:
 
     def examine(self, route: bytes, header: bytes, body: bytes) -> SearchResult:
         """Apply the filter to one message; see ``MessageSearch.examine``."""
-        if self.routing_key and not self._routing_key_trie.match(split_route(route)[1:], WorkBudget()):
+        if self.routing_key and not self._has_routing_key(route, header):
             return NO_MATCH
         if self.ids and not self._has_id(header, body):
             return NO_MATCH
@@ -78,6 +82,12 @@ class HistoryFilter:
             return False  # This is much faster than decoding the header.
         ids = read_ids(header, body)
         return any(ids.get(name) in self.ids for name in self.id_fields)
+
+    def _has_routing_key(self, route: bytes, header: bytes) -> bool:
+        if self._routing_key_trie.match(split_route(route)[1:], WorkBudget()):
+            return True
+        death = find_last_death(header) if self.matches_original_key else None
+        return death is not None and bool(self._routing_key_trie.match((death.routing_key,), WorkBudget()))
 
     def _has_headers(self, header: bytes) -> bool:
         if not self.headers:

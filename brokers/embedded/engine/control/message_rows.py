@@ -4,7 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Literal, TypedDict
+from typing import Annotated, Any, Literal, TypedDict
+
+from brokers.embedded.engine.control.message_outcomes import DISPOSITIONS, Disposition
+from brokers.embedded.engine.control.open_literal import OpenLiteral
+from brokers.embedded.engine.core.formats import Since
+
+ReportedHistoryLimit = OpenLiteral["none", "size", "age", "disk", "memory", "backlog", "unknown"]
+"""See ``HistoryLimit``."""
 
 
 class Receiver(TypedDict, total=False):
@@ -63,10 +70,12 @@ class Message(TypedDict, total=False):
     """The ID of the group of dead letters that have the same ``cause``."""
     cause: Mapping[str, str]
 
+    settle_reason: str | None
+    """Why the message left its queue: one of ``OUTCOMES``. This field and the following ones need a trace."""
+    disposition: Annotated[Disposition | None, Since(19, DISPOSITIONS)]
     outcome: str
-    """One of ``OUTCOMES``. This field and the following ones are set only in message traces."""
+    """As in 1.0.0: the state, or the last event. After ``dead_lettered``, ``reason`` is the preceding one."""
     reason: str | None
-    """The dead-letter reason."""
     holder: str | None
     """The node whose client has received the message and not acknowledged it yet."""
     returned: int | None
@@ -164,6 +173,22 @@ class TimelineBucket:
     def published(self) -> int:
         """The number of messages published in the time range."""
         return self.end - self.first
+
+
+@dataclass(frozen=True, slots=True)
+class HistoryReach:
+    """The newest ``messages`` of a queue, all of which it retains, and what decides their number."""
+
+    messages: int
+    bytes: int
+    """Their size as the size limit counts it, with routes and properties."""
+    oldest_at: float | None
+    age_s: float | None
+    """When the oldest of them arrived. None if there is none, or if it cannot be read."""
+    limit: ReportedHistoryLimit
+    max_bytes: int | None
+    max_age_s: float | None
+    """The configured limits, or None for no limit."""
 
 
 @dataclass(frozen=True, slots=True)

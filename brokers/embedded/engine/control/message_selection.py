@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Annotated
 
+from brokers.embedded.engine.control.message_outcomes import Disposition
 from brokers.embedded.engine.core.formats import Since
 
 
@@ -16,7 +17,7 @@ class MessageSelection:
     history: bool = False
     """True to include the retained messages that have left the queue."""
     outcomes: tuple[str, ...] = ()
-    """Any of these states or final outcomes (see ``OUTCOMES``)."""
+    """Any of these states, or reasons for leaving the queue (see ``OUTCOMES``), wherever the message went."""
     consumer: str = ""
     """A substring of the tag, connection, address, user or node of a consumer that received the message."""
     causes: tuple[str, ...] = ()
@@ -34,7 +35,7 @@ class MessageSelection:
     search: str = ""
     """A query for the content. See ``MessageSearch``."""
     routing_key: str = ""
-    """A topic pattern."""
+    """A topic pattern. A dead letter also matches by the key that it had before it was dead-lettered."""
     headers: Mapping[str, str] = field(default_factory=dict)
     """Exact header values, compared as strings."""
     cursor: str = ""
@@ -45,3 +46,12 @@ class MessageSelection:
     """Any of these exact identifiers. The embedded broker finds them with an index."""
     id_field: Annotated[str, Since(19)] = ""
     """The one of ``ID_FIELDS`` that must have one of the ``ids``, which are then required. Empty means any."""
+    dispositions: Annotated[tuple[Disposition, ...], Since(19)] = ()
+    """Only the messages that were dead-lettered, or dropped instead."""
+    settled_before: Annotated[float | None, Since(19)] = None
+    """Only the messages that left the queue before this Unix time."""
+
+    @property
+    def needs_settled(self) -> bool:
+        """True if a criterion applies only to the messages that have left the queue."""
+        return bool(self.dispositions) or (self.settled_since, self.settled_before) != (None, None)

@@ -128,7 +128,7 @@ class ManagementAssembly:
             DelayedApi(*layers, reading, maintenance.delays),
             DiscoveryApi(cluster.metadata, cluster.local, cluster.peers, cluster.lease),
             ForcedRecoveryApi(*layers, maintenance.replica_store),
-            HistoryApi(*layers),
+            HistoryApi(*layers, maintenance.snapshots),
             LogSource(*layers, maintenance.snapshots),
             MessageGroupsApi(*layers),
             MessagesApi(*layers),

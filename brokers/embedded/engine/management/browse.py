@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.message_rows import Message, Receiver
 from brokers.embedded.engine.control.message_selection import MessageSelection
-from brokers.embedded.engine.core.amqp.routes import split_route
 from brokers.embedded.engine.core.metadata.topology import DELAY_QUEUE
 from brokers.embedded.engine.core.queue_protocol.recorder import encode_consumer_identity
 from brokers.embedded.engine.core.routing.delayed import get_delay_ms
@@ -32,7 +31,7 @@ from brokers.embedded.engine.management.message_traces import (
 )
 from brokers.embedded.engine.management.messages import MAX_RESPONSE_BYTES
 from brokers.embedded.engine.management.reading.api import ReadingApi, selection_of
-from brokers.embedded.engine.management.reading.sinks import Rows, Sink, Totals
+from brokers.embedded.engine.management.reading.sinks import Digests, Rows, Sink, Totals
 from brokers.embedded.engine.node.pacing import Pacer
 
 if TYPE_CHECKING:
@@ -41,6 +40,7 @@ if TYPE_CHECKING:
 MAX_BODY_BYTES = MAX_RESPONSE_BYTES // 4
 """Maximum bytes of one body in a response. Larger bodies are read in chunks with the ``body`` method."""
 MAX_PAGE_SIZE = 500
+MAX_DIGESTS = 10_000
 DELIVERIES_TIMEOUT_S = 1.0
 """The consumers of a node that does not respond within this time are omitted from a page of messages."""
 MAX_ROW_DELAY_S = 0.2
@@ -68,7 +68,12 @@ class BrowseApi(ReadingApi):
             totals = Totals(count=(await scanner.fill(Sink(command.limit or Sink.limit))).count)
             rows = []
         else:
-            totals = await scanner.fill(Totals(command.limit or Totals.limit))
+            # The origin queue is a part of the cause.
+            has_one_key = command.origin_key == "queue" and len(command.selection.causes) == 1
+            totals = Totals(
+                command.limit or Totals.limit, origin_key=command.origin_key, has_one_key=has_one_key
+            )
+            totals = await scanner.fill(totals)
             rows = []
         if not scanner.is_done:
             first, end = (scanner.end, end) if command.newest_first else (first, scanner.first)
@@ -82,6 +87,11 @@ class BrowseApi(ReadingApi):
             summary=summarize(totals),
             search_gaps=+scanner.gaps,
         )
+
+    async def do_digest_messages(self, command: api.DigestMessages, queue: LeaderQueue) -> api.Digested:
+        scanner = self._scanner(queue, command.selection)
+        sink = await scanner.fill(Digests(MAX_DIGESTS, died_in=command.died_in))
+        return api.Digested(sink.positions, sink.digests, scanner.next_position, +scanner.gaps)
 
     async def do_message(self, command: api.ReadMessage, queue: LeaderQueue) -> Message:
         position = require_retained(command.position, queue)
@@ -216,14 +226,16 @@ def _create_rows(count: int, max_bytes: int, has_wire_headers: bool) -> Rows:
 def summarize(totals: Totals) -> api.ReplaySummary:
     counts = Counter[str]()
     sizes = Counter[str]()
-    for route, count in totals.counts.items():
-        key = split_route(route)[1].encode("utf-8", "surrogateescape").decode("utf-8", "replace")
+    for raw_key, count in totals.counts.items():
+        key = raw_key.encode("utf-8", "surrogateescape").decode("utf-8", "replace")
         counts[key] += count
-        sizes[key] += totals.sizes[route]
+        sizes[key] += totals.sizes[raw_key]
     return api.ReplaySummary(
         inspected=totals.count if totals.counts else 0,
         counts=counts,
         sizes=sizes,
         priorities=sorted(totals.priorities),
         has_deduplication_header=totals.has_deduplication_header,
+        persistent=totals.persistent,
+        without_expiration=totals.without_expiration,
     )

@@ -6,13 +6,16 @@ import asyncio
 import base64
 
 from brokers.embedded.engine.control import api
-from brokers.embedded.engine.control.message_rows import TimelineBucket
+from brokers.embedded.engine.control.message_rows import HistoryReach, TimelineBucket
 from brokers.embedded.engine.control.protocol import ControlError, not_found
 from brokers.embedded.engine.core.queue.entries import EntryLost
+from brokers.embedded.engine.core.queue.settings import UNLIMITED
 from brokers.embedded.engine.core.queue.state import QueueState
 from brokers.embedded.engine.core.queue_protocol import stream
 from brokers.embedded.engine.management.base import LeaderQueue, ManagementApi
-from brokers.embedded.engine.node.queues.replicas import QueueReplica
+from brokers.embedded.engine.node.cluster.snapshots import Snapshots
+from brokers.embedded.engine.node.layers import ClusterComponents, MessagingComponents
+from brokers.embedded.engine.node.queues.replicas import DurableReplica, QueueReplica
 
 
 def stamp_at(replica: QueueReplica, position: int) -> int:
@@ -39,6 +42,12 @@ TIMELINE_BUCKETS = 48
 
 
 class HistoryApi(ManagementApi):
+    def __init__(
+        self, cluster: ClusterComponents, messaging: MessagingComponents, snapshots: Snapshots
+    ) -> None:
+        super().__init__(cluster, messaging)
+        self._snapshots = snapshots
+
     async def do_queue_cursor(self, command: api.GetCursor, queue: LeaderQueue) -> str:
         return queue.replica.state.term_history.to_cursor()
 
@@ -56,7 +65,30 @@ class HistoryApi(ManagementApi):
         )
 
     async def do_timeline(self, command: api.GetTimeline, queue: LeaderQueue) -> api.Timeline:
-        return api.Timeline(buckets=await _build_timeline_buckets(queue.replica))
+        buckets = await _build_timeline_buckets(queue.replica)
+        return api.Timeline(buckets, self._describe_reach(queue))
+
+    def _describe_reach(self, queue: LeaderQueue) -> HistoryReach | None:
+        replica = queue.replica
+        if not isinstance(replica, DurableReplica):
+            return None
+        state = replica.state
+        settings = queue.leader.limits.settings
+        first = oldest_position(state)
+        messages = state.next_position - first
+        try:
+            oldest_at = stamp_at(replica, first) / 1000 if messages else None
+        except EntryLost:
+            oldest_at = None
+        return HistoryReach(
+            messages=messages,
+            bytes=round(messages * state.marks.mean_message_bytes(state.next_position, first)),
+            oldest_at=oldest_at,
+            age_s=None if oldest_at is None else replica.clock() / 1000 - oldest_at,
+            limit=self._snapshots.find_history_limit(replica),
+            max_bytes=None if settings.retention_bytes >= UNLIMITED else settings.retention_bytes,
+            max_age_s=None if settings.retention >= UNLIMITED else settings.retention / 1000,
+        )
 
 
 def require_retained(position: int, queue: LeaderQueue) -> int:

@@ -12,7 +12,16 @@ from functools import partial
 from typing import TYPE_CHECKING, Final, Literal, NamedTuple
 
 from brokers.embedded.engine.control import message_rows
-from brokers.embedded.engine.control.message_outcomes import EVENT_NAMES, TERMINAL_EVENTS, UNKNOWN
+from brokers.embedded.engine.control.message_outcomes import (
+    DEAD_LETTER_REASONS,
+    EVENT_NAMES,
+    SETTLE_REASONS,
+    TERMINAL_EVENTS,
+    UNKNOWN,
+    Disposition,
+    current_name,
+    former_name,
+)
 from brokers.embedded.engine.control.message_rows import Message
 from brokers.embedded.engine.control.rows import name_application
 from brokers.embedded.engine.core.queue.journal import (
@@ -118,14 +127,44 @@ class OutcomeLabels:
         self._node_names = node_names
         self._events = bytes(end - first)
         """The last final event of each message, or 0."""
+        self._reasons = bytes(end - first)
+        """The last event of ``SETTLE_REASONS``, or 0."""
+        self._dropped_dead_letters = bytearray(end - first)
 
-    def select(self, outcomes: Collection[str]) -> bytes:
+    def select_settled(self) -> bytes:
+        """Return the mask of the messages that have a final event within the times."""
+        return masks.select(self._events, TERMINAL_EVENTS)
+
+    def select_untraced(self) -> bytes:
+        """Return the mask of the messages for which no event explains why they left."""
+        return masks.subtract(
+            masks.select(self._reasons, {0}), masks.select(self._events, {self._OTHER_TIME})
+        )
+
+    def select_outcomes(self, outcomes: Collection[str], *, includes_dead_lettered: bool) -> bytes:
         """Return the mask of the messages with one of the ``outcomes``, if they have left the queue."""
-        names = {0: UNKNOWN} | {int(event): EVENT_NAMES[event] for event in TERMINAL_EVENTS}
-        return masks.select(self._events, {label for label, name in names.items() if name in outcomes})
+        names = set(map(current_name, outcomes))
+        reasons = {event for event, name in SETTLE_REASONS.items() if name in names}
+        mask = masks.intersect(masks.select(self._reasons, reasons), self.select_settled())
+        if UNKNOWN in names:
+            mask = masks.unite(mask, self.select_untraced())
+        dead_lettered = masks.select(self._events, {MessageEvent.DEAD_LETTERED})
+        if EVENT_NAMES[MessageEvent.DEAD_LETTERED] in names:
+            return masks.unite(mask, dead_lettered)
+        return mask if includes_dead_lettered else masks.subtract(mask, dead_lettered)
+
+    def select_dispositions(self, dispositions: Collection[Disposition]) -> bytes:
+        dead_lettered = masks.select(self._events, {MessageEvent.DEAD_LETTERED})
+        stored = masks.subtract(dead_lettered, self._dropped_dead_letters)
+        mask = stored if "dead_lettered" in dispositions else bytes(len(stored))
+        if "dropped" in dispositions:
+            failed = masks.unite(dead_lettered, masks.select(self._events, DEAD_LETTER_REASONS))
+            mask = masks.unite(mask, masks.subtract(failed, stored))
+        return mask
 
     def add_older(self, journals: Iterable[Journal]) -> None:
         events = bytearray(self.end - self.first)
+        reasons = bytearray(self.end - self.first)
         for journal in journals:
             receivers = dict(enumerate(map(self._describe, journal.receivers)))
             for record in sorted(journal.records, key=partial(_final_order, journal)):
@@ -140,9 +179,14 @@ class OutcomeLabels:
                     events[part] = bytes([self._OTHER_TIME if is_early or is_late else event]) * len(
                         positions
                     )
+                if event in SETTLE_REASONS:
+                    reasons[part] = bytes([event]) * len(positions)
+                if event is MessageEvent.DEAD_LETTER_DROPPED:
+                    self._dropped_dead_letters[part] = bytes([SELECTED]) * len(positions)
                 if is_selected and record.event in _ACQUIRE_EVENTS and not is_late:
                     self.received[part] = bytes([SELECTED]) * len(positions)
-        self._events = masks.unite(self._events, masks.intersect(events, masks.select(self._events, {0})))
+        self._events = _fill_blanks(self._events, events)
+        self._reasons = _fill_blanks(self._reasons, reasons)
 
     def _describe(self, receiver: Receiver) -> tuple[bool, bool]:
         """Return whether a consumer matches the filter, and whether its deliveries count as acknowledged."""
@@ -152,6 +196,10 @@ class OutcomeLabels:
             texts += [*identity[:4], name_application(identity.connection, identity.user, identity.peer)]
         is_selected = bool(self._consumer) and any(self._consumer in text.lower() for text in texts)
         return is_selected, identity is not None and identity.auto_ack
+
+
+def _fill_blanks(labels: bytes, older: bytearray) -> bytes:
+    return masks.unite(labels, masks.intersect(older, masks.select(labels, {0})))
 
 
 def _final_order(journal: Journal, record: JournalRecord) -> tuple[int, int]:
@@ -218,31 +266,33 @@ _DELIVERIES = frozenset({MessageEvent.DELIVERED, MessageEvent.REDELIVERED})
 
 @dataclass(frozen=True, slots=True)
 class TraceEnd:
-    """The final outcome of a message that has left its queue.
+    """Why a message left its queue (one of ``OUTCOMES``), and where it went.
 
-    ``outcome`` is one of ``OUTCOMES``, ``reason`` is the dead-letter reason, ``at`` is the time in
-    milliseconds, and ``by`` is the consumer. Unknown values are None.
+    ``event`` is its last final event, ``at`` the time in milliseconds, and ``by`` the consumer. Unknown values
+    are None.
     """
 
     outcome: str
-    reason: str | None = None
+    disposition: Disposition | None = None
+    event: MessageEvent | None = None
     at: int | None = None
     by: Receiver | None = None
 
 
 def trace_end(steps: list[TraceStep]) -> TraceEnd:
-    """Return how a message left its queue (acked, expired, dead-lettered, ...), given its trace events."""
-    last: TraceStep | None = None
-    reason: str | None = None
-    for step in steps:
-        if step.event in TERMINAL_EVENTS:
-            if step.event is MessageEvent.DEAD_LETTERED and last is not None:
-                reason = EVENT_NAMES[last.event]
-            last = step
+    """Return how a message left its queue, given its trace events."""
+    last = next((step for step in reversed(steps) if step.event in TERMINAL_EVENTS), None)
     after_last = steps if last is None else steps[len(steps) - steps[::-1].index(last) :]
     if (by_delivery := _settled_by_delivery(after_last)).outcome != UNKNOWN or last is None:
         return by_delivery
-    return TraceEnd(EVENT_NAMES[last.event], reason, last.at, last.by)
+    events = [step.event for step in reversed(steps)]
+    outcome = next((SETTLE_REASONS[event] for event in events if event in SETTLE_REASONS), UNKNOWN)
+    disposition: Disposition | None = None
+    if last.event is MessageEvent.DEAD_LETTERED:
+        disposition = "dropped" if MessageEvent.DEAD_LETTER_DROPPED in events else "dead_lettered"
+    elif last.event in DEAD_LETTER_REASONS:
+        disposition = "dropped"
+    return TraceEnd(outcome, disposition, last.event, last.at, last.by)
 
 
 def _settled_by_delivery(steps: list[TraceStep]) -> TraceEnd:
@@ -252,10 +302,18 @@ def _settled_by_delivery(steps: list[TraceStep]) -> TraceEnd:
         return TraceEnd(UNKNOWN)
     identity = decode_identity(last.by[1])
     return (
-        TraceEnd(EVENT_NAMES[MessageEvent.ACKED], None, last.at, last.by)
+        TraceEnd(SETTLE_REASONS[MessageEvent.ACKED], at=last.at, by=last.by)
         if identity is not None and identity.auto_ack
         else TraceEnd(UNKNOWN)
     )
+
+
+def _describe_as_released(end: TraceEnd) -> Message:
+    """Return the fields in which 1.0.0 reported both facts."""
+    if end.event is MessageEvent.DEAD_LETTERED:
+        reason = None if end.outcome == UNKNOWN else former_name(end.outcome)
+        return {"outcome": EVENT_NAMES[end.event], "reason": reason}
+    return {"outcome": former_name(end.outcome), "reason": None}
 
 
 class MessageOutcomes:
@@ -283,6 +341,8 @@ class MessageOutcomes:
         holder = self._holder(position)
         returned = state.counts.get(position)
         row: Message = {
+            "settle_reason": None,
+            "disposition": None,
             "reason": None,
             "settled_at": None,
             "settled_by": None,
@@ -297,8 +357,9 @@ class MessageOutcomes:
             end = trace_end(steps)
             row |= {
                 "state": "settled",
-                "outcome": end.outcome,
-                "reason": end.reason,
+                "settle_reason": end.outcome,
+                "disposition": end.disposition,
+                **_describe_as_released(end),
                 "settled_at": None if end.at is None else end.at / 1000,
                 "settled_by": self.describe_receiver(end.by),
             }

@@ -525,7 +525,11 @@ class ReplayApi(ReadingApi):
 
 def _selection_of(command: api.ReplayRequest[Any], first: int, end: int) -> MessageSelection:
     selection = command.selection or MessageSelection(
-        history=True, routing_key=command.match_key, headers=command.match_headers, search=command.search
+        history=True,
+        routing_key=command.match_key,
+        headers=command.match_headers,
+        search=command.search,
+        cursor=command.cursor,
     )
     return replace(
         selection,

@@ -34,6 +34,7 @@ from brokers.domain.errors import (
 from brokers.domain.runners import current_runner
 from brokers.domain.types import Queue
 from brokers.embedded.engine.core.queue.intervals import count_positions
+from brokers.features.messages.operations.repeats import count_repeats, describe_repeats
 from brokers.framework.operations.base import (
     WRITES_QUEUES,
     Job,
@@ -420,6 +421,11 @@ class ReplayOperation(
             )
         )
         lines = _replay_lines(matches, resolved)
+        repeats = count_repeats(row, cluster, resolved)
+        if repeats.is_zero:
+            lines += (describe_repeats(repeats),)
+        else:
+            warnings = (describe_repeats(repeats), *warnings)
         risks = sample.alteration_risks(cluster, params)
         filters = tuple(message_filters(params.selection))
         effects = [Effect("republish", "message", *queue.key, Count.exact(matches.messages)), *risks]

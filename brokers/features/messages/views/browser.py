@@ -26,7 +26,13 @@ from brokers.adapters.interfaces.messages import Message, list_ids
 from brokers.domain.content import SourceKey
 from brokers.domain.errors import NotFound, RequestRejected, TemporarilyUnavailable
 from brokers.domain.stream_gaps import describe_gaps
-from brokers.features.messages.views.traces import Label, outcome_choices, outcome_summary, trace_lines
+from brokers.features.messages.views.traces import (
+    DISPOSITION_LABELS,
+    Label,
+    outcome_choices,
+    outcome_summary,
+    trace_lines,
+)
 from brokers.framework.operations.search_gaps import describe_search_gaps
 from brokers.framework.ui.base import QueueView, can_open
 from brokers.framework.ui.downloads import body_download
@@ -166,7 +172,8 @@ class MessageBrowserView(QueueView):
         return super().base_context | {
             "view": self,
             "list_url": reverse(self.list_url_name, args=(self.cluster.slug, *names)),
-            "outcomes": outcome_choices(self.is_history),
+            "outcomes": outcome_choices(self.is_history, self.query.get("outcome", "")),
+            "dispositions": DISPOSITION_LABELS,
             **selection_inputs(self.query, self.criteria),
         }
 

@@ -8,7 +8,7 @@ from django.http import QueryDict
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
-from brokers.adapters.interfaces.retained import HistoryNotEnabled
+from brokers.adapters.interfaces.retained import HistoryNotEnabled, Timeline
 from brokers.features.messages.operations.replay import (
     HISTORY_AGE_RANGE_S,
     HISTORY_BYTES_RANGE,
@@ -17,6 +17,8 @@ from brokers.features.messages.operations.replay import (
 )
 from brokers.features.messages.views.browse import QueueTabView
 from brokers.features.messages.views.browser import EXPORT, Action
+from brokers.features.messages.views.reach import describe_reach, describe_stream_limits
+from brokers.framework.ui.form_values import definition_text
 from brokers.framework.ui.message_dialogs import MessageOperationView
 from brokers.framework.ui.operation_forms import (
     OperationForm,
@@ -40,15 +42,37 @@ class QueueHistoryView(QueueTabView):
         adapter = self.cluster.adapter()
         try:
             context = super().list_context()
-            intervals = () if self.in_dialog else adapter.retained().timeline(self.key)
+            timeline = Timeline([]) if self.in_dialog else adapter.retained().timeline(self.key)
         except HistoryNotEnabled:
             return {"is_disabled": True}
+        intervals = timeline.buckets
+        if not self.in_dialog:
+            context |= self._reach_context(timeline)
         return context | {
             "has_outcomes": adapter.histories() is None,
             "intervals": intervals,
             "max_count": max((interval.published for interval in intervals), default=0),
             "published": sum(interval.published for interval in intervals),
             "settled": sum(interval.settled for interval in intervals),
+        }
+
+    def _reach_context(self, timeline: Timeline) -> dict[str, Any]:
+        if (reach := timeline.reach) is not None:
+            summary = describe_reach(reach, self.cluster.adapter().find_queue(*self.key))
+            return {
+                "reach": summary,
+                "oldest_at": reach.oldest_at,
+                "retained_count": reach.messages,
+                "suggested_policy": definition_text(summary.suggested_policy),
+            }
+        histories = self.cluster.adapter().histories()
+        limits = None if histories is None else histories.limits_by_queue().get(self.key)
+        if limits is None:
+            return {}
+        return {
+            "reach": describe_stream_limits(limits),
+            "oldest_at": timeline.buckets[0].at if timeline.buckets else None,
+            "retained_count": sum(bucket.published for bucket in timeline.buckets),
         }
 
 

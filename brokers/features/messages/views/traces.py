@@ -12,12 +12,16 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, pgettext_lazy
 
 from brokers.adapters.interfaces.retained import (
+    FORMER_OUTCOMES,
     OUTCOMES,
     UNREPORTED_OUTCOME,
     UNSETTLED_STATES,
+    Disposition,
     Message,
     Receiver,
+    current_name,
     name_consumer,
+    outcome_of,
 )
 
 Label = str | Promise
@@ -55,8 +59,7 @@ class OutcomeSummary:
     """The outcome of a message, as a list shows it."""
 
     style: TraceStyle
-    reason: Label = ""
-    """The reason for dead-lettering the message."""
+    disposition: Label = ""
     by: ConsumerLabel | None = None
     delivery_count: int = 0
 
@@ -83,15 +86,19 @@ OUTCOME_STYLES: Final[Mapping[str, TraceStyle]] = {
     "acked": TraceStyle("good", "●", pgettext_lazy("message", "acknowledged")),
     "rejected": TraceStyle("bad", "■", pgettext_lazy("message", "rejected")),
     "expired": TraceStyle("warn", "▲", pgettext_lazy("message", "expired")),
-    "dropped": TraceStyle("warn", "▲", pgettext_lazy("message", "dropped, max length exceeded")),
+    "maxlen": TraceStyle("warn", "▲", pgettext_lazy("message", "max length exceeded")),
     "purged": TraceStyle("plain", "○", pgettext_lazy("message", "purged")),
     "delivery_limit": TraceStyle("bad", "■", pgettext_lazy("message", "delivery limit exceeded")),
-    "dead_lettered": TraceStyle("bad", "■", pgettext_lazy("message", "dead-lettered")),
     "repeated": TraceStyle("plain", "○", pgettext_lazy("message", "dropped as a duplicate")),
     "redriven": TraceStyle("good", "●", pgettext_lazy("message", "redriven by an operator")),
     "discarded": TraceStyle("plain", "○", pgettext_lazy("message", "discarded by an operator")),
     "unknown": TraceStyle("plain", "○", pgettext_lazy("message", "settled, outcome not recorded")),
     UNREPORTED_OUTCOME: TraceStyle("plain", "○", pgettext_lazy("message", "not reported by RabbitMQ")),
+}
+
+DISPOSITION_LABELS: Final[Mapping[Disposition, Label]] = {
+    "dead_lettered": pgettext_lazy("message", "dead-lettered"),
+    "dropped": pgettext_lazy("message", "dropped"),
 }
 
 EVENT_STYLES: Final[Mapping[str, TraceStyle]] = {
@@ -121,10 +128,11 @@ EVENT_STYLES: Final[Mapping[str, TraceStyle]] = {
     ),
     "postponed": TraceStyle("plain", "◷", gettext_lazy("Delayed for retry")),
     "expired": TraceStyle("warn", "▲", gettext_lazy("Expired")),
-    "dropped": TraceStyle("warn", "▲", gettext_lazy("Dropped: max length exceeded")),
+    "dropped": TraceStyle("warn", "▲", gettext_lazy("Max length exceeded")),
     "purged": TraceStyle("plain", "○", gettext_lazy("Purged")),
     "delivery_limit": TraceStyle("bad", "■", gettext_lazy("Delivery limit exceeded")),
     "dead_lettered": TraceStyle("bad", "■", gettext_lazy("Dead-lettered and removed from the queue")),
+    "dead_letter_dropped": TraceStyle("bad", "■", gettext_lazy("Dropped: no queue accepted the dead letter")),
     "repeated": TraceStyle("plain", "○", gettext_lazy("Dropped: duplicate deduplication key")),
     "redriven": TraceStyle("good", "●", gettext_lazy("Redriven by an operator")),
     "discarded": TraceStyle("plain", "○", gettext_lazy("Discarded by an operator")),
@@ -142,13 +150,23 @@ CURRENT_STATE_STYLES: Final[Mapping[str, TraceStyle]] = {
     "unknown": TraceStyle("plain", "○", gettext_lazy("Settled, outcome not recorded")),
 }
 """The style of the last line in a message's trace, by state, if no final event such as an ack was recorded."""
+DROPPED_STYLE: Final = TraceStyle("bad", "■", gettext_lazy("Dropped without being dead-lettered"))
 
 
-def outcome_choices(is_history: bool) -> list[tuple[str, Label]]:
+def outcome_label(outcome: str) -> Label:
+    """Return the label of an outcome, or of a reason in ``x-death``. A client can write any text there."""
+    if outcome == "dead_lettered":
+        return DISPOSITION_LABELS["dead_lettered"]
+    style = OUTCOME_STYLES.get(current_name(outcome))
+    return outcome if style is None else style.label
+
+
+def outcome_choices(is_history: bool, selected: str) -> list[tuple[str, Label]]:
     """Return the (value, label) choices for filtering by state and, in a history, by outcome."""
-    return [
-        (outcome, OUTCOME_STYLES[outcome].label) for outcome in (OUTCOMES if is_history else UNSETTLED_STATES)
-    ]
+    outcomes = list(OUTCOMES if is_history else UNSETTLED_STATES)
+    if is_history and selected in FORMER_OUTCOMES:  # The form of a stored URL must keep its filter.
+        outcomes = [outcome for outcome in outcomes if outcome != current_name(selected)] + [selected]
+    return [(outcome, outcome_label(outcome)) for outcome in outcomes]
 
 
 def describe_consumer(receiver: Receiver | None) -> ConsumerLabel | None:
@@ -170,13 +188,12 @@ def describe_consumer(receiver: Receiver | None) -> ConsumerLabel | None:
 
 
 def outcome_summary(row: Message) -> OutcomeSummary:
-    outcome = row.get("outcome") or row.get("state", "ready")
-    reason = row.get("reason")
+    outcome, disposition = outcome_of(row)
     steps = row.get("steps", ())
     receivers = [step["by"] for step in steps if step["by"] is not None]
     return OutcomeSummary(
         style=OUTCOME_STYLES.get(outcome, OUTCOME_STYLES["unknown"]),
-        reason=OUTCOME_STYLES[reason].label if reason and reason in OUTCOME_STYLES else "",
+        disposition="" if disposition is None else DISPOSITION_LABELS[disposition],
         by=describe_consumer(
             row.get("held_by") or row.get("settled_by") or (receivers[-1] if receivers else None)
         ),
@@ -190,10 +207,15 @@ def trace_lines(row: Message) -> list[TraceLine]:
         return []
     published_at = row["at"]
     lines = [TraceLine(EVENT_STYLES["published"], at=published_at)]
+    _outcome, disposition = outcome_of(row)
     for step in row["steps"]:
+        if step["event"] == "dead_lettered" and disposition == "dropped":
+            continue
         style = EVENT_STYLES.get(step["event"], TraceStyle("plain", "○", step["event"]))
         elapsed_ms = None if published_at is None else max(0.0, step["at"] - published_at) * 1000
         lines.append(TraceLine(style, describe_consumer(step["by"]), step["at"], elapsed_ms, step["before"]))
+    if disposition == "dropped" and row["outcome"] != "dead_lettered":
+        lines.append(TraceLine(DROPPED_STYLE))
     current_state = row["state"] if row["state"] != "settled" else row["outcome"]
     if current_state in CURRENT_STATE_STYLES:
         lines.append(TraceLine(CURRENT_STATE_STYLES[current_state], describe_consumer(row["held_by"])))

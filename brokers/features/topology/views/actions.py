@@ -267,6 +267,8 @@ class SetPolicyView(FormOperationView):
         form = self.request.POST or self.request.GET
         if (queue := form.get("queue")) and (vhost := form.get("vhost")):
             page = "queue-messages" if form.get("of_queue") else "dead-letter-queue"
+            if form.get("of_history"):
+                page = "queue-history"
             return reverse(page, args=(self.cluster.slug, vhost, queue))
         return super().back_url()
 

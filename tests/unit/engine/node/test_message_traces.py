@@ -78,13 +78,13 @@ def steps(*events: MessageEvent, identity: bytes = b"") -> list[TraceStep]:
 def test_final_outcome_is_derived_from_the_trace() -> None:
     assert trace_end(steps(D, A)).outcome == "acked"
     dead_lettered = trace_end(steps(D, MessageEvent.REJECTED, MessageEvent.DEAD_LETTERED))
-    assert dead_lettered.outcome == "dead_lettered"
-    assert dead_lettered.reason == "rejected"
+    assert dead_lettered.outcome == "rejected"
+    assert dead_lettered.disposition == "dead_lettered"
     assert dead_lettered.at == 200
     assert trace_end(steps(D, B)).outcome == NOT_NOTED
     assert trace_end([]).outcome == NOT_NOTED
     auto_ack_identity = encode_identity(ConsumerIdentity("t", "", "", "", auto_ack=True, get=False))
     assert trace_end(steps(D, B, R, identity=auto_ack_identity)).at == 200
     assert trace_end(steps(D, identity=auto_ack_identity)).outcome == "acked"
-    assert set(OUTCOMES) - {"ready", "unacked", "dying", "unknown"} <= set(EVENT_NAMES.values())
+    assert set(OUTCOMES) - {"ready", "unacked", "dying", "unknown", "maxlen"} <= set(EVENT_NAMES.values())
     assert JournalRecord(A, UNKNOWN, UNKNOWN, 0, 1, 1).is_time_unknown

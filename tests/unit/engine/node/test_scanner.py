@@ -252,6 +252,25 @@ def test_a_selection_can_omit_earlier_losses(queue: RandomQueue) -> None:
     assert messages == [message for message in queue.select(selection, 0) if message not in earlier] != []
 
 
+def test_a_selection_of_the_previous_release_gains_no_dead_letters() -> None:
+    queue = RandomQueue(0)
+    queue.add_messages(2)
+    events = Coalescer()
+    events.add((MessageEvent.REJECTED, None), 0, 2, queue.now)
+    events.add((MessageEvent.DEAD_LETTERED, None), 1, 2, queue.now)
+    queue.settle([0, 1])
+    queue.propose(encode_journal(events.journal(queue.now, 0)))
+    source = Source(queue.replicas[0], InlineReader())
+    rejected = MessageSelection(history=True, outcomes=("rejected",))
+    for cluster_format, expected in ((18, queue.messages[:1]), (19, queue.messages)):
+        bounded = asyncio.run(Scanner(replace(source, cluster_format=cluster_format), rejected).bound())
+        assert asyncio.run(scan(source, bounded)) == (expected, {})
+
+    bounded = asyncio.run(Scanner(source, replace(rejected, dispositions=("dead_lettered",))).bound())
+    as_sent_by_an_older_worker = replace(bounded, dispositions=())
+    assert asyncio.run(scan(source, as_sent_by_an_older_worker)) == (queue.messages[1:], {})
+
+
 def test_a_consumer_is_found_by_its_displayed_name(queue: RandomQueue) -> None:
     source = Source(queue.replicas[0], InlineReader())
     messages, _ = asyncio.run(scan(source, MessageSelection(history=True, consumer="two@host")))

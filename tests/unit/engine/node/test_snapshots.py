@@ -90,6 +90,38 @@ def test_history_is_released_only_under_current_settings() -> None:
     assert state.kept == 3
 
 
+@pytest.mark.parametrize(
+    ("settings", "free_bytes", "acked", "limit"),
+    [
+        (QueueSettings(), 1 << 40, 10, "none"),
+        (QueueSettings(retention_bytes=20), 1 << 40, 10, "size"),
+        (QueueSettings(retention=45_000), 1 << 40, 10, "age"),
+        (QueueSettings(retention_bytes=400, retention=25_000), 1 << 40, 10, "age"),
+        (QueueSettings(), 0, 10, "disk"),
+        (QueueSettings(retention_bytes=20), 1 << 40, 1, "backlog"),
+    ],
+)
+def test_the_limit_that_has_released_history_is_reported(
+    settings: QueueSettings, free_bytes: int, acked: int, limit: str
+) -> None:
+    state = QueueState()
+    for serial in range(1, 11):
+        batch = entries.encode_batch(1, serial, [7], [b"\0\0", b"\0\0\0\0", b"", b"x"])
+        state.apply(serial, entries.encode_publish(10_000 * serial, batch))
+    state.apply(11, entries.encode_settle(SettleOutcome.ACK, [(0, acked)]))
+    replication = FakeReplication()
+    replication.log.stats = lambda: SimpleNamespace(bytes=1 << 20, deleted_bytes=0)
+    replication.log.free_bytes = lambda: free_bytes
+    replica, queues = host_replica(state, replication)
+    replica.clock = lambda: 100_000
+    replica.snapshot_index = 0
+    queues.current_settings = lambda group: settings
+    scheduler = Snapshots(cast(Replication, replication), cast(Queues, queues), Metadata())
+    scheduler.check(1000.0)
+    assert (state.kept == 0) == (limit == "none")
+    assert scheduler.find_history_limit(replica) == limit
+
+
 def test_space_that_is_being_freed_does_not_shorten_the_retention() -> None:
     replication = FakeReplication()
     replication.log.stats = lambda: SimpleNamespace(bytes=2 << 30, deleted_bytes=2 << 30)

@@ -22,10 +22,12 @@ from brokers.embedded.engine.control.api.base import (
     VhostCommand,
     declare,
 )
+from brokers.embedded.engine.control.dead_letter_causes import OriginKey
 from brokers.embedded.engine.control.message_rows import (
     DeadLetterQueue,
     DeadLetterSummary,
     DelayedSummary,
+    HistoryReach,
     Message,
     Receiver,
     Replay,
@@ -123,6 +125,8 @@ class ReplaySummary(Struct, frozen=True):
     sizes: Mapping[str, int]
     priorities: list[int]
     has_deduplication_header: bool
+    persistent: Annotated[int, Since(19)] = 0
+    without_expiration: Annotated[int, Since(19)] = 0
 
 
 class Scanned(Struct, frozen=True):
@@ -159,6 +163,27 @@ class ScanMessages(QueueCommand[Scanned]):
     max_bytes: Natural = DEFAULT_PREVIEW_BYTES
     wire_headers: bool = False
     with_summary: bool = True
+    origin_key: Annotated[OriginKey | None, Since(19)] = None
+    """Groups the summary by the origin of each dead letter, instead of its routing key."""
+
+
+class Digested(Struct, frozen=True):
+    positions: list[int]
+    digests: list[int]
+    next: int | None
+    search_gaps: SearchGaps
+
+
+@declare("digest_messages", "read", "queue leader", timeout_s=_BATCH_TIMEOUT_S)
+class DigestMessages(QueueCommand[Digested]):
+    """Hash the oldest part of a selection, so that a message and its dead letters have the same digest.
+
+    ``died_in`` omits the messages that were never dead-lettered from that queue.
+    """
+
+    SINCE_FORMAT: ClassVar[int] = 19
+    selection: MessageSelection
+    died_in: str = ""
 
 
 @declare("queue_cursor", "read", "queue leader")
@@ -258,6 +283,8 @@ class ReadBody(QueueCommand[BodyChunk]):
 
 class Timeline(Struct, frozen=True):
     buckets: list[TimelineBucket]
+    reach: Annotated[HistoryReach | None, Since(19)] = None
+    """None if the queue is transient, or its leader runs 1.0.0."""
 
 
 @declare("timeline", "read", "queue leader", timeout_s=_HISTORY_TIMEOUT_S)

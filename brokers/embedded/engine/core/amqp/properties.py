@@ -31,6 +31,8 @@ USER_ID = 0x0010
 """The flag of the property ``user_id``."""
 HEADERS = 0x2000
 """The flag of the property ``headers``."""
+DELIVERY_MODE = 0x1000
+"""The flag of the property ``delivery_mode``."""
 REPLY_TO = 0x0200
 """The flag of the property ``reply_to``."""
 TIMESTAMP = 0x0040

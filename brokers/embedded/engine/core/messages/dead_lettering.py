@@ -45,11 +45,20 @@ REASONS: Mapping[SettleOutcome, str] = {
 """The ``x-death`` reason for each outcome that dead-letters a message."""
 
 X_DEATH = "x-death"
+ENCODED_X_DEATH = b"\x07x-death"
 MAX_COUNT = 2**63 - 1
 """Counts saturate at this value, the largest signed 64-bit integer."""
 
 _BEFORE_HEADERS = (0x8000, 0x4000)
 """The flags of the short-string properties that precede the headers table."""
+_CHANGED_HEADERS = frozenset(
+    {"CC"}
+    | {
+        f"x-{ordinal}-death-{name}"
+        for ordinal in ("first", "last")
+        for name in ("reason", "queue", "exchange")
+    }
+)
 _INT64 = Struct(">q")
 _size = Struct(">I")
 
@@ -138,7 +147,7 @@ def death_fields_span(header: bytes) -> tuple[int, int]:
     """Return the (start, end) offsets of ``x-death`` and all later headers. They are equal if it is absent."""
     start, end = _table_span(header, HEADER.unpack_from(header)[3])
     start += 4
-    while start < end and not header.startswith(b"\x07x-death", start):
+    while start < end and not header.startswith(ENCODED_X_DEATH, start):
         start = value_end(header, start + 1 + header[start])
     return min(start, end), end
 
@@ -148,6 +157,20 @@ def replace_last_fields(header: bytes, start: int, end: int, fields: bytes) -> b
     table = _table_span(header, HEADER.unpack_from(header)[3])[0]
     size = _size.pack(start - table - 4 + len(fields))
     return b"".join((header[:table], size, header[table + 4 : start], fields, header[end:]))
+
+
+def strip_deaths(header: bytes) -> bytes:
+    """Return the part of a content header that a message shares with its dead letters."""
+    # The constant field makes a missing table equal to an empty one.
+    return rewrite_header(header, {X_DEATH: ENCODED_X_DEATH + b"V"}, _CHANGED_HEADERS, expires=False)
+
+
+def has_died_in(header: bytes, queue: str) -> bool:
+    """Return whether any entry of ``x-death`` names ``queue``."""
+    field = encode_field("queue", queue)
+    return field in header and any(
+        field in header[start:end] for start, end in array_values(header, X_DEATH.encode())
+    )
 
 
 def build_dead_letter(

@@ -129,6 +129,10 @@ class Forwarding:
     def has(self, group: int, position: int) -> bool:
         return self._committed.has(group, position) or self._uncommitted.has(group, position)
 
+    def has_any_copy(self, position: int) -> bool:
+        groups = {*self._committed.by_group, *self._uncommitted.by_group}
+        return any(self.has(group, position) for group in groups)
+
     def add(self, group: int, first: int, end: int) -> None:
         self._uncommitted.add(group, first, end)
         self.unproposed.add(group, first, end)

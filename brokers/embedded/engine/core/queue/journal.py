@@ -60,6 +60,11 @@ class MessageEvent(IntEnum):
     """Redriven by an operator."""
     DISCARDED = 15
     """Discarded by an operator."""
+    DEAD_LETTER_DROPPED = 16
+    """Accompanies ``DEAD_LETTERED`` if no queue has stored the dead letter."""
+
+
+DEAD_LETTER_DROPPED_FORMAT: Final = 19
 
 
 EVENT_BY_OUTCOME: Final[Mapping[SettleOutcome, MessageEvent]] = {

@@ -10,9 +10,11 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator
 from operator import itemgetter
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, Literal, NamedTuple, TypeVar
 
 Point = TypeVar("Point")
+HistoryLimit = Literal["none", "size", "age", "disk", "memory", "backlog", "unknown"]
+"""What decides how far back a history reaches. ``backlog``: an unsettled message extends it beyond its limits."""
 
 
 def downsample(points: list[Point], max_points: int) -> None:
@@ -78,10 +80,22 @@ class RetentionMarks:
 
     def oldest_within(self, max_bytes: int, max_age: int, now: int) -> int:
         """Return the first position to retain like ``keep_from``, but keep all messages since the last sample."""
-        by_size = bisect_right(self._marks, self.total - max_bytes, key=lambda mark: mark.size)
-        by_age = bisect_right(self._marks, now - max_age, key=lambda mark: mark.stamp)
+        by_size, by_age = self._count_exceeding(max_bytes, max_age, now)
         offset = max(by_size, by_age, 1) - 1
         return self._marks[offset].position if self._marks else 0
+
+    def find_limit(self, max_bytes: int, max_age: int, now: int) -> HistoryLimit:
+        """Return the limit that decides the result of ``keep_from``, or ``none`` if neither is reached."""
+        by_size, by_age = self._count_exceeding(max_bytes, max_age, now)
+        if by_size > by_age or max_bytes <= 0:
+            return "size"
+        return "age" if by_age else "none"
+
+    def _count_exceeding(self, max_bytes: int, max_age: int, now: int) -> tuple[int, int]:
+        """Return the numbers of samples beyond the size limit, and beyond the age limit."""
+        by_size = bisect_right(self._marks, self.total - max_bytes, key=lambda mark: mark.size)
+        by_age = bisect_right(self._marks, now - max_age, key=lambda mark: mark.stamp)
+        return by_size, by_age
 
     def first_after(self, position: int) -> RetentionMark | None:
         """Return the first retention sample after message ``position``, or None."""

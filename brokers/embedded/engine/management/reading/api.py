@@ -36,7 +36,9 @@ class ReadingApi(ManagementApi):
         index = self._reading.cause_indexes.get(replica.group)
         names = {number: node.name for number, node in self._state.nodes.items()}
         known_causes = index if index and index.leader is replica.leader else None
-        return Source(replica, self._reading.reader, names, known_causes, self._reading.id_indexer)
+        return Source(
+            replica, self._reading.reader, names, known_causes, self._reading.id_indexer, self._peers.format
+        )
 
     def _scanner(
         self, queue: LeaderQueue, selection: MessageSelection, *, newest_first: bool = False

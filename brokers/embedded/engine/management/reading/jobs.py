@@ -57,6 +57,7 @@ class ScanJob(Generic[AnySink]):
     parts: Sequence[EntryPart]
     """The entries to read instead, in order, if ``index_columns`` is empty."""
     sink: AnySink
+    matches_original_key: bool = True
 
     def __call__(self, view: LogView) -> tuple[int, AnySink, Counter[str]]:
         """Return the boundary between searched and remaining positions, the sink, and the search gaps.
@@ -66,7 +67,7 @@ class ScanJob(Generic[AnySink]):
         selection = self.selection
         deadline = thread_time() + JOB_CPU_S
         gaps = Counter[str]()
-        criteria = HistoryFilter.of(selection)
+        criteria = HistoryFilter.of(selection, matches_original_key=self.matches_original_key)
         is_filtered = not criteria.matches_all or bool(selection.causes)
         reached = self.first + len(self.mask) if self.newest_first else self.first
         for parts, payloads in self._read_chunks(view):

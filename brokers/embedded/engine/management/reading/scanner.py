@@ -15,9 +15,15 @@ from itertools import chain, islice
 from time import perf_counter
 from typing import Final, Protocol
 
+from brokers.embedded.engine.cluster_format import NEWEST_FORMAT
 from brokers.embedded.engine.control.identifiers import check_ids
 from brokers.embedded.engine.control.message_codec import parse_search
-from brokers.embedded.engine.control.message_outcomes import OUTCOMES, UNKNOWN, UNSETTLED_STATES
+from brokers.embedded.engine.control.message_outcomes import (
+    FORMER_OUTCOMES,
+    OUTCOMES,
+    UNKNOWN,
+    UNSETTLED_STATES,
+)
 from brokers.embedded.engine.control.message_selection import MessageSelection
 from brokers.embedded.engine.control.protocol import bad_params, no_quorum, too_busy
 from brokers.embedded.engine.core.messages.searchable_body import SearchGap
@@ -42,7 +48,11 @@ from brokers.embedded.engine.management.reading.jobs import (
 )
 from brokers.embedded.engine.management.reading.process import Reader
 from brokers.embedded.engine.management.reading.sinks import AnySink, MessageBatch, Sink
-from brokers.embedded.engine.management.reading.snapshot import MAX_SNAPSHOT_RUNS, SelectionSnapshot
+from brokers.embedded.engine.management.reading.snapshot import (
+    MAX_SNAPSHOT_RUNS,
+    NewerCriteria,
+    SelectionSnapshot,
+)
 from brokers.embedded.engine.node.pacing import Pacer
 from brokers.embedded.engine.node.queues.replicas import QueueReplica
 from brokers.embedded.engine.storage.view import LogView
@@ -77,6 +87,7 @@ class Source:
     node_names: Mapping[int, str] = field(default_factory=dict)
     known_causes: KnownCauses | None = None
     id_indexer: IdIndexer | None = None
+    cluster_format: int = NEWEST_FORMAT
 
     def create_view(self, index_ranges: Iterable[range]) -> LogView:
         """Return a view with as many of the leading log indexes as fit."""
@@ -127,6 +138,12 @@ class Scanner:
     """
 
     def __init__(self, source: Source, selection: MessageSelection, *, newest_first: bool = False) -> None:
+        self._snapshot = SelectionSnapshot.decode(selection.snapshot) if selection.snapshot else None
+        newer_criteria = None if self._snapshot is None else self._snapshot.newer_criteria
+        if newer_criteria is not None:
+            selection = newer_criteria.restore(selection)
+        self._has_former_meaning = newer_criteria is None and bool(selection.cursor or selection.snapshot)
+        """True if 1.0.0 may have bounded the selection. Its plan must not gain the dead letters that match now."""
         _validate(selection)
         state = source.replica.state
         self.gaps = Counter[str]()
@@ -134,7 +151,6 @@ class Scanner:
         self._replica = source.replica
         self._selection = selection
         self._newest_first = newest_first
-        self._snapshot = SelectionSnapshot.decode(selection.snapshot) if selection.snapshot else None
         bounded_first = selection.first if selection.cursor else state.kept
         self.expected_from = bounded_first if self._snapshot is None else self._snapshot.kept
         """Messages that retention has removed are reported as missing from this position on."""
@@ -144,7 +160,7 @@ class Scanner:
         self._chosen = (
             None if selection.positions is None else IntervalSet(0, to_runs(sorted(selection.positions)))
         )
-        self._needs_traces = selection.settled_since is not None or bool(
+        self._needs_traces = selection.needs_settled or bool(
             selection.consumer or set(selection.outcomes).difference(UNSETTLED_STATES)
         )
         self._window: _Window | None = None
@@ -174,7 +190,11 @@ class Scanner:
             self.expected_from = replica.state.kept
             self.first = min(self.end, max(self.first, min(replica.state.settled.floor, self.expected_from)))
         has_relocated = selection.history and self.first < self.expected_from
-        if snapshot is None and (selection.outcomes or self._needs_traces or has_relocated):
+        criteria = (
+            NewerCriteria.of(selection) if self._source.cluster_format >= NewerCriteria.SINCE_FORMAT else None
+        )
+        has_newer_key = bool(selection.routing_key) and criteria is not None
+        if snapshot is None and (selection.outcomes or self._needs_traces or has_relocated or has_newer_key):
             runs = list(islice(self._find_exceptions(self.first, self.end), MAX_SNAPSHOT_RUNS + 1))
             if len(runs) > MAX_SNAPSHOT_RUNS:
                 raise too_busy(
@@ -182,7 +202,10 @@ class Scanner:
                     "or do not filter by state"
                 )
             snapshot = SelectionSnapshot(
-                replica.clock() if self._needs_traces else 0, self.expected_from, IntervalSet(0, runs)
+                replica.clock() if self._needs_traces else 0,
+                self.expected_from,
+                IntervalSet(0, runs),
+                criteria,
             )
             if self._needs_traces and (leader := replica.leader) is not None:
                 leader.recorder.separate_later_events(snapshot.stamp)
@@ -229,6 +252,7 @@ class Scanner:
                 return sink
             kept = self._replica.state.kept
             job = ScanJob(window.content, self._newest_first, first, mask, (), (), sink)
+            job.matches_original_key = not self._has_former_meaning
             view = self._read_next_entry(job) if self._is_at_unreadable_entry else self._locate(job)
             if view is None:
                 return sink
@@ -370,17 +394,27 @@ class Scanner:
             raise bad_params(
                 "a transient queue does not record its deliveries, so it cannot be filtered by consumer"
             )
-        times = 1000 * (selection.settled_since or 0), float("inf") if snapshot is None else snapshot.stamp
+        latest = float("inf") if snapshot is None else snapshot.stamp
+        if selection.settled_before is not None:
+            latest = min(latest, 1000 * selection.settled_before - 1)
+        times = 1000 * (selection.settled_since or 0), latest
         labels = await self._source.read_journals(
             OutcomeLabels(first, end, times, selection.consumer.lower(), self._source.node_names)
         )
-        untraced = masks.intersect(settled, labels.select({UNKNOWN}.difference(selection.outcomes)))
+        untraced = bytes(end - first)
+        if UNKNOWN not in selection.outcomes:
+            untraced = masks.intersect(settled, labels.select_untraced())
         if selection.outcomes:
-            settled = masks.intersect(settled, labels.select(selection.outcomes))
-        if selection.settled_since is None:
-            mask = masks.unite(mask, settled)
+            with_outcome = labels.select_outcomes(
+                selection.outcomes, includes_dead_lettered=not self._has_former_meaning
+            )
+            settled = masks.intersect(settled, with_outcome)
+        if selection.dispositions:
+            settled = masks.intersect(settled, labels.select_dispositions(selection.dispositions))
+        if selection.needs_settled:
+            mask = masks.intersect(settled, labels.select_settled())
         else:
-            mask = masks.intersect(settled, labels.select(set(OUTCOMES) - {UNKNOWN}))
+            mask = masks.unite(mask, settled)
         if selection.consumer:
             mask = masks.intersect(mask, labels.received)
         return mask, masks.subtract(untraced, mask)
@@ -503,10 +537,10 @@ def _validate(selection: MessageSelection) -> None:
         raise bad_params(str(error)) from error
     allowed = OUTCOMES if selection.history else UNSETTLED_STATES
     for outcome in selection.outcomes:
-        if outcome not in allowed:
+        if outcome not in allowed and not (selection.history and outcome in FORMER_OUTCOMES):
             raise bad_params(f"'outcome' must be one of {', '.join(allowed)}, not {outcome:.40}")
-    if selection.settled_since is not None and not selection.history:
-        raise bad_params("'settled_since' applies only to the history")
+    if selection.needs_settled and not selection.history:
+        raise bad_params("'disposition', 'settled_since' and 'settled_before' apply only to the history")
     if len(selection.positions or ()) > MAX_CHOSEN_POSITIONS:
         raise bad_params(
             f"a selection can list at most {MAX_CHOSEN_POSITIONS} positions; use a range or a filter"

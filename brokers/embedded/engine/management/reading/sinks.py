@@ -4,13 +4,26 @@ from __future__ import annotations
 
 from collections import Counter
 from dataclasses import dataclass, field
+from hashlib import blake2b
 from typing import ClassVar, Final, NamedTuple, TypeVar
 
-from brokers.embedded.engine.control.dead_letter_causes import Cause, cause_details, classify
+from brokers.embedded.engine.control.dead_letter_causes import (
+    Cause,
+    OriginKey,
+    cause_details,
+    classify,
+    find_last_death,
+)
 from brokers.embedded.engine.control.message_codec import message_to_json, wire_headers_of
 from brokers.embedded.engine.control.message_rows import Message
-from brokers.embedded.engine.core.amqp.properties import decode_properties, property_offset
+from brokers.embedded.engine.core.amqp.properties import (
+    DELIVERY_MODE,
+    EXPIRATION,
+    decode_properties,
+    property_offset,
+)
 from brokers.embedded.engine.core.amqp.routes import split_route
+from brokers.embedded.engine.core.messages.dead_lettering import has_died_in, strip_deaths
 from brokers.embedded.engine.core.queue.deduplication import DEDUPLICATION_HEADER
 from brokers.embedded.engine.core.queue.priorities import PRIORITY_FLAG
 
@@ -19,6 +32,8 @@ MAX_SINK_BYTES: Final = 4 << 20
 MAX_SUMMARY_ROUTES: Final = 1000
 MAX_BLOCK_CAUSES: Final = 255
 """A label is one byte, and 0 means no message."""
+DIGEST_BYTES: Final = 7
+_PERSISTENT: Final = 2
 _DEDUPLICATION_HEADER: Final = DEDUPLICATION_HEADER.encode()
 
 
@@ -67,22 +82,56 @@ class Totals(Sink):
     """The statistics from which a plan predicts the effect of republishing the messages."""
 
     body_bytes: int = 0
-    counts: Counter[bytes] = field(default_factory=Counter)
-    sizes: Counter[bytes] = field(default_factory=Counter)
-    """The number of messages, and their body bytes, by route."""
+    origin_key: OriginKey | None = None
+    has_one_key: bool = False
+    """True if all messages are known to have the key of the first one."""
+    counts: Counter[str] = field(default_factory=Counter)
+    sizes: Counter[str] = field(default_factory=Counter)
+    """The number of messages, and their body bytes, by routing key or else by ``origin_key``."""
     priorities: set[int] = field(default_factory=set)
     has_deduplication_header: bool = False
+    persistent: int = 0
+    without_expiration: int = 0
 
     def add(self, message: StoredMessage) -> None:
         super().add(message)
         _, _, route, header, body = message
         self.body_bytes += len(body)
-        if route in self.counts or len(self.counts) < MAX_SUMMARY_ROUTES:
-            self.counts[route] += 1
-            self.sizes[route] += len(body)
+        key = next(iter(self.counts)) if self.has_one_key and self.counts else self._find_key(route, header)
+        if key in self.counts or len(self.counts) < MAX_SUMMARY_ROUTES:
+            self.counts[key] += 1
+            self.sizes[key] += len(body)
+        offset = property_offset(header, DELIVERY_MODE)
+        self.persistent += offset is not None and header[offset] == _PERSISTENT
+        self.without_expiration += property_offset(header, EXPIRATION) is None
         offset = property_offset(header, PRIORITY_FLAG)
         self.priorities.add(0 if offset is None else header[offset])
         self.has_deduplication_header |= _DEDUPLICATION_HEADER in header
+
+    def _find_key(self, route: bytes, header: bytes) -> str:
+        death = None if self.origin_key is None else find_last_death(header)
+        if self.origin_key == "queue":
+            return "" if death is None else death.queue
+        return split_route(route)[1] if death is None else death.routing_key
+
+
+@dataclass
+class Digests(Sink):
+    """Hashes each message so that it equals its dead letters. See ``DigestMessages``."""
+
+    decodes: ClassVar[bool] = True
+    died_in: str = ""
+    positions: list[int] = field(default_factory=list)
+    digests: list[int] = field(default_factory=list)
+
+    def add(self, message: StoredMessage) -> None:
+        if self.died_in and not has_died_in(message.header, self.died_in):
+            return
+        super().add(message)
+        digest = blake2b(strip_deaths(message.header), digest_size=DIGEST_BYTES)
+        digest.update(message.body)
+        self.positions.append(message.position)
+        self.digests.append(int.from_bytes(digest.digest()))
 
 
 @dataclass

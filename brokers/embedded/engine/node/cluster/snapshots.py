@@ -20,6 +20,7 @@ from brokers.embedded.engine.core.metadata.state_machine import Metadata
 from brokers.embedded.engine.core.pacing import STEP_S
 from brokers.embedded.engine.core.queue.following import MAX_LOG_FRACTION
 from brokers.embedded.engine.core.queue.positions import RUN_BYTES
+from brokers.embedded.engine.core.queue.retention import HistoryLimit
 from brokers.embedded.engine.core.raft.records import METADATA_GROUP
 from brokers.embedded.engine.node.cluster.replication import Replication
 from brokers.embedded.engine.node.queues.manager import Queues
@@ -189,13 +190,20 @@ class Snapshots:
     def _take_snapshot(self, replica: DurableReplica, now: float) -> None:
         state = replica.state
         state.retain_from = self._retain_from(replica)
+        limit = self._find_reached_limit(replica)
         if state.retain_from is not None:
-            state.retain_from = max(state.retain_from, self._first_position_within_memory(replica, now))
+            within_memory = self._first_position_within_memory(replica, now)
+            if within_memory > state.retain_from:
+                state.retain_from = within_memory
+                limit = "memory"
         held = replica.first_held_position(now)
         if held is not None and (state.retain_from is None or held < state.retain_from):
             state.retain_from = held
         # Must precede the dump, so that the snapshot omits the messages that this releases.
+        kept_before = state.kept
         keep_from = state.keep_from()
+        if state.kept > kept_before and limit != "none":
+            replica.last_history_limit = limit
         unread = [
             indexes[replica.group] + 1
             for indexes, until in self._readers.values()
@@ -221,6 +229,26 @@ class Snapshots:
             return replica.state.kept if factor > 0.0 else None
         size = int(settings.retention_bytes * factor)
         return replica.state.marks.keep_from(size, int(settings.retention * factor), replica.clock())
+
+    def find_history_limit(self, replica: DurableReplica) -> HistoryLimit:
+        """Return what decides how far back the history of ``replica`` reaches."""
+        state = replica.state
+        limit = self._find_reached_limit(replica)
+        if limit == "none":
+            return replica.last_history_limit if state.kept else "none"
+        retain_from = self._retain_from(replica)
+        first_within_limits = state.next_position if retain_from is None else retain_from
+        return "backlog" if state.first_uncompacted() < first_within_limits else limit
+
+    def _find_reached_limit(self, replica: DurableReplica) -> HistoryLimit:
+        """Return the limit that decides the result of ``_retain_from``."""
+        settings = self._queues.current_settings(replica.group)
+        factor = self._retention_factor()
+        if settings is None:
+            return "none" if factor > 0.0 else "disk"
+        size = int(settings.retention_bytes * factor)
+        limit = replica.state.marks.find_limit(size, int(settings.retention * factor), replica.clock())
+        return "disk" if factor < 1.0 and limit != "none" else limit
 
     def _first_position_within_memory(self, replica: DurableReplica, now: float) -> int:
         """Limit retained history by the memory that its index needs, and return the oldest position to keep.

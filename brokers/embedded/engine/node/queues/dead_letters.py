@@ -22,6 +22,7 @@ from brokers.embedded.engine.core.metadata.state_machine import Metadata
 from brokers.embedded.engine.core.metadata.topology import DELAY_QUEUE, DELETED_NAME, QueueInfo
 from brokers.embedded.engine.core.pacing import STEP_S
 from brokers.embedded.engine.core.queue.deduplication import exempt
+from brokers.embedded.engine.core.queue.journal import DEAD_LETTER_DROPPED_FORMAT, MessageEvent
 from brokers.embedded.engine.core.queue.settings import QueueSettings
 from brokers.embedded.engine.core.queue_protocol.expiry_and_limits import (
     MAX_UNROUTABLE_DELAY_MS,
@@ -226,6 +227,7 @@ class DeadLetterPublisher:
             self._on_answered,
             self._on_answered,
         )
+        self.forwarder.on_dropped = self._record_dropped
         self.unstored = Forwarder[None](lambda _: None, lambda _: None, frees_space=True)
         """Forwards the dead letters of rejected publishes. The queue does not store them, so there is no retry."""
         self._reported_reasons = RecentDict[str, None]()
@@ -238,6 +240,10 @@ class DeadLetterPublisher:
             _log.warning(
                 "cannot route a dead letter of %s; stored messages stay in the queue: %s", self._queue, reason
             )
+
+    def _record_dropped(self, position: int) -> None:
+        if self.leader.publishes.cluster_format() >= DEAD_LETTER_DROPPED_FORMAT:
+            self.leader.recorder.record_run(MessageEvent.DEAD_LETTER_DROPPED, None, position, position + 1)
 
     def _on_answered(self, confirmed: Sequence[int] = ()) -> None:
         """Settle the messages whose dead letters are committed or have no target, and continue with others."""

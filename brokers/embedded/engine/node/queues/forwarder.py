@@ -47,6 +47,8 @@ class Attempt(Generic[Receipt]):
     accepted: list[QueueProxy] = field(default_factory=list)
     rejected: list[QueueProxy] = field(default_factory=list)
     deleted: list[QueueProxy] = field(default_factory=list)
+    final_rejections: int = 0
+    """The number of queues that count as ``accepted`` without having stored the message."""
 
 
 @dataclass(eq=False, slots=True)
@@ -63,6 +65,8 @@ class _TargetSink(Generic[Receipt]):
     def on_nacked(self, first: int, last: int) -> None:
         # Decided now, because a fence can be lifted before the other queues answer.
         if self.forwarder.is_final(self.proxy):
+            for tag in range(first, last + 1):
+                self.forwarder.in_flight[tag].final_rejections += 1
             self.on_acked(first, last)
         else:
             self.forwarder.answer(self, first, last, lambda attempt: attempt.rejected)
@@ -279,6 +283,8 @@ class RetryingForwarder(PositionForwarder):
         super().__init__(forwarding, on_confirmed, lambda positions: on_retained(), frees_space=True)
         self.retries_when_full = True
         """If false, only a fenced queue is retried, and a full one loses the message."""
+        self.on_dropped: Callable[[int], None] = lambda position: None
+        """Receives the position of a message that is about to be confirmed although no queue has stored it."""
         self.sending: set[int] = set()
         """The positions of the messages in flight."""
         self._source_group = source_group
@@ -317,6 +323,7 @@ class RetryingForwarder(PositionForwarder):
             identity = f"{self._source_group} {position} {stamp}".encode()
             self.forward(position, ready, route, header, body, identity=identity)
         elif not self._forwarding.is_waiting(position):
+            self._report_if_dropped(position)
             self._on_confirmed([position])
 
     def next_retry_at(self) -> int:
@@ -370,7 +377,14 @@ class RetryingForwarder(PositionForwarder):
         # The retry for a deleted queue routes the message again, and so finds any queue that has replaced it.
         for proxy in attempt.rejected + attempt.deleted:
             self._block(proxy, position)
-        return not self._forwarding.is_waiting(position)
+        is_complete = not self._forwarding.is_waiting(position)
+        if is_complete and attempt.final_rejections == len(attempt.accepted):
+            self._report_if_dropped(position)
+        return is_complete
+
+    def _report_if_dropped(self, position: int) -> None:
+        if not self._forwarding.has_any_copy(position):
+            self.on_dropped(position)
 
     def _block(self, proxy: QueueProxy, position: int) -> None:
         target = self._blocked.get(proxy.group) or self._blocked.setdefault(

@@ -28,6 +28,7 @@ from brokers.embedded.engine.core.queue.entries import (
 )
 from brokers.embedded.engine.core.queue.journal import JournalApplied
 from brokers.embedded.engine.core.queue.positions import RUN_BYTES
+from brokers.embedded.engine.core.queue.retention import HistoryLimit
 from brokers.embedded.engine.core.queue.settings import QueueSettings
 from brokers.embedded.engine.core.queue.state import Enqueued, QueueState, SettledRuns
 from brokers.embedded.engine.core.queue_protocol.leader import QueueLeader
@@ -120,6 +121,8 @@ class QueueReplica:
         self.message_counts = MessageCounts()
         self._last_leadership = (0, 0)
         """The last term in which this node led, and the number of leader restarts in that term."""
+        self.last_history_limit: HistoryLimit = "unknown"
+        """The limit that last released history in this process."""
         self.holds: dict[str, tuple[int, float]] = {}
         """The first position that each reader needs, and the loop time at which that hold expires."""
         self.unjournaled: UnjournaledEvents | None = None
