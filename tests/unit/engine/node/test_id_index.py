@@ -246,15 +246,18 @@ def create_queue(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Ca
         queue.storage.log.close()
 
 
-@pytest.mark.parametrize("seed", [0, pytest.param(1, marks=pytest.mark.slow), 2])
+@pytest.mark.parametrize("seed", [0, 2, pytest.param(1, marks=pytest.mark.slow)])
 def test_random_selections_are_the_same_with_the_index(
     create_queue: Callable[[int], StoredQueue], monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:
     async def check() -> None:
         matches = 0
         for disturb in (queue.damage_index, queue.compact_log, queue.restart, queue.damage_index):
-            for _round in range(2):  # The first one gives way to the searches.
-                await queue.indexer.update()
+            with monkeypatch.context() as patch:
+                if seed & 1:
+                    patch.setattr(jobs, "JOB_CPU_S", 0)  # Each record gets a block of its own.
+                for _round in range(2):  # The first one gives way to the searches.
+                    await queue.indexer.update()
             disturb()
             queue.run_traffic(5)
             for number in range(8):
@@ -264,10 +267,9 @@ def test_random_selections_are_the_same_with_the_index(
                 matches += len(expected[0])
         assert matches > 100
 
-    if seed & 1:
-        monkeypatch.setattr(jobs, "JOB_CPU_S", 0)  # Each record gets a block of its own.
-    if seed & 2:
+    if seed:
         monkeypatch.setattr(id_lookup, "MAX_HITS", 3)
+    if seed & 2:
         monkeypatch.setattr(scanner, "MAX_VIEW_ADDITIONS", 2)
         monkeypatch.setattr(scanner, "MAX_WINDOW_POSITIONS", 90)
     queue = create_queue(seed)
