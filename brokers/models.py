@@ -139,7 +139,9 @@ class Masking:
 
     @property
     def masker(self) -> Masker:
-        return Masker(self.mask_for, MessageSchema.decode)
+        return Masker(
+            self.mask_for, MessageSchema.decode, schema_content_types=MessageSchema.list_content_types
+        )
 
 
 class ClusterQuerySet(models.QuerySet["Cluster"]):
@@ -923,6 +925,12 @@ class MessageSchema(models.Model):
                 schema = None
             bodies.append(Body(body_of(row), content_type, encoding, not row["truncated"], schema))
         return decode_bodies(bodies)
+
+    @classmethod
+    def list_content_types(cls, queue: str) -> list[str]:
+        """Return the content types of the schemas that apply to ``queue``. An empty one matches any."""
+        schemas = cls.objects.defer("definition")
+        return [schema.content_type for schema in schemas if matches_wildcard(schema.queues or "*", queue)]
 
     def matches(self, content_type: str, queue: str) -> bool:
         """Return whether this schema applies to a message with this content type in this queue."""

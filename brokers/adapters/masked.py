@@ -1,7 +1,8 @@
 """The adapter of a user to whom masking rules apply. See docs/decisions/0126-masking.md.
 
 It masks all message content that an adapter returns. It never sends a search to the broker, which would match the
-originals, so that even the length of an empty page could reveal a value. It searches the masked messages instead.
+originals, so that even the length of an empty page could reveal a value. It searches the masked messages instead,
+and lets the broker skip only those that cannot match. See docs/decisions/0167-search-signs.md.
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ from brokers.adapters.interfaces.browser import (
     MessageSelection,
     ScanPage,
     criteria_of,
+    remainder,
 )
 from brokers.adapters.interfaces.clients import Clients, RefusedData
 from brokers.adapters.interfaces.cluster import Cluster
@@ -36,6 +38,7 @@ from brokers.adapters.interfaces.dead_letters import (
 )
 from brokers.adapters.interfaces.messages import (
     DEFAULT_PREVIEW_BYTES,
+    MAX_JSON_BYTES,
     Message,
     Messages,
     MessageSearch,
@@ -44,6 +47,7 @@ from brokers.adapters.interfaces.messages import (
 from brokers.adapters.interfaces.retained import Retained
 from brokers.adapters.interfaces.tails import Tail, TailBatch, TailSource
 from brokers.adapters.listing import Listing
+from brokers.adapters.masked_search import create_candidate_filter
 from brokers.adapters.proxy import override
 from brokers.domain.content import SourceKey
 from brokers.domain.errors import RequestRejected
@@ -56,6 +60,8 @@ from brokers.embedded.engine.control.dead_letter_causes import (
 )
 from brokers.embedded.engine.control.error_headers import SUMMARY_HEADERS
 from brokers.embedded.engine.control.gate_rows import MAX_NAME_CHARACTERS
+from brokers.embedded.engine.core.messages.searchable_body import SCHEMA_FORMATS
+from brokers.embedded.engine.core.messages.table_values import from_json
 from brokers.system import clock
 from brokers.text.bodies.bounded_json import MAX_CHARS
 from brokers.text.bodies.json_text import is_json
@@ -68,6 +74,12 @@ BATCH_SIZE: Final = 25
 """Messages that are decoded together. Avro and Protobuf bodies of one batch share a limit on CPU time."""
 MAX_SEARCH_PAGE_SIZE: Final = 50
 """Messages that a search reads at a time, so that they are masked within ``Masker.timeout_s``."""
+MIN_SEARCH_PAGE_SIZE: Final = 10
+"""Reading only as many candidates as a list has room for would crawl when it is almost full."""
+MAX_PAGE_POSITIONS = 1 << 18
+"""The positions that one page of a narrowed search covers, unless it is full before."""
+PAGE_TIME_LIMIT_S = 5.0
+"""Only a page with thousands of candidates that do not match reaches this limit."""
 _MASKED_CRITERIA: Final = RANGE_CRITERIA | {
     "positions",
     "outcomes",
@@ -80,7 +92,6 @@ _MASKED_CRITERIA: Final = RANGE_CRITERIA | {
     "search",
 }
 _UNDECODED: Final = DecodedBody("binary", None)
-_SCHEMA_CONTENT_TYPE: Final = re.compile("proto|avro", re.IGNORECASE)
 _LONG_WORD: Final = re.compile(r"[A-Za-z0-9+/#]{16,}")
 _TRUNCATED_KEY: Final = re.compile(rf"[^,{{}} ][^,{{}}]{{{MAX_SHAPE_KEY_CHARS - 1},}}")
 _ENCODED_GROUP_NAME: Final = re.compile(r".:[0-9a-f]+")
@@ -97,6 +108,8 @@ class Masker:
     """Decodes the bodies of messages from the named queue."""
     timeout_s: float = 5.0
     """Time after which the rest of a page is masked entirely. A tiny compressed body can take a second."""
+    schema_content_types: Callable[[str], Sequence[str]] = lambda _queue: ("",)
+    """Returns the content types that ``decode`` reads with a schema in the named queue. "" stands for all."""
 
     def wrap(self, cluster: Cluster) -> Cluster:
         """Return ``cluster`` with masked reads. Redrives, replays and backups still transfer the originals."""
@@ -118,32 +131,43 @@ class Masker:
         """Return ``rows`` as the user may see them. A row that differs from its original has ``masked`` set."""
         if not (mask := self.mask_for(queue[0])):
             return rows
+        return [row for row, _ in self._mask_rows(mask, queue, rows)]
+
+    def _mask_rows(
+        self, mask: Mask, queue: QueueKey, rows: Sequence[Message]
+    ) -> Iterator[tuple[Message, bool]]:
+        """Yield each masked row, and whether its body is hidden because it is not readable as text."""
         deadline = clock.monotonic() + self.timeout_s
         batches = (rows[start : start + BATCH_SIZE] for start in range(0, len(rows), BATCH_SIZE))
         bodies = (body for batch in batches for body in self.decode(batch, queue[1]))
-        return [
-            _mask_message(mask, row, next(bodies))
-            if clock.monotonic() < deadline
-            else _mask_message(mask, {**row, "headers": {MASK: MASK}, "masked": True}, _UNDECODED)
-            for row in rows
-        ]
+        for row in rows:
+            if clock.monotonic() < deadline:
+                body = next(bodies)
+                yield _mask_message(mask, row, body), _text_of(row, body) is None
+            else:
+                yield _mask_message(mask, {**row, "headers": {MASK: MASK}, "masked": True}, _UNDECODED), True
 
     def search(
         self, queue: QueueKey, rows: Sequence[Message], query: str, gaps: Counter[str]
     ) -> list[Message]:
-        """Return the masked ``rows`` that match ``query``. Count the incompletely searched ones in ``gaps``."""
-        try:
-            search = MessageSearch.parse(query)
-        except ValueError as error:
-            raise RequestRejected(str(error)) from error
+        """Return the masked ``rows`` that match ``query``. Count the incompletely searched ones in ``gaps``.
+
+        Only rows that pass every ``CandidateFilter`` for the query are counted, or a count could reveal a value.
+        """
+        search = _parse_search(query)
         matches = []
-        for row in self.mask_messages(queue, rows):
-            fields = {"exchange": row["exchange"], "routing_key": row["routing_key"], **row["properties"]}
-            result = search.examine_values(fields, dict(row["headers"]), row["payload"].encode())
-            if result.is_match:
+        for row, is_unreadable in self._mask_rows(self.mask_for(queue[0]), queue, rows):
+            properties = {name: _to_value(value) for name, value in row["properties"].items()}
+            headers = {name: _to_value(value) for name, value in row["headers"].items()}
+            fields = {"exchange": row["exchange"], "routing_key": row["routing_key"], **properties}
+            body = row["payload"].encode()
+            is_match, gap = search.examine_values(fields, headers, body)
+            if gap == SearchGap.FIELDS_TOO_LARGE and len(body) <= MAX_JSON_BYTES:
+                gap = None  # The body is nested so deeply that it is shown as text, which has no fields.
+            if is_match:
                 matches.append(row)
-            elif result.gap or row["truncated"] or row["payload"] == MASK:
-                gaps[result.gap or SearchGap.MASKED] += 1
+            elif gap or row["truncated"] or is_unreadable:
+                gaps[gap or SearchGap.MASKED] += 1
         return matches
 
     def _peek(self, messages: Messages, queue: QueueKey, **options: Any) -> MessagePage:
@@ -254,6 +278,8 @@ class _MaskedBrowser(MessageBrowser):
         if sent.search == selection.search:
             page = self._browser.scan(queue, sent, **options)
             return replace(page, messages=self._masker.mask_messages(key, page.messages))
+        if (narrowed := self._search_candidates(queue, sent, selection.search, **options)) is not None:
+            return narrowed
         # ``count`` limits the matches. Reading only that many messages would crawl when a list is almost full.
         limit = options["count"]
         size = MAX_SEARCH_PAGE_SIZE
@@ -266,6 +292,64 @@ class _MaskedBrowser(MessageBrowser):
             if len(matches) <= limit:
                 return replace(page, messages=matches, search_gaps=gaps)
             size = [row["position"] for row in page.messages].index(matches[limit]["position"])
+
+    def _search_candidates(
+        self,
+        queue: SourceKey,
+        selection: MessageSelection,
+        query: str,
+        *,
+        count: int,
+        max_bytes: int,
+        newest_first: bool = False,
+        resume_at: int | None = None,
+    ) -> ScanPage | None:
+        """Return the next page of matches, or None if the broker cannot narrow this search.
+
+        The candidates depend on the originals. A page therefore ends after a fixed number of positions, or right
+        after its last match, and not where a response of the broker ends.
+        """
+        key = (queue[0], queue[1])
+        candidates = create_candidate_filter(_parse_search(query), self._masker.mask_for(key[0]))
+        # A node has no schemas, so it must be able to recognize the bodies that need one.
+        if candidates is None or not all(
+            map(SCHEMA_FORMATS.search, self._masker.schema_content_types(key[1]))
+        ):
+            return None
+        deadline = clock.monotonic() + PAGE_TIME_LIMIT_S
+        matches: list[Message] = []
+        gaps = Counter[str]()
+        searched = 0
+        max_positions = MAX_PAGE_POSITIONS
+        while True:
+            wanted = count - len(matches)
+            part = self._browser.scan_candidates(
+                queue,
+                remainder(selection, resume_at, newest_first),
+                candidates,
+                count=min(max(wanted, MIN_SEARCH_PAGE_SIZE), MAX_SEARCH_PAGE_SIZE),
+                max_positions=max_positions - searched,
+                newest_first=newest_first,
+            )
+            if part is None:
+                return None
+            part_gaps = Counter(part.search_gaps)
+            found = self._masker.search(key, part.messages, query, part_gaps)
+            if len(found) >= wanted:
+                last = found[wanted - 1]["position"]
+                needed = part.searched.stop - last if newest_first else last + 1 - part.searched.start
+                if needed < len(part.searched):
+                    max_positions = searched + needed  # Repeat this part, to count only its gaps.
+                    continue
+            matches += found
+            gaps += part_gaps
+            searched += len(part.searched)
+            resume_at = part.searched.start if newest_first else part.searched.stop
+            is_complete = len(matches) >= count or searched >= max_positions
+            if is_complete or not part.remaining or clock.monotonic() > deadline:
+                return ScanPage(
+                    matches, resume_at if part.remaining else None, searched, part.remaining, gaps
+                )
 
     def count(self, queue: SourceKey, selection: MessageSelection, limit: int | None = None) -> MessageCount:
         if (sent := self._for_broker(queue, selection)).search == selection.search:
@@ -288,6 +372,27 @@ def _mask_client_data(mask: Mask, data: ClientData) -> ClientData:
     return replace(data, value=mask.apply_to_text(data.value))
 
 
+def _parse_search(query: str) -> MessageSearch:
+    try:
+        return MessageSearch.parse(query)
+    except ValueError as error:
+        raise RequestRejected(str(error)) from error
+
+
+def _to_value(value: object) -> object:
+    """Return a masked value of a table as a search sees the original, instead of in its JSON form."""
+    match value:
+        case {"$table": dict(table), **others} if not others:
+            return {name: _to_value(item) for name, item in table.items()}
+        case dict() if len(value) == 1 and value.keys() <= {"$bytes", "$decimal", "$float", "$time"}:
+            return MASK if MASK in str(value) else from_json(value)
+        case dict():
+            return {name: _to_value(item) for name, item in value.items()}
+        case list():
+            return list(map(_to_value, value))
+    return value
+
+
 def _mask_group(mask: Mask, group: DeadLetterGroup) -> DeadLetterGroup:
     masked = replace(group, **_mask_cause(mask, asdict(group)))
     # The ID is a plain hash of the texts, with which a user could verify a guess.
@@ -298,13 +403,18 @@ def _mask_group(mask: Mask, group: DeadLetterGroup) -> DeadLetterGroup:
     )
 
 
-def _mask_message(mask: Mask, row: Message, body: DecodedBody) -> Message:
+def _text_of(row: Message, body: DecodedBody) -> str | None:
+    """Return the text to which the rules apply, or None if the body must be masked entirely."""
     # Only decoded text can be checked, so the original bytes are never passed on.
     text = body.raw or body.text
     # Without its schema, as in another queue, a body can pass for text, but has no field names for paths to match.
     content_type = str(row["properties"].get("content_type"))
-    lacks_schema = not body.is_json and _SCHEMA_CONTENT_TYPE.search(content_type)
-    if text is None or lacks_schema or CONTROL_CHARACTERS.search(text):
+    lacks_schema = not body.is_json and SCHEMA_FORMATS.search(content_type)
+    return None if text is None or lacks_schema or CONTROL_CHARACTERS.search(text) else text
+
+
+def _mask_message(mask: Mask, row: Message, body: DecodedBody) -> Message:
+    if (text := _text_of(row, body)) is None:
         payload = MASK
         is_truncated = False
     else:

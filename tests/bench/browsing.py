@@ -50,6 +50,8 @@ CAUSES: Final = 10
 PAGE_ROWS: Final = 50
 LATENCY_DURATION_S: Final = 3.0
 TIMEOUT_S: Final = 300.0
+MASKING_RULES: Final = ("path:note", "header:tenant", "pattern:card", "pattern:email", "pattern:token")
+"""The first two mask a value in every order."""
 ABSENT_ID: Final = order_id(999_999_999)
 
 
@@ -157,8 +159,13 @@ class Bench:
     def small_queue(self) -> str:
         return self.create_queue(range(self.transferred))
 
-    def scan(self, queue: str, query: str) -> Iterator[ScanPage]:
-        browser = self.row.adapter().browser()
+    def scan(self, queue: str, query: str, masking_rules: Sequence[str] = ()) -> Iterator[ScanPage]:
+        from brokers import models
+
+        adapter = self.row.adapter()
+        if masking_rules:
+            adapter = models.Masking(frozenset(("*", rule) for rule in masking_rules)).masker.wrap(adapter)
+        browser = adapter.browser()
         resume_at = None
         selection = browser.bound(("/", queue), MessageSelection(history=True, search=query))
         while True:
@@ -211,7 +218,7 @@ def _grep(segments: Sequence[Path]) -> None:
     assert process.returncode == 1, process
 
 
-def _compare_with_grep(bench: Bench, dataset: Dataset, place: str) -> Iterator[Row]:
+def _compare_with_grep(bench: Bench, dataset: Dataset, place: str, max_ratio: float) -> Iterator[Row]:
     _grep(dataset.segments)  # Warms the page cache.
     present, absent, grep = bench.medians(
         partial(time_call, bench.search, dataset.queues, order_id(7)),
@@ -219,15 +226,38 @@ def _compare_with_grep(bench: Bench, dataset: Dataset, place: str) -> Iterator[R
         partial(time_call, _grep, dataset.segments),
     )
     for task, seconds in (("Find one ID", present), ("Prove an ID's absence", absent)):
-        yield Row(f"{task} in {place}", "s", "Ratio at most 3", seconds, grep, "`grep -ciF`")
+        yield Row(f"{task} in {place}", "s", f"Ratio at most {max_ratio}", seconds, grep, "`grep -ciF`")
 
 
 def measure_search(bench: Bench) -> Iterator[Row]:
-    return _compare_with_grep(bench, bench.orders, "one queue")
+    return _compare_with_grep(bench, bench.orders, "one queue", 1.5)
 
 
 def measure_spread_search(bench: Bench) -> Iterator[Row]:
-    return _compare_with_grep(bench, bench.create_dataset(SPREAD_QUEUES), f"{SPREAD_QUEUES} queues")
+    return _compare_with_grep(bench, bench.create_dataset(SPREAD_QUEUES), f"{SPREAD_QUEUES} queues", 3)
+
+
+def _time_absent(bench: Bench, query: str, masking_rules: Sequence[str] = ()) -> float:
+    [queue] = bench.orders.queues
+    started = time.perf_counter()
+    assert not any(page.messages for page in bench.scan(queue, query, masking_rules)), query
+    return time.perf_counter() - started
+
+
+def measure_field_search(bench: Bench) -> Iterator[Row]:
+    # Every order has this field, and nearly every one has these digits elsewhere.
+    short, long = bench.medians(
+        partial(_time_absent, bench, "customer=42"), partial(_time_absent, bench, "customer=987654321")
+    )
+    yield Row("Search a field with a short value", "s", "Ratio at most 2", short, long, "a long value")
+
+
+def measure_masked_search(bench: Bench) -> Iterator[Row]:
+    for name, query in (("a field", "customer=42"), ("an ID as free text", ABSENT_ID)):
+        masked, unmasked = bench.medians(
+            partial(_time_absent, bench, query, MASKING_RULES), partial(_time_absent, bench, query)
+        )
+        yield Row(f"Search {name} with masking rules", "s", "Ratio at most 3", masked, unmasked, "no rules")
 
 
 def measure_id_lookup(bench: Bench) -> Iterator[Row]:
@@ -427,6 +457,8 @@ TASKS: Final = {
     "id-lookup": measure_id_lookup,
     "memory": measure_memory,
     "search": measure_search,
+    "field-search": measure_field_search,
+    "masked-search": measure_masked_search,
     "first-row": measure_first_row,
     "latency": measure_latency,
     "spread-search": measure_spread_search,

@@ -12,6 +12,7 @@ from brokers.adapters.interfaces.browser import (
     FORMAT_17_QUEUE_CRITERIA,
     FORMAT_17_REPLAY_CRITERIA,
     RANGE_CRITERIA,
+    CandidatePage,
     MessageBrowser,
     MessageCount,
     MessageDigests,
@@ -27,6 +28,7 @@ from brokers.adapters.republishing import INSPECTION_TIMEOUT_S, MIN_INSPECTED_ME
 from brokers.domain.content import SourceKey
 from brokers.domain.errors import UpgradeRequired
 from brokers.embedded.engine.control import api
+from brokers.embedded.engine.control.candidate_filter import CandidateFilter
 from brokers.embedded.engine.control.message_outcomes import former_name
 from brokers.system import clock
 from brokers.text.translatable import gettext_noop
@@ -89,6 +91,32 @@ class EmbeddedBrowser(ControlCalls, MessageBrowser):
         page = self._call(select(command, self.bound(queue, selection), resume_at or 0))
         remaining = 0 if page.next is None else page.end - page.next
         return ScanPage(page.messages, page.next, len(page.messages), remaining, page.search_gaps)
+
+    def scan_candidates(
+        self,
+        queue: SourceKey,
+        selection: MessageSelection,
+        candidates: CandidateFilter,
+        *,
+        count: int,
+        max_positions: int,
+        newest_first: bool,
+    ) -> CandidatePage | None:
+        check_selection(selection, ALL_CRITERIA)
+        command = api.ScanCandidates(
+            _with_former_names(selection),
+            candidates,
+            max_positions,
+            newest_first,
+            count,
+            **queue_params(queue),
+        )
+        try:
+            part = self._call(command)
+        except UpgradeRequired:
+            return None
+        rows = sorted(part.messages, key=lambda row: row["position"], reverse=newest_first)
+        return CandidatePage(rows, range(part.first, part.end), part.remaining, part.search_gaps)
 
     def _read_history(
         self, queue: SourceKey, bound: MessageSelection, count: int, max_bytes: int, newest_first: bool

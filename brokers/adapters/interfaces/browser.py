@@ -13,6 +13,7 @@ from brokers.adapters.republishing import MessageSummary
 from brokers.domain.content import SourceKey
 from brokers.domain.errors import RequestRejected
 from brokers.domain.stream_gaps import Gap
+from brokers.embedded.engine.control.candidate_filter import CandidateFilter
 from brokers.embedded.engine.control.dead_letter_causes import OriginKey as OriginKey
 from brokers.embedded.engine.control.identifiers import ID_FIELDS as ID_FIELDS
 from brokers.embedded.engine.control.identifiers import check_ids
@@ -105,6 +106,16 @@ class ScanPage:
         return cls(rows, position if rest else None, len(searched), len(rest), search_gaps)
 
 
+@dataclass(frozen=True, slots=True)
+class CandidatePage:
+    """The messages in the positions ``searched`` that pass a ``CandidateFilter``. See ``ScanPage``."""
+
+    messages: Sequence[Message]
+    searched: range
+    remaining: int
+    search_gaps: Mapping[str, int]
+
+
 @dataclass(slots=True)
 class MessageCount:
     """The totals of a selection. For the gaps, see ``ScanPage``."""
@@ -162,6 +173,19 @@ class MessageBrowser(ABC):
 
         A queue that can be read only from its head, as on RabbitMQ, is always listed oldest first.
         """
+
+    def scan_candidates(
+        self,
+        queue: SourceKey,
+        selection: MessageSelection,
+        candidates: CandidateFilter,
+        *,
+        count: int,
+        max_positions: int,
+        newest_first: bool,
+    ) -> CandidatePage | None:
+        """Search up to ``max_positions`` for a short time. Return None if the broker cannot apply the filter."""
+        return None
 
     def pages(self, queue: SourceKey, selection: MessageSelection, **options: Any) -> Iterator[ScanPage]:
         """Repeat ``scan`` until the end of the selection."""

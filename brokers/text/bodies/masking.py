@@ -120,6 +120,24 @@ class Mask:
     def __bool__(self) -> bool:
         return bool(self.rules)
 
+    @cached_property
+    def field_names(self) -> tuple[str, ...]:
+        """The last name of each masked path, in lowercase and without "_" and "-"."""
+        return tuple(sorted({path.rpartition(".")[2] for path in self._paths}))
+
+    @cached_property
+    def header_names(self) -> tuple[str, ...]:
+        """Wildcard patterns for the names of the masked headers, in lowercase and with "-" for "_"."""
+        patterns = [
+            item.strip() for rule in self._values("header") for item in _normalize_name(rule).split(",")
+        ]
+        synonyms = filter(self.hides_header, _NAMES_OF_FIELD)
+        return tuple(sorted({*filter(None, patterns), *synonyms, f"{_AMQP_1_0_PREFIX}*"}))
+
+    @cached_property
+    def pattern_names(self) -> tuple[str, ...]:
+        return tuple(sorted(self._values("pattern")))
+
     def hides_header(self, name: str, path: str = "") -> bool:
         """Return whether the whole value of the header or property ``name`` is masked, under any of its names."""
         name = _normalize_name(name)
@@ -199,7 +217,7 @@ class Mask:
     @cached_property
     def _field_label(self) -> re.Pattern[str]:
         """Matches the name of a masked field where it introduces a value, as in XML or a Python ``repr``."""
-        names = "|".join("[-_]?".join(map(re.escape, path.rpartition(".")[2])) for path in self._paths)
+        names = "|".join("[-_]?".join(map(re.escape, name)) for name in self.field_names)
         names = re.sub(r"\d", r"[\g<0>#]", names)  # as in the causes of dead letters
         return re.compile(rf"""(?<!\w)_?(?:{names})[]\\"'\s]*+[:=>]|[<:](?:{names})\s""", re.IGNORECASE)
 

@@ -53,13 +53,6 @@ class HistoryFilter:
         return not self.routing_key and not self.headers and not self.search and not self.ids
 
     @cached_property
-    def hints(self) -> tuple[bytes, ...]:
-        """Byte strings for prefiltering. See ``MessageSearch.hints``."""
-        if 0 < len(self.ids) <= MAX_ID_HINTS:
-            return tuple(sorted(value.lower() for value in self.ids))
-        return self.search.hints
-
-    @cached_property
     def _routing_key_trie(self) -> TopicTrie[int]:
         trie: TopicTrie[int] = TopicTrie()
         trie.add(self.routing_key, 0)

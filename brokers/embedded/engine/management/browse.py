@@ -10,6 +10,8 @@ from operator import itemgetter
 from time import perf_counter
 from typing import TYPE_CHECKING
 
+from msgspec import structs
+
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.message_rows import Message, Receiver
 from brokers.embedded.engine.control.message_selection import MessageSelection
@@ -31,6 +33,7 @@ from brokers.embedded.engine.management.message_traces import (
 )
 from brokers.embedded.engine.management.messages import MAX_RESPONSE_BYTES
 from brokers.embedded.engine.management.reading.api import ReadingApi, selection_of
+from brokers.embedded.engine.management.reading.scanner import Scanner
 from brokers.embedded.engine.management.reading.sinks import Digests, Rows, Sink, Totals
 from brokers.embedded.engine.node.pacing import Pacer
 
@@ -58,6 +61,28 @@ class BrowseApi(ReadingApi):
 
     async def do_scan_messages(self, command: api.ScanMessages, queue: LeaderQueue) -> api.Scanned:
         scanner = self._scanner(queue, command.selection, newest_first=command.newest_first)
+        return await self._scan(command, queue, scanner)
+
+    async def do_scan_candidates(self, command: api.ScanCandidates, queue: LeaderQueue) -> api.Scanned:
+        scanner = self._scanner(queue, command.selection, newest_first=command.newest_first)
+        scanner.candidates = command.candidates
+        total = scanner.end - scanner.first
+        if command.newest_first:
+            scanner.first = max(scanner.first, scanner.end - command.max_positions)
+        else:
+            scanner.end = min(scanner.end, scanner.first + command.max_positions)
+        scan = api.ScanMessages(
+            command.selection,
+            newest_first=command.newest_first,
+            limit=command.limit,
+            max_bytes=command.candidates.max_body_bytes,
+            vhost=command.vhost,
+            name=command.name,
+        )
+        part = await self._scan(scan, queue, scanner)
+        return structs.replace(part, remaining=total - (part.end - part.first))
+
+    async def _scan(self, command: api.ScanMessages, queue: LeaderQueue, scanner: Scanner) -> api.Scanned:
         first, end = scanner.first, scanner.end
         totals: Totals
         if command.with_rows:

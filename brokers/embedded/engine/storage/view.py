@@ -5,8 +5,11 @@ from __future__ import annotations
 import errno
 import os
 from array import array
-from collections.abc import Iterable, Iterator
+from bisect import bisect_right
+from collections.abc import Sequence
 from dataclasses import dataclass, field
+from itertools import accumulate, repeat, takewhile
+from operator import add, eq
 from struct import Struct
 from typing import Final, NamedTuple
 
@@ -20,6 +23,8 @@ MAX_FILES: Final = 32
 MAX_VIEW_BYTES: Final = 1 << 20
 """The memory of a view's locations and payloads. The last addition may exceed it."""
 MAX_SLICE_ENTRIES: Final = 1 << 16
+MAX_SKIPPED_BYTES: Final = 4096
+"""Reading this many unneeded bytes costs about as much as another system call."""
 _IDENTITY: Final = Struct(">4xI8xQQ")
 """The payload's checksum, the group and the index in a record header."""
 
@@ -78,28 +83,59 @@ class LogView:
             self.memory_bytes += 2 * offsets.itemsize * len(added)
         return len(added)
 
-    def read(self, indexes: Iterable[int]) -> Iterator[bytes | memoryview]:
-        """Yield the payloads of ``indexes``, up to the first entry that is damaged or not in the view."""
-        located = range(0)
-        descriptor = -1
-        offsets = lengths = array("I")
-        for index in indexes:
-            if index not in located:
-                if index in self.payloads:
-                    yield self.payloads[index]
-                    continue
-                if (part := next((part for part in self.slices if index in part.indexes), None)) is None:
-                    return
-                descriptor = self.descriptors[part.file]
-                located, offsets, lengths = part[1:]
-            slot = index - located.start
-            try:
-                record = os.pread(descriptor, HEADER_BYTES + lengths[slot], offsets[slot])
-            except OSError as error:
-                if error.errno != errno.EIO:
-                    raise
-                return
-            payload = memoryview(record)[HEADER_BYTES:]
-            if not payload or _IDENTITY.unpack_from(record) != (crc32(payload), self.group, index):
-                return
-            yield payload
+    def read(self, indexes: Sequence[int], max_bytes: int = 0) -> Sequence[bytes | memoryview]:
+        """Return the payloads of some leading ``indexes``: the first, and more while they fit ``max_bytes``.
+
+        The result ends before an entry that is damaged or not in the view, so it is empty if the first one is.
+        """
+        if indexes[0] in self.payloads:
+            cached = [self.payloads[index] for index in takewhile(self.payloads.__contains__, indexes)]
+            return cached[: _count_fitting(list(map(len, cached)), max_bytes)]
+        part = next((part for part in self.slices if indexes[0] in part.indexes), None)
+        if part is None:
+            return []
+        first, end = part.indexes.start, part.indexes.stop
+        if min(indexes) < first or max(indexes) >= end:
+            indexes = list(takewhile(part.indexes.__contains__, indexes))
+        lengths = [part.lengths[index - first] for index in indexes]
+        del lengths[_count_fitting(lengths, max_bytes) :]
+        offsets = [part.offsets[index - first] for index in indexes[: len(lengths)]]
+        data, starts = _read_records(self.descriptors[part.file], offsets, lengths)
+        payloads = [
+            data[start + HEADER_BYTES : start + HEADER_BYTES + length]
+            for start, length in zip(starts, lengths, strict=False)
+        ]
+        expected = zip(map(crc32, payloads), repeat(self.group), indexes, strict=False)
+        is_intact = bytes(map(eq, map(_IDENTITY.unpack_from, repeat(data), starts), expected))
+        return payloads[: is_intact.index(0)] if 0 in is_intact else payloads
+
+
+def _count_fitting(lengths: list[int], max_bytes: int) -> int:
+    if sum(lengths) <= max_bytes:
+        return len(lengths)
+    return max(1, bisect_right(list(accumulate(lengths)), max_bytes))
+
+
+def _read_records(descriptor: int, offsets: list[int], lengths: list[int]) -> tuple[memoryview, list[int]]:
+    """Return data with the leading records that are readable, and the start of each one in it."""
+    low = min(offsets)
+    size = max(map(add, offsets, lengths)) + HEADER_BYTES - low
+    if size <= sum(lengths) + MAX_SKIPPED_BYTES * len(lengths) and (data := _read(descriptor, size, low)):
+        return memoryview(data), [offset - low for offset in offsets]
+    records = []
+    for offset, length in zip(offsets, lengths, strict=True):
+        if not (record := _read(descriptor, HEADER_BYTES + length, offset)):
+            break
+        records.append(record)
+    return memoryview(b"".join(records)), [0, *accumulate(map(len, records))][:-1]
+
+
+def _read(descriptor: int, size: int, offset: int) -> bytes:
+    """Return ``size`` bytes, or none if the disk or the file's length prevents that."""
+    try:
+        data = os.pread(descriptor, size, offset)
+    except OSError as error:
+        if error.errno != errno.EIO:
+            raise
+        return b""
+    return data if len(data) == size else b""

@@ -7,11 +7,13 @@ from decimal import Decimal
 
 import pytest
 
+from brokers.embedded.engine.control.history_filter import HistoryFilter
 from brokers.embedded.engine.core.amqp.properties import BasicProperties, encode_header
 from brokers.embedded.engine.core.amqp.routes import join_route
 from brokers.embedded.engine.core.amqp.table import Timestamp
 from brokers.embedded.engine.core.messages.search import MessageSearch, as_text
 from brokers.embedded.engine.core.messages.searchable_body import SearchGap
+from tests.unit.engine.node.test_signs import passes_prefilter
 
 ORDER = {"customer": "c-4242", "total": 12.5, "paid": True, "items": [{"sku": "A-1"}, {"sku": "B-2"}]}
 
@@ -33,9 +35,7 @@ def is_match(text: str, body: object = ORDER) -> bool:
     message = join_route("shop", "order.created.eu"), encode_header(properties, len(raw)), raw
     search = MessageSearch.parse(text)
     matches = search.matches(*message)
-    if matches and search.hints:
-        # The log prefilter must never exclude a matching message.
-        assert any(hint in b"".join(message).lower() for hint in search.hints)
+    assert not matches or passes_prefilter(HistoryFilter(search=search), b"".join(message))
     return matches
 
 
@@ -101,7 +101,7 @@ def test_numeric_headers_match_regardless_of_type(value: object) -> None:
     header = encode_header(BasicProperties(headers={"n": value}), 0)
     search = MessageSearch.parse(f"n={as_text(value[0] if isinstance(value, list) else value)}")
     assert search.matches(join_route("", "q"), header, b"")
-    assert any(hint in header.lower() for hint in search.hints)
+    assert passes_prefilter(HistoryFilter(search=search), header)
 
 
 def test_non_ascii_text_matches() -> None:
@@ -149,12 +149,6 @@ def test_non_json_body_has_no_fields() -> None:
 def test_deeply_nested_body_is_searched_as_fast_as_flat_body(opening: bytes) -> None:
     closing = opening.translate(None, b'"a:')[::-1].translate(bytes.maketrans(b"[{", b"]}"))
     assert not is_match("a=b", opening * 300 + b"[" + b"0," * 100_000 + b'"b c"]' + closing * 300)
-
-
-def test_most_selective_term_is_used_as_log_prefilter() -> None:
-    assert MessageSearch.parse("a customer=c-4242 order").hints == (b"c-4242",)
-    assert MessageSearch.parse("customer=*").hints == ()
-    assert MessageSearch.parse("tenant=t-77").hints == (b"t-77",), "a non-numeric value needs no binary hints"
 
 
 @pytest.mark.parametrize(

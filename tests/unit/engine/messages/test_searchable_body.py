@@ -75,7 +75,7 @@ def passes_prefilter(header: bytes, body: bytes) -> bool:
     prefilter = HyperscanPrefilter()
     for seen in (*PLAIN_HEADERS, header):
         prefilter.learn(seen)
-    return prefilter.find((b"4711",), [header + body]) != []
+    return prefilter.find((b"4711",), header + body) != []
 
 
 @pytest.mark.parametrize("name", ENCODED)

@@ -11,6 +11,13 @@ from brokers.embedded.engine.storage.view import LogView
 from tests.unit.engine.storage.temporary_log import entry
 
 
+def read_all(view: LogView, indexes: list[int]) -> list[bytes | memoryview]:
+    payloads: list[bytes | memoryview] = []
+    while len(payloads) < len(indexes) and (chunk := view.read(indexes[len(payloads) :], 5000)):
+        payloads += chunk
+    return payloads
+
+
 @pytest.mark.parametrize("seed", range(4))
 def test_a_view_outlasts_its_entries(reopen, seed):
     rng = random.Random(seed)
@@ -52,7 +59,7 @@ def test_a_view_outlasts_its_entries(reopen, seed):
         log.write(Snapshot(group, last, 1, b"m", b"s", last + 1))
         log.log.release(group, last + 1)
         log.write_each([entry(group, index, size=900) for index in range(last + 1, last + 50)])
-        assert list(view.read([*indexes, last + 1, last])) == [entries[index] for index in indexes]
+        assert read_all(view, [*indexes, last + 1, last]) == [entries[index] for index in indexes]
 
 
 def test_reading_stops_at_a_damaged_entry(reopen):
@@ -62,4 +69,4 @@ def test_reading_stops_at_a_damaged_entry(reopen):
     assert log.log.add_to_view(view, range(1, 4)) == 3
     path = view.handles[0].path
     path.write_bytes(path.read_bytes().replace(b"entry 2", b"entry 7"))
-    assert list(view.read([1, 2, 3])) == [b"entry 1"]
+    assert read_all(view, [1, 2, 3]) == [b"entry 1"]

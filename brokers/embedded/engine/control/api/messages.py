@@ -22,6 +22,7 @@ from brokers.embedded.engine.control.api.base import (
     VhostCommand,
     declare,
 )
+from brokers.embedded.engine.control.candidate_filter import CandidateFilter
 from brokers.embedded.engine.control.dead_letter_causes import OriginKey
 from brokers.embedded.engine.control.message_rows import (
     DeadLetterQueue,
@@ -184,6 +185,21 @@ class DigestMessages(QueueCommand[Digested]):
     SINCE_FORMAT: ClassVar[int] = 19
     selection: MessageSelection
     died_in: str = ""
+
+
+@declare("scan_candidates", "read", "queue leader", timeout_s=COMMIT_TIMEOUT_S)
+class ScanCandidates(QueueCommand[Scanned]):
+    """Like ``scan_messages``, but return the rows that may match the search of a user with masking rules.
+
+    At most ``max_positions`` are searched. ``remaining`` counts all other positions in the selection's range.
+    """
+
+    SINCE_FORMAT: ClassVar[int] = 19
+    selection: MessageSelection
+    candidates: CandidateFilter
+    max_positions: Positive
+    newest_first: bool = False
+    limit: Positive | None = None
 
 
 @declare("queue_cursor", "read", "queue leader")

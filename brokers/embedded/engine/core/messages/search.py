@@ -11,9 +11,7 @@ from __future__ import annotations
 import codecs
 import json
 import re
-import struct
 from collections.abc import Iterator, Mapping
-from contextlib import suppress
 from dataclasses import dataclass, fields
 from functools import cached_property
 from typing import Final, NamedTuple
@@ -34,7 +32,7 @@ MAX_JSON_BYTES: Final = 256 << 10
 """The largest body that is parsed as JSON. Named terms do not match fields in larger bodies."""
 
 _TERM = re.compile(r'\s*(?:([\w.-]+)\s*=\s*)?("(?:[^"\\]|\\.)*"|[^\s"]+)')
-_PLAIN = re.compile(r"[a-z0-9 _.:@-]+")
+PLAIN_TEXT: Final = re.compile(r"[a-z0-9 _.:@-]+")
 """Characters that have the same encoding in a header and in JSON."""
 _OPTIONAL_ESCAPES: Final = (
     {"/": r"\/"},
@@ -42,11 +40,9 @@ _OPTIONAL_ESCAPES: Final = (
 )
 """The default escapes, beyond the required ones, of the JSON encoders of PHP, Go, Gson, .NET and most others."""
 _NUMBER = re.compile(r"[-+.\d]*(?:e[-+]?\d*)?")
-_LITERALS = ("true", "false", "null", "nan", "-inf")
+_NON_FINITE = ("nan", "-inf")
+_LITERALS = ("true", "false", "null", *_NON_FINITE)
 """Values other than numbers that a header stores in binary instead of as text."""
-_INTEGER = re.compile(r"-?(?:0|[1-9]\d{0,18})")
-_INTEGER_FORMATS = {"b": "bB", "s": "h", "u": "H", "i": "iI", "l": "qQ", "t": "q"}
-"""Maps the lowercase type tags of table integers (see ``amqp.table``) to ``struct`` format codes."""
 _NUMERIC_PROPERTIES = {"priority", "delivery_mode", "timestamp"}
 """Properties whose name and value do not appear as text in an encoded message."""
 _WORD = re.compile("[a-z0-9]")
@@ -74,28 +70,44 @@ class Term:
     value: str
 
     @cached_property
-    def hints(self) -> tuple[bytes, ...]:
-        """Byte strings for prefiltering: a matching message, lowercased, contains at least one.
+    def longest_literal(self) -> bytes:
+        """The longest part of the value that has neither wildcards nor characters that encoders escape."""
+        return max(PLAIN_TEXT.findall(self.value), key=len, default="").encode()
 
-        Empty if unknown.
-        """
+    @cached_property
+    def is_property(self) -> bool:
+        """True if the name is also that of a property, or of a part of the route."""
+        return self.name.replace("-", "_") in ("exchange", "routing_key", *_PROPERTIES)
+
+    @cached_property
+    def matches_anything(self) -> bool:
+        return bool(self.value) and not self.value.strip("*")
+
+    @cached_property
+    def may_match_scalar(self) -> bool:
+        """True if the value could match a number, a boolean or null."""
+        return all(
+            _NUMBER.fullmatch(part) or any(part in word for word in _LITERALS)
+            for part in self.value.split("*")
+        )
+
+    @cached_property
+    def may_match_float(self) -> bool:
+        """True if the value could match the shortest notation of a JSON number with a fraction or an exponent."""
         parts = self.value.split("*")
-        if self.name.replace("-", "_") in _NUMERIC_PROPERTIES:
-            return ()
-        if not self.name:
-            return _list_spellings(max(parts, key=len))
-        text = max((run for part in parts for run in _PLAIN.findall(part)), key=len, default="").encode()
-        if not text or not all(map(_may_match_binary_value, parts)):
-            return (text,) if text else ()
-        # A binary value has no text, but the header's name is always present, between its length and its
-        # value.
-        names = {
-            self.name[start:].encode() for start in (0, *(dot.end() for dot in re.finditer(r"\.", self.name)))
-        }
-        values = _packed_integer_hints(int(self.value)) if _INTEGER.fullmatch(self.value) else (b"",)
-        return (
-            text,
-            *(bytes((len(name) & 255,)).lower() + name + value for name in sorted(names) for value in values),
+        is_integer = self.value.removeprefix("-").isdigit()
+        return not is_integer and all(
+            _NUMBER.fullmatch(part) or any(part in word for word in _NON_FINITE) for part in parts
+        )
+
+    def may_match_field(self, header: bytes, text: bytes) -> bool:
+        """Return False if a message clearly has no matching field. ``text`` is all of it, in lowercase."""
+        if self.longest_literal in text or b"\\u00" in text or self.may_match_float:
+            return True
+        # A number in the content header is binary.
+        return self.may_match_scalar and (
+            self.name.replace("-", "_") in _NUMERIC_PROPERTIES
+            or _to_bytes(self.name.rpartition(".")[2]) in header.lower()
         )
 
     @cached_property
@@ -125,7 +137,7 @@ class Term:
         if isinstance(value, list):
             return any(map(self.matches_value, value))
         if isinstance(value, dict):
-            return bool(self.value) and not self.value.strip("*")
+            return self.matches_anything
         return matches_parts(
             self._split_at_wildcards, as_text(value).encode("utf-8", "surrogatepass").lower()
         )
@@ -181,12 +193,6 @@ class MessageSearch:
             for term in self.terms
         )
 
-    @cached_property
-    def hints(self) -> tuple[bytes, ...]:
-        """The prefilter byte strings of the most selective search term, used to skip whole sections of a log."""
-        candidates = [term.hints for term in self.terms if term.hints]
-        return max(candidates, key=lambda hints: (-len(hints), len(hints[0])), default=())
-
     def matches(self, route: bytes, header: bytes, body: bytes) -> bool:
         """Return whether a message matches. Use ``examine`` for results that are shown to a user."""
         return self.examine(route, header, body).is_match
@@ -204,9 +210,9 @@ class MessageSearch:
 
     def _examine_decoded(self, route: bytes, header: bytes, body: bytes) -> SearchResult:
         text = b"\0".join((route, header, body)).lower()
-        if any(term.hints and not any(hint in text for hint in term.hints) for term in self.terms):
-            return NO_MATCH
         named = [term for term in self.terms if term.name]
+        if not all(term.may_match_field(header, text) for term in named):
+            return NO_MATCH
         bare = [term for term in self.terms if not term.name]
         budget = WorkBudget()
         if not all(term.is_in(text, budget) for term in bare):
@@ -227,13 +233,17 @@ class MessageSearch:
     ) -> SearchResult:
         """Search a decoded message. ``message_fields`` are its exchange, routing key and properties, by name."""
         text = b"\0".join((*_iter_strings([headers, *message_fields.values()]), body)).lower()
+        bare = [term for term in self.terms if not term.name]
         budget = WorkBudget()
+        if not all(term.is_in(text, budget) for term in bare):
+            return NO_MATCH
+        result = _examine_fields([term for term in self.terms if term.name], message_fields, headers, body)
         try:
-            if not all(term.name or term.is_in(text, budget, whole_words=True) for term in self.terms):
+            if result == NO_MATCH or not all(term.is_in(text, budget, whole_words=True) for term in bare):
                 return NO_MATCH
         except WorkLimitExceeded:
             return SearchResult(False, SearchGap.TOO_MANY_OCCURRENCES)
-        return _examine_fields([term for term in self.terms if term.name], message_fields, headers, body)
+        return result
 
 
 def _examine_fields(
@@ -242,21 +252,6 @@ def _examine_fields(
     dashed = {name.replace("_", "-"): value for name, value in message_fields.items()}
     unmatched = [term for term in terms if not term.matches_field([message_fields, dashed, headers])]
     return _examine_json(unmatched, body) if unmatched else MATCH
-
-
-def _may_match_binary_value(part: str) -> bool:
-    """Return whether ``part`` could be part of a number, a boolean or null."""
-    return bool(_NUMBER.fullmatch(part)) or any(part in word for word in _LITERALS)
-
-
-def _packed_integer_hints(number: int) -> tuple[bytes, ...]:
-    """Return prefilter hints for a header with the value ``number``: its possible wire encodings, lowercased."""
-    hints = {b"a", b"d"}
-    for letter, codes in _INTEGER_FORMATS.items():
-        for code in codes:
-            with suppress(struct.error):
-                hints.add(letter.encode() + struct.pack(f">{code}", number).lower())
-    return tuple(sorted(hints))
 
 
 def _contains_in_order(
@@ -335,7 +330,10 @@ def _examine_json(terms: list[Term], body: bytes) -> SearchResult:
         return SearchResult(False, SearchGap.FIELDS_TOO_LARGE)
     try:
         content = json.loads(
-            body, parse_int=str, parse_float=_number_notations, object_pairs_hook=_merge_duplicates
+            body.decode("utf-8-sig", "surrogatepass"),
+            parse_int=str,
+            parse_float=_number_notations,
+            object_pairs_hook=_merge_duplicates,
         )
         return SearchResult(all(term.matches_field(content) for term in terms))
     except RecursionError:
@@ -402,7 +400,7 @@ def _list_spellings(text: str) -> tuple[bytes, ...]:
         for encode in (json.encoder.encode_basestring, json.encoder.encode_basestring_ascii)
         for escapes in _OPTIONAL_ESCAPES
     )
-    return tuple(map(_to_bytes, dict.fromkeys((text,) if _PLAIN.fullmatch(text) else (text, *escaped))))
+    return tuple(map(_to_bytes, dict.fromkeys((text,) if PLAIN_TEXT.fullmatch(text) else (text, *escaped))))
 
 
 def as_text(value: object) -> str:

@@ -25,6 +25,10 @@ _CONTENT_TYPE = 0x80
 _CONTENT_ENCODING = 0x40
 _BINARY_FORMATS: Final = re.compile("msgpack|messagepack|avro|protobuf", re.IGNORECASE)
 _COMPRESSED_TYPES: Final = re.compile("zip|zlib|zstd|deflate|brotli|snappy|lz4|lzma|compress", re.IGNORECASE)
+SCHEMA_FORMATS: Final = re.compile("proto|avro", re.IGNORECASE)
+"""Matches the content types whose bodies can pass for text, but have field names only with a schema."""
+CONTROL_BYTES: Final = bytes([*range(0x09), *range(0x0E, 0x1B), *range(0x1C, 0x20)])
+"""The bytes for which the viewer regards a body as binary."""
 COMPRESSION_HEADER: Final = b"\x0bcompressionS"
 """Celery's ``compression`` header in a field table. It is the only sign of Brotli, which has no magic bytes."""
 
@@ -85,7 +89,7 @@ def decode_body(header: bytes, body: bytes) -> SearchableBody:
     has_unknown_compression = not encoding.compressions and (
         declaration.has_compressed_type or COMPRESSION_HEADER in header
     )
-    if not _is_utf8(encoding.charset) or encoding.unknown or has_unknown_compression:
+    if not _is_utf8_charset(encoding.charset) or encoding.unknown or has_unknown_compression:
         # Like the viewer, accept an unknown encoding name if the body is valid text.
         is_complete &= len(data) <= MAX_DECODED_BYTES
         try:
@@ -96,6 +100,35 @@ def decode_body(header: bytes, body: bytes) -> SearchableBody:
             return SearchableBody(data, SearchGap.UNDECODABLE)
         data = text.encode("utf-8", "replace")
     return SearchableBody(data, None if is_complete else SearchGap.TOO_LARGE)
+
+
+def decode_text(header: bytes, body: bytes, max_bytes: int) -> bytes | None:
+    """Return the body as UTF-8 if the viewer certainly shows this text, and all of it, from ``max_bytes``."""
+    if len(body) > max_bytes:
+        return None
+    data, gap = decode_body(header, body)
+    if (
+        gap
+        or len(data) > max_bytes
+        or not is_utf8(data)
+        or len(data.translate(None, CONTROL_BYTES)) < len(data)
+    ):
+        return None
+    declaration = _raw_declaration(header)
+    is_schema_format = SCHEMA_FORMATS.search(declaration.decode("latin-1")) is not None
+    return None if is_schema_format or (_declares_ascii(declaration) and not data.isascii()) else data
+
+
+def is_text_declaration(declaration: bytes) -> bool:
+    """Return whether the viewer shows any UTF-8 as text under a result of ``plain_declaration``."""
+    return not (_declares_ascii(declaration) or SCHEMA_FORMATS.search(declaration.decode("latin-1")))
+
+
+def is_utf8(data: bytes) -> bool:
+    try:
+        return data.isascii() or bool(data.decode())
+    except UnicodeDecodeError:
+        return False
 
 
 def plain_declaration(header: bytes) -> bytes:
@@ -116,9 +149,8 @@ def _raw_declaration(header: bytes) -> bytes:
     return header[_FLAGS_OFFSET:end]
 
 
-@lru_cache(maxsize=1024)
-def _parse(raw: bytes) -> _Declaration | None:
-    """Parse the property flags and the content properties that follow them. Return None for plain bodies."""
+def _split_declaration(raw: bytes) -> list[str]:
+    """Return the content type and the content encoding, which follow the property flags."""
     offset = 2
     values = {_CONTENT_TYPE: "", _CONTENT_ENCODING: ""}
     for flag in values:
@@ -126,14 +158,26 @@ def _parse(raw: bytes) -> _Declaration | None:
             start = offset + 1
             offset = offset + 1 + raw[offset]
             values[flag] = raw[start:offset].decode("ascii", "replace")
-    encoding = ContentEncoding.parse(values[_CONTENT_TYPE], values[_CONTENT_ENCODING])
-    is_binary_format = _BINARY_FORMATS.search(values[_CONTENT_TYPE]) is not None
-    has_compressed_type = _COMPRESSED_TYPES.search(values[_CONTENT_TYPE]) is not None
-    is_encoded = encoding.compressions or encoding.unknown or not _is_utf8(encoding.charset)
+    return list(values.values())
+
+
+@lru_cache(maxsize=1024)
+def _declares_ascii(raw: bytes) -> bool:
+    return ContentEncoding.parse(*_split_declaration(raw)).charset == "ascii"
+
+
+@lru_cache(maxsize=1024)
+def _parse(raw: bytes) -> _Declaration | None:
+    """Parse the property flags and the content properties that follow them. Return None for plain bodies."""
+    content_type, content_encoding = _split_declaration(raw)
+    encoding = ContentEncoding.parse(content_type, content_encoding)
+    is_binary_format = _BINARY_FORMATS.search(content_type) is not None
+    has_compressed_type = _COMPRESSED_TYPES.search(content_type) is not None
+    is_encoded = encoding.compressions or encoding.unknown or not _is_utf8_charset(encoding.charset)
     if is_encoded or is_binary_format or has_compressed_type:
         return _Declaration(encoding, is_binary_format, has_compressed_type)
     return None
 
 
-def _is_utf8(charset: str) -> bool:
+def _is_utf8_charset(charset: str) -> bool:
     return charset in ("", "utf-8", "ascii")

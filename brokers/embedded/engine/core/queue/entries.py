@@ -352,6 +352,21 @@ class EntryMessages:
         return sizes
 
 
+def list_bodies(payloads: Sequence[bytes | memoryview]) -> list[bytes | memoryview]:
+    """Return the bodies of all messages in entries that ``EntryMessages`` can read."""
+    bodies = []
+    unpack = _MESSAGE_HEADER.unpack_from
+    for payload in payloads:
+        count = _PUBLISH_HEADER.unpack_from(payload)[4]
+        start = offset = TABLE_OFFSET + 4 * count
+        for end in unpack_from(f">{count}I", payload, TABLE_OFFSET):
+            route_length, header_length = unpack(payload, offset)
+            body = offset + MESSAGE_PREFIX + route_length + header_length
+            offset = start + end
+            bodies.append(payload[body:offset])
+    return bodies
+
+
 def encode_move(
     stamp: int, flags: int, span: Run, pieces: Sequence[tuple[int, list[int], bytes | memoryview]]
 ) -> bytes:

@@ -16,6 +16,7 @@ from time import perf_counter
 from typing import Final, Protocol
 
 from brokers.embedded.engine.cluster_format import NEWEST_FORMAT
+from brokers.embedded.engine.control.candidate_filter import CandidateFilter
 from brokers.embedded.engine.control.identifiers import check_ids
 from brokers.embedded.engine.control.message_codec import parse_search
 from brokers.embedded.engine.control.message_outcomes import (
@@ -147,6 +148,8 @@ class Scanner:
         _validate(selection)
         state = source.replica.state
         self.gaps = Counter[str]()
+        self.candidates: CandidateFilter | None = None
+        """Narrows the selection further, for a user with masking rules."""
         self._source = source
         self._replica = source.replica
         self._selection = selection
@@ -251,12 +254,12 @@ class Scanner:
                 self._advance(first if self._newest_first else first + len(mask))
                 return sink
             kept = self._replica.state.kept
-            job = ScanJob(window.content, self._newest_first, first, mask, (), (), sink)
+            job = ScanJob(window.content, self._newest_first, first, mask, (), (), sink, self.candidates)
             job.matches_original_key = not self._has_former_meaning
             view = self._read_next_entry(job) if self._is_at_unreadable_entry else self._locate(job)
             if view is None:
                 return sink
-            is_small = _is_small(window.content, mask, sink, view)
+            is_small = self.candidates is None and _is_small(window.content, mask, sink, view)
             reached, sink, gaps = await self._source.reader.run(job, view, is_small=is_small)
         start = first + len(mask) if self._newest_first else first
         self._is_at_unreadable_entry = reached == start
