@@ -468,6 +468,10 @@ class BackgroundOperation(OperationType[P, R], Generic[P, R, C]):
         Changes to ``job.cursor`` are saved, so that the partial result includes the work that was stopped.
         """
 
+    def describe_stop(self, cursor: C) -> str:
+        """Return the note of an operation after ``halt``, or an empty string to keep that of its last step."""
+        return ""
+
     def partial_result(self, cursor: C) -> StoredModel:
         """Return the result of a canceled or failed operation, from the state saved at its last checkpoint."""
         return cursor

@@ -99,7 +99,10 @@ class MessageParameters(QueueParameters):
     search: str = Field(default="", description="Only messages that match this search query.")
     key: Name = Field(default="", description="Only messages whose routing key matches this pattern.")
     headers: dict[str, str] = Field(default={}, description="Only messages with these header values.")
-    ids: Names = Field(default=[], description="Only messages that have one of these exact IDs.")
+    # A script whose lookup has found no ID must not select everything.
+    ids: Annotated[Names, Field(min_length=1)] | None = Field(
+        default=None, description="Only messages that have one of these exact IDs."
+    )
     id_field: Name = Field(
         default="", description=f"The field that has the ID: {', '.join(ID_FIELDS)}. By default, any of them."
     )
@@ -130,6 +133,7 @@ class MessageParameters(QueueParameters):
     @property
     def selection(self) -> MessageSelection:
         values = {name: getattr(self, parameter) for name, parameter in PARAMETER_NAMES.items()}
+        values.update(ids=self.ids or ())
         values |= {name: tuple(value) for name, value in values.items() if isinstance(value, list)}
         return MessageSelection(**values)
 

@@ -408,7 +408,11 @@ class _Attempt:
             before = job.cursor.as_json()
             self._kind.halt(cluster, job)
             after = job.cursor.as_json()
-            self._write(cursor=self._operation.cursor if after == before else after, **self._runner.progress)
+            self._write(
+                cursor=self._operation.cursor if after == before else after,
+                step=self._kind.describe_stop(job.cursor) or self._operation.step,
+                **self._runner.progress,
+            )
 
     def _close_steps(self) -> None:
         """Run the cleanup of the steps, which needs the lease."""

@@ -143,7 +143,8 @@ def test_takeover_at_each_step_stores_every_message_once(site: Site, types: list
     for (name, step), trial in zip(cases, trials, strict=True):
         control = controls[name]
         assert control.operation.state == "done", control.operation.error
-        expected = (control.operation.state, control.operation.step, control.messages, [])
+        assert not control.leftovers
+        expected = (control.operation.state, control.operation.step, control.messages, control.leftovers)
         actual = (trial.operation.state, trial.operation.step, trial.messages, trial.leftovers)
         if actual != expected:
             violations.append(

@@ -12,6 +12,7 @@ import pytest
 from django.core.management import CommandError, call_command
 from django.test import Client
 from django.urls import reverse
+from pydantic import ValidationError
 
 from brokers.adapters.interfaces.browser import MessageSelection
 from brokers.adapters.interfaces.retained import (
@@ -456,3 +457,8 @@ def test_a_filtered_replay_reports_only_selected_messages_as_removed(
 
 def test_the_actions_of_an_expanded_row_are_bounded(operator: Client, retained: FakeRetained) -> None:
     assert "end=100" in operator.get(f"{HISTORY_URL}7/").context["actions"][0]["url"]
+
+
+def test_empty_list_of_ids_does_not_select_everything() -> None:
+    with pytest.raises(ValidationError, match="at least 1 item"):
+        ReplayOperation().parameter_model.model_validate({"vhost": "/", "name": "hello", "ids": []})

@@ -102,6 +102,8 @@ class RetentionLeaseApi(ManagementApi):
 
 UNPOLLED_TIMEOUT_S = 60.0
 """A job stops if its status is not requested for this long, because its initiator is gone or has paused it."""
+RUNNER_UNPOLLED_TIMEOUT_S: Final = 10.0
+"""The same for the job of a runner. Its successor loses no progress, and a frozen worker cannot cancel it."""
 POLL_INTERVAL_S = 0.25
 """Interval between checks of whether publishing is still blocked."""
 _DROPPED_HEADERS: Final = DEDUPLICATION_HEADERS | {EXPIRES_AT_HEADER}
@@ -331,7 +333,8 @@ class ReplayJob(Component):
 
     @property
     def _should_stop(self) -> bool:
-        if self._scheduler.now() - self._last_polled_at > UNPOLLED_TIMEOUT_S:
+        timeout_s = UNPOLLED_TIMEOUT_S if self.runner is None else RUNNER_UNPOLLED_TIMEOUT_S
+        if self._scheduler.now() - self._last_polled_at > timeout_s:
             self._is_canceled = True
         return self._is_canceled or bool(self._publisher.rejected)
 

@@ -499,6 +499,10 @@ class ReplayOperation(
         if stored is not None:
             cursor.published_ahead = list(stored.runs())
 
+    def describe_stop(self, cursor: ReplayCursor) -> str:
+        published = self.partial_result(cursor).published
+        return _("Stopped after %s reached at least one queue.") % plurals.messages(published)
+
     def partial_result(self, cursor: ReplayCursor) -> ReplayCounts:
         return cursor.totals.plus(ReplayCounts(published=count_positions(cursor.published_ahead)))
 
