@@ -1,4 +1,4 @@
-"""Re-exports the engine's storage types (message batches, Raft entries, queue state) for backups."""
+"""Re-exports the engine's storage types (message batches, Raft entries, queue state) for the console."""
 
 from __future__ import annotations
 
@@ -22,6 +22,8 @@ from brokers.embedded.engine.core.queue.entries import (
     split_messages,
 )
 from brokers.embedded.engine.core.queue.gate_record import export_pause
+from brokers.embedded.engine.core.queue.intervals import IntervalSet, count_positions
+from brokers.embedded.engine.core.queue.runners import MAX_UNSAVED_MESSAGES
 from brokers.embedded.engine.core.queue.state import QueueState
 from brokers.embedded.engine.core.raft.records import KIND_DATA, KIND_NOOP, Entry
 
@@ -29,12 +31,15 @@ __all__ = [
     "EXPORTED_PAUSE_FIELD",
     "KIND_DATA",
     "KIND_NOOP",
+    "MAX_UNSAVED_MESSAGES",
     "MOVE",
     "BlockReader",
     "Entry",
     "EntryMessages",
+    "IntervalSet",
     "MessageBlock",
     "QueueState",
+    "count_positions",
     "decode_entries",
     "encode_entry",
     "export_pause",

@@ -18,10 +18,12 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import Self
+from typing import Final, Self
 
 InFlight = Mapping[str, list[int]]
 """The IDs of messages that may have been published since the last checkpoint, by their source."""
+_REMOVED: Final = "removed"
+"""The key in ``InFlight`` for the messages that have left their source, but are in no checkpoint yet."""
 
 
 class Superseded(Exception):
@@ -50,7 +52,7 @@ class Runner:
         *,
         has_unknown_predecessor: bool = False,
     ) -> None:
-        """With ``has_unknown_predecessor``, an interrupted process of release 1.0.0 has recorded no batch."""
+        """With ``has_unknown_predecessor``, an interrupted process of release 1.0.0 may have sent any message."""
         self.operation = operation
         self.started = started
         self.term = started
@@ -60,7 +62,8 @@ class Runner:
         self._confirmed: defaultdict[str, set[int]] = defaultdict(set)
         """The part of ``_in_flight`` that the next checkpoint accounts for."""
         self._published: defaultdict[str, set[int]] = defaultdict(set)
-        """All messages of this time slice. One reappears in its source if a crash of RabbitMQ loses its ack."""
+        self._published_earlier: defaultdict[str, set[int]] = defaultdict(set)
+        """The messages of this and of earlier terms. One reappears if a crash of RabbitMQ loses its ack."""
         self._repeated: set[int] = set()
 
     @classmethod
@@ -84,9 +87,9 @@ class Runner:
         Return the ``ids`` that may have been published already.
         """
         batch = set(ids)
-        self._repeated = batch & self._in_flight[source] | batch & self._published[source]
-        if batch and self._has_unknown_predecessor:
-            self._has_unknown_predecessor = False
+        self._repeated = batch & (self._in_flight[source] | self._published_earlier[source])
+        self._published_earlier[source] -= batch
+        if self._has_unknown_predecessor:
             self._repeated = batch
         self.possible_duplicates += len(self._repeated)
         self._in_flight[source] |= batch
@@ -105,6 +108,19 @@ class Runner:
         if rejected:
             self._save()
 
+    def record_removal(self, source: str, positions: Iterable[int]) -> None:
+        """Record that the confirmed messages, which had ``positions``, have left their source."""
+        self._in_flight[source] -= self._confirmed.pop(source, set())
+        self._confirmed[_REMOVED].update(positions)
+        self._in_flight[_REMOVED] |= self._confirmed[_REMOVED]
+        self._save()
+
+    def take_unreported_removals(self) -> int:
+        """Return the number of messages that earlier terms have removed. The next checkpoint must count them."""
+        unreported = self._in_flight[_REMOVED] - self._confirmed[_REMOVED]
+        self._confirmed[_REMOVED] |= unreported
+        return len(unreported)
+
     def set_in_flight(self, source: str, ids: Iterable[int]) -> None:
         """Replace the messages in doubt with those that the broker has reported."""
         self._in_flight[source] = set(ids)
@@ -112,6 +128,9 @@ class Runner:
     def start_term(self, term: int) -> None:
         """Return to the last checkpoint. The messages that were confirmed since then stay in doubt."""
         self.term = term
+        for source, published in self._published.items():
+            self._published_earlier[source] |= published
+        self._published.clear()
         self._confirmed.clear()
 
     def record_checkpoint(self) -> None:

@@ -30,3 +30,21 @@ def test_messages_that_were_confirmed_after_the_checkpoint_stay_in_doubt() -> No
     runner.start_term(2)
     runner.record_checkpoint()
     assert runner.in_flight == {"queue": [1]}
+
+
+def test_successor_counts_the_removals_that_no_checkpoint_has() -> None:
+    first = Runner("1", 1)
+    first.begin_publish("queue", [1, 2])
+    first.end_publish("queue", [1, 2])
+    first.record_removal("queue", [11, 12])
+    assert not first.begin_publish("queue", [1, 2])  # Identical messages have the same IDs in the next batch.
+    second = Runner("1", 1, first.in_flight)
+    assert second.take_unreported_removals() == 2
+    second.record_checkpoint()
+    assert second.in_flight == {"queue": [1, 2]}
+
+
+def test_any_message_may_repeat_one_of_release_1_0() -> None:
+    runner = Runner("1", 1, has_unknown_predecessor=True)
+    assert runner.begin_publish("queue", [1]) == {1}
+    assert runner.begin_publish("queue", [2, 3]) == {2, 3}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Final
@@ -12,6 +13,8 @@ from brokers.adapters.rabbitmq.dead_letters.identity import MessageIdentifier, U
 from brokers.domain.errors import ClusterError, RequestRejected, TemporarilyUnavailable
 from brokers.system import clock
 from brokers.text.translatable import gettext as _
+
+logger = logging.getLogger(__name__)
 
 MAX_READ_MESSAGES: Final = 50_000
 """The maximum number of messages that are read from the head of one queue."""
@@ -89,6 +92,7 @@ class QueueReader:
             EXCLUSIVE_ACCESS_TIMEOUT_S if own_consumers is None else COUNT_ACCESS_TIMEOUT_S
         )
         self._settled = 0
+        self._consumer_tags: list[str] = []
         self._was_redelivered = False
         self._prefetch = MAX_PREFETCH if constraints.has_single_active_consumer else INITIAL_PREFETCH
         self._started_at = clock.monotonic()
@@ -199,7 +203,21 @@ class QueueReader:
                     pass
             except ClusterError:
                 pass  # The messages are still requeued, but in a different order.
+        if self._settled and self._constraints.requeues_in_rounds and not self._client.closed:
+            self._flush_acks()
         self._client.close()
+
+    def _flush_acks(self) -> None:
+        """Wait until a quorum queue has the acks, which a closing channel would drop.
+
+        A channel buffers them while 32 of its commands are uncommitted. A cancellation waits for those commands.
+        """
+        try:
+            for tag in self._consumer_tags:
+                self._client.cancel_consumer(tag)
+            self._client.count(self._queue)
+        except ClusterError as error:
+            logger.warning("the last acknowledgements for queue %r may be lost: %s", self._queue, error)
 
     def _wait_for_exclusive_access(self) -> int:
         """Wait until the queue has no other consumers, and return its number of ready messages."""
@@ -222,7 +240,7 @@ class QueueReader:
         prefetch = max(
             1, min(self._prefetch, MAX_PREFETCH_BYTES // self._constraints.average_size, MAX_PREFETCH)
         )
-        self._client.consume(self._queue, prefetch)
+        self._consumer_tags.append(self._client.consume(self._queue, prefetch))
         self.consumers += 1
         self._prefetch *= 4
         if self.consumers == 1:

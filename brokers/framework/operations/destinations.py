@@ -14,8 +14,8 @@ from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.republishing import CONVERSION_NOTICE, DEDUPLICATION_HEADER, MessageSummary
 from brokers.domain.counts import Count
 from brokers.domain.effects import Effect
+from brokers.domain.entries import IntervalSet
 from brokers.domain.types import Queue, QueueKey
-from brokers.embedded.engine.core.queue.intervals import IntervalSet
 from brokers.framework.operations.base import RETRYABLE_ERRORS, Job, PreconditionFailed, refuse_if
 from brokers.framework.operations.conservation import (
     Baseline,

@@ -120,7 +120,11 @@ def cancel(operation: Operation) -> None:
         # An earlier release may have stored a type that was removed since.
         kind = OPERATION_TYPES.get(operation.kind)
         if isinstance(kind, BackgroundOperation):  # store the partial result
-            partial = Outcome(State.CANCELLED, kind.stored_partial_result(operation), operation.step)
+            result = kind.stored_partial_result(operation)
+            note = (
+                kind.describe_stop(kind.load_cursor(operation.cursor)) if result and operation.cursor else ""
+            )
+            partial = Outcome(State.CANCELLED, result, note or operation.step)
             outcome = with_duplicates(partial, operation)
             operation.result = outcome.result
             queryset.update(result=outcome.result, step=outcome.step)
@@ -402,17 +406,19 @@ class _Attempt:
         """Stop all local and remote work, which must happen before the operation is paused or ended."""
         self._close_steps()
         if self._was_interrupted or self._kind.runs_ahead:
-            cluster = self._operation.cluster.adapter()
-            self._start_term(cluster)
-            job = self._job
-            before = job.cursor.as_json()
-            self._kind.halt(cluster, job)
-            after = job.cursor.as_json()
-            self._write(
-                cursor=self._operation.cursor if after == before else after,
-                step=self._kind.describe_stop(job.cursor) or self._operation.step,
-                **self._runner.progress,
-            )
+            self._halt_cluster(is_stop=True)
+
+    def _halt_cluster(self, *, is_stop: bool) -> None:
+        operation = self._operation
+        cluster = operation.cluster.adapter()
+        self._start_term(cluster)
+        job = self._job
+        before = job.cursor.as_json()
+        self._kind.halt(cluster, job)
+        after = job.cursor.as_json()
+        note = self._kind.describe_stop(job.cursor) if is_stop else ""
+        cursor = operation.cursor if after == before else after
+        self._write(cursor=cursor, step=note or operation.step, **self._runner.progress)
 
     def _close_steps(self) -> None:
         """Run the cleanup of the steps, which needs the lease."""
@@ -432,6 +438,10 @@ class _Attempt:
     def _release(self) -> bool:
         """Release the lease cleanly, so that the next attempt can resume without a rollback."""
         self._close_steps()
+        if (
+            self._kind.runs_ahead
+        ):  # A cancellation between two attempts needs no worker, and reports this state.
+            self._halt_cluster(is_stop=False)
         self._write(attempts=int(self._was_interrupted), release=True)
         return True
 

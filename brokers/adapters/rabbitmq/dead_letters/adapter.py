@@ -40,7 +40,12 @@ from brokers.adapters.rabbitmq.browse import check_browsable
 from brokers.adapters.rabbitmq.consume import QueueReader, read_constraints
 from brokers.adapters.rabbitmq.dead_letters.identity import QueueEnd, UnackedMessage, encode_redrive_id_header
 from brokers.adapters.rabbitmq.dead_letters.queues import DeadLetterQueues
-from brokers.adapters.rabbitmq.dead_letters.redrive import Republisher, SendOptions, with_possible_duplicates
+from brokers.adapters.rabbitmq.dead_letters.redrive import (
+    SOURCE,
+    Republisher,
+    SendOptions,
+    with_possible_duplicates,
+)
 from brokers.adapters.rabbitmq.dead_letters.scan import (
     ORIGINAL_KEYS_SNAPSHOT,
     QUEUE_CRITERIA,
@@ -52,6 +57,7 @@ from brokers.adapters.rabbitmq.management import Management
 from brokers.adapters.rabbitmq.rows import nodes_down
 from brokers.adapters.republishing import ClientPublisher, describe_stop
 from brokers.domain.errors import ClusterError, RequestRejected, TemporarilyUnavailable
+from brokers.domain.runners import current_runner
 from brokers.domain.types import QueueKey
 from brokers.system import clock
 
@@ -215,6 +221,9 @@ class RabbitMQDeadLetters(DeadLetters):
         was_interrupted: bool = False,
         edit: Mapping[str, Any] | None = None,
     ) -> BatchResult:
+        runner = current_runner()
+        if unreported := runner.take_unreported_removals():
+            return BatchResult(max(1, first) + unreported, unreported)
         with self._batch(queue, run, selection, first) as scan:
             has_restarted = scan.next_position is None
             deadline = clock.monotonic() + MAX_SKIP_TIME_S
@@ -238,6 +247,7 @@ class RabbitMQDeadLetters(DeadLetters):
                     except UnconvertibleMessage as error:
                         # The redrive does not retry, and the crash may have lost the acknowledgements.
                         raise with_possible_duplicates(error, max(2, settled + len(confirmed))) from error
+                    runner.record_removal(SOURCE, [message.position for message in confirmed])
                     settled += len(confirmed)
             # The messages have been removed, so the result must be reported even if a later step fails.
             returned, watched_position = (

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from hashlib import blake2b
 from typing import Final
@@ -185,6 +185,19 @@ class QueueEnd:
 def encode_redrive_id_header(run: str) -> bytes:
     """Return the encoded header field that marks the messages sent by the redrive operation with ID ``run``."""
     return encode_field(REDRIVE_ID_HEADER, run)
+
+
+def identify_in_batch(batch: Iterable[UnackedMessage]) -> dict[int, int]:
+    """Map each position to an ID that the message has again when its batch is requeued and repeated.
+
+    A position would not do: it counts the identical messages that were read before, and have been removed since.
+    """
+    copies = Counter[bytes]()
+    ids = {}
+    for message in batch:
+        copies[message.digest] += 1
+        ids[message.position] = _hash_position(message.digest, copies[message.digest])
+    return ids
 
 
 def _hash_position(digest: bytes, copy: int) -> int:

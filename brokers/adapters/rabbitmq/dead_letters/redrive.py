@@ -9,7 +9,11 @@ from typing import Any, Final
 
 from brokers.adapters.amqp.client import AmqpClient, InvalidMessage
 from brokers.adapters.interfaces.dead_letters import RedriveTarget, edited_properties
-from brokers.adapters.rabbitmq.dead_letters.identity import DELIVERY_COUNT_HEADERS, UnackedMessage
+from brokers.adapters.rabbitmq.dead_letters.identity import (
+    DELIVERY_COUNT_HEADERS,
+    UnackedMessage,
+    identify_in_batch,
+)
 from brokers.adapters.republishing import Alteration, ClientPublisher, properties_of
 from brokers.domain.errors import (
     ClusterError,
@@ -85,11 +89,13 @@ class Republisher:
     ) -> list[UnackedMessage]:
         in_flight: dict[int, UnackedMessage] = {}
         runner = current_runner()
-        positions = {message.position for message in batch}
-        repeated = runner.begin_publish(SOURCE, positions)
+        ids = identify_in_batch(batch)
+        repeated = runner.begin_publish(SOURCE, ids.values())
         try:
             for message in batch:
-                if tag := self._publish(message, options, skipped, is_repeated=message.position in repeated):
+                if tag := self._publish(
+                    message, options, skipped, is_repeated=ids[message.position] in repeated
+                ):
                     in_flight[tag] = message
             outcomes = self._client.wait_for_confirms()
         except (ClusterUnavailable, TemporarilyUnavailable) as error:
@@ -98,7 +104,7 @@ class Republisher:
             if len(batch) > 1 or options.edit is not None:  # The user can correct an edited message.
                 raise with_possible_duplicates(error, len(batch)) from error
             skipped[gettext_noop("too large for RabbitMQ, or has a property that RabbitMQ rejects")] += 1
-            runner.end_publish(SOURCE, (), positions)
+            runner.end_publish(SOURCE, (), ids.values())
             self._client = self._open_client()
             return []
         except ClusterError as error:
@@ -112,8 +118,14 @@ class Republisher:
                 skipped[gettext_noop(TEMPLATES[TextCode.SKIPPED_QUEUE_FULL])] += 1
             else:
                 skipped[_unroutable_reason(message, options)] += 1
-        stored = {message.position for message in confirmed}
-        runner.end_publish(SOURCE, stored, positions - stored)
+        stored = {ids[message.position] for message in confirmed}
+        # If one queue of an exchange rejects a message, the others have stored it.
+        partly_stored = {
+            ids[message.position]
+            for tag, message in in_flight.items()
+            if outcomes[tag] == "refused" and options.target.exchange
+        }
+        runner.end_publish(SOURCE, stored, set(ids.values()) - stored - partly_stored)
         return confirmed
 
     def unaccepted_alterations(self, message: UnackedMessage, options: SendOptions) -> list[Alteration]:

@@ -24,6 +24,7 @@ from brokers.adapters.interfaces.retained import Replay, ReplayTarget
 from brokers.adapters.interfaces.topology import ResourceKind
 from brokers.domain.counts import UNKNOWN, Count
 from brokers.domain.effects import Effect
+from brokers.domain.entries import MAX_UNSAVED_MESSAGES, count_positions
 from brokers.domain.errors import (
     ClusterError,
     ClusterUnavailable,
@@ -33,7 +34,6 @@ from brokers.domain.errors import (
 )
 from brokers.domain.runners import current_runner
 from brokers.domain.types import Queue
-from brokers.embedded.engine.core.queue.intervals import count_positions
 from brokers.features.messages.operations.repeats import count_repeats, describe_repeats
 from brokers.framework.operations.base import (
     WRITES_QUEUES,
@@ -498,6 +498,11 @@ class ReplayOperation(
         )
         if stored is not None:
             cursor.published_ahead = list(stored.runs())
+        if (
+            cluster.histories() is None
+        ):  # Without the destinations' answer, only the limit of a node is known.
+            unknown = min(job.params.count - cursor.handled, MAX_UNSAVED_MESSAGES) if stored is None else 0
+            current_runner().set_in_flight(job.params.replay, range(unknown))
 
     def describe_stop(self, cursor: ReplayCursor) -> str:
         published = self.partial_result(cursor).published
