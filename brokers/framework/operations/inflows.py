@@ -49,6 +49,8 @@ def find_inflows(row: models.Cluster, cluster: Cluster, vhost: str) -> list[Infl
 
 def running_transfers(row: models.Cluster, cluster: Cluster, vhost: str) -> Iterator[Inflow]:
     """Yield the operations that move messages now. A paused one checks its destinations when it resumes."""
+    if not row.pk:  # A cluster that is not registered has no operations.
+        return
     states = (models.Operation.State.CONFIRMED, models.Operation.State.RUNNING)
     for operation in row.operations.filter(state__in=states):
         kind = OPERATION_TYPES.get(operation.kind)

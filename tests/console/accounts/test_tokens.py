@@ -203,9 +203,11 @@ def test_operations_are_started_read_and_canceled(api: Callable[..., ApiClient],
 def test_destructive_operation_requires_reauthentication(
     api: Callable[..., ApiClient], fake: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(fake, "dead_letters", lambda: FakeDeadLetters(make_dead_letter(1)))
+    monkeypatch.setattr(
+        fake, "dead_letters", lambda: FakeDeadLetters(make_dead_letter(1), make_dead_letter(2))
+    )
     monkeypatch.setattr(fake, "signal_unsupported_reason", lambda node, fault: None)
-    fake.put(queue("orders.dead", ready=1))
+    fake.put(queue("orders.dead", ready=2))
     assert api("operate").post(OPERATIONS_URL, DISCARD).json()["error"]["code"] == "insufficient-scope"
     api_client = api("admin")
     assert api_client.post(OPERATIONS_URL, DISCARD).json()["error"]["code"] == "reauthentication-required"
