@@ -334,15 +334,13 @@ class _Attempt:
 
     def _start_term(self, cluster: Cluster) -> None:
         self._runner.renew_term()
-        if self._is_takeover:
+        if self._is_takeover:  # In each retry, because RabbitMQ lists a new connection only after some seconds.
             try:
                 cluster.close_superseded_connections()
             except ClusterError as error:  # The operation may be what repairs the cluster.
                 logger.warning(
                     "operation %d could not close its former connections: %s", self._operation.pk, error
                 )
-            else:
-                self._is_takeover = False
 
     @property
     def _job(self) -> Job:

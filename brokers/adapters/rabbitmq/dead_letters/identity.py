@@ -7,8 +7,8 @@ message's content, and the end of a queue is defined by the latest dead-letter t
 from __future__ import annotations
 
 import time
-from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections import Counter, defaultdict
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from hashlib import blake2b
 from typing import Final
@@ -33,6 +33,9 @@ _EPOCH_OFFSET_S: Final = 1_577_836_800
 """2020-01-01 as a Unix timestamp. ``QueueEnd`` encodes times relative to it, to save bits."""
 _MAX_ENCODED_INDEX: Final = (1 << 22) - 1
 """The largest message count that fits in the 22 bits that an encoded ``QueueEnd`` has for it."""
+_CONTENT_BYTES: Final = 6
+_COPY_BITS: Final = 15
+"""The two parts of an ID from ``identify_in_batch``."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -187,16 +190,25 @@ def encode_redrive_id_header(run: str) -> bytes:
     return encode_field(REDRIVE_ID_HEADER, run)
 
 
-def identify_in_batch(batch: Iterable[UnackedMessage]) -> dict[int, int]:
-    """Map each position to an ID that the message has again when its batch is requeued and repeated.
+def identify_in_batch(batch: Iterable[UnackedMessage], in_doubt: Collection[int]) -> dict[int, int]:
+    """Map each position to an ID, which consists of the message's digest and a number among identical messages.
 
-    A position would not do: it counts the identical messages that were read before, and have been removed since.
+    Identical messages cannot be told apart, so the first ones get the IDs that are ``in_doubt``. A position would
+    not do: it counts the identical messages that were read before, and have been removed since.
     """
-    copies = Counter[bytes]()
+    doubts: defaultdict[int, list[int]] = defaultdict(list)
+    for message_id in in_doubt:
+        doubts[message_id >> _COPY_BITS].append(message_id)
+    last_ids: dict[int, int] = {}
     ids = {}
     for message in batch:
-        copies[message.digest] += 1
-        ids[message.position] = _hash_position(message.digest, copies[message.digest])
+        content = int.from_bytes(message.digest[:_CONTENT_BYTES], "big")
+        last_ids.setdefault(content, max(doubts[content], default=content << _COPY_BITS))
+        if doubts[content]:
+            ids[message.position] = doubts[content].pop()
+        else:
+            last_ids[content] += 1
+            ids[message.position] = last_ids[content]
     return ids
 
 
