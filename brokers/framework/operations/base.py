@@ -403,6 +403,8 @@ class BackgroundOperation(OperationType[P, R], Generic[P, R, C]):
     """True if the cluster does the work and continues without a worker, until ``halt`` is called."""
     runs_ahead: ClassVar[bool] = False
     """True if the cluster works ahead of the last checkpoint, so that every stop needs ``halt``."""
+    halts_when_superseded: ClassVar[bool] = False
+    """True if ``halt`` removes only resources of this operation, which a superseded process may have created."""
     must_halt: ClassVar[bool] = False
     """True if the operation stays open, instead of failing, while the cluster is unavailable for ``halt``."""
     has_instructions: ClassVar[bool] = False

@@ -181,9 +181,26 @@ def run_slice(
                 return run.execute(clock.monotonic() + seconds)
         except Superseded:
             logger.info("this process no longer runs operation %d", pk)
+            _undo_late_request(operation)
             return False
         finally:
             identity.check_database()
+
+
+def _undo_late_request(operation: Operation) -> None:
+    """Halt an operation again that a successor has ended, because a request of this process may have come later."""
+    kind = OPERATION_TYPES[operation.kind]
+    if not (isinstance(kind, BackgroundOperation) and kind.halts_when_superseded):
+        return
+    if _runnable_operations().filter(pk=operation.pk).exists():
+        return
+    job = Job(
+        operation.pk, kind.load(operation.params), kind.load_cursor(operation.cursor), was_interrupted=True
+    )
+    try:
+        kind.halt(operation.cluster.adapter(), job)
+    except ClusterError as error:
+        logger.warning("operation %d may have left temporary resources: %s", operation.pk, error)
 
 
 def run_to_completion(operation: Operation, on_step: Callable[[Operation], None] | None = None) -> None:
@@ -334,7 +351,9 @@ class _Attempt:
 
     def _start_term(self, cluster: Cluster) -> None:
         self._runner.renew_term()
-        if self._is_takeover:  # In each retry, because RabbitMQ lists a new connection only after some seconds.
+        if (
+            self._is_takeover
+        ):  # In each retry, because RabbitMQ lists a new connection only after some seconds.
             try:
                 cluster.close_superseded_connections()
             except ClusterError as error:  # The operation may be what repairs the cluster.

@@ -76,6 +76,10 @@ class Trial:
     leftovers: list[str]
     """The shovels that a runner has started after its successor finished."""
 
+    @property
+    def summary(self) -> str:
+        return self.operation.step.replace(f"{self.operation.type_name}-{self.step}", "the virtual host")
+
 
 def run_trial(site: Site, example: Example, step: int) -> Trial:
     """Run ``example`` in its own virtual host. With ``step`` 0, the runner never freezes."""
@@ -144,8 +148,8 @@ def test_takeover_at_each_step_stores_every_message_once(site: Site, types: list
         control = controls[name]
         assert control.operation.state == "done", control.operation.error
         assert not control.leftovers
-        expected = (control.operation.state, control.operation.step, control.messages, control.leftovers)
-        actual = (trial.operation.state, trial.operation.step, trial.messages, trial.leftovers)
+        expected = (control.operation.state, control.summary, control.messages, control.leftovers)
+        actual = (trial.operation.state, trial.summary, trial.messages, trial.leftovers)
         if actual != expected:
             violations.append(
                 f"{name}, frozen at step {step}: {actual} {trial.operation.error}, expected {expected}"

@@ -119,6 +119,7 @@ class Move(MessageTransfer[AnyMove, AnyMoveResult, AnyMoveCursor]):
 
     unit = ""
     runs_on_cluster = True
+    halts_when_superseded = True
     verify_timeout_s = 10.0  # The statistics show a consumer of the destination only after several seconds.
 
     def halt(self, cluster: Cluster, job: Job[AnyMove, AnyMoveCursor]) -> None:
