@@ -80,7 +80,7 @@ def test_idle_connections_do_not_starve_other_addresses(make_cluster: Callable[.
         assert cluster.control.call("ping")
 
 
-def test_input_before_authentication_is_bounded_and_escaped(make_cluster: Callable[..., Cluster]) -> None:
+def test_input_before_authentication_is_bounded_and_not_logged(make_cluster: Callable[..., Cluster]) -> None:
     cluster = make_cluster(nodes=1).start()
     port = cluster.node("node1").amqp
     with ExitStack() as stack, suppress(ConnectionError):
@@ -94,4 +94,5 @@ def test_input_before_authentication_is_bounded_and_escaped(make_cluster: Callab
             client.recv(4096)
     log = cluster.log_path("node1").read_text()
     assert "bytes before authentication" in log
-    assert 0 < log.count(r"\nFORGED \x1b[31m") == log.count("FORGED") < 300
+    assert 0 < log.count("closed by client: 200") < 300
+    assert "FORGED" not in log

@@ -201,7 +201,8 @@ def test_a_redrive_that_cannot_resume_reports_possible_duplicates(
     monkeypatch.setattr(worker, "RETRY_TIMEOUT_S", 0.0)
     operation = shop.run("redrive", "dead", stop_after=10)
     assert operation.state == State.FAILED
-    assert "up to 11 messages may have been delivered" in operation.error
+    assert "Up to 1 more message may have reached its destination" in operation.error
+    assert shop.count("orders") == 1 + operation.result.get("possible_duplicates", 0)
 
 
 def test_partial_redrive_is_verified_without_false_alarms(shop: Broker, cluster: Cluster) -> None:

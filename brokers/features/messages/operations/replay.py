@@ -654,14 +654,13 @@ class ReplayMonitor:
         for node in dict.fromkeys(filter(None, (cursor.node, *nodes))):
             with suppress(ClusterError):
                 statuses[node] = self._retained.replay_cancel(self._params.replay, node)
-        if cursor.node is None:
-            cursor.before = cursor.totals
-        elif self.runs_on_node and cursor.node not in statuses:
+        if cursor.node is not None and self.runs_on_node and cursor.node not in statuses:
             current_runner().possible_duplicates += max(0, self._params.count - cursor.handled)
         for status in statuses.values():
             if not status.is_fenced and status.cursor > self._position:
                 self._advance_cursor(status)
         cursor.node = None
+        cursor.before = cursor.totals
 
     def step(self) -> Step[ReplayCursor]:
         cursor = self._cursor
