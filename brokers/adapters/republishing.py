@@ -137,7 +137,9 @@ class MessageSummary:
         priority = properties.get("priority")
         self.priorities.add(priority if isinstance(priority, int) else 0)
         self.has_deduplication_header |= DEDUPLICATION_HEADER in (properties.get("headers") or ())
-        self.persistent += properties.get("delivery_mode") == PERSISTENT
-        self.without_expiration += properties.get("expiration") is None
+        if properties.get("delivery_mode") == PERSISTENT:
+            self.persistent += 1
+        if properties.get("expiration") is None:
+            self.without_expiration += 1
         if publisher is not None:
             self.alterations.update(publisher.alterations(properties))

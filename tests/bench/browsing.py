@@ -355,7 +355,8 @@ def measure_redrive_plan(bench: Bench) -> Iterator[Row]:
         planned = OPERATION_TYPES["redrive"].plan(bench.row, bench.row.adapter(), params)
         assert planned.refusal is None, planned.refusal
         [volume] = planned.params.destinations.values()
-        assert (volume.messages, volume.bytes) == (expected, expected * BODY_BYTES), volume
+        assert volume.messages == expected, volume
+        assert volume.bytes == expected * BODY_BYTES, volume
         assert planned.params.priorities is not None, "not all messages were inspected"
 
     for causes, share in ((CAUSES, "a tenth"), (1, "all")):

@@ -157,4 +157,5 @@ def test_a_node_summarizes_dead_letters_by_their_origin(trial: Trial) -> None:
         plan = OPERATION_TYPES["redrive"].plan(trial.row, trial.adapter, params)
         [(name, volume)] = plan.params.destinations.items()
         assert name == source
-        assert (volume.messages, volume.bytes) == (2, 3)
+        assert volume.messages == 2
+        assert volume.bytes == 3

@@ -77,8 +77,8 @@ class _Republished:
         at_most = Counter[int]()
         for position, digest in messages.by_position.items():
             is_certain = position in self.certain
-            at_least[digest] += is_certain
-            at_most[digest] += is_certain or position in self.possible or not self.is_complete
+            at_least[digest] += 1 if is_certain else 0
+            at_most[digest] += 1 if is_certain or position in self.possible or not self.is_complete else 0
         return at_least, at_most
 
 

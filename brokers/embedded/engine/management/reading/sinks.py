@@ -102,8 +102,10 @@ class Totals(Sink):
             self.counts[key] += 1
             self.sizes[key] += len(body)
         offset = property_offset(header, DELIVERY_MODE)
-        self.persistent += offset is not None and header[offset] == _PERSISTENT
-        self.without_expiration += property_offset(header, EXPIRATION) is None
+        if offset is not None and header[offset] == _PERSISTENT:
+            self.persistent += 1
+        if property_offset(header, EXPIRATION) is None:
+            self.without_expiration += 1
         offset = property_offset(header, PRIORITY_FLAG)
         self.priorities.add(0 if offset is None else header[offset])
         self.has_deduplication_header |= _DEDUPLICATION_HEADER in header
