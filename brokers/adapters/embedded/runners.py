@@ -41,9 +41,8 @@ def register(call: Call, source: QueueKey, destinations: Sequence[QueueKey], fir
     if (runner := identify(current_runner(), source)) is None:
         return stored
     for queue in destinations:
-        with suppress(
-            NotFound, UpgradeRequired
-        ):  # Neither a deleted queue nor one of format 18 has a record.
+        # Neither a deleted queue nor one of format 18 has a record.
+        with suppress(NotFound, UpgradeRequired):
             for run in call(api.RegisterRunner(runner, first, **queue_params(queue))).stored:
                 stored.add(*run)
     return stored

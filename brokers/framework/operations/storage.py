@@ -1,4 +1,4 @@
-"""How long and how safely a queue stores a message, and the comparison of two such descriptions (decision 0163).
+"""Describes and compares the lifetime and the durability of stored messages (decision 0163).
 
 An operation that makes the storage worse can destroy messages as surely as a purge. This module does no I/O.
 """

@@ -351,9 +351,8 @@ class _Attempt:
 
     def _start_term(self, cluster: Cluster) -> None:
         self._runner.renew_term()
-        if (
-            self._is_takeover
-        ):  # In each retry, because RabbitMQ lists a new connection only after some seconds.
+        # In each retry, because RabbitMQ lists a new connection only after some seconds.
+        if self._is_takeover:
             try:
                 cluster.close_superseded_connections()
             except ClusterError as error:  # The operation may be what repairs the cluster.
@@ -455,9 +454,8 @@ class _Attempt:
     def _release(self) -> bool:
         """Release the lease cleanly, so that the next attempt can resume without a rollback."""
         self._close_steps()
-        if (
-            self._kind.runs_ahead
-        ):  # A cancellation between two attempts needs no worker, and reports this state.
+        # A cancellation between two attempts needs no worker, and reports this state.
+        if self._kind.runs_ahead:
             self._halt_cluster(is_stop=False)
         self._write(attempts=int(self._was_interrupted), release=True)
         return True

@@ -1,4 +1,4 @@
-"""What a node needs to narrow the search of a user with masking rules. See docs/decisions/0167-search-signs.md."""
+"""The criteria with which a node narrows a masked search. See docs/decisions/0167-search-signs.md."""
 
 from __future__ import annotations
 

@@ -36,7 +36,7 @@ FORMER_OUTCOMES: Final = ("dead_lettered", "dropped")
 """Also accepted, as in 1.0.0: any message that was passed to a dead-letter exchange, and ``maxlen``."""
 
 Disposition = Literal["dead_lettered", "dropped"]
-"""Whether a queue has stored the dead letter of a message whose outcome is in ``DEAD_LETTER_REASONS``."""
+"""The destination of a message with one of the ``DEAD_LETTER_REASONS``: a dead-letter queue, or none."""
 DISPOSITIONS: Final[tuple[Disposition, ...]] = get_args(Disposition)
 
 

@@ -94,7 +94,8 @@ class LogView:
         part = next((part for part in self.slices if indexes[0] in part.indexes), None)
         if part is None:
             return []
-        first, end = part.indexes.start, part.indexes.stop
+        first = part.indexes.start
+        end = part.indexes.stop
         if min(indexes) < first or max(indexes) >= end:
             indexes = list(takewhile(part.indexes.__contains__, indexes))
         lengths = [part.lengths[index - first] for index in indexes]

@@ -498,9 +498,8 @@ class ReplayOperation(
         )
         if stored is not None:
             cursor.published_ahead = list(stored.runs())
-        if (
-            cluster.histories() is None
-        ):  # Without the destinations' answer, only the limit of a node is known.
+        # Without the destinations' answer, only the limit of a node is known.
+        if cluster.histories() is None:
             unknown = min(job.params.count - cursor.handled, MAX_UNSAVED_MESSAGES) if stored is None else 0
             current_runner().set_in_flight(job.params.replay, range(unknown))
 

@@ -14,7 +14,7 @@ from typing import Final, Literal, NamedTuple, TypeVar
 
 Point = TypeVar("Point")
 HistoryLimit = Literal["none", "size", "age", "disk", "memory", "backlog", "unknown"]
-"""What decides how far back a history reaches. ``backlog``: an unsettled message extends it beyond its limits."""
+"""The limit that determines the start of a history. With ``backlog``, an unsettled message extends it."""
 
 
 def downsample(points: list[Point], max_points: int) -> None:

@@ -94,7 +94,7 @@ class IdIndexer:
         self._reader = reader
         self._is_allowed = is_allowed
         self._indexed_ends: dict[SegmentId, int] = {}
-        """How far each segment needs no work. This only schedules work: lookups verify the files themselves."""
+        """The indexing progress of each segment. It only schedules work: lookups verify the files themselves."""
         self._is_due = False
         self._expected_job_count = reader.job_count
         """The reader's ``job_count``, unless a search has used the reader meanwhile."""
