@@ -791,6 +791,9 @@ class TaskSubscription(models.Model):
     cluster = models.ForeignKey(Cluster, on_delete=models.CASCADE, related_name="task_subscriptions")
     vhost = NameField(max_length=255)
     statistics = EscapedJSONField(default=dict)
+    checkpoint = models.BinaryField(
+        null=True, help_text="The offset in the event stream, and the open runs there."
+    )
     error = TranslatableTextField(blank=True, help_text="Why the collector is not connected.")
     lease = models.CharField(max_length=32, blank=True)
     leased_until = models.DateTimeField(null=True)

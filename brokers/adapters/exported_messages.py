@@ -21,13 +21,16 @@ from brokers.embedded.engine.core.amqp.constants import MAX_MESSAGE_BYTES as MAX
 from brokers.embedded.engine.core.amqp.errors import AmqpError
 from brokers.embedded.engine.core.amqp.properties import HEADERS, check_header, encode_header, property_offset
 from brokers.embedded.engine.core.amqp.routes import join_route
-from brokers.embedded.engine.core.amqp.table import decode_table
+from brokers.embedded.engine.core.amqp.table import decode_table, encode_field
 from brokers.embedded.engine.core.amqp.table_edit import encode_edited_table
+from brokers.embedded.engine.core.messages.dead_lettering import rewrite_header
 from brokers.embedded.engine.core.queue.entries import message_prefix
+from brokers.embedded.engine.core.routing.router import BCC, CC
 
 MAX_HEADER_BYTES = 128_000
 """A content header must fit in one frame of 128 KiB, together with the header that an import adds."""
 _EMPTY_TABLE = bytes(4)
+_COPY_DROPPED_HEADERS = frozenset({CC, BCC, "x-death", "x-stream-offset", "x-delivery-count"})
 
 
 class _Exported(Struct):
@@ -64,6 +67,21 @@ def encode_exported(row: dict[str, Any]) -> bytes:
     if len(header) > MAX_HEADER_BYTES:
         raise ValueError(f"the properties have {len(header):,} bytes, but the limit is {MAX_HEADER_BYTES:,}")
     return b"".join((message_prefix(route, header), route, header, body))
+
+
+def encode_copy(row: Message, body_bytes: int, added: Mapping[str, object]) -> bytes | None:
+    """Return the content header with which a client can store an exported message in another queue.
+
+    It has the ``added`` headers, but nothing that would route it further, make it expire, or name another origin.
+    Return None if it is too large.
+    """
+    message = validate(dict(row), _Exported)
+    message.properties = {
+        name: value for name, value in message.properties.items() if name not in ("expiration", "user_id")
+    }
+    fields = {name: encode_field(name, value) for name, value in added.items()}
+    header = rewrite_header(_content_header(message, body_bytes), fields, _COPY_DROPPED_HEADERS)
+    return header if len(header) <= MAX_HEADER_BYTES else None
 
 
 def _content_header(message: _Exported, body_bytes: int) -> bytes:

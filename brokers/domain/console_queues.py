@@ -12,10 +12,14 @@ from brokers.embedded.engine.core.metadata.site import LOCAL_VHOSTS
 from brokers.embedded.engine.core.metadata.topology import DELETED_PREFIX
 
 TASK_EVENT_QUEUE_PREFIX: Final = "celeryev.mqconsole-"
+TASK_EVENT_STREAM: Final = f"{TASK_EVENT_QUEUE_PREFIX}events"
+TASK_OUTCOME_STREAM: Final = "mqconsole-task-outcomes"
+FAILED_TASK_QUEUE_PREFIX: Final = "mqconsole-failed-"
+"""Followed by a queue's name, this names the queue with the copies of its failed and lost Celery tasks."""
 HISTORY_STREAM_PREFIX: Final = "mqconsole-history-"
 """A history stream's name is this prefix followed by the queue's name."""
 
-_COPY_PREFIXES: Final = (HISTORY_STREAM_PREFIX,)
+_COPY_PREFIXES: Final = (HISTORY_STREAM_PREFIX, FAILED_TASK_QUEUE_PREFIX)
 """A queue whose name is one of these prefixes followed by another queue's name has that queue's permissions."""
 _RESERVED_PREFIXES: Final = ("mqconsole-", "mqconsole.", TASK_EVENT_QUEUE_PREFIX, DELETED_PREFIX)
 
@@ -25,6 +29,15 @@ def is_console_vhost(vhost: str) -> bool:
     return vhost in LOCAL_VHOSTS
 
 
+def is_console_queue(name: str) -> bool:
+    return name.startswith(_RESERVED_PREFIXES)
+
+
+def find_failed_task_source(name: str) -> str | None:
+    """Return the queue whose failed tasks the queue ``name`` holds, or None if it is not such a queue."""
+    return name.removeprefix(FAILED_TASK_QUEUE_PREFIX) if name.startswith(FAILED_TASK_QUEUE_PREFIX) else None
+
+
 def find_governing_queue(name: str) -> str | None:
     """Return the name of the application's queue whose permissions apply to the queue ``name``.
 
@@ -32,4 +45,4 @@ def find_governing_queue(name: str) -> str | None:
     """
     while prefix := next(filter(name.startswith, _COPY_PREFIXES), None):
         name = name.removeprefix(prefix)
-    return None if name.startswith(_RESERVED_PREFIXES) else name
+    return None if is_console_queue(name) else name

@@ -6,14 +6,16 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Literal, Self
 
-from brokers.domain.console_queues import TASK_EVENT_QUEUE_PREFIX
+from brokers.domain.console_queues import TASK_EVENT_QUEUE_PREFIX, find_failed_task_source
 from brokers.domain.counts import UNKNOWN, Count
 from brokers.domain.health import Health
 from brokers.embedded.engine.control import rows
 from brokers.embedded.engine.control.frameworks import CELERY_CONSUMER_TAG as CELERY_CONSUMER_TAG
 from brokers.embedded.engine.control.frameworks import CELERY_CONTROL_SUFFIX as CELERY_CONTROL_SUFFIX
-from brokers.embedded.engine.control.frameworks import DEAD_LETTER_NAME, FRAMEWORKS, is_helper_name
+from brokers.embedded.engine.control.frameworks import DEAD_LETTER_NAME, FRAMEWORKS
 from brokers.embedded.engine.control.frameworks import error_queue_stem as error_queue_stem
+from brokers.embedded.engine.control.frameworks import is_helper_name as is_helper_name
+from brokers.embedded.engine.control.frameworks import name_worker as name_worker
 from brokers.embedded.engine.control.gate_rows import DeliveryGate as DeliveryGate
 from brokers.embedded.engine.control.quorum import PlannedStop as PlannedStop
 from brokers.embedded.engine.control.quorum import is_majority
@@ -150,7 +152,7 @@ class Queue(rows.Queue):
     @property
     def expects_consumers(self) -> bool:
         """False if messages are meant to stay in the queue, so that they are not a backlog."""
-        return self.type != "stream" and not self.mqtt_role
+        return self.type != "stream" and not self.mqtt_role and find_failed_task_source(self.name) is None
 
     @property
     def was_consumed(self) -> bool:

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from brokers.features.celery_tasks.records import load_statistics, summarize_tasks
+from brokers.features.celery_tasks.records import summarize_tasks
+from brokers.features.celery_tasks.statistics import load_statistics
 from brokers.models import Cluster, Masking
 from monitoring.timeseries.subject import subject_of_queue
 

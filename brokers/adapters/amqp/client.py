@@ -368,12 +368,18 @@ class AmqpClient:
         """Received messages that the caller has not read yet."""
         return self._buffered
 
-    def next(self, timeout: float = REPLY_TIMEOUT_S) -> DeliveredMessage | None:
-        """Return the next message, or None if none arrives within ``timeout`` seconds."""
+    def has_message(self, timeout: float) -> bool:
+        """Wait up to ``timeout`` seconds until ``next`` can return a message."""
         deadline = clock.monotonic() + timeout
         while not self._buffered:
             if not self._receive(deadline, PARTIAL_MESSAGE_TIMEOUT_S):
-                return None
+                return False
+        return True
+
+    def next(self, timeout: float = REPLY_TIMEOUT_S) -> DeliveredMessage | None:
+        """Return the next message, or None if none arrives within ``timeout`` seconds."""
+        if not self.has_message(timeout):
+            return None
         delivery = self._buffered.popleft()
         self._buffered_bytes -= len(delivery.header) + len(delivery.body)
         return delivery
@@ -425,11 +431,18 @@ class AmqpClient:
         return self._publish_sequence
 
     def publish_json(
-        self, exchange: str, routing_key: str, payload: object, headers: dict[str, object] | None = None
+        self,
+        exchange: str,
+        routing_key: str,
+        payload: object,
+        headers: dict[str, object] | None = None,
+        message_id: str | None = None,
     ) -> None:
         """Publish ``payload`` as a persistent JSON message. ``wait_for_confirms`` reports failures."""
         body = json.dumps(payload).encode()
-        properties = BasicProperties(content_type="application/json", headers=headers, delivery_mode=2)
+        properties = BasicProperties(
+            content_type="application/json", headers=headers, delivery_mode=2, message_id=message_id
+        )
         self.publish(exchange, routing_key, encode_header(properties, len(body)), body, b"")
 
     def send(self, queue: str, body: bytes, timeout: float) -> PublishOutcome:

@@ -17,6 +17,7 @@ from brokers.domain.errors import RequestRejected
 from brokers.domain.types import QueueKey
 from brokers.embedded.engine.control.celery_tasks import CeleryTask as CeleryTask
 from brokers.embedded.engine.control.celery_tasks import parse_task as parse_task
+from brokers.embedded.engine.control.error_headers import TASK_FAILURE_HEADER as TASK_FAILURE_HEADER
 from brokers.embedded.engine.control.error_headers import Failure as Failure
 from brokers.embedded.engine.control.error_headers import recorded_failure as recorded_failure
 from brokers.embedded.engine.control.identifiers import list_ids as list_ids
@@ -27,6 +28,7 @@ from brokers.embedded.engine.core.messages.search import MessageSearch as Messag
 from brokers.embedded.engine.core.messages.search import find_fields as find_fields
 from brokers.embedded.engine.core.messages.searchable_body import MAX_DECODED_BYTES as MAX_DECODED_BYTES
 from brokers.embedded.engine.core.messages.searchable_body import SearchGap as SearchGap
+from brokers.embedded.engine.core.queue.deduplication import DEDUPLICATION_HEADER as DEDUPLICATION_HEADER
 from brokers.text.translatable import gettext as _
 
 DEFAULT_PREVIEW_BYTES: Final = 64 * 1024

@@ -1,136 +1,129 @@
-"""Turns untrusted Celery events into task runs, in bounded memory and without I/O."""
+"""Decodes Celery's task and worker events, which any client of the virtual host can forge."""
 
 from __future__ import annotations
 
 import json
 import re
-from collections import OrderedDict
-from collections.abc import Mapping
-from dataclasses import dataclass, replace
-from typing import Any, Final
+from typing import Annotated, Final, NamedTuple
 
-from celery import Celery
-from celery.events.receiver import EventReceiver
-from kombu import Exchange
+import msgspec
+from msgspec import Meta, Struct
 
 from brokers.text.naming import replace_unprintable
 
+EVENT_EXCHANGE: Final = "celeryev"
+ROUTING_KEYS: Final = (
+    "worker.*",
+    *(
+        f"task.{name}"
+        for name in ("multi", "received", "started", "succeeded", "failed", "retried", "revoked", "cancelled")
+    ),
+    "task.rejected",
+)
+"""``task.sent`` is left out, because it tells less than the message, and would slow down publishers."""
 MAX_MESSAGE_BYTES: Final = 1 << 20
-MAX_OPEN_TASKS: Final = 10_000
-"""Tasks that were received and have not finished. Only their first event has the name and the arguments."""
+MAX_EVENTS_PER_MESSAGE: Final = 1 << 14
 MAX_NAME_CHARS: Final = 200
-MAX_VALUE_CHARS: Final = 1100
-"""Celery itself shortens the arguments to about 1,024 characters."""
+MAX_EXCEPTION_CHARS: Final = 1100
 MAX_TRACEBACK_CHARS: Final = 16_000
-MAX_RUNTIME_S: Final = 365 * 86400
 TRUNCATION_MARK: Final = "…"
 
 _EXCEPTION_TYPE: Final = re.compile(r"<?([A-Za-z_][\w.]{0,99})[(:]")
-_NOT_REGISTERED: Final = re.compile(r"NotRegistered\('([^'\n]{1,200})'\)")
+_POOL_WRAPPER: Final = "ExceptionWithTraceback("
+"""The prefork pool reports its own errors, such as a killed process, in this wrapper."""
+_LAST_TRACEBACK_LINE: Final = re.compile(r"(?:\w+\.)*(\w+): (.*)")
+
+Seconds = Annotated[float, Meta(ge=0, le=1e11)]
+Number = Annotated[int, Meta(ge=0, le=1 << 62)]
 
 
-@dataclass(frozen=True, slots=True)
-class TaskRun:
-    """One attempt at a task. A text is empty if no event has reported it."""
+class Event(Struct, frozen=True, kw_only=True):
+    """The fields that the console uses. Texts are as the sender wrote them: pass them through ``clean_text``."""
 
-    id: str
-    name: str = ""
-    queue: str = ""
-    args: str = ""
-    kwargs: str = ""
-    retries: int | None = None
-    worker: str = ""
-    outcome: str = ""
-    """One of "succeeded", "retried" and "failed"."""
-    runtime_s: float | None = None
-    exception: str = ""
-    traceback: str = ""
+    type: str
+    hostname: Annotated[str, Meta(min_length=1)]
+    pid: Number = 0
+    timestamp: Seconds | None = None
+    """Unix time by the worker's clock."""
 
-    @property
-    def exception_type(self) -> str:
-        return match[1] if (match := _EXCEPTION_TYPE.match(self.exception)) else ""
+    uuid: Annotated[str, Meta(max_length=255)] = ""
+    name: str | None = None
+    args: object = None
+    kwargs: object = None
+    retries: Number | None = None
+    eta: str | None = None
+    runtime: Seconds | None = None
+    exception: str | None = None
+    traceback: str | None = None
+    expired: bool = False
+    terminated: bool = False
 
-
-class RunReceiver(EventReceiver):
-    """Celery's event receiver, for messages that the console's own AMQP client has read.
-
-    Kombu's consumer has no prefetch limit here, and decompresses a body before it checks the content type.
-    """
-
-    exchange: Exchange
-    routing_key: str
-
-    def __init__(self) -> None:
-        handlers = {
-            **dict.fromkeys(("task-sent", "task-received"), self._on_announced),
-            **dict.fromkeys(("task-succeeded", "task-retried", "task-failed"), self._on_finished),
-        }
-        app = Celery(set_as_current=False, fixups=[])
-        super().__init__(None, handlers, routing_key="task.#", app=app)
-        self.runs: list[TaskRun] = []
-        """The finished runs. The caller empties this list."""
-        self.ignored_count = 0
-        self._open: OrderedDict[str, TaskRun] = OrderedDict()
-
-    def feed(self, content_type: str | None, body: bytes) -> None:
-        """Process a message with one event or a list of events. Anything else adds to ``ignored_count``."""
-        is_acceptable = content_type == "application/json" and len(body) <= MAX_MESSAGE_BYTES
-        try:
-            content = json.loads(body) if is_acceptable else None
-        except (ValueError, RecursionError):
-            content = None
-        events: list[Any] = content if isinstance(content, list) else [content]
-        for event in events:
-            match event:
-                case {"type": str(event_type), "uuid": str(task_id)} if task_id:
-                    self.process(event_type, event)
-                case _:
-                    self.ignored_count += 1
-
-    def _on_announced(self, event: Mapping[str, Any]) -> None:
-        task_id = _read_name(event, "uuid")
-        retries = event.get("retries")
-        earlier = self._open.pop(task_id, TaskRun(task_id))
-        self._open[task_id] = TaskRun(
-            task_id,
-            _read_name(event, "name"),
-            _read_name(event, "queue") or earlier.queue,
-            _read_text(event, "args"),
-            _read_text(event, "kwargs"),
-            retries if type(retries) is int and 0 <= retries < 1 << 31 else None,
-        )
-        if len(self._open) > MAX_OPEN_TASKS:
-            self._open.popitem(last=False)
-
-    def _on_finished(self, event: Mapping[str, Any]) -> None:
-        task_id = _read_name(event, "uuid")
-        outcome = event["type"].removeprefix("task-")
-        run = self._open.get(task_id, TaskRun(task_id))
-        if outcome == "succeeded":  # Otherwise another worker may have announced the next attempt already.
-            self._open.pop(task_id, None)
-        if outcome == "failed":
-            exception = _read_text(event, "exception")
-            # A worker does not announce a task that it does not know.
-            name = run.name or (match[1] if (match := _NOT_REGISTERED.match(exception)) else "")
-            traceback = _read_text(event, "traceback", MAX_TRACEBACK_CHARS)
-            run = replace(run, name=name, exception=exception, traceback=traceback)
-        runtime = event.get("runtime")
-        runtime_s = (
-            float(runtime) if isinstance(runtime, int | float) and 0 <= runtime < MAX_RUNTIME_S else None
-        )
-        self.runs.append(
-            replace(run, outcome=outcome, worker=_read_name(event, "hostname"), runtime_s=runtime_s)
-        )
+    freq: Seconds | None = None
+    """The interval of a worker's heartbeats."""
+    active: Number | None = None
+    processed: Number | None = None
+    """The number of tasks that the worker's process has started."""
+    sw_ver: str | None = None
 
 
-def _read_name(event: Mapping[str, Any], field: str) -> str:
-    return _read_text(event, field, MAX_NAME_CHARS).replace("\n", " ")
+class DecodedEvents(NamedTuple):
+    events: list[Event]
+    invalid_count: int
 
 
-def _read_text(event: Mapping[str, Any], field: str, max_chars: int = MAX_VALUE_CHARS) -> str:
-    if not isinstance(text := event.get(field), str):
+def decode_events(content_type: str | None, body: bytes) -> DecodedEvents:
+    """Decode a JSON message with one event or a list of events. Other content is never deserialized."""
+    if content_type != "application/json" or len(body) > MAX_MESSAGE_BYTES:
+        return DecodedEvents([], 1)
+    try:
+        content = json.loads(body)  # Unlike msgspec, this accepts the lone surrogates that Celery can send.
+    except (ValueError, RecursionError):
+        return DecodedEvents([], 1)
+    items = content if isinstance(content, list) else [content]
+    events = [event for item in items[:MAX_EVENTS_PER_MESSAGE] if (event := _convert(item)) is not None]
+    return DecodedEvents(events, len(items) - len(events))
+
+
+def _convert(item: object) -> Event | None:
+    try:
+        event = msgspec.convert(item, Event)
+    except (msgspec.ValidationError, UnicodeEncodeError):
+        return None
+    is_task_event = event.type.startswith("task-") and bool(event.uuid) and event.uuid.isprintable()
+    return event if is_task_event or event.type.startswith("worker-") else None
+
+
+def clean_name(text: str | None) -> str:
+    return clean_text(text, MAX_NAME_CHARS).replace("\n", " ")
+
+
+def clean_text(text: str | None, max_chars: int) -> str:
+    """Return the start of ``text``, with printable characters and line breaks only."""
+    if not text:
         return ""
     if len(text) > max_chars:
         text = text[: max_chars - 1] + TRUNCATION_MARK
     # Masking rules recognize values that contain white space, so it must stay white space.
     return text if text.isprintable() else replace_unprintable(re.sub(r"[^\S\n]", " ", text))
+
+
+def read_traceback(event: Event) -> str:
+    """Return the last lines of the traceback. Only whole lines are cut, so that masking rules still match."""
+    text = event.traceback or ""
+    if len(text) > MAX_TRACEBACK_CHARS and (rest := text[2 - MAX_TRACEBACK_CHARS :].partition("\n")[2]):
+        text = f"{TRUNCATION_MARK}\n{rest}"
+    return clean_text(text, MAX_TRACEBACK_CHARS)
+
+
+def read_exception(event: Event) -> str:
+    """Return the exception as ``Type(arguments)`` or ``Type: message``."""
+    text = event.exception or ""
+    if text.startswith(_POOL_WRAPPER):
+        last_line = (event.traceback or "").rstrip().rpartition("\n")[2][:MAX_EXCEPTION_CHARS]
+        if match := _LAST_TRACEBACK_LINE.fullmatch(last_line):
+            text = match[2] if match[2].startswith(f"{match[1]}(") else f"{match[1]}: {match[2]}"
+    return clean_text(text, MAX_EXCEPTION_CHARS)
+
+
+def read_exception_type(exception: str) -> str:
+    return match[1] if (match := _EXCEPTION_TYPE.match(exception)) else ""

@@ -1,4 +1,8 @@
-"""Consumes the task events of each followed virtual host in the collector, and stores aggregates and failures."""
+"""Follows the task events of each virtual host in the collector. See docs/decisions/0168-tasks-from-messages.md.
+
+A batch stores its copies, then its outcomes, and then its checkpoint. After an interruption it is read again, and
+each of these steps recognizes what it has stored before.
+"""
 
 from __future__ import annotations
 
@@ -6,43 +10,53 @@ import logging
 import secrets
 import threading
 import time
-from collections.abc import Sequence
+from collections import defaultdict
+from collections.abc import Iterable
 from contextlib import AbstractContextManager, closing
-from dataclasses import replace
 from datetime import timedelta
 from typing import Final
 
 import msgspec
-from django.db import DatabaseError, connection, transaction
+from django.db import DatabaseError, connection
 
 from brokers.adapters.amqp.client import AmqpClient
-from brokers.domain.console_queues import TASK_EVENT_QUEUE_PREFIX
-from brokers.domain.errors import ClusterError
-from brokers.features.celery_tasks.events import RunReceiver, TaskRun
-from brokers.features.celery_tasks.lookup import QueueFinder
-from brokers.features.celery_tasks.records import MAX_FAILURES, load_statistics
-from brokers.features.celery_tasks.statistics import GapCause
+from brokers.domain.console_queues import TASK_EVENT_STREAM
+from brokers.domain.errors import ClusterError, TemporarilyUnavailable
+from brokers.features.celery_tasks.checkpoint import Checkpoint
+from brokers.features.celery_tasks.events import MAX_EVENTS_PER_MESSAGE, decode_events
+from brokers.features.celery_tasks.failures import keep_failures, withdraw_failures
+from brokers.features.celery_tasks.matching import Change, Join, MessageMatcher
+from brokers.features.celery_tasks.outcomes import Outcome, publish_outcomes
+from brokers.features.celery_tasks.runs import EndedRun
+from brokers.features.celery_tasks.statistics import GapCause, load_statistics
+from brokers.features.celery_tasks.topology import declare_streams
+from brokers.features.celery_tasks.workers import list_connection_ids, list_worker_connections
 from brokers.framework.db import leases
-from brokers.models import FailedTask, TaskSubscription
+from brokers.models import TaskSubscription
 from brokers.system import clock
+from brokers.text.translatable import gettext as _
 
 logger = logging.getLogger(__name__)
 
 LEASE_DURATION: Final = timedelta(seconds=60)
 POLL_INTERVAL_S: Final = 2.0
-SAVE_INTERVAL_S: Final = 5.0
+BATCH_INTERVAL_S = 1.0
+IDLE_INTERVAL_S = 5.0
+INSPECTION_INTERVAL_S = 10.0
+"""How often the nodes, the bindings and the workers' connections are read, unless a worker is new or silent."""
 MAX_RECONNECT_DELAY_S: Final = 30.0
-PREFETCH: Final = 100
-MAX_QUEUE_MESSAGES: Final = 50_000
-MAX_QUEUE_BYTES: Final = 32 << 20
+PREFETCH: Final = 2000
 MAX_BATCH_RUNS: Final = 10_000
-MAX_BATCH_BYTES: Final = 16 << 20
-"""The events that are read per ``SAVE_INTERVAL_S``. This limits the collector's memory and its CPU time."""
+MAX_BATCH_EVENTS: Final = 50_000
+MAX_BATCH_BYTES: Final = 32 << 20
+RESTART_TOLERANCE_S: Final = 5.0
+"""A node's start time is computed from its uptime, which is a periodic statistic."""
+_OFFSET_HEADER: Final = "x-stream-offset"
 
 
 def follow_task_events() -> AbstractContextManager[None]:
     """Follow all subscriptions in background threads for the duration of the ``with`` block."""
-    subscriptions = TaskSubscription.objects.select_related("cluster").defer("statistics")
+    subscriptions = TaskSubscription.objects.select_related("cluster").defer("statistics", "checkpoint")
     return leases.run_in_background(
         subscriptions, _serve, POLL_INTERVAL_S, lambda row: row.cluster.connection_key
     )
@@ -54,7 +68,7 @@ def _serve(subscription: TaskSubscription, stop: threading.Event) -> None:
     try:
         if token := leases.acquire(rows, LEASE_DURATION):
             try:
-                Follower(subscription, token, stop).run()
+                _follow(subscription, token, stop)
             finally:
                 leases.release(rows, token)
     except (DatabaseError, TaskSubscription.DoesNotExist) as error:
@@ -63,137 +77,234 @@ def _serve(subscription: TaskSubscription, stop: threading.Event) -> None:
         connection.close()
 
 
-class Follower:
-    """Follows one virtual host until ``stop`` is set or the lease ``token`` is lost."""
-
-    def __init__(self, subscription: TaskSubscription, token: str, stop: threading.Event) -> None:
-        self._subscription = subscription
-        self._token = token
-        self._stop = stop
-        self._cluster = subscription.cluster.adapter()
-        self._receiver = RunReceiver()
-        self._finder = QueueFinder(self._cluster, subscription.vhost)
-        self._statistics = load_statistics(subscription)
-        self._failed_ids = set(subscription.failures.values_list("task_id", flat=True))
-        self._reconnect_delay_s = 1.0
-        self._located_id = 0
-
-    def run(self) -> None:
-        vhost = self._subscription.vhost
-        while not self._stop.is_set():
-            try:
-                # A login to a deleted virtual host would count as a refused connection.
-                self._cluster.topology().exchange(vhost, "amq.topic")
-                connect = self._cluster.connector(vhost=vhost, connection_name="mqconsole task events")
-                with closing(connect()) as client:
-                    queue = self.subscribe(client)
-                    while not self._stop.is_set():
-                        self.process_batch(client, queue)
-            except ClusterError as error:
-                if self._reconnect_delay_s < MAX_RECONNECT_DELAY_S:
-                    logger.warning("Cannot follow the %s, will retry: %s", self._subscription, error)
-                self._renew(error=str(error))
-                self._stop.wait(self._reconnect_delay_s)
-                self._reconnect_delay_s = min(MAX_RECONNECT_DELAY_S, 2 * self._reconnect_delay_s)
-
-    def subscribe(self, client: AmqpClient) -> str:
-        """Declare and consume an event queue, and return its name."""
-        queue = TASK_EVENT_QUEUE_PREFIX + secrets.token_hex(6)
-        exchange = self._receiver.exchange
-        client.declare_exchange(exchange.name, exchange.type, {})
-        # The queue ends with this connection and drops its oldest events, so it never holds up a worker.
-        limits = {"x-max-length": MAX_QUEUE_MESSAGES, "x-max-length-bytes": MAX_QUEUE_BYTES}
-        client.declare(queue, {**limits, "x-overflow": "drop-head"}, is_exclusive=True)
-        client.bind(queue, exchange.name, self._receiver.routing_key)
-        client.consume(queue, PREFETCH)
-        self._save("disconnected")
-        return queue
-
-    def process_batch(self, client: AmqpClient, queue: str) -> None:
-        count, size = self._read_batch(client)
-        # Consumers are not told of drops. The queue can have been full only if this much has passed through it.
-        total = count + len(client.buffered) + client.count(queue)[0]
-        usage = max(total / MAX_QUEUE_MESSAGES, total * size / max(1, count) / MAX_QUEUE_BYTES)
-        self._save("overflow" if usage >= 0.9 else None)
-        self._locate_failures()
-        self._reconnect_delay_s = 1.0
-
-    def _read_batch(self, client: AmqpClient) -> tuple[int, int]:
-        """Read events for ``SAVE_INTERVAL_S``. Return the number of messages and their size in bytes."""
-        deadline = clock.monotonic() + SAVE_INTERVAL_S
-        count = 0
-        size = 0
-        tags: list[int] = []
-        while (remaining_s := deadline - clock.monotonic()) > 0 and not self._stop.is_set():
-            if size >= MAX_BATCH_BYTES or len(self._receiver.runs) >= MAX_BATCH_RUNS:
-                self._stop.wait(remaining_s)
-            elif message := client.next(min(1.0, remaining_s)):
-                self._receiver.feed(message.properties.content_type, message.body)
-                count += 1
-                size = size + len(message.body)
-                tags.append(message.tag)
-                if len(tags) >= PREFETCH // 2:
-                    client.ack(tags)
-                    tags.clear()
-        client.ack(tags)
-        return count, size
-
-    def _save(self, gap_cause: GapCause | None) -> None:
-        runs, self._receiver.runs = self._receiver.runs, []
-        self._statistics.advance(time.time(), gap_cause)
-        self._statistics.ignored_count += self._receiver.ignored_count
-        self._receiver.ignored_count = 0
-        self._finder.start_batch(runs)
-        failures: dict[str, FailedTask] = {}
-        recovered_ids: set[str] = set()
-        # All runs are assigned first, because that has priority over the searches for single failures.
-        for run, queues in [(run, self._finder.list_candidates(run)) for run in runs]:
-            if not queues:
-                self._statistics.ignored_count += 1
-                continue
-            self._statistics.add(queues[0], run)
-            if run.outcome == "failed":
-                failures[run.id] = self._build_failure(run, queues)
-                recovered_ids.discard(run.id)
-            elif run.outcome == "succeeded" and (run.id in self._failed_ids or run.id in failures):
-                recovered_ids.add(run.id)
-        stored = self._subscription.failures
-        with transaction.atomic():
-            if not self._renew(statistics=msgspec.to_builtins(self._statistics), error=""):
+def _follow(subscription: TaskSubscription, token: str, stop: threading.Event) -> None:
+    rows = TaskSubscription.objects.filter(pk=subscription.pk)
+    delay_s = 1.0
+    while not stop.is_set():
+        try:
+            with closing(Follower(subscription, token)) as follower:
+                follower.connect()
+                while not stop.is_set():
+                    if not follower.process_batch():
+                        return
+                    delay_s = 1.0
+                    follower.wait(stop)
+        except ClusterError as error:
+            if delay_s < MAX_RECONNECT_DELAY_S:
+                logger.warning("Cannot follow the %s, will retry: %s", subscription, error)
+            if not leases.renew(rows, LEASE_DURATION, token, error=str(error)):
                 return
-            if failures:
-                # A task that fails again gets a new ID, so that a retry in progress does not select it again.
-                stored.filter(task_id__in=failures.keys() & self._failed_ids).delete()
-                FailedTask.objects.bulk_create(list(failures.values())[-MAX_FAILURES:], batch_size=500)
-                for newest_excess in stored.values_list("pk", flat=True)[MAX_FAILURES : MAX_FAILURES + 1]:
-                    stored.filter(pk__lte=newest_excess).delete()
-                self._failed_ids = set(stored.values_list("task_id", flat=True))
-            stored.filter(task_id__in=recovered_ids).update(state=FailedTask.State.SUCCEEDED)
+            stop.wait(delay_s)
+            delay_s = min(MAX_RECONNECT_DELAY_S, 2 * delay_s)
 
-    def _locate_failures(self) -> None:
-        """Use the rest of the batch's time to find the queues of failures that arrived in a burst."""
-        uncertain = self._subscription.failures.filter(other_queues__isnull=False).order_by("pk")
-        while self._finder.has_time and (failure := uncertain.filter(pk__gt=self._located_id).first()):
-            self._located_id = failure.pk
-            if original := self._finder.search(TaskRun(failure.task_id), failure.queues):
-                uncertain.filter(pk=failure.pk).update(queue=original.queue, other_queues=None)
 
-    def _build_failure(self, run: TaskRun, queues: Sequence[str]) -> FailedTask:
-        if (len(queues) > 1 or not run.args) and (original := self._finder.search(run, queues)):
-            queues = [original.queue]
-            task = original.task
-            run = replace(run, name=task.name, args=task.args or "", kwargs=task.kwargs or "")
-        fields = ("name", "args", "kwargs", "retries", "worker", "exception_type", "exception", "traceback")
-        return FailedTask(
-            subscription=self._subscription,
-            queue=queues[0],
-            other_queues=queues[1:] or None,
-            task_id=run.id,
-            **{field: getattr(run, field) for field in fields},
+class Follower:
+    """Follows one virtual host from its last checkpoint. After a ``ClusterError``, close it and create another."""
+
+    _reader: AmqpClient
+    _writer: AmqpClient
+    """A connection of its own, on which no events pile up while it waits for confirms."""
+
+    def __init__(self, subscription: TaskSubscription, token: str) -> None:
+        subscription.refresh_from_db(fields=("statistics", "checkpoint"))
+        self._subscription = subscription
+        self._vhost = subscription.vhost
+        self._token = token
+        self._cluster = subscription.cluster.adapter().unmasked()
+        self._checkpoint = Checkpoint.load(subscription)
+        self._statistics = load_statistics(subscription)
+        self._matcher = MessageMatcher(self._cluster, self._vhost)
+        self._clients: list[AmqpClient] = []
+        self._queues_by_worker: dict[str, frozenset[str]] = {}
+        self._inspected_at = -INSPECTION_INTERVAL_S
+        self._marker = b""
+        """The body of a message that the follower has appended to the stream, and has not read yet."""
+        self._marked_at = 0.0
+        self._is_idle = False
+
+    def connect(self) -> None:
+        # This comes first, because a login to a deleted virtual host would count as a refused connection.
+        if not self._cluster.has_queue((self._vhost, TASK_EVENT_STREAM)):
+            self._checkpoint.next_offset = None
+        self._inspect_broker()
+        connect = self._cluster.connector(vhost=self._vhost, connection_name="mqconsole task events")
+        self._writer = connect()
+        self._clients.append(self._writer)
+        self._reader = connect()
+        self._clients.append(self._reader)
+        self._writer.enable_confirms()
+        offset = self._checkpoint.next_offset
+        self._reader.consume_from(TASK_EVENT_STREAM, ["first" if offset is None else offset], PREFETCH)
+
+    def close(self) -> None:
+        for client in self._clients:
+            client.close()
+
+    def wait(self, stop: threading.Event) -> None:
+        """Let events accumulate, unless the follower is behind."""
+        if self._marker:
+            return
+        stop.wait(max(0.0, BATCH_INTERVAL_S - (time.time() - self._marked_at)))
+        deadline = clock.monotonic() + IDLE_INTERVAL_S
+        while self._is_idle and not stop.is_set() and clock.monotonic() < deadline:
+            self._is_idle = not self._reader.has_message(BATCH_INTERVAL_S)
+
+    def process_batch(self) -> bool:
+        """Process the events that have arrived, up to the limits of a batch. Return False if the lease is lost."""
+        checkpoint = self._checkpoint
+        known_workers = set(checkpoint.tracker.workers)
+        runs = self._read_events()
+        now = time.time()
+        # Silence means nothing while events are waiting.
+        silent = [] if self._marker else checkpoint.tracker.list_silent_workers(self._marked_at)
+        is_urgent = not known_workers >= checkpoint.tracker.workers.keys() or any(
+            item.runs for item in silent
+        )
+        if is_urgent or clock.monotonic() - self._inspected_at >= INSPECTION_INTERVAL_S:
+            self._inspect_broker()
+            open_ids = list_connection_ids(self._cluster, self._vhost) if silent else set()
+            for worker in silent:
+                if open_ids.isdisjoint(worker.connections):
+                    runs += checkpoint.tracker.remove_worker(worker, self._statistics.last_gap_end, now)
+        runs += checkpoint.tracker.prune(now)
+        self._statistics.advance(now)
+        self._store(runs)
+        if not self._marker:
+            checkpoint.read_until = self._marked_at
+        return leases.renew(
+            TaskSubscription.objects.filter(pk=self._subscription.pk),
+            LEASE_DURATION,
+            self._token,
+            statistics=msgspec.to_builtins(self._statistics),
+            checkpoint=checkpoint.encode(),
+            error="",
         )
 
-    def _renew(self, **changes: object) -> bool:
-        rows = TaskSubscription.objects.filter(pk=self._subscription.pk)
-        if not (is_held := leases.renew(rows, LEASE_DURATION, self._token, **changes)):
-            self._stop.set()
-        return is_held
+    def _read_events(self) -> list[EndedRun]:
+        """Read up to a marker, which shows that no earlier event is still on its way, or up to the limits."""
+        if not self._marker:
+            self._append_marker()
+        runs: list[EndedRun] = []
+        event_count = 0
+        byte_count = 0
+        message_count = 0
+        while len(runs) < MAX_BATCH_RUNS and event_count < MAX_BATCH_EVENTS and byte_count < MAX_BATCH_BYTES:
+            if (message := self._reader.next()) is None:
+                raise TemporarilyUnavailable(_("The stream %s delivers no messages.") % TASK_EVENT_STREAM)
+            properties = message.properties
+            offset = self._advance_offset((properties.headers or {}).get(_OFFSET_HEADER))
+            message_count += 1
+            if message_count % (PREFETCH // 4) == 0:
+                self._reader.ack_all()
+            if message.body == self._marker:
+                self._marker = b""
+                break
+            byte_count += len(message.body)
+            event_count += 1
+            if not message.exchange:  # The marker of an earlier follower
+                continue
+            events, invalid_count = decode_events(properties.content_type, message.body)
+            self._statistics.ignored_count += invalid_count
+            event_count += len(events)
+            now = time.time()
+            for key, event in enumerate(events, offset * MAX_EVENTS_PER_MESSAGE):
+                runs += self._checkpoint.tracker.process(event, key, now)
+        self._reader.ack_all()
+        self._is_idle = not event_count
+        return runs
+
+    def _append_marker(self) -> None:
+        self._marked_at = time.time()
+        self._marker = secrets.token_hex(8).encode()
+        if (
+            self._writer.send(TASK_EVENT_STREAM, self._marker, LEASE_DURATION.total_seconds() / 4)
+            != "confirmed"
+        ):
+            raise TemporarilyUnavailable(_("The stream %s does not accept messages.") % TASK_EVENT_STREAM)
+
+    def _advance_offset(self, offset: object) -> int:
+        if not isinstance(offset, int):
+            raise TemporarilyUnavailable(_("The queue %s is not a stream. Delete it.") % TASK_EVENT_STREAM)
+        if self._checkpoint.next_offset not in (None, offset):
+            self._record_gap(self._checkpoint.read_until, "overflow")
+            self._checkpoint.tracker.doubt_open_runs()
+        self._checkpoint.next_offset = offset + 1
+        return offset
+
+    def _inspect_broker(self) -> None:
+        """Record the gaps that the broker has caused, and find the connections of the workers."""
+        checkpoint = self._checkpoint
+        now = time.time()
+        lacked_bindings = declare_streams(self._cluster, self._vhost)
+        # Workers send events without confirms, so those in transit to a node end with it.
+        starts = {
+            node.name: now - (node.uptime or 0) if node.running else None
+            for node in self._cluster.status().nodes
+        }
+        has_failed = any(
+            _has_restarted(earlier, starts.get(name)) for name, earlier in checkpoint.node_starts.items()
+        )
+        if checkpoint.nodes_checked_at and (lacked_bindings or has_failed):
+            self._record_gap(checkpoint.nodes_checked_at, "disconnected")
+        checkpoint.node_starts = starts
+        checkpoint.nodes_checked_at = now
+        connections = defaultdict[str, list[str]](list)
+        queues = defaultdict[str, frozenset[str]](frozenset)
+        for row in list_worker_connections(self._cluster, self._vhost):
+            connections[row.worker].append(row.id)
+            queues[row.worker] |= row.queues
+        checkpoint.tracker.assign_connections(connections, connections.get("", ()))
+        self._queues_by_worker = dict(queues)
+        existing = {queue.name for queue in self._cluster.status().queues if queue.vhost == self._vhost}
+        consumed = dict.fromkeys(name for names in queues.values() for name in names)
+        checkpoint.positions = {
+            name: position for name, position in (consumed | checkpoint.positions).items() if name in existing
+        }
+        self._inspected_at = clock.monotonic()
+
+    def _record_gap(self, start: float, cause: GapCause) -> None:
+        self._statistics.record_gap(start, time.time(), cause)
+
+    def _store(self, runs: list[EndedRun]) -> None:
+        held_ids = set[str]()
+        closed_ids = set[str]()
+        for worker in self._checkpoint.tracker.workers.values():
+            for task_id, run in worker.list_runs():
+                (closed_ids if run.is_closed else held_ids).add(task_id)
+        join = Join(self._queues_by_worker, held_ids)
+        runs = [run._replace(is_revised=True) if run.outcome.task_id in closed_ids else run for run in runs]
+        self._matcher.match(runs, join, self._checkpoint.positions)
+        self._update_copies(join.list_changes())
+        added = join.list_added()
+        publish_outcomes(self._writer, added)
+        self._statistics.ignored_count += join.ignored_count
+        for outcome in (*join.repeated, *added):
+            self._statistics.add(outcome.queue or self._find_only_queue(outcome.worker), outcome)
+
+    def _find_only_queue(self, worker: str) -> str:
+        """Return the queue of a worker that consumes just one, and otherwise ""."""
+        queues = self._queues_by_worker.get(worker, frozenset())
+        return min(queues) if len(queues) == 1 else ""
+
+    def _update_copies(self, changes: Iterable[Change]) -> None:
+        outdated = defaultdict[str, list[Outcome]](list)
+        failed = defaultdict[str, list[Outcome]](list)
+        for message, before, after in changes:
+            # Without a trace, only events claim that the message ran again, and they must not remove a failure.
+            if (
+                before
+                and before.needs_operator
+                and (message.delivery_times is not None or not before.is_final)
+            ):
+                outdated[message.queue].append(before)
+            if after.needs_operator and not message.is_dead_lettered:
+                failed[message.queue].append(after)
+        for queue, outcomes in failed.items():
+            refused_count = keep_failures(self._cluster, self._writer, self._vhost, queue, outcomes)
+            self._statistics.record_unkept(queue, refused_count)
+        for queue, outcomes in outdated.items():
+            withdraw_failures(self._cluster, self._vhost, queue, outcomes)
+
+
+def _has_restarted(earlier_start: float | None, start: float | None) -> bool:
+    return earlier_start is not None and (start is None or start > earlier_start + RESTART_TOLERANCE_S)

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import logging
-import math
 import re
 import time
-from collections import defaultdict, deque
+from collections import deque
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -19,10 +18,8 @@ from brokers.adapters.interfaces.browser import (
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.messages import DEFAULT_PREVIEW_BYTES, CeleryTask, Message, parse_task
 from brokers.adapters.interfaces.retained import HistoryNotEnabled
-from brokers.adapters.listing import all_rows
-from brokers.domain.errors import ClusterError, NotFound, RequestRejected
-from brokers.domain.types import CELERY_CONSUMER_TAG, CELERY_CONTROL_SUFFIX, QueueKey
-from brokers.features.celery_tasks.events import TaskRun
+from brokers.domain.errors import NotFound, RequestRejected
+from brokers.domain.types import QueueKey
 from brokers.framework.db.leases import MAX_CLOCK_SKEW
 from brokers.system import clock
 
@@ -98,94 +95,3 @@ def _bound_task(
         with suppress(RequestRejected):  # The nodes are not upgraded yet. Any other cause repeats below.
             return browser.bound(queue, replace(history, ids=(task_id,), id_field="task_id"))
     return browser.bound(queue, replace(history, search=f"id={pattern}"))
-
-
-class QueueFinder:
-    """Assigns task runs to the queues of one virtual host, without sending anything to the workers."""
-
-    def __init__(self, cluster: Cluster, vhost: str) -> None:
-        self._cluster = cluster
-        self._vhost = vhost
-        self._queues: list[str] = []
-        """All queues that can hold tasks, the most likely first."""
-        self._consumed_queues: set[str] = set()
-        self._queues_by_worker: dict[str, list[str]] = {}
-        self._routes: dict[tuple[str, str], str] = {}
-        """The queue whose history had a task, by worker and task name."""
-        self._searched: set[tuple[str, str]] = set()
-        self._refreshed_at = self._deadline = -math.inf
-
-    def start_batch(self, runs: Sequence[TaskRun]) -> None:
-        """Prepare for the assignment of ``runs``."""
-        is_outdated = clock.monotonic() - self._refreshed_at > REFRESH_INTERVAL_S
-        if is_outdated or len(self._searched) > MAX_ROUTES:
-            self._searched.clear()
-        if len(self._routes) > MAX_ROUTES:
-            self._routes.clear()
-        # A worker can restart with other queues, and the queue of a failure decides who may read it.
-        if any(
-            is_outdated or run.outcome == "failed" or run.worker not in self._queues_by_worker for run in runs
-        ):
-            try:
-                self._refresh({run.worker for run in runs}, is_outdated)
-            except ClusterError as error:
-                logger.warning("Cannot list the Celery workers of %r, will retry: %s", self._vhost, error)
-        self._deadline = clock.monotonic() + SEARCH_BUDGET_S
-
-    @property
-    def has_time(self) -> bool:
-        return clock.monotonic() < self._deadline
-
-    def _refresh(self, workers: set[str], is_outdated: bool) -> None:
-        clients = self._cluster.clients()
-        consumers = all_rows(lambda query: clients.consumers(replace(query, vhost=self._vhost)))
-        likely = {consumer.queue for consumer in consumers if CELERY_CONSUMER_TAG.fullmatch(consumer.tag)}
-        if is_outdated or likely != self._consumed_queues:
-            names = (
-                queue.name
-                for queue in self._cluster.status().queues
-                if queue.vhost == self._vhost and queue.expects_consumers and not queue.is_helper
-            )
-            self._queues = sorted(names, key=lambda name: (name not in likely, name != "celery", name))
-            self._consumed_queues = likely
-            self._refreshed_at = clock.monotonic()
-        by_connection = defaultdict[str, set[str]](set)
-        by_worker = defaultdict[str, set[str]](set)
-        for consumer in consumers:
-            by_connection[consumer.connection].add(consumer.queue)
-        # A worker consumes its control queue, which has its name, on the same connection as its tasks.
-        for consumer in consumers:
-            if consumer.connection and consumer.queue.endswith(CELERY_CONTROL_SUFFIX):
-                by_worker[consumer.queue.removesuffix(CELERY_CONTROL_SUFFIX)] |= by_connection[
-                    consumer.connection
-                ]
-        self._queues_by_worker = {worker: self._queues_by_worker.get(worker, []) for worker in workers} | {
-            worker: [name for name in self._queues if name in consumed]
-            for worker, consumed in by_worker.items()
-        }
-
-    def list_candidates(self, run: TaskRun) -> list[str]:
-        """Return the queues that ``run`` can have come from, starting with the usual one for its name."""
-        if run.queue and run.queue in self._queues:
-            return [run.queue]
-        queues = (self._queues_by_worker.get(run.worker) or self._queues)[:MAX_CANDIDATE_QUEUES]
-        route = run.worker, run.name
-        is_new = self._routes.get(route) not in queues and route not in self._searched
-        if len(queues) > 1 and is_new and self.has_time:
-            self._searched.add(route)
-            if original := self.search(run, queues):
-                self._routes[route] = original.queue
-        return sorted(queues, key=lambda name: name != self._routes.get(route))
-
-    def search(self, run: TaskRun, queues: Sequence[str]) -> TaskMessage | None:
-        """Return the message of ``run``, if it can be found in the time that this batch has left."""
-        if not self.has_time:
-            return None
-        # A search that has started gets time for all queues.
-        deadline = self._deadline + 10 * SEARCH_BUDGET_S
-        try:
-            return find_message(self._cluster, self._vhost, queues, run.id, time.time(), deadline)
-        except (TimeoutError, ClusterError) as error:
-            self._searched.discard((run.worker, run.name))  # The next batch tries again.
-            logger.debug("The queue of a task in %r remains uncertain: %r", self._vhost, error)
-            return None

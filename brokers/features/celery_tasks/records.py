@@ -9,7 +9,6 @@ from datetime import UTC, datetime
 from itertools import islice
 from typing import Any, Final
 
-import msgspec
 from django.db.models import Count, Max, Q, QuerySet
 
 from brokers.adapters.interfaces.browser import (
@@ -20,7 +19,7 @@ from brokers.adapters.interfaces.messages import MessageSearch
 from brokers.adapters.masked import EXCEPTION_HEADERS
 from brokers.domain.types import QueueKey
 from brokers.features.celery_tasks.events import TRUNCATION_MARK
-from brokers.features.celery_tasks.statistics import TaskStatistics, TaskSummary
+from brokers.features.celery_tasks.statistics import TaskStatistics, TaskSummary, load_statistics
 from brokers.models import Cluster, FailedTask, TaskSubscription
 from brokers.text.bodies.masking import MASK, Mask
 
@@ -71,10 +70,6 @@ class FailureGroup:
     retried: int
     last_id: int
     newest: datetime
-
-
-def load_statistics(subscription: TaskSubscription) -> TaskStatistics:
-    return msgspec.convert(subscription.statistics, TaskStatistics)
 
 
 def _mask_fields(mask: Mask, values: dict[str, Any]) -> dict[str, Any]:

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final, Literal
+from typing import Final, Literal
 
-if TYPE_CHECKING:
-    from brokers.features.celery_tasks.events import TaskRun
+import msgspec
+
+from brokers.features.celery_tasks.outcomes import Outcome
+from brokers.models import TaskSubscription
 
 WINDOW_S: Final = 300
 BUCKET_S: Final = 60
@@ -73,19 +75,30 @@ class TaskStatistics:
     updated_at: float = 0.0
     ignored_count: int = 0
     gaps: list[EventGap] = field(default_factory=list)
+    unkept_counts: dict[str, int] = field(default_factory=dict)
+    """By queue, the failed and lost tasks that its failed-task queue could not take."""
     buckets: dict[str, dict[str, list[_Bucket]]] = field(default_factory=dict)
     """By queue and task name, oldest first."""
 
     def is_current(self, now: float) -> bool:
         return abs(now - self.updated_at) <= MAX_AGE_S
 
-    def advance(self, now: float, gap_cause: GapCause | None = None) -> None:
-        """Move the window to ``now``. With ``gap_cause``, the time since the previous call is a gap."""
-        if gap_cause and self.updated_at:
-            if self.gaps and (self.gaps[-1].end, self.gaps[-1].cause) == (self.updated_at, gap_cause):
-                self.gaps[-1].end = now
-            else:
-                self.gaps = [*self.gaps, EventGap(self.updated_at, now, gap_cause)][-MAX_GAPS:]
+    @property
+    def last_gap_end(self) -> float:
+        return max((gap.end for gap in self.gaps), default=0.0)
+
+    def record_gap(self, start: float, end: float, cause: GapCause) -> None:
+        if self.gaps and self.gaps[-1].cause == cause and start <= self.gaps[-1].end:
+            self.gaps[-1].end = end
+        else:
+            self.gaps = [*self.gaps, EventGap(start, end, cause)][-MAX_GAPS:]
+
+    def record_unkept(self, queue: str, count: int) -> None:
+        if count:
+            self.unkept_counts[queue] = self.unkept_counts.get(queue, 0) + count
+
+    def advance(self, now: float) -> None:
+        """Move the window to ``now``."""
         self.started_at = self.started_at or now
         self.updated_at = now
         for queue, tasks in list(self.buckets.items()):
@@ -100,7 +113,7 @@ class TaskStatistics:
     def _window_start(self) -> float:
         return (self.updated_at - WINDOW_S) // BUCKET_S * BUCKET_S + BUCKET_S
 
-    def add(self, queue: str, run: TaskRun) -> None:
+    def add(self, queue: str, run: Outcome) -> None:
         tasks = self.buckets.setdefault(queue, {})
         start = self.updated_at // BUCKET_S * BUCKET_S
         has_room = run.name in tasks or sum(map(len, self.buckets.values())) < MAX_TASK_NAMES
@@ -108,7 +121,7 @@ class TaskStatistics:
         if not buckets or buckets[-1].start != start:
             buckets.append(_Bucket(start, exception_type=buckets[-1].exception_type if buckets else ""))
         bucket = buckets[-1]
-        bucket.outcomes[run.outcome] = bucket.outcomes.get(run.outcome, 0) + 1
+        bucket.outcomes[run.state] = bucket.outcomes.get(run.state, 0) + 1
         bucket.exception_type = run.exception_type or bucket.exception_type
         if run.runtime_s is not None:
             bucket.timed_runs += 1
@@ -139,3 +152,7 @@ class TaskStatistics:
                 max(bucket.max_runtime_s for bucket in buckets) if timed_runs else None,
                 buckets[-1].exception_type if failed else "",
             )
+
+
+def load_statistics(subscription: TaskSubscription) -> TaskStatistics:
+    return msgspec.convert(subscription.statistics, TaskStatistics)

@@ -1,6 +1,6 @@
-"""Reads the headers that MassTransit, NServiceBus and Spring AMQP add to a failed message.
+"""Reads the headers that MassTransit, NServiceBus, Spring AMQP and the console add to a failed message.
 
-These frameworks publish the message to an error queue themselves, so it has no ``x-death`` header. The headers are
+They publish the message to an error queue themselves, so it has no ``x-death`` header. The headers are
 untrusted: any of them may be missing or have another type.
 """
 
@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
+from functools import partial
 from typing import Final, NamedTuple
 from urllib.parse import unquote
 
@@ -16,11 +17,19 @@ MAX_TEXT_CHARS: Final = 16_000
 _MASSTRANSIT = "MT-Fault-Message"
 _NSERVICEBUS = "NServiceBus.FailedQ"
 _SPRING = "x-original-exchange"
+TASK_FAILURE_HEADER: Final = "x-task-failure"
+"""A table that describes the failure of a Celery task. See docs/decisions/0168-tasks-from-messages.md."""
 ENCODED_MARKERS: Final = tuple(
-    bytes([len(name)]) + name.encode() + b"S" for name in (_MASSTRANSIT, _NSERVICEBUS, _SPRING)
+    bytes([len(name)]) + name.encode() + tag
+    for name, tag in (
+        (_MASSTRANSIT, b"S"),
+        (_NSERVICEBUS, b"S"),
+        (_SPRING, b"S"),
+        (TASK_FAILURE_HEADER, b"F"),
+    )
 )
 """The content header of a failed message contains one of these byte strings."""
-ORIGIN_HEADERS: Final = frozenset({"MT-Fault-InputAddress", _NSERVICEBUS, _SPRING})
+ORIGIN_HEADERS: Final = frozenset({"MT-Fault-InputAddress", _NSERVICEBUS, _SPRING, TASK_FAILURE_HEADER})
 """``recorded_failure`` finds a queue, exchange or routing key only in a message with one of these headers."""
 SUMMARY_HEADERS: Final = (
     _MASSTRANSIT,
@@ -29,6 +38,7 @@ SUMMARY_HEADERS: Final = (
     "x-exception-stacktrace",
     "NServiceBus.ExceptionInfo.ExceptionType",
     "NServiceBus.ExceptionInfo.Message",
+    TASK_FAILURE_HEADER,
 )
 """The headers that ``Failure.summary`` may quote."""
 
@@ -57,13 +67,9 @@ class Failure(NamedTuple):
 
 def recorded_failure(headers: Mapping[str, object]) -> Failure | None:
     """Return the failure that a framework recorded in ``headers``, if any."""
-
-    def text(name: str) -> str:
-        value = headers.get(name)
-        if not isinstance(value, str):
-            return ""
-        return value[:MAX_TEXT_CHARS].encode("utf-8", "replace").decode()
-
+    if isinstance(table := headers.get(TASK_FAILURE_HEADER), dict):
+        return _read_task_failure(table)
+    text = partial(_read_text, headers)
     if text(_MASSTRANSIT) or text("MT-Fault-ExceptionType"):
         # For example rabbitmq://host/vhost/orders?bind=true
         queue = _as_short_string(unquote(text("MT-Fault-InputAddress").partition("?")[0].rpartition("/")[2]))
@@ -88,6 +94,23 @@ def recorded_failure(headers: Mapping[str, object]) -> Failure | None:
             "Spring AMQP", classes[-1] if classes else "", message, stack_trace, queue, exchange, key
         )
     return None
+
+
+def _read_task_failure(table: Mapping[str, object]) -> Failure:
+    queue = _as_short_string(_read_text(table, "queue"))
+    exception_type = _read_text(table, "exception_type")
+    message = _read_text(table, "exception").removeprefix(exception_type).removeprefix(": ")
+    if message.startswith("(") and message.endswith(")"):
+        message = message[1:-1]
+    state = _read_text(table, "state")
+    if state != "failed":
+        exception_type = f"Task {state}"
+    return Failure("Celery", exception_type, message, _read_text(table, "traceback"), queue, "", queue)
+
+
+def _read_text(table: Mapping[str, object], name: str) -> str:
+    value = table.get(name)
+    return value[:MAX_TEXT_CHARS].encode("utf-8", "replace").decode() if isinstance(value, str) else ""
 
 
 def _as_short_string(text: str) -> str:

@@ -8,7 +8,7 @@ from dataclasses import replace
 from typing import Any
 
 from brokers.embedded.engine.control.dead_letter_causes import FAILED, LastDeath, cause_of, last_death
-from brokers.embedded.engine.control.error_headers import ORIGIN_HEADERS
+from brokers.embedded.engine.control.error_headers import ORIGIN_HEADERS, TASK_FAILURE_HEADER
 from brokers.embedded.engine.control.message_codec import message_to_json, parse_payload, parse_properties
 from brokers.embedded.engine.control.message_rows import Message
 from brokers.embedded.engine.control.protocol import bad_params, conflict, validate
@@ -55,7 +55,7 @@ class RedriveMarker:
             REDRIVEN_POSITION_HEADER: b"",
             REDRIVE_ID_HEADER: encode_field(REDRIVE_ID_HEADER, run),
         }
-        self._drop = DEDUPLICATION_HEADERS | {DUPLICATE_HEADER} | drop
+        self._drop = DEDUPLICATION_HEADERS | {DUPLICATE_HEADER, TASK_FAILURE_HEADER} | drop
         self._replaced = re.compile(
             b"|".join(re.escape(name.encode()) for name in (*self._marks, *self._drop))
         )

@@ -1,0 +1,162 @@
+"""The failed-task queues, which hold a copy of each failed or lost message as a dead letter."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Collection, Iterator
+from typing import Self
+
+import msgspec
+from msgspec import Struct
+
+from brokers.adapters.amqp.client import AmqpClient
+from brokers.adapters.exported_messages import encode_copy
+from brokers.adapters.interfaces.browser import MessageSelection
+from brokers.adapters.interfaces.cluster import Cluster
+from brokers.adapters.interfaces.dead_letters import WHOLE_MESSAGE_BYTES
+from brokers.adapters.interfaces.messages import (
+    DEDUPLICATION_HEADER,
+    TASK_FAILURE_HEADER,
+    Message,
+    body_of,
+)
+from brokers.domain.console_queues import FAILED_TASK_QUEUE_PREFIX
+from brokers.domain.errors import NotFound, RequestRejected
+from brokers.features.celery_tasks.messages import IDENTITY_BYTES, PAGE_SIZE, find_by_task_id
+from brokers.features.celery_tasks.outcomes import Outcome, RunReason, RunState
+from brokers.features.celery_tasks.topology import declare_failed_task_queue
+from brokers.text.naming import queue_name
+
+logger = logging.getLogger(__name__)
+
+
+class TaskFailure(Struct, frozen=True, kw_only=True):
+    """The table in ``TASK_FAILURE_HEADER``. Nodes read it too, in ``recorded_failure``."""
+
+    state: RunState
+    reason: RunReason = ""
+    queue: str
+    position: int
+    """The original message."""
+    run: int
+    worker: str = ""
+    failed_at_ms: int = 0
+    exception_type: str = ""
+    exception: str = ""
+    traceback: str = ""
+
+    @classmethod
+    def from_outcome(cls, outcome: Outcome) -> Self:
+        return cls(
+            state=outcome.state,
+            reason=outcome.reason,
+            queue=outcome.queue,
+            position=outcome.position,
+            run=outcome.run,
+            worker=outcome.worker,
+            failed_at_ms=round(1000 * (outcome.ended_at or 0)),
+            exception_type=outcome.exception_type,
+            exception=outcome.exception,
+            traceback=outcome.traceback,
+        )
+
+    @classmethod
+    def read(cls, row: Message) -> Self | None:
+        """Return the failure of an unmasked copy, or None for any other message."""
+        try:
+            return msgspec.convert(row["headers"].get(TASK_FAILURE_HEADER), cls)
+        except msgspec.ValidationError:
+            return None
+
+    def to_outcome(self, task_id: str) -> Outcome:
+        return Outcome(
+            task_id=task_id,
+            run=self.run,
+            state=self.state,
+            reason=self.reason,
+            queue=self.queue,
+            position=self.position,
+            worker=self.worker,
+            ended_at=self.failed_at_ms / 1000 or None,
+            exception=self.exception,
+            traceback=self.traceback,
+            may_have_failed=self.state == "unknown",
+        )
+
+    @property
+    def key(self) -> str:
+        return f"{self.position}:{self.run}:{self.state}"
+
+
+def keep_failures(
+    cluster: Cluster, client: AmqpClient, vhost: str, queue: str, outcomes: Collection[Outcome]
+) -> int:
+    """Copy the messages of ``outcomes`` from the history of ``queue``, and return how many could not be copied.
+
+    ``cluster`` must not mask, and ``client`` must have confirms enabled. Raises ``ClusterError`` if repeating the
+    call can succeed. The embedded broker then drops the repeated copies.
+    """
+    try:
+        target = declare_failed_task_queue(cluster, vhost, queue)
+    except (
+        RequestRejected
+    ) as error:  # The name is too long, or the virtual host has reached its limit of queues.
+        logger.warning("Cannot keep the failed tasks of %s: %s", queue_name(vhost, queue), error)
+        return len(outcomes)
+    failures = {outcome.position: TaskFailure.from_outcome(outcome) for outcome in outcomes}
+    selection = MessageSelection(history=True, positions=tuple(sorted(failures)))
+    kept_count = 0
+    for page in cluster.browser().pages(
+        (vhost, queue), selection, count=PAGE_SIZE, max_bytes=WHOLE_MESSAGE_BYTES
+    ):
+        for row in page.messages:
+            position = row["position"]
+            body = (
+                b"".join(cluster.messages().body((vhost, queue), position))
+                if row["truncated"]
+                else body_of(row)
+            )
+            if header := _encode_header(row, len(body), failures[position]):
+                client.publish("", target, header, body, b"")
+        kept_count += list(client.wait_for_confirms().values()).count("confirmed")
+    return len(failures) - kept_count
+
+
+def _encode_header(row: Message, body_bytes: int, failure: TaskFailure) -> bytes | None:
+    """Return the content header of the copy, or None if it does not fit in a frame even without the traceback."""
+    for variant in (failure, msgspec.structs.replace(failure, traceback="")):
+        headers = {TASK_FAILURE_HEADER: msgspec.to_builtins(variant), DEDUPLICATION_HEADER: failure.key}
+        if header := encode_copy(row, body_bytes, headers):
+            return header
+    return None
+
+
+def withdraw_failures(cluster: Cluster, vhost: str, queue: str, outcomes: Collection[Outcome]) -> None:
+    """Remove the copies of ``outcomes``, which later ones have replaced. Raises ``ClusterError``."""
+    source = vhost, FAILED_TASK_QUEUE_PREFIX + queue
+    keys = {TaskFailure.from_outcome(outcome).key for outcome in outcomes}
+    try:
+        positions = tuple(
+            row["position"]
+            for row, failure in find_failures(cluster, source, {outcome.task_id for outcome in outcomes})
+            if failure.key in keys
+        )
+    except NotFound:  # An operator has deleted the queue.
+        return
+    run = f"withdraw-{min(keys)}"
+    first: int | None = 0 if positions else None
+    while first is not None:
+        batch = cluster.dead_letters().discard(
+            source, run, MessageSelection(positions=positions), first, PAGE_SIZE
+        )
+        first = batch.next_position
+
+
+def find_failures(
+    cluster: Cluster, source: tuple[str, str], task_ids: Collection[str], *, history: bool = False
+) -> Iterator[tuple[Message, TaskFailure]]:
+    """Yield the copies with these IDs in the failed-task queue ``source``. Raises ``ClusterError``."""
+    selection = MessageSelection(history=history)
+    for row in find_by_task_id(cluster.browser(), source, selection, task_ids, IDENTITY_BYTES):
+        if (failure := TaskFailure.read(row)) is not None:
+            yield row, failure

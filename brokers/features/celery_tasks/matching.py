@@ -1,0 +1,268 @@
+"""Joins ended runs with their messages. A worker's events name neither the queue nor the message."""
+
+from __future__ import annotations
+
+import logging
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple
+
+from msgspec import structs
+
+from brokers.adapters.interfaces.browser import MessageSelection
+from brokers.adapters.interfaces.cluster import Cluster
+from brokers.adapters.interfaces.retained import UNREPORTED_OUTCOME, HistoryNotEnabled
+from brokers.domain.errors import ClusterError, NotFound
+from brokers.features.celery_tasks.messages import (
+    IDENTITY_BYTES,
+    Place,
+    TaskMessage,
+    can_hold_tasks,
+    find_by_task_id,
+    parse_messages,
+)
+from brokers.features.celery_tasks.outcomes import Outcome, find_outcomes, list_valid_runs
+from brokers.features.celery_tasks.runs import EndedRun
+from brokers.framework.db.leases import MAX_CLOCK_SKEW
+from brokers.system import clock
+
+logger = logging.getLogger(__name__)
+
+MIN_WINDOW_MESSAGES: Final = 500
+MAX_MESSAGES_PER_ID: Final = 1000
+"""The newest ones are considered. A task that polls, such as ``celery.chord_unlock``, can have many more."""
+SEARCH_TIMEOUT_S: Final = 20.0
+SEARCH_BACKOFF_FACTOR: Final = 10
+"""A search of all queues that leaves runs unmatched is not repeated for this multiple of its duration."""
+
+
+class Change(NamedTuple):
+    """The outcomes that decide the state of a message, before and after a batch."""
+
+    message: TaskMessage
+    before: Outcome | None
+    after: Outcome
+
+
+@dataclass
+class Join:
+    """Assigns the runs of one batch to messages, without I/O."""
+
+    queues_by_worker: Mapping[str, Collection[str]] = field(default_factory=dict)
+    held_ids: Collection[str] = ()
+    """The IDs of the tasks that a worker still holds."""
+    messages: defaultdict[str, dict[Place, TaskMessage]] = field(default_factory=lambda: defaultdict(dict))
+    stored: dict[str, list[Outcome]] = field(default_factory=dict)
+    """The earlier outcomes by task ID. An ID is missing if they were not read."""
+    added: defaultdict[str, list[Outcome]] = field(default_factory=lambda: defaultdict(list))
+    repeated: list[Outcome] = field(default_factory=list)
+    """The outcomes that were stored before the collector was interrupted."""
+    ignored_count: int = 0
+
+    def add_messages(self, messages: Iterable[TaskMessage]) -> None:
+        for message in messages:
+            by_place = self.messages[message.task_id]
+            by_place[message.place] = message
+            if len(by_place) > MAX_MESSAGES_PER_ID:
+                del by_place[min(by_place, key=lambda place: place.position)]
+
+    def list_candidates(self, run: EndedRun) -> list[TaskMessage]:
+        messages = self.messages.get(run.outcome.task_id, {}).values()
+        return [message for message in messages if message.matches(run.retries, run.digest)]
+
+    def needs_stored(self, run: EndedRun) -> bool:
+        """Return whether earlier outcomes can change what to do. Readers skip any other invalid outcome."""
+        candidates = self.list_candidates(run)
+        if len(candidates) != 1:
+            return bool(candidates)
+        is_redelivered = len(candidates[0].delivery_times or ()) > 1
+        return run.is_revised or is_redelivered or run.outcome.state not in ("succeeded", "retried")
+
+    def assign(self, run: EndedRun) -> bool:
+        """Return False if none of the messages can have had this run."""
+        task_id = run.outcome.task_id
+        earlier = [*self.stored.get(task_id, ()), *self.added.get(task_id, ())]
+        candidates = [message for message in self.list_candidates(run) if message.may_have_been_delivered]
+        own = {
+            (outcome.queue, outcome.position): outcome
+            for outcome in earlier
+            if outcome.run == run.outcome.run
+        }
+        if len(candidates) > 1:
+            candidates = [message for message in candidates if message.place in own] or candidates
+            candidates.sort(key=lambda message: self._rank(message, run.outcome, earlier))
+        for message in candidates:
+            outcome = _locate(run, message)
+            if (previous := own.get(message.place)) is not None and _is_repetition(previous, outcome):
+                if previous not in self.added.get(task_id, ()):
+                    self.repeated.append(outcome)
+            elif not self._is_only_interrupted(message, outcome):
+                if outcome not in list_valid_runs(message, [*earlier, outcome]):
+                    continue
+                self.added[task_id].append(outcome)
+            return True
+        return False
+
+    def give_up(self, run: EndedRun) -> None:
+        """Store a run without a message, unless it only repeats the end of a delivery or never started."""
+        outcome = run.outcome
+        if self.list_candidates(run):
+            if outcome.state != "failed":  # Celery itself reports a hard time limit twice.
+                self.ignored_count += 1
+        elif outcome.is_final or outcome.started_at is not None:
+            self.added[outcome.task_id].append(outcome)
+
+    def _rank(self, message: TaskMessage, outcome: Outcome, earlier: Sequence[Outcome]) -> tuple[object, ...]:
+        """Sort the messages of calls that events cannot tell apart, the most likely first."""
+        is_elsewhere = message.queue not in self.queues_by_worker.get(outcome.worker, (message.queue,))
+        has_run = any((other.queue, other.position) == message.place for other in earlier)
+        reported_at = outcome.received_at or outcome.ended_at or 0
+        distance_s = min((abs(at - reported_at) for at in message.delivery_times or ()), default=0)
+        return has_run, is_elsewhere, round(distance_s), message.place
+
+    def _is_only_interrupted(self, message: TaskMessage, outcome: Outcome) -> bool:
+        """Return whether a run without a final event has left its message in the queue, as with ``acks_late``."""
+        if outcome.is_final or outcome.reason == "shared_id":
+            return False
+        if message.broker_state == UNREPORTED_OUTCOME:
+            return outcome.started_at is None or outcome.task_id in self.held_ids
+        is_redelivered = message.was_redelivered_after(outcome.started_at or outcome.received_at)
+        return is_redelivered or message.broker_state not in ("acked", "unknown")
+
+    def list_added(self) -> list[Outcome]:
+        """Return the new outcomes in the order in which they have ended, keeping the order within each task."""
+        return [
+            outcome
+            for outcomes in sorted(self.added.values(), key=lambda outcomes: outcomes[-1].ended_at or 0)
+            for outcome in outcomes
+        ]
+
+    def list_changes(self) -> Iterator[Change]:
+        for task_id, added in self.added.items():
+            stored = self.stored.get(task_id, [])
+            for place in {Place(outcome.queue, outcome.position) for outcome in added if outcome.queue}:
+                if (message := self.messages[task_id].get(place)) is None:
+                    continue
+                before = list_valid_runs(message, stored)
+                after = list_valid_runs(message, [*stored, *added])
+                if before[-1:] != after[-1:]:
+                    yield Change(message, before[-1] if before else None, after[-1])
+
+
+def _locate(run: EndedRun, message: TaskMessage) -> Outcome:
+    outcome = run.uncontested if run.uncontested is not None and message.replacement_depth else run.outcome
+    return structs.replace(
+        outcome, queue=message.queue, position=message.row["position"], name=message.task.name
+    )
+
+
+def _is_repetition(previous: Outcome, outcome: Outcome) -> bool:
+    is_same = (previous.state, previous.needs_operator) == (outcome.state, outcome.needs_operator)
+    return is_same or previous.is_final
+
+
+class MessageMatcher:
+    """Finds the messages of runs in one virtual host. ``cluster`` must not mask."""
+
+    def __init__(self, cluster: Cluster, vhost: str) -> None:
+        self._cluster = cluster
+        self._vhost = vhost
+        self._has_index = cluster.histories() is None
+        self._next_search_at = 0.0
+
+    def match(self, runs: Sequence[EndedRun], join: Join, positions: dict[str, int | None]) -> None:
+        """Assign ``runs`` in ``join``, and update the ``Checkpoint.positions``. Raises ``ClusterError``."""
+        if not runs:
+            return
+        # Workers take messages roughly in order, so most are near those of the previous batch.
+        margin = MIN_WINDOW_MESSAGES + 2 * len(runs)
+        workers = {run.outcome.worker for run in runs}
+        for queue, position in positions.items():
+            is_consumed = any(queue in join.queues_by_worker.get(worker, (queue,)) for worker in workers)
+            if position is not None and is_consumed:
+                window = MessageSelection(
+                    history=True, first=max(0, position - margin), end=position + margin
+                )
+                self._read(join, queue, window, runs)
+        unmatched = self._assign(join, runs)
+        for run in self._search_histories(join, unmatched, list(positions)) if unmatched else ():
+            join.give_up(run)
+        newest: dict[str, int] = {}
+        for outcome in join.list_added():
+            if outcome.queue:
+                newest[outcome.queue] = max(newest.get(outcome.queue, 0), outcome.position)
+        positions.update(newest)
+
+    def _search_histories(self, join: Join, runs: list[EndedRun], known: list[str]) -> list[EndedRun]:
+        """Search whole histories, and return the runs that remain unmatched."""
+        if self._has_index:
+            for queue in known:
+                self._read(join, queue, MessageSelection(history=True), runs)
+            runs = self._assign(join, runs)
+        unseen = [run for run in runs if not join.list_candidates(run)]
+        started_at = clock.monotonic()
+        is_urgent = any(run.outcome.needs_operator for run in unseen)
+        if not unseen or (started_at < self._next_search_at and not is_urgent):
+            return runs
+        deadline = started_at + SEARCH_TIMEOUT_S
+        for queue in self._list_remaining_queues(known):
+            try:
+                self._read(join, queue, MessageSelection(history=True), unseen, deadline)
+            except (ClusterError, TimeoutError) as error:
+                if queue in known and isinstance(error, ClusterError):
+                    raise
+                logger.debug("Cannot search a queue of %r for tasks: %r", self._vhost, error)
+            unseen = [run for run in unseen if not join.list_candidates(run)]
+            if not unseen or clock.monotonic() > deadline:
+                break
+        if unseen:
+            self._next_search_at = started_at + SEARCH_BACKOFF_FACTOR * (clock.monotonic() - started_at)
+        return self._assign(join, runs)
+
+    def _list_remaining_queues(self, known: Collection[str]) -> list[str]:
+        if (histories := self._cluster.histories()) is not None:
+            names = [name for vhost, name in histories.limits_by_queue() if vhost == self._vhost]
+            return sorted(names, key=lambda name: name not in known)
+        queues = [queue for queue in self._cluster.status().queues if queue.vhost == self._vhost]
+        queues.sort(key=lambda queue: queue.evidence.framework != "celery")
+        return [queue.name for queue in queues if can_hold_tasks(queue) and queue.name not in known]
+
+    def _read(
+        self,
+        join: Join,
+        queue: str,
+        selection: MessageSelection,
+        runs: Sequence[EndedRun],
+        deadline: float = float("inf"),
+    ) -> None:
+        task_ids = {run.outcome.task_id for run in runs}
+        # Without an index, a search is slow, and recent messages are the most likely ones.
+        rows = find_by_task_id(
+            self._cluster.browser(),
+            (self._vhost, queue),
+            selection,
+            task_ids,
+            IDENTITY_BYTES,
+            deadline=deadline,
+            newest_first=selection.end is None,
+        )
+        try:
+            for message in parse_messages(queue, rows):
+                join.add_messages([message])
+                task_ids.discard(message.task_id)
+                if not (task_ids or self._has_index or selection.end):
+                    break
+        except (NotFound, HistoryNotEnabled):
+            return  # The queue has no messages that could match.
+
+    def _assign(self, join: Join, runs: Sequence[EndedRun]) -> list[EndedRun]:
+        task_ids = {run.outcome.task_id for run in runs if join.needs_stored(run)} - join.stored.keys()
+        if task_ids:
+            arrivals = [
+                message.row["at"] for task_id in task_ids for message in join.messages[task_id].values()
+            ]
+            since = None if None in arrivals else min(filter(None, arrivals)) - MAX_CLOCK_SKEW.total_seconds()
+            stored = find_outcomes(self._cluster.browser(), self._vhost, task_ids, since)
+            join.stored |= {task_id: stored.get(task_id, []) for task_id in task_ids}
+        return [run for run in runs if not join.assign(run)]

@@ -1,0 +1,164 @@
+"""Finds the messages of Celery tasks, and reads what the broker knows about them."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Iterable, Iterator
+from dataclasses import dataclass, replace
+from functools import cached_property
+from typing import Final, NamedTuple, Self
+from zlib import crc32
+
+from brokers.adapters.interfaces.browser import MAX_IDS, MessageBrowser, MessageSelection
+from brokers.adapters.interfaces.messages import CeleryTask, Message, parse_task
+from brokers.adapters.interfaces.retained import UNREPORTED_OUTCOME, UNSETTLED_STATES, outcome_of
+from brokers.domain.console_queues import find_failed_task_source, is_console_queue
+from brokers.domain.types import Queue, QueueKey
+from brokers.system import clock
+
+PAGE_SIZE: Final = 1000
+IDENTITY_BYTES: Final = 1024
+"""The start of a body that is read to identify a task. Only protocol 1 needs it."""
+REPUBLISH_HEADERS: Final = ("x-redriven-from", "x-replayed-from")
+_DELIVERY_EVENTS: Final = ("delivered", "redelivered")
+
+
+class Place(NamedTuple):
+    queue: str
+    position: int
+
+
+def digest_call(name: object, args: object, kwargs: object) -> int | None:
+    """Hash the texts that a message and its ``task-received`` event share. Return None if one is missing."""
+    if not (isinstance(name, str) and isinstance(args, str) and isinstance(kwargs, str)):
+        return None
+    return crc32(f"{name}\0{args}\0{kwargs}".encode(errors="replace"))
+
+
+@dataclass(frozen=True)
+class TaskMessage:
+    """One attempt at a task, as its queue stores it."""
+
+    queue: str
+    row: Message
+    task: CeleryTask
+
+    @classmethod
+    def parse(cls, queue: str, row: Message) -> Self | None:
+        task = parse_task(row["headers"], row["payload"])
+        return None if task is None else cls(queue, row, task)
+
+    @property
+    def place(self) -> Place:
+        return Place(self.queue, self.row["position"])
+
+    @property
+    def task_id(self) -> str:
+        """The ID as events and the index have it. ``task.id`` is escaped for display."""
+        return str(self.row["headers"]["id"]) if self.task.protocol == 2 else self.task.id
+
+    @property
+    def retries(self) -> int:
+        return self.task.retries or 0
+
+    @cached_property
+    def digest(self) -> int | None:
+        headers = self.row["headers"]
+        name = headers.get("shadow") or headers.get("task")
+        return digest_call(name, headers.get("argsrepr"), headers.get("kwargsrepr"))
+
+    @property
+    def replacement_depth(self) -> int:
+        """The number of calls of ``Task.replace`` that have passed the ID on to this message."""
+        depth = self.row["headers"].get("replaced_task_nesting")
+        return depth if isinstance(depth, int) else 0
+
+    @property
+    def is_republished(self) -> bool:
+        """True if an operator has sent this message, or an earlier attempt, whose headers a retry keeps."""
+        return any(name in self.row["headers"] for name in REPUBLISH_HEADERS)
+
+    @property
+    def broker_state(self) -> str:
+        """The message's state, the reason why it left its queue, or ``UNREPORTED_OUTCOME`` on RabbitMQ."""
+        return outcome_of(self.row)[0]
+
+    @property
+    def is_in_queue(self) -> bool:
+        return self.broker_state in UNSETTLED_STATES
+
+    @property
+    def is_dead_lettered(self) -> bool:
+        return self.broker_state == "dying" or outcome_of(self.row)[1] == "dead_lettered"
+
+    @cached_property
+    def delivery_times(self) -> list[float] | None:
+        """The Unix times of the recorded deliveries, or None if the broker records none."""
+        if self.broker_state == UNREPORTED_OUTCOME:
+            return None
+        return [step["at"] for step in self.row.get("steps", ()) if step["event"] in _DELIVERY_EVENTS]
+
+    @property
+    def may_have_been_delivered(self) -> bool:
+        # A leader that crashes takes its newest trace events with it.
+        return bool(self.delivery_times or self.row.get("redelivered")) or self.broker_state != "ready"
+
+    def was_redelivered_after(self, at: float | None) -> bool:
+        """Return whether a delivery other than the first one followed the Unix time ``at``, if that is known."""
+        times = self.delivery_times or []
+        return len(times) > 1 and (at is None or times[-1] >= at)
+
+    def matches(self, retries: int | None, digest: int | None) -> bool:
+        """Return whether a ``task-received`` event with these values can describe this message."""
+        return retries in (None, self.retries) and (self.digest is None or digest in (None, self.digest))
+
+
+def find_by_task_id(
+    browser: MessageBrowser,
+    queue: QueueKey,
+    selection: MessageSelection,
+    task_ids: Collection[str],
+    max_bytes: int,
+    *,
+    deadline: float = math.inf,
+    newest_first: bool = False,
+) -> Iterator[Message]:
+    """Yield the selected rows with any of ``task_ids``. Those with one ID are in order.
+
+    Raises ``ClusterError``, and ``TimeoutError`` at ``deadline`` (``clock.monotonic``).
+    """
+    ids = tuple(task_ids)
+    for start in range(0, len(ids), MAX_IDS):
+        part = replace(selection, ids=ids[start : start + MAX_IDS], id_field=selection.id_field or "task_id")
+        for page in browser.pages(
+            queue, part, count=PAGE_SIZE, max_bytes=max_bytes, newest_first=newest_first
+        ):
+            yield from page.messages
+            if page.resume_at is not None and clock.monotonic() > deadline:
+                raise TimeoutError
+
+
+def parse_messages(queue: str, rows: Iterable[Message]) -> Iterator[TaskMessage]:
+    return (message for row in rows if (message := TaskMessage.parse(queue, row)) is not None)
+
+
+def can_hold_tasks(queue: Queue) -> bool:
+    """Return whether workers could consume tasks from the queue, as opposed to control messages or copies."""
+    return queue.expects_consumers and not queue.is_helper and not is_console_queue(queue.name)
+
+
+def reveals_tasks(queue: Queue) -> bool:
+    """Return whether the name or the recent messages of a queue show that it receives tasks for workers."""
+    has_tasks = queue.evidence.framework == "celery" and not (queue.is_parking_lot or queue.is_delay_queue)
+    return can_hold_tasks(queue) and (has_tasks or queue.name == "celery")
+
+
+def list_task_queues(queues: Iterable[Queue], known: Collection[str]) -> list[str]:
+    """Return the names of the task queues among the ``queues`` of a virtual host, including the ``known`` ones."""
+    by_name = {queue.name: queue for queue in queues}
+    with_failures = set(map(find_failed_task_source, by_name))
+    return sorted(
+        name
+        for name, queue in by_name.items()
+        if name in known or name in with_failures or reveals_tasks(queue)
+    )

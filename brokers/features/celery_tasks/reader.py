@@ -1,0 +1,301 @@
+"""Reads the tasks of a virtual host for one user, with the user's scope and masking."""
+
+from __future__ import annotations
+
+import time
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from dataclasses import dataclass, replace
+from functools import cached_property
+from itertools import islice
+from typing import Final
+
+from msgspec import structs
+
+from brokers import models
+from brokers.adapters.interfaces.browser import MessageSelection
+from brokers.adapters.interfaces.messages import Message
+from brokers.adapters.interfaces.retained import HistoryNotEnabled
+from brokers.adapters.masked import EXCEPTION_HEADERS
+from brokers.domain.console_queues import FAILED_TASK_QUEUE_PREFIX, find_failed_task_source
+from brokers.domain.errors import NotFound
+from brokers.domain.types import Queue
+from brokers.features.celery_tasks.checkpoint import Checkpoint
+from brokers.features.celery_tasks.events import TRUNCATION_MARK
+from brokers.features.celery_tasks.failures import TaskFailure, find_failures
+from brokers.features.celery_tasks.messages import (
+    IDENTITY_BYTES,
+    PAGE_SIZE,
+    Place,
+    TaskMessage,
+    find_by_task_id,
+    list_task_queues,
+    parse_messages,
+)
+from brokers.features.celery_tasks.outcomes import Outcome, find_outcomes, list_valid_runs
+from brokers.features.celery_tasks.tasks import (
+    Attempt,
+    Copy,
+    Observation,
+    OpenRun,
+    Resolution,
+    Task,
+    describe_attempt,
+    group_attempts,
+)
+from brokers.framework.db.leases import MAX_CLOCK_SKEW
+from brokers.system import clock
+from brokers.text.bodies.masking import MASK, Mask
+from brokers.text.translatable import gettext as _
+
+MAX_MESSAGES_PER_QUEUE: Final = 5000
+"""The newest messages with the requested IDs that one call reads."""
+SEARCH_TIMEOUT_S: Final = 5.0
+"""The time for searching RabbitMQ's histories, which have no index."""
+_HEADERS_BY_FIELD: Final = {
+    "task_id": ("id",),
+    "name": ("task",),
+    "worker": ("worker",),
+    "exception": (*EXCEPTION_HEADERS, "traceback"),
+    "traceback": (*EXCEPTION_HEADERS, "traceback"),
+}
+"""The texts of an outcome, and the headers whose masking rules hide each of them entirely."""
+
+
+def mask_text(mask: Mask, field: str, text: str) -> str:
+    """Mask the value of a text ``field`` of ``Outcome``."""
+    if not (mask and text):
+        return text
+    if any(map(mask.hides_header, _HEADERS_BY_FIELD[field])):
+        return MASK
+    return mask.apply_to_text(text, is_truncated=text.endswith(TRUNCATION_MARK))
+
+
+def mask_outcome(mask: Mask, outcome: Outcome) -> Outcome:
+    texts = {field: mask_text(mask, field, getattr(outcome, field)) for field in _HEADERS_BY_FIELD}
+    return structs.replace(outcome, **texts)
+
+
+@dataclass
+class TaskReader:
+    """Finds the tasks in the queues that the principal of ``cluster`` may read. Methods raise ``ClusterError``.
+
+    ``queues`` are all queues of the virtual host. The returned tasks are masked, except those of ``load``.
+    """
+
+    cluster: models.Cluster
+    vhost: str
+    queues: Collection[Queue]
+    is_complete: bool = True
+    """False once a search has reached a limit, so that attempts or tasks may be missing."""
+
+    def __post_init__(self) -> None:
+        # The checkpoint is read before any outcome, so that a run is in at least one of them.
+        self.subscription = self.cluster.task_subscriptions.filter(vhost=self.vhost).first()
+        self.checkpoint = Checkpoint.load(self.subscription)
+        self.mask = self.cluster.masking.mask_for(self.vhost)
+        self._adapter = self.cluster.adapter().unmasked()
+        self._browser = self._adapter.browser()
+        self._has_index = self._adapter.histories() is None
+
+    @cached_property
+    def observation(self) -> Observation:
+        now = time.time()
+        read_until = self.checkpoint.read_until if self.checkpoint.is_current(now) else None
+        return Observation(now, self.subscription is not None, read_until)
+
+    def can_read(self, queue: str) -> bool:
+        return self.cluster.scope.includes(self.vhost, queue) and self.cluster.read_scope.includes(
+            self.vhost, queue
+        )
+
+    @cached_property
+    def task_queues(self) -> list[str]:
+        """The readable queues that receive tasks."""
+        return list(filter(self.can_read, list_task_queues(self.queues, self.checkpoint.positions)))
+
+    @cached_property
+    def failed_task_queues(self) -> list[str]:
+        return sorted(
+            queue.name
+            for queue in self.queues
+            if find_failed_task_source(queue.name) and self.can_read(queue.name)
+        )
+
+    def get(self, place: Place) -> Task:
+        """Return the task whose attempt or copy is at ``place``. Raises ``NotFound`` if there is none."""
+        if (task := self.find_at([place]).get(place)) is None:
+            raise NotFound(_("This message is not stored anymore, or is not a Celery task."))
+        return task
+
+    def find_at(self, places: Collection[Place]) -> dict[Place, Task]:
+        """Return the tasks of the messages at ``places``. Other messages are left out."""
+        messages = list(self.read_messages(places))
+        loaded = self.load({message.task_id for message in messages}, known=messages)
+        by_place = {
+            message.place: task
+            for message in messages
+            for task in loaded.get(message.task_id, ())
+            if task.includes(message.place)
+        }
+        return dict(zip(by_place, self.apply_mask(list(by_place.values())), strict=True))
+
+    def read_messages(
+        self, places: Iterable[Place], max_bytes: int = IDENTITY_BYTES
+    ) -> Iterator[TaskMessage]:
+        """Yield the unmasked task messages at the readable ``places``."""
+        positions = defaultdict[str, list[int]](list)
+        for place in places:
+            positions[place.queue].append(place.position)
+        for queue in filter(self.can_read, positions):
+            # RabbitMQ has no history of a failed-task queue.
+            has_history = self._has_index or find_failed_task_source(queue) is None
+            selection = MessageSelection(history=has_history, positions=tuple(sorted(set(positions[queue]))))
+            try:
+                for page in self._browser.pages(
+                    (self.vhost, queue), selection, count=PAGE_SIZE, max_bytes=max_bytes
+                ):
+                    yield from parse_messages(queue, page.messages)
+            except (NotFound, HistoryNotEnabled):
+                continue
+
+    def find_messages(
+        self, task_ids: Collection[str], id_field: str = "task_id", max_bytes: int = IDENTITY_BYTES
+    ) -> Iterator[TaskMessage]:
+        """Yield the unmasked messages in all readable task queues whose ``id_field`` is one of ``task_ids``."""
+        selection = MessageSelection(history=True, id_field=id_field)
+        deadline = float("inf") if self._has_index else clock.monotonic() + SEARCH_TIMEOUT_S
+        for queue in self.task_queues:
+            rows = find_by_task_id(
+                self._browser,
+                (self.vhost, queue),
+                selection,
+                task_ids,
+                max_bytes,
+                deadline=deadline,
+                newest_first=True,
+            )
+            try:
+                yield from parse_messages(queue, islice(rows, MAX_MESSAGES_PER_QUEUE))
+                self.is_complete &= next(rows, None) is None
+            except TimeoutError:
+                self.is_complete = False
+            except (NotFound, HistoryNotEnabled):
+                continue
+
+    def load(self, task_ids: Collection[str], known: Iterable[TaskMessage] = ()) -> dict[str, list[Task]]:
+        """Return the unmasked calls with each of ``task_ids``. ``known`` are messages that were read already."""
+        if not task_ids:
+            return {}
+        messages = {message.place: message for message in (*self.find_messages(task_ids), *known)}
+        copies = [message for message in messages.values() if find_failed_task_source(message.queue)]
+        originals = {
+            place: message for place, message in messages.items() if not find_failed_task_source(place.queue)
+        }
+        arrivals = [message.row["at"] or 0 for message in originals.values()]
+        since = min(arrivals, default=self.observation.now) - MAX_CLOCK_SKEW.total_seconds()
+        outcomes = defaultdict(
+            list, find_outcomes(self._browser, self.vhost, task_ids, max(0, since) or None)
+        )
+        copy_by_place = self._attach_copies([*copies, *self._find_copies(task_ids)], originals, outcomes)
+        attempts = defaultdict[str, list[Attempt]](list)
+        for place, message in originals.items():
+            runs = list_valid_runs(message, outcomes[message.task_id])
+            open_runs = self._open_runs.get(message.task_id, ())
+            attempt = describe_attempt(message, runs, open_runs, copy_by_place.get(place), self.observation)
+            attempts[message.task_id].append(attempt)
+        return {task_id: group_attempts(items) for task_id, items in attempts.items()}
+
+    @cached_property
+    def _open_runs(self) -> dict[str, list[OpenRun]]:
+        by_id = defaultdict(list)
+        for worker in self.checkpoint.tracker.workers.values():
+            for task_id, run in worker.list_runs():
+                if not run.is_closed:
+                    by_id[task_id].append(OpenRun(worker.name, run))
+        return by_id
+
+    def _find_copies(self, task_ids: Collection[str]) -> Iterator[TaskMessage]:
+        # On RabbitMQ, each search of a queue would consume and requeue all of its messages.
+        for queue in self.failed_task_queues if self._has_index else ():
+            try:
+                rows = [
+                    row
+                    for row, _ in find_failures(self._adapter, (self.vhost, queue), task_ids, history=True)
+                ]
+            except NotFound:
+                continue
+            yield from parse_messages(queue, rows)
+
+    def _attach_copies(
+        self,
+        copies: Iterable[TaskMessage],
+        originals: dict[Place, TaskMessage],
+        outcomes: defaultdict[str, list[Outcome]],
+    ) -> dict[Place, Copy]:
+        """Return the newest copy of each attempt. A copy outlives its message and outcome, so add those too."""
+        by_place: dict[Place, Copy] = {}
+        stand_ins = set[Place]()
+        for copy in sorted(copies, key=lambda copy: copy.place):
+            if (failure := TaskFailure.read(copy.row)) is None:
+                continue
+            # The header could name any queue, but the permissions are those of the queue in the name.
+            place = Place(copy.queue.removeprefix(FAILED_TASK_QUEUE_PREFIX), failure.position)
+            if place not in originals or originals[place].task_id != copy.task_id:
+                place = place if place not in originals else Place(place.queue, -1 - copy.row["position"])
+                originals[place] = _stand_in(copy, place)
+                stand_ins.add(place)
+            stored = [item for item in outcomes[copy.task_id] if (item.queue, item.position) == place]
+            if not stored:
+                outcome = failure.to_outcome(copy.task_id)
+                outcomes[copy.task_id].append(
+                    structs.replace(outcome, queue=place.queue, position=place.position)
+                )
+            resolution = _read_resolution(copy)
+            runs = list_valid_runs(originals[place], outcomes[copy.task_id])
+            # The collector discards a copy when a later outcome shows that the task needs no operator.
+            if resolution == "open" or runs[-1].needs_operator:
+                by_place[place] = Copy(copy.place, resolution, place in stand_ins)
+        return by_place
+
+    def apply_mask(self, tasks: Sequence[Task]) -> list[Task]:
+        """Return ``tasks`` as the user may see them."""
+        if not self.mask:
+            return list(tasks)
+        return [replace(task, attempts=list(map(self._mask_attempt, task.attempts))) for task in tasks]
+
+    def _mask_attempt(self, attempt: Attempt) -> Attempt:
+        return replace(
+            attempt,
+            message=self.mask_message(attempt.message),
+            runs=[mask_outcome(self.mask, run) for run in attempt.runs],
+            worker=mask_text(self.mask, "worker", attempt.worker),
+        )
+
+    def mask_message(self, message: TaskMessage) -> TaskMessage:
+        (row,) = self.cluster.masking.masker.mask_messages((self.vhost, message.queue), [message.row])
+        if masked := TaskMessage.parse(message.queue, row):
+            return masked
+        hidden = replace(
+            message.task, protocol=1, name=MASK, id=MASK, args=MASK, kwargs=None, parent_id="", origin=""
+        )
+        return TaskMessage(message.queue, row, hidden)
+
+
+def _stand_in(copy: TaskMessage, place: Place) -> TaskMessage:
+    row: Message = {
+        **copy.row,
+        "position": place.position,
+        "state": "settled",
+        "outcome": "acked",
+        "settle_reason": "acked",
+        "disposition": None,
+        "steps": (),
+    }
+    return TaskMessage(place.queue, row, copy.task)
+
+
+def _read_resolution(copy: TaskMessage) -> Resolution:
+    if copy.is_in_queue:
+        return "open"
+    return "retried" if copy.broker_state == "redriven" else "dismissed"

@@ -1,0 +1,374 @@
+"""Turns events into runs, and decides how each run has ended. This module has no I/O, and its memory is bounded."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Iterator, Mapping
+from datetime import datetime
+from typing import Final, NamedTuple
+
+from msgspec import Struct, field, structs
+
+from brokers.features.celery_tasks.events import Event, clean_name, read_exception, read_traceback
+from brokers.features.celery_tasks.messages import digest_call
+from brokers.features.celery_tasks.outcomes import Outcome, RunReason, RunState
+
+MAX_WORKERS = 2000
+MAX_RUNS = 20_000
+MAX_RESERVED_RUNS = 5000
+"""Forgetting a run that has not started loses only the hint which of several messages with one ID it has."""
+MAX_RUNS_PER_ID: Final = 16
+MIN_SILENCE_S: Final = 10.0
+MAX_SILENCE_S: Final = 300.0
+MISSED_HEARTBEATS: Final = 3
+GONE_WORKER_AGE_S: Final = 3600.0
+"""How long a worker is listed after it has gone, and how long its late events find their runs."""
+SHUTDOWN_EVENTS_SINCE: Final = (5, 7)
+"""Earlier versions of Celery may not send the events of the tasks that finish during a warm shutdown."""
+
+_FINAL_STATES: Final[Mapping[str, RunState]] = {
+    "task-succeeded": "succeeded",
+    "task-failed": "failed",
+    "task-retried": "retried",
+    "task-revoked": "revoked",
+    "task-cancelled": "lost",  # A cold shutdown has killed the task.
+}
+
+
+class Rival(Struct, array_like=True):
+    """A run that ended while another one with its ID and retry count was running on the same worker."""
+
+    outcome: Outcome
+    digest: int | None
+
+
+class Run(Struct, array_like=True, omit_defaults=True):
+    """A task that a worker holds, or held when it was last heard. Times are by the worker's clock."""
+
+    key: int
+    """See ``Outcome.run``."""
+    name: str = ""
+    retries: int | None = None
+    digest: int | None = None
+    received_at: float | None = None
+    due_at: float = 0.0
+    start_key: int | None = None
+    """The place of the ``task-started`` event in the stream."""
+    started_at: float | None = None
+    doubt: RunReason = ""
+    """Why the absence of a final event would not show that the task is lost."""
+    is_closed: bool = False
+    """True if it was reported as lost or unknown. It is remembered in case its final event is only late."""
+    rivals: list[Rival] = []
+
+    @property
+    def is_running(self) -> bool:
+        return self.start_key is not None and not self.is_closed
+
+
+class Heartbeat(Struct, frozen=True):
+    key: int
+    active: int
+
+
+class Worker(Struct, kw_only=True):
+    """One process of a worker. ``heard_at`` and ``gone_at`` are Unix times by the collector's clock."""
+
+    name: str
+    pid: int
+    heard_at: float
+    sent_at: float = 0.0
+    """The time of its newest event, by its own clock."""
+    version: str = ""
+    heartbeat_interval_s: float | None = None
+    heartbeat: Heartbeat | None = None
+    heartbeat_at: float | None = None
+    processed: int = 0
+    is_stopping: bool = False
+    gone_at: float | None = None
+    connections: list[str] = []
+    """The broker's names for the connections that may be its own. It is alive while one of them is open."""
+    runs: dict[str, list[Run]] = {}
+    """By task ID, oldest first."""
+
+    def list_runs(self) -> Iterator[tuple[str, Run]]:
+        return ((task_id, run) for task_id, runs in self.runs.items() for run in runs)
+
+    def is_silent(self, now: float) -> bool:
+        timeout_s = max(MIN_SILENCE_S, MISSED_HEARTBEATS * (self.heartbeat_interval_s or 0))
+        return now - self.heard_at > min(timeout_s, MAX_SILENCE_S)
+
+    @property
+    def reports_while_stopping(self) -> bool:
+        match = re.match(r"(\d{1,4})\.(\d{1,4})", self.version)
+        return match is not None and (int(match[1]), int(match[2])) >= SHUTDOWN_EVENTS_SINCE
+
+
+class EndedRun(NamedTuple):
+    """An outcome that has no message yet, with the values that identify the message."""
+
+    outcome: Outcome
+    retries: int | None = None
+    digest: int | None = None
+    is_revised: bool = False
+    """True if an earlier outcome of this task may have to be replaced."""
+    uncontested: Outcome | None = None
+    """With the reason ``shared_id``, the outcome that applies if the other run has only replaced itself."""
+
+
+class Tracker(Struct, kw_only=True):
+    """The workers of one virtual host with their open runs. Methods return the runs that they have ended."""
+
+    workers: dict[str, Worker] = field(default_factory=dict)
+    """By name and process ID, the most recently heard last."""
+
+    def process(self, event: Event, key: int, now: float) -> list[EndedRun]:
+        """Apply the event that has the place ``key`` in the stream, and was read at the Unix time ``now``."""
+        worker = self._hear(event, now)
+        if event.type.startswith("worker-"):
+            return _process_worker_event(worker, event, key, now)
+        runs = worker.runs.setdefault(event.uuid, [])
+        ended = []
+        if event.type == "task-received":
+            runs.append(_receive(event, key))
+        elif event.type == "task-started":
+            _start(runs, event, key)
+        elif event.type == "task-rejected":
+            # The message tells the rest, because it is requeued, dead-lettered or dropped.
+            if (run := _select_run(runs, event)) is not None and not run.is_closed:
+                runs.remove(run)
+        elif event.type in _FINAL_STATES:
+            ended = self._finish(worker, runs, event, key)
+        if len(runs) > MAX_RUNS_PER_ID:
+            ended += _close(worker, event.uuid, runs.pop(0), "too_many")
+        if not runs:
+            del worker.runs[event.uuid]
+        return ended
+
+    def _hear(self, event: Event, now: float) -> Worker:
+        name = clean_name(event.hostname)
+        worker_key = f"{name} {event.pid}"
+        worker = self.workers.pop(worker_key, None) or Worker(name=name, pid=event.pid, heard_at=now)
+        self.workers[worker_key] = worker
+        worker.heard_at = now
+        worker.sent_at = now if event.timestamp is None else min(now, event.timestamp)
+        if worker.gone_at is not None:
+            worker.gone_at = None
+            worker.connections = []
+        return worker
+
+    def _finish(self, worker: Worker, runs: list[Run], event: Event, key: int) -> list[EndedRun]:
+        if (run := _select_run(runs, event)) is None:
+            run = Run(key)
+        else:
+            runs.remove(run)
+        state = "expired" if event.type == "task-revoked" and event.expired else _FINAL_STATES[event.type]
+        outcome = structs.replace(
+            _describe(worker, event.uuid, run, state),
+            ended_at=event.timestamp,
+            runtime_s=event.runtime,
+            exception=read_exception(event),
+            traceback=read_traceback(event),
+        )
+        ended = EndedRun(outcome, run.retries, run.digest, run.is_closed)
+        others = [other for other in runs if other.is_running and other.retries == run.retries]
+        if run.is_running and (others or run.rivals):
+            return _settle_rivalry(ended, run.rivals, others)
+        return [ended]
+
+    def doubt_open_runs(self) -> None:
+        """Record that events were lost at this place in the stream."""
+        for worker in self.workers.values():
+            _doubt(worker, "gap")
+
+    def assign_connections(self, by_name: Mapping[str, Collection[str]], unnamed: Collection[str]) -> None:
+        """Remember the connections of the workers, which outlast their consumers during a warm shutdown.
+
+        ``unnamed`` are those that consume tasks without a control queue, which would have their worker's name.
+        """
+        newest = {worker.name: worker for worker in self.workers.values()}
+        for worker in newest.values():
+            if worker.gone_at is None and not worker.connections:
+                has_heartbeats = worker.heartbeat_interval_s is not None
+                worker.connections = sorted(by_name.get(worker.name) or (() if has_heartbeats else unnamed))
+
+    def list_silent_workers(self, now: float) -> list[Worker]:
+        return [
+            worker for worker in self.workers.values() if worker.gone_at is None and worker.is_silent(now)
+        ]
+
+    def remove_worker(self, worker: Worker, last_gap_end: float, now: float) -> list[EndedRun]:
+        """Record that a silent worker has no connection either. ``last_gap_end`` is a Unix time, or 0."""
+        if last_gap_end >= worker.sent_at:
+            _doubt(worker, "gap")
+        worker.gone_at = now
+        return _close_all(worker)
+
+    def prune(self, now: float) -> list[EndedRun]:
+        """Enforce the limits. Between two calls, the caller limits the number of events."""
+        ended = []
+        excess_workers = len(self.workers) - MAX_WORKERS
+        for number, (key, worker) in enumerate(list(self.workers.items())):
+            if number < excess_workers or now - (worker.gone_at or now) > GONE_WORKER_AGE_S:
+                _doubt(worker, "too_many")
+                ended += _close_all(worker)
+                del self.workers[key]
+        entries = [
+            (run, task_id, worker) for worker in self.workers.values() for task_id, run in worker.list_runs()
+        ]
+        entries.sort(key=lambda entry: (entry[0].is_running, entry[0].key), reverse=True)
+        max_runs = min(MAX_RUNS, MAX_RESERVED_RUNS + sum(run.is_running for run, _, _ in entries))
+        for run, task_id, worker in entries[max_runs:]:
+            ended += _close(worker, task_id, run, "too_many")
+            _forget(worker, task_id, run)
+        return ended
+
+
+def _receive(event: Event, key: int) -> Run:
+    digest = digest_call(event.name, event.args, event.kwargs)
+    return Run(key, clean_name(event.name), event.retries, digest, event.timestamp, _parse_eta(event.eta))
+
+
+def _parse_eta(text: str | None) -> float:
+    try:
+        return datetime.fromisoformat(text).timestamp() if text else 0.0
+    except (ValueError, OverflowError):
+        return 0.0
+
+
+def _start(runs: list[Run], event: Event, key: int) -> None:
+    reserved = [run for run in runs if run.start_key is None]
+    if reserved:
+        run = min(reserved, key=lambda run: run.due_at)
+    else:
+        run = Run(key)
+        runs.append(run)
+    run.start_key = key
+    run.started_at = event.timestamp
+    run.doubt = ""
+
+
+def _select_run(runs: list[Run], event: Event) -> Run | None:
+    """Return the run that a final event belongs to. The event has only the task's ID."""
+    running = [run for run in runs if run.is_running]
+    reserved = [run for run in runs if run.start_key is None]
+    closed = [run for run in runs if run.is_closed]
+    if event.type == "task-revoked" and reserved and not event.terminated:
+        return reserved[0]
+    if not (candidates := running or closed):
+        return reserved[0] if reserved else None
+    # A retry can start, and even finish, before the attempt that sent it is reported as retried.
+    if event.type == "task-retried":
+        return min(candidates, key=lambda run: (run.retries or 0, -run.key))
+    return max(candidates, key=lambda run: (run.retries or 0, run.key))
+
+
+def _settle_rivalry(ended: EndedRun, earlier: list[Rival], others: list[Run]) -> list[EndedRun]:
+    """Return the outcomes of runs whose final events are interchangeable. ``others`` are still running."""
+    rivals = [*earlier, Rival(ended.outcome, ended.digest)]
+    states = {rival.outcome.state for rival in rivals}
+    if others:
+        remembered = structs.replace(ended.outcome, traceback="")
+        others[-1].rivals = [*earlier, Rival(remembered, ended.digest)][-MAX_RUNS_PER_ID:]
+    results = []
+    for rival in rivals:
+        result = EndedRun(rival.outcome, ended.retries, rival.digest, is_revised=True)
+        if others or len(states) > 1:
+            unknown = structs.replace(
+                rival.outcome, state="unknown", reason="shared_id", may_have_failed="failed" in states
+            )
+            result = result._replace(outcome=unknown, uncontested=rival.outcome)
+        results.append(result)
+    return results
+
+
+def _process_worker_event(worker: Worker, event: Event, key: int, now: float) -> list[EndedRun]:
+    ended = []
+    if event.type == "worker-online":
+        # In a container, a new process has the name and the process ID of its predecessor.
+        if event.processed == 0:
+            ended = _close_all(worker)
+        # After a reconnect, the broker has requeued the reserved tasks, and events may be missing.
+        _doubt(worker, "gap")
+        _forget_reserved(worker)
+        worker.connections = []
+        worker.heartbeat = None
+    elif event.type == "worker-heartbeat" and worker.heartbeat is not None:
+        # A worker buffers task events, so a heartbeat can overtake them. By the next one, they have arrived.
+        ended = _compare_with_heartbeat(worker, worker.heartbeat)
+    if event.type == "worker-heartbeat" and event.active is not None:
+        worker.heartbeat = Heartbeat(key, event.active)
+    worker.is_stopping = event.type == "worker-offline"
+    worker.heartbeat_at = now
+    worker.heartbeat_interval_s = event.freq
+    worker.processed = event.processed or 0
+    worker.version = clean_name(event.sw_ver)
+    return ended
+
+
+def _compare_with_heartbeat(worker: Worker, heartbeat: Heartbeat) -> list[EndedRun]:
+    """Find the runs that have ended without an event, because the worker has counted fewer active tasks."""
+    earlier = [
+        (task_id, run)
+        for task_id, run in worker.list_runs()
+        if run.is_running and (run.start_key or 0) < heartbeat.key
+    ]
+    if heartbeat.active == 0:
+        return [ended for task_id, run in earlier for ended in _close(worker, task_id, run, "no_final_event")]
+    for _task_id, run in earlier:
+        if len(earlier) > heartbeat.active:
+            run.doubt = "no_final_event"
+        elif len(earlier) == heartbeat.active and run.doubt == "gap":
+            run.doubt = ""
+    return []
+
+
+def _doubt(worker: Worker, reason: RunReason) -> None:
+    for _task_id, run in worker.list_runs():
+        run.doubt = run.doubt or reason
+
+
+def _close_all(worker: Worker) -> list[EndedRun]:
+    if worker.is_stopping and not worker.reports_while_stopping:
+        _doubt(worker, "shutdown")
+    ended = []
+    for task_id, run in worker.list_runs():
+        if run.start_key is None:
+            # The worker may have acknowledged it, and died before it sent the event. The message will tell.
+            run.start_key = run.key
+        ended += _close(worker, task_id, run, run.doubt)
+    return ended
+
+
+def _close(worker: Worker, task_id: str, run: Run, reason: RunReason) -> list[EndedRun]:
+    """End a run without a final event: as unknown if there is a ``reason`` for that, and otherwise as lost."""
+    if not run.is_running:
+        return []
+    run.is_closed = True
+    outcome = structs.replace(_describe(worker, task_id, run, "unknown" if reason else "lost"), reason=reason)
+    return [EndedRun(outcome, run.retries, run.digest)]
+
+
+def _describe(worker: Worker, task_id: str, run: Run, state: RunState) -> Outcome:
+    return Outcome(
+        task_id=task_id,
+        run=run.key,
+        state=state,
+        name=run.name,
+        worker=worker.name,
+        received_at=run.received_at,
+        started_at=run.started_at,
+        ended_at=worker.sent_at,
+    )
+
+
+def _forget_reserved(worker: Worker) -> None:
+    for task_id, run in list(worker.list_runs()):
+        if run.start_key is None:
+            _forget(worker, task_id, run)
+
+
+def _forget(worker: Worker, task_id: str, run: Run) -> None:
+    worker.runs[task_id].remove(run)
+    if not worker.runs[task_id]:
+        del worker.runs[task_id]
