@@ -92,22 +92,26 @@ def favicon_url(cluster: object) -> str:
 
 
 @register.inclusion_tag("components/tabs.html", takes_context=True)
-def tabs(context: template.Context, name: str, label: str) -> dict[str, Any]:
-    """Render the tabs ``navigation.TABS[name]``, with ``label`` for screen readers."""
+def tabs(context: template.Context, name: str, label: str, **query: object) -> dict[str, Any]:
+    """Render the tabs ``navigation.TABS[name]``, with ``label`` for screen readers. Each link gets ``query``."""
+    visible = navigation.visible_tabs(name, current_cluster(context), _current_request(context).path)
     return {
         "label": label,
-        "tabs": navigation.visible_tabs(name, current_cluster(context), _current_request(context).path),
+        "tabs": [(text, _add_query(url, query), is_active) for text, url, is_active in visible],
     }
+
+
+def _add_query(url: str, query: dict[str, object]) -> str:
+    query_string = urlencode({name: value for name, value in query.items() if value not in (None, "")})
+    return f"{url}?{query_string}" if query_string else url
 
 
 @register.simple_tag(takes_context=True)
 def dialog_link(context: template.Context, url_name: str, *args: object, **query: object) -> SafeString:
     """Return the attributes of a link that opens the cluster URL ``url_name`` in a dialog."""
     url = reverse(url_name, args=(current_cluster(context).slug, *args))
-    query_string = urlencode({name: value for name, value in query.items() if value not in (None, "")})
     return format_html(
-        'href="{0}" hx-get="{0}" hx-target="#dialog" hx-swap="innerHTML"',
-        f"{url}?{query_string}" if query_string else url,
+        'href="{0}" hx-get="{0}" hx-target="#dialog" hx-swap="innerHTML"', _add_query(url, query)
     )
 
 

@@ -28,7 +28,7 @@ from brokers.adapters.interfaces.messages import body_of
 from brokers.domain.counts import Count
 from brokers.domain.errors import ClusterError
 from brokers.domain.types import Queue, QueueKey
-from brokers.features.celery_tasks.views import task_part, task_sections
+from brokers.features.celery_tasks.views.sections import task_part, task_sections
 from brokers.features.dead_letters.operations import Discard, Redrive
 from brokers.features.messages.operations.export import Export
 from brokers.features.messages.views.browser import DISCARD, EXPORT, Action, MessageBrowserView

@@ -57,6 +57,7 @@ GROUPS: Final = (
 
 TABS: Final[Mapping[str, Mapping[str, str | Promise]]] = {
     "queues": {"queues": _("Queues"), "lag": _("Lag")},
+    "tasks": {"tasks": _("Tasks"), "task-names": _("Task names"), "task-workers": _("Workers")},
     "readiness": {
         "readiness": _("Readiness"),
         "backups": _("Backups"),

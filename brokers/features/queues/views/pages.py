@@ -19,7 +19,7 @@ from brokers.adapters.interfaces.topology import Binding, EffectiveSettings, Res
 from brokers.adapters.listing import ALL, Listing, Query
 from brokers.domain.errors import NotFound
 from brokers.domain.types import Queue, QueueKey, list_restrictions
-from brokers.features.celery_tasks.views import task_part, task_sections
+from brokers.features.celery_tasks.views.sections import task_part, task_sections
 from brokers.features.topology.views.pages import unbind_query
 from brokers.framework.live import charts
 from brokers.framework.live.conditions import (

@@ -1,4 +1,4 @@
-"""The task sections of the queue and dead-letter pages, the list of failed tasks, and their dialogs."""
+"""The task sections of the queue and dead-letter pages."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ import time
 from collections.abc import Collection
 from dataclasses import asdict, replace
 from functools import cached_property
-from types import MappingProxyType
 from typing import Any, Final
 
 from django.utils.translation import gettext as _
@@ -14,15 +13,12 @@ from django.utils.translation import gettext_lazy
 
 from brokers.adapters.interfaces.browser import MessageSelection
 from brokers.domain.types import CELERY_CONTROL_SUFFIX, Queue, QueueKey
-from brokers.features.celery_tasks.operations import FollowTasks, RetryTasks
 from brokers.features.celery_tasks.records import FAILURE_CRITERIA, MaskedFailure, TaskRecords
 from brokers.features.messages.views.browser import Action, MessageBrowserView, Progress, Row
 from brokers.features.messages.views.traces import ConsumerLabel, OutcomeSummary, TraceStyle
 from brokers.framework.live.page import Page, Part
 from brokers.framework.live.state import State
 from brokers.framework.ui.form_values import parse_whole_number
-from brokers.framework.ui.message_dialogs import MessageOperationView
-from brokers.framework.ui.operation_dialog import OperationView
 from brokers.models import Cluster
 
 REFRESH_INTERVAL_S: Final = 5
@@ -140,25 +136,3 @@ class FailedTasksView(MessageBrowserView):
             "cells": [str(values.get(name, "\N{EN DASH}")) for name in self.columns],
             "detail_template": "celery_tasks/_failure.html",
         }
-
-
-class FollowTasksView(OperationView):
-    kind = FollowTasks()
-    title = gettext_lazy("Follow task events in %s")
-    parent = ("dead-letters",)
-    fixed_params = MappingProxyType({"follow": True})
-
-
-class UnfollowTasksView(FollowTasksView):
-    title = gettext_lazy("Stop following task events in %s")
-    confirm_label = gettext_lazy("Stop following")
-    fixed_params = MappingProxyType({"follow": False})
-
-
-class RetryTasksView(MessageOperationView):
-    kind = RetryTasks()
-    title = gettext_lazy("Retry failed tasks of %s")
-    parent = "failed-tasks", "vhost", "name"
-    hidden_inputs = ("failure", "group")
-    editable_criteria = ()
-    has_live_preview = False

@@ -1,0 +1,1 @@
+"""The pages and dialogs for Celery tasks and workers."""
