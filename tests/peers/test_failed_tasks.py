@@ -1,180 +1,235 @@
-"""Failed tasks of real Celery workers are listed and retried, on both types of cluster."""
+"""The tasks of real Celery workers are accounted for, on both types of cluster."""
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import subprocess
 import sys
 import textwrap
-import threading
-import time
-from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager
+from collections.abc import Callable
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pika
 import pytest
 
-from brokers.adapters.interfaces.administration import PermissionRow
-from brokers.domain.errors import RequestRejected
-from brokers.features.celery_tasks import follower, operations
-from brokers.features.celery_tasks.records import TaskRecords
-from brokers.framework.db import leases
-from brokers.framework.operations import worker
-from brokers.models import Cluster, FailedTask, TaskSubscription
+from brokers.adapters.interfaces.browser import MessageSelection
+from brokers.domain.console_queues import FAILED_TASK_QUEUE_PREFIX, TASK_EVENT_STREAM
+from brokers.features.celery_tasks import follower
+from brokers.features.celery_tasks.statistics import load_statistics
+from brokers.features.celery_tasks.tasks import Task
+from brokers.models import TaskSubscription
 from mqconsole.paths import SOURCE_ROOT
-from tests.peers.failing_celery_app import create_app
+from tests.peers.ledger_celery_app import QUEUES, create_app
 from tests.peers.operation_runner import Trial
+from tests.peers.task_fixtures import (
+    LEDGER_WORKER,
+    VHOST,
+    Follow,
+    broker_url,
+    connect_follower,
+    create_reader,
+    kill_worker,
+    load_calls,
+    read_ledger,
+    run_worker,
+)
+from tests.peers.task_fixtures import follow_until as follow_until
+from tests.peers.task_fixtures import trial as trial
 from tests.timeouts import until
 
-pytestmark = pytest.mark.slow
-
-VHOST = "failed-tasks"
-Follow = Callable[[Callable[[], object]], object]
-
-
-@pytest.fixture(params=["embedded", "rabbitmq"])
-def trial(
-    request: pytest.FixtureRequest, db: None, settings: Any, monkeypatch: pytest.MonkeyPatch
-) -> Iterator[Trial]:
-    monkeypatch.setattr(worker, "enqueue", lambda pk: None)
-    monkeypatch.setattr(follower, "SAVE_INTERVAL_S", 0.2)
-    monkeypatch.setattr(operations, "PLAN_TIMEOUT_S", 60)
-    if request.param == "embedded":
-        config = request.getfixturevalue("nodes").config
-        settings.MQ_HOME = config.home
-        port = config.nodes[0].amqp
-        options = {}
-    else:
-        rabbit = request.getfixturevalue("rabbit")
-        port = rabbit.ports[0]
-        settings.MQ_OUTGOING_ALLOWED = ["127.0.0.0/8"]
-        options = rabbit.options
-    row = Cluster.objects.create(slug="c", name="C", kind=request.param, settings=options)
-    administration = row.adapter().administration()
-    administration.set_vhost(VHOST, "", [])
-    administration.set_permission(
-        PermissionRow(user="guest", vhost=VHOST, configure=".*", write=".*", read=".*")
-    )
-    trial = Trial("retry-tasks", row, row, port, vhost=VHOST)
-    trial.run("follow-tasks", vhost=VHOST)
-    yield trial
-    administration.delete_vhost(VHOST)
+ROUTES: dict[str, dict[str, Any]] = {
+    "celery": {"exchange": "celery", "routing_key": "celery"},
+    "payroll": {"queue": "payroll"},
+}
+"""RabbitMQ's history needs a named exchange."""
 
 
-@pytest.fixture
-def follow_until(trial: Trial) -> Iterator[Follow]:
-    """Yield a function that runs a connected follower in this thread until a condition holds."""
-    rows = TaskSubscription.objects.all()
-    reader = follower.Follower(rows.get(), leases.acquire(rows, follower.LEASE_DURATION), threading.Event())
-    with closing(trial.adapter.connector(vhost=VHOST)()) as client:
-        queue = reader.subscribe(client)
-
-        def poll(condition: Callable[[], object]) -> object:
-            reader.process_batch(client, queue)
-            return condition()
-
-        yield lambda condition: until(lambda: poll(condition), "the events are stored")
+def keep_histories(trial: Trial) -> None:
+    for queue in QUEUES if trial.adapter.histories() else ():
+        trial.run("keep-history", vhost=VHOST, name=queue)
 
 
-@contextmanager
-def run_worker(directory: Path, arguments: str, **variables: str) -> Iterator[None]:
-    command = [
-        sys.executable,
-        "-m",
-        *arguments.split(),
-        "-c",
-        "1",
-        "--without-mingle",
-        "-l",
-        "info",
-        "-f",
-        "log",
-    ]
-    log = directory / "log"
-    with subprocess.Popen(
-        command, cwd=directory, env=environment(**variables), stdout=subprocess.DEVNULL
-    ) as process:
-        try:
-            until(lambda: log.exists() and " ready." in log.read_text(), "the worker is ready")
-            yield
-        finally:
-            process.terminate()
+def list_states(trial: Trial, task_id: str) -> list[str]:
+    return [task.state for task in load_calls(trial, task_id)]
 
 
-def environment(**variables: str) -> dict[str, str]:
-    return {"PATH": os.environ["PATH"], "PYTHONPATH": str(SOURCE_ROOT), **variables}
+def has_states(trial: Trial, expected: dict[str, str]) -> Callable[[], bool]:
+    def check() -> bool:
+        calls = create_reader(trial.row).load(expected)
+        return {task_id: tasks[-1].state for task_id, tasks in calls.items()} == expected
+
+    return check
 
 
-def count(state: str) -> int:
-    return FailedTask.objects.filter(state=state).count()
+def list_failed_ids(trial: Trial, queue: str) -> list[str]:
+    key = VHOST, FAILED_TASK_QUEUE_PREFIX + queue
+    if not trial.adapter.has_queue(key):
+        return []
+    pages = trial.adapter.browser().pages(key, MessageSelection(), count=100, max_bytes=0)
+    return sorted(str(row["headers"]["id"]) for page in pages for row in page.messages)
 
 
-@pytest.mark.parametrize("queue_type", ["classic", "quorum"])
-def test_each_failed_task_is_retried_once(
-    trial: Trial, follow_until: Follow, queue_type: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    url = f"amqp://guest:guest@127.0.0.1:{trial.port}/{VHOST}"
-    queue = {"vhost": VHOST, "name": "payments"}
-    command = "celery -A tests.peers.failing_celery_app worker -E"
-    texts = ["first", "longer than an event shows " * 200, "third"]
-    with (
-        run_worker(tmp_path, command, TASKS_URL=url, TASKS_QUEUE_TYPE=queue_type),
-        create_app(url, queue_type) as app,
-    ):
-        if trial.adapter.histories():
-            trial.run("keep-history", **queue)
-        ids = [app.send_task("charge", [text], expires=3600).id for text in texts]
-        follow_until(lambda: count("failed") == 3)
-        records = TaskRecords.load(trial.row, VHOST)
-        assert [(task.name, task.retried, task.failed) for task in records.list_tasks("payments") or ()] == [
-            ("charge", 6, 3)
-        ]
-        first = FailedTask.objects.get(task_id=ids[0])
-        assert first.queue == "payments"
-        assert first.retries == 2
-        assert first.exception_type == "FileNotFoundError"
-
-        with monkeypatch.context() as patch, pytest.raises(RequestRejected, match="have expired.*: 3"):  # noqa: PT012
-            patch.setattr(operations, "time", SimpleNamespace(time=lambda: time.time() + 7200))
-            trial.run(**queue)
-        assert trial.run(**queue, failure=first.pk)["published"] == 1
-        assert count("retried") == 1
-        follow_until(lambda: count("failed") == 3)
-
-        (tmp_path / "ledger").touch()
-        (group,) = records.list_groups()
-        assert trial.run(**queue, group=group.last_id)["published"] == 3
-        with pytest.raises(RequestRejected, match="retried already"):
-            trial.run(**queue)
-        follow_until(lambda: count("succeeded") == 3)
-    assert sorted((tmp_path / "ledger").read_text().splitlines()) == sorted(texts)
-
-    for forged in ({"name": "harmless"}, {"name": "charge", "task_id": '"*'}):
-        FailedTask.objects.filter(task_id=ids[0]).update(state="failed", **forged)
-        with pytest.raises(RequestRejected, match="history does not have"):
-            trial.run(**queue)
+def read_exception_type(task: Task) -> str:
+    assert task.last.outcome is not None
+    return task.last.outcome.exception_type
 
 
-def test_a_flood_is_dropped_and_shown_as_a_gap(
-    trial: Trial, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(follower, "MAX_QUEUE_MESSAGES", 20)
-    monkeypatch.setattr(follower, "MAX_FAILURES", 5)
-    follow_until = request.getfixturevalue("follow_until")
-    trial.declare("celery")
+def forge(trial: Trial, task_id: str, *types: str) -> None:
+    events = [{"type": f"task-{name}", "uuid": task_id, "hostname": "forger"} for name in types]
     with trial.channel() as channel:
-        for number in range(200):
-            body = b'{"type": "task-failed", "uuid": "%d", "exception": "\\u0000\\ud800"}' % number
-            channel.basic_publish("celeryev", "task.failed", body, pika.BasicProperties("application/json"))
-    follow_until(FailedTask.objects.filter(task_id="199").exists)
-    assert count("failed") == 5
-    assert {gap.cause for gap in TaskRecords.load(trial.row, VHOST).statistics.gaps} == {"overflow"}
+        channel.basic_publish(
+            "celeryev", "task.multi", json.dumps(events), pika.BasicProperties("application/json")
+        )
 
 
+def test_each_task_has_its_state_and_queue(trial: Trial, follow_until: Follow, tmp_path: Path) -> None:
+    url = broker_url(trial)
+    with run_worker(tmp_path, LEDGER_WORKER, TASKS_URL=url) as worker, create_app(url) as app:
+        keep_histories(trial)
+
+        def send(
+            task_id: str, queue: str = "celery", options: dict[str, Any] | None = None, **kwargs: Any
+        ) -> None:
+            kwargs.setdefault("label", task_id)
+            app.send_task("work", kwargs=kwargs, task_id=task_id, **ROUTES[queue], **(options or {}))
+
+        send("paid", "payroll", retries=1)
+        send("unpaid", "payroll", retries=1, ending="fails")
+        send("killed", ending="is killed")
+        send("slow", ending="hangs", options={"time_limit": 0.2})
+        send("ignored", ending="is ignored")
+        send("replaced", "payroll", ending="is replaced")
+        send("expired", options={"expires": 3600, "headers": {"expires": "2020-01-01T00:00:00+00:00"}})
+        send("scheduled", options={"countdown": 3600})
+        send("shared", ending="fails", label="first")
+        send("shared", label="second")
+        expected = {
+            "paid": "succeeded",
+            "unpaid": "failed",
+            "killed": "failed",
+            "slow": "failed",
+            "replaced": "succeeded",
+            "expired": "expired",
+            "scheduled": "scheduled",
+            "shared": "succeeded",
+        }
+        if trial.adapter.histories():
+            del expected["replaced"]  # The replacement takes the default exchange.
+        follow_until(has_states(trial, expected))
+        follow_until(lambda: load_calls(trial, "ignored")[0].reason == "no_final_event")
+        (unpaid,) = load_calls(trial, "unpaid")
+        assert unpaid.queue == "payroll"
+        assert [attempt.state for attempt in unpaid.attempts] == ["retried", "failed"]
+        assert read_exception_type(load_calls(trial, "killed")[0]) == "WorkerLostError"
+        assert read_exception_type(load_calls(trial, "slow")[0]) == "TimeLimitExceeded"
+        assert list_states(trial, "shared") == ["failed", "succeeded"]
+
+        forge(trial, "unpaid", "succeeded")
+        if not trial.adapter.histories():
+            forge(trial, "unpaid", "received", "started", "succeeded")
+            forge(trial, "paid", "received", "started", "failed")
+        send("lost", ending="hangs")
+        follow_until(has_states(trial, {"lost": "running"}))
+        kill_worker(worker)
+        follow_until(has_states(trial, expected | {"lost": "lost"}))
+        assert list_failed_ids(trial, "celery") == ["killed", "lost", "shared", "slow"]
+        assert list_failed_ids(trial, "payroll") == ["unpaid"]
+
+    (tmp_path / "fixed").touch()
+    with run_worker(tmp_path, LEDGER_WORKER, TASKS_URL=url):
+        for queue in QUEUES:
+            trial.run(vhost=VHOST, name=queue)
+        follow_until(has_states(trial, dict.fromkeys(("unpaid", "killed", "slow", "lost"), "succeeded")))
+        follow_until(lambda: list_states(trial, "shared") == ["succeeded", "succeeded"])
+    labels = ["first", "killed", "lost", "paid", "replaced", "second", "slow", "unpaid"]
+    assert sorted(read_ledger(tmp_path, "succeeded")) == labels
+
+
+def test_a_batch_that_is_read_again_keeps_one_copy(
+    trial: Trial, follow_until: Follow, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with create_app(broker_url(trial)) as app:
+        app.send_task("work", task_id="before", queue="celery")
+        app.send_task("work", task_id="before", queue="payroll")
+        keep_histories(trial)
+        app.send_task("work", task_id="once", **ROUTES["payroll"])
+    with trial.channel() as channel:
+        for _ in range(2):
+            channel.basic_get("payroll", auto_ack=True)
+    forge(trial, "once", "started", "failed")
+
+    def crash(*_: object, **__: object) -> None:
+        raise InterruptedError
+
+    # RabbitMQ cannot drop a repeated copy, so only the outcome protects it there.
+    for step in ("leases.renew",) if trial.adapter.histories() else ("publish_outcomes", "leases.renew"):
+        with connect_follower() as reader, monkeypatch.context() as patch:
+            patch.setattr(f"{follower.__name__}.{step}", crash)
+            with pytest.raises(InterruptedError):
+                reader.process_batch()
+    follow_until(has_states(trial, {"once": "failed"}))
+    assert list_failed_ids(trial, "payroll") == ["once"]
+    (summary,) = load_statistics(TaskSubscription.objects.get()).summarize("payroll")
+    assert summary.failed == 1
+
+
+def test_a_deleted_stream_is_a_gap(trial: Trial, follow_until: Follow) -> None:
+    trial.adapter.topology().delete_queue((VHOST, TASK_EVENT_STREAM))
+    follow_until(lambda: load_statistics(TaskSubscription.objects.get()).gaps)
+
+
+@pytest.mark.slow
+def test_late_acks_and_shutdowns(trial: Trial, follow_until: Follow, tmp_path: Path) -> None:
+    url = broker_url(trial)
+    with create_app(url) as app:
+        with run_worker(tmp_path, f"{LEDGER_WORKER} -c 2", TASKS_URL=url) as worker:
+            keep_histories(trial)
+            for name in ("work", "work_late"):
+                app.send_task(name, kwargs={"ending": "hangs"}, task_id=name, **ROUTES["celery"])
+            follow_until(has_states(trial, {"work": "running", "work_late": "running"}))
+            worker.send_signal(3)  # A cold shutdown
+            worker.wait()
+            follow_until(has_states(trial, {"work": "lost"}))
+        with run_worker(tmp_path, LEDGER_WORKER, TASKS_URL=url) as worker:
+            follow_until(has_states(trial, {"work_late": "running"}))
+            worker.terminate()
+
+            def is_silent_but_running() -> bool:
+                reader = create_reader(trial.row)
+                *_, newest = reader.checkpoint.tracker.workers.values()
+                return newest.is_silent(reader.checkpoint.read_until - 1) and newest.gone_at is None
+
+            follow_until(is_silent_but_running)
+            (tmp_path / "fixed").touch()
+            follow_until(has_states(trial, {"work": "lost", "work_late": "succeeded"}))
+    assert list_failed_ids(trial, "celery") == ["work"]
+
+
+@pytest.mark.slow
+def test_native_delayed_delivery(trial: Trial, follow_until: Follow, tmp_path: Path) -> None:
+    url = broker_url(trial)
+    with (
+        run_worker(tmp_path, LEDGER_WORKER, TASKS_URL=url, TASKS_QUEUE_TYPE="quorum"),
+        create_app(url, "quorum") as app,
+    ):
+        keep_histories(trial)
+        label = "longer than an event shows " * 200
+        app.send_task(
+            "work", kwargs={"ending": "fails", "label": label}, task_id="1", queue="payroll", countdown=1
+        )
+        follow_until(has_states(trial, {"1": "failed"}))
+        (group,) = trial.adapter.dead_letters().groups((VHOST, f"{FAILED_TASK_QUEUE_PREFIX}payroll")).groups
+        assert group.queue == "payroll"
+        assert group.exception.startswith("ValueError: 'cannot process")
+        (tmp_path / "fixed").touch()
+        trial.run(vhost=VHOST, name="payroll")
+        assert until(lambda: read_ledger(tmp_path, "succeeded"), "the retry has run") == [label]
+
+
+@pytest.mark.slow
 def test_guide(trial: Trial, follow_until: Follow, tmp_path: Path) -> None:
     def run(command: str) -> None:
         path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
@@ -186,7 +241,7 @@ def test_guide(trial: Trial, follow_until: Follow, tmp_path: Path) -> None:
     files = re.findall(r"`(shop/\w+\.py)`:\s+```python\n(.*?)```", guide, re.DOTALL)
     if trial.adapter.histories():
         details = (SOURCE_ROOT / "docs/guides/celery.md").read_text()
-        (routes,) = re.findall(r"```python\n(.*?)```", details, re.DOTALL)
+        (routes,) = re.findall(r"```python\n(app.conf.task_routes.*?)```", details, re.DOTALL)
         files.append(("shop/celery.py", routes))
     run(create)
     for name, code in files:
@@ -196,10 +251,12 @@ def test_guide(trial: Trial, follow_until: Follow, tmp_path: Path) -> None:
         if trial.adapter.histories():
             trial.run("keep-history", vhost=VHOST, name="celery")
         run(send)
-        follow_until(lambda: count("failed"))
-        task = FailedTask.objects.get()
-        assert f"`{task.name}` with `{task.exception_type}`" in guide
+        follow_until(lambda: list_failed_ids(trial, "celery"))
+        (task_id,) = list_failed_ids(trial, "celery")
+        follow_until(has_states(trial, {task_id: "failed"}))
+        (task,) = load_calls(trial, task_id)
+        assert f"`{task.last.message.task.name}` with `{read_exception_type(task)}`" in guide
         run(fix)
         trial.run(vhost=VHOST, name="celery")
-        follow_until(lambda: count("succeeded"))
+        follow_until(has_states(trial, {task_id: "succeeded"}))
     assert "Receipt for order 4711" in (tmp_path / "log").read_text()

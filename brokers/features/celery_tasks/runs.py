@@ -18,7 +18,7 @@ MAX_RUNS = 20_000
 MAX_RESERVED_RUNS = 5000
 """Forgetting a run that has not started loses only the hint which of several messages with one ID it has."""
 MAX_RUNS_PER_ID: Final = 16
-MIN_SILENCE_S: Final = 10.0
+MIN_SILENCE_S = 10.0
 MAX_SILENCE_S: Final = 300.0
 MISSED_HEARTBEATS: Final = 3
 GONE_WORKER_AGE_S: Final = 3600.0
