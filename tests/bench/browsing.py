@@ -32,7 +32,7 @@ from brokers.adapters.interfaces.browser import MessageSelection, ScanPage
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.message_rows import DeadLetterSummary
 from brokers.embedded.supervisor.child import PROJECT_ROOT
-from tests.bench import backups, id_lookup
+from tests.bench import backups, id_lookup, task_accounting
 from tests.bench.console_pages import CLUSTER, DEFAULT_VHOST_SEGMENT
 from tests.bench.orders import BODY_BYTES, measure_p99_ms, order_id, publish_orders
 from tests.bench.processes import descendants, resident_mb
@@ -265,6 +265,17 @@ def measure_id_lookup(bench: Bench) -> Iterator[Row]:
         yield Row(task, "s", target, seconds)
 
 
+def measure_tasks(bench: Bench) -> Iterator[Row]:
+    port = bench.cluster.node(NODE).amqp
+    failures = bench.messages // 100
+    for ending, rate in task_accounting.follow_tasks(bench.row, port, bench.messages, failures):
+        target = "At least 2,000" if ending == "succeed" else ""
+        yield Row(f"Follow Celery tasks that {ending}", "tasks/s", target, rate)
+    numbers = iter(range(bench.messages // 2, bench.messages))
+    (seconds,) = bench.medians(lambda: task_accounting.time_task_lookup(bench.row, next(numbers)))
+    yield Row(f"Find one of {bench.messages:,} tasks", "s", "1 s", seconds)
+
+
 def measure_first_row(bench: Bench) -> Iterator[Row]:
     [queue] = bench.orders.queues
 
@@ -466,6 +477,7 @@ TASKS: Final = {
     "backup": measure_backup,
     "transfers": measure_transfers,
     "clicks": measure_clicks,
+    "celery-tasks": measure_tasks,
     "redrive-plan": measure_redrive_plan,
     "dead-letters": measure_dead_letters,  # Last, because counting the causes continues in the background.
 }

@@ -22,8 +22,8 @@ WINDOW: Final = 500
 """Max unconfirmed messages, as in the pipelined workloads of ``make bench``."""
 BULK_WINDOW: Final = 20_000
 VARIANTS: Final = 100
-_PLACEHOLDER: Final = "ORD-#########"
-_FLAGS_OFFSET: Final = 12
+PLACEHOLDER: Final = "ORD-#########"
+FLAGS_OFFSET: Final = 12
 
 
 def order_id(number: int) -> str:
@@ -37,14 +37,14 @@ def _body(variant: int) -> bytes:
         {"sku": noise.randbytes(8).hex(), "quantity": noise.randrange(9), "price": noise.randrange(9999)}
         for _ in range(14)
     ]
-    order = {"order": _PLACEHOLDER, "customer": f"customer-{variant:03d}", "items": items, "note": ""}
+    order = {"order": PLACEHOLDER, "customer": f"customer-{variant:03d}", "items": items, "note": ""}
     return json.dumps({**order, "note": "n" * (BODY_BYTES - len(json.dumps(order)))}).encode()
 
 
 def _template(queue: str, variant: int, rejected_by: Sequence[str]) -> list[bytes]:
     """Return the frames of a message, split at its ID. The ID also makes each table of headers unique."""
-    headers: dict[str, object] = {"tenant": "a", "request": _PLACEHOLDER}
-    properties = BasicProperties("application/json", None, headers, 2, message_id=_PLACEHOLDER)
+    headers: dict[str, object] = {"tenant": "a", "request": PLACEHOLDER}
+    properties = BasicProperties("application/json", None, headers, 2, message_id=PLACEHOLDER)
     header = encode_header(properties, BODY_BYTES)
     if rejected_by:
         source = rejected_by[variant % len(rejected_by)]
@@ -53,7 +53,7 @@ def _template(queue: str, variant: int, rejected_by: Sequence[str]) -> list[byte
         header = build_dead_letter(
             route, header, queue=source, reason="rejected", seconds=seconds, exchange="", key=queue
         ).header
-    return publish(queue, header[_FLAGS_OFFSET:], _body(variant)).split(_PLACEHOLDER.encode())
+    return publish(queue, header[FLAGS_OFFSET:], _body(variant)).split(PLACEHOLDER.encode())
 
 
 def publish_orders(port: int, queue: str, numbers: range, rejected_by: Sequence[str] = ()) -> float:
@@ -62,18 +62,18 @@ def publish_orders(port: int, queue: str, numbers: range, rejected_by: Sequence[
     With ``rejected_by``, the messages are dead letters of these queues in turn.
     """
     templates = [_template(queue, variant, rejected_by) for variant in range(VARIANTS)]
-    return _publish_pipelined(port, queue, templates, numbers, WINDOW)
+    return publish_pipelined(port, queue, templates, numbers, WINDOW)
 
 
 def publish_small_orders(port: int, queue: str, numbers: range) -> float:
     """Publish messages that have little more than a ``message_id``, as fast as possible."""
     body = b'{"total":42}'
-    header = encode_header(BasicProperties(delivery_mode=2, message_id=_PLACEHOLDER), len(body))
-    template = publish(queue, header[_FLAGS_OFFSET:], body).split(_PLACEHOLDER.encode())
-    return _publish_pipelined(port, queue, [template] * VARIANTS, numbers, BULK_WINDOW)
+    header = encode_header(BasicProperties(delivery_mode=2, message_id=PLACEHOLDER), len(body))
+    template = publish(queue, header[FLAGS_OFFSET:], body).split(PLACEHOLDER.encode())
+    return publish_pipelined(port, queue, [template] * VARIANTS, numbers, BULK_WINDOW)
 
 
-def _publish_pipelined(
+def publish_pipelined(
     port: int, queue: str, templates: list[list[bytes]], numbers: range, window: int
 ) -> float:
     client = RawClient(port)

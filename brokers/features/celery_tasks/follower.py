@@ -116,7 +116,7 @@ class Follower:
         self._matcher = MessageMatcher(self._cluster, self._vhost)
         self._clients: list[AmqpClient] = []
         self._queues_by_worker: dict[str, frozenset[str]] = {}
-        self._inspected_at = -INSPECTION_INTERVAL_S
+        self._inspected_until = 0.0
         self._marker = b""
         """The body of a message that the follower has appended to the stream, and has not read yet."""
         self._marked_at = 0.0
@@ -157,11 +157,15 @@ class Follower:
         now = time.time()
         # Silence means nothing while events are waiting.
         silent = [] if self._marker else checkpoint.tracker.list_silent_workers(self._marked_at)
-        is_urgent = not known_workers >= checkpoint.tracker.workers.keys() or any(
-            item.runs for item in silent
-        )
-        if is_urgent or clock.monotonic() - self._inspected_at >= INSPECTION_INTERVAL_S:
+        has_new_worker = not known_workers >= checkpoint.tracker.workers.keys()
+        has_new_silence = any(item.runs and not item.is_silent(self._inspected_until) for item in silent)
+        if (
+            has_new_worker
+            or has_new_silence
+            or not 0 <= now - checkpoint.nodes_checked_at < INSPECTION_INTERVAL_S
+        ):
             self._inspect_broker()
+            self._inspected_until = self._marked_at
             open_ids = list_connection_ids(self._cluster, self._vhost) if silent else set()
             for worker in silent:
                 if open_ids.isdisjoint(worker.connections):
@@ -260,7 +264,6 @@ class Follower:
         checkpoint.positions = {
             name: position for name, position in (consumed | checkpoint.positions).items() if name in existing
         }
-        self._inspected_at = clock.monotonic()
 
     def _record_gap(self, start: float, cause: GapCause) -> None:
         self._statistics.record_gap(start, time.time(), cause)

@@ -41,6 +41,7 @@ SUMMARY_HEADERS: Final = (
     TASK_FAILURE_HEADER,
 )
 """The headers that ``Failure.summary`` may quote."""
+_FAILURE_HEADERS: Final = ORIGIN_HEADERS.union(SUMMARY_HEADERS)
 
 _JAVA_CLASS: Final = re.compile(r"[\w$]++(?:\.[\w$]++)++(?=:|\r?\n|$)")
 
@@ -67,6 +68,8 @@ class Failure(NamedTuple):
 
 def recorded_failure(headers: Mapping[str, object]) -> Failure | None:
     """Return the failure that a framework recorded in ``headers``, if any."""
+    if headers.keys().isdisjoint(_FAILURE_HEADERS):
+        return None
     if isinstance(table := headers.get(TASK_FAILURE_HEADER), dict):
         return _read_task_failure(table)
     text = partial(_read_text, headers)

@@ -22,16 +22,19 @@ from brokers.embedded.engine.core.messages.search import MessageSearch
 from brokers.embedded.engine.core.messages.table_values import arguments_from_json, arguments_to_json, to_json
 from brokers.embedded.engine.core.metadata.handlers.names import check_properties
 
+_PROPERTY_NAMES = tuple(field.name for field in fields(BasicProperties))
+
 
 def message_to_json(route: bytes, header: bytes, body: bytes, max_body_bytes: int) -> Message:
     """Convert a message to JSON, truncating its body to ``max_body_bytes``."""
+    return decoded_message_to_json(route, decode_properties(header), body, max_body_bytes)
+
+
+def decoded_message_to_json(
+    route: bytes, properties: BasicProperties, body: bytes, max_body_bytes: int
+) -> Message:
     exchange, key = split_route(route)
-    properties = decode_properties(header)
-    present = {
-        field.name: getattr(properties, field.name)
-        for field in fields(properties)
-        if getattr(properties, field.name) is not None
-    }
+    present = {name: value for name in _PROPERTY_NAMES if (value := getattr(properties, name)) is not None}
     truncated = body[:max_body_bytes]
     encoding: Literal["string", "base64"]
     try:

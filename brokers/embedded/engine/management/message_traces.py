@@ -322,6 +322,7 @@ class MessageOutcomes:
     def __init__(self, replica: QueueReplica, name: Mapping[int, str]) -> None:
         self._state: QueueState = replica.state
         self._names = name
+        self._receivers: dict[Receiver, message_rows.Receiver] = {}
         self._dispatcher = None if replica.leader is None else replica.leader.dispatcher
 
     def _holder(self, position: int) -> Receiver | None:
@@ -376,7 +377,11 @@ class MessageOutcomes:
         return row
 
     def describe_receiver(self, receiver: Receiver | None) -> message_rows.Receiver | None:
-        return None if receiver is None else describe_consumer(self._name(receiver[0]), receiver[1])
+        if receiver is None:
+            return None
+        if receiver not in self._receivers:
+            self._receivers[receiver] = describe_consumer(self._name(receiver[0]), receiver[1])
+        return self._receivers[receiver]
 
     def _name(self, node: int) -> str:
         return self._names.get(node, f"node{node}")

@@ -69,12 +69,14 @@ def values_equal(left: object, right: object) -> bool:
 
 def to_json(value: object) -> object:
     """Encode a table value for JSON. Raise ``TypeError`` if an AMQP table cannot hold the value."""
+    if value is None or type(value) in (str, int):  # Most values need none of the slower checks.
+        return value
     match value:
         case Timestamp():
             return {"$time": int(value)}
         case float() if not math.isfinite(value):
             return {"$float": str(value)}
-        case None | bool() | int() | str() | float():
+        case bool() | int() | str() | float():
             return value
         case bytes() | bytearray():
             return {"$bytes": base64.b64encode(value).decode("ascii")}

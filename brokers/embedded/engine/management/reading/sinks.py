@@ -11,10 +11,11 @@ from brokers.embedded.engine.control.dead_letter_causes import (
     Cause,
     OriginKey,
     cause_details,
+    cause_from_headers,
     classify,
     find_last_death,
 )
-from brokers.embedded.engine.control.message_codec import message_to_json, wire_headers_of
+from brokers.embedded.engine.control.message_codec import decoded_message_to_json, wire_headers_of
 from brokers.embedded.engine.control.message_rows import Message
 from brokers.embedded.engine.core.amqp.properties import (
     DELIVERY_MODE,
@@ -149,9 +150,11 @@ class Rows(Totals):
     def add(self, message: StoredMessage) -> None:
         super().add(message)
         position, stamp, route, header, body = message
-        cause, _ = classify(route, header, body)
-        details = cause_details(decode_properties(header).headers or {}, split_route(route)[1])
-        row = message_to_json(route, header, body, self.max_body_bytes)
+        properties = decode_properties(header)
+        key = split_route(route)[1]
+        cause = cause_from_headers(properties.headers or {}, key, body)
+        details = cause_details(properties.headers or {}, key)
+        row = decoded_message_to_json(route, properties, body, self.max_body_bytes)
         row |= {
             "position": position,
             "at": stamp / 1000,
