@@ -46,7 +46,8 @@ INSPECTION_INTERVAL_S = 10.0
 """How often the nodes, the bindings and the workers' connections are read, unless a worker is new or silent."""
 MAX_RECONNECT_DELAY_S: Final = 30.0
 PREFETCH: Final = 2000
-MAX_BATCH_RUNS: Final = 10_000
+MAX_BATCH_RUNS: Final = 2000
+"""Each page of a lookup costs time for all of its IDs, so larger batches are slower."""
 MAX_BATCH_EVENTS: Final = 50_000
 MAX_BATCH_BYTES: Final = 32 << 20
 RESTART_TOLERANCE_S: Final = 5.0
@@ -269,13 +270,8 @@ class Follower:
         self._statistics.record_gap(start, time.time(), cause)
 
     def _store(self, runs: list[EndedRun]) -> None:
-        held_ids = set[str]()
-        closed_ids = set[str]()
-        for worker in self._checkpoint.tracker.workers.values():
-            for task_id, run in worker.list_runs():
-                (closed_ids if run.is_closed else held_ids).add(task_id)
-        join = Join(self._queues_by_worker, held_ids)
-        runs = [run._replace(is_revised=True) if run.outcome.task_id in closed_ids else run for run in runs]
+        join = Join.for_tracker(self._checkpoint.tracker)
+        join.queues_by_worker = self._queues_by_worker
         self._matcher.match(runs, join, self._checkpoint.positions)
         self._update_copies(join.list_changes())
         added = join.list_added()
@@ -292,16 +288,11 @@ class Follower:
     def _update_copies(self, changes: Iterable[Change]) -> None:
         outdated = defaultdict[str, list[Outcome]](list)
         failed = defaultdict[str, list[Outcome]](list)
-        for message, before, after in changes:
-            # Without a trace, only events claim that the message ran again, and they must not remove a failure.
-            if (
-                before
-                and before.needs_operator
-                and (message.delivery_times is not None or not before.is_final)
-            ):
-                outdated[message.queue].append(before)
-            if after.needs_operator and not message.is_dead_lettered:
-                failed[message.queue].append(after)
+        for change in changes:
+            if change.before is not None and change.withdraws_copy:
+                outdated[change.message.queue].append(change.before)
+            if change.needs_copy:
+                failed[change.message.queue].append(change.after)
         for queue, outcomes in failed.items():
             refused_count = keep_failures(self._cluster, self._writer, self._vhost, queue, outcomes)
             self._statistics.record_unkept(queue, refused_count)

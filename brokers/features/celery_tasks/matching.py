@@ -6,7 +6,7 @@ import logging
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, Self
 
 from msgspec import structs
 
@@ -23,13 +23,13 @@ from brokers.features.celery_tasks.messages import (
     parse_messages,
 )
 from brokers.features.celery_tasks.outcomes import Outcome, find_outcomes, list_valid_runs
-from brokers.features.celery_tasks.runs import EndedRun
+from brokers.features.celery_tasks.runs import EndedRun, Tracker
 from brokers.framework.db.leases import MAX_CLOCK_SKEW
 from brokers.system import clock
 
 logger = logging.getLogger(__name__)
 
-MIN_WINDOW_MESSAGES: Final = 500
+WINDOW_MARGIN_MESSAGES: Final = 250
 MAX_MESSAGES_PER_ID: Final = 1000
 """The newest ones are considered. A task that polls, such as ``celery.chord_unlock``, can have many more."""
 SEARCH_TIMEOUT_S: Final = 20.0
@@ -44,14 +44,27 @@ class Change(NamedTuple):
     before: Outcome | None
     after: Outcome
 
+    @property
+    def withdraws_copy(self) -> bool:
+        if self.before is None or not self.before.needs_operator:
+            return False
+        # Without a trace, only events claim that the message ran again, and they must not remove a failure.
+        return self.message.delivery_times is not None or not self.before.is_final
+
+    @property
+    def needs_copy(self) -> bool:
+        return self.after.needs_operator and not self.message.is_dead_lettered
+
 
 @dataclass
 class Join:
     """Assigns the runs of one batch to messages, without I/O."""
 
     queues_by_worker: Mapping[str, Collection[str]] = field(default_factory=dict)
-    held_ids: Collection[str] = ()
+    held_ids: set[str] = field(default_factory=set)
     """The IDs of the tasks that a worker still holds."""
+    closed_ids: set[str] = field(default_factory=set)
+    """The IDs of the tasks that were reported as lost or unknown, which a new run can revise."""
     messages: defaultdict[str, dict[Place, TaskMessage]] = field(default_factory=lambda: defaultdict(dict))
     stored: dict[str, list[Outcome]] = field(default_factory=dict)
     """The earlier outcomes by task ID. An ID is missing if they were not read."""
@@ -59,6 +72,14 @@ class Join:
     repeated: list[Outcome] = field(default_factory=list)
     """The outcomes that were stored before the collector was interrupted."""
     ignored_count: int = 0
+
+    @classmethod
+    def for_tracker(cls, tracker: Tracker) -> Self:
+        join = cls()
+        for worker in tracker.workers.values():
+            for task_id, run in worker.list_runs():
+                (join.closed_ids if run.is_closed else join.held_ids).add(task_id)
+        return join
 
     def add_messages(self, messages: Iterable[TaskMessage]) -> None:
         for message in messages:
@@ -77,7 +98,8 @@ class Join:
         if len(candidates) != 1:
             return bool(candidates)
         is_redelivered = len(candidates[0].delivery_times or ()) > 1
-        return run.is_revised or is_redelivered or run.outcome.state not in ("succeeded", "retried")
+        is_revised = run.is_revised or run.outcome.task_id in self.closed_ids
+        return is_revised or is_redelivered or run.outcome.state not in ("succeeded", "retried")
 
     def assign(self, run: EndedRun) -> bool:
         """Return False if none of the messages can have had this run."""
@@ -122,9 +144,11 @@ class Join:
         return has_run, is_elsewhere, round(distance_s), message.place
 
     def _is_only_interrupted(self, message: TaskMessage, outcome: Outcome) -> bool:
-        """Return whether a run without a final event has left its message in the queue, as with ``acks_late``."""
+        """Return whether the task outlives a run without a final event, as with ``acks_late`` or after a retry."""
         if outcome.is_final or outcome.reason == "shared_id":
             return False
+        if any(other.can_continue(message) for other in self.messages[message.task_id].values()):
+            return True
         if message.broker_state == UNREPORTED_OUTCOME:
             return outcome.started_at is None or outcome.task_id in self.held_ids
         is_redelivered = message.was_redelivered_after(outcome.started_at or outcome.received_at)
@@ -146,6 +170,9 @@ class Join:
                     continue
                 before = list_valid_runs(message, stored)
                 after = list_valid_runs(message, [*stored, *added])
+                if message.delivery_times is None:  # See ``Change.withdraws_copy``.
+                    failures = (run for run in after[:-1] if run.state == "failed" and run not in before)
+                    yield from (Change(message, None, run) for run in failures)
                 if before[-1:] != after[-1:]:
                     yield Change(message, before[-1] if before else None, after[-1])
 
@@ -176,15 +203,19 @@ class MessageMatcher:
         if not runs:
             return
         # Workers take messages roughly in order, so most are near those of the previous batch.
-        margin = MIN_WINDOW_MESSAGES + 2 * len(runs)
         workers = {run.outcome.worker for run in runs}
         for queue, position in positions.items():
             is_consumed = any(queue in join.queues_by_worker.get(worker, (queue,)) for worker in workers)
             if position is not None and is_consumed:
+                first = max(0, position - WINDOW_MARGIN_MESSAGES)
                 window = MessageSelection(
-                    history=True, first=max(0, position - margin), end=position + margin
+                    history=True, first=first, end=position + len(runs) + WINDOW_MARGIN_MESSAGES
                 )
                 self._read(join, queue, window, runs)
+        # The next attempt of a task that seems lost can be anywhere.
+        unfinished = [run for run in runs if not run.outcome.is_final]
+        for queue in positions if unfinished and self._has_index else ():
+            self._read(join, queue, MessageSelection(history=True), unfinished)
         unmatched = self._assign(join, runs)
         for run in self._search_histories(join, unmatched, list(positions)) if unmatched else ():
             join.give_up(run)

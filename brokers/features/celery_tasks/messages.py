@@ -19,6 +19,8 @@ from brokers.system import clock
 PAGE_SIZE: Final = 1000
 IDENTITY_BYTES: Final = 1024
 """The start of a body that is read to identify a task. Only protocol 1 needs it."""
+MAX_CLOCK_SKEW_S: Final = 1.0
+"""The difference that is allowed between the clocks of two queues' leaders."""
 REPUBLISH_HEADERS: Final = ("x-redriven-from", "x-replayed-from")
 _DELIVERY_EVENTS: Final = ("delivered", "redelivered")
 
@@ -107,6 +109,11 @@ class TaskMessage:
         """Return whether a delivery other than the first one followed the Unix time ``at``, if that is known."""
         times = self.delivery_times or []
         return len(times) > 1 and (at is None or times[-1] >= at)
+
+    def can_continue(self, earlier: TaskMessage) -> bool:
+        """Return whether a worker that ran ``earlier`` can have sent this message as its retry or replacement."""
+        is_next = self.retries > earlier.retries or self.replacement_depth > earlier.replacement_depth
+        return is_next and (self.row["at"] or 0) >= (earlier.row["at"] or 0) - MAX_CLOCK_SKEW_S
 
     def matches(self, retries: int | None, digest: int | None) -> bool:
         """Return whether a ``task-received`` event with these values can describe this message."""

@@ -89,10 +89,11 @@ def _can_follow(message: TaskMessage, earlier: Sequence[Outcome], outcome: Outco
     previous = earlier[-1]
     if not (previous.is_final or previous.needs_operator):
         return True
+    if (deliveries := message.delivery_times) is None:
+        # RabbitMQ does not report deliveries, and its history lacks an operator's retries.
+        return outcome.started_at is not None
     if outcome.started_at is None and previous.is_final:  # Celery reports a hard time limit twice.
         return False
-    if (deliveries := message.delivery_times) is None:
-        return True  # RabbitMQ does not report deliveries, and its history lacks an operator's retries.
     if len(deliveries) <= len(earlier):
         return False
     return not previous.is_final or message.was_redelivered_after(previous.started_at)

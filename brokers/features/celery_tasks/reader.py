@@ -42,6 +42,7 @@ from brokers.features.celery_tasks.tasks import (
     Task,
     describe_attempt,
     group_attempts,
+    index_open_runs,
 )
 from brokers.framework.db.leases import MAX_CLOCK_SKEW
 from brokers.system import clock
@@ -208,12 +209,7 @@ class TaskReader:
 
     @cached_property
     def _open_runs(self) -> dict[str, list[OpenRun]]:
-        by_id = defaultdict(list)
-        for worker in self.checkpoint.tracker.workers.values():
-            for task_id, run in worker.list_runs():
-                if not run.is_closed:
-                    by_id[task_id].append(OpenRun(worker.name, run))
-        return by_id
+        return index_open_runs(self.checkpoint.tracker)
 
     def _find_copies(self, task_ids: Collection[str]) -> Iterator[TaskMessage]:
         # On RabbitMQ, each search of a queue would consume and requeue all of its messages.

@@ -10,7 +10,7 @@ from typing import Final, Literal, NamedTuple, get_args
 from brokers.adapters.interfaces.retained import UNREPORTED_OUTCOME
 from brokers.features.celery_tasks.messages import Place, TaskMessage
 from brokers.features.celery_tasks.outcomes import Outcome, RunReason
-from brokers.features.celery_tasks.runs import Run
+from brokers.features.celery_tasks.runs import Run, Tracker
 
 EVENT_DELAY_S: Final = 3.0
 """The time that a worker may take to report a delivery, plus the difference between the clocks."""
@@ -146,6 +146,16 @@ class Task:
         )
 
 
+def index_open_runs(tracker: Tracker) -> dict[str, list[OpenRun]]:
+    """Return the runs that the workers hold now, by task ID."""
+    by_id: dict[str, list[OpenRun]] = {}
+    for worker in tracker.workers.values():
+        for task_id, run in worker.list_runs():
+            if not run.is_closed:
+                by_id.setdefault(task_id, []).append(OpenRun(worker.name, run))
+    return by_id
+
+
 def describe_attempt(
     message: TaskMessage,
     runs: Sequence[Outcome],
@@ -239,9 +249,7 @@ def _leads_to(previous: Attempt, message: TaskMessage) -> bool:
         return (
             False  # Only an operator's retry resolves a failure. Any client can send a message with this ID.
         )
-    is_retry = message.retries > previous.message.retries
-    is_replacement = message.replacement_depth > previous.message.replacement_depth
-    if is_retry or is_replacement:
+    if message.can_continue(previous.message):
         return previous.state in ("retried", "running", "waiting", "unknown")
     has_ended_badly = previous.state in ("failed", "lost", "expired", "revoked", "unknown")
     return message.is_republished and has_ended_badly
