@@ -6,7 +6,11 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Literal, Self
 
-from brokers.domain.console_queues import TASK_EVENT_QUEUE_PREFIX, find_failed_task_source
+from brokers.domain.console_queues import (
+    TASK_EVENT_QUEUE_PREFIX,
+    TASK_OUTCOME_STREAM,
+    find_failed_task_source,
+)
 from brokers.domain.counts import UNKNOWN, Count
 from brokers.domain.health import Health
 from brokers.embedded.engine.control import rows
@@ -196,7 +200,14 @@ class Queue(rows.Queue):
     @property
     def is_helper(self) -> bool:
         """True if a framework uses the queue for control, events, replies or delays."""
-        return is_helper_name(self.name)
+        return is_helper_name(self.name) or self.name == TASK_OUTCOME_STREAM
+
+    @property
+    def reveals_celery(self) -> bool:
+        """True if its name or its recent messages show that Celery uses the virtual host."""
+        if self.evidence.framework == "celery" or self.name in ("celery", TASK_OUTCOME_STREAM):
+            return True
+        return bool(name_worker(self.name) or find_failed_task_source(self.name))
 
     @property
     def lag(self) -> float | None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Mapping, Sequence
 from typing import Any, Final
 from urllib.parse import urlencode
 
@@ -10,7 +11,9 @@ from ninja import Query, Router
 from pydantic import BaseModel, Field
 
 from brokers.adapters.interfaces.browser import ID_FIELDS
-from brokers.adapters.interfaces.messages import DEFAULT_PREVIEW_BYTES
+from brokers.adapters.interfaces.messages import DEFAULT_PREVIEW_BYTES, Message
+from brokers.features.celery_tasks.message_states import MessageStates
+from brokers.features.celery_tasks.tasks import Attempt, Task
 from brokers.framework.message_audit import record_message_access
 from brokers.framework.operations.selection import MessageParameters, describe_omissions
 from brokers.framework.permissions.authorization import Access, Resource
@@ -54,7 +57,9 @@ class QueueMessages(ResponseSchema):
     params: dict[str, Any] = Field(
         description="The parameters of an operation on all of this queue's matches."
     )
-    messages: list[dict[str, Any]] = Field(description="Newest first, except in a RabbitMQ queue.")
+    messages: list[dict[str, Any]] = Field(
+        description="Newest first, except in a RabbitMQ queue. The message of a Celery task has `task_state`."
+    )
     warnings: list[str] = Field(description="Describes the messages that could not be searched.")
 
 
@@ -80,6 +85,7 @@ def list_messages(request: ApiRequest, cluster: str, filters: Query[MessageFilte
     browser = row.adapter().browser()
     is_requeuing = not selection.history and row.adapter().messages().peek_requeues
     row.authorize(Access(reads=resources, writes=resources if is_requeuing else ()))
+    task_states = MessageStates(row, is_history=selection.history)
     results = []
     queries = []
     limit = filters.limit
@@ -104,7 +110,7 @@ def list_messages(request: ApiRequest, cluster: str, filters: Query[MessageFilte
         results.append(
             QueueMessages(
                 params=params,
-                messages=list(map(dict, page.messages)),
+                messages=_add_task_states(page.messages, task_states.find(queue, page.messages)),
                 warnings=list(describe_omissions(page)),
             )
         )
@@ -115,3 +121,13 @@ def list_messages(request: ApiRequest, cluster: str, filters: Query[MessageFilte
     return MessageList(
         queues=results, next=[f"{urlencode(query)}&limit={filters.limit}" for query in queries]
     )
+
+
+def _add_task_states(
+    rows: Sequence[Message], tasks: Mapping[int, Task | Attempt | None]
+) -> list[dict[str, Any]]:
+    added = {
+        position: {"task_state": "unknown" if item is None else item.state}
+        for position, item in tasks.items()
+    }
+    return [dict(row) | added.get(row["position"], {}) for row in rows]

@@ -30,6 +30,20 @@
     if (!isUsingKeyboard && target.matches(".browser > .filters :is(select, [type=checkbox])")) target.form.requestSubmit();
   });
 
+  // A live list is replaced as a whole, so it is not refreshed while the user is working with its rows.
+  const ROWS_IN_USE = `#messages:is(${matchMedia("(hover: hover)").matches ? ":hover, " : ""}:has(:checked, :focus-visible, [aria-expanded="true"]))`;
+  function isListInUse() {
+    const scroller = document.getElementById("messages")?.parentElement;
+    const hasScrolled = scroller && (scroller.getBoundingClientRect().top < 0 || scroller.scrollLeft > 0);
+    const isOtherwiseBusy = document.querySelector(`dialog[open], #scan-results :focus-visible, #scan-next.htmx-request, ${ROWS_IN_USE}`);
+    return document.hidden || hasScrolled || isOtherwiseBusy || !getSelection().isCollapsed;
+  }
+  for (const name of ["htmx:beforeRequest", "htmx:beforeSwap"]) {
+    document.addEventListener(name, (event) => {
+      if (event.detail.requestConfig?.elt.id === "scan-refresh" && isListInUse()) event.preventDefault();
+    });
+  }
+
   // In a search of several queues, newer matches move older ones to the next page.
   document.addEventListener("htmx:afterSwap", () => {
     for (const marker of document.querySelectorAll("[data-displaces]")) {

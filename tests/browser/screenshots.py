@@ -54,6 +54,8 @@ PAGES: Final[Mapping[str, str]] = {
     "drill": f"{QUEUE}drill/",
     "failover": f"{QUEUE}failover/",
     "lag": "lag/",
+    "tasks": "tasks/",
+    "task-workers": "tasks/workers/",
     "dead-letters": "dead-letters/",
     "dead-letter-queue": DEAD,
     "dead-letter-messages": f"{DEAD}messages/",

@@ -156,7 +156,9 @@ def can_hold_tasks(queue: Queue) -> bool:
 
 def reveals_tasks(queue: Queue) -> bool:
     """Return whether the name or the recent messages of a queue show that it receives tasks for workers."""
-    has_tasks = queue.evidence.framework == "celery" and not (queue.is_parking_lot or queue.is_delay_queue)
+    holds_dead_letters = not queue.was_consumed and sum(queue.failure_origins.values()) > 1 / 2
+    is_storage = queue.is_parking_lot or queue.is_delay_queue or holds_dead_letters
+    has_tasks = queue.evidence.framework == "celery" and not is_storage
     return can_hold_tasks(queue) and (has_tasks or queue.name == "celery")
 
 

@@ -8,7 +8,7 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 from itertools import islice
-from typing import Final
+from typing import Final, Self
 
 from msgspec import structs
 
@@ -45,6 +45,7 @@ from brokers.features.celery_tasks.tasks import (
     index_open_runs,
 )
 from brokers.framework.db.leases import MAX_CLOCK_SKEW
+from brokers.framework.live.watcher import get_state
 from brokers.system import clock
 from brokers.text.bodies.masking import MASK, Mask
 from brokers.text.translatable import gettext as _
@@ -97,7 +98,16 @@ class TaskReader:
         self.mask = self.cluster.masking.mask_for(self.vhost)
         self._adapter = self.cluster.adapter().unmasked()
         self._browser = self._adapter.browser()
-        self._has_index = self._adapter.histories() is None
+        self.has_index = self._adapter.histories() is None
+
+    @classmethod
+    def open(cls, cluster: models.Cluster, vhost: str) -> Self:
+        """Return a reader for the queues in this process's live state of ``cluster``."""
+        return cls(
+            cluster,
+            vhost,
+            [queue for queue in get_state(cluster).queues.copy().values() if queue.vhost == vhost],
+        )
 
     @cached_property
     def observation(self) -> Observation:
@@ -110,10 +120,24 @@ class TaskReader:
             self.vhost, queue
         )
 
+    @property
+    def can_read_vhost(self) -> bool:
+        return self.cluster.scope.includes_vhost(self.vhost) and self.cluster.read_scope.includes_vhost(
+            self.vhost
+        )
+
     @cached_property
     def task_queues(self) -> list[str]:
         """The readable queues that receive tasks."""
         return list(filter(self.can_read, list_task_queues(self.queues, self.checkpoint.positions)))
+
+    @cached_property
+    def queues_without_history(self) -> set[str]:
+        """The readable task queues whose messages RabbitMQ does not keep. Raises ``ClusterError``."""
+        if (histories := self._adapter.histories()) is None:
+            return set()
+        limits = histories.limits_by_queue()
+        return {name for name in self.task_queues if (self.vhost, name) not in limits}
 
     @cached_property
     def failed_task_queues(self) -> list[str]:
@@ -150,7 +174,7 @@ class TaskReader:
             positions[place.queue].append(place.position)
         for queue in filter(self.can_read, positions):
             # RabbitMQ has no history of a failed-task queue.
-            has_history = self._has_index or find_failed_task_source(queue) is None
+            has_history = self.has_index or find_failed_task_source(queue) is None
             selection = MessageSelection(history=has_history, positions=tuple(sorted(set(positions[queue]))))
             try:
                 for page in self._browser.pages(
@@ -165,7 +189,7 @@ class TaskReader:
     ) -> Iterator[TaskMessage]:
         """Yield the unmasked messages in all readable task queues whose ``id_field`` is one of ``task_ids``."""
         selection = MessageSelection(history=True, id_field=id_field)
-        deadline = float("inf") if self._has_index else clock.monotonic() + SEARCH_TIMEOUT_S
+        deadline = float("inf") if self.has_index else clock.monotonic() + SEARCH_TIMEOUT_S
         for queue in self.task_queues:
             rows = find_by_task_id(
                 self._browser,
@@ -202,18 +226,18 @@ class TaskReader:
         attempts = defaultdict[str, list[Attempt]](list)
         for place, message in originals.items():
             runs = list_valid_runs(message, outcomes[message.task_id])
-            open_runs = self._open_runs.get(message.task_id, ())
+            open_runs = self.open_runs.get(message.task_id, ())
             attempt = describe_attempt(message, runs, open_runs, copy_by_place.get(place), self.observation)
             attempts[message.task_id].append(attempt)
         return {task_id: group_attempts(items) for task_id, items in attempts.items()}
 
     @cached_property
-    def _open_runs(self) -> dict[str, list[OpenRun]]:
+    def open_runs(self) -> dict[str, list[OpenRun]]:
         return index_open_runs(self.checkpoint.tracker)
 
     def _find_copies(self, task_ids: Collection[str]) -> Iterator[TaskMessage]:
         # On RabbitMQ, each search of a queue would consume and requeue all of its messages.
-        for queue in self.failed_task_queues if self._has_index else ():
+        for queue in self.failed_task_queues if self.has_index else ():
             try:
                 rows = [
                     row

@@ -84,6 +84,9 @@ class Worker(Struct, kw_only=True):
     heartbeat: Heartbeat | None = None
     heartbeat_at: float | None = None
     processed: int = 0
+    first_processed: int | None = None
+    """The value of ``processed`` when the collector first heard its heartbeat."""
+    has_task_events: bool = False
     is_stopping: bool = False
     gone_at: float | None = None
     connections: list[str] = []
@@ -97,6 +100,11 @@ class Worker(Struct, kw_only=True):
     def is_silent(self, now: float) -> bool:
         timeout_s = max(MIN_SILENCE_S, MISSED_HEARTBEATS * (self.heartbeat_interval_s or 0))
         return now - self.heard_at > min(timeout_s, MAX_SILENCE_S)
+
+    @property
+    def withholds_task_events(self) -> bool:
+        """True if its heartbeats count tasks that it has not reported, as without the option ``-E``."""
+        return not self.has_task_events and self.processed > (self.first_processed or 0)
 
     @property
     def reports_while_stopping(self) -> bool:
@@ -127,6 +135,7 @@ class Tracker(Struct, kw_only=True):
         worker = self._hear(event, now)
         if event.type.startswith("worker-"):
             return _process_worker_event(worker, event, key, now)
+        worker.has_task_events = True
         runs = worker.runs.setdefault(event.uuid, [])
         ended = []
         if event.type == "task-received":
@@ -302,6 +311,8 @@ def _process_worker_event(worker: Worker, event: Event, key: int, now: float) ->
     worker.heartbeat_at = now
     worker.heartbeat_interval_s = event.freq
     worker.processed = event.processed or 0
+    if worker.first_processed is None:
+        worker.first_processed = worker.processed
     worker.version = clean_name(event.sw_ver)
     return ended
 

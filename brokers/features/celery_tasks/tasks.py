@@ -109,6 +109,9 @@ class Attempt:
         """The run that has decided the state, if any."""
         return self.runs[-1] if self.runs and self.state not in ("scheduled", "waiting", "running") else None
 
+    def includes(self, place: Place) -> bool:
+        return place == self.message.place or (self.copy is not None and place == self.copy.place)
+
 
 @dataclass(frozen=True, slots=True)
 class Task:
@@ -140,10 +143,12 @@ class Task:
 
     def includes(self, place: Place) -> bool:
         """Return whether the message at ``place`` is an attempt of this task, or the copy of one."""
-        return any(
-            place == attempt.message.place or (attempt.copy is not None and place == attempt.copy.place)
-            for attempt in self.attempts
-        )
+        return any(attempt.includes(place) for attempt in self.attempts)
+
+
+def list_broker_states(state: TaskState) -> tuple[str, ...]:
+    """Return the broker's outcomes from which ``state`` follows without any event."""
+    return tuple(name for name, derived in _STATES_BY_BROKER.items() if derived == state)
 
 
 def index_open_runs(tracker: Tracker) -> dict[str, list[OpenRun]]:

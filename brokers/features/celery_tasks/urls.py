@@ -2,12 +2,18 @@
 
 from django.urls import path
 
-from brokers.features.celery_tasks.views import dialogs, sections
+from brokers.features.celery_tasks.views import dialogs, task_list, worker_list
+from brokers.framework.ui.base import view_for_page
 
 urlpatterns = [
+    path("tasks/", task_list.TaskListView.as_view(), name="tasks"),
+    path("tasks/choose-queue/", task_list.ChooseQueueView.as_view(), name="tasks-choose-queue"),
+    path("tasks/workers/", view_for_page(worker_list.WorkersPage), name="task-workers"),
     path("task-events/<name:vhost>/follow/", dialogs.FollowTasksView.as_view(), name="tasks-follow"),
     path("task-events/<name:vhost>/unfollow/", dialogs.UnfollowTasksView.as_view(), name="tasks-unfollow"),
-    path("failed-tasks/<name:vhost>/<name:name>/", sections.FailedTasksView.as_view(), name="failed-tasks"),
+    path(
+        "failed-tasks/<name:vhost>/<name:name>/", task_list.FailedTasksRedirect.as_view(), name="failed-tasks"
+    ),
     path(
         "failed-tasks/<name:vhost>/<name:name>/retry/", dialogs.RetryTasksView.as_view(), name="tasks-retry"
     ),

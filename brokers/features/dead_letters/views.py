@@ -25,15 +25,16 @@ from brokers.adapters.interfaces.dead_letters import (
     Message,
 )
 from brokers.adapters.interfaces.messages import body_of
+from brokers.domain.console_queues import find_failed_task_source
 from brokers.domain.counts import Count
 from brokers.domain.errors import ClusterError
 from brokers.domain.types import Queue, QueueKey
-from brokers.features.celery_tasks.views.sections import task_part, task_sections
+from brokers.features.celery_tasks.views.task_list import FAILED_TASK_ACTIONS
 from brokers.features.dead_letters.operations import Discard, Redrive
 from brokers.features.messages.operations.export import Export
 from brokers.features.messages.views.browser import DISCARD, EXPORT, Action, MessageBrowserView
 from brokers.features.messages.views.traces import outcome_label
-from brokers.framework.live.page import Context, Part, PollingPage, Rows
+from brokers.framework.live.page import PollingPage
 from brokers.framework.live.state import Delta, State
 from brokers.framework.live.watcher import get_state
 from brokers.framework.message_audit import record_message_access
@@ -81,6 +82,10 @@ class DeadLetterQueueRow:
     consumers: int | None
     oldest_age: float | None
 
+    @property
+    def task_source(self) -> str | None:
+        return find_failed_task_source(self.name)
+
 
 class DeadLettersPage(PollingPage):
     permission = VIEW
@@ -111,15 +116,7 @@ class DeadLettersPage(PollingPage):
             if scope.includes(*row.key)
         ]
         rows.sort(key=lambda row: (-Count.estimated(row.messages).known_part, row.name))
-        return {
-            **result.as_context(),
-            "rows": rows,
-            "task_sections": partial(task_sections, self.cluster, state),
-        }
-
-    def parts(self, context: Context) -> Iterator[Part | Rows]:
-        yield from super().parts(context)
-        yield task_part(self)
+        return {**result.as_context(), "rows": rows, "has_tasks": bool(state.celery_vhosts)}
 
     @staticmethod
     def _row(row: DeadLetterQueue, queue: Queue | None, sources: list[str]) -> DeadLetterQueueRow:
@@ -167,6 +164,7 @@ class DeadLetterQueuePage(PollingPage):
             "vhost": self.key[0],
             "name": self.key[1],
             "title": queue_name(*self.key),
+            "task_source": find_failed_task_source(self.key[1]),
             "queue": queue,
             "missing": queue is None and state.connection_error is None,
             "counts_all": groups and self.cluster.adapter().dead_letters().can_read_beyond_summary,
@@ -221,6 +219,13 @@ class DeadLetterMessagesView(MessageBrowserView):
     @property
     def criteria(self) -> Collection[str]:
         return self.browser.criteria(False) - {"outcomes", "consumer"}
+
+    def list_actions(self) -> list[tuple[Action, QueueKey]]:
+        if (source := find_failed_task_source(self.key[1])) is None:
+            return super().list_actions()
+        # Only the plans of these dialogs say what Celery will not do.
+        retry, dismiss = ((action, (self.key[0], source)) for action in FAILED_TASK_ACTIONS)
+        return [retry, (EXPORT, self.key), dismiss]
 
     def list_context(self) -> dict[str, Any]:
         # This comes first, because on RabbitMQ an unfinished scan still holds its messages.

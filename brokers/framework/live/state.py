@@ -37,6 +37,7 @@ The least recently used is evicted.
 CHANGE_LOG_LENGTH: Final = 256
 """The number of recent changes retained for ``changed_since``."""
 _MQTT_QUEUES: Final = QueueFilter("mqtt", (lambda queue: bool(queue.mqtt_role),))
+_CELERY_QUEUES: Final = QueueFilter("celery", (lambda queue: queue.reveals_celery,))
 
 
 @dataclass(frozen=True, slots=True)
@@ -397,6 +398,11 @@ class State:
     def mqtt_vhosts(self) -> list[str]:
         """The sorted names of the virtual hosts that have one of MQTT's queues."""
         return sorted({queue.vhost for queue in self.queue_index.all(_MQTT_QUEUES)})
+
+    @property
+    def celery_vhosts(self) -> list[str]:
+        """The sorted names of the virtual hosts that have Celery traffic, or whose task events are followed."""
+        return sorted({queue.vhost for queue in self.queue_index.all(_CELERY_QUEUES)})
 
     @property
     def vhosts(self) -> Mapping[str, int]:

@@ -33,6 +33,8 @@ GROUPS: Final = (
         Section("queues", _("Queues"), "q"),
         Section("lag", _("Lag"), "l", parent="queues"),
         Section("explore", _("Explore"), "x", parent="overview"),
+        Section("tasks", _("Tasks"), "k"),
+        Section("task-workers", _("Workers"), "w", parent="tasks"),
         Section("dead-letters", _("Dead letters"), "d"),
         Section("topology", _("Topology"), "t"),
         Section("connections", _("Connections"), "c"),
@@ -52,7 +54,7 @@ GROUPS: Final = (
         Section("settings", _("Settings"), "s"),
     ),
 )
-"""The sidebar groups: messaging, infrastructure, and administration. At most ten sections have no parent."""
+"""The sidebar groups: messaging, infrastructure, and administration. It has at most ten entries and Tasks."""
 
 
 TABS: Final[Mapping[str, Mapping[str, str | Promise]]] = {
@@ -153,11 +155,14 @@ def sidebar_groups(cluster: Cluster, active: str) -> Iterator[list[tuple[Section
 def _visible_url(name: str, cluster: Cluster) -> str:
     """Return the URL of a page if the user may open it, or "".
 
-    The MQTT pages appear once a client has subscribed or published a retained message.
+    The MQTT pages appear once a client has subscribed or published a retained message, and the task pages once
+    there is Celery traffic.
     """
     if name.startswith("mqtt") and not (
         cluster.kind == Cluster.Kind.EMBEDDED and get_state(cluster).mqtt_vhosts
     ):
+        return ""
+    if name in TABS["tasks"] and not get_state(cluster).celery_vhosts:
         return ""
     if name == "refusals" and cluster.kind != Cluster.Kind.EMBEDDED:
         return ""

@@ -40,6 +40,7 @@ def is_selected(selection: MessageSelection, row: Message) -> bool:
         and (not selection.causes or row.get("group") in selection.causes)
         and (selection.since is None or at >= selection.since)
         and (selection.until is None or at < selection.until)
+        and (selection.settled_since is None or (row.get("settled_at") or 0) >= selection.settled_since)
         and position >= selection.first
         and (selection.end is None or position < selection.end)
         and (selection.positions is None or position in selection.positions)

@@ -8,6 +8,7 @@ from typing import Final
 
 from django.utils.translation import gettext_lazy, pgettext_lazy
 
+from brokers.features.celery_tasks.overview import WorkerState
 from brokers.features.celery_tasks.tasks import Attempt, AttemptState, Reason, Resolution, Task
 from brokers.features.messages.views.traces import Label, TraceStyle
 
@@ -43,6 +44,14 @@ REASON_TEXTS: Final[Mapping[Reason, Label]] = {
     "by_broker": gettext_lazy("This follows from the reason why the message left its queue."),
 }
 
+WORKER_STYLES: Final[Mapping[WorkerState, TraceStyle]] = {
+    "online": TraceStyle("good", "●", pgettext_lazy("worker", "online")),
+    "silent": TraceStyle("warn", "▲", pgettext_lazy("worker", "silent")),
+    "stopping": TraceStyle("warn", "◐", pgettext_lazy("worker", "stopping")),
+    "gone": TraceStyle("plain", "○", pgettext_lazy("worker", "gone")),
+    "unknown": STATE_STYLES["unknown"],
+}
+
 RESOLUTION_LABELS: Final[Mapping[Resolution, Label]] = {
     "open": pgettext_lazy("task", "unresolved"),
     "retried": pgettext_lazy("task", "retried by an operator"),
@@ -58,6 +67,11 @@ class StateLabel:
     reason: Label = ""
     resolution: Label = ""
     """Set if an operator has retried or dismissed the failure."""
+
+
+UNREAD_LABEL: Final = StateLabel(
+    STATE_STYLES["unknown"], gettext_lazy("The state could not be read in time.")
+)
 
 
 def label_state(item: Task | Attempt) -> StateLabel:

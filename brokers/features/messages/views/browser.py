@@ -1,19 +1,18 @@
 """The message browser: one list, filter bar and action bar for every source of messages.
 
 A request searches for a short time. Its response has the rows that were found and a link that continues the
-search, which htmx follows until the page is full. The list is not live, so rows do not move while users read them.
+search, which htmx follows until the page is full. Lists of messages are not live, so that rows do not move while
+users read them.
 """
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
-from dataclasses import asdict, dataclass, field, replace
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import replace
 from functools import cached_property
 from typing import Any, ClassVar, Final, NamedTuple
 from urllib.parse import urlencode
 
-from django.core import signing
 from django.http import HttpRequest, HttpResponse, QueryDict
 from django.http.response import HttpResponseBase
 from django.shortcuts import render
@@ -21,11 +20,13 @@ from django.urls import reverse
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
-from brokers.adapters.interfaces.browser import ID_CRITERIA, MessageBrowser, MessageSelection, ScanPage
+from brokers.adapters.interfaces.browser import ID_CRITERIA, MessageBrowser, MessageSelection
 from brokers.adapters.interfaces.messages import Message, list_ids
 from brokers.domain.content import SourceKey
 from brokers.domain.errors import NotFound, RequestRejected, TemporarilyUnavailable
-from brokers.domain.stream_gaps import describe_gaps
+from brokers.domain.types import QueueKey
+from brokers.features.celery_tasks.views.message_states import TaskLabels
+from brokers.features.messages.merge import Hit, MergedScan, Progress
 from brokers.features.messages.views.traces import (
     DISPOSITION_LABELS,
     Label,
@@ -33,7 +34,6 @@ from brokers.features.messages.views.traces import (
     outcome_summary,
     trace_lines,
 )
-from brokers.framework.operations.search_gaps import describe_search_gaps
 from brokers.framework.ui.base import QueueView, can_open
 from brokers.framework.ui.downloads import body_download
 from brokers.framework.ui.message_dialogs import selection_inputs
@@ -52,8 +52,6 @@ SEARCH_TIME_BUDGET_S: Final = 0.25
 MAX_BODY_BYTES: Final = 128 << 20
 """The largest possible message body."""
 MAX_COLUMNS: Final = 8
-MAX_WARNINGS: Final = 10
-MAX_WARNING_CHARS: Final = 400
 _FORMER_PARAMETERS: Final = {"from": "first", "at": "since", "before": "end"}
 
 Row = dict[str, Any]
@@ -71,39 +69,6 @@ EXPORT: Final = Action(gettext_lazy("Export…"), "export")
 DISCARD: Final = Action(gettext_lazy("Discard…"), "discard", "danger")
 
 
-@dataclass
-class Progress:
-    """The state of a search, which each response passes to the next request in the URL parameter ``resume``."""
-
-    resume_at: Any = None
-    """The JSON value with which ``find_rows`` continues. None before the start and after the end."""
-    listed: int = 0
-    searched: int = 0
-    percent: int = 0
-    is_page_full: bool = False
-    search_gaps: dict[str, dict[str, int]] = field(default_factory=dict)
-    """The counts by queue and ``SearchGap``. Queues beyond ``MAX_WARNINGS`` share the name "…"."""
-    warnings: list[str] = field(default_factory=list)
-    omitted_warnings: int = 0
-
-    def warn(self, text: str) -> None:
-        """Record that a part of the selection was not searched."""
-        if (text := text[:MAX_WARNING_CHARS]) in self.warnings:
-            return
-        if len(self.warnings) < MAX_WARNINGS:
-            self.warnings.append(text)
-        else:
-            self.omitted_warnings += 1
-
-    def add(self, page: ScanPage, queue: str) -> None:
-        self.searched += page.searched
-        if counts := +Counter(page.search_gaps):
-            name = queue if queue in self.search_gaps or len(self.search_gaps) < MAX_WARNINGS else "…"
-            self.search_gaps[name] = dict(counts + Counter(self.search_gaps.get(name)))
-        if page.gaps:
-            self.warn(f"{queue}: {describe_gaps(page.gaps)}")
-
-
 class MessageBrowserView(QueueView):
     """List the messages that the URL selects, or show the one at ``position``, or ``download`` its body.
 
@@ -117,6 +82,7 @@ class MessageBrowserView(QueueView):
     message_url_name: ClassVar[str]
     status_heading: ClassVar[Label] = gettext_lazy("State")
     is_sortable: ClassVar[bool] = True
+    browser_template: ClassVar[str] = "messages/browser/_browser.html"
 
     @property
     def source(self) -> SourceKey:
@@ -181,7 +147,7 @@ class MessageBrowserView(QueueView):
         is_message = "position" in self.names
         template = "messages/browser/message.html" if is_message else self.template
         if self.in_dialog:
-            template = f"messages/browser/{'_detail' if is_message else '_browser'}.html"
+            template = "messages/browser/_detail.html" if is_message else self.browser_template
             status = 200 if status == 200 else 409  # htmx shows the response only with these codes.
         return render(self.request, template, self.base_context | context, status=status)
 
@@ -207,29 +173,19 @@ class MessageBrowserView(QueueView):
             raise ValueError(_("This list cannot be filtered by %s.") % "queue")
         if len(self.columns) > MAX_COLUMNS:
             raise ValueError(_("You can add at most %s columns.") % MAX_COLUMNS)
-        if token := self.query.get("resume"):
-            try:
-                progress = Progress(**signing.loads(token, salt=self.request.path))
-            except signing.BadSignature:
-                raise ValueError(_("The search link is invalid. Start the search again.")) from None
-        else:
-            progress = Progress()
+        progress = Progress.load(self.query.get("resume", ""), self.request.path)
+        if not self.query.get("resume"):
             selection = self.bound(selection)
         rows = self.find_rows(selection, progress)
         next_query = [
             *selection_to_query(selection),
             *((name, value) for name in ("column", "order", "queue") for value in self.query.getlist(name)),
-            ("resume", signing.dumps(asdict(progress), salt=self.request.path, compress=True)),
+            ("resume", progress.sign(self.request.path)),
         ]
         return {
             "rows": rows,
             "progress": progress,
-            "search_gaps": progress.warnings
-            + [
-                f"{queue}: {text}"
-                for queue, counts in progress.search_gaps.items()
-                for text in describe_search_gaps(counts)
-            ],
+            "search_gaps": progress.list_warnings(),
             "next_query": "" if progress.resume_at is None else urlencode(next_query),
             "id_lookup_query": self._id_lookup_query(selection),
             "actions": self._action_links(selection),
@@ -281,11 +237,32 @@ class MessageBrowserView(QueueView):
         progress.percent = 100 * progress.searched // max(1, progress.searched + page.remaining)
         return self.build_rows(self.source, messages, selection)
 
+    def merge_rows(
+        self,
+        scan: MergedScan[Any],
+        progress: Progress,
+        build: Callable[[QueueKey, list[Hit]], Mapping[Hit, Row]],
+    ) -> list[Row]:
+        """Advance ``scan`` and return the page's rows. htmx keeps earlier ones, so they are sent as IDs."""
+        scan.advance(progress, clock.monotonic() + SEARCH_TIME_BUDGET_S)
+        shown = scan.earlier if self.in_dialog else set()
+        rows: dict[Hit, Row] = {
+            hit: {"is_kept" if hit in scan.hits else "is_displaced": True} for hit in shown
+        }
+        for key, hits in scan.group_hits(hit for hit in scan.hits if hit not in shown).items():
+            rows |= build(key, hits)
+        return [rows[hit] | {"id": hit.row_id} for hit in sorted(rows, reverse=True)]
+
+    @cached_property
+    def _task_labels(self) -> TaskLabels:
+        return TaskLabels(self.cluster, is_history=self.is_history)
+
     def build_rows(
         self, source: SourceKey, messages: Sequence[Message], selection: MessageSelection
     ) -> list[Row]:
         """Return the context of ``messages/browser/_row.html`` for each message."""
         query = f"?{urlencode({'search': selection.search})}" if selection.search else ""
+        task_states = self._task_labels.find(source, messages)
         return [
             {
                 **row,
@@ -293,6 +270,7 @@ class MessageBrowserView(QueueView):
                 "url": reverse(self.message_url_name, args=(self.cluster.slug, *source[:2], row["position"]))
                 + query,
                 "summary": outcome_summary(row),
+                "task_state": task_states.get(row["position"]),
             }
             for row in with_previews(messages, source[1], selection.search, self.columns)
         ]
@@ -303,9 +281,13 @@ class MessageBrowserView(QueueView):
     def _action_links(self, selection: MessageSelection) -> list[Mapping[str, object]]:
         return [
             {**action._asdict(), "path": path, "url": f"{path}?{urlencode(self._action_query(selection))}"}
-            for action in self.actions
-            if can_open(self.cluster, path := reverse(action.url_name, args=(self.cluster.slug, *self.key)))
+            for action, key in self.list_actions()
+            if can_open(self.cluster, path := reverse(action.url_name, args=(self.cluster.slug, *key)))
         ]
+
+    def list_actions(self) -> list[tuple[Action, QueueKey]]:
+        """Return each action with the queue in the URL of its dialog."""
+        return [(action, self.key) for action in self.actions]
 
     def _show_message(self, position: int) -> HttpResponseBase:
         adapter = self.cluster.adapter()
@@ -328,6 +310,7 @@ class MessageBrowserView(QueueView):
             return body_download(self.request, adapter, self.source, row)
         return self.show(
             message=message_details([row], self.key[1])[0],
+            task_state=self._task_labels.find(self.source, [row]).get(position),
             trace=trace_lines(row),
             related_url=self._related_url(row),
             actions=self._action_links(selection),

@@ -2,74 +2,47 @@
 
 from __future__ import annotations
 
-from bisect import bisect_left
 from collections.abc import Collection
 from dataclasses import replace
-from hashlib import blake2b
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 from urllib.parse import urlencode
 
-import msgspec
 from django.urls import reverse
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext
 
-from brokers.adapters.interfaces.browser import MessageSelection, check_selection
+from brokers.adapters.interfaces.browser import MessageSelection, ScanPage, check_selection
 from brokers.adapters.interfaces.messages import Message
 from brokers.domain.errors import ClusterError
 from brokers.domain.types import QueueKey
-from brokers.features.messages.views.browser import (
-    SEARCH_TIME_BUDGET_S,
-    MessageBrowserView,
-    Progress,
-    Row,
-)
+from brokers.features.messages.merge import Hit, MergedScan, Progress
+from brokers.features.messages.views.browser import MessageBrowserView, Row
 from brokers.framework.live.watcher import get_state
 from brokers.framework.ui.message_display import MESSAGES_PER_PAGE
 from brokers.framework.ui.selection_query import queues_from_query, selection_from_query, selection_to_query
-from brokers.system import clock
 from brokers.text.naming import queue_name
 
-PROBE_SIZE: Final = 8
-"""The number of matches first requested from a queue once the result page is full. Few will be newer."""
-MAX_BOOKMARKS: Final = 20
-"""Maximum queues whose search position the next page's URL stores. Others are searched from their end."""
 MAX_NAMED_QUEUES: Final = 10
 
 
-class Hit(NamedTuple):
-    """The sort key of a matching message. It is short, so that a URL can hold a page of them."""
+class _HistoryScan(MergedScan[Message]):
+    def __init__(self, view: MessageSearchView, queues: list[QueueKey], selection: MessageSelection) -> None:
+        super().__init__(queues, MESSAGES_PER_PAGE)
+        self._view = view
+        self._selection = selection
 
-    at_ms: int
-    queue_id: int
-    position: int
+    def scan(self, key: QueueKey, end: int | None, count: int, resume_at: int | None) -> ScanPage:
+        return self._view.browser.scan(
+            key,
+            self._selection if end is None else replace(self._selection, end=end),
+            count=count,
+            max_bytes=self._view.max_bytes,
+            newest_first=True,
+            resume_at=resume_at,
+        )
 
-    @property
-    def row_id(self) -> str:
-        return f"hit-{self.at_ms}-{self.queue_id}-{self.position}"
-
-
-NEWEST: Final = Hit(10**15, 0, 0)
-"""Sorts after every message."""
-
-
-class Merge(msgspec.Struct):
-    """The search for one page: the newest ``hits`` that sort before ``below``.
-
-    Any queue can have the newest match, so all are visited. The search has reached ``resume_at`` and the time
-    ``at_ms`` in ``queue``. ``bookmarks`` let it skip the matches of earlier pages.
-    """
-
-    below: Hit = NEWEST
-    bookmarks: tuple[Hit, ...] = ()
-    hits: tuple[Hit, ...] = ()
-    queue: QueueKey = ("", "")
-    resume_at: int | None = None
-    at_ms: int = NEWEST.at_ms
-
-
-def _queue_id(key: QueueKey) -> int:
-    return int.from_bytes(blake2b(repr(key).encode(), digest_size=6).digest())
+    def accept(self, key: QueueKey, messages: dict[Hit, Message]) -> dict[Hit, Message]:
+        return messages
 
 
 class MessageSearchView(MessageBrowserView):
@@ -133,81 +106,10 @@ class MessageSearchView(MessageBrowserView):
         return sorted((selected or readable) & searchable)
 
     def find_rows(self, selection: MessageSelection, progress: Progress) -> list[Row]:
-        """Return the page's rows. htmx keeps those of earlier responses, so only their IDs are sent again."""
-        if progress.is_page_full:  # Each page visits all queues, and would report their gaps again.
-            progress.search_gaps = {}
-            progress.searched = 0
-        queues = self._list_queues(progress)
-        merge = msgspec.convert(progress.resume_at or {}, Merge)
-        earlier = set(merge.hits[:MESSAGES_PER_PAGE])
-        messages: dict[Hit, Message] = {}
-        index = bisect_left(queues, merge.queue)
-        deadline = clock.monotonic() + SEARCH_TIME_BUDGET_S
-        while index < len(queues):
-            messages |= self._scan_queue(queues[index], selection, merge, progress)
-            messages = {hit: messages[hit] for hit in merge.hits if hit in messages}
-            if merge.resume_at is None:
-                index += 1
-            if clock.monotonic() >= deadline:
-                break
-        hits = merge.hits[:MESSAGES_PER_PAGE]
-        progress.listed += len(hits) - len(earlier)
-        progress.percent = 100 * index // max(1, len(queues))
-        progress.is_page_full = index == len(queues) and len(merge.hits) > len(hits)
-        progress.resume_at = None
-        if progress.is_page_full:
-            bookmarks = sorted({hit.queue_id: hit for hit in (*merge.bookmarks, *hits)}.values())
-            progress.resume_at = msgspec.to_builtins(Merge(hits[-1], tuple(bookmarks[:MAX_BOOKMARKS])))
-        elif index < len(queues):
-            merge.queue = queues[index]
-            progress.resume_at = msgspec.to_builtins(merge)
-        shown = earlier if self.in_dialog else set()
-        rows = {hit: {"id": hit.row_id, "is_kept" if hit in hits else "is_displaced": True} for hit in shown}
-        for key in queues:
-            queue_id = _queue_id(key)
-            if new := [hit for hit in hits if hit.queue_id == queue_id and hit not in shown]:
-                rows |= self._build_queue_rows(key, new, messages, selection)
-        return [rows[hit] for hit in sorted(rows, reverse=True)]
-
-    def _scan_queue(
-        self, key: QueueKey, selection: MessageSelection, merge: Merge, progress: Progress
-    ) -> dict[Hit, Message]:
-        """Search the next part of a queue, and return its matches. ``merge.resume_at`` becomes None at its end."""
-        # One extra hit shows whether there is another page.
-        queue_id = _queue_id(key)
-        count = MESSAGES_PER_PAGE + 1
-        bookmark = next((hit for hit in merge.bookmarks if hit.queue_id == queue_id), None)
-        if merge.queue != key or merge.resume_at is None:
-            merge.queue = key
-            merge.resume_at = None
-            merge.at_ms = (bookmark or NEWEST).at_ms
-        try:
-            page = self.browser.scan(
-                key,
-                replace(selection, end=bookmark.position) if bookmark else selection,
-                count=PROBE_SIZE if len(merge.hits) == count and merge.resume_at is None else count,
-                max_bytes=self.max_bytes,
-                newest_first=True,
-                resume_at=merge.resume_at,
-            )
-        except ClusterError as error:
-            progress.warn(
-                _("%(queue)s was not searched: %(error)s") % {"queue": queue_name(*key), "error": error}
-            )
-            merge.resume_at = None
-            return {}
-        progress.add(page, queue_name(*key))
-        messages = {}
-        hit = NEWEST
-        for row in page.messages:
-            # The position decides within a queue, even if a time is missing or a clock was set back.
-            if row["at"] is not None:
-                merge.at_ms = min(merge.at_ms, round(1000 * row["at"]))
-            if (hit := Hit(merge.at_ms, queue_id, row["position"])) < merge.below:
-                messages[hit] = row
-        merge.hits = tuple(sorted({*merge.hits, *messages}, reverse=True)[:count])
-        merge.resume_at = None if len(merge.hits) == count and hit <= merge.hits[-1] else page.resume_at
-        return messages
+        scan = _HistoryScan(self, self._list_queues(progress), selection)
+        return self.merge_rows(
+            scan, progress, lambda key, hits: self._build_queue_rows(key, hits, scan.matches, selection)
+        )
 
     def _build_queue_rows(
         self, key: QueueKey, hits: list[Hit], messages: dict[Hit, Message], selection: MessageSelection
@@ -218,6 +120,6 @@ class MessageSearchView(MessageBrowserView):
         query = urlencode(selection_to_query(replace(selection, history=False)))
         url = f"{reverse('queue-history', args=(self.cluster.slug, *key))}?{query}"
         return {
-            hit: row | {"id": hit.row_id, "queue": queue_name(*key), "queue_url": url}
+            hit: row | {"queue": queue_name(*key), "queue_url": url}
             for hit, row in zip(hits, self.build_rows(key, matches, selection), strict=True)
         }

@@ -1,0 +1,364 @@
+"""Lists the tasks of a virtual host, newest first, for the Tasks page and the REST API.
+
+A filter chooses the cheapest sources of candidates. ``TaskReader`` computes the task of each candidate, and
+``TaskFilter.matches`` decides on the masked task. A task is listed for only one of its candidates.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field, replace
+from enum import StrEnum
+from typing import Final, NamedTuple, Self
+
+from django.http import QueryDict
+from django.utils.translation import gettext as _
+
+from brokers.adapters.interfaces.browser import (
+    ALL_CRITERIA,
+    MessageSelection,
+    ScanPage,
+    check_selection,
+    criteria_of,
+    remainder,
+)
+from brokers.adapters.interfaces.messages import TASK_FAILURE_HEADER, Message
+from brokers.domain.console_queues import FAILED_TASK_QUEUE_PREFIX, TASK_OUTCOME_STREAM
+from brokers.domain.types import QueueKey
+from brokers.features.celery_tasks.messages import Place, find_by_task_id
+from brokers.features.celery_tasks.outcomes import MAX_OUTCOME_BYTES, Outcome, decode_outcome
+from brokers.features.celery_tasks.reader import TaskReader, mask_outcome
+from brokers.features.celery_tasks.tasks import (
+    EVENT_DELAY_S,
+    TASK_STATES,
+    Task,
+    TaskState,
+    list_broker_states,
+)
+from brokers.features.messages.merge import Hit, MergedScan
+from brokers.framework.message_audit import ALL_QUEUES, record_message_access
+from brokers.framework.ui.selection_query import selection_from_query, selection_to_query
+from brokers.models import Cluster
+from brokers.text.naming import queue_name
+
+QUEUED_STATES: Final = ("scheduled", "waiting", "retrying")
+FAILED_STATES: Final = ("failed", "lost")
+ENDED_STATES: Final = (*FAILED_STATES, "succeeded", "expired", "revoked")
+CRITERIA: Final = frozenset({"search", "ids", "since", "until"})
+"""The fields of ``MessageSelection`` that a list of tasks supports."""
+_ACKED: Final = ("acked", "unknown")
+
+Entry = Task | Outcome
+"""A masked task, or the masked outcome of a run that matched no message."""
+
+
+@dataclass(frozen=True, slots=True)
+class TaskFilter:
+    """Selects the tasks that meet all given criteria.
+
+    The times of ``selection`` apply to the end of a task in a list of ended tasks, otherwise to its last message.
+    """
+
+    state: TaskState | None = None
+    name: str = ""
+    queue: str = ""
+    worker: str = ""
+    is_unresolved: bool = False
+    """True for only the tasks that wait for an operator in a failed-task queue."""
+    selection: MessageSelection = field(default_factory=MessageSelection)
+
+    @classmethod
+    def from_query(cls, query: QueryDict) -> Self:
+        """Parse URL parameters. Raises a translated ``ValueError``, and ``RequestRejected``."""
+        selection = selection_from_query(query)
+        if unsupported := criteria_of(selection) - CRITERIA:
+            raise ValueError(_("This list cannot be filtered by %s.") % ", ".join(sorted(unsupported)))
+        state = next((state for state in TASK_STATES if state == query.get("state")), None)
+        if state is None and query.get("state"):
+            raise ValueError(_("The state must be one of: %s.") % ", ".join(TASK_STATES))
+        task_filter = cls(
+            state=state,
+            name=query.get("name", "").strip(),
+            queue=query.get("queue", ""),
+            worker=query.get("worker", "").strip(),
+            is_unresolved=query.get("unresolved", "") not in ("", "0"),
+            selection=selection,
+        )
+        check_selection(task_filter.select_messages(), ALL_CRITERIA)
+        return task_filter
+
+    def to_query(self) -> list[tuple[str, str]]:
+        values = {
+            "state": self.state or "",
+            "name": self.name,
+            "queue": self.queue,
+            "worker": self.worker,
+            "unresolved": "1" if self.is_unresolved else "",
+        }
+        return [
+            *((key, value) for key, value in values.items() if value),
+            *selection_to_query(self.selection),
+        ]
+
+    @property
+    def is_search(self) -> bool:
+        return bool(self.selection.search or self.selection.ids)
+
+    def audit(self, cluster: Cluster, vhost: str) -> None:
+        """Record that the principal of ``cluster`` reads this list."""
+        record_message_access(
+            cluster, "searched" if self.is_search else "viewed", (vhost, self.queue or ALL_QUEUES)
+        )
+
+    def select_messages(self) -> MessageSelection:
+        """Return the criteria that a broker can apply to the messages of the tasks."""
+        return _add_terms(self.selection, {"task": self.name})
+
+    def select_copies(self) -> MessageSelection:
+        """Return the criteria for the copies of the tasks in their failed-task queue."""
+        failure = {"state": self.state or "", "worker": self.worker}
+        terms = {f"{TASK_FAILURE_HEADER}.{name}": value for name, value in failure.items()}
+        return _add_terms(self.select_messages(), terms)
+
+    def matches(self, entry: Entry) -> bool:
+        if isinstance(entry, Outcome):
+            values = entry.name, entry.queue, entry.worker
+        else:
+            values = entry.last.message.task.name, entry.queue, entry.last.worker
+        if self.is_unresolved and (isinstance(entry, Outcome) or entry.open_copy is None):
+            return False
+        wanted = self.name, self.queue, self.worker
+        is_equal = all(text in ("", value) for text, value in zip(wanted, values, strict=True))
+        return is_equal and self.state in (None, entry.state)
+
+
+def _add_terms(selection: MessageSelection, fields: dict[str, str]) -> MessageSelection:
+    terms = [f"{name}={json.dumps(value, ensure_ascii=False)}" for name, value in fields.items() if value]
+    return replace(selection, search=" ".join([selection.search, *terms]).strip())
+
+
+class Kind(StrEnum):
+    """What the rows of a source are. The values sort the sources that are fast to search first."""
+
+    COPIES = "1"
+    OPEN_RUNS = "2"
+    """The messages whose IDs the workers hold."""
+    OUTCOMES = "3"
+    MESSAGES = "4"
+    UNMATCHED = "5"
+    """The outcomes without a message."""
+
+
+class _Source(NamedTuple):
+    kind: Kind
+    queue: str
+    selection: MessageSelection
+
+
+class TaskList(MergedScan[Entry]):
+    """One page of the tasks that match a filter. The key of a source is its ``Kind`` and its queue.
+
+    Raises ``ValueError`` if the filter is not permitted, and ``ClusterError``.
+    """
+
+    def __init__(self, reader: TaskReader, task_filter: TaskFilter, page_size: int) -> None:
+        self._reader = reader
+        self._filter = task_filter
+        self._existing = {queue.name for queue in reader.queues}
+        if task_filter.queue and not reader.can_read(task_filter.queue):
+            name = queue_name(reader.vhost, task_filter.queue)
+            raise ValueError(_("The queue %s does not exist, or you may not read it.") % name)
+        reader.cluster.masking.masker.reject_filter((reader.vhost, ""), task_filter.selection.ids)
+        self._sources = {(source.kind.value, source.queue): source for source in self._choose_sources()}
+        self._kinds = {source.kind for source in self._sources.values()}
+        self._held_rows: dict[str, list[Message]] = {}
+        super().__init__(self._sources, page_size)
+
+    def _choose_sources(self) -> Iterator[_Source]:
+        reader = self._reader
+        wanted = self._filter
+        state = wanted.state
+        messages = replace(wanted.select_messages(), history=True)
+        queues = [wanted.queue] if wanted.queue else reader.task_queues
+        # On RabbitMQ, each search of a queue would consume and requeue all of its messages.
+        if reader.has_index and state in (None, "unknown", *FAILED_STATES):
+            for name in reader.failed_task_queues:
+                if wanted.queue in ("", name.removeprefix(FAILED_TASK_QUEUE_PREFIX)):
+                    yield _Source(Kind.COPIES, name, replace(messages, history=not wanted.is_unresolved))
+        if wanted.is_unresolved:
+            return
+        queues = [
+            name for name in queues if name in self._existing and name not in reader.queues_without_history
+        ]
+        has_outcomes = reader.subscription is not None
+        if state in ENDED_STATES and has_outcomes and not wanted.is_search:
+            yield _Source(Kind.OUTCOMES, TASK_OUTCOME_STREAM, self._select_outcomes(wanted.queue or None))
+            broker_states = list_broker_states(state) if reader.has_index else ()
+            if broker_states:
+                yield from (
+                    _Source(Kind.MESSAGES, name, replace(messages, outcomes=broker_states)) for name in queues
+                )
+            return
+        if state == "running" and reader.has_index and not wanted.is_search:
+            yield from self._choose_running_sources(queues, messages)
+            return
+        if state in QUEUED_STATES and reader.has_index:
+            messages = replace(messages, history=False)
+        yield from (_Source(Kind.MESSAGES, name, messages) for name in queues)
+        can_be_unmatched = state in (None, "unknown", *ENDED_STATES) and not wanted.queue
+        # A search of the stored outcomes could reveal their masked texts.
+        if (
+            has_outcomes
+            and can_be_unmatched
+            and reader.can_read_vhost
+            and not (reader.mask and wanted.is_search)
+        ):
+            yield _Source(Kind.UNMATCHED, TASK_OUTCOME_STREAM, self._select_outcomes(""))
+
+    def _choose_running_sources(self, queues: Sequence[str], messages: MessageSelection) -> Iterator[_Source]:
+        if (read_until := self._reader.observation.read_until) is None:
+            return
+        # A task counts as running from its ack until its events must have arrived.
+        just_acked = replace(messages, outcomes=_ACKED, settled_since=read_until - EVENT_DELAY_S)
+        for name in queues:
+            yield _Source(Kind.OPEN_RUNS, name, replace(self._filter.selection, history=True))
+            yield _Source(Kind.MESSAGES, name, just_acked)
+
+    def _select_outcomes(self, queue: str | None) -> MessageSelection:
+        wanted = self._filter
+        selection = replace(wanted.selection, history=True)
+        headers: dict[str, str | None] = {"state": wanted.state, "queue": queue}
+        if not self._reader.mask:  # Otherwise, the progress of the search could confirm a guess.
+            headers["worker"] = wanted.worker or None
+            selection = _add_terms(selection, {"name": wanted.name})
+        return replace(
+            selection, headers={name: value for name, value in headers.items() if value is not None}
+        )
+
+    def name_queue(self, key: QueueKey) -> str:
+        return queue_name(self._reader.vhost, key[1])
+
+    def scan(self, key: QueueKey, end: int | None, count: int, resume_at: int | None) -> ScanPage:
+        source = self._sources[key]
+        if source.kind is Kind.OPEN_RUNS:
+            return self._scan_open_runs(
+                source, remainder(MessageSelection(end=end), resume_at, True).end, count
+            )
+        selection = replace(source.selection, end=end)
+        if self.cutoff is not None:  # A source without matches would otherwise be searched to its start.
+            since = (self.cutoff.at_ms - 1) / 1000
+            selection = replace(selection, since=max(since, selection.since or 0))
+        page = self._read(source, selection, count, resume_at)
+        # The name is in a header, so a body that cannot be searched hides no match.
+        return page if self._filter.is_search else replace(page, search_gaps={})
+
+    def _read(
+        self, source: _Source, selection: MessageSelection, count: int, resume_at: int | None
+    ) -> ScanPage:
+        is_stream = source.queue == TASK_OUTCOME_STREAM
+        adapter = self._reader.cluster.adapter()
+        # Only the positions of messages are used, so masking matters only for the choice of the messages.
+        browser = adapter.browser() if selection.search and not is_stream else adapter.unmasked().browser()
+        return browser.scan(
+            (self._reader.vhost, source.queue),
+            selection,
+            count=count,
+            max_bytes=MAX_OUTCOME_BYTES if is_stream else 0,
+            newest_first=True,
+            resume_at=resume_at,
+        )
+
+    def _scan_open_runs(self, source: _Source, end: int | None, count: int) -> ScanPage:
+        if source.queue not in self._held_rows:
+            self._held_rows[source.queue] = self._find_held_messages(source)
+        rows = [row for row in self._held_rows[source.queue] if end is None or row["position"] < end]
+        page = rows[:count]
+        return ScanPage(
+            page, page[-1]["position"] if len(rows) > count else None, len(page), len(rows) - len(page)
+        )
+
+    def _find_held_messages(self, source: _Source) -> list[Message]:
+        """Return the messages that may be running, newest first. A task that is only prefetched is unacked."""
+        open_runs = self._reader.open_runs
+        started = {
+            task_id for task_id, runs in open_runs.items() if any(item.run.is_running for item in runs)
+        }
+        browser = self._reader.cluster.adapter().unmasked().browser()
+        key = self._reader.vhost, source.queue
+        rows = [
+            *find_by_task_id(browser, key, source.selection, started, 0),
+            *find_by_task_id(
+                browser, key, replace(source.selection, outcomes=_ACKED), open_runs.keys() - started, 0
+            ),
+        ]
+        return sorted(rows, key=lambda row: row["position"], reverse=True)
+
+    def accept(self, key: QueueKey, messages: dict[Hit, Message]) -> dict[Hit, Entry]:
+        source = self._sources[key]
+        if source.queue == TASK_OUTCOME_STREAM:
+            entries = self._join_outcomes(messages)
+        else:
+            places = {hit: Place(source.queue, hit.position) for hit in messages}
+            tasks = self._find_tasks(list(places.values()))
+            entries = {
+                hit: tasks[place]
+                for hit, place in places.items()
+                if place in tasks and self._choose_candidate(tasks[place]) == (source.kind, place)
+            }
+        return {hit: entry for hit, entry in entries.items() if self._filter.matches(entry)}
+
+    def _find_tasks(self, places: Sequence[Place]) -> dict[Place, Task]:
+        return self._reader.find_at(places) if places else {}
+
+    def _join_outcomes(self, rows: dict[Hit, Message]) -> dict[Hit, Entry]:
+        outcomes = {hit: outcome for hit, row in rows.items() if (outcome := decode_outcome(row)) is not None}
+        tasks = self._find_tasks(
+            [Place(item.queue, item.position) for item in outcomes.values() if item.queue]
+        )
+        entries: dict[Hit, Entry] = {}
+        for hit, outcome in outcomes.items():
+            place = Place(outcome.queue, outcome.position)
+            if not outcome.queue and self._reader.can_read_vhost:
+                entries[hit] = mask_outcome(self._reader.mask, outcome)
+            elif place in tasks and self._is_listed_for(tasks[place], outcome):
+                entries[hit] = tasks.pop(place)
+        return entries
+
+    def _is_listed_for(self, task: Task, outcome: Outcome) -> bool:
+        decisive = task.last.outcome
+        if decisive is None or decisive.run != outcome.run:
+            return False
+        return self._choose_candidate(task) == (Kind.OUTCOMES, Place(outcome.queue, outcome.position))
+
+    def _choose_candidate(self, task: Task) -> tuple[Kind, Place]:
+        """Return the one source and message for which ``task`` is listed."""
+        last = task.last
+        prefers_copy = self._filter.state in FAILED_STATES or self._filter.is_unresolved
+        if last.copy is not None and (last.copy.is_original_gone or prefers_copy):
+            return Kind.COPIES, last.copy.place
+        if Kind.OUTCOMES in self._kinds and last.outcome is not None and last.reason != "by_broker":
+            return Kind.OUTCOMES, last.message.place
+        # A running task has a worker exactly if it has an open run.
+        is_held = Kind.OPEN_RUNS in self._kinds and bool(last.worker)
+        return Kind.OPEN_RUNS if is_held else Kind.MESSAGES, last.message.place
+
+    def read_page(self) -> list[Entry]:
+        """Return the entries of all ``hits``, newest first."""
+        entries: dict[Hit, Entry] = {}
+        for key, hits in self.group_hits(self.hits).items():
+            entries |= self.read_entries(key, hits)
+        return [entries[hit] for hit in sorted(entries, reverse=True)]
+
+    def read_entries(self, key: QueueKey, hits: Sequence[Hit]) -> dict[Hit, Entry]:
+        """Return the entries of ``hits``. Those of earlier requests are read again, if they still match."""
+        entries = {hit: self.matches[hit] for hit in hits if hit in self.matches}
+        missing = {hit.position: hit for hit in hits if hit not in entries}
+        selection = MessageSelection(history=True, positions=tuple(sorted(missing)))
+        resume_at = None
+        while missing:
+            page = self._read(self._sources[key], selection, len(missing), resume_at)
+            entries |= self.accept(key, {missing[row["position"]]: row for row in page.messages})
+            if (resume_at := page.resume_at) is None:
+                break
+        return entries
