@@ -13,7 +13,7 @@ from playwright.sync_api import Page, expect
 from brokers.embedded.supervisor.node_exits import ExitRecorder
 from tests.browser.clicks import at_most_clicks
 from tests.browser.conftest import Console, sign_in
-from tests.celery_client import TRACE_ID, dead_letter_tasks
+from tests.celery_client import TRACE_ID, dead_letter_tasks, send_task
 
 pytestmark = pytest.mark.slow
 
@@ -38,6 +38,30 @@ def test_find_the_failing_task_and_its_trace(console: Console, page: Page) -> No
         expect(page.locator(".message-task")).to_contain_text("ETA")
         link = page.get_by_role("link", name=TRACE_ID)
         expect(link).to_have_attribute("href", f"https://traces.example/trace/{TRACE_ID}")
+
+
+def test_the_list_of_tasks_is_live_until_a_row_is_selected(console: Console, page: Page) -> None:
+    port = console.cluster.node("node1").amqp
+    with pika.BlockingConnection(pika.ConnectionParameters("127.0.0.1", port)) as connection:
+        connection.channel().queue_declare("live-tasks", durable=True)
+    send_task(port, "live-tasks", "shop.later", countdown=3600)
+    sign_in(page, console, "operator")
+    page.clock.install()
+    page.goto(f"{console.url}/clusters/local/tasks/?vhost=/&queue=live-tasks")
+    rows = page.locator(".task-row")
+    expect(rows).to_contain_text(["scheduled"])
+    send_task(port, "live-tasks", "shop.now", args=[4711])
+    page.clock.fast_forward("01:00")
+    expect(rows).to_contain_text(["4711", "shop.later"])
+    rows.first.get_by_role("checkbox").check()
+    page.mouse.move(0, 0)
+    requests: list[str] = []
+    page.on("request", lambda request: requests.append(request.url))
+    page.clock.fast_forward("01:00")
+    expect(page.get_by_role("button", name="Retry…")).to_be_hidden()
+    page.get_by_role("button", name="Revoke…").click()
+    expect(page.locator("#dialog")).to_contain_text("Revoke tasks of live-tasks")
+    assert [url for url in requests if "&live=" in url] == []
 
 
 def test_find_the_exception_in_an_error_queue(console: Console, page: Page) -> None:

@@ -19,6 +19,7 @@ from django.test import Client
 from django.utils import timezone
 
 from brokers.adapters.interfaces.messages import TASK_FAILURE_HEADER, Message
+from brokers.adapters.interfaces.retained import Timeline
 from brokers.domain.console_queues import FAILED_TASK_QUEUE_PREFIX, TASK_OUTCOME_STREAM
 from brokers.domain.errors import ClusterUnavailable
 from brokers.features.celery_tasks.checkpoint import Checkpoint
@@ -35,6 +36,7 @@ from mqconsole.accounts.models import ApiToken, User
 from mqconsole.audit.models import Event as AuditEvent
 from tests.console.fakes.clients import connection, consumer
 from tests.console.fakes.cluster import FakeCluster, queue
+from tests.console.fakes.dead_letters import FakeDeadLetters
 from tests.console.fakes.messages import message
 from tests.timeouts import until
 
@@ -128,7 +130,9 @@ class Tasks:
 
 
 @pytest.fixture
-def tasks(row: Cluster, fake: FakeCluster) -> Tasks:
+def tasks(row: Cluster, fake: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> Tasks:
+    monkeypatch.setattr(fake, "retained", lambda: Mock(timeline=lambda _key: Timeline([])), raising=False)
+    monkeypatch.setattr(fake, "dead_letters", FakeDeadLetters, raising=False)
     return Tasks(row, fake)
 
 
