@@ -192,8 +192,9 @@ class TaskList(MergedScan[Entry]):
             name for name in queues if name in self._existing and name not in reader.queues_without_history
         ]
         has_outcomes = reader.subscription is not None
-        if state in ENDED_STATES and has_outcomes and not wanted.is_search:
-            yield _Source(Kind.OUTCOMES, TASK_OUTCOME_STREAM, self._select_outcomes(wanted.queue or None))
+        if state in ENDED_STATES and not wanted.is_search:
+            if has_outcomes:
+                yield _Source(Kind.OUTCOMES, TASK_OUTCOME_STREAM, self._select_outcomes(wanted.queue or None))
             broker_states = list_broker_states(state) if reader.has_index else ()
             if broker_states:
                 yield from (

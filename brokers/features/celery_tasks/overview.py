@@ -25,7 +25,7 @@ class Coverage:
 
     is_followed: bool
     error: str
-    """Why the collector is not connected."""
+    """Why the collector is not connected. It can name any queue, so a limited role does not get it."""
     read_until: float | None
     """All earlier events have been processed. None before the collector's first checkpoint."""
     is_behind: bool
@@ -47,7 +47,9 @@ def describe_coverage(reader: TaskReader) -> Coverage:
     workers = [worker for worker in reader.checkpoint.tracker.workers.values() if worker.gone_at is None]
     return Coverage(
         is_followed=subscription is not None,
-        error="" if subscription is None else str(subscription.error),
+        error=str(subscription.error)
+        if subscription is not None and scope.includes_vhost(reader.vhost)
+        else "",
         read_until=reader.checkpoint.read_until or None,
         is_behind=subscription is not None and reader.observation.read_until is None,
         gaps=statistics.gaps,

@@ -93,7 +93,8 @@ class TaskReader:
 
     def __post_init__(self) -> None:
         # The checkpoint is read before any outcome, so that a run is in at least one of them.
-        self.subscription = self.cluster.task_subscriptions.filter(vhost=self.vhost).first()
+        subscriptions = self.cluster.task_subscriptions.filter(vhost=self.vhost)
+        self.subscription = subscriptions.first() if self.cluster.scope.overlaps_vhost(self.vhost) else None
         self.checkpoint = Checkpoint.load(self.subscription)
         self.mask = self.cluster.masking.mask_for(self.vhost)
         self._adapter = self.cluster.adapter().unmasked()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import cached_property
 from typing import Any, Final
 
 from django.http import QueryDict
@@ -29,11 +30,12 @@ class WorkersPage(PollingPage):
     poll_interval_s = 3.0
 
     def clean(self, query: QueryDict) -> dict[str, str]:
-        return {"vhost": choose_vhost(self.cluster, query.get("vhost", ""))}
+        requested = query.get("vhost", "")
+        return {"vhost": choose_vhost(self.cluster, requested)} if requested else {}
 
-    @property
+    @cached_property
     def vhost(self) -> str:
-        return self.params["vhost"]
+        return self.params.get("vhost") or choose_vhost(self.cluster, "")
 
     def disclosed_queue(self) -> QueueKey | None:
         return (self.vhost, ALL_QUEUES) if self.cluster.read_scope.overlaps_vhost(self.vhost) else None
