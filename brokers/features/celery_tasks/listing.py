@@ -206,6 +206,8 @@ class TaskList(MergedScan[Entry]):
             return
         if state in QUEUED_STATES and reader.has_index:
             messages = replace(messages, history=False)
+        if state == "scheduled" and not reader.mask:  # The broker can skip the messages without an ETA.
+            messages = _add_terms(messages, {"eta": "*-*"})
         yield from (_Source(Kind.MESSAGES, name, messages) for name in queues)
         can_be_unmatched = state in (None, "unknown", *ENDED_STATES) and not wanted.queue
         # A search of the stored outcomes could reveal their masked texts.
@@ -300,7 +302,11 @@ class TaskList(MergedScan[Entry]):
         if source.queue == TASK_OUTCOME_STREAM:
             entries = self._join_outcomes(messages)
         else:
-            places = {hit: Place(source.queue, hit.position) for hit in messages}
+            places = {
+                hit: Place(source.queue, hit.position)
+                for hit, row in messages.items()
+                if self._may_match(row)
+            }
             tasks = self._find_tasks(list(places.values()))
             entries = {
                 hit: tasks[place]
@@ -308,6 +314,12 @@ class TaskList(MergedScan[Entry]):
                 if place in tasks and self._choose_candidate(tasks[place]) == (source.kind, place)
             }
         return {hit: entry for hit, entry in entries.items() if self._filter.matches(entry)}
+
+    def _may_match(self, row: Message) -> bool:
+        """Return False if the headers rule out the state. That saves reading the tasks of a whole backlog."""
+        return (
+            self._filter.state != "retrying" or row.get("masked", False) or row["headers"].get("retries") != 0
+        )
 
     def _find_tasks(self, places: Sequence[Place]) -> dict[Place, Task]:
         return self._reader.find_at(places) if places else {}

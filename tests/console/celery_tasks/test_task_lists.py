@@ -31,12 +31,13 @@ from brokers.features.celery_tasks.reader import TaskReader
 from brokers.features.celery_tasks.statistics import EventGap, TaskStatistics
 from brokers.features.celery_tasks.tasks import TASK_STATES, Task
 from brokers.features.messages.merge import Progress
+from brokers.framework.live.page import Renderer
+from brokers.framework.ui.base import resolve_live_page
 from brokers.models import Cluster, MaskingRule, RoleLimit
 from mqconsole.accounts.models import ApiToken, User
 from mqconsole.audit.models import Event as AuditEvent
 from tests.console.fakes.clients import connection, consumer
 from tests.console.fakes.cluster import FakeCluster, queue
-from tests.console.fakes.dead_letters import FakeDeadLetters
 from tests.console.fakes.messages import message
 from tests.timeouts import until
 
@@ -132,7 +133,9 @@ class Tasks:
 @pytest.fixture
 def tasks(row: Cluster, fake: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> Tasks:
     monkeypatch.setattr(fake, "retained", lambda: Mock(timeline=lambda _key: Timeline([])), raising=False)
-    monkeypatch.setattr(fake, "dead_letters", FakeDeadLetters, raising=False)
+    monkeypatch.setattr(
+        fake, "dead_letters", lambda: Mock(groups=lambda _key: Mock(groups=()), messages={}), raising=False
+    )
     return Tasks(row, fake)
 
 
@@ -379,6 +382,22 @@ def test_a_message_has_the_state_of_its_attempt(
     assert list_states("hello.dead") == [None]
     monkeypatch.setattr(TaskReader, "load", Mock(side_effect=ClusterUnavailable("no leader")))
     assert list_states("hello") == [None, "unknown", "unknown"]
+
+
+def test_the_live_parts_render_without_a_request(tasks: Tasks, create_user: Callable[[str], User]) -> None:
+    tasks.run("a", "failed")
+    for number in range(6):
+        tasks.send(str(number))
+        tasks.hear("task-started", uuid=str(number))
+    tasks.save()
+    admin = create_user("admin")
+    for url, text in (
+        (WORKERS, "and 1 more"),
+        ("/clusters/local/queues/~2F/hello/", "1 failed or lost task"),
+    ):
+        page = resolve_live_page(url, admin)
+        page.is_blocking = True
+        assert text in "".join(Renderer(page).render_all())
 
 
 def test_a_worker_has_a_state_with_or_without_events(tasks: Tasks, operator: Client) -> None:
