@@ -22,7 +22,7 @@ from brokers.domain.errors import NotFound
 from brokers.domain.types import Queue
 from brokers.features.celery_tasks.checkpoint import Checkpoint
 from brokers.features.celery_tasks.events import TRUNCATION_MARK
-from brokers.features.celery_tasks.failures import TaskFailure, find_failures
+from brokers.features.celery_tasks.failures import TaskFailure
 from brokers.features.celery_tasks.messages import (
     IDENTITY_BYTES,
     PAGE_SIZE,
@@ -150,9 +150,17 @@ class TaskReader:
 
     def get(self, place: Place) -> Task:
         """Return the task whose attempt or copy is at ``place``. Raises ``NotFound`` if there is none."""
-        if (task := self.find_at([place]).get(place)) is None:
+        return self.list_calls(place)[0]
+
+    def list_calls(self, place: Place) -> list[Task]:
+        """Like ``get``, followed by the other calls with the same ID, oldest first."""
+        messages = list(self.read_messages([place]))
+        loaded = self.load({message.task_id for message in messages}, known=messages)
+        calls = [task for tasks in loaded.values() for task in tasks]
+        calls.sort(key=lambda task: not task.includes(place))
+        if not calls or not calls[0].includes(place):
             raise NotFound(_("This message is not stored anymore, or is not a Celery task."))
-        return task
+        return self.apply_mask(calls)
 
     def find_at(self, places: Collection[Place]) -> dict[Place, Task]:
         """Return the tasks of the messages at ``places``. Other messages are left out."""
@@ -209,6 +217,35 @@ class TaskReader:
             except (NotFound, HistoryNotEnabled):
                 continue
 
+    def find_copies(
+        self, task_ids: Collection[str], id_field: str = "task_id", max_bytes: int = IDENTITY_BYTES
+    ) -> Iterator[TaskMessage]:
+        """Like ``find_messages``, for the failed-task queues."""
+        selection = MessageSelection(history=True, id_field=id_field)
+        # On RabbitMQ, each search of a queue would consume and requeue all of its messages.
+        for queue in self.failed_task_queues if self.has_index else ():
+            rows = find_by_task_id(self._browser, (self.vhost, queue), selection, task_ids, max_bytes)
+            try:
+                yield from parse_messages(queue, rows)
+            except NotFound:
+                continue
+
+    def search_messages(
+        self, selection: MessageSelection, max_bytes: int, timeout_s: float
+    ) -> Iterator[TaskMessage]:
+        """Yield the unmasked task messages that a search finds. ``timeout_s`` applies to each readable queue."""
+        for queue in self.task_queues:
+            deadline = clock.monotonic() + timeout_s
+            pages = self._browser.pages((self.vhost, queue), selection, count=PAGE_SIZE, max_bytes=max_bytes)
+            try:
+                for page in pages:
+                    yield from parse_messages(queue, page.messages)
+                    if page.resume_at is not None and clock.monotonic() > deadline:
+                        self.is_complete = False
+                        break
+            except (NotFound, HistoryNotEnabled):
+                continue
+
     def load(self, task_ids: Collection[str], known: Iterable[TaskMessage] = ()) -> dict[str, list[Task]]:
         """Return the unmasked calls with each of ``task_ids``. ``known`` are messages that were read already."""
         if not task_ids:
@@ -223,7 +260,7 @@ class TaskReader:
         outcomes = defaultdict(
             list, find_outcomes(self._browser, self.vhost, task_ids, max(0, since) or None)
         )
-        copy_by_place = self._attach_copies([*copies, *self._find_copies(task_ids)], originals, outcomes)
+        copy_by_place = self._attach_copies([*copies, *self.find_copies(task_ids)], originals, outcomes)
         attempts = defaultdict[str, list[Attempt]](list)
         for place, message in originals.items():
             runs = list_valid_runs(message, outcomes[message.task_id])
@@ -235,18 +272,6 @@ class TaskReader:
     @cached_property
     def open_runs(self) -> dict[str, list[OpenRun]]:
         return index_open_runs(self.checkpoint.tracker)
-
-    def _find_copies(self, task_ids: Collection[str]) -> Iterator[TaskMessage]:
-        # On RabbitMQ, each search of a queue would consume and requeue all of its messages.
-        for queue in self.failed_task_queues if self.has_index else ():
-            try:
-                rows = [
-                    row
-                    for row, _ in find_failures(self._adapter, (self.vhost, queue), task_ids, history=True)
-                ]
-            except NotFound:
-                continue
-            yield from parse_messages(queue, rows)
 
     def _attach_copies(
         self,

@@ -2,13 +2,14 @@
 
 from django.urls import path
 
-from brokers.features.celery_tasks.views import dialogs, task_list, worker_list
+from brokers.features.celery_tasks.views import detail, dialogs, task_list, worker_list
 from brokers.framework.ui.base import view_for_page
 
 urlpatterns = [
     path("tasks/", task_list.TaskListView.as_view(), name="tasks"),
     path("tasks/choose-queue/", task_list.ChooseQueueView.as_view(), name="tasks-choose-queue"),
     path("tasks/workers/", view_for_page(worker_list.WorkersPage), name="task-workers"),
+    path("tasks/<name:vhost>/<name:name>/<int:position>/", detail.TaskView.as_view(), name="task"),
     path("task-events/<name:vhost>/follow/", dialogs.FollowTasksView.as_view(), name="tasks-follow"),
     path("task-events/<name:vhost>/unfollow/", dialogs.UnfollowTasksView.as_view(), name="tasks-unfollow"),
     path(

@@ -1,0 +1,127 @@
+"""The page of one task."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, Final
+
+from django.http import HttpRequest, HttpResponse
+from django.utils.crypto import salted_hmac
+from django.utils.translation import gettext as _
+from django.utils.translation import gettext_lazy, pgettext_lazy
+
+from brokers.features.celery_tasks.arguments import Arguments, read_arguments
+from brokers.features.celery_tasks.messages import Place
+from brokers.features.celery_tasks.outcomes import Outcome
+from brokers.features.celery_tasks.reader import TaskReader
+from brokers.features.celery_tasks.statistics import EventGap, load_statistics
+from brokers.features.celery_tasks.tasks import Task, TaskState
+from brokers.features.celery_tasks.views.labels import REASON_TEXTS, STATE_STYLES, StateLabel, label_state
+from brokers.features.celery_tasks.views.timeline import list_attempt_rows
+from brokers.features.celery_tasks.workflow_search import GROUP_WINDOW_S, MAX_BODY_BYTES, find_workflow
+from brokers.features.celery_tasks.workflows import OPEN_STATES, Workflow
+from brokers.features.messages.views.traces import Label, TraceStyle
+from brokers.framework.ui.base import QueueView
+
+MAX_OTHER_CALLS: Final = 20
+_STEP_LABELS: Final[Mapping[str, StateLabel]] = {
+    **{state: StateLabel(style) for state, style in STATE_STYLES.items()},
+    "not_sent": StateLabel(TraceStyle("plain", "×", pgettext_lazy("task", "not sent"))),  # noqa: RUF001
+    "pending": StateLabel(TraceStyle("plain", "…", pgettext_lazy("task", "not sent yet"))),
+    "not_found": StateLabel(TraceStyle("plain", "?", pgettext_lazy("task", "no message found"))),
+}
+_STATE_TEXTS: Final[Mapping[TaskState, Label]] = {
+    "scheduled": gettext_lazy("It will run at its ETA."),
+    "waiting": gettext_lazy("No worker has started it yet."),
+    "running": gettext_lazy("A worker is running it."),
+    "retrying": gettext_lazy("It is waiting for its next attempt."),
+    "succeeded": gettext_lazy("Its worker has reported success."),
+    "failed": gettext_lazy("Its worker has reported a failure. Celery will not retry it."),
+    "expired": gettext_lazy("It expired before a worker started it."),
+    "revoked": gettext_lazy("It was revoked, so its worker discarded or stopped it."),
+    "lost": gettext_lazy(
+        "Its worker has gone without reporting a result. It may have done part of its work."
+    ),
+    "unknown": "",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class OtherCall:
+    task: Task
+    label: StateLabel
+
+
+class TaskView(QueueView):
+    """The task whose attempt or copy is at the position in the URL."""
+
+    template = "celery_tasks/task.html"
+    section = "tasks"
+
+    def get(self, request: HttpRequest, **kwargs: str) -> HttpResponse:
+        vhost, queue = self.key
+        place = Place(queue, int(self.names["position"]))
+        reader = TaskReader.open(self.cluster, vhost)
+        task, *others = reader.list_calls(place)
+        is_complete = reader.is_complete
+        workflow = find_workflow(reader, place)
+        version = _hash_states([task, *others], workflow)
+        if request.GET.get("shown") == version:
+            return HttpResponse(
+                status=204
+            )  # Polling discloses nothing new, so it does not fill the audit log.
+        return self.show(
+            version=version,
+            task=task,
+            label=label_state(task),
+            explanation=REASON_TEXTS[task.reason] or _STATE_TEXTS[task.state],
+            gaps=_list_gaps(reader, task),
+            is_complete=is_complete,
+            arguments=_load_arguments(reader, task),
+            rows=list_attempt_rows(task, reader.observation.now),
+            failure=_find_failure(task),
+            other_calls=[OtherCall(other, label_state(other)) for other in others[-MAX_OTHER_CALLS:]],
+            other_count=len(others),
+            workflow=workflow,
+            group_window_s=GROUP_WINDOW_S,
+            step_labels=_STEP_LABELS,
+            can_revoke=task.state in OPEN_STATES,
+            is_live=task.state in OPEN_STATES or task.reason == "behind" or (workflow and workflow.is_open),
+            title=task.last.message.task.name,
+        )
+
+    @property
+    def base_context(self) -> dict[str, Any]:
+        return super().base_context | {"title": _("Task")}
+
+
+def _hash_states(calls: Sequence[Task], workflow: Workflow | None) -> str:
+    attempts = [
+        (attempt.state, attempt.reason, attempt.started_at, attempt.copy)
+        for task in calls
+        for attempt in task.attempts
+    ]
+    steps = [(step.state, step.place) for step in workflow.roots.list_steps()] if workflow else []
+    return salted_hmac("task-page", repr((attempts, steps)), algorithm="sha256").hexdigest()[:16]
+
+
+def _load_arguments(reader: TaskReader, task: Task) -> Arguments:
+    for message in reader.read_messages([task.place], MAX_BODY_BYTES):
+        return read_arguments(message, reader.mask_message(message))
+    return Arguments(task.last.message.task.args, task.last.message.task.kwargs)
+
+
+def _find_failure(task: Task) -> Outcome | None:
+    """Return the newest run with an exception."""
+    runs = [run for attempt in task.attempts for run in attempt.runs if run.exception or run.traceback]
+    return runs[-1] if runs else None
+
+
+def _list_gaps(reader: TaskReader, task: Task) -> list[EventGap]:
+    """Return the gaps in the events that can explain why the state is unknown."""
+    if task.state != "unknown" or reader.subscription is None:
+        return []
+    since = task.last.message.row["at"] or 0
+    gaps = [gap for gap in load_statistics(reader.subscription).gaps if gap.end >= since]
+    return gaps[:1] if task.reason in ("gap", "no_events", "not_reported") else []
