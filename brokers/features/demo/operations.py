@@ -15,6 +15,7 @@ from brokers import models
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.topology import PolicyRow
 from brokers.backup_storage.store import Store
+from brokers.domain.console_queues import is_console_queue
 from brokers.domain.counts import UNKNOWN
 from brokers.domain.effects import Effect
 from brokers.domain.errors import ClusterError, RequestRejected
@@ -179,7 +180,7 @@ class StopDemo(DemoOperation[StopDemoResult]):
             )
             queues = cluster.snapshot().queues
             names = {
-                queue.name for queue in queues if queue.vhost == shop.VHOST and not queue.is_task_event_queue
+                queue.name for queue in queues if queue.vhost == shop.VHOST and not is_console_queue(queue.name)
             }
             if foreign_queues := sorted(names - shop.QUEUES.keys()):
                 warnings.append(

@@ -82,6 +82,7 @@ class _CeleryProcess:
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._process: subprocess.Popen[bytes] | None = None
+        self._has_started = False
 
     def ensure_running(self) -> None:
         if self._process is not None:
@@ -104,6 +105,9 @@ class _CeleryProcess:
             str(Path(__file__).with_name("celery_app.py")),
             shop.RECEIPTS,
         ]
+        if not self._has_started:
+            command.append("--crash")  # The demo shows one lost task.
+        self._has_started = True
         environment = {
             name: value for name, value in os.environ.items() if not name.startswith(("CELERY_", "DJANGO_"))
         }
