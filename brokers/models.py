@@ -320,7 +320,7 @@ class Operation(models.Model):
     VARIANT_SUFFIX = "-selected"
     """Ends the ``kind`` of an operation that older workers must not run. See ``MessageOperation``."""
     ID_VARIANT_SUFFIX = "-by-id"
-    """Likewise for a selection by ID, which the workers of 1.0.0 would ignore."""
+    """Likewise for what the workers of 1.0.0 would misread: a selection by ID, or one of failed tasks."""
     VARIANT_SUFFIXES = (VARIANT_SUFFIX, ID_VARIANT_SUFFIX)
     OPEN_STATES = (State.PLANNED, State.CONFIRMED, State.RUNNING, State.PAUSED)
     """The states of an operation that has not finished."""
@@ -807,7 +807,7 @@ class TaskSubscription(models.Model):
 
 
 class FailedTask(models.Model):
-    """The latest failure of a Celery task. Show it to users only through ``TaskRecords``, which masks it."""
+    """A failure that release 1.0.0 has stored. The collector moves it into a failed-task queue."""
 
     class State(models.TextChoices):
         FAILED = "failed"

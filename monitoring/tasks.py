@@ -12,6 +12,7 @@ from django.db.models import Exists, OuterRef, QuerySet
 from django.utils import timezone
 from kombu.exceptions import OperationalError
 
+from brokers.features.celery_tasks.retention import discard_old_failures
 from brokers.features.messages import uploads
 from brokers.features.messages.operations import export
 from brokers.features.retention.operations import retention_period
@@ -75,9 +76,10 @@ def delete_expired_records() -> None:
     """Delete expired exports, uploads, events, failed tasks, alerts, notifications, silences and windows."""
     logger.info("deleted %d old exports", export.delete_expired())
     before = timezone.now() - retention_period("events")
+    failed_before = timezone.now() - retention_period("failed_tasks")
     for expired in (
         Event.objects.filter(started__lt=before),
-        FailedTask.objects.filter(failed__lt=timezone.now() - retention_period("failed_tasks")),
+        FailedTask.objects.filter(failed__lt=failed_before),
         Alert.objects.filter(resolved__lt=before),
         sender.expired_notifications(before),
         _superseded_changes(before),
@@ -86,7 +88,8 @@ def delete_expired_records() -> None:
     ):
         if count := delete_in_batches(expired):
             logger.info("deleted %d old %s", count, expired.model._meta.verbose_name_plural)
-    # Last, because the backup store may be unreachable.
+    # Last, because a cluster or the backup store may be unreachable.
+    logger.info("discarded %d old failed tasks", discard_old_failures(failed_before.timestamp()))
     logger.info("deleted %d old uploads", uploads.delete_expired())
 
 

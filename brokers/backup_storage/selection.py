@@ -31,14 +31,16 @@ def describe_selection(selection: Selection) -> str:
 class BackupScope:
     """Decides which queues and delayed exchanges a backup of ``selection`` includes.
 
-    The console's internal queues are excluded, so that its tasks do not run again after a restore.
+    The console's internal queues are excluded, so that its tasks do not run again after a restore. So are the
+    task streams.
     """
 
     def __init__(self, selection: Selection) -> None:
         self._keys = None if selection is None else {tuple(key) for key in selection}
 
     def includes_queue(self, queue: Queue) -> bool:
-        return not queue.is_internal and (self._keys is None or queue.key in self._keys)
+        is_own = queue.is_internal or queue.is_task_stream
+        return not is_own and (self._keys is None or queue.key in self._keys)
 
     def includes_delayed(self, exchange: DelayedExchange) -> bool:
         return self._keys is None or (exchange.vhost, exchange.name, DELAYED) in self._keys

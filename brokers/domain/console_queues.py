@@ -14,6 +14,11 @@ from brokers.embedded.engine.core.metadata.topology import DELETED_PREFIX
 TASK_EVENT_QUEUE_PREFIX: Final = "celeryev.mqconsole-"
 TASK_EVENT_STREAM: Final = f"{TASK_EVENT_QUEUE_PREFIX}events"
 TASK_OUTCOME_STREAM: Final = "mqconsole-task-outcomes"
+TASK_STREAM_PREFIXES: Final = (TASK_EVENT_QUEUE_PREFIX, TASK_OUTCOME_STREAM)
+"""These queues hold derived data that refers to positions in one cluster, so they are never backed up or moved.
+
+A failed-task queue, in contrast, is treated like an application's queue.
+"""
 FAILED_TASK_QUEUE_PREFIX: Final = "mqconsole-failed-"
 """Followed by a queue's name, this names the queue with the copies of its failed and lost Celery tasks."""
 HISTORY_STREAM_PREFIX: Final = "mqconsole-history-"
@@ -31,6 +36,10 @@ def is_console_vhost(vhost: str) -> bool:
 
 def is_console_queue(name: str) -> bool:
     return name.startswith(_RESERVED_PREFIXES)
+
+
+def is_task_stream(name: str) -> bool:
+    return name.startswith(TASK_STREAM_PREFIXES)
 
 
 def find_failed_task_source(name: str) -> str | None:

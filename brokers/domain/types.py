@@ -7,7 +7,7 @@ from dataclasses import dataclass, field, replace
 from typing import Literal, Self
 
 from brokers.domain.console_queues import (
-    TASK_EVENT_QUEUE_PREFIX,
+    is_task_stream,
     TASK_OUTCOME_STREAM,
     find_failed_task_source,
 )
@@ -142,9 +142,8 @@ class Queue(rows.Queue):
         return count if self.state == "running" else count + UNKNOWN
 
     @property
-    def is_task_event_queue(self) -> bool:
-        """True if the console reads Celery's task events from this queue."""
-        return self.exclusive and self.name.startswith(TASK_EVENT_QUEUE_PREFIX)
+    def is_task_stream(self) -> bool:
+        return is_task_stream(self.name)
 
     @property
     def mqtt_role(self) -> Literal["sessions", "retained", ""]:
@@ -231,7 +230,7 @@ class Queue(rows.Queue):
             "maxlen": self.max_length in (0, 1),  # The queue holds only the latest value.
             "expired": self.exclusive or self.auto_delete or bool(self.mqtt_role),  # Such as Celery's events.
         }
-        if self.is_task_event_queue:
+        if self.is_task_stream:
             return {}  # The task pages show these losses as gaps.
         by_count = sorted(self.discarded.items(), key=lambda item: -item[1])
         return {reason: count for reason, count in by_count if not is_intended.get(reason)}

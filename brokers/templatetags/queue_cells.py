@@ -67,7 +67,7 @@ def _dead_letters(slug: str, dead_letters: DeadLetterCount) -> SafeString:
     queue = dead_letters.queue
     if not (count and queue):
         return _number(count)
-    url = reverse(dead_letters.url_name, args=(slug, *queue))
+    url = reverse("dead-letter-queue", args=(slug, *queue))
     bound = "≤ " if dead_letters.is_shared else ""
     return _numeric(
         format_html('<span title="{}"><a href="{}">{}{}</a></span>', queue[1], url, bound, abbreviate(count))

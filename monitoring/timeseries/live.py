@@ -157,7 +157,7 @@ def queue_values(queue: Queue, node_count: int, draining: Container[str] = ()) -
     health = {"has_leader": float(queue.led), "quorum": float(queue.state != "no-quorum")}
     if queue.replicated:
         health |= _replica_values(queue, node_count, draining)
-    if queue.is_internal or queue.is_task_event_queue:
+    if queue.is_internal or queue.is_task_stream:
         return health  # An internal queue's traffic must not count toward the cluster's totals.
     metrics = health | {
         name: float(value)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import asdict
 from datetime import datetime
 from typing import Final
 
@@ -21,7 +22,9 @@ router: Final = Router(tags=["Clusters"])
 class FailedTaskDetail(ResponseSchema):
     """The latest failure of a task. Texts are shortened and masked, and empty if they are unknown."""
 
-    id: int = Field(description="The `failure` or `group` of the operation `retry-tasks`.")
+    id: int = Field(
+        description="The position in the failed-task queue, and the `failure` or `group` of `retry-tasks`."
+    )
     task_id: str
     name: str
     args: str
@@ -32,8 +35,8 @@ class FailedTaskDetail(ResponseSchema):
     exception: str
     traceback: str
     failed: datetime
-    state: str = Field(description="`failed`, `retried` or `succeeded`.")
-    other_queues: list[str] | None = Field(description="Other queues that the task can have come from.")
+    state: str = Field(description="`failed`, `retried` or `succeeded`. RabbitMQ keeps only the first kind.")
+    other_queues: list[str] | None = Field(description="Always null, because the queue is known.")
 
 
 class QueueTasks(ResponseSchema):
@@ -47,7 +50,7 @@ class FailureFilter(BaseModel):
     group: int | None = Field(
         None, description="Only failures with the task name and exception type of this ID."
     )
-    before: int | None = Field(None, description="Only failures with a lower ID.")
+    before: int | None = Field(None, description="Only failures that are older than the one with this ID.")
     limit: int = Field(20, ge=1, le=100)
 
 
@@ -67,5 +70,5 @@ def get_queue_tasks(
         is_followed=records.subscription is not None,
         tasks=records.list_tasks(name),
         gaps=records.statistics.gaps,
-        failures=[FailedTaskDetail.model_validate(failure) for failure in failures],
+        failures=[FailedTaskDetail(**asdict(failure), other_queues=None) for failure in failures],
     )

@@ -245,7 +245,7 @@ def test_every_message_transfer_operation_is_covered() -> None:
         if isinstance(kind, MessageTransfer)
     }
     migrations = {"migrate-vhost", "roll-back-migration"}  # test_migration.py keeps a ledger for these.
-    transfers.remove("retry-tasks")  # So does test_failed_tasks.py.
+    transfers -= {"retry-tasks", "retry-all-tasks"}  # So does test_task_actions.py.
     assert transfers - migrations == {kind for kind, _slug in CASES}
 
 

@@ -14,7 +14,6 @@ from io import BytesIO
 from typing import Any, Final
 from urllib.parse import quote
 
-import pika
 import pytest
 from django.test import override_settings
 from pika.exceptions import (
@@ -37,6 +36,7 @@ from brokers.embedded.supervisor.background import start_in_background, stop_in_
 from brokers.features.access.operations import find_vhost
 from brokers.features.backups.archive.runner import enable
 from brokers.features.backups.operations.scheduling import current_schedule
+from brokers.features.celery_tasks.topology import declare_failed_task_queue
 from brokers.features.dead_letters import operations as dead_letter_operations
 from brokers.features.demo import shop, traffic
 from brokers.features.messages.operations import export
@@ -280,19 +280,17 @@ def _(trial: Trial) -> None:
     trial.run(vhost=VHOST, follow=False)
 
 
-@example("retry-tasks")
+@example("retry-tasks", "retry-all-tasks", "dismiss-tasks")
 def _(trial: Trial) -> None:
-    _fill_with_history(trial)
-    with trial.channel() as channel:
-        channel.basic_publish(trial.kind, "", b"[]", pika.BasicProperties(headers={"task": "t", "id": "1"}))
-    browser = trial.adapter.browser()
-    until(
-        lambda: (browser.bound(trial.queue, MessageSelection(history=True)).end or 0) > COUNT,
-        "the task is retained",
-    )
-    trial.row.task_subscriptions.create(vhost=VHOST).failures.create(queue=trial.kind, task_id="1")
-    trial.run(vhost=VHOST, name=trial.kind)
-    assert trial.count() == COUNT + 2
+    trial.declare()
+    failed_name = declare_failed_task_queue(trial.adapter, VHOST, trial.kind)
+    for kind, params in (("retry-tasks", {"name": trial.kind}), ("retry-all-tasks", {})):
+        trial.publish(key=failed_name)
+        trial.run(kind, vhost=VHOST, **params)
+    trial.publish(key=failed_name)
+    trial.run("dismiss-tasks", vhost=VHOST, name=trial.kind)
+    assert trial.count() == 2 * COUNT
+    assert trial.count(failed_name) == 0
 
 
 @example("move-queue")
@@ -886,10 +884,11 @@ def test_each_operation_has_an_example() -> None:
     """The operations that need a standby site or an MQTT listener are tested in tests/cluster.
 
     A migration includes every virtual host, so test_replace_rabbitmq.py runs its steps on a separate cluster.
+    A revocation needs the workers of test_task_actions.py.
     """
     expected = {
         Operation.type_name_of(name)
         for name, kind in OPERATION_TYPES.items()
         if kind.required_capability not in ("standby", "mqtt") and not isinstance(kind, MigrationOperation)
     }
-    assert {kind for kinds in EXAMPLES for kind in kinds} == expected
+    assert {kind for kinds in EXAMPLES for kind in kinds} == expected - {"revoke-tasks"}

@@ -237,9 +237,10 @@ class AmqpClient:
         )
         self.call(method, methods.QueueDeclareOk)
 
-    def declare_exchange(self, exchange: str, exchange_type: str, arguments: dict[str, object]) -> None:
-        """Declare a durable exchange."""
-        method = methods.ExchangeDeclare(exchange, exchange_type, durable=True, arguments=arguments)
+    def declare_exchange(
+        self, exchange: str, exchange_type: str, arguments: dict[str, object], *, is_durable: bool = True
+    ) -> None:
+        method = methods.ExchangeDeclare(exchange, exchange_type, durable=is_durable, arguments=arguments)
         self.call(method, methods.ExchangeDeclareOk)
 
     def bind(self, queue: str, exchange: str, routing_key: str) -> None:

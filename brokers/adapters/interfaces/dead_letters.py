@@ -22,6 +22,8 @@ WHOLE_MESSAGE_BYTES: Final = 1 << 40
 
 END_POSITION: Final = 1 << 52
 """A message position that is greater than any real one, meaning "up to the end of the queue"."""
+_DEATH_HEADER_PREFIXES: Final = ("x-death", "x-first-death-", "x-last-death-")
+"""Headers that record the dead-lettering history. They cannot be edited."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,6 +56,18 @@ class RedriveTarget:
     def is_return(self) -> bool:
         """True if messages return to the queue that dead-lettered them."""
         return self.exchange is None and self.queue is None
+
+
+def editable_properties(row: Message) -> dict[str, Any]:
+    """Return the properties and headers that can be edited as JSON."""
+    headers = {
+        name: value for name, value in row["headers"].items() if not name.startswith(_DEATH_HEADER_PREFIXES)
+    }
+    properties = {
+        name: value["$time"] if isinstance(value, dict) and "$time" in value else value
+        for name, value in row["properties"].items()
+    }
+    return {**properties, "headers": headers}
 
 
 def edited_properties(properties: Mapping[str, Any], edit: Mapping[str, Any] | None) -> Mapping[str, Any]:

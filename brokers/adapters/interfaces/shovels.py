@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final, Literal, NamedTuple
 from urllib.parse import quote
 
+from brokers.domain.console_queues import TASK_STREAM_PREFIXES
 from brokers.domain.content import Definitions
 from brokers.domain.definition_items import Item, definitions_of, items_of
 from brokers.domain.errors import RequestRejected
@@ -93,17 +94,18 @@ def client_name(shovel: str) -> str:
     return f"Shovel {shovel}"
 
 
-def without_move_objects(definitions: Definitions) -> Definitions:
-    """Remove the temporary objects that the console creates to move a queue from a definitions export.
+def without_console_objects(definitions: Definitions) -> Definitions:
+    """Remove the task streams, and the temporary objects that move a queue, from a definitions export.
 
     If restored, the shovels among them would reconnect forever. The exchanges stay, because messages name them.
     """
-    kept = (item for item in items_of(definitions) if item.section == "exchanges" or not _is_for_move(item))
+    kept = (item for item in items_of(definitions) if item.section == "exchanges" or not _is_own(item))
     return definitions_of(kept, definitions)
 
 
-def _is_for_move(item: Item) -> bool:
-    return any(name.startswith(MOVE_PREFIX) for name in (item.name, item.user, item.destination))
+def _is_own(item: Item) -> bool:
+    prefixes = (MOVE_PREFIX, *TASK_STREAM_PREFIXES)
+    return any(name.startswith(prefixes) for name in (item.name, item.user, item.destination))
 
 
 class Shovels(ABC):

@@ -19,7 +19,7 @@ from django.utils import timezone
 
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.content import Content
-from brokers.adapters.interfaces.shovels import without_move_objects
+from brokers.adapters.interfaces.shovels import without_console_objects
 from brokers.backup_storage.keys import Keys
 from brokers.backup_storage.manifest import (
     DEFINITIONS_FILE,
@@ -195,7 +195,7 @@ class BackupWriter:
         ]
         if self._keys.encrypting is None and self._content.pauses_restored_links:
             definitions = mask_definitions(definitions)
-        raw = json.dumps(without_move_objects(definitions)).encode()
+        raw = json.dumps(without_console_objects(definitions)).encode()
         file = put_file(self._store, self._keys, backup.name, DEFINITIONS_FILE, raw)
         BackupQueue.objects.bulk_create(
             BackupQueue(

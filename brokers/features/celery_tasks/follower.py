@@ -22,6 +22,7 @@ from django.db import DatabaseError, connection
 from brokers.adapters.amqp.client import AmqpClient
 from brokers.domain.console_queues import TASK_EVENT_STREAM
 from brokers.domain.errors import ClusterError, TemporarilyUnavailable
+from brokers.features.celery_tasks.carry_over import CarryOver
 from brokers.features.celery_tasks.checkpoint import Checkpoint
 from brokers.features.celery_tasks.events import MAX_EVENTS_PER_MESSAGE, decode_events
 from brokers.features.celery_tasks.failures import keep_failures, withdraw_failures
@@ -29,7 +30,7 @@ from brokers.features.celery_tasks.matching import Change, Join, MessageMatcher
 from brokers.features.celery_tasks.outcomes import Outcome, publish_outcomes
 from brokers.features.celery_tasks.runs import EndedRun
 from brokers.features.celery_tasks.statistics import GapCause, load_statistics
-from brokers.features.celery_tasks.topology import declare_streams
+from brokers.features.celery_tasks.topology import declare_streams, delete_streams
 from brokers.features.celery_tasks.workers import list_connection_ids, list_worker_connections
 from brokers.framework.db import leases
 from brokers.models import TaskSubscription
@@ -115,6 +116,7 @@ class Follower:
         self._checkpoint = Checkpoint.load(subscription)
         self._statistics = load_statistics(subscription)
         self._matcher = MessageMatcher(self._cluster, self._vhost)
+        self._carry_over = CarryOver(subscription, self._cluster, self._statistics)
         self._clients: list[AmqpClient] = []
         self._queues_by_worker: dict[str, frozenset[str]] = {}
         self._inspected_until = 0.0
@@ -176,6 +178,7 @@ class Follower:
         self._store(runs)
         if not self._marker:
             checkpoint.read_until = self._marked_at
+            self._carry_over.move_batch(self._writer, checkpoint.positions)
         return leases.renew(
             TaskSubscription.objects.filter(pk=self._subscription.pk),
             LEASE_DURATION,
@@ -240,7 +243,7 @@ class Follower:
         """Record the gaps that the broker has caused, and find the connections of the workers."""
         checkpoint = self._checkpoint
         now = time.time()
-        lacked_bindings = declare_streams(self._cluster, self._vhost)
+        lacked_bindings = self._declare_streams()
         # Workers send events without confirms, so those in transit to a node end with it.
         starts = {
             node.name: now - (node.uptime or 0) if node.running else None
@@ -265,6 +268,18 @@ class Follower:
         checkpoint.positions = {
             name: position for name, position in (consumed | checkpoint.positions).items() if name in existing
         }
+
+    def _declare_streams(self) -> bool:
+        """Call ``declare_streams``, unless the virtual host is no longer followed."""
+        followed = TaskSubscription.objects.filter(cluster=self._subscription.cluster, vhost=self._vhost)
+        if not followed.exists():
+            raise TaskSubscription.DoesNotExist("The virtual host is no longer followed.")
+        try:
+            return declare_streams(self._cluster, self._vhost)
+        finally:
+            # Unfollowing deletes the row and then the streams, so one side sees what the other has left.
+            if not followed.exists():
+                delete_streams(self._cluster, self._vhost)
 
     def _record_gap(self, start: float, cause: GapCause) -> None:
         self._statistics.record_gap(start, time.time(), cause)

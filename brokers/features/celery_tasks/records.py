@@ -1,54 +1,56 @@
-"""Reads stored task statistics and failures for a user. They are scoped and masked like message bodies."""
+"""Reads the statistics and the failed tasks of one queue, in the form that the stable API has."""
 
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator
-from dataclasses import dataclass, fields, replace
+from collections import deque
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime
-from itertools import islice
-from typing import Any, Final
+from itertools import islice, takewhile
+from typing import Final, Literal, NamedTuple
 
-from django.db.models import Count, Max, Q, QuerySet
-
-from brokers.adapters.interfaces.browser import (
-    MessageSelection,
-    check_selection,
-)
-from brokers.adapters.interfaces.messages import MessageSearch
-from brokers.adapters.masked import EXCEPTION_HEADERS
-from brokers.domain.types import QueueKey
-from brokers.features.celery_tasks.events import TRUNCATION_MARK
+from brokers.adapters.interfaces.browser import MessageSelection
+from brokers.adapters.interfaces.cluster import Cluster as ClusterAdapter
+from brokers.domain.console_queues import FAILED_TASK_QUEUE_PREFIX, find_failed_task_source
+from brokers.domain.types import Queue, QueueKey
+from brokers.features.celery_tasks.failures import TaskFailure
+from brokers.features.celery_tasks.messages import IDENTITY_BYTES, PAGE_SIZE, TaskMessage, parse_messages
+from brokers.features.celery_tasks.reader import TaskReader, mask_outcome, mask_text
 from brokers.features.celery_tasks.statistics import TaskStatistics, TaskSummary, load_statistics
-from brokers.models import Cluster, FailedTask, TaskSubscription
-from brokers.text.bodies.masking import MASK, Mask
+from brokers.features.celery_tasks.tasks import Task
+from brokers.models import Cluster, TaskSubscription
+from brokers.text.bodies.masking import Mask
 
-MAX_FAILURES: Final = 10_000
-"""Failed tasks that are stored for one virtual host. The oldest are deleted first."""
-SEARCH_BATCH_SIZE: Final = 200
-MAX_GROUPS: Final = 100
-_HEADERS_BY_FIELD: Final = {
-    "task_id": ("id",),
-    "name": ("task",),
-    "args": ("argsrepr", "args"),
-    "kwargs": ("kwargsrepr", "kwargs"),
-    "worker": (),
-    **dict.fromkeys(("exception_type", "exception", "traceback"), (*EXCEPTION_HEADERS, "traceback")),
-}
-"""The texts that come from events, and the headers whose masking rules hide each of them entirely."""
+LIST_PAGE_SIZE: Final = 100
+
+FailureState = Literal["failed", "retried", "succeeded"]
+
+
+class FailedCopy(NamedTuple):
+    """An unmasked message of a failed-task queue."""
+
+    message: TaskMessage
+    failure: TaskFailure
+
+    @property
+    def failed_at(self) -> float:
+        return self.failure.failed_at_ms / 1000 or self.message.row["at"] or 0.0
+
+    @property
+    def group(self) -> tuple[str, str]:
+        return self.message.task.name, self.failure.exception_type
 
 
 @dataclass(frozen=True, slots=True)
 class MaskedFailure:
-    """The fields of a ``FailedTask``, as a user may see them."""
+    """A failed task as a user may see it. ``id`` is its position in the failed-task queue."""
 
     id: int
-    queue: str
-    other_queues: list[str] | None
     task_id: str
     name: str
     exception_type: str
-    state: str
+    state: FailureState
     failed: datetime
     worker: str
     retries: int | None
@@ -58,67 +60,47 @@ class MaskedFailure:
     traceback: str
 
 
-@dataclass(frozen=True, slots=True)
-class FailureGroup:
-    """The failures with the same queue, task name and exception type."""
-
-    queue: str
-    name: str
-    exception_type: str
-    open: int
-    """The number of failures that have not been retried."""
-    retried: int
-    last_id: int
-    newest: datetime
-
-
-def _mask_fields(mask: Mask, values: dict[str, Any]) -> dict[str, Any]:
-    return values | {
-        field: MASK
-        if any(map(mask.hides_header, headers))
-        else mask.apply_to_text(text, is_truncated=text.endswith(TRUNCATION_MARK))
-        for field, headers in _HEADERS_BY_FIELD.items()
-        if mask and (text := values.get(field))
-    }
-
-
 def summarize_tasks(statistics: TaskStatistics, queue: str, mask: Mask) -> list[TaskSummary]:
     """Return the masked statistics of a queue's tasks, those with the most failures first."""
     return [
-        replace(task, **_mask_fields(mask, {"name": task.name, "exception_type": task.exception_type}))
+        replace(
+            task,
+            name=mask_text(mask, "name", task.name),
+            exception_type=mask_text(mask, "exception", task.exception_type),
+        )
         for task in sorted(statistics.summarize(queue), key=lambda task: (-task.failed, task.name))
     ]
 
 
-FAILURE_CRITERIA: Final = frozenset({"since", "until", "first", "end", "positions", "search"})
+def scan_failures(
+    cluster: ClusterAdapter,
+    source: QueueKey,
+    selection: MessageSelection | None = None,
+    *,
+    group: int | None = None,
+    newest_first: bool = False,
+) -> Iterator[FailedCopy]:
+    """Yield the copies in the failed-task queue ``source``. ``cluster`` must not mask. Raises ``ClusterError``.
 
-
-def in_selection(failures: QuerySet[FailedTask], selection: MessageSelection) -> QuerySet[FailedTask]:
-    """Filter ``failures`` by their time, and by their IDs as positions. Raises ``RequestRejected``."""
-    check_selection(selection, FAILURE_CRITERIA - {"search"})
-    since, until = (
-        None if at is None else datetime.fromtimestamp(at, UTC) for at in (selection.since, selection.until)
-    )
-    lookups = {
-        "failed__gte": since,
-        "failed__lt": until,
-        "pk__lt": selection.end,
-        "pk__in": selection.positions,
-    }
-    return failures.filter(
-        pk__gte=selection.first, **{name: value for name, value in lookups.items() if value is not None}
-    )
-
-
-def in_group(failures: QuerySet[FailedTask], group: int | None) -> QuerySet[FailedTask]:
-    """Return the ``failures`` with the task name and exception type of the one with the ID ``group``, or all.
-
-    A filter by text would let users guess masked values.
+    ``group`` is the position of a copy whose task name and exception type they must have. A filter by text would
+    let users guess masked values.
     """
-    if group is None:
-        return failures
-    example = failures.filter(pk=group).values("name", "exception_type").first()
-    return failures.filter(**example) if example else failures.none()
+    groups = None
+    if group is not None:
+        example = MessageSelection(history=cluster.histories() is None, positions=(group,))
+        groups = {copy.group for copy in scan_failures(cluster, source, example)}
+    pages = cluster.browser().pages(
+        source,
+        selection or MessageSelection(),
+        count=LIST_PAGE_SIZE if newest_first else PAGE_SIZE,
+        max_bytes=IDENTITY_BYTES,
+        newest_first=newest_first,
+    )
+    for message in parse_messages(source[1], (row for page in pages for row in page.messages)):
+        if (failure := TaskFailure.read(message.row)) is not None:
+            copy = FailedCopy(message, failure)
+            if groups is None or copy.group in groups:
+                yield copy
 
 
 @dataclass(frozen=True)
@@ -132,7 +114,7 @@ class TaskRecords:
 
     @classmethod
     def load(cls, cluster: Cluster, vhost: str) -> TaskRecords:
-        subscription = cluster.task_subscriptions.filter(vhost=vhost).first()
+        subscription = cluster.task_subscriptions.filter(vhost=vhost).defer("checkpoint").first()
         return cls(
             cluster, vhost, subscription, load_statistics(subscription) if subscription else TaskStatistics()
         )
@@ -146,63 +128,68 @@ class TaskRecords:
     def _can_read(self, key: QueueKey) -> bool:
         return self.cluster.scope.includes(*key) and self.cluster.read_scope.includes(*key)
 
-    def _select(self, queue: str | None) -> QuerySet[FailedTask]:
-        if self.subscription is None:
-            return FailedTask.objects.none()
-        failures = self.subscription.failures.all()
-        names = failures.order_by().values_list("queue", flat=True).distinct() if queue is None else [queue]
-        failures = failures.filter(queue__in=[name for name in names if self._can_read((self.vhost, name))])
-        if self.cluster.read_scope.includes_vhost(self.vhost):
-            return failures
-        return failures.filter(other_queues__isnull=True)  # The others may be from a queue outside the scope.
-
     def list_tasks(self, queue: str) -> list[TaskSummary] | None:
         """Return the statistics of a queue's tasks, or None if they are unknown or outside the scope."""
         if not (self.is_receiving and self._can_read((self.vhost, queue))):
             return None
         return summarize_tasks(self.statistics, queue, self.cluster.masking.mask_for(self.vhost))
 
-    def list_groups(self, queue: str | None = None) -> Iterator[FailureGroup]:
-        """Yield the failures by queue, task name and exception type, the largest groups first."""
-        is_open = Q(state=FailedTask.State.FAILED)
-        mask = self.cluster.masking.mask_for(self.vhost)
-        groups = (
-            self._select(queue)
-            .values("queue", "name", "exception_type")
-            .annotate(
-                open=Count("pk", filter=is_open),
-                retried=Count("pk", filter=~is_open),
-                last_id=Max("pk"),
-                newest=Max("failed"),
-            )
-        )
-        return (
-            FailureGroup(**_mask_fields(mask, dict(group)))
-            for group in groups.order_by("-open", "name")[:MAX_GROUPS]
-        )
-
     def list_failures(
-        self,
-        queue: str,
-        group: int | None,
-        before: int | None,
-        count: int,
-        selection: MessageSelection | None = None,
+        self, queue: str, group: int | None, before: int | None, count: int
     ) -> list[MaskedFailure]:
-        """Return up to ``count`` failures with IDs below ``before``, newest first. Search the masked texts."""
-        selection = selection or MessageSelection()
-        check_selection(selection, FAILURE_CRITERIA)
-        failures = in_group(self._select(queue), group)
-        mask = self.cluster.masking.mask_for(self.vhost)
-        failures = in_selection(failures, replace(selection, search=""))
-        if before is not None:
-            failures = failures.filter(pk__lt=before)
-        search = MessageSearch.parse(selection.search)
-        columns = failures.values(*(field.name for field in fields(MaskedFailure)))
-        stored = columns.iterator(SEARCH_BATCH_SIZE) if search else columns[:count]
-        rows = (_mask_fields(mask, dict(values)) for values in stored)
-        return list(islice((MaskedFailure(**row) for row in rows if _matches(search, row)), count))
+        """Return up to ``count`` failures before the one at ``before``, newest first. Raises ``ClusterError``."""
+        source = self.vhost, FAILED_TASK_QUEUE_PREFIX + queue
+        adapter = self.cluster.adapter().unmasked()
+        if not (self._can_read((self.vhost, queue)) and adapter.has_queue(source)):
+            return []
+        queues = [item for item in adapter.status().queues if item.vhost == self.vhost]
+        reader = TaskReader(self.cluster, self.vhost, queues)
+        if adapter.histories() is not None:
+            # RabbitMQ reads a queue only from its head, and does not keep the copies that were retried.
+            oldest_first = scan_failures(adapter, source, group=group)
+            earlier = takewhile(lambda copy: copy.message.place.position != before, oldest_first)
+            return [_mask_failure(reader, copy, "failed") for copy in reversed(deque(earlier, count))]
+        selection = MessageSelection(history=True, end=before, outcomes=("ready", "unacked", "redriven"))
+        copies = scan_failures(adapter, source, selection, group=group, newest_first=True)
+        return list(islice(_describe_copies(reader, copies), count))
 
 
-def _matches(search: MessageSearch, failure: dict[str, Any]) -> bool:
-    return search.examine_values({name: failure[name] for name in _HEADERS_BY_FIELD}, {}, b"").is_match
+def _describe_copies(reader: TaskReader, copies: Iterator[FailedCopy]) -> Iterator[MaskedFailure]:
+    while page := list(islice(copies, LIST_PAGE_SIZE)):
+        retried = [copy.message for copy in page if not copy.message.is_in_queue]
+        tasks = reader.load({message.task_id for message in retried}, known=retried)
+        for copy in page:
+            if (state := _read_state(copy.message, tasks.get(copy.message.task_id, ()))) is not None:
+                yield _mask_failure(reader, copy, state)
+
+
+def _read_state(copy: TaskMessage, tasks: Iterable[Task]) -> FailureState | None:
+    """Return None if the task has failed again, because only its latest failure is listed."""
+    if copy.is_in_queue:
+        return "failed"
+    for task in tasks:
+        if task.includes(copy.place):
+            places = [attempt.copy.place for attempt in task.attempts if attempt.copy is not None]
+            if places[-1] != copy.place:
+                return None
+            return "succeeded" if task.state == "succeeded" else "retried"
+    return "retried"
+
+
+def _mask_failure(reader: TaskReader, copy: FailedCopy, state: FailureState) -> MaskedFailure:
+    task = reader.mask_message(copy.message).task
+    outcome = mask_outcome(reader.mask, copy.failure.to_outcome(task.id))
+    return MaskedFailure(
+        id=copy.message.place.position,
+        task_id=task.id,
+        name=task.name,
+        exception_type=mask_text(reader.mask, "exception", copy.failure.exception_type),
+        state=state,
+        failed=datetime.fromtimestamp(min(max(0.0, copy.failed_at), time.time()), UTC),
+        worker=outcome.worker,
+        retries=task.retries,
+        args=task.args or "",
+        kwargs=task.kwargs or "",
+        exception=outcome.exception,
+        traceback=outcome.traceback,
+    )

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Final
 
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.topology import Binding, Exchange, ResourceKind
 from brokers.domain.console_queues import FAILED_TASK_QUEUE_PREFIX, TASK_EVENT_STREAM, TASK_OUTCOME_STREAM
+from brokers.domain.errors import NotFound
 from brokers.features.celery_tasks.events import EVENT_EXCHANGE, ROUTING_KEYS
 
 MAX_EVENT_BYTES = 256 << 20
@@ -59,6 +61,18 @@ def declare_streams(cluster: Cluster, vhost: str) -> bool:
             )
         )
     return bool(missing)
+
+
+def list_streams(cluster: Cluster, vhost: str) -> list[str]:
+    """Return the names of the streams that exist. Raises ``ClusterError``."""
+    return [name for name in (TASK_EVENT_STREAM, TASK_OUTCOME_STREAM) if cluster.has_queue((vhost, name))]
+
+
+def delete_streams(cluster: Cluster, vhost: str) -> None:
+    """Delete the streams. Raises ``ClusterError``."""
+    for name in list_streams(cluster, vhost):
+        with suppress(NotFound):  # The operation and the collector can both delete them.
+            cluster.topology().delete_queue((vhost, name))
 
 
 def declare_failed_task_queue(cluster: Cluster, vhost: str, source: str) -> str:

@@ -18,4 +18,12 @@ urlpatterns = [
     path(
         "failed-tasks/<name:vhost>/<name:name>/retry/", dialogs.RetryTasksView.as_view(), name="tasks-retry"
     ),
+    path("failed-tasks/<name:vhost>/<name:name>/edit/", dialogs.EditTaskView.as_view(), name="tasks-edit"),
+    path(
+        "failed-tasks/<name:vhost>/<name:name>/dismiss/",
+        dialogs.DismissTasksView.as_view(),
+        name="tasks-dismiss",
+    ),
+    path("task-events/<name:vhost>/retry/", dialogs.RetryAllTasksView.as_view(), name="tasks-retry-all"),
+    path("queues/<name:vhost>/<name:name>/revoke/", dialogs.RevokeTasksView.as_view(), name="tasks-revoke"),
 ]

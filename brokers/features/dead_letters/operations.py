@@ -32,11 +32,13 @@ from brokers.adapters.interfaces.dead_letters import (
 )
 from brokers.adapters.interfaces.topology import DELAYED_EXCHANGE_TYPE
 from brokers.adapters.republishing import INSPECTION_TIMEOUT_S, MIN_INSPECTED_MESSAGES, MessageSummary
+from brokers.domain.console_queues import find_failed_task_source
 from brokers.domain.counts import Count
 from brokers.domain.effects import Effect, side_effect
 from brokers.domain.errors import ClusterError, NotFound
 from brokers.domain.runners import current_runner
 from brokers.domain.types import Queue
+from brokers.features.dead_letters.tasks import describe_retry_count, read_message, review_retry, update_reprs
 from brokers.framework.operations.base import (
     READS_QUEUES,
     RETRYABLE_ERRORS,
@@ -44,6 +46,7 @@ from brokers.framework.operations.base import (
     WRITES_QUEUES,
     BackgroundOperation,
     Job,
+    OperationType,
     Plan,
     PreconditionFailed,
     Step,
@@ -147,6 +150,22 @@ class RedriveParameters(SelectionParameters, DestinationParameters):
         default=None, description="New payload, payload_encoding and properties of a single message."
     )
     origins: Internal[list[str]] = Field(default=[], description="Queues that dead-lettered the messages.")
+    expired: Internal[int] = Field(default=0, description="Number of expired tasks that stay in the queue.")
+
+    @property
+    def task_queue(self) -> str | None:
+        """The queue in which the messages have failed, if they are in a failed-task queue."""
+        return find_failed_task_source(self.name)
+
+    @property
+    def is_retry(self) -> bool:
+        """True if failed tasks return to their own queue."""
+        return self.queue is not None and self.queue == self.task_queue
+
+    @property
+    def is_readdressed(self) -> bool:
+        # Celery's ``Task.retry`` publishes to the route of its message, which must not be the failed-task queue.
+        return self.queue is not None and self.task_queue is not None
 
     @property
     def has_exchange(self) -> bool:
@@ -276,11 +295,16 @@ class Redrive(
     result_model = RedriveResult
     cursor_model = RedriveCursor
 
+    def executor_for(self, params: RedriveParameters) -> OperationType[RedriveParameters, RedriveResult]:
+        if params.is_readdressed:
+            return self.variant(models.Operation.ID_VARIANT_SUFFIX)
+        return super().executor_for(params)
+
     def extra_access(self, row: models.Cluster, params: RedriveParameters) -> Iterator[Access]:
         vhost = params.vhost
         if params.exchange is not None:
             yield Access(reads=(SELECTED_QUEUES,), writes=(CLUSTER,))
-        if params.queue is not None:
+        if params.queue is not None and not params.is_retry:
             yield Access(reads=(SELECTED_QUEUES,), writes=(Resource((vhost, params.queue)),))
         # Returning a message to the queue that dead-lettered it discloses it to no new reader.
         yield Access(writes=tuple(Resource((vhost, name)) for name in params.origins))
@@ -292,90 +316,11 @@ class Redrive(
     def _build_plan(
         self, row: models.Cluster, cluster: Cluster, params: RedriveParameters
     ) -> Plan[RedriveParameters]:
-        if params.edit and len(params.positions or ()) != 1:
-            raise PreconditionFailed(_("Only a single message can be edited."))
+        plan = plan_redrive(row, cluster, params)
         queue = cluster.recount(cluster.queue(params.vhost, params.name))
-        resolved, origin_queues, filters = resolve_selection(row, cluster, params)
-        sample, origins = _inspect(cluster, resolved, origin_queues)
-        origin_queues = sorted(origins - {""})  # The summary lacks the causes that are not counted yet.
-        if cluster.dead_letters().preserves_order:
-            resolved = resolved.replace(watch=cluster.browser().bound(params.source, MessageSelection()).end)
-        if params.queue is None and params.exchange is None:
-            # ``origin_queues`` comes from a sample, and any publisher can write x-death. The run is therefore
-            # confined to the queues that were authorized, unless the user may write to all of them.
-            resolved = resolved.replace(origins=origin_queues, is_confined=not row.allows(WRITES_CLUSTER))
-        if params.queue == params.name:
-            raise PreconditionFailed(_("The messages are already in that queue. Choose another destination."))
-        # A queue is an origin of the whole selection only if no other queue dead-lettered any of it.
-        returns_to = origins if params.queue is None or len(origins) == 1 else ()
-        volumes, relocation = _predict_destinations(cluster, resolved, sample, origins)
-        is_readdressed = params.queue is not None and not row.allows(WRITES_CLUSTER)
-        relocation = relocation.with_dead_letter_routes(
-            cluster,
-            find_queues(cluster, params.vhost, volumes),
-            _key_reader(cluster, resolved, is_readdressed),
-        )
-        resolved = resolved.replace(**destination_params(volumes, sample, returns_to), relocation=relocation)
-        lines = [
-            _("%(messages)s in %(queue)s will be %(action)s.")
-            % {
-                "messages": plurals.messages(resolved.count),
-                "queue": params.name,
-                "action": _describe_destination(resolved, origin_queues),
-            },
-            _(
-                "Each message is removed from this queue only after its destination confirms it. "
-                "Messages that cannot be sent stay in the queue."
-            ),
-            _("Messages that arrive from now on are not affected."),
-        ]
-        if params.edit:
-            lines.append(
-                _(
-                    "The message will be sent with the edited body and headers. The original is "
-                    "stored with the operation."
-                )
-            )
-        if (limit := params.stop_after) is not None and resolved.count > limit:
-            lines.append(
-                _(
-                    "The redrive starts with a small batch and stops if more than %s messages are "
-                    "dead-lettered again, to this or another dead-letter queue."
-                )
-                % f"{limit:,}"
-            )
-        warnings = list(search_warnings(resolved))
-        if queue.consumers:
-            warnings.append(
-                ngettext(
-                    "The queue has %s consumer. Its unacked messages will be skipped.",
-                    "The queue has %s consumers. Their unacked messages will be skipped.",
-                    queue.consumers,
-                )
-                % f"{queue.consumers:,}"
-            )
-        if params.stop_after is None:
-            warnings.append(
-                _("No stop limit is set. Messages that are dead-lettered again will return to this queue.")
-            )
-        warnings += sample.warnings(cluster)
-        effects = [
-            Effect("move", "message", *queue.key, Count.estimated(resolved.count)),
-            *sample.alteration_risks(cluster, params),
-        ]
-        if _is_whole_queue(resolved.count, queue):
-            effects.append(Effect("republish", "queue", *queue.key))
-        if params.edit:
-            effects.append(Effect("alter", "message", *queue.key))
-        return Plan(
-            tuple(lines),
-            tuple(warnings),
-            {"until": resolved.until},
-            resolved,
-            effects=effects,
-            messages=preview_selection(row, cluster, resolved),
-            filters=filters,
-        )
+        if not _is_whole_queue(plan.params.count, queue):
+            return plan
+        return replace(plan, effects=[*plan.effects, Effect("republish", "queue", *queue.key)])
 
     def transfers(
         self, row: models.Cluster, cluster: Cluster, params: RedriveParameters
@@ -427,6 +372,7 @@ class Redrive(
             params.queue,
             allowed,
             allows_alteration=allows_alteration(params),
+            is_readdressed=params.is_readdressed,
             planned_queues=tuple(params.destinations),
         )
         cursor = job.cursor
@@ -546,6 +492,137 @@ class Redrive(
                 % f"{unwatched:,}"
             )
         return text + _(".") + describe_messages_not_found(result) + describe_skipped_messages(result)
+
+
+def plan_redrive(row: models.Cluster, cluster: Cluster, params: RedriveParameters) -> Plan[RedriveParameters]:
+    """Build the plan of a redrive, or of a retry of failed tasks. The caller authorizes it."""
+    params = _update_task_reprs(cluster, _address_to_task_queue(params))
+    queue = cluster.queue(params.vhost, params.name)
+    resolved, origin_queues, filters = resolve_selection(row, cluster, params)
+    warnings = list(search_warnings(resolved))
+    if params.is_retry:
+        resolved, task_warnings = _select_runnable_tasks(cluster, resolved)
+        warnings += task_warnings
+    sample, origins = _inspect(cluster, resolved, origin_queues)
+    if params.task_queue is not None:
+        origins = {params.task_queue}
+    origin_queues = sorted(origins - {""})  # The summary lacks the causes that are not counted yet.
+    if cluster.dead_letters().preserves_order:
+        resolved = resolved.replace(watch=cluster.browser().bound(params.source, MessageSelection()).end)
+    if params.queue is None and params.exchange is None:
+        # ``origin_queues`` comes from a sample, and any publisher can write x-death. The run is therefore
+        # confined to the queues that were authorized, unless the user may write to all of them.
+        resolved = resolved.replace(origins=origin_queues, is_confined=not row.allows(WRITES_CLUSTER))
+    if params.queue == params.name:
+        raise PreconditionFailed(_("The messages are already in that queue. Choose another destination."))
+    # A queue is an origin of the whole selection only if no other queue dead-lettered any of it.
+    returns_to = origins if params.queue is None or len(origins) == 1 else ()
+    volumes, relocation = _predict_destinations(cluster, resolved, sample, origins)
+    is_readdressed = params.is_readdressed or (params.queue is not None and not row.allows(WRITES_CLUSTER))
+    relocation = relocation.with_dead_letter_routes(
+        cluster,
+        find_queues(cluster, params.vhost, volumes),
+        _key_reader(cluster, resolved, is_readdressed),
+    )
+    resolved = resolved.replace(**destination_params(volumes, sample, returns_to), relocation=relocation)
+    lines = [
+        _("%(messages)s in %(queue)s will be %(action)s.")
+        % {
+            "messages": plurals.messages(resolved.count),
+            "queue": params.name,
+            "action": _describe_destination(resolved, origin_queues),
+        },
+        _(
+            "Each message is removed from this queue only after its destination confirms it. "
+            "Messages that cannot be sent stay in the queue."
+        ),
+        _("Messages that arrive from now on are not affected."),
+    ]
+    if params.edit:
+        lines.append(
+            _(
+                "The message will be sent with the edited body and headers. The original is "
+                "stored with the operation."
+            )
+        )
+    if (limit := params.stop_after) is not None and resolved.count > limit:
+        lines.append(
+            _(
+                "The redrive starts with a small batch and stops if more than %s messages are "
+                "dead-lettered again, to this or another dead-letter queue."
+            )
+            % f"{limit:,}"
+        )
+    if params.is_retry:
+        lines.append(describe_retry_count())
+    if queue.consumers:
+        warnings.append(
+            ngettext(
+                "The queue has %s consumer. Its unacked messages will be skipped.",
+                "The queue has %s consumers. Their unacked messages will be skipped.",
+                queue.consumers,
+            )
+            % f"{queue.consumers:,}"
+        )
+    if params.stop_after is None and not params.is_retry:
+        warnings.append(
+            _("No stop limit is set. Messages that are dead-lettered again will return to this queue.")
+        )
+    warnings += sample.warnings(cluster)
+    effects = [
+        Effect("move", "message", *queue.key, Count.estimated(resolved.count)),
+        *sample.alteration_risks(cluster, params),
+    ]
+    if params.edit:
+        effects.append(Effect("alter", "message", *queue.key))
+    return Plan(
+        tuple(lines),
+        tuple(warnings),
+        {"until": resolved.until},
+        resolved,
+        effects=effects,
+        messages=preview_selection(row, cluster, resolved),
+        filters=filters,
+    )
+
+
+def _address_to_task_queue(params: RedriveParameters) -> RedriveParameters:
+    """Take the origin of failed tasks from the name of their queue, because any publisher can write headers."""
+    task_queue = params.task_queue
+    if task_queue is None or params.queue is not None:
+        return params
+    if params.exchange is None:
+        return params.replace(queue=task_queue)
+    return params.replace(routing_key=task_queue) if params.routing_key is None else params
+
+
+def _update_task_reprs(cluster: Cluster, params: RedriveParameters) -> RedriveParameters:
+    if not params.edit:
+        return params
+    if params.positions is None or len(params.positions) != 1:
+        raise PreconditionFailed(_("Only a single message can be edited."))
+    original = read_message(cluster.unmasked().browser(), params.source, params.positions[0])
+    return params if original is None else params.replace(edit=update_reprs(original, params.edit))
+
+
+def _select_runnable_tasks(
+    cluster: Cluster, resolved: RedriveParameters
+) -> tuple[RedriveParameters, list[str]]:
+    """Limit a selection of failed tasks to those that a worker would run. Also return the warnings about them."""
+    selection = resolved.selection
+    review = review_retry(
+        cluster.unmasked().browser(), resolved.source, selection, resolved.count, resolved.edit
+    )
+    warnings = list(review.describe())
+    if not review.positions:
+        raise PreconditionFailed(
+            join_texts(" ", warnings) or _("None of the selected messages are in the queue anymore.")
+        )
+    chosen = MessageSelection(positions=tuple(review.positions), end=selection.end, cursor=selection.cursor)
+    resolved = resolved.with_selection(chosen).replace(
+        count=len(review.positions), excluded=0, expired=review.counts["expired"]
+    )
+    return resolved, warnings
 
 
 def _can_fail_again(destinations: Destinations) -> bool:
@@ -857,7 +934,7 @@ def describe_skipped_messages(result: RemovalResult) -> str:
 def _describe_destination(params: RedriveParameters, origin_queues: list[str]) -> str:
     exchange = params.exchange
     key = params.routing_key
-    if params.queue is not None:
+    if params.queue is not None and not params.is_retry:
         return _("moved to queue %r") % params.queue
     if exchange is None:
         origin_list = (

@@ -23,6 +23,7 @@ from brokers.adapters.interfaces.browser import MessageSelection
 from brokers.adapters.interfaces.dead_letters import (
     DeadLetterQueue,
     Message,
+    editable_properties,
 )
 from brokers.adapters.interfaces.messages import body_of
 from brokers.domain.console_queues import find_failed_task_source
@@ -252,8 +253,6 @@ MAX_EDITABLE_BODY_BYTES: Final = 4 << 20
 DEFAULT_STOP_AFTER: Final = 10
 MAX_SUGGESTED_QUEUES: Final = 1000
 """The number of queue names offered for autocompletion. Other names can still be typed."""
-DEATH_HEADER_PREFIXES: Final = ("x-death", "x-first-death-", "x-last-death-")
-"""Headers that record the dead-lettering history. They cannot be edited."""
 
 
 class DeadLetterOperationView(MessageOperationView):
@@ -347,7 +346,7 @@ class RedriveForm(OperationForm):
         if body is None:
             # Compared as JSON, because in Python 1, 1.0 and True are equal.
             if row is not None and _to_canonical_json(properties) == _to_canonical_json(
-                _editable_properties(row)
+                editable_properties(row)
             ):
                 return None
             return {"payload": None, "payload_encoding": "string", "properties": properties}
@@ -451,7 +450,7 @@ class RedriveView(DeadLetterOperationView):
         queue = (self.names["vhost"], self.names["name"])
         record_message_access(self.cluster, "viewed", queue, position=row["position"], preview=self.kind.name)
         # Header bytes that are not UTF-8 are lone surrogates here. As JSON escapes they survive the form.
-        properties = json.dumps(_editable_properties(row), indent=2, ensure_ascii=False)
+        properties = json.dumps(editable_properties(row), indent=2, ensure_ascii=False)
         properties = properties.encode("utf-8", "backslashreplace").decode()
         editable = _editable_body(row)
         payload = base64.b64encode(body_of(row)).decode() if editable is None else editable.form_text
@@ -473,15 +472,3 @@ def _editable_body(row: Message) -> EditableBody | None:
 
 def _to_canonical_json(properties: dict[str, Any]) -> str:
     return json.dumps(properties, sort_keys=True)
-
-
-def _editable_properties(row: Message) -> dict[str, Any]:
-    """Return the properties and headers that can be edited as JSON."""
-    headers = {
-        name: value for name, value in row["headers"].items() if not name.startswith(DEATH_HEADER_PREFIXES)
-    }
-    properties = {
-        name: value["$time"] if isinstance(value, dict) and "$time" in value else value
-        for name, value in row["properties"].items()
-    }
-    return {**properties, "headers": headers}

@@ -8,7 +8,7 @@ from django.urls import reverse
 from django.utils.translation import gettext_lazy
 
 from brokers.features.backups.operations.restore import Restore
-from brokers.features.celery_tasks.operations import RetryTasks
+from brokers.features.celery_tasks.operations.retry import RetryTasks
 from brokers.features.dead_letters.operations import Redrive
 from brokers.features.demo import shop
 from brokers.features.demo.operations import DeployBadRelease, LosePrimary, StartDemo, StopDemo

@@ -11,6 +11,7 @@ from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.content import Content
 from brokers.adapters.interfaces.histories import HISTORY_STREAM_PREFIX
 from brokers.adapters.interfaces.shovels import MOVE_PREFIX
+from brokers.domain.console_queues import TASK_STREAM_PREFIXES
 from brokers.domain.definition_items import (
     Definitions,
     Item,
@@ -25,7 +26,7 @@ from brokers.framework.operations.cluster_checks import format_if_any
 from brokers.system.environment import env
 from brokers.text.translatable import gettext as _
 
-CONSOLE_PREFIXES: Final = (MOVE_PREFIX, HISTORY_STREAM_PREFIX)
+CONSOLE_PREFIXES: Final = (MOVE_PREFIX, HISTORY_STREAM_PREFIX, *TASK_STREAM_PREFIXES)
 """The name prefixes of the objects that the console creates for its own use."""
 
 

@@ -247,6 +247,10 @@ def move_refusal(queue: Queue, *, copies_streams: bool = False) -> str | None:
     """Return the reason why a queue from ``with_known_counts`` cannot be moved, or None."""
     if queue.is_internal:
         return _("The console uses this queue for its own tasks.")
+    if queue.is_task_stream:
+        return _(
+            "This stream describes the tasks of this cluster. Follow the task events at the destination."
+        )
     if queue.mqtt_role:
         return _("This queue stores MQTT sessions or retained messages. Back it up and restore it instead.")
     if queue.type == "stream" and not copies_streams:

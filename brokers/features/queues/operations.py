@@ -13,6 +13,7 @@ from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.histories import Histories
 from brokers.adapters.interfaces.topology import ResourceKind
 from brokers.adapters.listing import Query
+from brokers.domain.console_queues import FAILED_TASK_QUEUE_PREFIX
 from brokers.domain.counts import Count
 from brokers.domain.effects import Effect
 from brokers.domain.errors import RequestRejected
@@ -364,6 +365,8 @@ def _delete_lines(cluster: Cluster, queues: Sequence[Queue]) -> Iterator[str]:
                 "%(count)s bindings will also be deleted.",
                 bindings,
             )
+        if cluster.has_queue((queue.vhost, failed_name := FAILED_TASK_QUEUE_PREFIX + queue.name)):
+            yield _("Its failed tasks stay in %s.") % failed_name
     if "replay" not in cluster.unsupported_capabilities and (
         not (histories := cluster.histories()) or _has_history(histories, queues)
     ):
@@ -398,6 +401,8 @@ def _mqtt_warnings(queues: Sequence[Queue], *, is_deletion: bool) -> Iterator[st
 
 def _delete_warnings(queues: Sequence[Queue]) -> Iterator[str]:
     yield from _mqtt_warnings(queues, is_deletion=True)
+    if any(queue.is_task_stream for queue in queues):
+        yield _("The console declares a task stream again, until you stop following the task events.")
     queues = [queue for queue in queues if not queue.mqtt_role]
     if any(queue.consumers is None or queue.publish_rate is None for queue in queues):
         yield _("The broker's statistics are incomplete. Clients may be publishing or consuming right now.")

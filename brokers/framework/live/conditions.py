@@ -2,21 +2,19 @@
 
 from __future__ import annotations
 
-import time
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any, Final
 
-from django.db import models
-
 from brokers.adapters.interfaces.dead_letters import DeadLetterQueue
+from brokers.domain.console_queues import find_failed_task_source
 from brokers.domain.counts import UNKNOWN, ZERO, Count
 from brokers.domain.types import Queue, QueueKey, count_messages
 from brokers.framework.live.page import Page
 from brokers.framework.live.placement import is_degraded
 from brokers.framework.live.query_cache import query_cache
+from brokers.framework.live.ranking import QueueFilter
 from brokers.framework.live.state import State
-from brokers.models import FailedTask
 from brokers.signals import queue_conditions_requested
 
 RANKS: Final = {
@@ -28,7 +26,9 @@ RANKS: Final = {
 """The statuses of a condition, worst first. Any other status has ``NORMAL_RANK``."""
 NORMAL_RANK: Final = 4
 ROUTES_MAX_AGE_S: Final = 30.0
-TASKS_MAX_AGE_S: Final = 5.0
+_FAILED_TASK_QUEUES: Final = QueueFilter(
+    "failed tasks", (lambda queue: bool(find_failed_task_source(queue.name)),)
+)
 MAX_AWAITED_QUEUES: Final = 2000
 """A page load waits for the dead letter routes of at most this many queues. Otherwise, a live update adds them."""
 
@@ -70,26 +70,17 @@ class DeadLetterCount:
     count: Count
     queue: QueueKey | None = None
     is_shared: bool = False
-    url_name: str = "dead-letter-queue"
 
 
 class DeadLetters:
     """The dead-letter queues, error queues and failed tasks in a state, which limits them to the user's scope."""
 
-    def __init__(
-        self,
-        rows: Sequence[DeadLetterQueue] | None,
-        state: State,
-        failed_tasks: Sequence[tuple[str, str, int]] = (),
-    ) -> None:
-        self.failed_tasks = {
-            (vhost, name): count for vhost, name, count in failed_tasks if (vhost, name) in state.queues
-        }
+    def __init__(self, rows: Sequence[DeadLetterQueue] | None, state: State) -> None:
         self._is_known = rows is not None
         self.targets: dict[QueueKey, Queue] = {}
         self.routes: dict[QueueKey, list[DeadLetterQueue]] = {}
         """The targets of each source queue."""
-        for row in rows or ():
+        for row in () if rows is None else _with_failed_task_queues(rows, state):
             if (queue := state.queues.get(row.key)) and _stores_failures(queue, row, state.queues):
                 self.targets[row.key] = queue
                 for name in row.sources:
@@ -97,8 +88,7 @@ class DeadLetters:
 
     @property
     def total(self) -> Count:
-        tasks = Count.estimated(sum(self.failed_tasks.values()))
-        return count_messages(self.targets.values()) + tasks if self._is_known else UNKNOWN
+        return count_messages(self.targets.values()) if self._is_known else UNKNOWN
 
     def can_lag(self, queue: Queue) -> bool:
         """Return False if no consumer is meant to take the queue's messages, so that they are never overdue."""
@@ -106,16 +96,6 @@ class DeadLetters:
         return queue.expects_consumers and not is_parked
 
     def count_for(self, queue: Queue) -> DeadLetterCount:
-        messages = self._count_messages(queue)
-        tasks = self.failed_tasks.get(queue.key, 0)
-        total = replace(messages, count=messages.count + Count.exact(tasks))
-        return (
-            replace(total, queue=queue.key, url_name="failed-tasks")
-            if tasks > messages.count.known_part
-            else total
-        )
-
-    def _count_messages(self, queue: Queue) -> DeadLetterCount:
         if queue.key in self.targets:
             return DeadLetterCount(queue.message_count, queue.key)
         if not (rows := self.routes.get(queue.key)):
@@ -127,12 +107,21 @@ class DeadLetters:
         )
 
 
+def _with_failed_task_queues(rows: Sequence[DeadLetterQueue], state: State) -> Iterator[DeadLetterQueue]:
+    """Add the routes of failed tasks, which the broker does not know because the console copies them."""
+    yield from (row for row in rows if find_failed_task_source(row.name) is None)
+    for queue in state.queue_index.all(_FAILED_TASK_QUEUES):
+        if source := find_failed_task_source(queue.name):
+            yield DeadLetterQueue(queue.vhost, queue.name, (source,), source_count=1, holds_dead=True)
+
+
 def _stores_failures(queue: Queue, row: DeadLetterQueue, queues: Mapping[QueueKey, Queue]) -> bool:
     """Return False for a delay queue and the work queue behind it, whose messages are only being retried."""
     sources = (queues.get((row.vhost, name)) for name in row.sources)
     has_failures = any(source and not source.is_delay_queue for source in sources)
     is_target = has_failures if row.sources else not queue.was_consumed
-    return queue.is_parking_lot or (is_target and not queue.is_delay_queue)
+    is_named = queue.is_parking_lot or find_failed_task_source(queue.name) is not None
+    return is_named or (is_target and not queue.is_delay_queue)
 
 
 def find_dead_letters(page: Page, state: State) -> DeadLetters:
@@ -148,10 +137,4 @@ def find_dead_letters(page: Page, state: State) -> DeadLetters:
     if result is None and page.is_blocking and is_responsive and len(state.queues) <= MAX_AWAITED_QUEUES:
         result = query_cache.get(key, fetch)
     rows = result.value if result else None
-    tasks = page.memoize("failed tasks", lambda: _count_failed_tasks(page), time.time() // TASKS_MAX_AGE_S)
-    return state.derive("dead letters", lambda: DeadLetters(rows, state, tasks), (state.version, rows, tasks))
-
-
-def _count_failed_tasks(page: Page) -> list[tuple[str, str, int]]:
-    failures = FailedTask.objects.filter(subscription__cluster=page.cluster, state=FailedTask.State.FAILED)
-    return list(failures.order_by().values_list("subscription__vhost", "queue").annotate(models.Count("pk")))
+    return state.derive("dead letters", lambda: DeadLetters(rows, state), (state.version, rows))

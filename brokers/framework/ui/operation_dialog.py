@@ -121,12 +121,9 @@ class OperationView(ClusterView):
         }
         values |= {name: self.names[kwarg] for name, kwarg in self.url_params.items()}
         if issubclass(model, MessageParameters):
-            query = form.copy()
-            for name in self.hidden_inputs:  # The ``group`` of failed tasks is not a dead-letter cause.
-                query.pop(name, None)
             # None selects the default. In a form, ``until`` is a time and not the parameter of that name.
             values |= dict.fromkeys((*PARAMETER_NAMES.values(), "until"))
-            values |= model.values_of(selection_from_query(query))
+            values |= model.values_of(selection_from_query(form))
         values |= self.get_fixed_params()
         converted = self.get_form(form).params()
         if unknown := converted.keys() - model.model_fields.keys():

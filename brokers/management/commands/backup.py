@@ -14,6 +14,7 @@ from django.core.management.base import CommandError
 
 from brokers.adapters.compat.definitions import for_rabbitmq
 from brokers.adapters.interfaces.messages import MessageSearch
+from brokers.adapters.interfaces.shovels import without_console_objects
 from brokers.backup_storage.keys import Keys
 from brokers.backup_storage.reader import BackupReader
 from brokers.backup_storage.store import Store
@@ -218,7 +219,7 @@ class Command(ClusterCommand):
             self.stdout.write(import_definitions(cluster, options.file.read_bytes()).name)
             return
         definitions = without_link_resources(cluster.adapter().content().definitions()[1])
-        self.stdout.write(json.dumps(for_rabbitmq(definitions), indent=2))
+        self.stdout.write(json.dumps(for_rabbitmq(without_console_objects(definitions)), indent=2))
 
     def _get_backup(self, cluster: Cluster, name: str) -> Backup:
         backup = cluster.backups.filter(name=name).first()

@@ -63,7 +63,9 @@ class Command(ClusterCommand):
         for name in _titles():
             kind = OPERATION_TYPES[name]
             subparser = subcommands.add(name, _summary(type(kind)))
-            add_parameter_options(subparser, kind.parameter_model, flags=FLAG_OVERRIDES)
+            # The singular of ``groups`` would collide with the parameter ``group``.
+            flags = {"groups": "--cause"} if "group" in kind.parameter_model.model_fields else {}
+            add_parameter_options(subparser, kind.parameter_model, flags=FLAG_OVERRIDES | flags)
             add_run_options(subparser, rate_unit=kind.unit if isinstance(kind, BackgroundOperation) else "")
             set_handler(subparser, OperationOptions, self._run)
 

@@ -12,7 +12,9 @@ from pika.exceptions import AMQPError
 from brokers.archiver.writer import Archiver, ArchiveSettings
 from brokers.backup_storage.archive.store import ArchiveStore
 from brokers.backup_storage.keys import Keys
+from brokers.domain.console_queues import FAILED_TASK_QUEUE_PREFIX, TASK_OUTCOME_STREAM
 from brokers.features.backups.archive.runner import refresh
+from brokers.features.celery_tasks.topology import declare_streams
 from brokers.features.messages.operations.export import export_directory
 from tests.cluster.mqtt import Device
 from tests.cluster.operation_safety.examples import MESSAGES_PER_QUEUE
@@ -103,10 +105,13 @@ class VirtualHost:
 
     def _create_failed_task(self) -> None:
         (queue,) = self._queues
-        self._fill(queue, properties={"headers": {"task": "charge", "id": "1"}})
-        subscription, _ = self._site.row.task_subscriptions.get_or_create(vhost=self.name)
-        subscription.failures.all().delete()
-        subscription.failures.create(queue=queue, task_id="1", name="charge")
+        self._declare_queue(FAILED_TASK_QUEUE_PREFIX + queue, {})
+        headers = {"task": "charge", "id": "1", "x-task-failure": {"state": "failed", "queue": queue}}
+        self._fill(FAILED_TASK_QUEUE_PREFIX + queue, properties={"headers": headers})
+
+    def _create_task_streams(self) -> None:
+        declare_streams(self._site.row.adapter(), self.name)
+        self._fill(TASK_OUTCOME_STREAM)
 
     def _create_paused(self) -> None:
         for queue in self._queues:

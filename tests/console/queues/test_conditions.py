@@ -117,7 +117,8 @@ def test_dead_letters_include_error_queues_but_not_retries() -> None:
     routes = {"work": "wait", "wait": "work", "work_error": "work", "out-of-scope.dead": "work"}
     rows = [DeadLetterQueue("/", target, (source,), 1, False) for target, source in routes.items()]
     assert DeadLetters(rows, state).total.value == DeadLetters(rows, state).count_for(work).count.value == 3
-    with_tasks = DeadLetters(rows, state, [(*work.key, 4), ("/", "outside the scope", 9)])
+    state.apply(ClusterUpdate(full=False, queues=(queue("mqconsole-failed-work", messages=4),)))
+    with_tasks = DeadLetters([*rows, DeadLetterQueue("/", "mqconsole-failed-work", (), 0, True)], state)
     assert with_tasks.total.value == with_tasks.count_for(work).count.value == 7
     assert DeadLetters(None, state).total.value is None
 

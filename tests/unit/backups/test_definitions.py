@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from brokers.adapters.interfaces.shovels import MOVE_PREFIX, without_move_objects
+from brokers.adapters.interfaces.shovels import MOVE_PREFIX, without_console_objects
 
 
 def test_temporary_move_resources_are_excluded() -> None:
@@ -22,6 +22,6 @@ def test_temporary_move_resources_are_excluded() -> None:
         "bindings": [{"source": name, "destination": name}],
     }
     assert (
-        without_move_objects({section: rows + temporary[section] for section, rows in permanent.items()})
+        without_console_objects({section: rows + temporary[section] for section, rows in permanent.items()})
         == permanent
     )

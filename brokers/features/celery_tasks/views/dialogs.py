@@ -2,13 +2,29 @@
 
 from __future__ import annotations
 
+import json
 from types import MappingProxyType
+from typing import Any
 
+from django.http import HttpRequest, HttpResponse, QueryDict
+from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
-from brokers.features.celery_tasks.operations import FollowTasks, RetryTasks
+from brokers.domain.console_queues import FAILED_TASK_QUEUE_PREFIX
+from brokers.domain.errors import ClusterError
+from brokers.features.celery_tasks.operations.follow import FollowTasks
+from brokers.features.celery_tasks.operations.retry import DismissTasks, RetryAllTasks, RetryTasks
+from brokers.features.celery_tasks.operations.revoke import RevokeTasks
+from brokers.features.dead_letters.tasks import read_arguments, read_message
+from brokers.framework.message_audit import record_message_access
+from brokers.framework.operations.base import PreconditionFailed
+from brokers.framework.permissions.authorization import VIEW, Access, Resource
+from brokers.framework.ui.base import ClusterView
 from brokers.framework.ui.message_dialogs import MessageOperationView
 from brokers.framework.ui.operation_dialog import OperationView
+from brokers.framework.ui.operation_forms import JsonObjectField, OperationForm, ParsedField
+from brokers.framework.ui.selection_query import selection_from_query
+from brokers.text.naming import queue_name
 
 
 class FollowTasksView(OperationView):
@@ -27,7 +43,84 @@ class UnfollowTasksView(FollowTasksView):
 class RetryTasksView(MessageOperationView):
     kind = RetryTasks()
     title = gettext_lazy("Retry failed tasks of %s")
-    parent = "failed-tasks", "vhost", "name"
-    hidden_inputs = ("failure", "group")
+    # In a URL, ``group`` is a dead-letter cause.
+    fixed_params = MappingProxyType({**MessageOperationView.fixed_params, "group": None})
     editable_criteria = ()
     has_live_preview = False
+
+
+class RetryAllTasksView(OperationView):
+    kind = RetryAllTasks()
+    title = gettext_lazy("Retry all failed tasks in %s")
+    parent = ("dead-letters",)
+
+
+def _parse_args(text: str) -> list[Any]:
+    try:
+        args = json.loads(text.strip() or "[]")
+    except (ValueError, RecursionError) as error:
+        raise ValueError(
+            _("%(field)s: invalid JSON (%(error)s)") % {"field": "args", "error": error}
+        ) from None
+    if not isinstance(args, list):
+        raise ValueError(_("%s must be a JSON array") % "args")
+    return args
+
+
+class ArgumentsForm(OperationForm):
+    args = ParsedField(_parse_args)
+    kwargs = JsonObjectField("kwargs")
+
+
+class EditTaskView(RetryTasksView):
+    title = gettext_lazy("Edit and retry a task of %s")
+    confirm_label = gettext_lazy("Retry task")
+    fields_template = "celery_tasks/_edit_fields.html"
+    form_class = ArgumentsForm
+    fixed_params = MappingProxyType({"group": None})
+    submission_inputs = ("args", "kwargs")
+
+    def show(
+        self, request: HttpRequest, form: QueryDict, error_message: str = "", status: int = 200
+    ) -> HttpResponse:
+        if not self.is_submitted(form):
+            try:
+                form = self._with_arguments(form)
+            except (ValueError, ClusterError) as error:
+                error_message = str(error)
+        return super().show(request, form, error_message, status)
+
+    def target(self, form: QueryDict) -> str:
+        return queue_name(self.names["vhost"], self.names["name"])
+
+    def _with_arguments(self, form: QueryDict) -> QueryDict:
+        """Return ``form`` with the task's current arguments. Raises ``ValueError`` and ``ClusterError``."""
+        source = self.names["vhost"], FAILED_TASK_QUEUE_PREFIX + self.names["name"]
+        self.cluster.authorize(Access(reads=(Resource(source),)))
+        positions = selection_from_query(form).positions
+        if positions is None or len(positions) != 1:
+            raise PreconditionFailed(_("Only a single message can be edited."))
+        if (row := read_message(self.cluster.adapter().browser(), source, positions[0])) is None:
+            raise PreconditionFailed(_("None of the selected messages are in the queue anymore."))
+        form = form.copy()
+        for name, value in zip(self.submission_inputs, read_arguments(row), strict=True):
+            # As JSON escapes, lone surrogates survive the form.
+            form[name] = (
+                json.dumps(value, indent=2, ensure_ascii=False).encode(errors="backslashreplace").decode()
+            )
+        record_message_access(self.cluster, "viewed", source, position=positions[0], preview=self.kind.name)
+        return form
+
+
+class DismissTasksView(MessageOperationView):
+    kind = DismissTasks()
+    title = gettext_lazy("Dismiss failed tasks of %s")
+    editable_criteria = ()
+    has_live_preview = False
+
+
+class RevokeTasksView(MessageOperationView):
+    kind = RevokeTasks()
+    title = gettext_lazy("Revoke tasks of %s")
+    fields_template = "celery_tasks/_revoke_fields.html"
+    inputs = ("terminate",)

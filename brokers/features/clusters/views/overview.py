@@ -18,6 +18,8 @@ from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 from django.views import View
 
+from brokers.domain.console_queues import find_failed_task_source
+from brokers.domain.types import count_messages
 from brokers.features.demo import shop
 from brokers.features.demo.views import demo_guide
 from brokers.features.nodes.operations.maintenance import DrainNode
@@ -114,7 +116,9 @@ class OverviewPage(Page):
         slowest = max(
             backlogs, key=lambda queue: (queue.lag or 0.0, queue.ready_count.known_part), default=None
         )
-        targets = [queue for queue in dead_letters.targets.values() if queue.messages]
+        filled = [queue for queue in dead_letters.targets.values() if queue.messages]
+        targets = [queue for queue in filled if not find_failed_task_source(queue.name)]
+        failed_task_queues = [queue for queue in filled if find_failed_task_source(queue.name)]
         return {
             "online_replicas": sum(online * count for (online, _total), count in replicas.items()),
             "replicas": sum(total * count for (_online, total), count in replicas.items()),
@@ -123,7 +127,7 @@ class OverviewPage(Page):
             "lag": slowest.lag if slowest else 0.0,
             "is_lag_partial": not state.nodes or any(queue.lag is None for queue in backlogs),
             "dead_letters": dead_letters.total,
-            "failed_tasks": sum(dead_letters.failed_tasks.values()),
+            "failed_tasks": count_messages(failed_task_queues).known_part,
             "dead_letter_queues": sorted(targets, key=lambda queue: queue.message_count.known_part)[-1:],
         }
 

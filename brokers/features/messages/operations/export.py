@@ -25,9 +25,10 @@ from brokers.adapters.interfaces.browser import (
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.dead_letters import WHOLE_MESSAGE_BYTES, Message
 from brokers.adapters.interfaces.messages import Messages
-from brokers.adapters.interfaces.shovels import without_move_objects
+from brokers.adapters.interfaces.shovels import without_console_objects
 from brokers.adapters.masked import Masker
 from brokers.adapters.republishing import CONVERSION_NOTICE
+from brokers.domain.console_queues import find_failed_task_source
 from brokers.domain.content import Definitions
 from brokers.domain.counts import Count
 from brokers.domain.definition_items import without_link_resources
@@ -273,6 +274,9 @@ class Export(
 
 def _json_line(message: Message, messages: Messages, queue: tuple[str, str]) -> Iterator[bytes]:
     """Yield a message as one JSON line. A truncated body is fetched in chunks and written as base64."""
+    if (task_queue := find_failed_task_source(queue[1])) is not None:
+        # After an import, Celery's ``Task.retry`` would publish to this route.
+        message = {**message, "exchange": "", "routing_key": task_queue}
     if not message["truncated"] or message.get("masked"):
         yield json.dumps(message, ensure_ascii=False).encode("utf-8", "backslashreplace") + b"\n"
         return
@@ -312,7 +316,7 @@ def export_definitions(cluster: models.Cluster, user: Any, *, hashes: bool) -> D
     then be set after an import.
     """
     present = without_link_resources(cluster.adapter().content().definitions()[1])
-    definitions = dict(for_rabbitmq(without_move_objects(present)))
+    definitions = dict(for_rabbitmq(without_console_objects(present)))
     if hashes:
         description = _("All definitions, with the password hashes of the broker's users.")
     else:

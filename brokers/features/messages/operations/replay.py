@@ -22,6 +22,7 @@ from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.histories import Histories, HistoryLimits, HistorySources
 from brokers.adapters.interfaces.retained import Replay, ReplayTarget
 from brokers.adapters.interfaces.topology import ResourceKind
+from brokers.domain.console_queues import find_failed_task_source
 from brokers.domain.counts import UNKNOWN, Count
 from brokers.domain.effects import Effect
 from brokers.domain.entries import MAX_UNSAVED_MESSAGES, count_positions
@@ -727,7 +728,9 @@ def replay_target(params: ReplayParameters) -> ReplayTarget:
     target = ReplayTarget(vhost, allows_alteration=allows_alteration(params))
     if params.to_exchange is not None:
         return replace(target, exchange=params.to_exchange, key=params.to_key)
-    return replace(target, queue=params.to_queue or params.name)
+    # Celery's ``Task.retry`` publishes to the route of its message, which must not be the failed-task queue.
+    is_readdressed = find_failed_task_source(params.name) is not None
+    return replace(target, queue=params.to_queue or params.name, is_readdressed=is_readdressed)
 
 
 def _replay_lines(matches: MessageCount, params: ReplayParameters) -> tuple[str, ...]:

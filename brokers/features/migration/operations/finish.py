@@ -76,7 +76,7 @@ class Comparison:
             for queue in self._queues
             if queue.message_count.may_be_positive
             and not (is_drained_by_migration(queue) or queue.type == "stream")
-            and not queue.is_task_event_queue
+            and not queue.is_task_stream
         )
         return format_if_any(
             _("The messages of these temporary or internal queues stay on RabbitMQ: %s."), names

@@ -14,7 +14,7 @@ from brokers.adapters.compat.definitions import has_max_bytes
 from brokers.adapters.compat.policies import UNSUPPORTED_KEYS
 from brokers.adapters.installation import RABBITMQ_MAX_MESSAGE_BYTES
 from brokers.adapters.interfaces.cluster import Cluster
-from brokers.adapters.interfaces.shovels import MOVE_PREFIX, PREFETCH, without_move_objects
+from brokers.adapters.interfaces.shovels import MOVE_PREFIX, PREFETCH, without_console_objects
 from brokers.adapters.interfaces.topology import RESERVED_PREFIX
 from brokers.adapters.policy_effect import Router, drops_dead_letters
 from brokers.adapters.republishing import CONVERSION_NOTICE
@@ -651,7 +651,7 @@ def _queues_to_define(cluster: Cluster, vhost: str, target_cluster: Cluster) -> 
 def vhost_definitions(cluster: Cluster, vhost: str, target_cluster: Cluster, type_: str) -> Definitions:
     """Return a virtual host's definitions, adapted to the target cluster, with the users that can access it."""
     queues = _queues_to_define(cluster, vhost, target_cluster)
-    definitions = without_move_objects(
+    definitions = without_console_objects(
         _with_transient(cluster, vhost, [queue for queue in queues if not move_refusal(queue)])
     )
     types = {queue.name: target_queue_type(queue, type_) for queue in queues}
@@ -729,7 +729,7 @@ def _row(record: object, *fields: str) -> dict[str, Any]:
 
 def _queues(cluster: Cluster, vhost: str) -> list[Queue]:
     """Return the queues of a virtual host, excluding the console's own."""
-    queues = cluster.snapshot().application_queues
+    queues = [queue for queue in cluster.snapshot().application_queues if not queue.is_task_stream]
     return with_known_counts(cluster, [queue for queue in queues if queue.vhost == vhost])
 
 

@@ -257,7 +257,7 @@ class QueuesPage(Page):
                 ),
             ),
             "dead_letters": (
-                {*dead_letters.targets, *dead_letters.routes, *dead_letters.failed_tasks},
+                {*dead_letters.targets, *dead_letters.routes},
                 lambda queue: dead_letters.count_for(queue).count.known_part,
             ),
         }
