@@ -267,7 +267,7 @@ def measure_id_lookup(bench: Bench) -> Iterator[Row]:
 
 def measure_tasks(bench: Bench) -> Iterator[Row]:
     port = bench.cluster.node(NODE).amqp
-    failures = bench.messages // 100
+    failures = min(bench.transferred, 10_000)
     for ending, rate in task_accounting.follow_tasks(bench.row, port, bench.messages, failures):
         target = "At least 2,000" if ending == "succeed" else ""
         yield Row(f"Follow Celery tasks that {ending}", "tasks/s", target, rate)
