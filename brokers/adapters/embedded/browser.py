@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Final, TypeVar
@@ -78,12 +79,9 @@ class EmbeddedBrowser(ControlCalls, MessageBrowser):
         rest = remainder(_with_former_names(selection), resume_at, newest_first)
         is_export = max_bytes >= WHOLE_MESSAGE_BYTES
         with suppress(UpgradeRequired):
-            part = self._call(
+            return self._scan_rows(
                 api.ScanMessages(rest, newest_first, count, True, max_bytes, is_export, **queue_params(queue))
             )
-            rows = sorted(part.messages, key=lambda row: row["position"], reverse=newest_first)
-            resume_at = (part.first if newest_first else part.end) if part.remaining else None
-            return ScanPage(rows, resume_at, part.end - part.first, part.remaining, part.search_gaps)
         if selection.history:
             check_selection(rest, set() if is_export else RANGE_CRITERIA | {"search"}, _UPGRADE_REQUIRED)
             return self._read_history(queue, self.bound(queue, rest), count, max_bytes, newest_first)
@@ -91,6 +89,29 @@ class EmbeddedBrowser(ControlCalls, MessageBrowser):
         page = self._call(select(command, self.bound(queue, selection), resume_at or 0))
         remaining = 0 if page.next is None else page.end - page.next
         return ScanPage(page.messages, page.next, len(page.messages), remaining, page.search_gaps)
+
+    def scan_headers(
+        self, queue: SourceKey, selection: MessageSelection, names: Sequence[str], **options: Any
+    ) -> ScanPage:
+        check_selection(selection, ALL_CRITERIA)
+        newest_first = options.get("newest_first", False)
+        command = api.ScanMessages(
+            remainder(_with_former_names(selection), options.get("resume_at"), newest_first),
+            newest_first,
+            options["count"],
+            max_bytes=options["max_bytes"],
+            only_headers=tuple(names),
+            **queue_params(queue),
+        )
+        with suppress(UpgradeRequired):
+            return self._scan_rows(command)
+        return self.scan(queue, selection, **options)
+
+    def _scan_rows(self, command: api.ScanMessages) -> ScanPage:
+        part = self._call(command)
+        rows = sorted(part.messages, key=lambda row: row["position"], reverse=command.newest_first)
+        resume_at = (part.first if command.newest_first else part.end) if part.remaining else None
+        return ScanPage(rows, resume_at, part.end - part.first, part.remaining, part.search_gaps)
 
     def scan_candidates(
         self,

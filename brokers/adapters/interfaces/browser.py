@@ -176,6 +176,12 @@ class MessageBrowser(ABC):
         A queue that can be read only from its head, as on RabbitMQ, is always listed oldest first.
         """
 
+    def scan_headers(
+        self, queue: SourceKey, selection: MessageSelection, names: Sequence[str], **options: Any
+    ) -> ScanPage:
+        """Like ``scan``, but faster, because the rows may lack their trace and all but the headers ``names``."""
+        return self.scan(queue, selection, **options)
+
     def scan_candidates(
         self,
         queue: SourceKey,

@@ -27,6 +27,8 @@ class Checkpoint(Struct, kw_only=True):
     tracker: Tracker = field(default_factory=Tracker)
     positions: dict[str, int | None] = {}
     """The known task queues, each with the position near which its workers last took messages."""
+    requeued_ids: list[str] = []
+    """The newest failed tasks that the broker may deliver again, so that their copies can become obsolete."""
     node_starts: dict[str, float | None] = {}
     """When each node of the broker started, or None if it was down, at ``nodes_checked_at``."""
     nodes_checked_at: float = 0.0

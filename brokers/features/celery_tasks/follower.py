@@ -51,6 +51,7 @@ MAX_BATCH_RUNS: Final = 2000
 """Each page of a lookup costs time for all of its IDs, so larger batches are slower."""
 MAX_BATCH_EVENTS: Final = 50_000
 MAX_BATCH_BYTES: Final = 32 << 20
+MAX_REQUEUED_IDS: Final = 2000
 RESTART_TOLERANCE_S: Final = 5.0
 """A node's start time is computed from its uptime, which is a periodic statistic."""
 _OFFSET_HEADER: Final = "x-stream-offset"
@@ -287,6 +288,7 @@ class Follower:
     def _store(self, runs: list[EndedRun]) -> None:
         join = Join.for_tracker(self._checkpoint.tracker)
         join.queues_by_worker = self._queues_by_worker
+        join.revisable_ids.update(self._checkpoint.requeued_ids)
         self._matcher.match(runs, join, self._checkpoint.positions)
         self._update_copies(join.list_changes())
         added = join.list_added()
@@ -308,6 +310,9 @@ class Follower:
                 outdated[change.message.queue].append(change.before)
             if change.needs_copy:
                 failed[change.message.queue].append(change.after)
+                if change.can_run_again:
+                    self._checkpoint.requeued_ids.append(change.after.task_id)
+        del self._checkpoint.requeued_ids[:-MAX_REQUEUED_IDS]
         for queue, outcomes in failed.items():
             refused_count = keep_failures(self._cluster, self._writer, self._vhost, queue, outcomes)
             self._statistics.record_unkept(queue, refused_count)

@@ -6,6 +6,7 @@ import logging
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import groupby
 from typing import Final, NamedTuple, Self
 
 from msgspec import structs
@@ -16,6 +17,7 @@ from brokers.adapters.interfaces.retained import UNREPORTED_OUTCOME, HistoryNotE
 from brokers.domain.errors import ClusterError, NotFound
 from brokers.features.celery_tasks.messages import (
     IDENTITY_BYTES,
+    PAGE_SIZE,
     Place,
     TaskMessage,
     can_hold_tasks,
@@ -52,6 +54,11 @@ class Change(NamedTuple):
         return self.message.delivery_times is not None or not self.before.is_final
 
     @property
+    def can_run_again(self) -> bool:
+        """True if the broker may deliver the message again, or has done so, although the run has failed."""
+        return self.message.is_in_queue or self.message.was_redelivered_after(self.after.started_at)
+
+    @property
     def needs_copy(self) -> bool:
         return self.after.needs_operator and not self.message.is_dead_lettered
 
@@ -63,8 +70,8 @@ class Join:
     queues_by_worker: Mapping[str, Collection[str]] = field(default_factory=dict)
     held_ids: set[str] = field(default_factory=set)
     """The IDs of the tasks that a worker still holds."""
-    closed_ids: set[str] = field(default_factory=set)
-    """The IDs of the tasks that were reported as lost or unknown, which a new run can revise."""
+    revisable_ids: set[str] = field(default_factory=set)
+    """The IDs of the tasks whose outcome a new run can replace: lost, unknown, or failed but still queued."""
     messages: defaultdict[str, dict[Place, TaskMessage]] = field(default_factory=lambda: defaultdict(dict))
     stored: dict[str, list[Outcome]] = field(default_factory=dict)
     """The earlier outcomes by task ID. An ID is missing if they were not read."""
@@ -78,7 +85,7 @@ class Join:
         join = cls()
         for worker in tracker.workers.values():
             for task_id, run in worker.list_runs():
-                (join.closed_ids if run.is_closed else join.held_ids).add(task_id)
+                (join.revisable_ids if run.is_closed else join.held_ids).add(task_id)
         return join
 
     def add_messages(self, messages: Iterable[TaskMessage]) -> None:
@@ -93,13 +100,13 @@ class Join:
         return [message for message in messages if message.matches(run.retries, run.digest)]
 
     def needs_stored(self, run: EndedRun) -> bool:
-        """Return whether earlier outcomes can change what to do. Readers skip any other invalid outcome."""
-        candidates = self.list_candidates(run)
-        if len(candidates) != 1:
-            return bool(candidates)
-        is_redelivered = len(candidates[0].delivery_times or ()) > 1
-        is_revised = run.is_revised or run.outcome.task_id in self.closed_ids
-        return is_revised or is_redelivered or run.outcome.state not in ("succeeded", "retried")
+        """Return whether the trace and earlier outcomes can matter. Readers skip any other invalid outcome."""
+        is_revised = run.is_revised or run.outcome.task_id in self.revisable_ids
+        return (
+            len(self.list_candidates(run)) > 1
+            or is_revised
+            or run.outcome.state not in ("succeeded", "retried")
+        )
 
     def assign(self, run: EndedRun) -> bool:
         """Return False if none of the messages can have had this run."""
@@ -277,6 +284,7 @@ class MessageMatcher:
             IDENTITY_BYTES,
             deadline=deadline,
             newest_first=selection.end is None,
+            is_brief=not all(map(join.needs_stored, runs)),
         )
         try:
             for message in parse_messages(queue, rows):
@@ -288,12 +296,27 @@ class MessageMatcher:
             return  # The queue has no messages that could match.
 
     def _assign(self, join: Join, runs: Sequence[EndedRun]) -> list[EndedRun]:
-        task_ids = {run.outcome.task_id for run in runs if join.needs_stored(run)} - join.stored.keys()
-        if task_ids:
+        task_ids = {run.outcome.task_id for run in runs if join.needs_stored(run)}
+        self._read_traces(
+            join, [message for task_id in task_ids for message in join.messages[task_id].values()]
+        )
+        if unread := {
+            task_id for task_id in task_ids if join.messages[task_id] and task_id not in join.stored
+        }:
             arrivals = [
-                message.row["at"] for task_id in task_ids for message in join.messages[task_id].values()
+                message.row["at"] or 0 for task_id in unread for message in join.messages[task_id].values()
             ]
-            since = None if None in arrivals else min(filter(None, arrivals)) - MAX_CLOCK_SKEW.total_seconds()
-            stored = find_outcomes(self._cluster.browser(), self._vhost, task_ids, since)
-            join.stored |= {task_id: stored.get(task_id, []) for task_id in task_ids}
+            since = max(0, min(arrivals) - MAX_CLOCK_SKEW.total_seconds())
+            stored = find_outcomes(self._cluster.browser(), self._vhost, unread, since or None)
+            join.stored |= {task_id: stored.get(task_id, []) for task_id in unread}
         return [run for run in runs if not join.assign(run)]
+
+    def _read_traces(self, join: Join, messages: Sequence[TaskMessage]) -> None:
+        browser = self._cluster.browser()
+        brief = sorted(message.place for message in messages if message.is_brief)
+        for queue, places in groupby(brief, lambda place: place.queue):
+            selection = MessageSelection(history=True, positions=tuple(place.position for place in places))
+            for page in browser.pages(
+                (self._vhost, queue), selection, count=PAGE_SIZE, max_bytes=IDENTITY_BYTES
+            ):
+                join.add_messages(parse_messages(queue, page.messages))

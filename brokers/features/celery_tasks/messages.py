@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, replace
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Final, NamedTuple, Self
 from zlib import crc32
 
@@ -22,6 +22,15 @@ IDENTITY_BYTES: Final = 1024
 MAX_CLOCK_SKEW_S: Final = 1.0
 """The difference that is allowed between the clocks of two queues' leaders."""
 REPUBLISH_HEADERS: Final = ("x-redriven-from", "x-replayed-from")
+_IDENTITY_HEADERS: Final = (
+    "task",
+    "id",
+    "shadow",
+    "retries",
+    "argsrepr",
+    "kwargsrepr",
+    "replaced_task_nesting",
+)
 _DELIVERY_EVENTS: Final = ("delivered", "redelivered")
 
 
@@ -86,6 +95,11 @@ class TaskMessage:
         return outcome_of(self.row)[0]
 
     @property
+    def is_brief(self) -> bool:
+        """True if the message was read without its trace."""
+        return "steps" not in self.row and self.broker_state != UNREPORTED_OUTCOME
+
+    @property
     def is_in_queue(self) -> bool:
         return self.broker_state in UNSETTLED_STATES
 
@@ -129,19 +143,31 @@ def find_by_task_id(
     *,
     deadline: float = math.inf,
     newest_first: bool = False,
+    is_brief: bool = False,
 ) -> Iterator[Message]:
     """Yield the selected rows with any of ``task_ids``. Those with one ID are in order.
 
-    Raises ``ClusterError``, and ``TimeoutError`` at ``deadline`` (``clock.monotonic``).
+    With ``is_brief``, a row may have only what identifies its call. Raises ``ClusterError``, and ``TimeoutError``
+    at ``deadline`` (``clock.monotonic``).
     """
+    scan = partial(browser.scan_headers, names=_IDENTITY_HEADERS) if is_brief else browser.scan
     ids = tuple(task_ids)
     for start in range(0, len(ids), MAX_IDS):
         part = replace(selection, ids=ids[start : start + MAX_IDS], id_field=selection.id_field or "task_id")
-        for page in browser.pages(
-            queue, part, count=PAGE_SIZE, max_bytes=max_bytes, newest_first=newest_first
-        ):
+        resume_at = None
+        while True:
+            page = scan(
+                queue,
+                part,
+                count=PAGE_SIZE,
+                max_bytes=max_bytes,
+                newest_first=newest_first,
+                resume_at=resume_at,
+            )
             yield from page.messages
-            if page.resume_at is not None and clock.monotonic() > deadline:
+            if (resume_at := page.resume_at) is None:
+                break
+            if clock.monotonic() > deadline:
                 raise TimeoutError
 
 

@@ -87,8 +87,9 @@ class BrowseApi(ReadingApi):
         totals: Totals
         if command.with_rows:
             page = _create_rows(command.limit or MAX_PAGE_SIZE, command.max_bytes, command.wire_headers)
+            page.only_headers = command.only_headers
             totals = page = await scanner.fill(page, MAX_ROW_DELAY_S)
-            rows = await self._describe(queue, page)
+            rows = await self._describe(queue, page, with_traces=command.only_headers is None)
         elif not command.with_summary:
             totals = Totals(count=(await scanner.fill(Sink(command.limit or Sink.limit))).count)
             rows = []
@@ -152,10 +153,10 @@ class BrowseApi(ReadingApi):
                     row["redelivered"] = (
                         position < replica.state.redelivered_below or position in replica.state.counts
                     )
-                if queue.info.type == DELAY_QUEUE:
+                if queue.info.type == DELAY_QUEUE and page.only_headers is None:
                     row["due"] = (stamp + get_delay_ms(row["headers"])) / 1000
                 await pacer.pace()
-        if not page.has_wire_headers:
+        if not page.has_wire_headers and page.only_headers is None:
             await self._add_deliveries(replica, page.rows)
         return page.rows
 

@@ -166,6 +166,8 @@ class ScanMessages(QueueCommand[Scanned]):
     with_summary: bool = True
     origin_key: Annotated[OriginKey | None, Since(19)] = None
     """Groups the summary by the origin of each dead letter, instead of its routing key."""
+    only_headers: Annotated[tuple[str, ...] | None, Since(19)] = None
+    """Makes rows cheap: they have these headers and their state, but no properties, cause or trace."""
 
 
 class Digested(Struct, frozen=True):

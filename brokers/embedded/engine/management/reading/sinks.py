@@ -20,7 +20,9 @@ from brokers.embedded.engine.control.message_rows import Message
 from brokers.embedded.engine.core.amqp.properties import (
     DELIVERY_MODE,
     EXPIRATION,
+    BasicProperties,
     decode_properties,
+    decode_selected_headers,
     property_offset,
 )
 from brokers.embedded.engine.core.amqp.routes import split_route
@@ -144,28 +146,31 @@ class Rows(Totals):
     decodes: ClassVar[bool] = True
     max_body_bytes: int = 0
     has_wire_headers: bool = False
+    only_headers: tuple[str, ...] | None = None
     rows: list[Message] = field(default_factory=list)
     size_bytes: int = 0
 
     def add(self, message: StoredMessage) -> None:
         super().add(message)
         position, stamp, route, header, body = message
+        if self.only_headers is None:
+            row = self._convert(route, header, body)
+        else:
+            properties = BasicProperties(headers=decode_selected_headers(header, self.only_headers))
+            row = decoded_message_to_json(route, properties, body, self.max_body_bytes)
+        row |= {"position": position, "at": stamp / 1000}
+        self.rows.append(row)
+        self.size_bytes += len(row["payload"]) + len(header)
+        self.is_full |= self.size_bytes >= MAX_SINK_BYTES
+
+    def _convert(self, route: bytes, header: bytes, body: bytes) -> Message:
         properties = decode_properties(header)
         key = split_route(route)[1]
         cause = cause_from_headers(properties.headers or {}, key, body)
         details = cause_details(properties.headers or {}, key)
         row = decoded_message_to_json(route, properties, body, self.max_body_bytes)
-        row |= {
-            "position": position,
-            "at": stamp / 1000,
-            "group": cause.identity,
-            "cause": cause._asdict() | details,
-        }
-        if self.has_wire_headers:
-            row |= wire_headers_of(header)
-        self.rows.append(row)
-        self.size_bytes += len(row["payload"]) + len(header)
-        self.is_full |= self.size_bytes >= MAX_SINK_BYTES
+        row |= {"group": cause.identity, "cause": cause._asdict() | details}
+        return row | wire_headers_of(header) if self.has_wire_headers else row
 
 
 @dataclass
