@@ -21,7 +21,7 @@ MAX_HANG_S: Final = 600
 
 def create_app(url: str, queue_type: str = "classic", backend: str = "") -> Celery:
     """Return the application. ``celery`` has a direct exchange, and ``payroll`` a topic exchange."""
-    application = Celery(broker=url, backend=backend or None, set_as_current=False, fixups=[])
+    application = Celery(broker=url.split(";"), backend=backend or None, set_as_current=False, fixups=[])
     arguments = {"x-queue-type": queue_type}
     direct = Exchange("celery", "direct" if queue_type == "classic" else "topic")
     application.conf.update(
@@ -46,7 +46,7 @@ app = create_app(
 
 def _record(task: Task[Any, Any], event: str, label: str) -> None:
     with open("ledger", "a") as ledger:
-        ledger.write(f"{event} {task.request.id} {label}\n")
+        ledger.write(f"{event} {task.request.id} {time.time()} {label}\n")
 
 
 def _work(

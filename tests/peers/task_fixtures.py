@@ -9,7 +9,7 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import pytest
 
@@ -119,8 +119,19 @@ def kill_worker(process: subprocess.Popen[bytes]) -> None:
         process.wait()
 
 
+class LedgerEntry(NamedTuple):
+    event: str
+    task_id: str
+    at: float
+    label: str
+
+
+def list_ledger_entries(directory: Path) -> list[LedgerEntry]:
+    path = directory / "ledger"
+    lines = [line.split(" ", 3) for line in path.read_text().splitlines()] if path.exists() else []
+    return [LedgerEntry(event, task_id, float(at), label) for event, task_id, at, label in lines]
+
+
 def read_ledger(directory: Path, event: str) -> list[str]:
     """Return the labels of the runs for which the application has recorded ``event``."""
-    path = directory / "ledger"
-    lines = [line.split(" ", 2) for line in path.read_text().splitlines()] if path.exists() else []
-    return [label for recorded, _task_id, label in lines if recorded == event]
+    return [entry.label for entry in list_ledger_entries(directory) if entry.event == event]
