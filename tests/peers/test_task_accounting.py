@@ -204,7 +204,8 @@ def test_every_task_is_accounted_for(console: Console, tmp_path: Path) -> None:
         report = wait_until_settled(console, tmp_path, ids)
         states = Counter((task["state"], task["reason"]) for task in report["tasks"].values())
         print(sorted(states.items()), report["gaps"])
-        assert list(find_wrong_states(workload, tmp_path, report, kill_times)) == []
+        wrong_states = list(find_wrong_states(workload, tmp_path, report, kill_times))
+        assert not wrong_states, "\n".join(wrong_states)
         assert {state for state, _ in states} >= {"succeeded", "failed", "expired", "revoked", "lost"}
 
         retried = [

@@ -171,9 +171,10 @@ class Follower:
             self._inspect_broker()
             self._inspected_until = self._marked_at
             open_ids = list_connection_ids(self._cluster, self._vhost) if silent else set()
+            gaps = [(gap.start, gap.end) for gap in self._statistics.gaps]
             for worker in silent:
                 if open_ids.isdisjoint(worker.connections):
-                    runs += checkpoint.tracker.remove_worker(worker, self._statistics.last_gap_end, now)
+                    runs += checkpoint.tracker.remove_worker(worker, gaps, now)
         runs += checkpoint.tracker.prune(now)
         self._statistics.advance(now)
         self._store(runs)
@@ -262,7 +263,7 @@ class Follower:
         for row in list_worker_connections(self._cluster, self._vhost):
             connections[row.worker].append(row.id)
             queues[row.worker] |= row.queues
-        checkpoint.tracker.assign_connections(connections, connections.get("", ()))
+        checkpoint.tracker.assign_connections(connections, now)
         self._queues_by_worker = dict(queues)
         existing = {queue.name for queue in self._cluster.status().queues if queue.vhost == self._vhost}
         consumed = dict.fromkeys(name for names in queues.values() for name in names)

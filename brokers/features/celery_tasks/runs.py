@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from datetime import datetime
 from typing import Final, NamedTuple
 
@@ -89,6 +89,8 @@ class Worker(Struct, kw_only=True):
     has_task_events: bool = False
     is_stopping: bool = False
     gone_at: float | None = None
+    absent_since: float | None = None
+    """When the broker was first seen to have no consumer of it."""
     connections: list[str] = []
     """The broker's names for the connections that may be its own. It is alive while one of them is open."""
     runs: dict[str, list[Run]] = {}
@@ -190,25 +192,34 @@ class Tracker(Struct, kw_only=True):
         for worker in self.workers.values():
             _doubt(worker, "gap")
 
-    def assign_connections(self, by_name: Mapping[str, Collection[str]], unnamed: Collection[str]) -> None:
+    def assign_connections(self, by_name: Mapping[str, Collection[str]], now: float) -> None:
         """Remember the connections of the workers, which outlast their consumers during a warm shutdown.
 
-        ``unnamed`` are those that consume tasks without a control queue, which would have their worker's name.
+        The name "" has those that consume tasks without a control queue, which would have their worker's name.
         """
         newest = {worker.name: worker for worker in self.workers.values()}
-        for worker in newest.values():
-            if worker.gone_at is None and not worker.connections:
+        unnamed = by_name.get("", ())
+        for worker in self.workers.values():
+            named = by_name.get(worker.name, ())
+            if worker is newest[worker.name] and worker.gone_at is None and not worker.connections:
                 has_heartbeats = worker.heartbeat_interval_s is not None
-                worker.connections = sorted(by_name.get(worker.name) or (() if has_heartbeats else unnamed))
+                worker.connections = sorted(named or (() if has_heartbeats else unnamed))
+            if worker.is_stopping or unnamed or any(name in named for name in worker.connections):
+                worker.absent_since = None
+            elif worker.absent_since is None or worker.absent_since < worker.sent_at:
+                worker.absent_since = now
 
     def list_silent_workers(self, now: float) -> list[Worker]:
         return [
             worker for worker in self.workers.values() if worker.gone_at is None and worker.is_silent(now)
         ]
 
-    def remove_worker(self, worker: Worker, last_gap_end: float, now: float) -> list[EndedRun]:
-        """Record that a silent worker has no connection either. ``last_gap_end`` is a Unix time, or 0."""
-        if last_gap_end >= worker.sent_at:
+    def remove_worker(
+        self, worker: Worker, gaps: Iterable[tuple[float, float]], now: float
+    ) -> list[EndedRun]:
+        """Record that a silent worker has no connection either. ``gaps`` are the ranges of Unix times with one."""
+        left_at = worker.absent_since if worker.absent_since and worker.absent_since > worker.sent_at else now
+        if any(start < left_at and end >= worker.sent_at for start, end in gaps):
             _doubt(worker, "gap")
         worker.gone_at = now
         return _close_all(worker)

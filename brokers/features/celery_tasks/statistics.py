@@ -83,10 +83,6 @@ class TaskStatistics:
     def is_current(self, now: float) -> bool:
         return abs(now - self.updated_at) <= MAX_AGE_S
 
-    @property
-    def last_gap_end(self) -> float:
-        return max((gap.end for gap in self.gaps), default=0.0)
-
     def record_gap(self, start: float, end: float, cause: GapCause) -> None:
         if self.gaps and self.gaps[-1].cause == cause and start <= self.gaps[-1].end:
             self.gaps[-1].end = end

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
@@ -98,10 +99,8 @@ class Scenario:
     def beat(self, active: int) -> None:
         self.emit("worker-heartbeat", active=active, processed=9, freq=2, sw_ver="5.7.0")
 
-    def remove_worker(self, name: str = WORKER, last_gap_end: float = 0) -> None:
-        self.ended += self.tracker.remove_worker(
-            self.tracker.workers[f"{name} 1"], last_gap_end, self._tick()
-        )
+    def remove_worker(self, name: str = WORKER, gaps: Sequence[tuple[float, float]] = ()) -> None:
+        self.ended += self.tracker.remove_worker(self.tracker.workers[f"{name} 1"], gaps, self._tick())
 
     def _list_messages(self) -> list[TaskMessage]:
         return [message for queue, row in self.rows if (message := TaskMessage.parse(queue, row))]

@@ -225,8 +225,19 @@ def test_a_gap_gives_unknown_and_never_lost(scenario: Scenario, gap: str) -> Non
         scenario.tracker.doubt_open_runs()
     if gap == "reconnect":
         scenario.emit("worker-online", active=1, processed=1)
-    scenario.remove_worker(last_gap_end=scenario.now if gap == "node" else 0)
+    scenario.remove_worker(gaps=[(scenario.now, scenario.now + 1)] if gap == "node" else [])
     assert scenario.describe() == ["unknown gap"]
+
+
+@pytest.mark.parametrize(("connections", "expected"), [([], "lost kept"), (["first"], "unknown gap")])
+def test_a_gap_matters_only_while_the_worker_is_connected(
+    scenario: Scenario, connections: list[str], expected: str
+) -> None:
+    scenario.start(scenario.publish("a"))
+    scenario.now += 5
+    scenario.tracker.assign_connections({WORKER: connections}, scenario.now)
+    scenario.remove_worker(gaps=[(scenario.now, scenario.now + 1)])
+    assert scenario.describe() == [expected]
 
 
 def test_heartbeats_after_a_gap_remove_the_doubt(scenario: Scenario) -> None:
