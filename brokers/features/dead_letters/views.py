@@ -30,7 +30,7 @@ from brokers.domain.console_queues import find_failed_task_source
 from brokers.domain.counts import Count
 from brokers.domain.errors import ClusterError
 from brokers.domain.types import Queue, QueueKey
-from brokers.features.celery_tasks.views.task_list import FAILED_TASK_ACTIONS
+from brokers.features.celery_tasks.views.task_list import DISMISS, EDIT, RETRY
 from brokers.features.dead_letters.operations import Discard, Redrive
 from brokers.features.messages.operations.export import Export
 from brokers.features.messages.views.browser import DISCARD, EXPORT, Action, MessageBrowserView
@@ -225,8 +225,9 @@ class DeadLetterMessagesView(MessageBrowserView):
         if (source := find_failed_task_source(self.key[1])) is None:
             return super().list_actions()
         # Only the plans of these dialogs say what Celery will not do.
-        retry, dismiss = ((action, (self.key[0], source)) for action in FAILED_TASK_ACTIONS)
-        return [retry, (EXPORT, self.key), dismiss]
+        source_key = self.key[0], source
+        edits = [(EDIT, source_key)] if "position" in self.names else []
+        return [(RETRY, source_key), *edits, (EXPORT, self.key), (DISMISS, source_key)]
 
     def list_context(self) -> dict[str, Any]:
         # This comes first, because on RabbitMQ an unfinished scan still holds its messages.

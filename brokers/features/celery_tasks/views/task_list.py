@@ -62,8 +62,8 @@ MAX_TRACEBACK_CHARS: Final = 2000
 RETRY: Final = Action(gettext_lazy("Retry…"), "tasks-retry", "primary")
 DISMISS: Final = Action(gettext_lazy("Dismiss…"), "tasks-dismiss")
 REVOKE: Final = Action(gettext_lazy("Revoke…"), "tasks-revoke", "danger")
-FAILED_TASK_ACTIONS: Final = (RETRY, DISMISS)
-_ACTIONS: Final = (*FAILED_TASK_ACTIONS, REVOKE)
+EDIT: Final = Action(gettext_lazy("Edit and retry…"), "tasks-edit")
+_ACTIONS: Final = (RETRY, DISMISS, REVOKE)
 
 
 def _can_act_on_all(action: Action, task_filter: TaskFilter) -> bool:
