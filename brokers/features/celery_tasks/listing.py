@@ -30,6 +30,7 @@ from brokers.features.celery_tasks.messages import Place, find_by_task_id
 from brokers.features.celery_tasks.outcomes import MAX_OUTCOME_BYTES, Outcome, decode_outcome
 from brokers.features.celery_tasks.reader import TaskReader, mask_outcome
 from brokers.features.celery_tasks.tasks import (
+    ENDED_STATES,
     EVENT_DELAY_S,
     TASK_STATES,
     Task,
@@ -44,7 +45,6 @@ from brokers.text.naming import queue_name
 
 QUEUED_STATES: Final = ("scheduled", "waiting", "retrying")
 FAILED_STATES: Final = ("failed", "lost")
-ENDED_STATES: Final = (*FAILED_STATES, "succeeded", "expired", "revoked")
 CRITERIA: Final = frozenset({"search", "ids", "since", "until"})
 """The fields of ``MessageSelection`` that a list of tasks supports."""
 _ACKED: Final = ("acked", "unknown")

@@ -28,6 +28,7 @@ TaskState = Literal[
     "unknown",
 ]
 TASK_STATES: Final[tuple[TaskState, ...]] = get_args(TaskState)
+ENDED_STATES: Final[tuple[TaskState, ...]] = ("succeeded", "failed", "expired", "revoked", "lost")
 AttemptState = TaskState | Literal["retried", "replaced"]
 Reason = (
     RunReason | Literal["not_followed", "behind", "no_events", "not_reported", "no_successor", "by_broker"]

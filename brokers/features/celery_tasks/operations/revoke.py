@@ -29,7 +29,7 @@ from brokers.features.celery_tasks.messages import (
     parse_messages,
 )
 from brokers.features.celery_tasks.reader import MAX_MESSAGES_PER_QUEUE, TaskReader
-from brokers.features.celery_tasks.tasks import TaskState
+from brokers.features.celery_tasks.tasks import ENDED_STATES, TaskState
 from brokers.features.celery_tasks.workers import list_worker_connections
 from brokers.framework.operations.base import Plan, PreconditionFailed, Report
 from brokers.framework.operations.filters import message_filters
@@ -54,7 +54,6 @@ BATCH_SIZE: Final = 100
 REPLY_PREFETCH: Final = 100
 REPLY_TIMEOUT_S: Final = 10.0
 SEARCH_TIMEOUT_S: Final = 10.0
-_ENDED_STATES: Final[tuple[TaskState, ...]] = ("succeeded", "failed", "expired", "revoked", "lost")
 
 
 class RevokeTasksParameters(MessageParameters):
@@ -184,7 +183,7 @@ def _find_unfinished(
         (message, task.state)
         for message in messages
         for task in tasks[message.task_id]
-        if task.includes(message.place) and task.state not in _ENDED_STATES
+        if task.includes(message.place) and task.state not in ENDED_STATES
     ]
 
 

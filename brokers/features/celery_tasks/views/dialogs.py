@@ -18,8 +18,7 @@ from brokers.features.celery_tasks.operations.revoke import RevokeTasks
 from brokers.features.dead_letters.tasks import read_arguments, read_message
 from brokers.framework.message_audit import record_message_access
 from brokers.framework.operations.base import PreconditionFailed
-from brokers.framework.permissions.authorization import VIEW, Access, Resource
-from brokers.framework.ui.base import ClusterView
+from brokers.framework.permissions.authorization import Access, Resource
 from brokers.framework.ui.message_dialogs import MessageOperationView
 from brokers.framework.ui.operation_dialog import OperationView
 from brokers.framework.ui.operation_forms import JsonObjectField, OperationForm, ParsedField
@@ -30,7 +29,7 @@ from brokers.text.naming import queue_name
 class FollowTasksView(OperationView):
     kind = FollowTasks()
     title = gettext_lazy("Follow task events in %s")
-    parent = ("dead-letters",)
+    parent = ("tasks",)
     fixed_params = MappingProxyType({"follow": True})
 
 
@@ -52,7 +51,7 @@ class RetryTasksView(MessageOperationView):
 class RetryAllTasksView(OperationView):
     kind = RetryAllTasks()
     title = gettext_lazy("Retry all failed tasks in %s")
-    parent = ("dead-letters",)
+    parent = ("tasks",)
 
 
 def _parse_args(text: str) -> list[Any]:

@@ -23,7 +23,6 @@ from brokers.domain.errors import RequestRejected
 from brokers.domain.types import QueueKey
 from brokers.features.celery_tasks.listing import (
     CRITERIA,
-    ENDED_STATES,
     FAILED_STATES,
     Entry,
     TaskFilter,
@@ -32,7 +31,7 @@ from brokers.features.celery_tasks.listing import (
 from brokers.features.celery_tasks.outcomes import Outcome
 from brokers.features.celery_tasks.overview import describe_coverage
 from brokers.features.celery_tasks.reader import TaskReader, mask_text
-from brokers.features.celery_tasks.tasks import TASK_STATES, Task
+from brokers.features.celery_tasks.tasks import ENDED_STATES, TASK_STATES, Task
 from brokers.features.celery_tasks.views.labels import REASON_TEXTS, STATE_STYLES, StateLabel, label_state
 from brokers.features.celery_tasks.views.sections import (
     QueueTasks,
@@ -119,6 +118,7 @@ class TaskListView(MessageBrowserView):
         reader = self.reader
         queues = {*reader.task_queues, self.query.get("queue", "")} - {""}
         workers = reader.checkpoint.tracker.workers.values() if reader.can_read_vhost else ()
+        retry_all_url = reverse("tasks-retry-all", args=(self.cluster.slug, self.vhost))
         return super().base_context | {
             **selection_inputs(query, self.criteria),
             "vhost": self.vhost,
@@ -126,6 +126,7 @@ class TaskListView(MessageBrowserView):
             "queues": sorted(queues),
             "workers": sorted({mask_text(reader.mask, "worker", worker.name) for worker in workers}),
             "state_styles": {state: STATE_STYLES[state] for state in TASK_STATES},
+            "retry_all_url": retry_all_url if can_open(self.cluster, retry_all_url) else "",
             "failures": _list_failures(reader, self.query.get("queue", "")),
         }
 
