@@ -47,6 +47,8 @@ QUEUED_STATES: Final = ("scheduled", "waiting", "retrying")
 FAILED_STATES: Final = ("failed", "lost")
 CRITERIA: Final = frozenset({"search", "ids", "since", "until"})
 """The fields of ``MessageSelection`` that a list of tasks supports."""
+BACKLOG_PAGE_SIZE: Final = 500
+"""The messages that are read at a time in a longer search for retries, which the broker cannot filter."""
 _ACKED: Final = ("acked", "unknown")
 
 Entry = Task | Outcome
@@ -105,6 +107,10 @@ class TaskFilter:
     def is_search(self) -> bool:
         return bool(self.selection.search or self.selection.ids)
 
+    @property
+    def lists_failures(self) -> bool:
+        return self.state in FAILED_STATES or self.is_unresolved
+
     def audit(self, cluster: Cluster, vhost: str) -> None:
         """Record that the principal of ``cluster`` reads this list."""
         record_message_access(
@@ -146,7 +152,9 @@ class Kind(StrEnum):
     """The messages whose IDs the workers hold."""
     OUTCOMES = "3"
     MESSAGES = "4"
-    UNMATCHED = "5"
+    STAND_INS = "5"
+    """The copies whose originals the history has lost. They are old, so the other sources mostly fill the page."""
+    UNMATCHED = "6"
     """The outcomes without a message."""
 
 
@@ -183,9 +191,10 @@ class TaskList(MergedScan[Entry]):
         queues = [wanted.queue] if wanted.queue else reader.task_queues
         # On RabbitMQ, each search of a queue would consume and requeue all of its messages.
         if reader.has_index and state in (None, "unknown", *FAILED_STATES):
+            kind = Kind.COPIES if wanted.lists_failures else Kind.STAND_INS
             for name in reader.failed_task_queues:
                 if wanted.queue in ("", name.removeprefix(FAILED_TASK_QUEUE_PREFIX)):
-                    yield _Source(Kind.COPIES, name, replace(messages, history=not wanted.is_unresolved))
+                    yield _Source(kind, name, replace(messages, history=not wanted.is_unresolved))
         if wanted.is_unresolved:
             return
         queues = [
@@ -252,6 +261,8 @@ class TaskList(MergedScan[Entry]):
         if self.cutoff is not None:  # A source without matches would otherwise be searched to its start.
             since = (self.cutoff.at_ms - 1) / 1000
             selection = replace(selection, since=max(since, selection.since or 0))
+        if self._filter.state == "retrying" and resume_at is not None:
+            count = BACKLOG_PAGE_SIZE
         page = self._read(source, selection, count, resume_at)
         # The name is in a header, so a body that cannot be searched hides no match.
         return page if self._filter.is_search else replace(page, search_gaps={})
@@ -347,9 +358,10 @@ class TaskList(MergedScan[Entry]):
     def _choose_candidate(self, task: Task) -> tuple[Kind, Place]:
         """Return the one source and message for which ``task`` is listed."""
         last = task.last
-        prefers_copy = self._filter.state in FAILED_STATES or self._filter.is_unresolved
-        if last.copy is not None and (last.copy.is_original_gone or prefers_copy):
+        if last.copy is not None and self._filter.lists_failures:
             return Kind.COPIES, last.copy.place
+        if last.copy is not None and last.copy.is_original_gone:
+            return Kind.STAND_INS, last.copy.place
         if Kind.OUTCOMES in self._kinds and last.outcome is not None and last.reason != "by_broker":
             return Kind.OUTCOMES, last.message.place
         # A running task has a worker exactly if it has an open run.

@@ -15,6 +15,8 @@ from brokers.features.celery_tasks.workers import WorkerConnection, list_worker_
 
 MAX_RUNNING_TASKS: Final = 500
 """The running tasks whose messages one list of workers reads, the oldest first."""
+MAX_GAP_AGE_S: Final = 86_400
+"""The outcomes of that time have expired anyway."""
 
 WorkerState = Literal["online", "silent", "stopping", "gone", "unknown"]
 
@@ -52,7 +54,7 @@ def describe_coverage(reader: TaskReader) -> Coverage:
         else "",
         read_until=reader.checkpoint.read_until or None,
         is_behind=subscription is not None and reader.observation.read_until is None,
-        gaps=statistics.gaps,
+        gaps=[gap for gap in statistics.gaps if gap.end > reader.observation.now - MAX_GAP_AGE_S],
         unkept_counts={
             queue: count
             for queue, count in statistics.unkept_counts.items()
@@ -150,6 +152,8 @@ def _derive_state(
 
 def _count_running(reader: TaskReader, worker: Worker | None, readable: Sequence[Task]) -> int | None:
     if worker is None or worker.withholds_task_events or reader.observation.read_until is None:
+        return None
+    if not worker.has_task_events and worker.heartbeat is not None and worker.heartbeat.active:
         return None
     if not reader.cluster.scope.includes_vhost(reader.vhost):
         return len(readable) if reader.task_queues else None

@@ -227,7 +227,9 @@ def test_the_navigation_shows_tasks_once_there_is_celery_traffic(
 
 
 def test_the_page_states_what_is_missing(tasks: Tasks, operator: Client) -> None:
-    tasks.statistics = TaskStatistics(gaps=[EventGap(1000, 1100, "overflow")], unkept_counts={"hello": 2})
+    tasks.statistics = TaskStatistics(
+        gaps=[EventGap(1000, time.time(), "overflow")], unkept_counts={"hello": 2}
+    )
     tasks.hear("worker-heartbeat", processed=5)
     tasks.save()
     assert "heartbeats but no task events" not in operator.get(TASKS).text

@@ -48,8 +48,7 @@ def searchable_cluster(fake: FakeCluster, row: Cluster, monkeypatch: pytest.Monk
     monkeypatch.setattr(
         FakeBrowser, "scan", lambda *args, count, **options: scan(*args, count=min(count, 2), **options)
     )
-    for module in (browser, search):
-        monkeypatch.setattr(module, "SEARCH_TIME_BUDGET_S", 0)
+    monkeypatch.setattr(browser, "SEARCH_TIME_BUDGET_S", 0)
     return fake
 
 
@@ -94,8 +93,8 @@ def test_results_are_newest_first_across_queues_requests_and_pages(
     budget_s: int,
     page_size: int,
 ) -> None:
+    monkeypatch.setattr(browser, "SEARCH_TIME_BUDGET_S", budget_s)
     for module in (browser, search):
-        monkeypatch.setattr(module, "SEARCH_TIME_BUDGET_S", budget_s)
         monkeypatch.setattr(module, "MESSAGES_PER_PAGE", page_size)
     monkeypatch.setattr(
         searchable_cluster.retained(), "message", lambda *_args: pytest.fail("a match was read again")

@@ -53,6 +53,8 @@ from brokers.system import clock
 MIN_REFRESH_INTERVAL_S: Final = 3
 REFRESH_BACKOFF_FACTOR: Final = 10
 """A list is refreshed after at least this multiple of the time that its search took."""
+REFRESH_TIME_BUDGET_S: Final = 3.0
+"""A refresh replaces a complete list, so it may take longer to avoid showing a partial one."""
 AUDIT_INTERVAL_S: Final = 900
 """The refreshes of a live list are audited at this interval."""
 MAX_TRACEBACK_CHARS: Final = 2000
@@ -111,6 +113,11 @@ class TaskListView(MessageBrowserView):
         return CRITERIA - ID_CRITERIA if self.reader.mask else CRITERIA
 
     @property
+    def time_budget_s(self) -> float:
+        is_refresh = "live" in self.query and "resume" not in self.query
+        return REFRESH_TIME_BUDGET_S if is_refresh else super().time_budget_s
+
+    @property
     def base_context(self) -> dict[str, Any]:
         query = self.query.copy()
         for name in ("queue", "resume", "live"):
@@ -119,6 +126,7 @@ class TaskListView(MessageBrowserView):
         queues = {*reader.task_queues, self.query.get("queue", "")} - {""}
         workers = reader.checkpoint.tracker.workers.values() if reader.can_read_vhost else ()
         retry_all_url = reverse("tasks-retry-all", args=(self.cluster.slug, self.vhost))
+        can_retry_all = reader.can_read_vhost and can_open(self.cluster, retry_all_url)
         return super().base_context | {
             **selection_inputs(query, self.criteria),
             "vhost": self.vhost,
@@ -126,7 +134,7 @@ class TaskListView(MessageBrowserView):
             "queues": sorted(queues),
             "workers": sorted({mask_text(reader.mask, "worker", worker.name) for worker in workers}),
             "state_styles": {state: STATE_STYLES[state] for state in TASK_STATES},
-            "retry_all_url": retry_all_url if can_open(self.cluster, retry_all_url) else "",
+            "retry_all_url": retry_all_url if can_retry_all else "",
             "failures": _list_failures(reader, self.query.get("queue", "")),
         }
 

@@ -128,6 +128,10 @@ class MessageBrowserView(QueueView):
         return list(dict.fromkeys(filter(None, map(str.strip, self.query.getlist("column")))))
 
     @property
+    def time_budget_s(self) -> float:
+        return SEARCH_TIME_BUDGET_S
+
+    @property
     def max_bytes(self) -> int:
         needs_body = self.columns or self.query.get("search")
         return MAX_SHOWN_BODY_BYTES if needs_body else MAX_LISTED_BODY_BYTES
@@ -215,7 +219,7 @@ class MessageBrowserView(QueueView):
 
     def find_rows(self, selection: MessageSelection, progress: Progress) -> list[Row]:
         """Return the next rows, and update ``progress``."""
-        deadline = clock.monotonic() + SEARCH_TIME_BUDGET_S
+        deadline = clock.monotonic() + self.time_budget_s
         count = MESSAGES_PER_PAGE - progress.listed % MESSAGES_PER_PAGE
         messages: list[Message] = []
         while True:
@@ -244,7 +248,7 @@ class MessageBrowserView(QueueView):
         build: Callable[[QueueKey, list[Hit]], Mapping[Hit, Row]],
     ) -> list[Row]:
         """Advance ``scan`` and return the page's rows. htmx keeps earlier ones, so they are sent as IDs."""
-        scan.advance(progress, clock.monotonic() + SEARCH_TIME_BUDGET_S)
+        scan.advance(progress, clock.monotonic() + self.time_budget_s)
         shown = scan.earlier if self.in_dialog else set()
         rows: dict[Hit, Row] = {
             hit: {"is_kept" if hit in scan.hits else "is_displaced": True} for hit in shown
