@@ -16,3 +16,6 @@ HTTP request.
 
 queue_conditions_requested = Signal()
 """Sent with a live ``page`` and its ``state``. A receiver returns a ``Condition`` for each queue with an alert."""
+
+task_runs_counted = Signal()
+"""Sent with a task ``subscription`` and its new ``counts``, inside the transaction that saves its progress."""

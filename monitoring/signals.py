@@ -10,8 +10,8 @@ from django.contrib.auth.signals import user_logged_out
 from django.db import transaction
 from django.db.models.signals import m2m_changed, post_delete, post_save
 
-from brokers.models import Event, MaskingRule, Operation, RoleLimit
-from brokers.signals import queue_conditions_requested
+from brokers.models import Event, MaskingRule, Operation, RoleLimit, TaskSubscription
+from brokers.signals import queue_conditions_requested, task_runs_counted
 from monitoring.broadcast import FEED, PERMISSIONS, broadcaster
 from monitoring.models import Alert
 
@@ -29,6 +29,7 @@ def connect() -> None:
         name = f"live.rights.{relation.through.__name__}"
         m2m_changed.connect(_on_permissions_changed, sender=relation.through, dispatch_uid=name)
     queue_conditions_requested.connect(_list_conditions, dispatch_uid="live.conditions")
+    task_runs_counted.connect(_record_task_runs, dispatch_uid="timeseries.tasks")
     user_logged_out.connect(_on_permissions_changed, dispatch_uid="live.rights.logout")
 
 
@@ -42,6 +43,13 @@ def _list_conditions(**kwargs: Any) -> object:
     from monitoring.alerts.views.conditions import list_conditions
 
     return list_conditions(**kwargs)
+
+
+def _record_task_runs(subscription: TaskSubscription, **kwargs: Any) -> None:
+    # Only the collector needs to import the follower's types.
+    from monitoring.timeseries import task_history
+
+    task_history.record(subscription.cluster_id, subscription.vhost, kwargs["counts"])
 
 
 def _on_feed_changed(**kwargs: Any) -> None:

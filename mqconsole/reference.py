@@ -38,7 +38,7 @@ from brokers.framework.operations import OPERATION_TYPES
 from brokers.system.environment import VARIABLES, Environment
 from brokers.system.environment.variable import Section
 from monitoring.prometheus import clusters, queues
-from monitoring.timeseries.metric import METRICS
+from monitoring.timeseries.metric import PUBLIC_METRICS
 from mqconsole import cli
 from mqconsole.api.schema import openapi_schema
 from mqconsole.stability import is_stable
@@ -284,7 +284,7 @@ def generate_stored_metrics() -> Iterator[str]:
                 metric.unit,
                 ", ".join(metric.kinds),
             )
-            for metric in METRICS.values()
+            for metric in PUBLIC_METRICS
         ),
     )
 

@@ -7,9 +7,9 @@ from dataclasses import dataclass, field, replace
 from typing import Literal, Self
 
 from brokers.domain.console_queues import (
-    is_task_stream,
     TASK_OUTCOME_STREAM,
     find_failed_task_source,
+    is_task_stream,
 )
 from brokers.domain.counts import UNKNOWN, Count
 from brokers.domain.health import Health
@@ -146,6 +146,11 @@ class Queue(rows.Queue):
         return is_task_stream(self.name)
 
     @property
+    def is_failed_task_queue(self) -> bool:
+        """True if the queue holds copies of failed tasks. The task alerts of their source queue cover it."""
+        return find_failed_task_source(self.name) is not None
+
+    @property
     def mqtt_role(self) -> Literal["sessions", "retained", ""]:
         """The part of MQTT's state that the queue stores. On RabbitMQ, these names belong to ordinary queues."""
         if self.group is None or not is_mqtt_queue(self.name):
@@ -155,7 +160,7 @@ class Queue(rows.Queue):
     @property
     def expects_consumers(self) -> bool:
         """False if messages are meant to stay in the queue, so that they are not a backlog."""
-        return self.type != "stream" and not self.mqtt_role and find_failed_task_source(self.name) is None
+        return self.type != "stream" and not self.mqtt_role and not self.is_failed_task_queue
 
     @property
     def was_consumed(self) -> bool:
@@ -182,7 +187,7 @@ class Queue(rows.Queue):
     @property
     def failure_origins(self) -> dict[str, float]:
         """The share of the arrivals that has failed elsewhere, by source queue, or "" if that is unknown."""
-        if self.is_delay_queue:
+        if self.is_delay_queue or self.is_failed_task_queue:
             return {}
         origins = self.evidence.origins
         is_named = error_queue_stem(self.name) is not None
@@ -230,8 +235,8 @@ class Queue(rows.Queue):
             "maxlen": self.max_length in (0, 1),  # The queue holds only the latest value.
             "expired": self.exclusive or self.auto_delete or bool(self.mqtt_role),  # Such as Celery's events.
         }
-        if self.is_task_stream:
-            return {}  # The task pages show these losses as gaps.
+        if self.is_task_stream or self.is_failed_task_queue:
+            return {}  # The task statistics report these losses, as gaps and as tasks that were not kept.
         by_count = sorted(self.discarded.items(), key=lambda item: -item[1])
         return {reason: count for reason, count in by_count if not is_intended.get(reason)}
 

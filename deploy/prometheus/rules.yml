@@ -283,7 +283,7 @@ groups:
           summary: "Queue {{ $labels.queue }} (vhost {{ $labels.vhost }}, cluster {{ $labels.cluster }}) is still paused and will not resume automatically."
           runbook_url: https://mq.example.org/runbooks/pause-forgotten/
       - alert: MqconsoleTasksFailing
-        expr: max by (cluster, vhost, queue) (mqconsole_queue_task_failure_ratio) > 0.25
+        expr: max by (cluster, vhost, queue) (mqconsole_queue_task_failure_ratio) > 0.1
         for: 30s
         keep_firing_for: 1m
         labels:
@@ -292,6 +292,43 @@ groups:
         annotations:
           summary: "A Celery task in queue {{ $labels.queue }} (vhost {{ $labels.vhost }}, cluster {{ $labels.cluster }}) fails in {{ $value | humanizePercentage }} of its runs."
           runbook_url: https://mq.example.org/runbooks/tasks-failing/
+      - alert: MqconsoleTasksExpiring
+        expr: max by (cluster, vhost, queue) (mqconsole_queue_task_expiry_ratio) > 0.1
+        for: 30s
+        keep_firing_for: 1m
+        labels:
+          severity: warning
+          rule: tasks-expiring
+        annotations:
+          summary: "A Celery task in queue {{ $labels.queue }} (vhost {{ $labels.vhost }}, cluster {{ $labels.cluster }}) expires in {{ $value | humanizePercentage }} of its calls."
+          runbook_url: https://mq.example.org/runbooks/tasks-expiring/
+      - alert: MqconsoleTaskRetriedEndlessly
+        expr: max by (cluster, vhost, queue) (mqconsole_queue_task_max_retries) > 200
+        keep_firing_for: 1m
+        labels:
+          severity: warning
+          rule: task-retried-endlessly
+        annotations:
+          summary: "A Celery task in queue {{ $labels.queue }} (vhost {{ $labels.vhost }}, cluster {{ $labels.cluster }}) has been retried {{ $value | humanize }} times."
+          runbook_url: https://mq.example.org/runbooks/task-retried-endlessly/
+      - alert: MqconsoleTasksLost
+        expr: max by (cluster, vhost, queue) (mqconsole_queue_tasks_lost) > 0
+        keep_firing_for: 1m
+        labels:
+          severity: warning
+          rule: tasks-lost
+        annotations:
+          summary: "Celery tasks of queue {{ $labels.queue }} (vhost {{ $labels.vhost }}, cluster {{ $labels.cluster }}) were lost with their worker."
+          runbook_url: https://mq.example.org/runbooks/tasks-lost/
+      - alert: MqconsoleFailedTasksNotKept
+        expr: max by (cluster, vhost, queue) (mqconsole_queue_failed_tasks_not_kept) > 0
+        keep_firing_for: 1m
+        labels:
+          severity: critical
+          rule: failed-tasks-not-kept
+        annotations:
+          summary: "Failed Celery tasks of queue {{ $labels.queue }} (vhost {{ $labels.vhost }}, cluster {{ $labels.cluster }}) cannot be kept for a retry."
+          runbook_url: https://mq.example.org/runbooks/failed-tasks-not-kept/
       - alert: MqconsoleBreakerOpen
         expr: >-
           max by (cluster, vhost, queue) (mqconsole_queue_breaker_open) == 1

@@ -25,7 +25,7 @@ from brokers.text.patterns.wildcards import matcher
 BACKLOG_METRIC_PREFIXES: Final = (
     "ready", "unacked", "depth", "oldest_age", "wait", "limit_share", "utilisation", "ack_rate", "deliver_rate",
     "redeliver", "expire_rate", "drop_rate", "discarded", "time_in_queue", "processing_time", "backlog",
-    "dead_letter_rate", "lag", "error_queue_share", "task_failure",
+    "dead_letter_rate", "lag", "error_queue_share", "task_failure", "task_expiry", "task_retries",
 )  # fmt: skip
 
 

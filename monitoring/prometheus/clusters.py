@@ -37,7 +37,8 @@ def _max_age(state: State) -> float | None:
     ages = [
         oldest_age(queue)
         for queue in _all_queues(state)
-        if (queue.ready or queue.lacks_statistics or queue.oldest_age is not None) and not queue.mqtt_role
+        if (queue.ready or queue.lacks_statistics or queue.oldest_age is not None)
+        and not (queue.mqtt_role or queue.is_failed_task_queue)
     ]
     return max(filter(None, ages), default=None if None in ages else 0.0)
 

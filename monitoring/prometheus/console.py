@@ -26,6 +26,19 @@ DAY_S: Final = 86_400
 _TASK_METRICS: Final = (
     ("task_failure_rate", "queue_task_failures_per_second", "Rate of failed Celery tasks over 5 minutes"),
     ("task_failure_share", "queue_task_failure_ratio", "Highest failure ratio of a repeatedly failing task"),
+    ("task_expiry_share", "queue_task_expiry_ratio", "Highest expiry ratio of a repeatedly expiring task"),
+    ("task_retries", "queue_task_max_retries", "Highest retry count of a task that is still being retried"),
+    ("tasks_lost", "queue_tasks_lost", "Celery tasks lost with their workers over 5 minutes"),
+    (
+        "tasks_unkept",
+        "queue_failed_tasks_not_kept",
+        "1 if a failed task could not be kept in the last 5 minutes",
+    ),
+    (
+        "task_events_behind",
+        "queue_task_events_behind",
+        "1 while the collector has not read the recent events",
+    ),
 )
 _COLLECTED_METRICS: Final = {
     "cluster": (
@@ -100,7 +113,8 @@ def _add_task_metrics(exposition: Exposition, clusters: Collection[Cluster]) -> 
             vhost, queue = queue_of_subject(subject)
             labels = {"cluster": cluster.slug, "vhost": vhost, "queue": queue}
             for metric, name, help in _TASK_METRICS if cluster.scope.includes(vhost, queue) else ():
-                exposition.add_sample(CONSOLE_PREFIX + name, help, metrics.values[metric], labels)
+                if metric in metrics.values:
+                    exposition.add_sample(CONSOLE_PREFIX + name, help, metrics.values[metric], labels)
 
 
 def _add_heartbeat_ages(exposition: Exposition) -> None:

@@ -167,7 +167,7 @@ def queue_values(queue: Queue, node_count: int, draining: Container[str] = ()) -
     if not queue.expects_consumers and queue.consumers == 0:
         # The messages can be read at any time, so having no consumers must not raise an alert.
         del metrics["consumers"]
-    if queue.mqtt_role:
+    if queue.mqtt_role or queue.is_failed_task_queue:
         metrics.pop("oldest_age", None)
     metrics |= _redelivery_metrics(metrics) | traffic_control_values(queue)
     if queue.discarded:
@@ -210,7 +210,9 @@ def is_retrying(queue: Queue) -> bool:
     # These queues receive only failed messages, so their share is meaningless.
     is_for_failures = "retr" in queue.name.lower() or error_queue_stem(queue.name) is not None
     return queue.was_consumed and not (
-        queue.is_helper or (is_for_failures and evidence.retried == evidence.arrivals)
+        queue.is_helper
+        or queue.is_failed_task_queue
+        or (is_for_failures and evidence.retried == evidence.arrivals)
     )
 
 
@@ -266,6 +268,8 @@ def consume_rate_of(queue: Queue) -> float | None:
 
 def limit_ratio_of(queue: Queue) -> float | None:
     """Return the queue's length as a fraction of its nearest limit, or None if it has no limit."""
+    if queue.is_task_stream or queue.is_failed_task_queue:
+        return None  # The console has chosen the limit, and reports its effects.
     limits = (
         (queue.ready, queue.max_length, "x-max-length"),
         (queue.bytes, queue.max_bytes, "x-max-length-bytes"),

@@ -15,8 +15,10 @@ from brokers.domain.types import MEASURES, Queue, Series, list_statistics
 from brokers.domain.types import Unit as Unit
 from brokers.domain.types import Worst as Worst
 
-Kind = Literal["cluster", "node", "queue", "console"]
-"""The values of ``monitoring.models.SubjectKind``."""
+Kind = Literal["cluster", "node", "queue", "console", "task"]
+"""The values of ``monitoring.models.SubjectKind``, and ``TASK_KIND``."""
+TASK_KIND: Final = "task"
+"""The series of ``task_history``. Their names need scope and masking, so rules and Explore do not offer them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,6 +46,7 @@ class Metric:
 
 _CLUSTER_AND_QUEUE: Final[tuple[Kind, ...]] = ("cluster", "queue")
 _QUEUE: Final[tuple[Kind, ...]] = ("queue",)
+_TASK: Final[tuple[Kind, ...]] = (TASK_KIND,)
 _NODE: Final[tuple[Kind, ...]] = ("node",)
 _CLUSTER: Final[tuple[Kind, ...]] = ("cluster",)
 
@@ -51,8 +54,21 @@ PERCENTILE_METRICS: Final = {
     measure: (f"{measure}_p50", f"{measure}_p95", f"{measure}_p99") for measure in MEASURES
 }
 """The metric names of each histogram. A queue has them only while it has recent messages."""
-TASK_METRICS: Final = ("task_failure_rate", "task_failure_share")
-"""A queue has these metrics only while the console receives events of its Celery tasks."""
+TASK_METRICS: Final = (
+    "task_failure_rate",
+    "task_failure_share",
+    "task_expiry_share",
+    "task_retries",
+    "tasks_lost",
+    "tasks_unkept",
+    "task_events_behind",
+)
+"""A queue has these metrics only while the console follows the events of its Celery tasks."""
+RUN_METRICS: Final = {
+    state: f"runs_{state}"
+    for state in ("succeeded", "retried", "failed", "expired", "revoked", "lost", "unknown")
+}
+"""The metric that counts the runs with each ``RunState``."""
 
 
 def _percentiles(first_code: int, measure: str, title: str | Promise, unit: Unit) -> Iterator[Metric]:
@@ -107,6 +123,18 @@ _METRICS: Final = (
     Metric(121, "failure_share", _("Dead letter ratio"), "share", _QUEUE),
     Metric(170, "task_failure_rate", _("Failed tasks"), "count/s", _QUEUE),
     Metric(171, "task_failure_share", _("Highest failure ratio of a task"), "share", _QUEUE),
+    Metric(172, "task_expiry_share", _("Highest expiry ratio of a task"), "share", _QUEUE),
+    Metric(173, "task_retries", _("Highest retry count of a task"), "count", _QUEUE),
+    Metric(174, "tasks_lost", _("Recently lost tasks"), "count", _QUEUE),
+    Metric(175, "tasks_unkept", _("Failed tasks are not kept"), "flag", _QUEUE),
+    Metric(176, "task_events_behind", _("Task events are unread"), "flag", _QUEUE),
+    # No page shows these titles. The unit "count" is stored exactly, which sums need.
+    *(Metric(code, name, name, "count", _TASK) for code, name in enumerate(RUN_METRICS.values(), 180)),
+    Metric(190, "runs_timed", "runs_timed", "count", _TASK),
+    Metric(191, "run_time_total", "run_time_total", "count", _TASK),
+    Metric(192, "run_time_max", "run_time_max", "count", _TASK),
+    Metric(193, "task_counted_time", "task_counted_time", "count", _TASK),
+    Metric(194, "task_overflow_time", "task_overflow_time", "count", _TASK),
     Metric(150, "lag", _("Lag"), "seconds", _CLUSTER_AND_QUEUE, is_age=True),
     Metric(151, "error_queue_share", _("Error queue ratio"), "share", _QUEUE),
     *_percentiles(100, "time_in_queue", _("Time in queue"), "seconds"),
@@ -185,6 +213,9 @@ if not len(METRICS) == len(BY_CODE) == len(_METRICS):
     raise ImproperlyConfigured(
         f"Two stored metrics have the same name or code. Give the new one the code {max(BY_CODE) + 1}."
     )
+
+PUBLIC_METRICS: Final = tuple(metric for metric in _METRICS if TASK_KIND not in metric.kinds)
+"""The metrics that users can select."""
 
 
 def metrics_for_kind(kind: str) -> tuple[Metric, ...]:

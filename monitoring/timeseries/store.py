@@ -20,6 +20,7 @@ from monitoring.timeseries import latest as latest_codec
 from monitoring.timeseries.block import Grid, decode
 from monitoring.timeseries.buckets import Buckets, Points, choose_bucket_width_s, fill
 from monitoring.timeseries.live import CLUSTER
+from monitoring.timeseries.metric import TASK_KIND
 from monitoring.timeseries.subject import Subject, subject_of_queue
 from monitoring.timeseries.tiers import TIERS, Tier, tier_index_for
 
@@ -163,6 +164,7 @@ def subjects(cluster_id: int, kind: str, containing: str = "", limit: int | None
         "name"
     )
     rows = rows.exclude(name__startswith=subject_of_queue(CONSOLE_VHOST, ""))
+    rows = rows.exclude(kind=TASK_KIND)
     return list(rows.values_list("name", flat=True)[:limit])
 
 

@@ -10,7 +10,7 @@ from brokers.embedded.ctl.commands import COMMANDS_BY_TOOL
 from brokers.embedded.engine.rabbitmq_conf.supported import RULES
 from brokers.embedded.http_api.resources import ROUTES
 from brokers.system.environment import VARIABLES
-from monitoring.timeseries.metric import METRICS
+from monitoring.timeseries.metric import PUBLIC_METRICS
 from mqconsole import reference
 from mqconsole.api.schema import openapi_schema
 from mqconsole.stability import is_stable
@@ -32,7 +32,7 @@ def list_public_names() -> set[str]:
     names |= {
         f"rest {method.upper()} {path}" for path, methods in document["paths"].items() for method in methods
     }
-    names |= {f"stored-metric {name}" for name in METRICS}
+    names |= {f"stored-metric {metric.name}" for metric in PUBLIC_METRICS}
     tables = "\n".join(reference.generate_prometheus_metrics())
     names |= {
         f"metric {name} {kind}" for name, kind in re.findall(r"^\| `(\w+)` \| (\w+)", tables, re.MULTILINE)

@@ -17,7 +17,7 @@ from datetime import timedelta
 from typing import Final
 
 import msgspec
-from django.db import DatabaseError, connection
+from django.db import DatabaseError, connection, transaction
 
 from brokers.adapters.amqp.client import AmqpClient
 from brokers.domain.console_queues import TASK_EVENT_STREAM
@@ -34,6 +34,7 @@ from brokers.features.celery_tasks.topology import declare_streams, delete_strea
 from brokers.features.celery_tasks.workers import list_connection_ids, list_worker_connections
 from brokers.framework.db import leases
 from brokers.models import TaskSubscription
+from brokers.signals import task_runs_counted
 from brokers.system import clock
 from brokers.text.translatable import gettext as _
 
@@ -181,14 +182,24 @@ class Follower:
         if not self._marker:
             checkpoint.read_until = self._marked_at
             self._carry_over.move_batch(self._writer, checkpoint.positions)
-        return leases.renew(
+            self._statistics.counted_until = self._marked_at
+        return self._save()
+
+    @transaction.atomic
+    def _save(self) -> bool:
+        """Save the progress together with the metrics history, so that each run is counted once."""
+        counts = self._statistics.take_unsaved()
+        is_leased = leases.renew(
             TaskSubscription.objects.filter(pk=self._subscription.pk),
             LEASE_DURATION,
             self._token,
             statistics=msgspec.to_builtins(self._statistics),
-            checkpoint=checkpoint.encode(),
+            checkpoint=self._checkpoint.encode(),
             error="",
         )
+        if is_leased and counts is not None:
+            task_runs_counted.send(TaskSubscription, subscription=self._subscription, counts=counts)
+        return is_leased
 
     def _read_events(self) -> list[EndedRun]:
         """Read up to a marker, which shows that no earlier event is still on its way, or up to the limits."""
@@ -295,13 +306,16 @@ class Follower:
         added = join.list_added()
         publish_outcomes(self._writer, added)
         self._statistics.ignored_count += join.ignored_count
-        for outcome in (*join.repeated, *added):
-            self._statistics.add(outcome.queue or self._find_only_queue(outcome.worker), outcome)
+        counted = [self._attribute(outcome) for outcome in (*join.repeated, *added)]
+        retries = {run.outcome.run: run.retries or 0 for run in runs}
+        self._statistics.add(counted, self._marked_at, retries)
 
-    def _find_only_queue(self, worker: str) -> str:
-        """Return the queue of a worker that consumes just one, and otherwise ""."""
-        queues = self._queues_by_worker.get(worker, frozenset())
-        return min(queues) if len(queues) == 1 else ""
+    def _attribute(self, outcome: Outcome) -> Outcome:
+        """Count a run without a message for the queue of its worker, if the worker consumes just one."""
+        queues = self._queues_by_worker.get(outcome.worker, frozenset())
+        if outcome.queue or len(queues) != 1:
+            return outcome
+        return msgspec.structs.replace(outcome, queue=min(queues))
 
     def _update_copies(self, changes: Iterable[Change]) -> None:
         outdated = defaultdict[str, list[Outcome]](list)

@@ -1,29 +1,47 @@
-"""The task statistics of one virtual host for the last minutes, and the gaps in them. Times are Unix times."""
+"""The task statistics of one virtual host for the last minutes, and the gaps in them. Times are Unix times.
+
+A run is counted at the time of its end, so reading a backlog of events does not distort the rates.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import math
+from bisect import bisect_left
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from operator import attrgetter
 from typing import Final, Literal
 
 import msgspec
 
+from brokers.features.celery_tasks.checkpoint import MAX_LAG_S
+from brokers.features.celery_tasks.events import clean_name
 from brokers.features.celery_tasks.outcomes import Outcome
 from brokers.models import TaskSubscription
 
 WINDOW_S: Final = 300
 BUCKET_S: Final = 60
+HISTORY_BUCKET_S: Final = 10
+HISTORY_INTERVAL_S: Final = 5
+"""How often the counts are passed on to the metrics history."""
+MAX_BACKLOG_S: Final = 86_400
+"""The stream keeps events for about this long. An older one is counted at this age."""
 MAX_TASK_NAMES: Final = 500
 """Pairs of a queue and a task name. Further tasks are counted under the empty name."""
 MAX_GAPS: Final = 10
-MAX_AGE_S: Final = 30
-"""Statistics that were saved longer ago than this are unknown."""
 MIN_FAILURES: Final = 10
 """Fewer failures in the window can be chance, unless nearly all runs of the task have failed."""
 MIN_CONSTANT_FAILURES: Final = 3
 CONSTANT_FAILURE_SHARE: Final = 0.75
+OCCASIONAL_SHARE: Final = 0.05
+CHANCE_DEVIATIONS: Final = 3.5
+"""Occasional failures exceed their mean by this many standard deviations in about one of 1,000 windows."""
+MAX_CHANCE_FAILURES: Final = 50
+"""This many failures always count, so that a rule can have a threshold below ``OCCASIONAL_SHARE``."""
 
 GapCause = Literal["disconnected", "overflow"]
+"""A node or the bindings have failed, so events may be missing. Or the stream has dropped unread events."""
 
 
 @dataclass(slots=True)
@@ -36,18 +54,52 @@ class EventGap:
 
 
 @dataclass(slots=True)
-class _Bucket:
+class Bucket:
+    """The runs of one task name that have ended in one interval. Only successes are timed."""
+
     start: float
     outcomes: dict[str, int] = field(default_factory=dict)
+    """The number of runs by ``RunState``."""
     timed_runs: int = 0
     total_runtime_s: float = 0.0
     max_runtime_s: float = 0.0
     exception_type: str = ""
+    max_retries: int = 0
+    """The highest retry count of a run that was retried again."""
+
+    def add(self, run: Outcome, retries: int) -> None:
+        self.outcomes[run.state] = self.outcomes.get(run.state, 0) + 1
+        if run.state == "failed":
+            self.exception_type = run.exception_type or self.exception_type
+        if run.state == "retried":
+            self.max_retries = max(self.max_retries, retries)
+        if run.runtime_s is not None:
+            self.timed_runs += 1
+            self.total_runtime_s += run.runtime_s
+            self.max_runtime_s = max(self.max_runtime_s, run.runtime_s)
+
+
+Buckets = dict[str, dict[str, list[Bucket]]]
+"""By queue and task name, oldest first. The queue is empty for the runs that no message has matched."""
+
+
+@dataclass(frozen=True, slots=True)
+class TaskCounts:
+    """An addition to the metrics history. The runs from ``start`` to ``end`` have now been counted."""
+
+    buckets: Buckets
+    start: float
+    end: float
+    overflows: Sequence[EventGap]
 
 
 @dataclass(frozen=True, slots=True)
 class TaskSummary:
-    """The runs of one task name in the last five minutes. Rates are per second. Only successes are timed."""
+    """The runs of one task name in the last five minutes. Rates are per second. Only successes are timed.
+
+    If ``is_complete`` is false, events were dropped or are still unread, so counts and rates are lower bounds.
+    ``max_retries`` is the highest retry count of a task that was retried in the last two minutes.
+    """
 
     name: str
     succeeded: int
@@ -58,30 +110,60 @@ class TaskSummary:
     mean_runtime_s: float | None
     max_runtime_s: float | None
     exception_type: str
+    expired: int = 0
+    revoked: int = 0
+    lost: int = 0
+    unknown: int = 0
+    max_retries: int = 0
+    is_complete: bool = True
 
     @property
     def failure_share(self) -> float:
         """The fraction of the finished tasks that have failed, or 0 if the failures are too few to judge."""
-        share = self.failed / max(1, self.failed + self.succeeded)
-        required = MIN_CONSTANT_FAILURES if share >= CONSTANT_FAILURE_SHARE else MIN_FAILURES
-        return share if self.failed >= required else 0.0
+        return _significant_share(self.failed, self.failed + self.succeeded)
+
+    @property
+    def expiry_share(self) -> float:
+        """The fraction of the tasks that have expired instead of running, or 0 if they are too few to judge."""
+        return _significant_share(self.expired, self.expired + self.failed + self.succeeded + self.unknown)
+
+
+def _significant_share(count: int, total: int) -> float:
+    """Return ``count / total``, or 0 if a healthy task could have that count by chance."""
+    share = count / max(1, total)
+    if share >= CONSTANT_FAILURE_SHARE:
+        return share if count >= MIN_CONSTANT_FAILURES else 0.0
+    mean = OCCASIONAL_SHARE * total
+    by_chance = mean + CHANCE_DEVIATIONS * math.sqrt(mean * (1 - OCCASIONAL_SHARE))
+    return share if count >= max(MIN_FAILURES, min(MAX_CHANCE_FAILURES, by_chance)) else 0.0
 
 
 @dataclass(slots=True)
 class TaskStatistics:
-    """The content of ``TaskSubscription.statistics``."""
+    """The content of ``TaskSubscription.statistics``. Release 1.0.0 reads it too, so fields may only be added."""
 
     started_at: float = 0.0
     updated_at: float = 0.0
+    counted_until: float = 0.0
+    """The runs of all events that arrived before this time are counted, like ``Checkpoint.read_until``."""
     ignored_count: int = 0
     gaps: list[EventGap] = field(default_factory=list)
     unkept_counts: dict[str, int] = field(default_factory=dict)
     """By queue, the failed and lost tasks that its failed-task queue could not take."""
-    buckets: dict[str, dict[str, list[_Bucket]]] = field(default_factory=dict)
-    """By queue and task name, oldest first."""
+    unkept_at: dict[str, float] = field(default_factory=dict)
+    """By queue, the time of the last such task, if it is in the window."""
+    buckets: Buckets = field(default_factory=dict)
+    unsaved: Buckets = field(default_factory=dict)
+    saved_until: float = 0.0
+    """The metrics history lacks the time after this, and the ``unsaved`` runs."""
 
     def is_current(self, now: float) -> bool:
-        return abs(now - self.updated_at) <= MAX_AGE_S
+        return abs(now - self.counted_until) <= MAX_LAG_S
+
+    @property
+    def is_complete(self) -> bool:
+        """False if events of the window were dropped, or are still unread."""
+        return self.is_current(self.updated_at) and not self._list_overflows(self._window_start)
 
     def record_gap(self, start: float, end: float, cause: GapCause) -> None:
         if self.gaps and self.gaps[-1].cause == cause and start <= self.gaps[-1].end:
@@ -89,14 +171,18 @@ class TaskStatistics:
         else:
             self.gaps = [*self.gaps, EventGap(start, end, cause)][-MAX_GAPS:]
 
+    def _list_overflows(self, since: float) -> list[EventGap]:
+        return [gap for gap in self.gaps if gap.cause == "overflow" and gap.end > since]
+
     def record_unkept(self, queue: str, count: int) -> None:
         if count:
             self.unkept_counts[queue] = self.unkept_counts.get(queue, 0) + count
+            self.unkept_at[queue] = self.updated_at
 
     def advance(self, now: float) -> None:
         """Move the window to ``now``."""
-        self.started_at = self.started_at or now
         self.updated_at = now
+        self.unkept_at = {queue: at for queue, at in self.unkept_at.items() if self._window_start <= at}
         for queue, tasks in list(self.buckets.items()):
             for name, buckets in list(tasks.items()):
                 tasks[name] = [bucket for bucket in buckets if self._window_start <= bucket.start <= now]
@@ -109,45 +195,72 @@ class TaskStatistics:
     def _window_start(self) -> float:
         return (self.updated_at - WINDOW_S) // BUCKET_S * BUCKET_S + BUCKET_S
 
-    def add(self, queue: str, run: Outcome) -> None:
-        tasks = self.buckets.setdefault(queue, {})
-        start = self.updated_at // BUCKET_S * BUCKET_S
-        has_room = run.name in tasks or sum(map(len, self.buckets.values())) < MAX_TASK_NAMES
-        buckets = tasks.setdefault(run.name if has_room else "", [])
-        if not buckets or buckets[-1].start != start:
-            buckets.append(_Bucket(start, exception_type=buckets[-1].exception_type if buckets else ""))
-        bucket = buckets[-1]
-        bucket.outcomes[run.state] = bucket.outcomes.get(run.state, 0) + 1
-        bucket.exception_type = run.exception_type or bucket.exception_type
-        if run.runtime_s is not None:
-            bucket.timed_runs += 1
-            bucket.total_runtime_s += run.runtime_s
-            bucket.max_runtime_s = max(bucket.max_runtime_s, run.runtime_s)
+    def add(self, runs: Sequence[Outcome], until: float, retries: Mapping[int, int] | None = None) -> None:
+        """Count ``runs``, whose events arrived before ``until``. ``retries`` is by ``Outcome.run``."""
+        oldest = until - MAX_BACKLOG_S
+        if not self.counted_until:
+            first_end = min((run.ended_at or until for run in runs), default=until)
+            self.started_at = min(until, max(oldest, first_end))
+            self.counted_until = self.started_at
+            self.saved_until = self.started_at
+            self.buckets = {}  # Those of release 1.0.0 are from before ``started_at``.
+        for run in runs:
+            # The event arrived between these limits, whatever the clock of its worker shows.
+            at = min(until, max(oldest, self.counted_until, run.ended_at or until))
+            retry_count = (retries or {}).get(run.run, 0)
+            _find_bucket(self.unsaved, run, at - at % HISTORY_BUCKET_S).add(run, retry_count)
+            if at >= self._window_start:
+                _find_bucket(self.buckets, run, at - at % BUCKET_S).add(run, retry_count)
+
+    def take_unsaved(self) -> TaskCounts | None:
+        """Return the counts for the metrics history if they are due. Save them together with these statistics."""
+        if abs(self.updated_at - self.saved_until) < HISTORY_INTERVAL_S:
+            return None
+        start = max(self.saved_until, self.counted_until - MAX_BACKLOG_S)
+        counts = TaskCounts(self.unsaved, start, self.counted_until, self._list_overflows(start))
+        self.unsaved = {}
+        self.saved_until = self.counted_until
+        return counts
 
     def summarize(self, queue: str) -> Iterator[TaskSummary]:
-        """Yield the statistics of each task name. The rates exclude the time without a connection."""
-        start = max(self.started_at, self._window_start)
-        outages = (gap for gap in self.gaps if gap.cause == "disconnected" and gap.end > start)
-        observed_s = max(
-            1.0, self.updated_at - start - sum(gap.end - max(start, gap.start) for gap in outages)
-        )
+        """Yield the statistics of each task name."""
+        observed_s = max(1.0, self.updated_at - max(self.started_at, self._window_start))
         for name, buckets in self.buckets.get(queue, {}).items():
-            succeeded, retried, failed = (
-                sum(bucket.outcomes.get(outcome, 0) for bucket in buckets)
-                for outcome in ("succeeded", "retried", "failed")
-            )
+            counts = Counter[str]()
+            for bucket in buckets:
+                counts.update(bucket.outcomes)
             timed_runs = sum(bucket.timed_runs for bucket in buckets)
+            total_runtime_s = sum(bucket.total_runtime_s for bucket in buckets)
+            exception_types = [bucket.exception_type for bucket in buckets if bucket.exception_type]
+            recent = [bucket for bucket in buckets if self.updated_at - bucket.start < 2 * BUCKET_S]
             yield TaskSummary(
-                name,
-                succeeded,
-                retried,
-                failed,
-                (succeeded + retried + failed) / observed_s,
-                failed / observed_s,
-                sum(bucket.total_runtime_s for bucket in buckets) / timed_runs if timed_runs else None,
-                max(bucket.max_runtime_s for bucket in buckets) if timed_runs else None,
-                buckets[-1].exception_type if failed else "",
+                name=name,
+                succeeded=counts["succeeded"],
+                retried=counts["retried"],
+                failed=counts["failed"],
+                rate=counts.total() / observed_s,
+                failure_rate=counts["failed"] / observed_s,
+                mean_runtime_s=total_runtime_s / timed_runs if timed_runs else None,
+                max_runtime_s=max(bucket.max_runtime_s for bucket in buckets) if timed_runs else None,
+                exception_type=exception_types[-1] if exception_types else "",
+                expired=counts["expired"],
+                revoked=counts["revoked"],
+                lost=counts["lost"],
+                unknown=counts["unknown"],
+                max_retries=max((bucket.max_retries for bucket in recent), default=0),
+                is_complete=self.is_complete,
             )
+
+
+def _find_bucket(by_queue: Buckets, run: Outcome, start: float) -> Bucket:
+    tasks = by_queue.setdefault(run.queue, {})
+    name = clean_name(run.name)
+    has_room = name in tasks or sum(map(len, by_queue.values())) < MAX_TASK_NAMES
+    buckets = tasks.setdefault(name if has_room else "", [])
+    index = bisect_left(buckets, start, key=attrgetter("start"))
+    if index == len(buckets) or buckets[index].start != start:
+        buckets.insert(index, Bucket(start))
+    return buckets[index]
 
 
 def load_statistics(subscription: TaskSubscription) -> TaskStatistics:

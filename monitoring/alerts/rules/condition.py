@@ -58,7 +58,6 @@ _OPTIONAL_METRICS: Final = {
         "discarded",
         "consumers",
         *TRAFFIC_CONTROL_METRICS,
-        *TASK_METRICS,
         *chain(*PERCENTILE_METRICS.values()),
     ),
     "node": ("certificate_days", "elections"),
@@ -81,6 +80,8 @@ def is_known(kind: str, values: Mapping[str, float], metric: str) -> bool:
             return True
         if metric in _CONSUMER_PERCENTILES and metric not in values and values.get("depth"):
             return False  # The queue has stalled or has a new leader, and neither is a recovery.
+        if metric in TASK_METRICS:
+            return metric in values or "task_events_behind" not in values
         is_absent_by_design = metric in _OPTIONAL_METRICS[kind] and ("depth" in values or "ready" in values)
         return values.get("has_leader", 1.0) > 0 and (metric in values or is_absent_by_design)
     if kind == "node":

@@ -152,11 +152,36 @@ _BUILTIN_RULES: Final = (
         message=_("{subject} is still paused and will not resume automatically."),
     ),
     _builtin(
-        "tasks-failing", "queue", "task_failure_share", threshold=0.25, clear_threshold=0.15, duration=30,
+        "tasks-failing", "queue", "task_failure_share", threshold=0.1, clear_threshold=0.05, duration=30,
         keep_firing=MINUTE, name=_("Tasks failing"),
         description=_("A Celery task fails repeatedly. Workers acknowledge failed tasks, so the queue has no "
             "backlog."),
         message=_("Celery tasks in {subject} are failing, in up to {value} of their runs."),
+    ),
+    _builtin(
+        "tasks-expiring", "queue", "task_expiry_share", threshold=0.1, clear_threshold=0.05, duration=30,
+        keep_firing=MINUTE, name=_("Tasks expiring"),
+        description=_("Workers discard Celery tasks without running them, because the tasks have expired."),
+        message=_("Up to {value} of the Celery tasks in {subject} expire before they run."),
+    ),
+    _builtin(
+        "task-retried-endlessly", "queue", "task_retries", threshold=200, keep_firing=MINUTE,
+        name=_("Task retried endlessly"),
+        description=_("A Celery task is retried repeatedly, as when a chord waits for a task that never ends."),
+        message=_("A Celery task in {subject} has been retried {value} times."),
+    ),
+    _builtin(
+        "tasks-lost", "queue", "tasks_lost", threshold=0, keep_firing=MINUTE, name=_("Tasks lost"),
+        description=_("A worker has died while it ran Celery tasks. They were acknowledged, so they do not run "
+            "again."),
+        message=_("Celery tasks of {subject} were lost with their worker: {value}."),
+    ),
+    _builtin(
+        "failed-tasks-not-kept", "queue", "tasks_unkept", threshold=0, keep_firing=MINUTE, severity="critical",
+        name=_("Failed tasks are not kept"),
+        description=_("A failed-task queue is full or cannot be declared, so new failures cannot be retried from "
+            "it."),
+        message=_("Failed Celery tasks of {subject} cannot be kept for a retry."),
     ),
     _builtin(
         "breaker-open", "queue", "breaker_open", threshold=0, keep_firing=30, severity="critical",

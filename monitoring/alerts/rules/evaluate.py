@@ -101,7 +101,7 @@ def evaluate(
                 if node in findings:
                     findings[node] = findings[node]._replace(owners=json.loads(owners))
         elif rule.metric in TASK_METRICS:
-            for queue, tasks in snapshot.affected.get("failing_tasks", {}).items():
+            for queue, tasks in snapshot.affected.get(rule.metric, {}).items():
                 if queue in findings:
                     findings[queue] = findings[queue]._replace(affected=json.loads(tasks))
     if is_explained_by_restart(rule, snapshot.values.get("cluster", {}).get("", {})):
@@ -189,6 +189,7 @@ def _lacks_wait_time(rule: Rule, values: Values) -> bool:
         (rule.kind, rule.metric, rule.comparison) == ("rate", "ready", "above")
         and (rule.only_metric, rule.only_comparison) == ("wait", "above")
         and "wait" not in values
+        and "consumers" in values  # A queue that expects no consumers has neither metric.
     )
 
 

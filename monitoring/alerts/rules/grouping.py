@@ -55,6 +55,7 @@ _BACKLOG: Final = (
     "wait",
 )
 _FAILURES: Final = ("dead_letter_rate", "error_queue_share", "task_failure_share", "redeliver_share")
+_OUTCOMES: Final = (*_FAILURES, "task_expiry_share", "task_retries")
 _STALL: Final = (*_BACKLOG, "consumers", "deliver_rate", "ack_rate")
 _TASKS: Final = ("beat", "worker", "checks")
 """The console's services that use the cluster as their broker."""
@@ -101,7 +102,10 @@ _EFFECTS: Final[Mapping[tuple[str, str], _Effects]] = {
     ("console", "collector"): _Effects(("absence",)),
     ("queue", "has_leader"): _Effects(same_subject=(*_STALL, *_REPLICATION, "quorum")),
     ("queue", "breaker_open"): _Effects(same_subject=(*_STALL, "redeliver_share")),
-    ("queue", "discarded"): _Effects(same_subject=(*_BACKLOG, "dead_letter_rate", "redeliver_share")),
+    ("queue", "discarded"): _Effects(
+        same_subject=(*_BACKLOG, "dead_letter_rate", "redeliver_share", "task_expiry_share")
+    ),
+    ("queue", "tasks_lost"): _Effects(same_subject=_STALL),
     ("queue", "redeliver_share"): _Effects(same_subject=_BACKLOG),
     ("queue", "backlog"): _Effects(same_subject=_BACKLOG),
     ("queue", "growth"): _Effects(same_subject=_BACKLOG),
@@ -139,7 +143,7 @@ class GroupMember:
     @property
     def application_fault(self) -> str | None:
         """The way in which the consumers of the alert's queue fail, or None if the alert is not about them."""
-        if self.subject_kind != "queue" or self.symptom not in (*_BACKLOG, *_FAILURES):
+        if self.subject_kind != "queue" or self.symptom not in (*_BACKLOG, *_OUTCOMES):
             return None
         cause = self.diagnosis.cause if self.diagnosis else None
         if cause == "no_consumers" or cause in STUCK_CAUSES:
@@ -213,8 +217,8 @@ def _is_same_incident(first: GroupMember, later: GroupMember) -> bool:
     if later.severity > first.severity or later.labels != first.labels:  # It may be routed to another team.
         return False
     if first.subject == later.subject:
-        # ``_EFFECTS`` relates the symptoms of a backlog. Here, failures join each other and their backlog.
-        return is_alike and (first.symptom in _FAILURES or later.symptom in _FAILURES)
+        # ``_EFFECTS`` relates the symptoms of a backlog. Here, outcomes join each other and their backlog.
+        return is_alike and (first.symptom in _OUTCOMES or later.symptom in _OUTCOMES)
     if first.diagnosis and later.diagnosis and later.diagnosis.cause == "failures_arriving":
         return later.queue in first.diagnosis.dead_letter_queues
     if first.is_silenced:

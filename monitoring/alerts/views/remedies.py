@@ -12,6 +12,7 @@ from django.urls import NoReverseMatch, reverse
 from django.utils.functional import Promise
 from django.utils.translation import gettext_lazy as _
 
+from brokers.domain.console_queues import TASK_OUTCOME_STREAM
 from brokers.features.clusters.views.overview import SuggestedAction
 from brokers.models import Cluster
 from monitoring.diagnosis.report import Report
@@ -68,7 +69,11 @@ _LINKS_BY_RULE: Final = {
         _RemedyLink(_("View messages"), "queue-messages", takes_subject=True, query="?order=oldest"),
         _POLICIES,
     ),
-    "tasks-failing": (_RemedyLink(_("Failed tasks"), "failed-tasks", takes_subject=True), _QUEUE),
+    "tasks-failing": (_RemedyLink(_("Failed tasks"), "tasks", query="?state=failed"), _QUEUE),
+    "tasks-expiring": (_RemedyLink(_("Expired tasks"), "tasks", query="?state=expired"), _CONSUMERS),
+    "task-retried-endlessly": (_RemedyLink(_("Retrying tasks"), "tasks", query="?state=retrying"), _QUEUE),
+    "tasks-lost": (_RemedyLink(_("Lost tasks"), "tasks", query="?state=lost"), _CONSUMERS),
+    "failed-tasks-not-kept": (_RemedyLink(_("Failed tasks"), "tasks", query="?state=failed"), _QUEUE),
     "pause-forgotten": (_QUEUE, _RESUME),
     "breaker-open": (_QUEUE, _CONSUMERS, _RESUME),
     "unroutable-messages": (_RemedyLink(_("View exchanges"), "exchanges", query="?sort=-dropped"),),
@@ -184,4 +189,13 @@ def remedies_for(alert: Alert, slug: str) -> Iterator[SuggestedAction]:
             href = reverse(link.url_name, args=(slug, *subject) if link.takes_subject else (slug,))
         except NoReverseMatch:
             continue  # The rule was edited to use another subject kind, or the page is not installed.
-        yield SuggestedAction(link.text, href + link.query, link.is_operation)
+        query = link.query
+        if link.url_name == "tasks" and kind == SubjectKind.QUEUE:
+            query += _filter_tasks(*subject)
+        yield SuggestedAction(link.text, href + query, link.is_operation)
+
+
+def _filter_tasks(vhost: str, queue: str) -> str:
+    """Return further query parameters for the Tasks list. The outcome stream stands for any queue."""
+    filters = {"vhost": vhost} if queue == TASK_OUTCOME_STREAM else {"vhost": vhost, "queue": queue}
+    return f"&{urlencode(filters)}"

@@ -24,7 +24,7 @@ from monitoring.alerts.views.rule_fields import DurationField, LabelsField
 from monitoring.alerts.views.rule_preview import preview
 from monitoring.models import Rule
 from monitoring.models.alerts import SubjectKind
-from monitoring.timeseries.metric import METRICS, metrics_for_kind
+from monitoring.timeseries.metric import METRICS, PUBLIC_METRICS, metrics_for_kind
 
 DAY_S: Final = 86_400
 METRIC_WITH_DEFAULT_LIMIT: Final = "disk_free"
@@ -62,7 +62,7 @@ class RuleForm(forms.ModelForm):
     labels = LabelsField(required=False, max_length=600)
     only_metric = forms.ChoiceField(
         required=False,
-        choices=lambda: [("", lazy("no second condition")), *((m.name, m.title) for m in METRICS.values())],
+        choices=lambda: [("", lazy("no second condition")), *((m.name, m.title) for m in PUBLIC_METRICS)],
     )
 
     class Meta:

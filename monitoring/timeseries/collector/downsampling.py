@@ -15,7 +15,7 @@ from itertools import pairwise
 from typing import Final
 
 from django.db import transaction
-from django.db.models import Min
+from django.db.models import Min, QuerySet
 
 from brokers.features.retention.operations import retention_periods
 from monitoring.models.series import Block, Collection, LatestValues, Series
@@ -25,6 +25,7 @@ from monitoring.timeseries.buckets import downsample
 from monitoring.timeseries.collector import lease
 from monitoring.timeseries.collector.writer import upsert_blocks
 from monitoring.timeseries.live import CLUSTER
+from monitoring.timeseries.metric import TASK_KIND
 from monitoring.timeseries.tiers import TIERS, Tier
 
 MAX_WRITE_DELAY_S: Final = 20.0
@@ -80,9 +81,14 @@ class Downsampler:
                 if getattr(collection, field).get(str(tier.step), 0) > now:
                     self._save_progress(field, tier, tier.floor(now - MAX_WRITE_DELAY_S))
 
+    def _select_samples(self, tier: Tier) -> QuerySet[Block]:
+        """Return the blocks to downsample. The counts of tasks are in every tier already."""
+        blocks = Block.objects.filter(tier=tier.step, series__cluster_id=self._cluster_id)
+        return blocks.exclude(series__kind=TASK_KIND)
+
     def _next_block_start(self, fine: Tier, tier: Tier, rolled_until: int | None) -> int | None:
         """Return the start of the next time range, from ``rolled_until`` on, that has data to downsample."""
-        blocks = Block.objects.filter(tier=fine.step, series__cluster_id=self._cluster_id)
+        blocks = self._select_samples(fine)
         if rolled_until is not None:
             blocks = blocks.filter(start__gte=rolled_until - BLOCK_LEAD_S)
         first = blocks.aggregate(first=Min("start"))["first"]
@@ -90,9 +96,7 @@ class Downsampler:
 
     def _roll_up_block(self, fine: Tier, tier: Tier, start: int) -> int:
         end = start + tier.length
-        rows = Block.objects.filter(
-            tier=fine.step,
-            series__cluster_id=self._cluster_id,
+        rows = self._select_samples(fine).filter(
             start__gt=start - fine.length - 1,
             start__lt=end - BLOCK_LEAD_S,
             end__gt=start,

@@ -264,5 +264,6 @@ class _DeadLetterCounter:
                 logger.debug("Cannot list the dead-letter queues of cluster %s: %s", self._cluster, error)
         if self._keys is None:
             return None
-        queues = changes.state.queues
-        return total(queue.messages for key in self._keys if (queue := queues.get(key)) is not None)
+        queues = changes.state.queues.copy()
+        keys = {*self._keys, *(key for key, queue in queues.items() if queue.is_failed_task_queue)}
+        return total(queue.messages for key in keys if (queue := queues.get(key)) is not None)

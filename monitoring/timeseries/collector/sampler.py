@@ -87,7 +87,7 @@ class Sampler:
         """The Unix time of the latest sample, in whole seconds."""
         self._extra_metrics: dict[str, float] = {}
         self._task_values: dict[Subject, Values] = {}
-        self._failing_tasks: dict[str, str] = {}
+        self._affected_tasks: dict[str, dict[str, str]] = {}
         self._heartbeat_times: dict[str, float] = {}
         self._new_exclusive_queues: dict[Subject, float] = {}
         self._counters: dict[tuple[str, str], deque[tuple[float, int]]] = {}
@@ -115,9 +115,10 @@ class Sampler:
         # An empty entry makes the next sample remove the earlier values.
         self._task_values = {subject: {} for subject, values in self._task_values.items() if values}
         self._task_values |= {Subject("queue", name): queue.values for name, queue in metrics.items()}
-        self._failing_tasks = {
-            name: json.dumps(queue.failing) for name, queue in metrics.items() if queue.failing
-        }
+        self._affected_tasks = {}
+        for name, queue in metrics.items():
+            for metric, tasks in queue.affected.items():
+                self._affected_tasks.setdefault(metric, {})[name] = json.dumps(tasks)
 
     def set_heartbeat_ages(self, ages: Values, at: float) -> None:
         """Set the heartbeat age in seconds of each console service, as of time ``at``."""
@@ -126,9 +127,7 @@ class Sampler:
     def tick(self, at: int, sample: ClusterSample) -> None:
         """Record ``sample`` for second ``at``."""
         self._complete_blocks(at)
-        self.affected = sample.affected
-        if self._failing_tasks:
-            self.affected = {**self.affected, "failing_tasks": self._failing_tasks}
+        self.affected = {**sample.affected, **self._affected_tasks}
         if sample.connection_error is not None:
             self._mark_unreachable(at)
             self._put(at, CLUSTER, {"reachable": 0.0, **self._extra_metrics})

@@ -100,7 +100,8 @@ def metrics_pages(busy_cluster: FakeCluster, row: Cluster) -> list[str]:
         )
     heartbeats.record(heartbeats.BEAT)
     busy_cluster.health_report = Health()
-    statistics = {"updated_at": time.time(), "buckets": {"hello": {"charge": [{"start": time.time()}]}}}
+    buckets = {"hello": {"charge": [{"start": time.time()}]}}
+    statistics = {"updated_at": time.time(), "counted_until": time.time(), "buckets": buckets}
     row.task_subscriptions.create(vhost="/", statistics=statistics)
     client = connection(1)
     busy_cluster.clients().add(client, channel(client))

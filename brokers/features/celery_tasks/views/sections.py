@@ -11,11 +11,14 @@ from django.utils.translation import gettext as _
 from brokers.domain.console_queues import FAILED_TASK_QUEUE_PREFIX
 from brokers.domain.types import QueueKey
 from brokers.features.celery_tasks.messages import reveals_tasks
+from brokers.framework.live.page import Part
 from brokers.framework.live.state import State
 from brokers.framework.live.watcher import get_state
 from brokers.models import Cluster
+from brokers.system import clock
 
 TASK_PART: Final = "celery_tasks/_queue_summary.html"
+RUNS_INTERVAL_S: Final = 5
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,6 +37,12 @@ def summarize_queue_tasks(state: State, key: QueueKey) -> QueueTasks | None:
         return QueueTasks(name, failed.name, failed.messages)
     queue = state.queues.get(key)
     return QueueTasks(name) if queue is not None and reveals_tasks(queue) else None
+
+
+def build_runs_part(state: State, vhost: str) -> Part:
+    """Return the part with a queue's runs by name. It reads the database, so it is updated less often."""
+    version = vhost in state.celery_vhosts and clock.monotonic() // RUNS_INTERVAL_S
+    return Part("celery_tasks/_queue_runs.html", depends_on=(version,))
 
 
 def list_task_vhosts(cluster: Cluster) -> list[str]:

@@ -19,7 +19,7 @@ from brokers.adapters.interfaces.topology import Binding, EffectiveSettings, Res
 from brokers.adapters.listing import ALL, Listing, Query
 from brokers.domain.errors import NotFound
 from brokers.domain.types import Queue, QueueKey, list_restrictions
-from brokers.features.celery_tasks.views.sections import TASK_PART, summarize_queue_tasks
+from brokers.features.celery_tasks.views.sections import TASK_PART, build_runs_part, summarize_queue_tasks
 from brokers.features.topology.views.pages import unbind_query
 from brokers.framework.live import charts
 from brokers.framework.live.conditions import (
@@ -433,6 +433,7 @@ class QueuePage(BaseQueuePage):
         yield Part("queues/detail/_diagnosis.html", depends_on=(queue, state.sampled, state.connection_error))
         yield Part("queues/detail/_metrics.html", depends_on=(queue,))
         yield Part(TASK_PART, depends_on=(context.get("task_summary"),))
+        yield build_runs_part(state, self.key[0])
         yield Part("queues/detail/_latency.html", depends_on=(queue,))
         yield Part(
             "queues/detail/_charts.html",
