@@ -35,6 +35,7 @@ def trial(
 ) -> Iterator[Trial]:
     monkeypatch.setattr(worker, "enqueue", lambda pk: None)
     monkeypatch.setattr(runs, "MIN_SILENCE_S", 1.0)
+    monkeypatch.setattr(follower, "INSPECTION_INTERVAL_S", 1.0)
     if request.param == "embedded":
         config = request.getfixturevalue("nodes").config
         settings.MQ_HOME = config.home

@@ -20,6 +20,7 @@ from brokers.domain.console_queues import FAILED_TASK_QUEUE_PREFIX, TASK_EVENT_S
 from brokers.features.celery_tasks import follower
 from brokers.features.celery_tasks.statistics import load_statistics
 from brokers.features.celery_tasks.tasks import Task
+from brokers.features.celery_tasks.workers import list_connection_ids
 from brokers.models import TaskSubscription
 from mqconsole.paths import SOURCE_ROOT
 from tests.peers.ledger_celery_app import QUEUES, create_app
@@ -75,6 +76,12 @@ def list_failed_ids(trial: Trial, queue: str) -> list[str]:
 def read_exception_type(task: Task) -> str:
     assert task.last.outcome is not None
     return task.last.outcome.exception_type
+
+
+def knows_only_open_connections(trial: Trial) -> bool:
+    """Return whether the newest worker has its connection. RabbitMQ lists consumers with a delay."""
+    *_, worker = create_reader(trial.row).checkpoint.tracker.workers.values()
+    return bool(worker.connections) and set(worker.connections) <= list_connection_ids(trial.adapter, VHOST)
 
 
 def forge(trial: Trial, task_id: str, *types: str) -> None:
@@ -195,6 +202,7 @@ def test_late_acks_and_shutdowns(trial: Trial, follow_until: Follow, tmp_path: P
             follow_until(has_states(trial, {"work": "lost"}))
         with run_worker(tmp_path, LEDGER_WORKER, TASKS_URL=url) as worker:
             follow_until(has_states(trial, {"work_late": "running"}))
+            follow_until(lambda: knows_only_open_connections(trial))
             worker.terminate()
 
             def is_silent_but_running() -> bool:

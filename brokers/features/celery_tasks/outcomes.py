@@ -25,7 +25,7 @@ RunReason = Literal["", "gap", "no_final_event", "shutdown", "shared_id", "too_m
 
 - ``gap``: its worker has gone, but events may have been lost.
 - ``no_final_event``: it ended while its worker lived, as after ``Ignore``, or that event was lost.
-- ``shutdown``: its worker was stopped, and has a version of Celery that sends no events while it stops.
+- ``shutdown``: its worker was stopped. It may still be finishing, or its version of Celery sends no events then.
 - ``shared_id``: its worker ran another task with the same ID at the same time, and their outcomes differ.
 - ``too_many``: the collector had to forget it.
 """

@@ -201,9 +201,12 @@ class Tracker(Struct, kw_only=True):
         unnamed = by_name.get("", ())
         for worker in self.workers.values():
             named = by_name.get(worker.name, ())
-            if worker is newest[worker.name] and worker.gone_at is None and not worker.connections:
-                has_heartbeats = worker.heartbeat_interval_s is not None
-                worker.connections = sorted(named or (() if has_heartbeats else unnamed))
+            if worker is not newest[worker.name]:
+                worker.connections = [name for name in worker.connections if name not in named]
+            elif worker.heartbeat_interval_s is not None:
+                worker.connections = sorted(named) or worker.connections
+            elif not worker.connections:  # Without heartbeats, a successor with its name would go unnoticed.
+                worker.connections = sorted(named or unnamed)
             if worker.is_stopping or unnamed or any(name in named for name in worker.connections):
                 worker.absent_since = None
             elif worker.absent_since is None or worker.absent_since < worker.sent_at:
@@ -351,7 +354,8 @@ def _doubt(worker: Worker, reason: RunReason) -> None:
 
 
 def _close_all(worker: Worker) -> list[EndedRun]:
-    if worker.is_stopping and not worker.reports_while_stopping:
+    # Without its connection, nothing shows whether a stopping worker is still finishing its tasks.
+    if worker.is_stopping and not (worker.reports_while_stopping and worker.connections):
         _doubt(worker, "shutdown")
     ended = []
     for task_id, run in worker.list_runs():

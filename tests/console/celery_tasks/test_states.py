@@ -280,9 +280,18 @@ def test_a_heartbeat_can_overtake_a_final_event(scenario: Scenario) -> None:
 @pytest.mark.parametrize(("version", "expected"), [("5.7.0", "lost kept"), ("5.3.6", "unknown shutdown")])
 def test_a_worker_is_killed_while_it_stops(scenario: Scenario, version: str, expected: str) -> None:
     scenario.start(scenario.publish("a"))
+    scenario.tracker.assign_connections({WORKER: ["first"]}, scenario.now)
     scenario.emit("worker-offline", active=1, sw_ver=version)
     scenario.remove_worker()
     assert scenario.describe() == [expected]
+
+
+def test_a_connection_belongs_to_the_newest_process_with_its_name() -> None:
+    scenario = Scenario()
+    for pid in (1, 2):
+        scenario.emit("worker-online", pid=pid, freq=2)
+        scenario.tracker.assign_connections({WORKER: ["second"]}, scenario.now)
+    assert [worker.connections for worker in scenario.tracker.workers.values()] == [[], ["second"]]
 
 
 def test_forgotten_runs_are_unknown(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -103,8 +103,8 @@ def _read_task_failure(table: Mapping[str, object]) -> Failure:
     queue = _as_short_string(_read_text(table, "queue"))
     exception_type = _read_text(table, "exception_type")
     message = _read_text(table, "exception").removeprefix(exception_type).removeprefix(": ")
-    if message.startswith("(") and message.endswith(")"):
-        message = message[1:-1]
+    if message.startswith("("):
+        message = message[1:].removesuffix(")")
     state = _read_text(table, "state")
     if state != "failed":
         exception_type = f"Task {state}"
