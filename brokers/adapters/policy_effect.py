@@ -28,18 +28,16 @@ def predict_losses(
     route: Router,
     *,
     has_fixed_ttl: bool = False,
-    can_fill_up: Callable[[Queue], bool] = lambda _queue: False,
 ) -> dict[str, Count]:
     """Return the number of messages that ``queue`` can lose through a change of policies, by policy key.
 
-    With ``has_fixed_ttl``, messages keep the TTL that they were enqueued with. In a queue that ``can_fill_up``,
-    later messages push the backlog out at any length limit.
+    With ``has_fixed_ttl``, messages keep the TTL that they were enqueued with.
     """
     old = behavior_of(queue, matcher.definition(queue, before))
     new = strictest_behavior(
         [behavior_of(queue, option) for option in matcher.possible_definitions(queue, after)]
     )
-    losses = _compare_settings(queue, old, new, route, has_fixed_ttl, can_fill_up)
+    losses = _compare_settings(queue, old, new, route, has_fixed_ttl)
     return {key: count for key, count in losses if key == "expires" or not count.is_zero}
 
 
@@ -62,7 +60,6 @@ def _compare_settings(
     after: QueueBehavior,
     route: Router,
     has_fixed_ttl: bool,
-    can_fill_up: Callable[[Queue], bool],
 ) -> Iterator[tuple[str, Count]]:
     old = before.settings
     new = after.settings
@@ -82,8 +79,9 @@ def _compare_settings(
         ):
             if limit is not None and (starts_dropping or is_stricter(limit, old_limit)):
                 excess = _count_excess(backlog, usage, limit)
-                is_exposed = excess.is_zero and drops_head and not new.stream and not backlog.is_zero
-                if is_exposed and can_fill_up(queue) and drops_dead_letters(queue.vhost, after, route):
+                # Later messages push a backlog out at any limit. Every queue is bound to the default exchange,
+                # and its consumers may be slower than its publishers.
+                if excess.is_zero and drops_head and not backlog.is_zero:
                     excess = UNKNOWN
                 yield key, excess
     if after.ttl is not None and is_stricter(after.ttl, before.ttl):

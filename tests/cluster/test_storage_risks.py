@@ -158,11 +158,7 @@ def test_a_limit_and_a_binding_cannot_push_a_backlog_out_in_any_order(shop: Shop
     shop.channel.queue_bind("small", "amq.fanout")
     assert shop.causes("redrive", name="dead", queue="small") == ["max-length=5"]
 
-    assert shop.policy_causes("dead", limit) == []
+    assert shop.policy_causes("dead", limit) == ["max-length"]  # The default exchange can fill it.
     shop.set_policy("dead", limit)
     binding = {"source": "amq.fanout", "destination_type": "queue", "destination": "dead", "routing_key": ""}
     assert shop.causes("bind", **binding) == ["drop-head=5"]
-
-    shop.set_policy("dead", {"max-length": 100})
-    shop.channel.queue_bind("dead", "amq.fanout")
-    assert shop.policy_causes("dead", limit) == ["max-length"]

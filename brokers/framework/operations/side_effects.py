@@ -33,7 +33,7 @@ from brokers.framework.operations.destinations import (
 )
 from brokers.framework.operations.inflows import Inflow, diversion_risks, with_inflows
 from brokers.framework.operations.relocation import Relocation
-from brokers.framework.operations.routing import can_fill_up, reachable_queues
+from brokers.framework.operations.routing import reachable_queues
 from brokers.text.naming import queue_name
 from brokers.text.translatable import gettext as _
 from brokers.text.translatable import gettext_noop
@@ -83,11 +83,7 @@ def policy_risks(
     losses = defaultdict(list)
     has_fixed_ttl = topology.has_fixed_ttl()
     for queue in cluster.recount_all(affected):
-        predicted = predict(
-            with_inflows(queue, inflows),
-            has_fixed_ttl=has_fixed_ttl,
-            can_fill_up=partial(can_fill_up, topology),
-        )
+        predicted = predict(with_inflows(queue, inflows), has_fixed_ttl=has_fixed_ttl)
         for key, count in predicted.items():
             losses[key].append((queue, count))
     for policy in changed:

@@ -70,6 +70,7 @@ def test_undeclared_effects_are_denied_to_a_caller_that_cannot_reauthenticate(
     ("kind", "params"),
     [
         ("set-policy", {**POLICY, "definition": {"max-length": 1}}),
+        ("set-policy", {**POLICY, "definition": {"max-length-bytes": 10**9}}),
         ("set-policy", {**POLICY, "definition": {"expires": 1000}, "operator": True}),
         ("publish", {"vhost": "/", "routing_key": "full", "payload": "x"}),
         ("pause-queue", {"queues": [["/", "full"]]}),

@@ -24,6 +24,7 @@ ORDERS = Queue(
     oldest_age=120.0,
     exact_counts="all",
 )
+REJECTS = {"overflow": "reject-publish"}
 
 
 def route(vhost: str, exchange: str | None, key: str | None) -> list[str]:
@@ -58,7 +59,7 @@ def lost(
             {"delivery-limit": 5500},
         ),
         ({}, {"dead-letter-exchange": "dead", "delivery-limit": 3}, {}),
-        ({}, {"max-length": 10_000, "max-length-bytes": 2_000_000, "message-ttl": 600_000}, {}),
+        ({}, {"message-ttl": 600_000}, {}),
         ({}, {"max-length": 1000, "overflow": "reject-publish"}, {}),
         ({}, {"dead-letter-exchange": "dead", "delivery-paused": True}, {}),
         ({"max-length": 10, "expires": 1000}, {"max-length": 20, "expires": 2000}, {}),
@@ -77,6 +78,13 @@ def test_only_an_exact_count_shows_that_a_limit_is_harmless(key: str) -> None:
     assert lost(replace(empty, exact_counts="all"), {key: 0})
     assert lost(empty, {key: 10})
     assert lost(empty.without_counts(), {key: 10})
+
+
+@pytest.mark.parametrize("extra", [{}, {"dead-letter-exchange": "dead"}])
+@pytest.mark.parametrize("key", ["max-length", "max-length-bytes"])
+def test_later_messages_can_push_a_backlog_out_at_any_limit(key: str, extra: Mapping[str, object]) -> None:
+    assert lost(replace(ORDERS, consumers=1), {key: 2_000_000, **extra}) == {key: None}
+    assert not lost(ORDERS, {key: 2_000_000, "overflow": "reject-publish", **extra})
 
 
 def test_removing_the_dead_letter_exchange_of_an_empty_queue_is_a_risk() -> None:
@@ -103,6 +111,8 @@ def test_only_the_effective_policy_counts() -> None:
 def test_stream_loses_messages_beyond_max_size_and_age() -> None:
     stream = replace(ORDERS, type="stream", messages=5_500, ready=None, unacked=0)
     assert lost(stream, {"max-length-bytes": 550_000}) == {"max-length-bytes": 2750}
+    assert lost(stream, {"max-length-bytes": 2_000_000}) == {"max-length-bytes": None}
+    assert not lost(stream, {"overflow": "drop-head"}, PolicyRow("old", ".*", vhost="/", definition=REJECTS))
     assert lost(stream, {"max-age": "1m"}) == {"max-age": 5500}
 
 
