@@ -106,13 +106,23 @@ class Degradation:
 
     aspect: Aspect
     limit: int | None = None
+    onward: Degradation | None = None
+    """The weakness of the dead-letter queue, if the aspect is harmful only because of it."""
 
     @property
     def cause(self) -> str:
         """Includes the limit, so that accepting this risk does not accept a limit that is set later."""
-        return self.aspect if self.limit is None else f"{self.aspect}={self.limit}"
+        cause = self.aspect if self.limit is None else f"{self.aspect}={self.limit}"
+        return cause if self.onward is None else f"{cause}/{self.onward.cause}"
 
     def describe(self) -> str:
+        if (
+            self.onward is not None
+        ):  # That queue has no name here, because it can be outside the user's scope.
+            return (
+                _("it can dead-letter the messages to a queue that may lose them: %s")
+                % self.onward.describe()
+            )
         text = _(_TEXTS[self.aspect])
         return text if self.limit is None else text % f"{self.limit:,}"
 
@@ -157,22 +167,25 @@ class StorageChange:
         """Yield the limits that remove a message sooner, unless it is then dead-lettered to a place as safe."""
         before = self.before
         after = self.after
-        keeps_dead_letters = self._keeps_dead_letters_like(before)
+        onward = self._compare_dead_letters(before)
+        keeps_dead_letters = after.dead_letters is not None and onward is None
         expires_sooner = is_stricter(after.ttl, before.ttl)
         # If any queue could be given a TTL with a safe route, one more step could change that route.
         if expires_sooner and not (self.is_return and keeps_dead_letters):
-            yield Degradation("message-ttl", after.ttl)
+            yield Degradation("message-ttl", after.ttl, onward if self.is_return else None)
         can_expire = not expires_sooner and (after.ttl is not None or self.has_expiration)
-        if can_expire and before.dead_letters and not self._keeps_dead_letters_like(before.dead_letters):
-            yield Degradation("dead-letter-exchange")
+        if can_expire and before.dead_letters:
+            weakness = self._compare_dead_letters(before.dead_letters)
+            if after.dead_letters is None or weakness is not None:
+                yield Degradation("dead-letter-exchange", onward=weakness)
         if keeps_dead_letters:
             return
         if is_stricter(after.max_length, before.max_length):
-            yield Degradation("max-length", after.max_length)
+            yield Degradation("max-length", after.max_length, onward)
         if is_stricter(after.max_bytes, before.max_bytes):
-            yield Degradation("max-length-bytes", after.max_bytes)
+            yield Degradation("max-length-bytes", after.max_bytes, onward)
         if is_stricter(after.delivery_limit, before.delivery_limit):
-            yield Degradation("delivery-limit", after.delivery_limit)
+            yield Degradation("delivery-limit", after.delivery_limit, onward)
 
     def _compare_admission(self) -> Iterator[Degradation]:
         if self.after.deduplicates and not (self.before.deduplicates or self.is_return):
@@ -180,11 +193,12 @@ class StorageChange:
         if self.after.is_last_value:  # Even a message of this queue would replace a newer one.
             yield Degradation("last-value")
 
-    def _keeps_dead_letters_like(self, expected: MessageStorage) -> bool:
+    def _compare_dead_letters(self, expected: MessageStorage) -> Degradation | None:
+        """Return the first way in which the new dead-letter queue, if there is one, is worse than ``expected``."""
         dead_letters = self.after.dead_letters
         if dead_letters is None:
-            return False
-        return not StorageChange(expected, dead_letters, is_return=True).degradations()
+            return None
+        return next(iter(StorageChange(expected, dead_letters, is_return=True).degradations()), None)
 
 
 def storage_from_settings(behavior: QueueBehavior) -> MessageStorage:

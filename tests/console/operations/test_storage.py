@@ -15,7 +15,12 @@ from brokers.adapters.queue_behavior import backlog_ttl, behavior_of
 from brokers.domain.types import Queue
 from brokers.embedded.engine.control.rows import QueueStorage
 from brokers.embedded.engine.core.queue.settings import UNLIMITED
-from brokers.framework.operations.storage import Durability, MessageStorage, StorageChange
+from brokers.framework.operations.storage import (
+    Durability,
+    MessageStorage,
+    StorageChange,
+    storage_of_arrivals,
+)
 
 SAFE: Final = MessageStorage()
 IN_MEMORY: Final = MessageStorage(Durability.MEMORY, persists_transient=False)
@@ -41,15 +46,14 @@ RETRY: Final = MessageStorage(ttl=5, dead_letters=SAFE)
         (SAFE, RETRY, {}, ["message-ttl=5"]),
         (SAFE, RETRY, {"is_return": True}, []),
         (SAFE, MessageStorage(ttl=5), {"is_return": True}, ["message-ttl=5"]),
-        (SAFE, replace(RETRY, dead_letters=IN_MEMORY), {"is_return": True}, ["message-ttl=5"]),
-        (SAFE, replace(RETRY, dead_letters=MessageStorage(ttl=9)), {"is_return": True}, ["message-ttl=5"]),
+        (SAFE, replace(RETRY, dead_letters=IN_MEMORY), {"is_return": True}, ["message-ttl=5/memory"]),
         (SAFE, replace(RETRY, dead_letters=RETRY), {"is_return": True}, []),
         (RETRY, MessageStorage(ttl=9), {}, ["dead-letter-exchange"]),
         (MessageStorage(dead_letters=SAFE), SAFE, {}, []),
         (MessageStorage(dead_letters=SAFE), SAFE, {"has_expiration": True}, ["dead-letter-exchange"]),
         (SAFE, MessageStorage(max_length=9, max_bytes=8), {}, ["max-length=9", "max-length-bytes=8"]),
         (SAFE, MessageStorage(max_length=9, delivery_limit=1, dead_letters=SAFE), {}, []),
-        (SAFE, MessageStorage(delivery_limit=1, dead_letters=IN_MEMORY), {}, ["delivery-limit=1"]),
+        (SAFE, MessageStorage(delivery_limit=1, dead_letters=IN_MEMORY), {}, ["delivery-limit=1/memory"]),
         (SAFE, MessageStorage(deduplicates=True), {}, ["deduplication"]),
         (SAFE, MessageStorage(is_last_value=True), {}, ["last-value"]),
     ],
@@ -60,6 +64,25 @@ def test_degradations(
     degradations = StorageChange(before, after, **facts).degradations()
     assert [degradation.cause for degradation in degradations] == causes
     assert all(degradation.describe() for degradation in degradations)
+
+
+@pytest.mark.parametrize(("before", "is_return"), [(SAFE, True), (RETRY, False)])
+def test_a_risk_names_the_ttl_of_the_dead_letter_queue_that_causes_it(
+    before: MessageStorage, is_return: bool
+) -> None:
+    after = replace(RETRY, dead_letters=MessageStorage(ttl=9))
+    (degradation,) = StorageChange(before, after, is_return).degradations()
+    assert "to a queue that may lose them: its messages expire after 9 ms" in degradation.describe()
+    assert degradation.cause.endswith("/message-ttl=9")
+
+
+@pytest.mark.parametrize(("consumers", "causes"), [(1, []), (0, ["expires=9"]), (None, ["expires=9"])])
+def test_a_return_to_an_expiring_queue_is_harmless_while_it_has_consumers(
+    consumers: int | None, causes: list[str]
+) -> None:
+    origin = Queue("/", "orders", durable=True, consumers=consumers, arguments={"x-expires": 9})
+    change = StorageChange(SAFE, storage_of_arrivals(origin, behavior_of(origin, {})), is_return=True)
+    assert [degradation.cause for degradation in change.degradations()] == causes
 
 
 LIMITS: Final = st.none() | st.integers(1, 3)
