@@ -50,7 +50,10 @@ class Effect:
     cause: str = ""
     """The setting or condition behind a side effect. An effect with a cause is a risk that the user must accept."""
     text: str = ""
-    """For a side effect, a sentence that names the queue, the cause and the remedy."""
+    """For a side effect, a sentence that names the queue, the cause and the remedy.
+
+    For another effect, the rule by which it applies, if that is not obvious.
+    """
     digest: str = ""
     """Identifies the object's definition, if the acceptance of the risk must not apply to another one."""
 

@@ -257,7 +257,10 @@ def start_operation(
             guard.authorize_effects(target_cluster.principal, plan.effects)
         except ApiError as error:
             effects = "; ".join(describe_effects(plan.effects))
-            raise ApiError(error.status, error.code, f"{error} {effects}".strip()) from error
+            rules = [effect.text for effect in plan.effects if effect.text and not effect.cause]
+            raise ApiError(
+                error.status, error.code, " ".join([str(error), *rules, effects]).strip()
+            ) from error
     if plan.refusal:
         raise ApiError(409, "rejected", plan.refusal)
     try:

@@ -261,8 +261,8 @@ def test_an_incomplete_export_is_partial_and_keeps_its_file(shop: Broker) -> Non
     assert export.export_path(operation.pk).read_bytes().count(b"\n") == 4
 
 
-@pytest.mark.parametrize("kind", ["redrive", "replay"])
-def test_a_rejecting_queue_behind_a_shared_exchange_is_a_duplication_risk(shop: Broker, kind: str) -> None:
+def declare_fanout(shop: Broker, kind: str) -> dict[str, Any]:
+    """Declare 20 messages and a fanout with a queue for five. Return the parameters that send them there."""
     with shop.channel() as channel:
         channel.exchange_declare("fan", "fanout")
     for name, arguments in (("open", None), ("small", {"x-max-length": 5, "x-overflow": "reject-publish"})):
@@ -270,6 +270,27 @@ def test_a_rejecting_queue_behind_a_shared_exchange_is_a_duplication_risk(shop: 
         shop.bind(name, "fan", name)
     shop.declare("source", {"x-queue-type": "stream"} if kind == "replay" else None)
     shop.publish("source", 20)
-    plan = shop.plan(kind, "source", **{"exchange" if kind == "redrive" else "to_exchange": "fan"})
+    return {"exchange" if kind == "redrive" else "to_exchange": "fan"}
+
+
+@pytest.mark.parametrize("kind", ["redrive", "replay"])
+def test_a_rejecting_queue_behind_a_shared_exchange_is_a_duplication_risk(shop: Broker, kind: str) -> None:
+    plan = shop.plan(kind, "source", **declare_fanout(shop, kind))
     assert [risk.type for risk in plan.risks] == ["duplication"]
     assert "small" in refusal_of(plan)
+
+
+@pytest.mark.parametrize("kind", ["redrive", "replay"])
+def test_the_embedded_cluster_names_a_rejecting_queue_and_repeats_nothing(
+    embedded: Broker, kind: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(worker, "RETRY_TIMEOUT_S", 0.2)
+    params = declare_fanout(embedded, kind)
+    plan = embedded.plan(kind, "source", **params)
+    assert not plan.risks
+    assert "small: it rejects messages over its limit" in " ".join(plan.warnings)
+    for _attempt in range(2 if kind == "redrive" else 1):  # A replay has retries of its own.
+        operation = run_until_finished(embedded.confirm(kind, "source", **params))
+        assert "queue ('small')" in (operation.error or operation.step)
+        assert embedded.count("open") == 20
+        assert embedded.count("small") == 5

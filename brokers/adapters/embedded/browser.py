@@ -42,6 +42,8 @@ _UPGRADE_REQUIRED: Final = gettext_noop("These filters are unavailable until all
 class EmbeddedBrowser(ControlCalls, MessageBrowser):
     """Until the cluster has format 18, each method falls back to older commands, which support fewer criteria."""
 
+    max_concurrent_scans = 16
+
     def criteria(self, history: bool) -> frozenset[str]:
         return ALL_CRITERIA
 

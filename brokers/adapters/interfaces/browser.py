@@ -16,7 +16,7 @@ from brokers.domain.stream_gaps import Gap
 from brokers.embedded.engine.control.candidate_filter import CandidateFilter
 from brokers.embedded.engine.control.dead_letter_causes import OriginKey as OriginKey
 from brokers.embedded.engine.control.identifiers import ID_FIELDS as ID_FIELDS
-from brokers.embedded.engine.control.identifiers import check_ids
+from brokers.embedded.engine.control.identifiers import check_ids as check_ids
 from brokers.embedded.engine.control.message_outcomes import FORMER_OUTCOMES, OUTCOMES
 from brokers.embedded.engine.control.message_rows import Message
 from brokers.embedded.engine.control.message_selection import MessageSelection as MessageSelection
@@ -149,6 +149,9 @@ class MessageBrowser(ABC):
     All methods raise ``ClusterError``: ``NotFound`` for a missing or replaced queue, and ``RequestRejected`` for
     a criterion that the broker cannot evaluate. No criterion is ever ignored.
     """
+
+    max_concurrent_scans = 1
+    """The number of threads that may scan different queues at the same time."""
 
     @abstractmethod
     def criteria(self, history: bool) -> frozenset[str]:

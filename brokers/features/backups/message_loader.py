@@ -20,6 +20,7 @@ from brokers.domain.content import MAX_POSITION, BatchPosition, SourceKey
 from brokers.domain.entries import MessageBlock
 from brokers.domain.runners import current_runner
 from brokers.framework.operations.results import Cursor, OmitIfEmpty
+from brokers.text.translatable import gettext as _
 
 MAX_BATCH_BYTES: Final = 1 << 20
 """Max size of one write to a queue. A single block of messages may exceed it."""
@@ -92,6 +93,15 @@ class WriteCursor(Cursor):
     @property
     def handled(self) -> int:
         return self.written + self.refused
+
+
+def describe_uncounted_duplicates(may_have_duplicates: bool) -> Iterator[str]:
+    """Yield a problem if a worker of release 1.0.0 has noted duplicates. The worker reports the counted ones."""
+    if may_have_duplicates and not current_runner().possible_duplicates:
+        yield _(
+            "The operation was interrupted, so some messages may have been published twice. Duplicates have the "
+            "same x-restored-from header."
+        )
 
 
 @dataclass(frozen=True, slots=True)

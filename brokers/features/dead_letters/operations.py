@@ -359,12 +359,18 @@ class Redrive(
                 _("No stop limit is set. Messages that are dead-lettered again will return to this queue.")
             )
         warnings += sample.warnings(cluster)
+        warnings += Destinations(cluster, params.vhost, resolved).warnings()
         effects = [
             Effect("move", "message", *queue.key, Count.estimated(resolved.count)),
             *sample.alteration_risks(cluster, params),
         ]
         if _is_whole_queue(resolved.count, queue):
-            effects.append(Effect("republish", "queue", *queue.key))
+            rule = _(
+                "A redrive of at least %d%% of a queue's ready messages counts as one of the whole queue."
+            )
+            effects.append(
+                Effect("republish", "queue", *queue.key, text=rule % round(100 * WHOLE_QUEUE_SHARE))
+            )
         if params.edit:
             effects.append(Effect("alter", "message", *queue.key))
         return Plan(

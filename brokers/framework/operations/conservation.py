@@ -56,6 +56,8 @@ class Transfer:
     """True if the destination names a dead-letter exchange that exists only at the source."""
     is_fanned_out: bool = False
     """True if one publish reaches other queues too. They keep a message that this queue rejects."""
+    repeats_copies: bool = False
+    """True if the retry of a rejected message also reaches the queues that have stored it."""
     converted: int = 0
     """Messages known to have lost AMQP 1.0 properties in RabbitMQ's conversion to AMQP 0-9-1."""
     storage: StorageChange | None = None
@@ -347,9 +349,13 @@ def _dead_letter_risk(transfer: Transfer) -> str | None:
     return text % transfer.behavior.settings.dead_letter_exchange
 
 
+def _rejecting_limit(transfer: Transfer) -> str | None:
+    """Return the ``exceeded_limit`` of a destination that rejects further messages there."""
+    return exceeded_limit(transfer) if transfer.behavior.settings.rejects_publishes else None
+
+
 def _retry_risk(transfer: Transfer) -> str | None:
-    is_retried = transfer.retries_rejected and transfer.behavior.settings.rejects_publishes
-    if not is_retried or not (limit := exceeded_limit(transfer)):
+    if not transfer.retries_rejected or not (limit := _rejecting_limit(transfer)):
         return None
     return (
         _(
@@ -359,9 +365,19 @@ def _retry_risk(transfer: Transfer) -> str | None:
     )
 
 
+def fan_out_warning(transfer: Transfer) -> str | None:
+    """Return a warning if the destination can reject messages that other queues store."""
+    if not transfer.is_fanned_out or not (limit := _rejecting_limit(transfer)):
+        return None
+    text = _(
+        "it rejects messages over its limit (%s), so it can lack messages that the other queues receive. Raise the "
+        "limit first."
+    )
+    return _about(transfer.destination, text % limit)
+
+
 def _fan_out_risk(transfer: Transfer) -> str | None:
-    can_reject = transfer.is_fanned_out and transfer.behavior.settings.rejects_publishes
-    if not can_reject or not (limit := exceeded_limit(transfer)):
+    if not (transfer.is_fanned_out and transfer.repeats_copies) or not (limit := _rejecting_limit(transfer)):
         return None
     text = _(
         "it rejects messages over its limit (%s), and the other queues behind the exchange then receive them again "

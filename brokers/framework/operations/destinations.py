@@ -23,6 +23,7 @@ from brokers.framework.operations.conservation import (
     Transfer,
     baseline_of,
     compare_destination_depth,
+    fan_out_warning,
     preflight,
     record_consumer_presence,
     recount_length_limited_queues,
@@ -214,6 +215,22 @@ class Destinations:
         self.baselines: dict[str, Baseline] = {}
         """The initial counts by queue name, which the operation must save with its checkpoints and its result."""
 
+    @property
+    def _is_fanned_out(self) -> bool:
+        copies = sum(volume.messages for volume in self._volumes.values())
+        return self._params.has_exchange and copies > self._params.count
+
+    @property
+    def _repeats_copies(self) -> bool:
+        """True if the console publishes as a client, which cannot omit the queues that have a message."""
+        return self._cluster.client_publisher() is not None
+
+    def warnings(self) -> tuple[str, ...]:
+        """Return a plan's warnings about full queues behind an exchange, unless they are risks of duplicates."""
+        if not self._is_fanned_out or self._repeats_copies:
+            return ()
+        return tuple(filter(None, map(fan_out_warning, self.transfers(waits_for_sizes=False))))
+
     def start(self, cursor: DestinationCursor, *, was_interrupted: bool) -> None:
         """Record each destination's message count before sending starts. A resumed job reuses the saved counts."""
         if cursor.baselines:
@@ -238,7 +255,7 @@ class Destinations:
             )
         transfers = []
         priorities = self._params.priorities
-        copies = sum(volume.messages for volume in self._volumes.values())
+        is_fanned_out = self._is_fanned_out
         for queue in recount_length_limited_queues(
             self._cluster, queues, behaviors, waits_for_sizes=waits_for_sizes
         ):
@@ -252,7 +269,8 @@ class Destinations:
                     volume.bytes,
                     source=behavior if queue.name in self._params.returns_to else behaviors[source.key],
                     priorities=None if priorities is None else frozenset(priorities),
-                    is_fanned_out=self._params.has_exchange and copies > self._params.count,
+                    is_fanned_out=is_fanned_out,
+                    repeats_copies=self._repeats_copies,
                     storage=changes.get(queue.name),
                 )
             )

@@ -62,7 +62,7 @@ class Length:
         return {**json_schema, **minimum, f"max{unit}": self.maximum}
 
     def _check(self, value: Sized, info: ValidationInfo) -> Sized:
-        if info.context != _TRUSTED and not self.minimum <= len(value) <= self.maximum:
+        if not is_trusted(info) and not self.minimum <= len(value) <= self.maximum:
             raise PydanticCustomError(
                 "length",
                 "Length should be between {minimum} and {maximum}",
@@ -82,7 +82,7 @@ _INTERNAL: Final = _InternalMarker()
 
 
 def _wrap_secret(value: object, info: ValidationInfo) -> object:
-    if isinstance(value, bool) and info.context == _TRUSTED:
+    if isinstance(value, bool) and is_trusted(info):
         return SecretStr("") if value else None  # A stored operation records only whether there was a secret.
     if isinstance(value, str):
         return SecretStr(value) if value else None
@@ -129,7 +129,7 @@ class Parameters(BaseModel):
         """Reject internal fields in requests, and treat null as omitted for fields that are not nullable."""
         if not isinstance(data, Mapping):
             return data
-        if info.context != _TRUSTED and (unknown := data.keys() - cls.public_fields().keys()):
+        if not is_trusted(info) and (unknown := data.keys() - cls.public_fields().keys()):
             raise PydanticCustomError(
                 "unknown", "Unknown parameter {name}", {"name": f"{min(unknown)!a:.60}"}
             )
@@ -209,6 +209,11 @@ class ClusterParameters(Parameters):
 
 class HasParameterModel(Protocol[P]):
     parameter_model: type[P]
+
+
+def is_trusted(info: ValidationInfo) -> bool:
+    """Return whether a validator's values come from the console itself, and not from a request."""
+    return bool(info.context == _TRUSTED)
 
 
 def parse_parameters(kind: HasParameterModel[P], raw: Mapping[str, Any]) -> P:

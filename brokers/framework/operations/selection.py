@@ -9,7 +9,7 @@ from dataclasses import replace
 from itertools import islice
 from typing import Annotated, Any, ClassVar, Final, Self, TypeVar
 
-from pydantic import ConfigDict, Field
+from pydantic import ConfigDict, Field, ValidationInfo, model_validator
 from pydantic.fields import FieldInfo
 
 from brokers import models
@@ -23,6 +23,7 @@ from brokers.adapters.interfaces.browser import (
     MessageCount,
     MessageSelection,
     ScanPage,
+    check_ids,
     check_selection,
     criteria_of,
 )
@@ -40,6 +41,7 @@ from brokers.framework.operations.parameters import (
     NonNegativeInt,
     Positions,
     QueueParameters,
+    is_trusted,
 )
 from brokers.framework.operations.results import R
 from brokers.framework.operations.search_gaps import describe_search_gaps
@@ -116,6 +118,12 @@ class MessageParameters(QueueParameters):
     masking_rules: Internal[list[str]] = Field(
         default=[], description="Masking rules of the requesting user."
     )
+
+    @model_validator(mode="after")
+    def _check_ids(self, info: ValidationInfo) -> Self:
+        if not is_trusted(info):
+            check_ids(self.ids or (), self.id_field)
+        return self
 
     @classmethod
     def public_fields(cls) -> dict[str, FieldInfo]:

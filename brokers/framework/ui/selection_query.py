@@ -11,7 +11,7 @@ from urllib.parse import quote, unquote
 from django.http import QueryDict
 from django.utils.translation import gettext as _
 
-from brokers.adapters.interfaces.browser import MessageSelection, criteria_of
+from brokers.adapters.interfaces.browser import MessageSelection, check_ids, criteria_of
 from brokers.adapters.interfaces.retained import DISPOSITIONS, Disposition
 from brokers.domain.types import QueueKey
 from brokers.framework.operations.selection import parse_headers
@@ -34,16 +34,25 @@ _KEYS: Final = {
     "ids": "id",
 }
 _PROBABLE_ID: Final = re.compile(r'(?=\D*\d)[^\s"*=]{6,255}')
+_TASK_ID_QUERY: Final = re.compile(r'task_id\s*=\s*("?)(?P<id>[^\s"*]{1,255})\1', re.IGNORECASE)
 
 
-def is_probable_id(search: str) -> bool:
-    """Return whether a search query is one long word with a digit, for which a lookup by ID is worth offering."""
-    return _PROBABLE_ID.fullmatch(search) is not None
+def suggest_id_lookup(search: str) -> dict[str, str]:
+    """Return the URL parameters of the lookup by ID that a search query probably means, if there is one.
+
+    That is one long word with a digit, or ``task_id=X``, which misses a Celery task because its field is ``id``.
+    """
+    if match := _TASK_ID_QUERY.fullmatch(search):
+        return {"id": match["id"], "id_field": "task_id"}
+    return {"id": search} if _PROBABLE_ID.fullmatch(search) else {}
 
 
 def selection_from_query(query: QueryDict) -> MessageSelection:
     """Parse the criteria in ``query``. Raises a translated ``ValueError``."""
     positions, causes = parse_selection(query)
+    ids = tuple(filter(None, map(str.strip, query.getlist("id"))))
+    id_field = query.get("id_field", "")
+    check_ids(ids, id_field)
     return MessageSelection(
         history=bool(parse_whole_number(query.get("history", ""), "history", 1)),
         outcomes=tuple(filter(None, query.getlist("outcome"))),
@@ -60,8 +69,8 @@ def selection_from_query(query: QueryDict) -> MessageSelection:
         search=parse_search(query),
         routing_key=query.get("key", "").strip(),
         headers=parse_headers("\n".join(query.getlist("header"))),
-        ids=tuple(filter(None, map(str.strip, query.getlist("id")))),
-        id_field=query.get("id_field", ""),
+        ids=ids,
+        id_field=id_field,
         cursor=query.get("cursor", ""),
         snapshot=query.get("snapshot", ""),
     )

@@ -153,6 +153,18 @@ def test_import_resumes_after_every_step(row: Cluster, written: list[bytes]) -> 
     assert uploads.delete_expired() == 1
 
 
+@pytest.mark.parametrize(("counted", "state"), [(2, "done"), (0, "partial")], ids=["counted", "from-1.0.0"])
+def test_duplicates_are_stated_once(row: Cluster, written: list[bytes], counted: int, state: str) -> None:
+    params = {"vhost": "/", "name": "hello", "upload": uploads.store_upload(row, KEY, BytesIO(FILE)).name}
+    operation = runner.plan_and_confirm(ImportMessages(), row, ImportMessages().load(params))
+    Operation.objects.update(possible_duplicates=counted, cursor={"may_have_duplicates": not counted})
+    worker.run_slice(operation.pk)
+    operation.refresh_from_db()
+    assert operation.state == state
+    assert operation.step.count("interrupt") == 1
+    assert operation.result["may_have_duplicates"]
+
+
 def test_an_upload_belongs_to_one_queue_and_expires(
     row: Cluster, fake: FakeCluster, written: list[bytes], monkeypatch: pytest.MonkeyPatch
 ) -> None:

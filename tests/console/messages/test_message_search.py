@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+import threading
+from collections.abc import Callable, Iterator
 from html import unescape
 from unittest.mock import Mock
 
@@ -17,6 +18,8 @@ from brokers.domain.errors import ClusterError
 from brokers.features.dead_letters.operations import Redrive
 from brokers.features.messages.views import browser, search
 from brokers.models import Cluster, MaskingRule
+from mqconsole.accounts.models import User
+from tests.console.accounts.test_authorization import api_of, start
 from tests.console.fakes.browser import FakeBrowser
 from tests.console.fakes.cluster import FakeCluster, queue
 from tests.console.fakes.dead_letters import FakeDeadLetters, make_dead_letter
@@ -107,6 +110,37 @@ def test_results_are_newest_first_across_queues_requests_and_pages(
     for url in (HISTORY_URL, f"{SEARCH_URL}?queue=%252F/b"):
         assert listed(viewer, url) == [f"b{n}" for n in reversed(range(9))]
     assert listed(viewer, f"{HISTORY_URL}?from=4") == [f"b{n}" for n in range(4, 9)]
+
+
+@pytest.mark.parametrize("budget_s", [0, 60])
+def test_a_concurrent_lookup_by_id_lists_the_same_messages(
+    viewer: Client, searchable_cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch, budget_s: int
+) -> None:
+    monkeypatch.setattr(search, "SEARCH_TIME_BUDGET_S", budget_s)
+    monkeypatch.setattr(search, "MESSAGES_PER_PAGE", 15)
+    for rows in searchable_cluster.messages().stored.values():
+        for row in rows:
+            row["properties"] = {"correlation_id": "order-1"}
+    in_turn = listed(viewer, f"{SEARCH_URL}?id=order-1")
+    monkeypatch.setattr(FakeBrowser, "max_concurrent_scans", 2)
+    assert listed(viewer, f"{SEARCH_URL}?id=order-1") == in_turn
+
+
+def test_a_lookup_by_id_does_not_wait_for_each_queue_in_turn(
+    viewer: Client, searchable_cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    all_started = threading.Barrier(2, timeout=30)
+
+    def scan(_browser: FakeBrowser, key: tuple[str, str], *_args: object, **_options: object) -> ScanPage:
+        all_started.wait()
+        if key[1] == "b":
+            raise ClusterError("no leader")
+        return ScanPage([], None, 5, 0)
+
+    monkeypatch.setattr(FakeBrowser, "scan", scan)
+    monkeypatch.setattr(FakeBrowser, "max_concurrent_scans", 2)
+    (html,) = follow(viewer, f"{SEARCH_URL}?id=order-1&queue=%252F/a&queue=%252F/b")
+    assert "b was not searched: no leader" in html
 
 
 def test_a_search_without_javascript_repeats_the_earlier_rows(
@@ -202,6 +236,18 @@ def test_invalid_search_is_reported(viewer: Client, searchable_cluster: FakeClus
     response = viewer.get(SEARCH_URL, {"search": '"open'})
     assert response.status_code == 400
     assert "quotation mark" in response.content.decode()
+
+
+def test_the_refusal_of_a_large_redrive_names_its_rule(
+    fake: FakeCluster, row: Cluster, create_user: Callable[[str], User], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    letters = FakeDeadLetters(*(make_dead_letter(n) for n in range(10)))
+    monkeypatch.setattr(fake, "dead_letters", lambda: letters, raising=False)
+    fake.put(queue("orders.dead", messages=10, ready=10))
+    params = {"vhost": "/", "name": "orders.dead", "queue": "late", "oldest": 9}
+    response = start(api_of(create_user("operator"), "operate"), "redrive", params)
+    assert response.status_code == 403
+    assert "at least 90% of a queue's ready messages" in response.json()["error"]["message"]
 
 
 def test_plan_shows_message_count_and_destination(

@@ -153,6 +153,8 @@ def test_a_slow_search_for_a_pasted_id_offers_the_lookup(
             f'href="{url}?id=order-3">Look up as ID' in client.get(f"{url}?search=order-3").content.decode()
         )
         assert "Look up as ID" not in client.get(f"{url}?search=timeout").content.decode()
+    offer = client.get(url, {"search": "task_id=Ab"}).content.decode()
+    assert f'href="{url}?id=Ab&amp;id_field=task_id">Look up as ID' in offer
     assert [row["position"] for row in client.get(f"{url}?id=order-3").context["rows"]] == [3]
     monkeypatch.setattr(FakeRetained, "message", lambda *_: message(3, properties={"message_id": "order-3"}))
     assert client.get(f"{url}3/").context["related_url"] == "/clusters/local/search/messages/?id=order-3"
@@ -171,6 +173,17 @@ def test_a_continued_search_keeps_its_bound(create_user: Callable[[str], User], 
     del fake.messages().stored["/", "hello"][:2]
     second = api.get(f"{URL}/messages?{first['next'][0]}").json()
     assert second["queues"][0]["params"] == first["queues"][0]["params"]
+
+
+def test_an_unknown_id_field_is_a_validation_error(create_user: Callable[[str], User]) -> None:
+    api = api_of(create_user("operator"), "operate")
+    body = {"type": "replay", "params": {**HELLO, "ids": ["a"], "id_field": "app_id"}}
+    for response in (
+        api.get(f"{URL}/messages?queue=%252F/hello&id=a&id_field=app_id"),
+        api.post(f"{URL}/operations", body, content_type="application/json"),
+    ):
+        assert response.status_code == 422
+        assert "must be one of message_id" in response.json()["error"]["message"]
 
 
 def test_a_second_value_for_a_header_is_not_ignored(create_user: Callable[[str], User]) -> None:

@@ -20,7 +20,7 @@ _TASK_HEADERS: Final = ("task", *ID_HEADERS.values())
 def check_ids(ids: Collection[str], id_field: str) -> None:
     """Raise ``ValueError`` unless these are valid criteria of a ``MessageSelection``."""
     if id_field and id_field not in ID_FIELDS:
-        raise ValueError(f"'id_field' must be one of {', '.join(ID_FIELDS)}, not {id_field:.40}")
+        raise ValueError(f"'id_field' must be one of {', '.join(ID_FIELDS)}")
     if id_field and not ids:  # An empty batch of IDs must not select all messages.
         raise ValueError("'id_field' needs at least one ID")
     if len(ids) > MAX_IDS:

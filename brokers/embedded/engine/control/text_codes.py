@@ -43,6 +43,7 @@ class TextCode(StrEnum):
     # Why a redrive or discard left messages in their queue. The text follows a count: "3 held by consumers".
     SKIPPED_UNACKED = "skipped-unacked"
     SKIPPED_QUEUE_FULL = "skipped-queue-full"
+    SKIPPED_QUEUES_FULL = "skipped-queues-full"
     SKIPPED_NO_SOURCE = "skipped-no-source"
     SKIPPED_SOURCE_DELETED = "skipped-source-deleted"
     SKIPPED_SOURCE_NOT_PLANNED = "skipped-source-not-planned"
@@ -104,6 +105,7 @@ TEMPLATES: Final[Mapping[str, str]] = {
     ),
     TextCode.SKIPPED_UNACKED: gettext_noop("held by consumers"),
     TextCode.SKIPPED_QUEUE_FULL: gettext_noop("rejected by a full or fenced queue"),
+    TextCode.SKIPPED_QUEUES_FULL: gettext_noop("rejected by a full or fenced queue (%(names)s)"),
     TextCode.SKIPPED_NO_SOURCE: gettext_noop("with no recorded source queue"),
     TextCode.SKIPPED_SOURCE_DELETED: gettext_noop("skipped because the source queue %(name)s was deleted"),
     TextCode.SKIPPED_SOURCE_NOT_PLANNED: gettext_noop("from a queue not included in the plan"),

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
+from collections.abc import Iterable, Sequence
 from functools import partial
 from itertools import islice
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from brokers.embedded.engine.core.queue.forwarding import Forwarding, StoredCopies
 from brokers.embedded.engine.core.queue.intervals import IntervalSet, to_runs
@@ -13,8 +15,19 @@ from brokers.embedded.engine.node.queues.forwarder import Forwarder, PositionFor
 
 if TYPE_CHECKING:
     from brokers.embedded.engine.core.metadata.topology import QueueInfo
+    from brokers.embedded.engine.core.queue_protocol.proxy import QueueProxy
     from brokers.embedded.engine.management.runners import Registrations
     from brokers.embedded.engine.node.queues.manager import Queues
+
+MAX_NAMED_QUEUES: Final = 5
+
+
+def format_queues(names: Iterable[str]) -> str:
+    """Return the first few distinct ``names`` for an error."""
+    quoted = [repr(name) for name in sorted(set(names))]
+    if len(quoted) > MAX_NAMED_QUEUES:
+        quoted[MAX_NAMED_QUEUES:] = ["…"]
+    return ", ".join(quoted)
 
 
 class ConfirmedPublisher:
@@ -33,9 +46,12 @@ class ConfirmedPublisher:
         self.confirmed = 0
         """The number of messages that all their target queues have committed."""
         self.rejected: set[int] = set()
+        self.rejections = Counter[tuple[str, ...]]()
+        """The number of ``rejected`` messages by the names of the rejecting queues. Deleted queues have none."""
         self.confirmed_positions = IntervalSet()
         forwarder_type = Forwarder if copies is None else partial(PositionForwarder, copies)
         self._forwarder = forwarder_type(self._on_confirmed, self._on_rejected, frees_space=False)
+        self._forwarder.on_rejected_by = self._on_rejected_by
         self.in_flight = self._forwarder.in_flight
         """The messages that are neither confirmed nor rejected, by ascending tag."""
         self.changed = asyncio.Event()
@@ -106,6 +122,9 @@ class ConfirmedPublisher:
         for first, end in to_runs(positions):
             self.confirmed_positions.add(first, end)
         self.changed.set()
+
+    def _on_rejected_by(self, proxies: Sequence[QueueProxy]) -> None:
+        self.rejections[tuple(sorted(proxy.name for proxy in proxies))] += 1
 
     def _on_rejected(self, positions: list[int]) -> None:
         self.rejected.update(positions)

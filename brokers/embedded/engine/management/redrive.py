@@ -52,7 +52,7 @@ from brokers.embedded.engine.core.routing.router import dead_letter_targets
 from brokers.embedded.engine.core.routing.router import route as find_queues
 from brokers.embedded.engine.management.base import LeaderQueue
 from brokers.embedded.engine.management.history import position_at
-from brokers.embedded.engine.management.publisher import ConfirmedPublisher
+from brokers.embedded.engine.management.publisher import ConfirmedPublisher, format_queues
 from brokers.embedded.engine.management.reading.api import ReadingApi, ReadingComponents, selection_of
 from brokers.embedded.engine.management.reading.scanner import Scanner
 from brokers.embedded.engine.management.reading.sinks import MessageBatch, Sink, StoredMessage
@@ -80,6 +80,7 @@ class RedriveBatch:
     leader: QueueLeader
     registrations: Registrations | None
     possible_duplicates: int = 0
+    has_rejections: bool = False
     targets: dict[int, QueueInfo] = field(default_factory=dict)
     """The queues to which the batch's messages were published, by Raft group ID."""
     task: asyncio.Task[api.Batch] = field(init=False)
@@ -200,7 +201,7 @@ class RedriveApi(ReadingApi):
             if replica.leader is leader:
                 leader.dispatcher.detach(key)
                 self._queues.leaders.schedule(replica)
-        if registrations is not None and skipped[coded_text(TextCode.SKIPPED_QUEUE_FULL)]:
+        if registrations is not None and batch.has_rejections:
             # A queue also rejects the messages of a superseded runner. That must not be reported as a full queue.
             await registrations.register(list(batch.targets.values()))
         return api.Batch(
@@ -268,8 +269,8 @@ class RedriveApi(ReadingApi):
                 continue
             may_be_duplicate = options.may_be_duplicate
             if registrations is not None:
-                if not registrations.covers(queues):
-                    await registrations.register(registrations.find_unregistered(queues))
+                if unregistered := registrations.find_unregistered(queues):
+                    await registrations.register(unregistered)
                     check_leader(replica, batch.leader)
                 may_be_duplicate = registrations.may_repeat(message.position, queues)
             if may_be_duplicate:
@@ -286,7 +287,9 @@ class RedriveApi(ReadingApi):
                     await publisher.wait()
             except TimeoutError:
                 check_leader(replica, batch.leader)
-        skipped[coded_text(TextCode.SKIPPED_QUEUE_FULL)] += len(publisher.rejected)
+        batch.has_rejections = bool(publisher.rejected)
+        for names, count in publisher.rejections.items():
+            skipped[_describe_rejection(names)] += count
         return [position for position in published if position not in publisher.rejected]
 
     def _prepare(
@@ -354,6 +357,12 @@ class RedriveApi(ReadingApi):
         while last not in replica.state.settled:
             await asyncio.sleep(POLL_INTERVAL_S)
             check_leader(replica, leader)
+
+
+def _describe_rejection(names: tuple[str, ...]) -> str:
+    if not names:
+        return coded_text(TextCode.SKIPPED_QUEUE_FULL)
+    return coded_text(TextCode.SKIPPED_QUEUES_FULL, names=format_queues(names))
 
 
 def _count_unreported(batch: RedriveBatch, replica: QueueReplica, end: int | None, done: list[int]) -> int:

@@ -51,7 +51,7 @@ from brokers.embedded.engine.management.history import (
     oldest_position,
     position_at,
 )
-from brokers.embedded.engine.management.publisher import ConfirmedPublisher
+from brokers.embedded.engine.management.publisher import ConfirmedPublisher, format_queues
 from brokers.embedded.engine.management.reading.api import ReadingApi, ReadingComponents
 from brokers.embedded.engine.management.reading.scanner import Scanner
 from brokers.embedded.engine.management.reading.sinks import MessageBatch, Rows, StoredMessage, Totals
@@ -264,10 +264,7 @@ class ReplayJob(Component):
             self._fail("internal error in the node that ran the replay; see its log")
         else:
             if self._publisher.rejected:
-                self._fail(
-                    f"a queue is full or fenced, and rejected the messages from position {self.cursor} on; "
-                    "resume when it accepts messages again"
-                )
+                self._fail(self._describe_rejection())
             else:
                 self._end(
                     "cancelled" if self._is_canceled and self._read_position < self._scan.end else "done"
@@ -277,6 +274,14 @@ class ReplayJob(Component):
             await asyncio.wait([lease_task])
         if self.state == "done":
             await hold_retention(self._calls, self._source, self.id, self._scan.end, 0)
+
+    def _describe_rejection(self) -> str:
+        names = format_queues(name for names in self._publisher.rejections for name in names)
+        subject = f"a queue ({names})" if names else "a queue"
+        return (
+            f"{subject} is full or fenced, and rejected the messages from position {self.cursor} on; "
+            "resume when it accepts messages again"
+        )
 
     async def _renew_lease(self) -> None:
         """Keep renewing the retention lease.
@@ -372,8 +377,8 @@ class ReplayJob(Component):
             self._unroutable_positions.add(message.position, message.position + 1)
             return ()
         if (registrations := self._registrations) is not None:
-            if not registrations.covers(queues):
-                return registrations.find_unregistered(queues)
+            if unregistered := registrations.find_unregistered(queues):
+                return unregistered
             if registrations.may_repeat(message.position, queues):
                 self._possible_duplicates += 1
             self._unsaved.append(message.position)

@@ -94,18 +94,15 @@ class Registrations:
         if saved > self.tag.saved:
             self.tag = self.tag._replace(saved=saved)
 
-    def covers(self, targets: Iterable[QueueInfo]) -> bool:
-        for queue in targets:  # noqa: SIM110  A generator would cost several calls for each message.
+    def find_unregistered(self, targets: Sequence[QueueInfo]) -> tuple[QueueInfo, ...]:
+        for queue in targets:  # A generator would cost several calls for each message.
             if queue.group not in self.floors:
-                return False
-        return True
-
-    def find_unregistered(self, targets: Iterable[QueueInfo]) -> tuple[QueueInfo, ...]:
-        return tuple(queue for queue in targets if queue.group not in self.floors)
+                return tuple(target for target in targets if target.group not in self.floors)
+        return ()
 
     def may_repeat(self, position: int, targets: Iterable[QueueInfo]) -> bool:
         """Return whether one of the registered ``targets`` has forgotten whether it stores the message."""
-        for queue in targets:  # noqa: SIM110  See ``covers``.
+        for queue in targets:  # noqa: SIM110  See ``find_unregistered``.
             if position < self.floors[queue.group]:
                 return True
         return False

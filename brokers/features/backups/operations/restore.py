@@ -28,6 +28,7 @@ from brokers.features.backups.message_loader import (
     RestoreCursor,
     RestoreTarget,
     WriteCursor,
+    describe_uncounted_duplicates,
     restore_messages,
     restore_remaining_messages,
 )
@@ -406,11 +407,7 @@ class Restore(MessageTransfer[RestoreParameters, RestoreResult, RestoreBackupCur
             yield gettext(
                 "Run the restore again when the queues have room. It adds only the missing messages."
             )
-        if result.may_have_duplicates:
-            yield gettext(
-                "The restore was interrupted, so some messages may have been published twice. Duplicates have the "
-                "same x-restored-from header."
-            )
+        yield from describe_uncounted_duplicates(result.may_have_duplicates)
 
     def summary(self, result: RestoreResult) -> str:
         text = gettext("Restored %(written)s and created %(created)s.") % {

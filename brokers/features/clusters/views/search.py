@@ -24,7 +24,7 @@ from brokers.framework.operations import visible_operations
 from brokers.framework.permissions.authorization import VIEW
 from brokers.framework.ui import actions, navigation
 from brokers.framework.ui.base import ClusterView
-from brokers.framework.ui.selection_query import is_probable_id
+from brokers.framework.ui.selection_query import suggest_id_lookup
 from brokers.models import Event
 from brokers.text import plurals
 from brokers.text.naming import queue_name
@@ -140,9 +140,9 @@ class SearchView(ClusterView):
         url = reverse("message-search", args=(self.cluster.slug,))
         label = _("Messages containing “%s”") % query_text
         results = [SearchResult(label, f"{url}?{urlencode({'search': query_text})}", icon="queues")]
-        if is_probable_id(query_text) and not self.cluster.masking.rules:
-            label = _("Messages with the ID “%s”") % query_text
-            results.insert(0, SearchResult(label, f"{url}?{urlencode({'id': query_text})}", icon="queues"))
+        if (lookup := suggest_id_lookup(query_text)) and not self.cluster.masking.rules:
+            label = _("Messages with the ID “%s”") % lookup["id"]
+            results.insert(0, SearchResult(label, f"{url}?{urlencode(lookup)}", icon="queues"))
         return results
 
     def _queues(self, state: State, terms: list[str]) -> list[SearchResult]:

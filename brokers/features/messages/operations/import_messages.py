@@ -18,6 +18,7 @@ from brokers.domain.types import Queue
 from brokers.features.backups.message_loader import (
     RestoreTarget,
     WriteCursor,
+    describe_uncounted_duplicates,
     restore_messages,
 )
 from brokers.features.backups.operations.restore_alterations import alterations_in_part, inspect_backup
@@ -194,11 +195,7 @@ class ImportMessages(
     def other_problems(
         self, cluster: Cluster, params: ImportParameters, result: ImportResult
     ) -> Iterator[str]:
-        if result.may_have_duplicates:
-            yield _(
-                "The import was interrupted, so some messages may have been published twice. Duplicates have the "
-                "same x-restored-from header."
-            )
+        return describe_uncounted_duplicates(result.may_have_duplicates)
 
     def summary(self, result: ImportResult) -> str:
         text = _("Imported %s.") % plurals.messages(result.written)

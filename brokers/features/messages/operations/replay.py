@@ -24,7 +24,7 @@ from brokers.adapters.interfaces.retained import Replay, ReplayTarget
 from brokers.adapters.interfaces.topology import ResourceKind
 from brokers.domain.counts import UNKNOWN, Count
 from brokers.domain.effects import Effect
-from brokers.domain.entries import MAX_UNSAVED_MESSAGES, count_positions
+from brokers.domain.entries import MAX_UNSAVED_MESSAGES, IntervalSet, count_positions
 from brokers.domain.errors import (
     ClusterError,
     ClusterUnavailable,
@@ -420,6 +420,7 @@ class ReplayOperation(
                 _estimate_volume_by_queue(cluster, target, sample, matches.body_bytes), sample, origins
             )
         )
+        warnings += _destinations(cluster, resolved).warnings()
         lines = _replay_lines(matches, resolved)
         repeats = count_repeats(row, cluster, resolved)
         if repeats.is_zero:
@@ -464,6 +465,7 @@ class ReplayOperation(
         saved = job.cursor.model_copy()
         saved_at = clock.monotonic()
         try:
+            monitor.take_over()
             while True:
                 destinations.recheck(monitor.count_handled)
                 monitor.poll()
@@ -488,20 +490,8 @@ class ReplayOperation(
 
     def halt(self, cluster: Cluster, job: Job[ReplayParameters, ReplayCursor]) -> None:
         """Stop the replay on every node, also on a frozen one, and record how far it has come."""
-        cursor = job.cursor
-        if cursor.at is None and not job.was_interrupted:
-            return
-        if not cursor.is_fenced:
-            ReplayMonitor(cluster, job).stop_unfenced_replay()
-        stored = _destinations(cluster, job.params).fence(
-            job.params.span[0] if cursor.at is None else cursor.at
-        )
-        if stored is not None:
-            cursor.published_ahead = list(stored.runs())
-        # Without the destinations' answer, only the limit of a node is known.
-        if cluster.histories() is None:
-            unknown = min(job.params.count - cursor.handled, MAX_UNSAVED_MESSAGES) if stored is None else 0
-            current_runner().set_in_flight(job.params.replay, range(unknown))
+        if job.cursor.at is not None or job.was_interrupted:
+            ReplayMonitor(cluster, job).halt()
 
     def describe_stop(self, cursor: ReplayCursor) -> str:
         published = self.partial_result(cursor).published
@@ -572,16 +562,35 @@ class ReplayMonitor:
             raise TemporarilyUnavailable(self._status.error or _("the replay was stopped, and starts again"))
         return self._status.state == "done"
 
+    def take_over(self) -> None:
+        """Stop a predecessor that the destinations cannot fence. Call this once, before the first poll."""
+        if self._has_unfenced_predecessor:
+            self._stop_unfenced_replay()
+
+    def halt(self) -> None:
+        """Stop the replays of all earlier runners, and record the messages that they may have published."""
+        cursor = self._cursor
+        if not cursor.is_fenced:
+            self._stop_unfenced_replay()
+        stored = self._fence()
+        if stored is not None:
+            cursor.published_ahead = list(stored.runs())
+        if self.runs_on_node:
+            # Without the destinations' answer, only the limit of a node is known.
+            unknown = min(self._params.count - cursor.handled, MAX_UNSAVED_MESSAGES) if stored is None else 0
+            current_runner().set_in_flight(self._params.replay, range(unknown))
+
+    def _fence(self) -> IntervalSet | None:
+        return _destinations(self._cluster, self._params).fence(self._position)
+
     def count_handled(self) -> int:
         """Return the number of messages that the replay has published or skipped so far."""
         cursor = self._cursor
         if self._status is not None and self.runs_on_node:
             self.poll()
-        elif self._status is None and self._has_unfenced_predecessor:
-            self.stop_unfenced_replay()
         elif self._status is None and cursor.is_fenced:
             # The destinations hold what the previous runner has published since the checkpoint.
-            stored = _destinations(self._cluster, self._params).fence(self._position)
+            stored = self._fence()
             if stored is not None:
                 return cursor.handled + len(stored)
         return cursor.handled + count_positions(cursor.published_ahead)
@@ -591,8 +600,7 @@ class ReplayMonitor:
         if self._status is not None:
             self._fetch_status(self._status)
         elif self._has_unfenced_predecessor:
-            self.stop_unfenced_replay()
-            self._has_unfenced_predecessor = False
+            self._has_unfenced_predecessor = False  # The cursor of ``take_over`` must be saved first.
         else:
             self._start()
 
@@ -641,7 +649,7 @@ class ReplayMonitor:
         for name, count in cursor.before.plus(status):
             setattr(cursor, name, count)
 
-    def stop_unfenced_replay(self) -> None:
+    def _stop_unfenced_replay(self) -> None:
         """Cancel a replay that started with format 18 or from release 1.0.0, and continue from where it stopped.
 
         If its node does not answer, any remaining message may be published twice.

@@ -44,7 +44,7 @@ from brokers.framework.ui.message_display import (
     message_details,
     with_previews,
 )
-from brokers.framework.ui.selection_query import is_probable_id, selection_from_query, selection_to_query
+from brokers.framework.ui.selection_query import selection_from_query, selection_to_query, suggest_id_lookup
 from brokers.system import clock
 
 SEARCH_TIME_BUDGET_S: Final = 0.25
@@ -231,20 +231,22 @@ class MessageBrowserView(QueueView):
                 for text in describe_search_gaps(counts)
             ],
             "next_query": "" if progress.resume_at is None else urlencode(next_query),
-            "id_lookup_query": self._id_lookup_query(selection),
+            **self._id_lookup_context(selection),
             "actions": self._action_links(selection),
             "picked_query": self._action_query(replace(selection, positions=None)),
         }
 
-    def _id_lookup_query(self, selection: MessageSelection) -> str:
-        """Return the query string that looks up a pasted ID instead of searching for it, or ""."""
-        if selection.ids or "ids" not in self.criteria or not is_probable_id(selection.search):
-            return ""
+    def _id_lookup_context(self, selection: MessageSelection) -> dict[str, Any]:
+        """Return the context of the link that looks up a pasted ID instead of searching for it."""
+        lookup = suggest_id_lookup(selection.search)
+        if selection.ids or "ids" not in self.criteria or not lookup:
+            return {}
         query = self.query.copy()
         query.pop("search")
         query.pop("resume", None)
-        query["id"] = selection.search
-        return query.urlencode()
+        for name, value in lookup.items():
+            query[name] = value
+        return {"id_lookup_query": query.urlencode(), "is_task_id_query": "id_field" in lookup}
 
     def bound(self, selection: MessageSelection) -> MessageSelection:
         """Exclude later messages, so that further pages and the actions apply to the same set."""

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextvars import copy_context
 from dataclasses import replace
 from hashlib import blake2b
 from typing import Any, Final, NamedTuple
@@ -14,7 +16,7 @@ from django.urls import reverse
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext
 
-from brokers.adapters.interfaces.browser import MessageSelection, check_selection
+from brokers.adapters.interfaces.browser import MessageSelection, ScanPage, check_selection
 from brokers.adapters.interfaces.messages import Message
 from brokers.domain.errors import ClusterError
 from brokers.domain.types import QueueKey
@@ -66,10 +68,20 @@ class Merge(msgspec.Struct):
     queue: QueueKey = ("", "")
     resume_at: int | None = None
     at_ms: int = NEWEST.at_ms
+    is_sequential: bool = False
+    """True after concurrent scans were slow. A response discards those that it has not reached."""
+
+    def find_bookmark(self, key: QueueKey) -> Hit | None:
+        queue_id = _queue_id(key)
+        return next((hit for hit in self.bookmarks if hit.queue_id == queue_id), None)
 
 
 def _queue_id(key: QueueKey) -> int:
     return int.from_bytes(blake2b(repr(key).encode(), digest_size=6).digest())
+
+
+def _is_unfinished(page: ScanPage | ClusterError) -> bool:
+    return isinstance(page, ScanPage) and page.resume_at is not None
 
 
 class MessageSearchView(MessageBrowserView):
@@ -143,12 +155,20 @@ class MessageSearchView(MessageBrowserView):
         messages: dict[Hit, Message] = {}
         index = bisect_left(queues, merge.queue)
         deadline = clock.monotonic() + SEARCH_TIME_BUDGET_S
+        pages: dict[QueueKey, ScanPage | ClusterError] = {}
         while index < len(queues):
-            messages |= self._scan_queue(queues[index], selection, merge, progress)
+            key = queues[index]
+            if key not in pages:
+                # A lookup by ID mostly waits for the broker. Other searches would only compete for its reader.
+                is_concurrent = bool(selection.ids) and merge.resume_at is None and not merge.is_sequential
+                count = self.browser.max_concurrent_scans if is_concurrent else 1
+                pages |= self._scan_queues(queues[index : index + count], selection, merge)
+            messages |= self._merge_page(key, pages.pop(key), merge, progress)
             messages = {hit: messages[hit] for hit in merge.hits if hit in messages}
             if merge.resume_at is None:
                 index += 1
-            if clock.monotonic() >= deadline:
+            if clock.monotonic() >= deadline and (merge.resume_at is not None or not pages):
+                merge.is_sequential |= any(map(_is_unfinished, pages.values()))
                 break
         hits = merge.hits[:MESSAGES_PER_PAGE]
         progress.listed += len(hits) - len(earlier)
@@ -169,30 +189,48 @@ class MessageSearchView(MessageBrowserView):
                 rows |= self._build_queue_rows(key, new, messages, selection)
         return [rows[hit] for hit in sorted(rows, reverse=True)]
 
+    def _scan_queues(
+        self, keys: Sequence[QueueKey], selection: MessageSelection, merge: Merge
+    ) -> dict[QueueKey, ScanPage | ClusterError]:
+        """Search the next part of each queue concurrently."""
+        if len(keys) == 1:
+            return {keys[0]: self._scan_queue(keys[0], selection, merge)}
+        with ThreadPoolExecutor(len(keys), "search") as pool:
+            scans = {
+                key: pool.submit(copy_context().run, self._scan_queue, key, selection, merge) for key in keys
+            }
+        return {key: scan.result() for key, scan in scans.items()}
+
     def _scan_queue(
-        self, key: QueueKey, selection: MessageSelection, merge: Merge, progress: Progress
-    ) -> dict[Hit, Message]:
-        """Search the next part of a queue, and return its matches. ``merge.resume_at`` becomes None at its end."""
-        # One extra hit shows whether there is another page.
-        queue_id = _queue_id(key)
-        count = MESSAGES_PER_PAGE + 1
-        bookmark = next((hit for hit in merge.bookmarks if hit.queue_id == queue_id), None)
-        if merge.queue != key or merge.resume_at is None:
-            merge.queue = key
-            merge.resume_at = None
-            merge.at_ms = (bookmark or NEWEST).at_ms
+        self, key: QueueKey, selection: MessageSelection, merge: Merge
+    ) -> ScanPage | ClusterError:
+        count = MESSAGES_PER_PAGE + 1  # One extra hit shows whether there is another page.
+        bookmark = merge.find_bookmark(key)
+        resume_at = merge.resume_at if merge.queue == key else None
         try:
-            page = self.browser.scan(
+            return self.browser.scan(
                 key,
                 replace(selection, end=bookmark.position) if bookmark else selection,
-                count=PROBE_SIZE if len(merge.hits) == count and merge.resume_at is None else count,
+                count=PROBE_SIZE if len(merge.hits) == count and resume_at is None else count,
                 max_bytes=self.max_bytes,
                 newest_first=True,
-                resume_at=merge.resume_at,
+                resume_at=resume_at,
             )
         except ClusterError as error:
+            return error
+
+    def _merge_page(
+        self, key: QueueKey, page: ScanPage | ClusterError, merge: Merge, progress: Progress
+    ) -> dict[Hit, Message]:
+        """Add the next part of a queue, and return its matches. ``merge.resume_at`` becomes None at its end."""
+        queue_id = _queue_id(key)
+        count = MESSAGES_PER_PAGE + 1
+        if merge.queue != key or merge.resume_at is None:
+            merge.queue = key
+            merge.at_ms = (merge.find_bookmark(key) or NEWEST).at_ms
+        if isinstance(page, ClusterError):
             progress.warn(
-                _("%(queue)s was not searched: %(error)s") % {"queue": queue_name(*key), "error": error}
+                _("%(queue)s was not searched: %(error)s") % {"queue": queue_name(*key), "error": page}
             )
             merge.resume_at = None
             return {}

@@ -103,6 +103,8 @@ class Forwarder(Generic[Receipt]):
     ) -> None:
         self.in_flight: dict[int, Attempt[Receipt]] = {}
         """The messages that are neither confirmed nor rejected, by ascending confirm tag."""
+        self.on_rejected_by: Callable[[Sequence[QueueProxy]], None] | None = None
+        """Receives the queues that have rejected a message, before ``on_rejected`` receives its receipt."""
         self._on_confirmed = on_confirmed
         self._on_rejected = on_rejected
         self._frees_space = frees_space
@@ -208,7 +210,12 @@ class Forwarder(Generic[Receipt]):
                 del self.in_flight[tag]
                 self.in_flight_bytes -= attempt.size
                 attempt.backlog.forwarded_bytes -= attempt.size
-                (confirmed if self._finish(attempt) else rejected).append(attempt.receipt)
+                if self._finish(attempt):
+                    confirmed.append(attempt.receipt)
+                    continue
+                rejected.append(attempt.receipt)
+                if self.on_rejected_by is not None:
+                    self.on_rejected_by(attempt.rejected)
         if confirmed:
             self._on_confirmed(confirmed)
         if rejected:
