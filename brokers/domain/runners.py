@@ -18,12 +18,28 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import Final, Self
+from typing import Any, Self
 
-InFlight = Mapping[str, list[int]]
-"""The IDs of messages that may have been published since the last checkpoint, by their source."""
-_REMOVED: Final = "removed"
-"""The key in ``InFlight`` for the messages that have left their source, but are in no checkpoint yet."""
+import msgspec
+
+
+class InFlight(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The messages that may have been published although no checkpoint counts them."""
+
+    ids: dict[str, list[int]] = {}
+    """The messages that the runner has sent itself, by their source."""
+    removed: list[int] = []
+    """The positions of the messages that have also left their source."""
+    on_broker: int = 0
+    """The number of messages that a node had published for the runner when it was stopped."""
+
+    @classmethod
+    def load(cls, stored: Mapping[str, Any] | None) -> Self:
+        return msgspec.convert(stored or {}, cls)
+
+    @property
+    def count(self) -> int:
+        return sum(map(len, self.ids.values())) + len(self.removed) + self.on_broker
 
 
 class Superseded(Exception):
@@ -41,6 +57,7 @@ class Runner:
         started: The operation's creation, in Unix nanoseconds.
         term: Increases with each attempt and retry. It is a Unix time in nanoseconds, or later.
         possible_duplicates: The copies that were published although an earlier one may exist.
+        in_flight_on_broker: See ``InFlight.on_broker``.
     """
 
     def __init__(
@@ -58,9 +75,14 @@ class Runner:
         self.term = started
         self.possible_duplicates = possible_duplicates
         self._has_unknown_predecessor = has_unknown_predecessor
-        self._in_flight = defaultdict(set, {source: set(ids) for source, ids in (in_flight or {}).items()})
+        in_flight = in_flight or InFlight()
+        self.in_flight_on_broker = in_flight.on_broker
+        self._in_flight = defaultdict(set, {source: set(ids) for source, ids in in_flight.ids.items()})
         self._confirmed: defaultdict[str, set[int]] = defaultdict(set)
         """The part of ``_in_flight`` that the next checkpoint accounts for."""
+        self._removed = set(in_flight.removed)
+        self._reported_removed: set[int] = set()
+        """The part of ``_removed`` that the next checkpoint accounts for."""
         self._published: defaultdict[str, set[int]] = defaultdict(set)
         self._published_earlier: defaultdict[str, set[int]] = defaultdict(set)
         """The messages of this and of earlier terms. One reappears if a crash of RabbitMQ loses its ack."""
@@ -79,7 +101,11 @@ class Runner:
 
     @property
     def in_flight(self) -> InFlight:
-        return {source: sorted(ids) for source, ids in self._in_flight.items() if ids}
+        return InFlight(
+            ids={source: sorted(ids) for source, ids in self._in_flight.items() if ids},
+            removed=sorted(self._removed),
+            on_broker=self.in_flight_on_broker,
+        )
 
     def begin_publish(self, source: str, ids: Iterable[int]) -> set[int]:
         """Record a batch before it is sent to a broker that stores no terms. Raises ``Superseded``.
@@ -111,19 +137,15 @@ class Runner:
     def record_removal(self, source: str, positions: Iterable[int]) -> None:
         """Record that the confirmed messages, which had ``positions``, have left their source."""
         self._in_flight[source] -= self._confirmed.pop(source, set())
-        self._confirmed[_REMOVED].update(positions)
-        self._in_flight[_REMOVED] |= self._confirmed[_REMOVED]
+        self._reported_removed.update(positions)
+        self._removed |= self._reported_removed
         self._save()
 
     def take_unreported_removals(self) -> int:
         """Return the number of messages that earlier terms have removed. The next checkpoint must count them."""
-        unreported = self._in_flight[_REMOVED] - self._confirmed[_REMOVED]
-        self._confirmed[_REMOVED] |= unreported
+        unreported = self._removed - self._reported_removed
+        self._reported_removed |= unreported
         return len(unreported)
-
-    def set_in_flight(self, source: str, ids: Iterable[int]) -> None:
-        """Replace the messages in doubt with those that the broker has reported."""
-        self._in_flight[source] = set(ids)
 
     def start_term(self, term: int) -> None:
         """Return to the last checkpoint. The messages that were confirmed since then stay in doubt."""
@@ -132,11 +154,14 @@ class Runner:
             self._published_earlier[source] |= published
         self._published.clear()
         self._confirmed.clear()
+        self._reported_removed.clear()
 
     def record_checkpoint(self) -> None:
         for source, confirmed in self._confirmed.items():
             self._in_flight[source] -= confirmed
         self._confirmed.clear()
+        self._removed -= self._reported_removed
+        self._reported_removed.clear()
 
 
 _current: ContextVar[Runner | None] = ContextVar("runner", default=None)

@@ -100,8 +100,6 @@ MAX_FINAL_POLLS: Final = 4
 """Max number of checks, after a small redrive has finished, for messages that were dead-lettered again."""
 MAX_WATCHED_QUEUES: Final = 20
 """Max number of other dead-letter queues that are checked for redriven messages that failed again."""
-STOPPED_BATCH: Final = "stopped batch"
-"""Names the messages in ``Runner.in_flight`` that the destinations had stored when the redrive was stopped."""
 
 
 class TooManyDeadLetteredAgain(ClusterError):
@@ -461,7 +459,7 @@ class Redrive(
                 was_interrupted=cursor.in_doubt > 0,
                 edit=params.edit,
             )
-            current_runner().set_in_flight(STOPPED_BATCH, ())
+            current_runner().in_flight_on_broker = 0
             # Unless the broker has marked the whole batch, it knows which messages the interrupted one had.
             batch_handled = batch.count + sum(batch.skipped.values())
             cursor.in_doubt = max(0, cursor.in_doubt - batch_handled) if batch.is_possible_duplicate else 0
@@ -507,7 +505,7 @@ class Redrive(
             return
         stored = Destinations(cluster, params.vhost, params).fence(at)
         if stored is not None:
-            current_runner().set_in_flight(STOPPED_BATCH, stored)
+            current_runner().in_flight_on_broker = len(stored)
 
     def partial_result(self, cursor: RedriveCursor) -> PartialRedriveResult:
         return PartialRedriveResult(

@@ -5,10 +5,11 @@ from __future__ import annotations
 from datetime import timedelta
 from typing import Any, Final
 
+import msgspec
 from django.db import DatabaseError
 from django.utils import timezone
 
-from brokers.domain.runners import Runner, Superseded
+from brokers.domain.runners import InFlight, Runner, Superseded
 from brokers.framework.db import leases
 from brokers.framework.operations import identity
 from brokers.models import Operation
@@ -26,7 +27,7 @@ class LeasedRunner(Runner):
         super().__init__(
             f"{operation.pk}-{started}",
             started,
-            operation.in_flight,
+            InFlight.load(operation.in_flight),
             operation.possible_duplicates,
             has_unknown_predecessor=operation.attempts > 0 and operation.in_flight is None,
         )
@@ -59,7 +60,10 @@ class LeasedRunner(Runner):
     @property
     def progress(self) -> dict[str, Any]:
         """The fields of the operation that a checkpoint saves with the cursor."""
-        return {"in_flight": self.in_flight, "possible_duplicates": self.possible_duplicates}
+        return {
+            "in_flight": msgspec.to_builtins(self.in_flight),
+            "possible_duplicates": self.possible_duplicates,
+        }
 
     def write(self, *, release: bool = False, **changes: Any) -> None:
         """Save ``changes`` and renew or release the lease. Raises ``Superseded`` if it is no longer held."""

@@ -8,6 +8,7 @@ from typing import Any, Final
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.statistics import forbid_statistics
 from brokers.domain.errors import ClusterError
+from brokers.domain.runners import InFlight
 from brokers.framework.operations.base import RETRYABLE_ERRORS, OperationType
 from brokers.framework.operations.parameters import P
 from brokers.framework.operations.readback import FinalProblem
@@ -70,7 +71,7 @@ def with_duplicates(outcome: Outcome, operation: Operation) -> Outcome:
                 duplicates,
             )
         )
-    if in_flight := sum(map(len, (operation.in_flight or {}).values())):
+    if in_flight := InFlight.load(operation.in_flight).count:
         result["in_flight"] = in_flight
         sentences.append(
             format_plural(

@@ -89,7 +89,7 @@ class Republisher:
     ) -> list[UnackedMessage]:
         in_flight: dict[int, UnackedMessage] = {}
         runner = current_runner()
-        ids = identify_in_batch(batch, runner.in_flight.get(SOURCE, ()))
+        ids = identify_in_batch(batch, runner.in_flight.ids.get(SOURCE, ()))
         repeated = runner.begin_publish(SOURCE, ids.values())
         try:
             for message in batch:

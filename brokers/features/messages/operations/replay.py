@@ -578,7 +578,7 @@ class ReplayMonitor:
         if self.runs_on_node:
             # Without the destinations' answer, only the limit of a node is known.
             unknown = min(self._params.count - cursor.handled, MAX_UNSAVED_MESSAGES) if stored is None else 0
-            current_runner().set_in_flight(self._params.replay, range(unknown))
+            current_runner().in_flight_on_broker = unknown
 
     def _fence(self) -> IntervalSet | None:
         return _destinations(self._cluster, self._params).fence(self._position)
