@@ -5,15 +5,23 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 from dataclasses import replace
+from functools import lru_cache
 from typing import Any
 
-from brokers.embedded.engine.control.dead_letter_causes import FAILED, LastDeath, cause_of, last_death
+from brokers.embedded.engine.control.dead_letter_causes import (
+    FAILED,
+    MAX_CACHED_TABLE_BYTES,
+    LastDeath,
+    cause_of,
+    last_death,
+)
 from brokers.embedded.engine.control.error_headers import ORIGIN_HEADERS
 from brokers.embedded.engine.control.message_codec import message_to_json, parse_payload, parse_properties
 from brokers.embedded.engine.control.message_rows import Message
 from brokers.embedded.engine.control.protocol import bad_params, conflict, validate
 from brokers.embedded.engine.core.amqp.properties import (
     HEADERS,
+    BasicProperties,
     decode_properties,
     encode_header,
     property_offset,
@@ -44,6 +52,8 @@ ROUTING_HEADERS = frozenset({CC, BCC, "x-death", *ORIGIN_HEADERS})
 """Brokers route by CC and BCC when a message is published or dead-lettered. A redrive routes by the others."""
 _DEATH_HEADER_PREFIXES = ("x-death", "x-first-death-", "x-last-death-")
 _EMPTY_TABLE = bytes(4)
+_HEADER_START = encode_header(BasicProperties(headers={}), 0).removesuffix(_EMPTY_TABLE)
+"""A content header that has only a table of headers, up to that table."""
 
 
 class RedriveMarker:
@@ -59,8 +69,6 @@ class RedriveMarker:
         self._replaced = re.compile(
             b"|".join(re.escape(name.encode()) for name in (*self._marks, *self._drop))
         )
-        self._deaths: dict[bytes, tuple[LastDeath | None, bytes]] = {}
-        """The origin and the republished form of death headers, which messages that failed together share."""
         self._before_position = (
             self._marks[REDRIVEN_FROM_HEADER] + encode_long_field(REDRIVEN_POSITION_HEADER, 0)[:-8]
         )
@@ -68,17 +76,23 @@ class RedriveMarker:
     def mark(self, header: bytes, position: int) -> tuple[LastDeath | None, bytes]:
         """Return a message's origin, and its content header with the redrive headers and without ``drop``."""
         start, end = death_fields_span(header)
-        if (death := self._deaths.get(header[start:end])) is None:
+        read = _read_deaths if end - start <= MAX_CACHED_TABLE_BYTES else _read_deaths.__wrapped__
+        origin, fields = read(header[start:end])
+        if origin is None or origin.reason == FAILED:  # The origin depends on other headers.
             origin = last_death(decode_properties(header).headers or {})
-            death = origin, mark_republished(header)[start:end]
-            if origin is not None and origin.reason != FAILED:  # Otherwise it depends on other headers.
-                self._deaths[header[start:end]] = death
-        origin, fields = death
         if fields and self._replaced.search(header) is None:  # The usual case needs no parsing.
             marks = self._before_position + position.to_bytes(8, "big") + self._marks[REDRIVE_ID_HEADER]
             return origin, replace_last_fields(header, start, end, fields + marks)
         self._marks[REDRIVEN_POSITION_HEADER] = encode_long_field(REDRIVEN_POSITION_HEADER, position)
         return origin, rewrite_header(header[:start] + fields + header[end:], self._marks, self._drop)
+
+
+@lru_cache(maxsize=1024)
+def _read_deaths(fields: bytes) -> tuple[LastDeath | None, bytes]:
+    """Return the origin and the republished form of death headers, which messages that failed together share."""
+    header = _HEADER_START + len(fields).to_bytes(4) + fields
+    origin = last_death(decode_properties(header).headers or {})
+    return origin, mark_republished(header)[len(header) - len(fields) :]
 
 
 def mark_duplicate(header: bytes) -> bytes:

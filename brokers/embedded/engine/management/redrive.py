@@ -349,9 +349,8 @@ class RedriveApi(ReadingApi):
         if not settled:
             return
         leader.recorder.record(MessageEvent.DISCARDED if is_discard else MessageEvent.REDRIVEN, None, settled)
-        leader.limits.pending_removals.append(
-            (SettleOutcome.PURGE if is_discard else SettleOutcome.ACK, settled)
-        )
+        leader.settlements.add(SettleOutcome.PURGE if is_discard else SettleOutcome.ACK, settled)
+        leader.settlements.make_due()
         self._queues.leaders.schedule(replica)
         last = settled[-1][1] - 1
         while last not in replica.state.settled:

@@ -95,8 +95,11 @@ def test_redriven_messages_do_not_affect_each_other(headers: list[bytes]) -> Non
     marker = RedriveMarker("q", "run")
     for position, header in enumerate(headers):
         origin, marked = marker.mark(header, position)
-        assert origin == last_death(decode_properties(header).headers or {})
-        assert marked == RedriveMarker("q", "run").mark(header, position)[1]
+        original_fields = decode_properties(header).headers or {}
+        marked_fields = decode_properties(marked).headers or {}
+        assert origin == last_death(original_fields)
+        assert last_death(marked_fields) == origin
+        assert marked_fields["x-redriven-position"] == position
         assert marked == mark_republished(marked)
 
 

@@ -32,7 +32,7 @@ MAX_RUNS_PER_ENTRY: Final = 1024
 ACK_INTERVAL_MS: Final = 20
 """Acks are proposed when the oldest has waited this long, or with the next tick after that.
 
-Only a transaction waits for them, and acking messages one by one would otherwise cost a consensus round each.
+No consumer waits for them, and acking messages one by one would otherwise cost a consensus round each.
 """
 MAX_PENDING_ACKS = 256
 """This many acks do not wait for the interval, which bounds the redeliveries after a crash."""
@@ -179,9 +179,13 @@ class Settlements:
         self._outbox.settled_to[node] = m.SettledTo(self._group, message.number)
 
     def on_commit_settled(self, node: int, message: m.CommitSettled) -> None:
-        if self.pending:
-            self.acks_due = 1  # Due at once.
+        self.make_due()
         self._outbox.settled_to[node] = m.SettledTo(self._group, message.number)
+
+    def make_due(self) -> None:
+        """Exempt the pending settlements from ``ACK_INTERVAL_MS``, because a caller waits for their commit."""
+        if self.pending:
+            self.acks_due = 1
 
     def add(self, outcome: SettleOutcome, runs: Iterable[Run]) -> None:
         """Schedule the messages in the position ranges ``runs`` for removal with the next log entries."""
