@@ -6,7 +6,7 @@ import re
 from typing import Final
 
 from brokers.adapters.interfaces.messages import DEFAULT_PREVIEW_BYTES
-from brokers.embedded.engine.control.candidate_filter import CandidateFilter
+from brokers.embedded.engine.control.candidate_filter import MAX_WORD_CHARS, CandidateFilter
 from brokers.embedded.engine.core.amqp.properties import PROPERTIES
 from brokers.embedded.engine.core.messages.search import PLAIN_TEXT, MessageSearch, Term
 from brokers.text.bodies.masking import MASK, Mask
@@ -31,15 +31,19 @@ def create_candidate_filter(search: MessageSearch, mask: Mask) -> CandidateFilte
             continue
         if term.is_property and has_masked_property:
             continue
+        if term.name == "timestamp":  # Its stored form can equal any eight bytes of a masked value.
+            continue
         if (
             term.name.isascii()
             and term.name
             and PLAIN_TEXT.fullmatch(term.value)
             and len(term.value) <= MAX_FIELD_CHARS
         ):
-            fields.append((term.name, term.value))
+            if not any(map(mask.may_hide_in_any_case, (term.name[-MAX_FIELD_CHARS:], term.value))):
+                fields.append((term.name, term.value))
         elif not has_masked_property and not (term.name and term.may_match_scalar):
-            visible = [word for word in _WORD.findall(term.value) if word not in MASK]
+            parts = [word[:MAX_WORD_CHARS] for word in _WORD.findall(term.value)]
+            visible = [word for word in parts if word not in MASK and not mask.may_hide_in_any_case(word)]
             words += sorted(visible, key=len)[-1:]
     if not fields and not words:
         return None

@@ -7,18 +7,21 @@ again from each position within one. In case of doubt, too much is masked.
 from __future__ import annotations
 
 import base64
+import codecs
 import json
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property, partial
+from itertools import product
 from typing import Any, Final
 from urllib.parse import unquote
 
 from brokers.text.bodies.json_text import JSON_TOKEN
 from brokers.text.content_encoding import detect_compression
 from brokers.text.patterns.wildcards import matcher
+from brokers.text.sensitive_values import KEY_PREFIX, MIN_ENCODED_CHARS, TOKEN_MARKER
 
 MASK: Final = "[masked]"
 MAX_PATH_CHARS: Final = 255
@@ -53,10 +56,14 @@ _MIN_CARD_PREFIX: Final = 22
 # The causes of dead letters have "#" in place of digits.
 _EMAIL: Final = re.compile(r"(?<![\w.%+#-])[\w.%+#-]++(?:'[\w.%+#-]++)?@[\w#-]++(?:\.[\w#-]++|\.\.\.)+")
 _TOKEN: Final = re.compile(
-    r"(?<![A-Za-z0-9])(?:(?:(?i:bearer)|Basic(?! [A-Z]?[a-z]++\b)) ++|eyJ|[sr]k_(?:live|test)_|sk-|gh[pousr]_"
-    r"|github_pat_|glpat-|xox[a-z]-|AKIA|AIza)[\w.~+/=#-]{8,}+|-----BEGIN [A-Z ]{0,20}PRIVATE KEY(?s:.*)"
+    rf"(?<![A-Za-z0-9])(?:(?:(?i:bearer)|Basic(?! [A-Z]?[a-z]++\b)) ++|{KEY_PREFIX})[\w.~+/=#-]{{8,}}+"
+    r"|-----BEGIN [A-Z ]{0,20}PRIVATE KEY(?s:.*)"
 )
-_ENCODED_RUN: Final = re.compile(r"[A-Za-z0-9+/_-]{12,}+(?:\r?\n[A-Za-z0-9+/]++)*={0,2}")
+_TOKEN_IN_ANY_CASE: Final = re.compile(f"(?<![a-z0-9])(?:{TOKEN_MARKER})", re.IGNORECASE)
+_ENCODED_RUN: Final = re.compile(
+    rf"[A-Za-z0-9+/_-]{{{MIN_ENCODED_CHARS},}}+(?:\r?\n[A-Za-z0-9+/]++)*={{0,2}}"
+)
+_MAX_SPELLINGS: Final = 64
 _UNICODE_ESCAPE: Final = re.compile(r"(?<!\\)\\++u([0-9a-fA-F]{4})")
 _REVERSED_LAST_WORD: Final = re.compile(r'[^\s",;<>{}\[\]]*+[\d\s._+-]*+')
 
@@ -148,6 +155,20 @@ class Mask:
             or any(matches(synonym) for matches in self._header_matchers)
             for synonym in _NAMES_OF_FIELD.get(name, (name,))
         )
+
+    def may_hide_in_any_case(self, text: str) -> bool:
+        """Return whether a rule may mask ``text`` in some combination of lowercase and uppercase letters.
+
+        ``text`` must be short, and have no line break or "=". Base64 is recognized only if it encodes a text.
+        """
+        if "token" in self.pattern_names and _TOKEN_IN_ANY_CASE.search(text):
+            return True
+        spellings = [text.lower(), text.upper()]
+        for run in _ENCODED_RUN.findall(text):
+            if (encoded_texts := _list_text_spellings(run)) is None:
+                return True
+            spellings += encoded_texts
+        return any(self.apply_to_text(spelling) != spelling for spelling in spellings)
 
     def apply_to_value(self, value: Any, path: str = "") -> Any:
         """Mask an AMQP table or one of its values, in the JSON form of ``table_values``."""
@@ -283,6 +304,26 @@ class Mask:
                 token = f'"{MASK}"'
             yield token.encode("utf-8", "backslashreplace").decode()
         yield text[end:]
+
+
+def _list_text_spellings(run: str) -> list[str] | None:
+    """Return the combinations of cases in which ``run`` is the base64 of a text, or None if there are too many."""
+    spellings = [""]
+    for start in range(0, len(run), 4):
+        cases = [{char.lower(), char.upper()} for char in run[start : start + 4]]
+        spellings = list(filter(_starts_encoded_text, map("".join, product(spellings, *cases))))
+        if len(spellings) > _MAX_SPELLINGS:
+            return None
+    return spellings
+
+
+def _starts_encoded_text(letters: str) -> bool:
+    data = base64.urlsafe_b64decode(letters + "A" * (-len(letters) % 4))
+    try:
+        text = codecs.getincrementaldecoder("utf-8")().decode(data[: len(letters) * 3 // 4])
+    except UnicodeDecodeError:
+        return False
+    return "".join(text.split()).isprintable()
 
 
 def _skip_value(first: re.Match[str], tokens: Iterator[re.Match[str]]) -> int:

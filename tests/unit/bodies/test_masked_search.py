@@ -13,6 +13,7 @@ from itertools import accumulate
 from typing import Any
 from unittest.mock import Mock
 from urllib.parse import quote
+from uuid import UUID
 
 import msgpack
 import pytest
@@ -29,7 +30,7 @@ from brokers.embedded.engine.core.amqp.routes import join_route
 from brokers.embedded.engine.core.queue import entries
 from brokers.embedded.engine.management.base import LeaderQueue
 from brokers.embedded.engine.management.browse import BrowseApi
-from brokers.embedded.engine.management.reading import jobs
+from brokers.embedded.engine.management.reading import jobs, masked_signs
 from brokers.embedded.engine.management.reading.prefilter import HyperscanPrefilter
 from brokers.embedded.engine.management.reading.scanner import Scanner, Source
 from brokers.embedded.engine.management.reading.sinks import Rows
@@ -39,7 +40,9 @@ from tests.unit.engine.node.test_scanner import InlineReader
 from tests.unit.engine.queue_protocol.test_compactor import Queue
 
 QUEUE = "/", "q"
-RULES = Mask(frozenset({"path:pin", "path:owner", "header:x-key", "pattern:email", "pattern:card"}))
+RULES = Mask(
+    frozenset({"path:pin", "path:owner", "header:x-key", "pattern:email", "pattern:card", "pattern:token"})
+)
 SECRETS = (("ann-1", "4111111111111111"), ("bob-2", "5500005555555559"))
 """The masked values of the two queues. They have equal lengths, because sizes are visible."""
 ORDINARY_COUNT = 12
@@ -192,12 +195,66 @@ def test_narrowing_changes_no_result_and_reveals_no_masked_value(query: str) -> 
     assert bool(positions) == (query in VISIBLE)
 
 
-@pytest.mark.parametrize("query", [query for query in GUESSES if not query.startswith("YW")])
+@pytest.mark.parametrize("query", GUESSES)
 def test_a_right_guess_costs_as_much_as_a_wrong_one(query: str) -> None:
     right, wrong = map(Browser, SECRETS)
     search(right, query)
     search(wrong, query)
     assert right.read_positions == wrong.read_positions
+
+
+def encode(text: str) -> str:
+    return base64.urlsafe_b64encode(text.encode()).decode().rstrip("=")
+
+
+def as_field(value: str) -> str:
+    return json.dumps({"key": value})
+
+
+def is_candidate(query: str, body: str, masked_header: object = "") -> bool:
+    candidates = create_candidate_filter(MessageSearch.parse(query), RULES)
+    if candidates is None:
+        return True
+    header = encode_header(BasicProperties(headers={"x-key": masked_header}), len(body))
+    conditions = masked_signs.list_conditions(candidates)
+    return all(
+        HyperscanPrefilter().may_contain(signs, header + b"\0" + body.encode()) for signs in conditions
+    )
+
+
+@pytest.mark.parametrize(
+    ("body", "other_body", "guess"),
+    [
+        ("ghp_a1b2c3d4e5", "ghp_z1b2c3d4e5", "*hp_a*"),
+        (as_field("AKIA1234ABCD"), as_field("AKIA4321ABCD"), "key=akia1234abcd"),
+        (as_field("Basic dXNlcjpw"), as_field("Basic dXNlcjpx"), 'key="basic dxnlcjpw"'),
+        (encode("ann@ex.co"), encode("bob@ex.co"), "yw5u*"),
+        (as_field(encode("ann@ex.co")), as_field(encode("bob@ex.co")), "key=yw5uqgv4lmnv"),
+        (as_field(encode("zoë@ex.co")), as_field(encode("noë@ex.co")), "key=em_dq0blec5jbw"),
+        (encode("to>ann@ex.co"), encode("to>bob@ex.co"), "dg8-yw5uqgv4lmnv"),
+        (encode("to>ann@ex.co"), encode("to>bob@ex.co"), "dg8-yw5uqgv4lmn*"),
+        (encode("to>ann@ex.co"), encode("to>eve@ex.co"), "*8-y*"),
+        (b"ann@ex.co".hex() + ".txt", b"ann@ex.ca".hex() + ".txt", "*6f.txt"),
+        ("id.12.4111.1111.1111.1111", "id.12.5500.0055.5555.5559", "id.12.4*"),
+        ('{"4111111111111111": 1}', '{"5500005555555559": 1}', "4111111111111111=1"),
+        ("4111.11...", "5500.00...", "4111.1*"),
+        ("{\"pin\": 'ann-1'}", "{\"pin\": 'bob-2'}", "ann-1"),
+        ('{"pin": "12345678"}', '{"pin": "87654321"}', f"timestamp={int.from_bytes(b'12345678')}"),
+        (json.dumps({"pin": "a " + 32 * "1"}), json.dumps({"pin": "a " + 32 * "2"}), "type=" + 32 * "1"),
+    ],
+)
+def test_a_right_guess_does_not_make_a_message_a_candidate(body: str, other_body: str, guess: str) -> None:
+    assert RULES.apply_to_body(body) == RULES.apply_to_body(other_body)
+    assert is_candidate(guess, body) == is_candidate(guess, other_body)
+
+
+def test_a_right_guess_of_masked_bytes_does_not_make_a_message_a_candidate() -> None:
+    assert is_candidate("ann-1", "", b"a\x01ann-1") == is_candidate("ann-1", "", b"a\x01bob-2")
+
+
+@pytest.mark.parametrize("query", ["ord-4711", "event=authorization", f"id={UUID(int=7**45)}"])
+def test_a_uuid_does_not_make_a_message_a_candidate(query: str) -> None:
+    assert not is_candidate(query, json.dumps({"id": str(UUID(int=3**80))}))
 
 
 @pytest.mark.parametrize("query", ["user_id=42", "ord-7000"])

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import Final
 
 MAX_MASKED_NAMES: Final = 64
+MAX_WORD_CHARS: Final = 40
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -19,7 +20,7 @@ class CandidateFilter:
     fields: tuple[tuple[str, str], ...] = ()
     """The lowercase names and exact values of fields that a match has. No rule masks these names or values."""
     words: tuple[str, ...] = ()
-    """Lowercase texts that a match contains."""
+    """Lowercase texts that a match contains, of up to ``MAX_WORD_CHARS``. No rule masks them entirely."""
     masked_fields: tuple[str, ...] = ()
     """The last names of the masked paths, without "_" and "-"."""
     masked_headers: tuple[str, ...] = ()

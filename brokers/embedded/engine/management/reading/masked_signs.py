@@ -9,10 +9,12 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
+from math import ceil
 from typing import Final
 
-from brokers.embedded.engine.control.candidate_filter import MAX_MASKED_NAMES, CandidateFilter
+from brokers.embedded.engine.control.candidate_filter import MAX_MASKED_NAMES, MAX_WORD_CHARS, CandidateFilter
 from brokers.embedded.engine.core.messages.search import Term
+from brokers.embedded.engine.core.messages.searchable_body import CONTROL_BYTES
 from brokers.embedded.engine.management.reading.signs import (
     MAX_CONDITIONS,
     PLAIN_CHARACTER_CODE,
@@ -22,8 +24,8 @@ from brokers.embedded.engine.management.reading.signs import (
     escape,
     field_signs,
 )
+from brokers.text.sensitive_values import MIN_ENCODED_CHARS, TOKEN_MARKER
 
-MAX_WORD_CHARS: Final = 40
 _ESCAPE: Final = b"(?:%|u00)"
 """Starts the code of a character. A text in which a value is masked is shown without URL and JSON escapes."""
 _ESCAPED_WORD: Final = (rb"%(?:[014-7][0-9a-f]|3\d|2[de])", rb"u00(?:[014-7][0-9a-f]|3\d|2[5de])")
@@ -32,11 +34,13 @@ _ESCAPED_WORD: Final = (rb"%(?:[014-7][0-9a-f]|3\d|2[de])", rb"u00(?:[014-7][0-9
 With an exact list of codes, Hyperscan treats each as a literal, and takes more than twice as long.
 """
 _EMAIL_CHARACTERS: Final = rb"[-\w./%+#'\\\x80-\xff]*"
-_CARD_SEPARATOR: Final = rb"[\s._+-]{0,3}"
-_CARD: Final = rb"\d{4}(?:%s\d){9}" % _CARD_SEPARATOR
-_TOKEN_START: Final = rb"(?:bearer|basic) +|eyj|[sr]k_|sk-|gh[pousr]_|github_pat_|glpat-|xox[a-z]-|akia|aiza"
-_ENCODED_RUN: Final = rb"[^a-z0-9+/][a-z0-9+/]{16}"
-"""Base64 or hex, in which every rule applies too."""
+_CARD: Final = rb"\d{4}(?:[\s._+-]{0,3}\d){9}"
+_DIGIT_GROUPS: Final = rb"[\d\s._+-]*"
+"""These are masked together with an adjacent card number."""
+_SHORTENED_CARD: Final = rb"\d(?:\.\.\.|\xe2\x80\xa6)"
+_UPPERCASE: Final = b"(?-i:[A-Z])"
+_ENCODED_CHARACTER: Final = rb"[-\w+/\\]"
+"""A character of base64 or hex, in which every rule applies too. JSON may escape the slash."""
 
 
 def list_conditions(candidates: CandidateFilter) -> list[Signs]:
@@ -85,48 +89,73 @@ def _header_names(candidates: CandidateFilter) -> list[bytes]:
 
 
 def _masked_containers(candidates: CandidateFilter) -> Iterator[bytes]:
-    """Yield the signs of masked objects, arrays and tables. A pattern cannot find their ends."""
+    """Yield the signs of masked objects, arrays, tables and bytes. A pattern cannot find their ends."""
     if names := _field_names(candidates):
         yield any_of(names) + rb'"\s*:\s*[[{]'
     if names := _header_names(candidates):
-        yield any_of(names) + rb"[af]\x00\x00"
+        yield any_of(names) + rb"[afx]\x00\x00"
 
 
 def _masked_strings(candidates: CandidateFilter, term: Term) -> Iterator[bytes]:
-    """Yield the sign of masked headers as long as the term's value, which would pass for a nameless property."""
-    if term.is_property and (names := _header_names(candidates)):
-        yield any_of(names) + rb"[sx]\x00.." + escape(bytes([len(term.value) % 256]))
+    """Yield the signs of masked values that would pass for a property, which has a length but no name."""
+    if not term.is_property:
+        return
+    length = len(term.value) % 256
+    if names := _header_names(candidates):
+        yield any_of(names) + rb"[sx]\x00.." + escape(bytes([length]))
+    if length not in CONTROL_BYTES:  # The length can be a character of a text.
+        yield from _masked_values(candidates, (chr(length) + term.value)[:MAX_WORD_CHARS])
 
 
 def _masked_values(candidates: CandidateFilter, word: str) -> Iterator[bytes]:
-    """Yield the signs of masked values that could contain ``word``, or any other word of its shape."""
-    shape = b"".join(b"[a-z0-9]" if char.isalnum() else escape(char.encode()) for char in word)
+    """Yield the signs of masked values that could overlap ``word``, or any other word of its shape."""
+    shape = _shape_of(word)
     if names := _field_names(candidates):
-        yield any_of(names) + rb'"\s*:\s*(?:"%s|[-+.\w]*)' % STRING_CONTENT + shape
+        # A value in invalid JSON need not have double quotes.
+        yield any_of(names) + rb'"\s*:\s*(?:"%s|[^\s",}][^,}\x00]*)?' % STRING_CONTENT + shape
         # In other notations, all text after the name is masked.
         yield any_of(names) + rb"""(?:[]\\'\s][]\\"'\s]*)?[:=>]"""
         yield b"[<:]" + any_of(names) + rb"\s"
     if names := _header_names(candidates):
-        yield any_of(names) + rb"[sx]\x00...[^\x00-\x08]*" + shape
+        yield any_of(names) + rb"s\x00..(?:.[^\x00-\x08]*)?" + shape
     if "email" in candidates.masked_patterns:
         yield shape + _EMAIL_CHARACTERS + b"@"
         yield b"@" + _EMAIL_CHARACTERS + shape
     if "token" in candidates.masked_patterns:
-        yield rb"[^a-z0-9](?:%s)[-\w.~+/=#]*" % _TOKEN_START + shape
-        yield b"private key"
+        yield b"(?-i:%s)" % TOKEN_MARKER.encode()
     if "card" in candidates.masked_patterns:
         yield from _card_numbers(word)
-    if word.isalnum() and (candidates.masked_patterns or candidates.masked_fields):
-        yield _ENCODED_RUN
+    if candidates.masked_patterns or candidates.masked_fields:
+        yield from _encoded_values(word)
+
+
+def _shape_of(word: str) -> bytes:
+    return b"".join(b"[a-z0-9]" if char.isalnum() else escape(char.encode()) for char in word)
+
+
+def _encoded_values(word: str) -> Iterator[bytes]:
+    """Yield the signs of base64 or hex that extends beyond ``word``. The console sends no whole encoded value."""
+    shape = _shape_of(word)
+    margin = _ENCODED_CHARACTER * max(1, ceil((MIN_ENCODED_CHARS - len(word)) / 2))
+    if len(word) < MIN_ENCODED_CHARS and "-" in word and "." not in word:
+        # Every UUID has room for a short ID. Unlike the base64 of a text, it usually has no uppercase letter.
+        yield _UPPERCASE + _ENCODED_CHARACTER + b"*" + shape
+        yield shape + _ENCODED_CHARACTER + b"*" + _UPPERCASE + rb"[^\x00]"  # Not the type tag of a header.
+        shape = any_of(
+            _shape_of(word[:index]) + _UPPERCASE + _shape_of(word[index + 1 :]) for index in range(len(word))
+        )
+    yield margin + shape
+    yield shape + margin
 
 
 def _card_numbers(word: str) -> Iterator[bytes]:
     """Yield the signs of a card number that overlaps a run of digits in ``word``, next to the same letters."""
     for run in re.finditer(r"[._-]*\d[\d._-]*", word):
+        yield _SHORTENED_CARD
         if before := word[: run.start()]:
-            yield _with_any_digits(before) + _CARD_SEPARATOR + _CARD
+            yield _with_any_digits(before) + _DIGIT_GROUPS + _CARD
         elif after := word[run.end() :]:
-            yield _CARD + rb"[\d\s._+-]*" + _with_any_digits(after)
+            yield _CARD + _DIGIT_GROUPS + _with_any_digits(after)
         else:
             yield _CARD
 
