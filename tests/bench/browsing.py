@@ -79,6 +79,8 @@ class Dataset(NamedTuple):
 
     queues: list[str]
     segments: list[Path]
+    first_segments: list[Path]
+    """The oldest segment with these orders on each node."""
 
 
 def time_call(action: Callable[..., object], *arguments: object) -> float:
@@ -143,13 +145,24 @@ class Bench:
         return self.cluster.control.send(command)
 
     def create_dataset(self, queue_count: int) -> Dataset:
-        folder = self.cluster.config.home / "cluster" / NODE / "log"
-        first = max(folder.glob("*.log"))
+        first_segments = {
+            node: id_lookup.find_active_segment(self.cluster, node) for node in self.cluster.names
+        }
         queues = [
             self.create_queue(range(at, self.messages, queue_count), is_pinned=queue_count == 1)
             for at in range(queue_count)
         ]
-        return Dataset(queues, sorted(path for path in folder.glob("*.log") if path >= first))
+        first = first_segments[NODE]
+        segments = sorted(path for path in first.parent.glob("*.log") if path >= first)
+        return Dataset(queues, segments, list(first_segments.values()))
+
+    def wait_until_indexed(self, dataset: Dataset) -> None:
+        """Wait until the machine is quiet. Indexing gives way only to the searches of its own node."""
+
+        def is_indexed() -> bool:
+            return min(map(id_lookup.count_index_rows, dataset.first_segments)) >= self.messages
+
+        self.cluster.wait_for(is_indexed, "all nodes have indexed the messages", TIMEOUT_S)
 
     @cached_property
     def orders(self) -> Dataset:
@@ -220,11 +233,13 @@ def _grep(segments: Sequence[Path]) -> None:
 
 def _compare_with_grep(bench: Bench, dataset: Dataset, place: str, max_ratio: float) -> Iterator[Row]:
     _grep(dataset.segments)  # Warms the page cache.
-    present, absent, grep = bench.medians(
-        partial(time_call, bench.search, dataset.queues, order_id(7)),
-        partial(time_call, bench.search, dataset.queues),
-        partial(time_call, _grep, dataset.segments),
-    )
+    time_present = partial(time_call, bench.search, dataset.queues, order_id(7))
+    time_absent = partial(time_call, bench.search, dataset.queues)
+    time_grep = partial(time_call, _grep, dataset.segments)
+    absent, grep = bench.medians(time_absent, time_grep)
+    yield Row(f"Search {place} directly after publishing", "s", "", absent, grep, "`grep -ciF`")
+    bench.wait_until_indexed(dataset)
+    present, absent, grep = bench.medians(time_present, time_absent, time_grep)
     for task, seconds in (("Find one ID", present), ("Prove an ID's absence", absent)):
         yield Row(f"{task} in {place}", "s", f"Ratio at most {max_ratio}", seconds, grep, "`grep -ciF`")
 
@@ -239,6 +254,7 @@ def measure_spread_search(bench: Bench) -> Iterator[Row]:
 
 def _time_absent(bench: Bench, query: str, masking_rules: Sequence[str] = ()) -> float:
     [queue] = bench.orders.queues
+    bench.wait_until_indexed(bench.orders)
     started = time.perf_counter()
     assert not any(page.messages for page in bench.scan(queue, query, masking_rules)), query
     return time.perf_counter() - started
@@ -444,7 +460,8 @@ def measure_backup(bench: Bench) -> Iterator[Row]:
             subprocess.run(["sync", *Path(folder).iterdir()], check=True)
             return time.perf_counter() - started
 
-    [queue], segments = bench.orders
+    [queue] = bench.orders.queues
+    segments = bench.orders.segments
     size = bench.messages * BODY_BYTES / backups.MIB
     [copy_s] = bench.medians(copy)
     for name, timing in backups.time_backup_and_restore(bench.cluster, queue):
@@ -456,8 +473,8 @@ def measure_backup(bench: Bench) -> Iterator[Row]:
 TASKS: Final = {
     "publishing": measure_publishing,  # First, because the reference cluster has no backlog either.
     "id-lookup": measure_id_lookup,
+    "search": measure_search,  # It publishes the orders that the next tasks use.
     "memory": measure_memory,
-    "search": measure_search,
     "field-search": measure_field_search,
     "masked-search": measure_masked_search,
     "first-row": measure_first_row,

@@ -61,6 +61,16 @@ class ApiClient:
         return time.perf_counter() - started
 
 
+def count_index_rows(first_segment: Path) -> int:
+    """Return about how many IDs a node has indexed in ``first_segment`` and all later segments."""
+    paths = first_segment.parent.glob("*" + ID_INDEX_SUFFIX)
+    return sum(path.stat().st_size for path in paths if path.name >= first_segment.stem) // ROW_BYTES
+
+
+def find_active_segment(cluster: Cluster, node: str) -> Path:
+    return max((cluster.config.data_dir(node) / "log").glob("*.log"))
+
+
 def measure(messages: int, runs: int) -> Iterator[tuple[str, float, str]]:
     """Yield the task, the seconds and the target of each row."""
     with (
@@ -74,13 +84,13 @@ def measure(messages: int, runs: int) -> Iterator[tuple[str, float, str]]:
         port = cluster.node("node1").amqp
         with pika.BlockingConnection(pika.ConnectionParameters("127.0.0.1", port)) as connection:
             connection.channel().queue_declare(QUEUE, durable=True)
+        first_segment = find_active_segment(cluster, "node1")
         rate = publish_small_orders(port, QUEUE, range(messages))
         yield f"Publish {messages:,} small messages to one node", messages / rate, ""
 
         def is_indexed() -> bool:
             client.find(id=order_id(0), end=1)  # Without a lookup, indexing pauses on a busy machine.
-            paths = (cluster.config.data_dir("node1") / "log").glob("*" + ID_INDEX_SUFFIX)
-            return sum(path.stat().st_size for path in paths) >= ROW_BYTES * messages
+            return count_index_rows(first_segment) >= messages
 
         cluster.poll_interval_s = 1.0
         started = time.perf_counter()
