@@ -78,7 +78,7 @@ class Workload:
     def send_next(self) -> None:
         draw = self.noise.random()
         if draw < 0.08:
-            chain(self._create() for _ in range(3)).apply_async()
+            chain(self._create(), self._create(), self._create()).apply_async()
         elif draw < 0.12:
             group(self._create() for _ in range(5)).apply_async()
         elif draw < 0.13:
@@ -164,7 +164,7 @@ def test_every_task_is_accounted_for(console: Console, tmp_path: Path) -> None:
     url = ";".join(f"amqp://guest:guest@127.0.0.1:{node.amqp}//" for node in cluster.config.nodes)
     (results := tmp_path / "results").mkdir()
     settings = {"TASKS_URL": url, "TASKS_BACKEND": f"file://{results}"}
-    kill_times = []
+    kill_times: list[float] = []
     with ExitStack() as stack, create_app(url, backend=settings["TASKS_BACKEND"]) as app:
         workload = Workload(app)
 

@@ -18,7 +18,7 @@ from brokers.embedded.engine.control.dead_letter_causes import OriginKey as Orig
 from brokers.embedded.engine.control.identifiers import ID_FIELDS as ID_FIELDS
 from brokers.embedded.engine.control.identifiers import MAX_ID_CHARS as MAX_ID_CHARS
 from brokers.embedded.engine.control.identifiers import MAX_IDS as MAX_IDS
-from brokers.embedded.engine.control.identifiers import check_ids
+from brokers.embedded.engine.control.identifiers import check_ids as check_ids
 from brokers.embedded.engine.control.message_outcomes import FORMER_OUTCOMES, OUTCOMES
 from brokers.embedded.engine.control.message_rows import Message
 from brokers.embedded.engine.control.message_selection import MessageSelection as MessageSelection
@@ -151,6 +151,9 @@ class MessageBrowser(ABC):
     All methods raise ``ClusterError``: ``NotFound`` for a missing or replaced queue, and ``RequestRejected`` for
     a criterion that the broker cannot evaluate. No criterion is ever ignored.
     """
+
+    max_concurrent_scans = 1
+    """The number of threads that may scan different queues at the same time."""
 
     @abstractmethod
     def criteria(self, history: bool) -> frozenset[str]:

@@ -103,8 +103,6 @@ MAX_FINAL_POLLS: Final = 4
 """Max number of checks, after a small redrive has finished, for messages that were dead-lettered again."""
 MAX_WATCHED_QUEUES: Final = 20
 """Max number of other dead-letter queues that are checked for redriven messages that failed again."""
-STOPPED_BATCH: Final = "stopped batch"
-"""Names the messages in ``Runner.in_flight`` that the destinations had stored when the redrive was stopped."""
 
 
 class TooManyDeadLetteredAgain(ClusterError):
@@ -320,7 +318,9 @@ class Redrive(
         queue = cluster.recount(cluster.queue(params.vhost, params.name))
         if not _is_whole_queue(plan.params.count, queue):
             return plan
-        return replace(plan, effects=[*plan.effects, Effect("republish", "queue", *queue.key)])
+        rule = _("A redrive of at least %d%% of a queue's ready messages counts as one of the whole queue.")
+        effect = Effect("republish", "queue", *queue.key, text=rule % round(100 * WHOLE_QUEUE_SHARE))
+        return replace(plan, effects=[*plan.effects, effect])
 
     def transfers(
         self, row: models.Cluster, cluster: Cluster, params: RedriveParameters
@@ -401,7 +401,7 @@ class Redrive(
                 was_interrupted=cursor.in_doubt > 0,
                 edit=params.edit,
             )
-            current_runner().set_in_flight(STOPPED_BATCH, ())
+            current_runner().in_flight_on_broker = 0
             # Unless the broker has marked the whole batch, it knows which messages the interrupted one had.
             batch_handled = batch.count + sum(batch.skipped.values())
             cursor.in_doubt = max(0, cursor.in_doubt - batch_handled) if batch.is_possible_duplicate else 0
@@ -447,7 +447,7 @@ class Redrive(
             return
         stored = Destinations(cluster, params.vhost, params).fence(at)
         if stored is not None:
-            current_runner().set_in_flight(STOPPED_BATCH, stored)
+            current_runner().in_flight_on_broker = len(stored)
 
     def partial_result(self, cursor: RedriveCursor) -> PartialRedriveResult:
         return PartialRedriveResult(
@@ -569,6 +569,7 @@ def plan_redrive(row: models.Cluster, cluster: Cluster, params: RedriveParameter
             _("No stop limit is set. Messages that are dead-lettered again will return to this queue.")
         )
     warnings += sample.warnings(cluster)
+    warnings += Destinations(cluster, params.vhost, resolved).warnings()
     effects = [
         Effect("move", "message", *queue.key, Count.estimated(resolved.count)),
         *sample.alteration_risks(cluster, params),

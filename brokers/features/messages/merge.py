@@ -5,7 +5,9 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from bisect import bisect_left
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextvars import copy_context
 from dataclasses import asdict, dataclass, field
 from hashlib import blake2b
 from typing import Any, Final, Generic, NamedTuple, TypeVar
@@ -120,17 +122,28 @@ class Merge(msgspec.Struct):
     queue: QueueKey = ("", "")
     resume_at: int | None = None
     at_ms: int = NEWEST.at_ms
+    is_sequential: bool = False
+    """True after concurrent scans were slow. A response discards those that it has not reached."""
+
+    def find_bookmark(self, key: QueueKey) -> Hit | None:
+        queue_id = _queue_id(key)
+        return next((hit for hit in self.bookmarks if hit.queue_id == queue_id), None)
 
 
 def _queue_id(key: QueueKey) -> int:
     return int.from_bytes(blake2b(repr(key).encode(), digest_size=6).digest())
 
 
+def _is_unfinished(page: ScanPage | ClusterError) -> bool:
+    return isinstance(page, ScanPage) and page.resume_at is not None
+
+
 class MergedScan(ABC, Generic[T]):
     """Finds the newest matches in several queues, which it visits in the order of their keys."""
 
-    def __init__(self, queues: Iterable[QueueKey], page_size: int) -> None:
+    def __init__(self, queues: Iterable[QueueKey], page_size: int, concurrency: int = 1) -> None:
         self._queues = sorted(queues)
+        self._concurrency = concurrency
         self._page_size = page_size
         self._merge = Merge()
         self.earlier: set[Hit] = set()
@@ -179,12 +192,18 @@ class MergedScan(ABC, Generic[T]):
         merge = self._merge = msgspec.convert(progress.resume_at or {}, Merge)
         self.earlier = set(self.hits)
         index = bisect_left(queues, merge.queue)
+        pages: dict[QueueKey, ScanPage | ClusterError] = {}
         while index < len(queues):
-            matches = self.matches | self._scan_queue(queues[index], progress)
+            key = queues[index]
+            if key not in pages:
+                count = 1 if merge.resume_at is not None or merge.is_sequential else self._concurrency
+                pages |= self._scan_queues(queues[index : index + count])
+            matches = self.matches | self._merge_page(key, pages.pop(key), progress)
             self.matches = {hit: matches[hit] for hit in merge.hits if hit in matches}
             if merge.resume_at is None:
                 index += 1
-            if clock.monotonic() >= deadline:
+            if clock.monotonic() >= deadline and (merge.resume_at is not None or not pages):
+                merge.is_sequential |= any(map(_is_unfinished, pages.values()))
                 break
         hits = self.hits
         progress.listed += len(hits) - len(self.earlier)
@@ -198,38 +217,56 @@ class MergedScan(ABC, Generic[T]):
             merge.queue = queues[index]
             progress.resume_at = msgspec.to_builtins(merge)
 
-    def _scan_queue(self, key: QueueKey, progress: Progress) -> dict[Hit, T]:
-        """Search the next part of a queue, and return its matches. ``Merge.resume_at`` becomes None at its end."""
+    def _scan_queues(self, keys: Sequence[QueueKey]) -> dict[QueueKey, ScanPage | ClusterError]:
+        """Search the next part of each queue concurrently."""
+        if len(keys) == 1:
+            return {keys[0]: self._scan_queue(keys[0])}
+        with ThreadPoolExecutor(len(keys), "search") as pool:
+            scans = {key: pool.submit(copy_context().run, self._scan_queue, key) for key in keys}
+        return {key: scan.result() for key, scan in scans.items()}
+
+    def _scan_queue(self, key: QueueKey) -> ScanPage | ClusterError:
+        bookmark = self._merge.find_bookmark(key)
+        resume_at = self._merge.resume_at if self._merge.queue == key else None
+        count = PROBE_SIZE if self.cutoff is not None and resume_at is None else self._page_size + 1
+        try:
+            return self.scan(key, bookmark.position if bookmark else None, count, resume_at)
+        except ClusterError as error:
+            return error
+
+    def _merge_page(self, key: QueueKey, page: ScanPage | ClusterError, progress: Progress) -> dict[Hit, T]:
+        """Add the next part of a queue, and return its matches. ``Merge.resume_at`` becomes None at its end."""
         merge = self._merge
-        queue_id = _queue_id(key)
-        bookmark = next((hit for hit in merge.bookmarks if hit.queue_id == queue_id), None)
         if merge.queue != key or merge.resume_at is None:
             merge.queue = key
-            merge.resume_at = None
-            merge.at_ms = (bookmark or NEWEST).at_ms
-        count = PROBE_SIZE if self.cutoff is not None and merge.resume_at is None else self._page_size + 1
+            merge.at_ms = (merge.find_bookmark(key) or NEWEST).at_ms
+        if isinstance(page, ClusterError):
+            return self._skip_queue(key, page, progress)
+        queue_id = _queue_id(key)
         messages = {}
         hit = NEWEST
+        for row in page.messages:
+            # The position decides within a queue, even if a time is missing or a clock was set back.
+            if row["at"] is not None:
+                merge.at_ms = min(merge.at_ms, round(1000 * row["at"]))
+            hit = Hit(merge.at_ms, queue_id, row["position"])
+            if hit < merge.below and not self._is_too_old(hit):
+                messages[hit] = row
         try:
-            page = self.scan(key, bookmark.position if bookmark else None, count, merge.resume_at)
-            for row in page.messages:
-                # The position decides within a queue, even if a time is missing or a clock was set back.
-                if row["at"] is not None:
-                    merge.at_ms = min(merge.at_ms, round(1000 * row["at"]))
-                hit = Hit(merge.at_ms, queue_id, row["position"])
-                if hit < merge.below and not self._is_too_old(hit):
-                    messages[hit] = row
             matches = self.accept(key, messages)
         except ClusterError as error:
-            progress.warn(
-                _("%(queue)s was not searched: %(error)s") % {"queue": self.name_queue(key), "error": error}
-            )
-            merge.resume_at = None
-            return {}
+            return self._skip_queue(key, error, progress)
         progress.add(page, self.name_queue(key))
         merge.hits = tuple(sorted({*merge.hits, *matches}, reverse=True)[: self._page_size + 1])
         merge.resume_at = None if self._is_too_old(hit) else page.resume_at
         return matches
+
+    def _skip_queue(self, key: QueueKey, error: ClusterError, progress: Progress) -> dict[Hit, T]:
+        progress.warn(
+            _("%(queue)s was not searched: %(error)s") % {"queue": self.name_queue(key), "error": error}
+        )
+        self._merge.resume_at = None
+        return {}
 
     def _is_too_old(self, hit: Hit) -> bool:
         return self.cutoff is not None and hit <= self.cutoff

@@ -187,7 +187,7 @@ class TaskListView(MessageBrowserView):
             "progress": progress,
             "search_gaps": progress.list_warnings(),
             "next_query": "" if progress.resume_at is None else urlencode(next_query),
-            "id_lookup_query": self._id_lookup_query(self.task_filter.selection),
+            **self._id_lookup_context(self.task_filter.selection),
             "refresh_query": urlencode([*self._list_query, *live])
             if is_live and progress.is_page_complete
             else "",

@@ -27,7 +27,8 @@ MAX_NAMED_QUEUES: Final = 10
 
 class _HistoryScan(MergedScan[Message]):
     def __init__(self, view: MessageSearchView, queues: list[QueueKey], selection: MessageSelection) -> None:
-        super().__init__(queues, MESSAGES_PER_PAGE)
+        # A lookup by ID mostly waits for the broker. Other searches would only compete for its reader.
+        super().__init__(queues, MESSAGES_PER_PAGE, view.browser.max_concurrent_scans if selection.ids else 1)
         self._view = view
         self._selection = selection
 
