@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from django.test import Client
 
-from brokers.features.celery_tasks.reader import TaskReader
 from mqconsole.accounts.models import User
 from tests.peers.ledger_celery_app import create_app
 from tests.peers.operation_runner import Trial
@@ -36,9 +35,9 @@ def test_each_filter_finds_its_tasks(trial: Trial, follow_until: Follow, client:
     forge(trial, "unsent", "started", "failed")
     forge(trial, "busy", "started")
     follow_until(has_states(trial, {"paid": "succeeded", "unpaid": "failed", "busy": "running"}))
-    until(lambda: TaskReader.open(trial.row, VHOST).failed_task_queues, "the live state has the queues")
     client.force_login(User.objects.create_superuser("admin"))
     url = f"/clusters/c/tasks/?vhost={VHOST}"
+    until(lambda: client.get(url).context["failures"], "the live state has the queues")
 
     def list_ids(query: str) -> list[str]:
         context = client.get(f"{url}&{query}").context
