@@ -28,6 +28,8 @@ from brokers.features.celery_tasks.outcomes import find_outcomes
 from brokers.features.celery_tasks.records import MaskedFailure, TaskRecords
 from brokers.features.celery_tasks.retention import discard_old_failures
 from brokers.features.celery_tasks.topology import declare_failed_task_queue, declare_streams, list_streams
+from brokers.features.messages.operations.export import export_path, read_chunks
+from brokers.features.messages.operations.repeats import count_repeats
 from brokers.features.migration.definitions import select_items
 from brokers.framework.operations import OPERATION_TYPES, runner
 from brokers.framework.operations.base import Plan
@@ -262,6 +264,20 @@ def test_a_role_is_limited_to_its_queues(trial: Trial) -> None:
             "a worker",
         )
         assert "outside your role" in request("revoke-tasks", dry_run=True, name="payroll").text
+
+
+@only_embedded
+def test_other_transfers_of_failed_tasks(trial: Trial) -> None:
+    add_failure(trial, "a")
+    publish_task(trial, "payroll", "original")
+    exported = export_path(operate(trial.row, "export", vhost=VHOST, name=FAILED).pk)
+    assert json.loads(b"".join(read_chunks(exported)))["routing_key"] == "payroll"
+    replay = plan(trial.row, "replay", **PAYROLL).params
+    assert count_repeats(trial.row, trial.adapter, replay).is_zero
+    trial.run("retry-all-tasks", vhost=VHOST)
+    assert not count_repeats(trial.row, trial.adapter, replay).is_known
+    trial.run("replay", vhost=VHOST, name=FAILED, to_queue="payroll", accept_risks=["duplication"])
+    assert [row["routing_key"] for row in read_queue(trial, "payroll")] == ["payroll"] * 3
 
 
 @only_embedded

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import time
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Sequence
 from typing import Final
@@ -16,6 +17,7 @@ from brokers.adapters.interfaces.retained import HistoryNotEnabled
 from brokers.domain.errors import ClusterError, NotFound
 from brokers.features.celery_tasks.events import Event, read_exception
 from brokers.features.celery_tasks.failures import keep_failures
+from brokers.features.celery_tasks.matching import SEARCH_BACKOFF_FACTOR, SEARCH_TIMEOUT_S
 from brokers.features.celery_tasks.messages import (
     IDENTITY_BYTES,
     TaskMessage,
@@ -31,7 +33,6 @@ from brokers.system import clock
 logger = logging.getLogger(__name__)
 
 BATCH_SIZE: Final = 200
-SEARCH_TIMEOUT_S: Final = 20.0
 PASS_INTERVAL_S = 60.0
 """The pause between two passes over the table. A collector of 1.0.0 adds rows during an upgrade."""
 _OLD_RETRY_KINDS: Final = ("retry-tasks", f"retry-tasks{Operation.VARIANT_SUFFIX}")
@@ -46,24 +47,24 @@ class CarryOver:
         self._cluster = cluster
         self._statistics = statistics
         self._last_pk = 0
-        self._next_pass_at = 0.0
+        self._resume_at = 0.0
 
     def move_batch(self, client: AmqpClient, task_queues: Collection[str]) -> None:
         """Move some rows, if any are due. Call this only after all events in the stream have been processed."""
-        if clock.monotonic() < self._next_pass_at:
+        if clock.monotonic() < self._resume_at:
             return
         open_rows = self._subscription.failures.filter(state=FailedTask.State.FAILED, pk__gt=self._last_pk)
         rows = list(open_rows.order_by("pk")[:BATCH_SIZE])
         if not rows or self._is_old_retry_running():
             self._last_pk = 0
-            self._next_pass_at = clock.monotonic() + PASS_INTERVAL_S
+            self._resume_at = clock.monotonic() + PASS_INTERVAL_S
             return
         self._last_pk = rows[-1].pk
         try:
             self._move(client, rows, task_queues)
-        except (ClusterError, TimeoutError) as error:  # Old failures must not hold up the new ones.
+        except ClusterError as error:  # Old failures must not hold up the new ones.
             logger.warning(
-                "Cannot carry over the failures of the %s, will retry: %r", self._subscription, error
+                "Cannot carry over the failures of the %s, will retry: %s", self._subscription, error
             )
 
     def _is_old_retry_running(self) -> bool:
@@ -74,7 +75,10 @@ class CarryOver:
         ).exists()
 
     def _move(self, client: AmqpClient, rows: Sequence[FailedTask], task_queues: Collection[str]) -> None:
-        messages = self._find_messages(rows, task_queues)
+        messages, is_complete = self._find_messages(rows, task_queues)
+        if not is_complete:  # RabbitMQ has no index. The other rows stay for the next pass.
+            rows = [row for row in rows if row.task_id in messages]
+            self._resume_at = clock.monotonic() + SEARCH_BACKOFF_FACTOR * SEARCH_TIMEOUT_S
         stored = find_outcomes(self._cluster.browser(), self._vhost, {row.task_id for row in rows}, None)
         by_queue = defaultdict[str, list[Outcome]](list)
         for row in rows:
@@ -96,31 +100,39 @@ class CarryOver:
 
     def _find_messages(
         self, rows: Sequence[FailedTask], task_queues: Iterable[str]
-    ) -> dict[str, TaskMessage]:
-        """Return the last attempt of each task. The queue of a row is only a guess."""
+    ) -> tuple[dict[str, TaskMessage], bool]:
+        """Return the last attempt of each task, and whether the search has finished in time."""
         rows_by_id = {row.task_id: row for row in rows}
-        selection = MessageSelection(history=True)
+        until = (max(row.failed for row in rows) + MAX_CLOCK_SKEW).timestamp()
+        selection = MessageSelection(history=True, until=until if until < time.time() else None)
         deadline = clock.monotonic() + SEARCH_TIMEOUT_S
-        messages: list[TaskMessage] = []
-        for queue in {*task_queues, *(name for row in rows for name in row.queues)} - {""}:
+        messages: dict[str, TaskMessage] = {}
+        # The queue of a row is only a guess.
+        for queue in filter(
+            None, dict.fromkeys([*(name for row in rows for name in row.queues), *task_queues])
+        ):
+            missing = rows_by_id.keys() - messages.keys()
             matches = find_by_task_id(
                 self._cluster.browser(),
                 (self._vhost, queue),
                 selection,
-                rows_by_id,
+                missing,
                 IDENTITY_BYTES,
                 deadline=deadline,
+                newest_first=True,
             )
             try:
-                messages += parse_messages(queue, matches)
+                for message in parse_messages(queue, matches):
+                    if message.task_id in missing and _is_attempt_of(rows_by_id[message.task_id], message):
+                        messages[message.task_id] = message
+                        missing.remove(message.task_id)
+                    if not missing:
+                        break
             except (NotFound, HistoryNotEnabled):
                 continue
-        messages.sort(key=lambda message: (message.row["at"] or 0, message.place))
-        return {
-            message.task_id: message
-            for message in messages
-            if message.task_id in rows_by_id and _is_attempt_of(rows_by_id[message.task_id], message)
-        }
+            except TimeoutError:
+                return messages, False
+        return messages, True
 
 
 def _is_attempt_of(row: FailedTask, message: TaskMessage) -> bool:

@@ -289,7 +289,12 @@ class RetryTasks(MessageOperation[RetryTasksParameters, RetryTasksResult], _Retr
                 _("The task runs with the new arguments. The original is stored with the operation.")
             )
         resolved = params.replace(
-            redrives=[redrive.as_json()], edit=redrive.edit, args=None, kwargs=None, count=redrive.count
+            redrives=[redrive.as_json()],
+            edit=redrive.edit,
+            args=None,
+            kwargs=None,
+            count=redrive.count,
+            masking_rules=redrive.masking_rules,
         )
         return Plan(
             tuple(lines),

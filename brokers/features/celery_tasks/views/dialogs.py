@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Mapping
 from types import MappingProxyType
 from typing import Any
 
@@ -10,7 +11,7 @@ from django.http import HttpRequest, HttpResponse, QueryDict
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
-from brokers.domain.console_queues import FAILED_TASK_QUEUE_PREFIX
+from brokers.domain.console_queues import FAILED_TASK_QUEUE_PREFIX, find_failed_task_source
 from brokers.domain.errors import ClusterError
 from brokers.features.celery_tasks.operations.follow import FollowTasks
 from brokers.features.celery_tasks.operations.retry import DismissTasks, RetryAllTasks, RetryTasks
@@ -52,6 +53,16 @@ class RetryAllTasksView(OperationView):
     kind = RetryAllTasks()
     title = gettext_lazy("Retry all failed tasks in %s")
     parent = ("tasks",)
+
+    def get_fixed_params(self) -> Mapping[str, Any]:
+        """Limit a role to its own queues, unless it may operate the whole virtual host."""
+        vhost = self.names["vhost"]
+        if self.cluster.scope.includes_vhost(vhost):
+            return {}
+        names = (
+            find_failed_task_source(queue.name) for queue in self.cluster.queues() if queue.vhost == vhost
+        )
+        return {"names": list(filter(None, names))}
 
 
 def _parse_args(text: str) -> list[Any]:

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import logging
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from functools import cached_property
+from itertools import chain
 from typing import Final, NamedTuple
 
 from django.db.models import Q
@@ -16,9 +17,11 @@ from brokers import models
 from brokers.adapters.interfaces.browser import MessageDigests, MessageSelection
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.republishing import INSPECTION_TIMEOUT_S
+from brokers.domain.console_queues import find_failed_task_source
 from brokers.domain.counts import UNKNOWN, ZERO, Count
 from brokers.domain.errors import ClusterError, NotFound
 from brokers.framework.operations import OPERATION_TYPES
+from brokers.framework.operations.parameters import JsonObject
 from brokers.framework.operations.results import StoredModel
 from brokers.framework.operations.selection import MessageParameters
 from brokers.system import clock
@@ -27,7 +30,9 @@ from brokers.text.translatable import gettext as _
 
 REPLAY: Final = "replay"
 REDRIVE: Final = "redrive"
-REPUBLISHING_TYPES: Final = (REPLAY, REDRIVE, "retry-tasks")
+RETRY: Final = "retry-tasks"
+RETRY_ALL: Final = "retry-all-tasks"
+REPUBLISHING_TYPES: Final = (REPLAY, REDRIVE, RETRY, RETRY_ALL)
 MAX_OPERATIONS: Final = 200
 MAX_CONSOLE_SKEW_S: Final = 60.0
 MAX_NODE_SKEW_S: Final = 1.0
@@ -46,6 +51,10 @@ class _Progress(StoredModel):
 
 class _Origins(StoredModel):
     origins: tuple[str, ...] = ()
+
+
+class _Redrives(StoredModel):
+    redrives: tuple[JsonObject, ...] = ()
 
 
 class _EarlierOperation(NamedTuple):
@@ -181,7 +190,7 @@ class _RepeatCounter:
         if len(rows) > MAX_OPERATIONS:
             self._is_complete = False
         by_queue = defaultdict(list)
-        for operation in map(_read_operation, rows):
+        for operation in chain.from_iterable(map(_read_operations, rows)):
             if operation.params.vhost == self._params.vhost:
                 by_queue[operation.params.name].append(operation)
         return by_queue
@@ -292,11 +301,22 @@ def _transfer_counts(
     return (totals & twin_totals) - untouched, totals & at_most if republished.is_complete else totals
 
 
-def _read_operation(row: models.Operation) -> _EarlierOperation:
+def _read_operations(row: models.Operation) -> Iterator[_EarlierOperation]:
+    """Yield the operation once for each queue. A redrive of failed tasks is also a retry in their own queue."""
+    if row.type_name == RETRY_ALL:
+        for stored in _Redrives.load(row.params).redrives:
+            yield _read_operation(row, RETRY, MessageParameters(vhost=stored["vhost"], name=stored["queue"]))
+        return
     params: MessageParameters = OPERATION_TYPES[row.type_name].load(row.params)
+    yield _read_operation(row, row.type_name, params)
+    if (task_queue := find_failed_task_source(params.name)) is not None:
+        yield _read_operation(row, RETRY, MessageParameters(vhost=params.vhost, name=task_queue))
+
+
+def _read_operation(row: models.Operation, type_name: str, params: MessageParameters) -> _EarlierOperation:
     has_reached_end = row.state in (models.Operation.State.DONE, models.Operation.State.PARTIAL)
     return _EarlierOperation(
-        type_name=row.type_name,
+        type_name=type_name,
         params=params,
         started_at=(row.started or row.created).timestamp(),
         has_reached_end=has_reached_end,
