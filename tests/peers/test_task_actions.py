@@ -74,7 +74,7 @@ def add_failure(
     **options: Any,
 ) -> None:
     """Store a copy as the collector does."""
-    trial.declare(queue)
+    trial.declare(queue, queue_type="quorum", delivery_limit=-1)  # RabbitMQ counts browsing as a delivery.
     table = {"state": "failed", "queue": queue, "position": 10**6, "run": 1, "exception_type": "KeyError"}
     table |= {"failed_at_ms": round(1000 * time.time()), **(failure or {})}
     name = declare_failed_task_queue(trial.adapter, VHOST, queue)

@@ -25,7 +25,6 @@ from brokers.adapters.interfaces.dead_letters import (
     REDRIVE_ID_HEADER,
     BatchResult,
     DeadLetters,
-    DeadLetterSummary,
     Message,
     RedriveTarget,
     edited_properties,
@@ -37,7 +36,7 @@ from brokers.domain.counts import Count
 from brokers.domain.effects import Effect, side_effect
 from brokers.domain.errors import ClusterError, NotFound
 from brokers.domain.runners import current_runner
-from brokers.domain.types import Queue
+from brokers.domain.types import Queue, QueueKey
 from brokers.features.dead_letters.tasks import describe_retry_count, read_message, review_retry, update_reprs
 from brokers.framework.operations.base import (
     READS_QUEUES,
@@ -506,6 +505,7 @@ def plan_redrive(row: models.Cluster, cluster: Cluster, params: RedriveParameter
     sample, origins = _inspect(cluster, resolved, origin_queues)
     if params.task_queue is not None:
         origins = {params.task_queue}
+        sample.summary.has_deduplication_header = False  # The collector has added it.
     origin_queues = sorted(origins - {""})  # The summary lacks the causes that are not counted yet.
     if cluster.dead_letters().preserves_order:
         resolved = resolved.replace(watch=cluster.browser().bound(params.source, MessageSelection()).end)
@@ -619,6 +619,8 @@ def _select_runnable_tasks(
         raise PreconditionFailed(
             join_texts(" ", warnings) or _("None of the selected messages are in the queue anymore.")
         )
+    if len(review.positions) == resolved.count:  # A range is much cheaper for the broker than a list.
+        return resolved, warnings
     chosen = MessageSelection(positions=tuple(review.positions), end=selection.end, cursor=selection.cursor)
     resolved = resolved.with_selection(chosen).replace(
         count=len(review.positions), excluded=0, expired=review.counts["expired"]
@@ -759,13 +761,14 @@ def resolve_selection(
     if not resolved.count:
         no_match = _("None of the selected messages are in the queue anymore.")
         raise PreconditionFailed(join_texts(" ", (no_match, *search_warnings(resolved))))
-    filters = _filters(params, cluster.dead_letters().groups(queue) if params.groups else None)
+    filters = _list_filters(cluster, params)
     return resolved, sorted(origin_queues - {""}), tuple(filters)
 
 
-def _filters(params: SelectionParameters, grouping: DeadLetterSummary | None) -> Iterator[Filter]:
-    causes = {group.id: group for group in grouping.groups} if grouping else {}
-    for group_id in params.groups:
+def list_cause_filters(cluster: Cluster, queue: QueueKey, cause_ids: Sequence[str]) -> Iterator[Filter]:
+    """Describe the selected causes of dead letters. Raises ``ClusterError``."""
+    causes = {group.id: group for group in cluster.dead_letters().groups(queue).groups} if cause_ids else {}
+    for group_id in cause_ids:
         if (cause := causes.get(group_id)) is None:  # The summary lists only the most frequent causes.
             yield Filter(text=_("Only the cause with ID %s") % group_id)
             continue
@@ -777,6 +780,10 @@ def _filters(params: SelectionParameters, grouping: DeadLetterSummary | None) ->
             },
             content="; ".join(filter(None, (cause.routing_key, cause.exception, cause.task or cause.shape))),
         )
+
+
+def _list_filters(cluster: Cluster, params: SelectionParameters) -> Iterator[Filter]:
+    yield from list_cause_filters(cluster, (params.vhost, params.name), params.groups)
     yield from message_filters(replace(params.selection, causes=()))
     if params.oldest is not None:
         yield Filter(text=_("Only the oldest messages, at most %s") % f"{params.oldest:,}")

@@ -31,7 +31,9 @@ from brokers.features.dead_letters.operations import (
     SelectionParameters,
     describe_messages_not_found,
     describe_skipped_messages,
+    list_cause_filters,
     plan_redrive,
+    search_warnings,
 )
 from brokers.features.dead_letters.tasks import (
     describe_expired,
@@ -303,18 +305,19 @@ class RetryTasks(MessageOperation[RetryTasksParameters, RetryTasksResult], _Retr
             resolved.replace(**redrive.bound),
             messages=plan.messages,
             effects=plan.effects,
-            filters=tuple(_list_filters(params)),
+            filters=tuple(_list_filters(cluster, params)),
         )
 
 
-def _list_filters(params: RetryTasksParameters) -> Iterator[Filter]:
+def _list_filters(cluster: Cluster, params: RetryTasksParameters) -> Iterator[Filter]:
     if params.failure is not None:
         yield Filter(text=_("Only the failure %s") % params.failure)
     if params.group is not None:
         yield Filter(
             text=_("Only the selected task name and exception type, up to failure %s") % params.group
         )
-    yield from message_filters(params.selection)
+    yield from list_cause_filters(cluster, params.source, params.groups)
+    yield from message_filters(replace(params.selection, causes=()))
 
 
 def _resolve_failures(cluster: Cluster, params: RetryTasksParameters) -> MessageSelection:
@@ -416,7 +419,12 @@ class DismissTasks(Discard):
             plan.params.count,
             queue=params.name,
         )
-        return replace(plan, lines=(line,), params=plan.params.replace(name=params.name))
+        return replace(
+            plan,
+            lines=(line,),
+            warnings=search_warnings(plan.params),
+            params=plan.params.replace(name=params.name),
+        )
 
     def steps(
         self, cluster: Cluster, job: Job[SelectionParameters, RemovalCursor]
