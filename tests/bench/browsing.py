@@ -195,6 +195,15 @@ class Bench:
             if (resume_at := page.resume_at) is None:
                 return
 
+    @cached_property
+    def _cookie(self) -> str:
+        return f"sessionid={self.console.session('admin')}"
+
+    def load_page(self, path: str) -> str:
+        request = Request(f"{self.console.url}{CLUSTER}{path}", headers={"Cookie": self._cookie})  # noqa: S310  always HTTP
+        with urlopen(request, timeout=TIMEOUT_S) as response:  # noqa: S310
+            return str(response.read().decode())
+
     def search(self, queues: Sequence[str], query: str = ABSENT_ID) -> None:
         matches = sum(len(page.messages) for queue in queues for page in self.scan(queue, query))
         assert matches == (query != ABSENT_ID), f"{matches} messages match {query}"
@@ -287,9 +296,24 @@ def measure_tasks(bench: Bench) -> Iterator[Row]:
     for ending, rate in task_accounting.follow_tasks(bench.row, port, bench.messages, failures):
         target = "At least 2,000" if ending == "succeed" else ""
         yield Row(f"Follow Celery tasks that {ending}", "tasks/s", target, rate)
-    numbers = iter(range(bench.messages // 2, bench.messages))
-    (seconds,) = bench.medians(lambda: task_accounting.time_task_lookup(bench.row, next(numbers)))
-    yield Row(f"Find one of {bench.messages:,} tasks", "s", "1 s", seconds)
+    positions = iter(range(bench.messages // 2, bench.messages))
+
+    def open_task() -> None:
+        text = bench.load_page(f"tasks/{DEFAULT_VHOST_SEGMENT}/{task_accounting.QUEUE}/{next(positions)}/")
+        assert "succeeded" in text, "the page lacks the state"
+
+    (seconds,) = bench.medians(partial(time_call, open_task))
+    yield Row(f"Open one of {bench.messages:,} tasks", "s", "1 s", seconds)
+    yield Row(f"Plan and retry {failures:,} tasks", "s", "30 s", time_call(_retry_tasks, bench, failures))
+
+
+def _retry_tasks(bench: Bench, count: int) -> None:
+    from brokers.framework.operations import worker
+
+    operation = bench.confirm("retry-tasks", task_accounting.QUEUE)
+    worker.run_slice(operation.pk, TIMEOUT_S)
+    operation.refresh_from_db()
+    assert operation.result["published"] == count, (operation.state, operation.result, operation.error)
 
 
 def measure_first_row(bench: Bench) -> Iterator[Row]:
@@ -357,13 +381,9 @@ def measure_latency(bench: Bench) -> Iterator[Row]:
 
 
 def measure_dead_letters(bench: Bench) -> Iterator[Row]:
-    cookie = f"sessionid={bench.console.session('admin')}"
-
     def load_page(queue: str, *sources: str) -> None:
         bench.wait_until_counted(queue)  # The page alone could come from the console's cache.
-        url = f"{bench.console.url}{CLUSTER}dead-letters/{DEFAULT_VHOST_SEGMENT}/{queue}/"
-        with urlopen(Request(url, headers={"Cookie": cookie}), timeout=TIMEOUT_S) as response:  # noqa: S310  always HTTP
-            text = response.read().decode()
+        text = bench.load_page(f"dead-letters/{DEFAULT_VHOST_SEGMENT}/{queue}/")
         assert all(source in text for source in sources), "the page lacks a cause"
 
     datasets = [bench.create_dead_letters(messages, CAUSES) for messages in (1000, bench.messages)]

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Final
 from celery import Celery
 
 from brokers.embedded.engine.core.amqp.properties import BasicProperties, encode_header
-from tests.bench.orders import FLAGS_OFFSET, PLACEHOLDER, VARIANTS, order_id, publish_pipelined
+from tests.bench.orders import FLAGS_OFFSET, PLACEHOLDER, VARIANTS, publish_pipelined
 from tests.bench.rawclient import RawClient, body_frames, method, publish_head
 
 if TYPE_CHECKING:
@@ -101,14 +101,3 @@ def follow_tasks(row: models.Cluster, port: int, count: int, failures: int) -> I
         rounds = [range(first, min(count, first + ROUND_TASKS)) for first in range(0, count, ROUND_TASKS)]
         yield "succeed", median(_run_round(port, reader, numbers, 0) for numbers in rounds)
         yield "fail", _run_round(port, reader, range(count, count + failures), VARIANTS)
-
-
-def time_task_lookup(row: models.Cluster, number: int) -> float:
-    """Return the seconds for finding a task by its ID, with its state."""
-    from brokers.features.celery_tasks.reader import TaskReader
-
-    started_at = time.perf_counter()
-    reader = TaskReader(row, "/", row.adapter().status().queues)
-    (task,) = reader.load([order_id(number)])[order_id(number)]
-    assert task.state == "succeeded", task
-    return time.perf_counter() - started_at
