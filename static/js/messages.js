@@ -32,10 +32,11 @@
 
   // A live list is replaced as a whole, so it is not refreshed while the user is working with its rows.
   const ROWS_IN_USE = `#messages:is(${matchMedia("(hover: hover)").matches ? ":hover, " : ""}:has(:checked, :focus-visible, [aria-expanded="true"]))`;
+  const PARTS_IN_USE = ":is(#scan-results, #task-summary) :is(:focus-visible, details[open])";
   function isListInUse() {
     const scroller = document.getElementById("messages")?.parentElement;
     const hasScrolled = scroller && (scroller.getBoundingClientRect().top < 0 || scroller.scrollLeft > 0);
-    const isOtherwiseBusy = document.querySelector(`dialog[open], #scan-results :focus-visible, #scan-next.htmx-request, ${ROWS_IN_USE}`);
+    const isOtherwiseBusy = document.querySelector(`dialog[open], #scan-next.htmx-request, ${PARTS_IN_USE}, ${ROWS_IN_USE}`);
     return document.hidden || hasScrolled || isOtherwiseBusy || !getSelection().isCollapsed;
   }
   for (const name of ["htmx:beforeRequest", "htmx:beforeSwap"]) {

@@ -15,6 +15,7 @@ from brokers.framework.ui.navigation import GROUPS
 from tests.browser.axe import find_violations, install
 from tests.browser.conftest import PASSWORD, TIMEOUT_MS, Console, sign_in
 from tests.browser.crawl import CrawledPage, crawl_pages, swap_content
+from tests.celery_client import send_task
 from tests.cluster.clients import channel_on
 from tests.prerequisites import skip_loudly
 
@@ -231,7 +232,7 @@ def check_both_themes(page: Page) -> list[str]:
 
 
 def create_sample_data(console: Console) -> None:
-    """Create a queue with messages and dead letters, a backup and a failed operation."""
+    """Create a queue with messages and dead letters, a Celery task, a backup and a failed operation."""
     with channel_on(console.cluster, "node1") as channel:
         channel.confirm_delivery()
         channel.queue_declare("axe.dead", durable=True)
@@ -242,4 +243,6 @@ def create_sample_data(console: Console) -> None:
         for _ in range(DEAD_LETTER_COUNT):
             method, _, _ = channel.basic_get("axe")
             channel.basic_reject(method.delivery_tag, requeue=False)
+        channel.queue_declare("celery", durable=True)
+    send_task(console.cluster.node("node1").amqp, "celery", "shop.pay", args=[4711])
     console.run_code(SETUP_SCRIPT)
