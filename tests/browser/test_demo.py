@@ -20,7 +20,7 @@ from brokers.framework.ui.client_snippets import publish_snippets
 from tests.browser.clicks import at_most_clicks
 from tests.browser.demo_steps import confirm, open_overview
 from tests.cluster.stack import Stack
-from tests.timeouts import WAIT_TIMEOUT_S
+from tests.timeouts import WAIT_TIMEOUT_S, until
 
 pytestmark = pytest.mark.slow
 
@@ -77,23 +77,37 @@ def test_the_first_screen_shows_the_cluster_and_leads_to_the_tour(overview: Page
     expect(page.locator(".demo-steps")).to_be_in_viewport(ratio=1)
 
 
-def test_a_failed_celery_task_is_retried(stack: Stack, overview: Page) -> None:
+def open_task(page: Page, step: str, name: str) -> None:
+    page.get_by_role("link", name=step).click()
+    page.get_by_role("link", name=name).last.click()
+    expect(page.get_by_role("heading", name=name)).to_be_visible()
+
+
+def test_a_workflow_has_a_failed_branch(overview: Page) -> None:
     page = overview
-    page.get_by_role("link", name="Show tasks").click()
-    page.get_by_role("row", name="TimeoutError").filter(has_text="Retry tasks…").get_by_role(
-        "link"
-    ).first.click()
-    page.wait_for_url("**/failed-tasks/**")
-    row = page.locator(".message-row").first
-    row.get_by_role("link").click()
-    expect(page.locator(".message pre").first).to_be_visible()
-    row.get_by_role("checkbox").check()
-    page.get_by_role("button", name="Retry tasks…").click()
-    expect(page.locator("#plan")).to_contain_text("Failed tasks to retry: 1.")
-    page.get_by_role("button", name="Retry tasks", exact=True).click()
-    stack.cluster.wait_for(
-        lambda: stack.rows("SELECT id FROM brokers_failedtask WHERE state = 'succeeded'"), "the task succeeds"
-    )
+    open_task(page, "Show failed", "shop.sum_sales")
+    expect(page.locator("#task-exception")).to_contain_text("no exchange rate")
+    states = ["succeeded", "succeeded", "failed", "succeeded", "not sent", "not sent"]
+    expect(page.locator(".flow-step")).to_contain_text(states)
+
+
+@pytest.mark.parametrize(
+    ("step", "name"), [("Show failed", "shop.render_receipt"), ("Show lost", "shop.export_catalog")]
+)
+def test_a_celery_task_succeeds_when_it_is_retried(overview: Page, step: str, name: str) -> None:
+    page = overview
+    open_task(page, step, name)
+    url = page.url
+    page.get_by_role("button", name="Retry…", exact=True).click()
+    with page.expect_navigation():
+        page.get_by_role("button", name="Retry tasks", exact=True).click()
+
+    def has_new_attempt() -> bool:
+        page.goto(url)
+        return page.locator(".attempt").last.locator(".status.bad").count() == 0
+
+    until(has_new_attempt, "the task is sent again")
+    expect(page.locator(".task-summary")).to_contain_text("succeeded")
 
 
 def test_the_first_five_suggested_steps(stack: Stack, overview: Page) -> None:

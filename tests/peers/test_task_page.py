@@ -6,12 +6,15 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
+import pytest
 from celery import group
 from django.contrib.auth.models import Group
 from django.test import Client
 from django.utils import timezone
 
 from brokers.features.celery_tasks.reader import TaskReader
+from brokers.features.celery_tasks.views import detail
+from brokers.framework.live.watcher import restart_if_reconfigured
 from brokers.models import MaskingRule, RoleLimit
 from mqconsole.accounts.models import ApiToken, User
 from mqconsole.audit.models import Event as AuditEvent
@@ -43,6 +46,7 @@ def test_the_page_shows_a_task_in_its_workflow(
         app.send_task("work", task_id="failing", countdown=3600, **ROUTES["payroll"])
         follow_until(has_states(trial, {"salary": "succeeded"}))
         follow_until(lambda: {task.state for task in load_calls(trial, "failing")} == {"failed", "scheduled"})
+    restart_if_reconfigured(trial.row)  # An earlier test may have watched another cluster under this key.
     until(lambda: TaskReader.open(trial.row, VHOST).failed_task_queues, "the live state has the queues")
     places = {task.state: task.place for task in load_calls(trial, "failing")}
     failed, scheduled = (
@@ -61,13 +65,18 @@ def test_the_page_shows_a_task_in_its_workflow(
     assert "Revoke…" not in page.text
     assert "?shown=" not in page.text
 
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(detail, "MAX_FIRST_MESSAGES", 2)
+        assert 'hx-trigger="load"' in client.get(failed).text
+        assert draw(client.get(f"{failed}?shown=partial").context["workflow"].roots) == tree
+
     page = client.get(scheduled)
     assert page.context["workflow"] is None
     assert "Revoke…" in page.text
     poll = f"{scheduled}?shown={page.context['version']}"
     assert poll in page.text
     assert client.get(poll).status_code == 204
-    assert AuditEvent.objects.filter(kind="messages.viewed").count() == 2
+    assert AuditEvent.objects.filter(kind="messages.viewed").count() == 4
     assert client.get(f"/clusters/c/tasks/{VHOST}/celery/999/").status_code == 404
 
     MaskingRule.objects.create(kind="pattern", value="email")

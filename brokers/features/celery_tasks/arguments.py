@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from dataclasses import dataclass
 from typing import Final
 
@@ -13,6 +14,7 @@ from brokers.text.bodies.bounded_json import format_json
 
 REPR_CHARS: Final = 1024
 """Celery's default limit for ``argsrepr`` and ``kwargsrepr``."""
+MAX_LINE_CHARS: Final = 80
 _SEQUENCE_MARKS: Final = str.maketrans("", "", "()[], ")
 
 
@@ -39,10 +41,17 @@ def read_arguments(original: TaskMessage, masked: TaskMessage) -> Arguments:
     if not all(map(_is_described_by, values, (headers.get("argsrepr"), headers.get("kwargsrepr")))):
         return described
     try:
-        args, kwargs = map(format_json, masked_values)
+        args, kwargs = map(_format, masked_values)
     except RecursionError:
         return described
     return Arguments(args, kwargs, is_from_body=True)
+
+
+def _format(value: object) -> str:
+    text = format_json(value)
+    # JSON escapes the line breaks in strings, so these are all indentation.
+    line = re.sub(r"\n *", "", re.sub(r",\n *", ", ", text))
+    return line if len(line) <= MAX_LINE_CHARS else text
 
 
 def _decode(message: TaskMessage) -> tuple[object, object] | None:

@@ -22,6 +22,8 @@ class Slot(NamedTuple):
 
     group_id: str
     number: int
+    ends_in_group: bool = False
+    """True for a chain that ends in a group. Celery gives that group's tasks the outer ID and their own indexes."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,6 +35,7 @@ class Call:
     slot: Slot | None = None
     chord_body: Flow = ()
     callbacks: tuple[Flow, ...] = ()
+    errbacks: tuple[Flow, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,6 +44,8 @@ class Parallel:
 
     members: tuple[Flow, ...]
     is_chord: bool = False
+    as_member: Call | None = None
+    """Set if it is the end of a member of another group."""
 
 
 Flow = tuple[Call | Parallel, ...]
@@ -53,7 +58,6 @@ class Canvas:
 
     call: Call
     chain: Flow = ()
-    errbacks: tuple[Flow, ...] = ()
     polled_group_id: str = ""
     """Set for ``CHORD_UNLOCK``."""
     is_readable: bool = True
@@ -76,7 +80,10 @@ class Canvas:
 
 def find_member(flow: Flow) -> Call | None:
     """Return the last call of ``flow`` if it reports to a group."""
-    return flow[-1] if flow and isinstance(flow[-1], Call) and flow[-1].slot else None
+    last = flow[-1] if flow else None
+    if isinstance(last, Parallel):
+        return last.as_member
+    return last if last is not None and last.slot else None
 
 
 def list_first_calls(*flows: Flow) -> Iterator[Call]:
@@ -115,8 +122,9 @@ def read_canvas(message: TaskMessage) -> Canvas:
             slot=slot,
             chord_body=_read_flow(embedded.get("chord"), 0),
             callbacks=_read_flows(embedded.get("callbacks"), 0),
+            errbacks=_read_flows(embedded.get("errbacks"), 0),
         )
-        return Canvas(call, _read_chain(embedded, 0), _read_flows(embedded.get("errbacks"), 0))
+        return Canvas(call, _read_chain(embedded, 0))
     except (ValueError, RecursionError):
         return Canvas(Call(name, message.task_id, slot), is_readable=False)
 
@@ -151,7 +159,11 @@ def _read_flow(signature: object, depth: int) -> Flow:
         case "chain":
             flow = tuple(step for part in _read_flows(arguments.get("tasks"), depth) for step in part)
         case "group":
-            flow = _run_in_parallel(_read_flows(arguments.get("tasks"), depth), is_chord=False)
+            as_member = None
+            if slot := _read_slot(options, "group_id"):
+                chord_body = _read_flow(options.get("chord"), depth)
+                as_member = Call("", slot=slot._replace(ends_in_group=True), chord_body=chord_body)
+            flow = _run_in_parallel(_read_flows(arguments.get("tasks"), depth), as_member=as_member)
         case "chord":
             header = _run_in_parallel(_read_flows(arguments.get("header"), depth), is_chord=True)
             flow = header + _read_flow(arguments.get("body"), depth)
@@ -162,12 +174,15 @@ def _read_flow(signature: object, depth: int) -> Flow:
                 slot=_read_slot(options, "group_id"),
                 chord_body=_read_flow(options.get("chord"), depth),
                 callbacks=_read_flows(options.get("link"), depth),
+                errbacks=_read_flows(options.get("link_error"), depth),
             )
             flow = (call,)
     return flow + _read_chain(options, depth)
 
 
-def _run_in_parallel(flows: tuple[Flow, ...], *, is_chord: bool) -> Flow:
+def _run_in_parallel(
+    flows: tuple[Flow, ...], *, is_chord: bool = False, as_member: Call | None = None
+) -> Flow:
     members: list[Flow] = []
     for flow in flows:
         match flow:
@@ -175,7 +190,7 @@ def _run_in_parallel(flows: tuple[Flow, ...], *, is_chord: bool) -> Flow:
                 members += inner
             case _:
                 members.append(flow)
-    return (Parallel(tuple(members), is_chord),) if members else ()
+    return (Parallel(tuple(members), is_chord, as_member),) if members else ()
 
 
 def _read_table(fields: Mapping[str, object], name: str) -> Mapping[str, object]:

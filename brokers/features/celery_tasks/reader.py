@@ -246,11 +246,17 @@ class TaskReader:
             except (NotFound, HistoryNotEnabled):
                 continue
 
-    def load(self, task_ids: Collection[str], known: Iterable[TaskMessage] = ()) -> dict[str, list[Task]]:
-        """Return the unmasked calls with each of ``task_ids``. ``known`` are messages that were read already."""
+    def load(
+        self, task_ids: Collection[str], known: Iterable[TaskMessage] = (), *, is_known_complete: bool = False
+    ) -> dict[str, list[Task]]:
+        """Return the unmasked calls with each of ``task_ids``.
+
+        ``known`` are messages that were read already. With ``is_known_complete``, no others are searched.
+        """
         if not task_ids:
             return {}
-        messages = {message.place: message for message in (*self.find_messages(task_ids), *known)}
+        searched = () if is_known_complete else self.find_messages(task_ids)
+        messages = {message.place: message for message in (*searched, *known)}
         copies = [message for message in messages.values() if find_failed_task_source(message.queue)]
         originals = {
             place: message for place, message in messages.items() if not find_failed_task_source(place.queue)

@@ -9,7 +9,7 @@ from collections import Counter, defaultdict, deque
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import Final, Literal
+from typing import ClassVar, Final, Literal
 
 from brokers.features.celery_tasks.canvas import (
     Call,
@@ -113,6 +113,7 @@ class Branches:
 
 @dataclass(eq=False, kw_only=True)
 class _Node:
+    is_group: ClassVar[bool] = False
     link: Link = "call"
     slot: Slot | None = None
     """The member of a group that this node is, or leads to."""
@@ -128,6 +129,7 @@ class Step(_Node):
     task_id: str
     name: str
     """Empty for a parent of which only the ID is known."""
+    arguments: str = ""
     state: StepState = "not_found"
     place: Place | None = None
     """The message by which ``TaskReader.get`` finds the task."""
@@ -145,6 +147,7 @@ class Step(_Node):
 class Group(_Node):
     """A group, or the header of a chord, whose body is its successor."""
 
+    is_group: ClassVar[bool] = True
     is_chord: bool
     heads: list[Step | Group] = field(default_factory=list, repr=False)
     members: Branches = Branches()
@@ -217,6 +220,7 @@ class _Builder:
         self._nodes: dict[str, Step | Group] = {}
         """By task ID, the newest node that is in the tree. Only those become parents, so there is no cycle."""
         self._groups: dict[tuple[str, Step | Group | None], Group] = {}
+        self._group_ids = set[str]()
         self._chords_by_body_id: dict[str, Group] = {}
         self._links: dict[Step, dict[str, Link]] = {}
         """The successors that each step's message names, by their ID or else their name."""
@@ -289,9 +293,12 @@ class _Builder:
             return
         key = node.slot.group_id, before
         if key not in self._groups:
-            group = self._groups[key] = Group(link=node.link, is_chord=bool(member.chord_body))
-            self._attach(group, before, find_member(member.chord_body), message)
-            self._add_chord_body(group, node.slot.group_id, member.chord_body, message)
+            # The end of another member can have the same group ID, but the chord has only one body.
+            body = () if node.slot.group_id in self._group_ids else member.chord_body
+            self._group_ids.add(node.slot.group_id)
+            group = self._groups[key] = Group(link=node.link, is_chord=bool(body))
+            self._attach(group, before, find_member(body), message)
+            self._add_chord_body(group, node.slot.group_id, body, message)
         self._groups[key].heads.append(node)
 
     def _add_chord_body(self, group: Group, group_id: str, body: Flow, message: TaskMessage) -> None:
@@ -307,7 +314,7 @@ class _Builder:
 
     def _plan_successors(self, step: Step, canvas: Canvas, message: TaskMessage) -> None:
         flows: dict[Link, Sequence[Flow]] = {
-            "errback": canvas.errbacks,
+            "errback": canvas.call.errbacks,
             "callback": canvas.call.callbacks,
             "chain": [canvas.chain],
         }
@@ -339,6 +346,9 @@ class _Builder:
                 node = Step(task_id=item.task_id, name=item.name, named_in=message, link=link)
                 if item.task_id:
                     self._nodes.setdefault(item.task_id, node)
+                # Celery calls the errbacks of a failed chord in the name of its body.
+                errbacks = list_first_calls(*item.errbacks)
+                self._links[node] = {call.task_id or call.name: "errback" for call in errbacks}
                 for callback in item.callbacks:
                     self._plan(callback, node, "callback", message)
             else:

@@ -16,7 +16,7 @@ import threading
 import time
 from typing import Any, Final
 
-from celery import Celery, chord
+from celery import Celery, chain, chord
 from kombu import Queue
 
 ORDER_INTERVAL_S: Final = 2.0
@@ -89,7 +89,7 @@ def _is_retried_by_operator(task: Any) -> bool:
 
 def _send_report(last_order: int) -> None:
     totals = chord([sum_sales.s(region=region) for region in REGIONS], render_report.s())
-    (close_books.s(last_order) | totals | email_report.s()).delay()
+    chain(close_books.s(last_order), totals, email_report.s(), app=app).delay()
 
 
 def _send_tasks(should_crash: bool) -> None:

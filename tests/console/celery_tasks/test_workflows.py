@@ -27,7 +27,7 @@ class Application:
 
     def __init__(self) -> None:
         self.app: Any = Celery(broker="memory://", backend="cache+memory://", set_as_current=False, fixups=[])
-        self.app.amqp.send_task_message = self._store
+        cast(Any, self.app.amqp).send_task_message = self._store
         self.attempts: list[Attempt] = []
         self.replacement: Any = None
         self._run_count = 0
@@ -111,6 +111,11 @@ def shop() -> Iterator[Application]:
     [
         (lambda a, b, c, d, x: a | b | c, "a > b > c"),
         (lambda a, b, c, d, x: a | x | b | c, "a > x:failed > b:not_sent > c:not_sent"),
+        (
+            lambda a, b, c, d, x: chord([a, x], b.set(link_error=[c])),
+            "chord(a, x:failed) > b:not_sent [errback c]",
+        ),
+        (lambda a, b, c, d, x: group(a, b | group(c, d)), "group(a, b > group(c, d))"),
         (lambda a, b, c, d, x: group(a, x, b), "group(a, x:failed, b)"),
         (lambda a, b, c, d, x: group(a | b, x | c), "group(a > b, x:failed > c:not_sent)"),
         (lambda a, b, c, d, x: chord([a, b], c | d), "chord(a, b) > c > d"),
@@ -198,7 +203,8 @@ def test_a_large_group_lists_only_the_failed_and_the_current_member(shop: Applic
 
 def set_parents(shop: Application, parents: list[int]) -> None:
     for attempt, parent in zip(shop.attempts, parents, strict=True):
-        attempt.message.row["headers"]["parent_id"] = shop.attempts[parent].message.task_id
+        row = attempt.message.row
+        row["headers"] = {**row["headers"], "parent_id": shop.attempts[parent].message.task_id}
 
 
 def test_forged_parents_form_no_cycle(shop: Application) -> None:

@@ -19,12 +19,18 @@ from brokers.features.celery_tasks.statistics import EventGap, load_statistics
 from brokers.features.celery_tasks.tasks import Task, TaskState
 from brokers.features.celery_tasks.views.labels import REASON_TEXTS, STATE_STYLES, StateLabel, label_state
 from brokers.features.celery_tasks.views.timeline import list_attempt_rows
-from brokers.features.celery_tasks.workflow_search import GROUP_WINDOW_S, MAX_BODY_BYTES, find_workflow
+from brokers.features.celery_tasks.workflow_search import (
+    GROUP_WINDOW_S,
+    MAX_BODY_BYTES,
+    MAX_MESSAGES,
+    find_workflow,
+)
 from brokers.features.celery_tasks.workflows import OPEN_STATES, Workflow
 from brokers.features.messages.views.traces import Label, TraceStyle
 from brokers.framework.ui.base import QueueView
 
 MAX_OTHER_CALLS: Final = 20
+MAX_FIRST_MESSAGES = 100
 _STEP_LABELS: Final[Mapping[str, StateLabel]] = {
     **{state: StateLabel(style) for state, style in STATE_STYLES.items()},
     "not_sent": StateLabel(TraceStyle("plain", "×", pgettext_lazy("task", "not sent"))),  # noqa: RUF001
@@ -65,14 +71,18 @@ class TaskView(QueueView):
         reader = TaskReader.open(self.cluster, vhost)
         task, *others = reader.list_calls(place)
         is_complete = reader.is_complete
-        workflow = find_workflow(reader, place)
+        # A large workflow takes seconds, so the first response has only a part of it.
+        is_poll = "shown" in request.GET
+        workflow = find_workflow(reader, place, MAX_MESSAGES if is_poll else MAX_FIRST_MESSAGES)
+        is_partial = not is_poll and workflow is not None and workflow.is_truncated
         version = _hash_states([task, *others], workflow)
         if request.GET.get("shown") == version:
             return HttpResponse(
                 status=204
             )  # Polling discloses nothing new, so it does not fill the audit log.
         return self.show(
-            version=version,
+            version="partial" if is_partial else version,
+            poll_trigger="load" if is_partial else _choose_poll_trigger(task, workflow),
             task=task,
             label=label_state(task),
             explanation=REASON_TEXTS[task.reason] or _STATE_TEXTS[task.state],
@@ -87,13 +97,20 @@ class TaskView(QueueView):
             group_window_s=GROUP_WINDOW_S,
             step_labels=_STEP_LABELS,
             can_revoke=task.state in OPEN_STATES,
-            is_live=task.state in OPEN_STATES or task.reason == "behind" or (workflow and workflow.is_open),
             title=task.last.message.task.name,
         )
 
     @property
     def base_context(self) -> dict[str, Any]:
         return super().base_context | {"title": _("Task")}
+
+
+def _choose_poll_trigger(task: Task, workflow: Workflow | None) -> str:
+    """Return when htmx refreshes the page, or "" if nothing is expected to change."""
+    if not (task.state in OPEN_STATES or task.reason == "behind" or (workflow and workflow.is_open)):
+        return ""
+    step_count = len(list(workflow.roots.list_steps())) if workflow else 0
+    return "every 15s" if step_count > MAX_FIRST_MESSAGES else "every 3s"
 
 
 def _hash_states(calls: Sequence[Task], workflow: Workflow | None) -> str:

@@ -41,6 +41,10 @@ class AttemptRow:
     """The attempts between the previous row and this one."""
 
     @property
+    def url_name(self) -> str:
+        return "retained-message" if self.place == self.attempt.message.place else "dead-letter-message"
+
+    @property
     def earlier_runs(self) -> list[Outcome]:
         return [run for run in self.attempt.runs if run is not self.attempt.outcome]
 
@@ -80,8 +84,9 @@ def _find_publish_time(attempt: Attempt) -> float | None:
 
 def _measure(attempt: Attempt, now: float) -> tuple[_Range | None, _Range | None]:
     """Return when the attempt waited, and when it ran."""
-    outcome = attempt.outcome
-    ended_at = now if attempt.state == "running" else outcome and outcome.ended_at
+    ended_at = attempt.outcome.ended_at if attempt.outcome else None
+    if attempt.state == "running":
+        ended_at = now
     waited_until = attempt.started_at
     if attempt.state in ("scheduled", "waiting"):
         waited_until = now
