@@ -296,8 +296,12 @@ class _Builder:
             # The end of another member can have the same group ID, but the chord has only one body.
             body = () if node.slot.group_id in self._group_ids else member.chord_body
             self._group_ids.add(node.slot.group_id)
-            group = self._groups[key] = Group(link=node.link, is_chord=bool(body))
-            self._attach(group, before, find_member(body), message)
+            group = Group(link=node.link, is_chord=bool(body))
+            outer = find_member(body)
+            if outer is not None and outer.slot is not None and outer.slot.group_id == node.slot.group_id:
+                outer = None  # Celery gives a chord's body the ID of its header.
+            self._attach(group, before, outer, message)
+            self._groups[key] = group  # Only now, so that forged IDs cannot make it its own member.
             self._add_chord_body(group, node.slot.group_id, body, message)
         self._groups[key].heads.append(node)
 

@@ -116,6 +116,10 @@ def shop() -> Iterator[Application]:
             "chord(a, x:failed) > b:not_sent [errback c]",
         ),
         (lambda a, b, c, d, x: group(a, b | group(c, d)), "group(a, b > group(c, d))"),
+        (
+            lambda a, b, c, d, x: chord([a], group(chord([b], group(x, c)))),
+            "chord(a) > chord(b) > group(x:failed, c)",
+        ),
         (lambda a, b, c, d, x: group(a, x, b), "group(a, x:failed, b)"),
         (lambda a, b, c, d, x: group(a | b, x | c), "group(a > b, x:failed > c:not_sent)"),
         (lambda a, b, c, d, x: chord([a, b], c | d), "chord(a, b) > c > d"),
