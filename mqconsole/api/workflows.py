@@ -7,8 +7,8 @@ from typing import Final, Literal
 from ninja import Router
 from pydantic import Field
 
+from brokers.features.celery_tasks.live_reader import open_reader
 from brokers.features.celery_tasks.messages import Place
-from brokers.features.celery_tasks.reader import TaskReader
 from brokers.features.celery_tasks.workflow_search import find_workflow
 from brokers.features.celery_tasks.workflows import Branches, Group, Link, Step, StepState, Workflow
 from brokers.framework.message_audit import record_message_access
@@ -62,7 +62,7 @@ def get_task_workflow(
     row = request.auth.cluster
     row.authorize(Access(reads=(Resource((vhost, name)),)))
     record_message_access(row, "viewed", (vhost, name), position=position)
-    reader = TaskReader.open(row, vhost)
+    reader = open_reader(row, vhost)
     place = Place(name, position)
     reader.get(place)  # Raises NotFound for any other message.
     workflow = find_workflow(reader, place) or Workflow(Branches())

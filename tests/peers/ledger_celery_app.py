@@ -21,7 +21,7 @@ MAX_HANG_S: Final = 600
 
 def create_app(url: str, queue_type: str = "classic", backend: str = "") -> Celery:
     """Return the application. ``celery`` has a direct exchange, and ``payroll`` a topic exchange."""
-    application = Celery(broker=url.split(";"), backend=backend or None, set_as_current=False, fixups=[])
+    application = Celery(broker=url, backend=backend or None, set_as_current=False, fixups=[])
     arguments = {"x-queue-type": queue_type}
     direct = Exchange("celery", "direct" if queue_type == "classic" else "topic")
     application.conf.update(

@@ -12,7 +12,7 @@ from django.contrib.auth.models import Group
 from django.test import Client
 from django.utils import timezone
 
-from brokers.features.celery_tasks.reader import TaskReader
+from brokers.features.celery_tasks.live_reader import open_reader
 from brokers.features.celery_tasks.views import detail
 from brokers.framework.live.watcher import restart_if_reconfigured
 from brokers.models import MaskingRule, RoleLimit
@@ -47,7 +47,7 @@ def test_the_page_shows_a_task_in_its_workflow(
         follow_until(has_states(trial, {"salary": "succeeded"}))
         follow_until(lambda: {task.state for task in load_calls(trial, "failing")} == {"failed", "scheduled"})
     restart_if_reconfigured(trial.row)  # An earlier test may have watched another cluster under this key.
-    until(lambda: TaskReader.open(trial.row, VHOST).failed_task_queues, "the live state has the queues")
+    until(lambda: open_reader(trial.row, VHOST).failed_task_queues, "the live state has the queues")
     places = {task.state: task.place for task in load_calls(trial, "failing")}
     failed, scheduled = (
         f"/clusters/c/tasks/{VHOST}/{places[state].queue}/{places[state].position}/"

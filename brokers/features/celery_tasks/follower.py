@@ -257,11 +257,9 @@ class Follower:
         checkpoint = self._checkpoint
         now = time.time()
         lacked_bindings = self._declare_streams()
+        status = self._cluster.status()
         # Workers send events without confirms, so those in transit to a node end with it.
-        starts = {
-            node.name: now - (node.uptime or 0) if node.running else None
-            for node in self._cluster.status().nodes
-        }
+        starts = {node.name: now - (node.uptime or 0) if node.running else None for node in status.nodes}
         has_failed = any(
             _has_restarted(earlier, starts.get(name)) for name, earlier in checkpoint.node_starts.items()
         )
@@ -276,7 +274,7 @@ class Follower:
             queues[row.worker] |= row.queues
         checkpoint.tracker.assign_connections(connections, now)
         self._queues_by_worker = dict(queues)
-        existing = {queue.name for queue in self._cluster.status().queues if queue.vhost == self._vhost}
+        existing = {queue.name for queue in status.queues if queue.vhost == self._vhost}
         consumed = dict.fromkeys(name for names in queues.values() for name in names)
         checkpoint.positions = {
             name: position for name, position in (consumed | checkpoint.positions).items() if name in existing

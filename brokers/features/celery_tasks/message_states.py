@@ -10,6 +10,7 @@ from brokers import models
 from brokers.adapters.interfaces.messages import Message
 from brokers.domain.content import SourceKey
 from brokers.domain.errors import ClusterError
+from brokers.features.celery_tasks.live_reader import open_reader
 from brokers.features.celery_tasks.messages import Place, parse_messages
 from brokers.features.celery_tasks.reader import TaskReader
 from brokers.features.celery_tasks.tasks import Attempt, Task
@@ -45,7 +46,7 @@ class MessageStates:
         if not (places or masked):
             return {}
         if vhost not in self._readers:
-            self._readers[vhost] = TaskReader.open(self._cluster, vhost)
+            self._readers[vhost] = open_reader(self._cluster, vhost)
         reader = self._readers[vhost]
         if queue not in (*reader.task_queues, *reader.failed_task_queues):
             return {}

@@ -8,7 +8,7 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 from itertools import islice
-from typing import Final, Self
+from typing import Final
 
 from msgspec import structs
 
@@ -45,7 +45,6 @@ from brokers.features.celery_tasks.tasks import (
     index_open_runs,
 )
 from brokers.framework.db.leases import MAX_CLOCK_SKEW
-from brokers.framework.live.watcher import get_state
 from brokers.system import clock
 from brokers.text.bodies.masking import MASK, Mask
 from brokers.text.translatable import gettext as _
@@ -100,15 +99,6 @@ class TaskReader:
         self._adapter = self.cluster.adapter().unmasked()
         self._browser = self._adapter.browser()
         self.has_index = self._adapter.histories() is None
-
-    @classmethod
-    def open(cls, cluster: models.Cluster, vhost: str) -> Self:
-        """Return a reader for the queues in this process's live state of ``cluster``."""
-        return cls(
-            cluster,
-            vhost,
-            [queue for queue in get_state(cluster).queues.copy().values() if queue.vhost == vhost],
-        )
 
     @cached_property
     def observation(self) -> Observation:

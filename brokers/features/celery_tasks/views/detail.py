@@ -12,6 +12,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, pgettext_lazy
 
 from brokers.features.celery_tasks.arguments import Arguments, read_arguments
+from brokers.features.celery_tasks.live_reader import open_reader
 from brokers.features.celery_tasks.messages import Place
 from brokers.features.celery_tasks.outcomes import Outcome
 from brokers.features.celery_tasks.reader import TaskReader
@@ -68,7 +69,7 @@ class TaskView(QueueView):
     def get(self, request: HttpRequest, **kwargs: str) -> HttpResponse:
         vhost, queue = self.key
         place = Place(queue, int(self.names["position"]))
-        reader = TaskReader.open(self.cluster, vhost)
+        reader = open_reader(self.cluster, vhost)
         task, *others = reader.list_calls(place)
         is_complete = reader.is_complete
         # A large workflow takes seconds, so the first response has only a part of it.

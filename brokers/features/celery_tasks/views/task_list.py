@@ -28,6 +28,7 @@ from brokers.features.celery_tasks.listing import (
     TaskFilter,
     TaskList,
 )
+from brokers.features.celery_tasks.live_reader import open_reader
 from brokers.features.celery_tasks.outcomes import Outcome
 from brokers.features.celery_tasks.overview import describe_coverage
 from brokers.features.celery_tasks.reader import TaskReader, mask_text
@@ -102,7 +103,7 @@ class TaskListView(MessageBrowserView):
 
     @cached_property
     def reader(self) -> TaskReader:
-        return TaskReader.open(self.cluster, self.vhost)
+        return open_reader(self.cluster, self.vhost)
 
     @cached_property
     def task_filter(self) -> TaskFilter:
@@ -298,7 +299,7 @@ class ChooseQueueView(ClusterView):
         task_filter = TaskFilter.from_query(self.request.GET)
         if not _can_act_on_all(action, task_filter):
             return {}
-        reader = TaskReader.open(self.cluster, vhost)
+        reader = open_reader(self.cluster, vhost)
         if action is REVOKE:
             queues = [queue for queue in reader.task_queues if task_filter.queue in ("", queue)]
             return dict.fromkeys(queues, task_filter.select_messages())

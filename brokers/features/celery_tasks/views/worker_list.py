@@ -8,8 +8,8 @@ from typing import Any, Final
 from django.http import QueryDict
 
 from brokers.domain.types import QueueKey
+from brokers.features.celery_tasks.live_reader import open_reader
 from brokers.features.celery_tasks.overview import Coverage, WorkerStatus, describe_coverage, list_workers
-from brokers.features.celery_tasks.reader import TaskReader
 from brokers.features.celery_tasks.views.labels import WORKER_STYLES
 from brokers.features.celery_tasks.views.sections import choose_vhost, list_task_vhosts
 from brokers.framework.live.page import PollingPage
@@ -41,7 +41,7 @@ class WorkersPage(PollingPage):
         return (self.vhost, ALL_QUEUES) if self.cluster.read_scope.overlaps_vhost(self.vhost) else None
 
     def _read(self) -> tuple[Coverage, list[WorkerStatus], list[str]]:
-        reader = TaskReader.open(self.cluster, self.vhost)
+        reader = open_reader(self.cluster, self.vhost)
         return (
             describe_coverage(reader),
             list_workers(reader),
