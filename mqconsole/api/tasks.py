@@ -22,9 +22,10 @@ from brokers.framework.permissions.authorization import Access, Resource
 from brokers.models import Cluster
 from brokers.system import clock
 from mqconsole.api.base import ApiError, ApiRequest, ResponseSchema
-from mqconsole.api.messages import SEARCH_TIMEOUT_S
 from mqconsole.api.views import READ_QUEUES
 
+LIST_TIMEOUT_S: Final = 25.0
+"""A page is empty until all queues have been searched, so this is as long as common clients wait."""
 MAX_TASKS_PER_PAGE: Final = 200
 """The query string that continues an unfinished search holds the places of its tasks."""
 
@@ -88,13 +89,16 @@ class TaskPage(ResponseSchema):
     is_followed: bool
     read_until: float | None = Field(description="The Unix time until which all events have been processed.")
     gaps: list[EventGap] = Field(description="The latest gaps in the events, in Unix times.")
+    has_hidden_delay_queues: bool = Field(
+        description="True if tasks in Celery's delay queues cannot be listed."
+    )
     warnings: list[str] = Field(description="Describes the messages that could not be searched.")
     next: str | None = Field(description="The query string that continues the list.")
 
 
 class TaskQuery(BaseModel):
     state: str = Field("", description=f"One of {', '.join(TASK_STATES)}.")
-    name: str = ""
+    name: str = Field("", description="A part of the name, or a pattern with `*`. The case is ignored.")
     queue: str = ""
     worker: str = ""
     unresolved: int = Field(0, description="1 for only the tasks that can be retried or dismissed.")
@@ -192,7 +196,7 @@ def list_tasks(request: ApiRequest, cluster: str, vhost: str, filters: Query[Tas
     except ValueError as error:
         raise ApiError(422, "validation-error", str(error)) from None
     task_filter.audit(row, vhost)
-    scan.advance(progress, clock.monotonic() + SEARCH_TIMEOUT_S)
+    scan.advance(progress, clock.monotonic() + LIST_TIMEOUT_S)
     # Until all queues have been searched, a newer task can still displace any of the hits.
     entries = scan.read_page() if progress.is_page_complete else []
     coverage = describe_coverage(reader)
@@ -203,6 +207,7 @@ def list_tasks(request: ApiRequest, cluster: str, vhost: str, filters: Query[Tas
         is_followed=coverage.is_followed,
         read_until=coverage.read_until,
         gaps=list(coverage.gaps),
+        has_hidden_delay_queues=coverage.has_hidden_delay_queues,
         warnings=progress.list_warnings(),
         next=None if progress.resume_at is None else urlencode(next_query),
     )

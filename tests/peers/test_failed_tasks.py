@@ -18,9 +18,11 @@ import pytest
 from brokers.adapters.interfaces.browser import MessageSelection
 from brokers.domain.console_queues import FAILED_TASK_QUEUE_PREFIX, TASK_EVENT_STREAM
 from brokers.features.celery_tasks import follower
+from brokers.features.celery_tasks.listing import TaskFilter, TaskList
 from brokers.features.celery_tasks.statistics import load_statistics
 from brokers.features.celery_tasks.tasks import Task
 from brokers.features.celery_tasks.workers import list_connection_ids
+from brokers.features.messages.merge import Progress
 from brokers.models import TaskSubscription
 from mqconsole.paths import SOURCE_ROOT
 from tests.peers.ledger_celery_app import QUEUES, create_app
@@ -235,6 +237,19 @@ def test_native_delayed_delivery(trial: Trial, follow_until: Follow, tmp_path: P
         (tmp_path / "fixed").touch()
         trial.run(vhost=VHOST, name="payroll")
         assert until(lambda: read_ledger(tmp_path, "succeeded"), "the retry has run") == [label]
+        app.send_task("work", task_id="later", queue="payroll", countdown=500)
+        if trial.adapter.histories():
+            assert create_reader(trial.row).has_hidden_delay_queues
+            return
+        (task,) = until(lambda: list_scheduled(trial), "the delayed task is listed")
+        assert task.place.queue == "celery_delayed_8"
+        trial.run("revoke-tasks", vhost=VHOST, name=task.place.queue, positions=[task.place.position])
+
+
+def list_scheduled(trial: Trial) -> list[Task]:
+    task_list = TaskList(create_reader(trial.row), TaskFilter(state="scheduled", name="WOR"), page_size=10)
+    task_list.advance(Progress(), deadline=float("inf"))
+    return [entry for entry in task_list.read_page() if isinstance(entry, Task)]
 
 
 @pytest.mark.slow

@@ -23,7 +23,9 @@ from brokers.adapters.interfaces.shovels import without_console_objects
 from brokers.backup_storage.selection import BackupScope
 from brokers.domain.console_queues import FAILED_TASK_QUEUE_PREFIX
 from brokers.domain.errors import NotFound, RequestRejected
-from brokers.features.celery_tasks import carry_over, follower
+from brokers.features.celery_tasks import bulk_selection, carry_over, follower
+from brokers.features.celery_tasks.listing import TaskFilter
+from brokers.features.celery_tasks.operations.retry import RetryTasksParameters
 from brokers.features.celery_tasks.outcomes import find_outcomes
 from brokers.features.celery_tasks.records import MaskedFailure, TaskRecords
 from brokers.features.celery_tasks.retention import discard_old_failures
@@ -44,6 +46,7 @@ from tests.peers.task_fixtures import (
     Follow,
     broker_url,
     connect_follower,
+    create_reader,
     load_calls,
     read_ledger,
     run_worker,
@@ -338,3 +341,20 @@ def test_only_failed_tasks_are_data(trial: Trial, monkeypatch: pytest.MonkeyPatc
         pass
     assert list_streams(trial.adapter, VHOST) == []
     assert trial.run(**PAYROLL)["published"] == 1
+
+
+@only_embedded
+@pytest.mark.parametrize("max_positions", [0, 10])
+def test_a_retry_by_name_leaves_out_a_task_with_that_name_in_its_body(
+    trial: Trial, monkeypatch: pytest.MonkeyPatch, max_positions: int
+) -> None:
+    monkeypatch.setattr(bulk_selection, "MAX_POSITIONS", max_positions)
+    add_failure(trial, "other", body=b'[[], {"task": "shop.receipt"}, {}]')
+    add_failure(trial, "listed", task="shop.receipt")
+    task_filter = TaskFilter(state="failed", name="Receipt")
+    selection = bulk_selection.BulkSelector(create_reader(trial.row), task_filter, float("inf")).select(
+        FAILED
+    )
+    assert selection is not None
+    operate(trial.row, "retry-tasks", **PAYROLL, **RetryTasksParameters.values_of(selection))
+    assert list_ids(trial, "payroll") == ["listed"]

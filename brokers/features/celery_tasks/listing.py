@@ -7,9 +7,11 @@ A filter chooses the cheapest sources of candidates. ``TaskReader`` computes the
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator, Sequence
+import logging
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
+from functools import cached_property
 from typing import Final, NamedTuple, Self
 
 from django.http import QueryDict
@@ -23,12 +25,13 @@ from brokers.adapters.interfaces.browser import (
     criteria_of,
     remainder,
 )
-from brokers.adapters.interfaces.messages import TASK_FAILURE_HEADER, Message
+from brokers.adapters.interfaces.messages import TASK_FAILURE_HEADER, Message, MessageSearch
 from brokers.domain.console_queues import FAILED_TASK_QUEUE_PREFIX, TASK_OUTCOME_STREAM
+from brokers.domain.errors import ClusterError
 from brokers.domain.types import QueueKey
-from brokers.features.celery_tasks.messages import Place, find_by_task_id
+from brokers.features.celery_tasks.messages import Place, find_by_task_id, is_native_delay_queue
 from brokers.features.celery_tasks.outcomes import MAX_OUTCOME_BYTES, Outcome, decode_outcome
-from brokers.features.celery_tasks.reader import TaskReader, mask_outcome
+from brokers.features.celery_tasks.reader import TaskReader, mask_outcome, select_attempts
 from brokers.features.celery_tasks.tasks import (
     ENDED_STATES,
     EVENT_DELAY_S,
@@ -43,19 +46,24 @@ from brokers.framework.ui.selection_query import selection_from_query, selection
 from brokers.models import Cluster
 from brokers.text.naming import queue_name
 
+logger = logging.getLogger(__name__)
+
 QUEUED_STATES: Final = ("scheduled", "waiting", "retrying")
 FAILED_STATES: Final = ("failed", "lost")
 CRITERIA: Final = frozenset({"search", "ids", "since", "until"})
 """The fields of ``MessageSelection`` that a list of tasks supports."""
 BACKLOG_PAGE_SIZE: Final = 500
 """The messages that are read at a time in a longer search for retries, which the broker cannot filter."""
+MAX_BATCH_SOURCES: Final = 256
+"""The sources whose candidates share their lookups in all task queues."""
+MAX_CACHED_TASKS: Final = 20_000
 _ACKED: Final = ("acked", "unknown")
 
 Entry = Task | Outcome
 """A masked task, or the masked outcome of a run that matched no message."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class TaskFilter:
     """Selects the tasks that meet all given criteria.
 
@@ -64,6 +72,7 @@ class TaskFilter:
 
     state: TaskState | None = None
     name: str = ""
+    """A part of the name, or a pattern with ``*`` for all of it. The case is ignored."""
     queue: str = ""
     worker: str = ""
     is_unresolved: bool = False
@@ -117,9 +126,20 @@ class TaskFilter:
             cluster, "searched" if self.is_search else "viewed", (vhost, self.queue or ALL_QUEUES)
         )
 
+    @property
+    def name_pattern(self) -> str:
+        return f"*{self.name}*" if self.name and "*" not in self.name else self.name
+
+    @cached_property
+    def _name_search(self) -> MessageSearch:
+        return MessageSearch.parse(_add_terms(MessageSelection(), {"task": self.name_pattern}).search)
+
+    def matches_name(self, name: str) -> bool:
+        return all(term.matches_value(name) for term in self._name_search.terms)
+
     def select_messages(self) -> MessageSelection:
-        """Return the criteria that a broker can apply to the messages of the tasks."""
-        return _add_terms(self.selection, {"task": self.name})
+        """Return the criteria that a broker can apply. They also select bodies with a matching field ``task``."""
+        return _add_terms(self.selection, {"task": self.name_pattern})
 
     def select_copies(self) -> MessageSelection:
         """Return the criteria for the copies of the tasks in their failed-task queue."""
@@ -129,14 +149,19 @@ class TaskFilter:
 
     def matches(self, entry: Entry) -> bool:
         if isinstance(entry, Outcome):
-            values = entry.name, entry.queue, entry.worker
+            name = entry.name
+            worker = entry.worker
         else:
-            values = entry.last.message.task.name, entry.queue, entry.last.worker
+            name = entry.last.message.task.name
+            worker = entry.last.worker
         if self.is_unresolved and (isinstance(entry, Outcome) or entry.open_copy is None):
             return False
-        wanted = self.name, self.queue, self.worker
-        is_equal = all(text in ("", value) for text, value in zip(wanted, values, strict=True))
-        return is_equal and self.state in (None, entry.state)
+        return (
+            self.state in (None, entry.state)
+            and self.queue in ("", entry.queue)
+            and self.worker in ("", worker)
+            and self.matches_name(name)
+        )
 
 
 def _add_terms(selection: MessageSelection, fields: dict[str, str]) -> MessageSelection:
@@ -181,14 +206,20 @@ class TaskList(MergedScan[Entry]):
         self._sources = {(source.kind.value, source.queue): source for source in self._choose_sources()}
         self._kinds = {source.kind for source in self._sources.values()}
         self._held_rows: dict[str, list[Message]] = {}
-        super().__init__(self._sources, page_size)
+        self._tasks: dict[Place, Task | None] = {}
+        adapter = reader.cluster.adapter()
+        self._browser = adapter.unmasked().browser()
+        self._search_browser = adapter.browser() if reader.mask else self._browser
+        # A search of masked messages takes seconds in this process, and a batch cannot stop at the deadline.
+        is_masked_search = bool(reader.mask and task_filter.select_messages().search)
+        self._is_batched = reader.has_index and not is_masked_search
+        super().__init__(self._sources, page_size, self._browser.max_concurrent_scans)
 
     def _choose_sources(self) -> Iterator[_Source]:
         reader = self._reader
         wanted = self._filter
         state = wanted.state
         messages = replace(wanted.select_messages(), history=True)
-        queues = [wanted.queue] if wanted.queue else reader.task_queues
         # On RabbitMQ, each search of a queue would consume and requeue all of its messages.
         if reader.has_index and state in (None, "unknown", *FAILED_STATES):
             kind = Kind.COPIES if wanted.lists_failures else Kind.STAND_INS
@@ -197,8 +228,16 @@ class TaskList(MergedScan[Entry]):
                     yield _Source(kind, name, replace(messages, history=not wanted.is_unresolved))
         if wanted.is_unresolved:
             return
+        if state in (None, "scheduled", "retrying"):
+            for name in reader.delay_queues:
+                if wanted.queue in ("", name):
+                    yield _Source(Kind.MESSAGES, name, select_attempts(name, messages))
         queues = [
-            name for name in queues if name in self._existing and name not in reader.queues_without_history
+            name
+            for name in ([wanted.queue] if wanted.queue else reader.task_queues)
+            if name in self._existing
+            and name not in reader.queues_without_history
+            and not is_native_delay_queue(name)
         ]
         has_outcomes = reader.subscription is not None
         if state in ENDED_STATES and not wanted.is_search:
@@ -243,13 +282,18 @@ class TaskList(MergedScan[Entry]):
         headers: dict[str, str | None] = {"state": wanted.state, "queue": queue}
         if not self._reader.mask:  # Otherwise, the progress of the search could confirm a guess.
             headers["worker"] = wanted.worker or None
-            selection = _add_terms(selection, {"name": wanted.name})
+            selection = _add_terms(selection, {"name": wanted.name_pattern})
         return replace(
             selection, headers={name: value for name, value in headers.items() if value is not None}
         )
 
     def name_queue(self, key: QueueKey) -> str:
         return queue_name(self._reader.vhost, key[1])
+
+    def choose_batch(self, keys: Sequence[QueueKey]) -> Sequence[QueueKey]:
+        # The matches of one kind limit the time range in which the slower kinds are searched.
+        same_kind = [key for key in keys[:MAX_BATCH_SOURCES] if key[0] == keys[0][0]]
+        return same_kind if self._is_batched else keys[:1]
 
     def scan(self, key: QueueKey, end: int | None, count: int, resume_at: int | None) -> ScanPage:
         source = self._sources[key]
@@ -271,9 +315,8 @@ class TaskList(MergedScan[Entry]):
         self, source: _Source, selection: MessageSelection, count: int, resume_at: int | None
     ) -> ScanPage:
         is_stream = source.queue == TASK_OUTCOME_STREAM
-        adapter = self._reader.cluster.adapter()
         # Only the positions of messages are used, so masking matters only for the choice of the messages.
-        browser = adapter.browser() if selection.search and not is_stream else adapter.unmasked().browser()
+        browser = self._search_browser if selection.search and not is_stream else self._browser
         return browser.scan(
             (self._reader.vhost, source.queue),
             selection,
@@ -298,7 +341,7 @@ class TaskList(MergedScan[Entry]):
         started = {
             task_id for task_id, runs in open_runs.items() if any(item.run.is_running for item in runs)
         }
-        browser = self._reader.cluster.adapter().unmasked().browser()
+        browser = self._browser
         key = self._reader.vhost, source.queue
         rows = [
             *find_by_task_id(browser, key, source.selection, started, 0),
@@ -307,6 +350,38 @@ class TaskList(MergedScan[Entry]):
             ),
         ]
         return sorted(rows, key=lambda row: row["position"], reverse=True)
+
+    def accept_newest(self, candidates: Mapping[QueueKey, dict[Hit, Message]]) -> dict[Hit, Entry]:
+        """Compute the newest tasks of all sources together, because each lookup asks every task queue."""
+        remaining = sorted((hit for rows in candidates.values() for hit in rows), reverse=True)
+        entries: dict[Hit, Entry] = {}
+        count = 2 * (self._page_size + 1)  # Earlier attempts are candidates too.
+        while remaining and len(entries) <= self._page_size:
+            hits = set(remaining[:count])
+            del remaining[:count]
+            count *= 2
+            part = {key: {hit: rows[hit] for hit in rows.keys() & hits} for key, rows in candidates.items()}
+            try:
+                entries |= self._accept_together(part)
+            except (
+                ClusterError
+            ) as error:  # ``accept`` repeats the lookup, and the page names each failed source.
+                logger.info("Cannot read the newest tasks of %s: %s", self._reader.vhost, error)
+                break
+        return entries
+
+    def _accept_together(self, candidates: Mapping[QueueKey, dict[Hit, Message]]) -> dict[Hit, Entry]:
+        self._find_tasks(
+            [
+                Place(queue, hit.position)
+                for (_kind, queue), rows in candidates.items()
+                for hit, row in rows.items()
+                if queue != TASK_OUTCOME_STREAM and self._may_match(row)
+            ]
+        )
+        return {
+            hit: entry for key, rows in candidates.items() for hit, entry in self.accept(key, rows).items()
+        }
 
     def accept(self, key: QueueKey, messages: dict[Hit, Message]) -> dict[Hit, Entry]:
         source = self._sources[key]
@@ -333,7 +408,11 @@ class TaskList(MergedScan[Entry]):
         )
 
     def _find_tasks(self, places: Sequence[Place]) -> dict[Place, Task]:
-        return self._reader.find_at(places) if places else {}
+        if missing := [place for place in places if place not in self._tasks]:
+            if len(self._tasks) > MAX_CACHED_TASKS:
+                self._tasks = {place: self._tasks[place] for place in places if place in self._tasks}
+            self._tasks |= dict.fromkeys(missing) | self._reader.find_at(missing)
+        return {place: task for place in places if (task := self._tasks[place]) is not None}
 
     def _join_outcomes(self, rows: dict[Hit, Message]) -> dict[Hit, Entry]:
         outcomes = {hit: outcome for hit, row in rows.items() if (outcome := decode_outcome(row)) is not None}
@@ -370,20 +449,31 @@ class TaskList(MergedScan[Entry]):
 
     def read_page(self) -> list[Entry]:
         """Return the entries of all ``hits``, newest first."""
-        entries: dict[Hit, Entry] = {}
-        for key, hits in self.group_hits(self.hits).items():
-            entries |= self.read_entries(key, hits)
+        entries = self._read_entries(self.group_hits(self.hits))
         return [entries[hit] for hit in sorted(entries, reverse=True)]
 
     def read_entries(self, key: QueueKey, hits: Sequence[Hit]) -> dict[Hit, Entry]:
         """Return the entries of ``hits``. Those of earlier requests are read again, if they still match."""
-        entries = {hit: self.matches[hit] for hit in hits if hit in self.matches}
-        missing = {hit.position: hit for hit in hits if hit not in entries}
-        selection = MessageSelection(history=True, positions=tuple(sorted(missing)))
+        return self._read_entries({key: hits})
+
+    def _read_entries(self, by_source: Mapping[QueueKey, Sequence[Hit]]) -> dict[Hit, Entry]:
+        entries = {
+            hit: self.matches[hit] for hits in by_source.values() for hit in hits if hit in self.matches
+        }
+        rows = {
+            key: self._read_rows(key, [hit for hit in hits if hit not in entries])
+            for key, hits in by_source.items()
+        }
+        return entries | self._accept_together(rows)
+
+    def _read_rows(self, key: QueueKey, hits: Sequence[Hit]) -> dict[Hit, Message]:
+        by_position = {hit.position: hit for hit in hits}
+        selection = MessageSelection(history=True, positions=tuple(sorted(by_position)))
+        rows: dict[Hit, Message] = {}
         resume_at = None
-        while missing:
-            page = self._read(self._sources[key], selection, len(missing), resume_at)
-            entries |= self.accept(key, {missing[row["position"]]: row for row in page.messages})
+        while hits:
+            page = self._read(self._sources[key], selection, len(hits), resume_at)
+            rows |= {by_position[row["position"]]: row for row in page.messages}
             if (resume_at := page.resume_at) is None:
                 break
-        return entries
+        return rows

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
@@ -32,6 +33,7 @@ _IDENTITY_HEADERS: Final = (
     "replaced_task_nesting",
 )
 _DELIVERY_EVENTS: Final = ("delivered", "redelivered")
+_DELAY_QUEUE: Final = re.compile(r".*celery_delayed_\d+")
 
 
 class Place(NamedTuple):
@@ -173,6 +175,11 @@ def find_by_task_id(
 
 def parse_messages(queue: str, rows: Iterable[Message]) -> Iterator[TaskMessage]:
     return (message for row in rows if (message := TaskMessage.parse(queue, row)) is not None)
+
+
+def is_native_delay_queue(name: str) -> bool:
+    """Return whether ``name`` is a level of Celery's native delayed delivery, which all task queues share."""
+    return _DELAY_QUEUE.fullmatch(name) is not None and not is_console_queue(name)
 
 
 def can_hold_tasks(queue: Queue) -> bool:

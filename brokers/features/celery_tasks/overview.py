@@ -35,6 +35,7 @@ class Coverage:
     unkept_counts: Mapping[str, int]
     """By queue, the failed and lost tasks that could not be kept for a retry."""
     queues_without_history: Sequence[str]
+    has_hidden_delay_queues: bool
     has_workers: bool
     """True if the collector has heard a worker recently."""
     unreporting_worker_count: int
@@ -61,6 +62,7 @@ def describe_coverage(reader: TaskReader) -> Coverage:
             if scope.includes(reader.vhost, queue)
         },
         queues_without_history=sorted(reader.queues_without_history),
+        has_hidden_delay_queues=reader.has_hidden_delay_queues,
         has_workers=bool(workers),
         unreporting_worker_count=sum(worker.withholds_task_events for worker in workers),
     )

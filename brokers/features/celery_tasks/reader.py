@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import time
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import cached_property
-from itertools import islice
+from itertools import chain, islice
 from typing import Final
 
 from msgspec import structs
@@ -29,6 +30,7 @@ from brokers.features.celery_tasks.messages import (
     Place,
     TaskMessage,
     find_by_task_id,
+    is_native_delay_queue,
     list_task_queues,
     parse_messages,
 )
@@ -43,9 +45,11 @@ from brokers.features.celery_tasks.tasks import (
     describe_attempt,
     group_attempts,
     index_open_runs,
+    trace_delays,
 )
 from brokers.framework.db.leases import MAX_CLOCK_SKEW
 from brokers.system import clock
+from brokers.system.threads import map_concurrently
 from brokers.text.bodies.masking import MASK, Mask
 from brokers.text.translatable import gettext as _
 
@@ -75,6 +79,11 @@ def mask_text(mask: Mask, field: str, text: str) -> str:
 def mask_outcome(mask: Mask, outcome: Outcome) -> Outcome:
     texts = {field: mask_text(mask, field, getattr(outcome, field)) for field in _HEADERS_BY_FIELD}
     return structs.replace(outcome, **texts)
+
+
+def select_attempts(queue: str, selection: MessageSelection) -> MessageSelection:
+    """Leave out the history of a delay queue, which repeats an attempt for each level that it has passed."""
+    return replace(selection, history=False) if is_native_delay_queue(queue) else selection
 
 
 @dataclass
@@ -121,6 +130,28 @@ class TaskReader:
     def task_queues(self) -> list[str]:
         """The readable queues that receive tasks."""
         return list(filter(self.can_read, list_task_queues(self.queues, self.checkpoint.positions)))
+
+    @cached_property
+    def delay_queues(self) -> list[str]:
+        """The readable delay queues that hold tasks. RabbitMQ cannot search a queue without consuming it."""
+        if not self.has_index:
+            return []
+        filled = (queue.name for queue in self.queues if queue.message_count.may_be_positive)
+        return sorted(name for name in filled if is_native_delay_queue(name) and self.can_read(name))
+
+    @property
+    def attempt_queues(self) -> list[str]:
+        """The readable queues whose messages are attempts. See ``select_attempts``."""
+        return list(dict.fromkeys([*self.task_queues, *self.delay_queues]))
+
+    @cached_property
+    def has_hidden_delay_queues(self) -> bool:
+        """True if tasks may wait in delay queues that cannot be read. It does not reveal whether any does."""
+        names = [queue.name for queue in self.queues if is_native_delay_queue(queue.name)]
+        if names or self.can_read_vhost:
+            return not all(self.has_index and self.can_read(name) for name in names)
+        # A limited role may not see these queues at all. Celery uses them only with quorum queues.
+        return any(queue.type == "quorum" and queue.name in self.task_queues for queue in self.queues)
 
     @cached_property
     def queues_without_history(self) -> set[str]:
@@ -171,62 +202,78 @@ class TaskReader:
         positions = defaultdict[str, list[int]](list)
         for place in places:
             positions[place.queue].append(place.position)
-        for queue in filter(self.can_read, positions):
+
+        def read(queue: str) -> Iterator[Message]:
             # RabbitMQ has no history of a failed-task queue.
             has_history = self.has_index or find_failed_task_source(queue) is None
             selection = MessageSelection(history=has_history, positions=tuple(sorted(set(positions[queue]))))
-            try:
-                for page in self._browser.pages(
-                    (self.vhost, queue), selection, count=PAGE_SIZE, max_bytes=max_bytes
-                ):
-                    yield from parse_messages(queue, page.messages)
-            except (NotFound, HistoryNotEnabled):
-                continue
+            for page in self._browser.pages(
+                (self.vhost, queue), selection, count=PAGE_SIZE, max_bytes=max_bytes
+            ):
+                yield from page.messages
+
+        return self._read_queues(read, list(filter(self.can_read, positions)), max_bytes)
 
     def find_messages(
         self, task_ids: Collection[str], id_field: str = "task_id", max_bytes: int = IDENTITY_BYTES
     ) -> Iterator[TaskMessage]:
-        """Yield the unmasked messages in all readable task queues whose ``id_field`` is one of ``task_ids``."""
+        """Yield the unmasked attempts in all readable queues whose ``id_field`` is one of ``task_ids``."""
         selection = MessageSelection(history=True, id_field=id_field)
         deadline = float("inf") if self.has_index else clock.monotonic() + SEARCH_TIMEOUT_S
-        for queue in self.task_queues:
+
+        def read(queue: str) -> Iterator[Message]:
             rows = find_by_task_id(
                 self._browser,
                 (self.vhost, queue),
-                selection,
+                select_attempts(queue, selection),
                 task_ids,
                 max_bytes,
                 deadline=deadline,
                 newest_first=True,
             )
             try:
-                yield from parse_messages(queue, islice(rows, MAX_MESSAGES_PER_QUEUE))
-                self.is_complete &= next(rows, None) is None
+                yield from islice(rows, MAX_MESSAGES_PER_QUEUE)
+                if next(rows, None) is not None:
+                    self.is_complete = False
             except TimeoutError:
                 self.is_complete = False
-            except (NotFound, HistoryNotEnabled):
-                continue
+
+        return self._read_queues(read, self.attempt_queues, max_bytes)
 
     def find_copies(
         self, task_ids: Collection[str], id_field: str = "task_id", max_bytes: int = IDENTITY_BYTES
     ) -> Iterator[TaskMessage]:
         """Like ``find_messages``, for the failed-task queues."""
         selection = MessageSelection(history=True, id_field=id_field)
+
+        def read(queue: str) -> Iterator[Message]:
+            return find_by_task_id(self._browser, (self.vhost, queue), selection, task_ids, max_bytes)
+
         # On RabbitMQ, each search of a queue would consume and requeue all of its messages.
-        for queue in self.failed_task_queues if self.has_index else ():
-            rows = find_by_task_id(self._browser, (self.vhost, queue), selection, task_ids, max_bytes)
-            try:
-                yield from parse_messages(queue, rows)
-            except NotFound:
-                continue
+        return self._read_queues(read, self.failed_task_queues if self.has_index else (), max_bytes)
+
+    def _read_queues(
+        self, read: Callable[[str], Iterator[Message]], queues: Sequence[str], max_bytes: int
+    ) -> Iterator[TaskMessage]:
+        """Yield the task messages that ``read`` finds in those of ``queues`` that still exist."""
+
+        def parse(queue: str) -> Iterator[TaskMessage]:
+            with suppress(NotFound, HistoryNotEnabled):
+                yield from parse_messages(queue, read(queue))
+
+        if max_bytes > IDENTITY_BYTES:  # Whole bodies are read only as far as the caller has room for them.
+            return chain.from_iterable(map(parse, queues))
+        max_threads = self._browser.max_concurrent_scans
+        return chain.from_iterable(map_concurrently(lambda queue: list(parse(queue)), queues, max_threads))
 
     def search_messages(
         self, selection: MessageSelection, max_bytes: int, timeout_s: float
     ) -> Iterator[TaskMessage]:
         """Yield the unmasked task messages that a search finds. ``timeout_s`` applies to each readable queue."""
-        for queue in self.task_queues:
+        for queue in self.attempt_queues:
             deadline = clock.monotonic() + timeout_s
-            pages = self._browser.pages((self.vhost, queue), selection, count=PAGE_SIZE, max_bytes=max_bytes)
+            attempts = select_attempts(queue, selection)
+            pages = self._browser.pages((self.vhost, queue), attempts, count=PAGE_SIZE, max_bytes=max_bytes)
             try:
                 for page in pages:
                     yield from parse_messages(queue, page.messages)
@@ -258,12 +305,19 @@ class TaskReader:
         )
         copy_by_place = self._attach_copies([*copies, *self.find_copies(task_ids)], originals, outcomes)
         attempts = defaultdict[str, list[Attempt]](list)
-        for place, message in originals.items():
+        for place, delay_places in trace_delays(originals.values()).items():
+            message = originals[place]
             runs = list_valid_runs(message, outcomes[message.task_id])
             open_runs = self.open_runs.get(message.task_id, ())
             attempt = describe_attempt(message, runs, open_runs, copy_by_place.get(place), self.observation)
-            attempts[message.task_id].append(attempt)
-        return {task_id: group_attempts(items) for task_id, items in attempts.items()}
+            attempts[message.task_id].append(replace(attempt, delay_places=delay_places))
+        return {
+            task_id: list(map(self._explain, group_attempts(items))) for task_id, items in attempts.items()
+        }
+
+    def _explain(self, task: Task) -> Task:
+        may_be_delayed = task.reason == "no_successor" and self.has_hidden_delay_queues
+        return replace(task, reason="delay_hidden") if may_be_delayed else task
 
     @cached_property
     def open_runs(self) -> dict[str, list[OpenRun]]:

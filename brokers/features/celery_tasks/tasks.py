@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 from typing import Final, Literal, NamedTuple, get_args
 
 from brokers.adapters.interfaces.retained import UNREPORTED_OUTCOME
-from brokers.features.celery_tasks.messages import Place, TaskMessage
+from brokers.features.celery_tasks.messages import MAX_CLOCK_SKEW_S, Place, TaskMessage, is_native_delay_queue
 from brokers.features.celery_tasks.outcomes import Outcome, RunReason
 from brokers.features.celery_tasks.runs import Run, Tracker
 
@@ -31,7 +31,9 @@ TASK_STATES: Final[tuple[TaskState, ...]] = get_args(TaskState)
 ENDED_STATES: Final[tuple[TaskState, ...]] = ("succeeded", "failed", "expired", "revoked", "lost")
 AttemptState = TaskState | Literal["retried", "replaced"]
 Reason = (
-    RunReason | Literal["not_followed", "behind", "no_events", "not_reported", "no_successor", "by_broker"]
+    RunReason
+    | Literal["not_followed", "behind", "no_events", "not_reported", "no_successor", "by_broker"]
+    | Literal["delay_hidden", "delay_left"]
 )
 """Explains a state. See also ``RunReason``.
 
@@ -41,6 +43,8 @@ Reason = (
 - ``not_reported``: like ``no_events``, and RabbitMQ does not report whether the message was delivered.
 - ``no_successor``: it was retried, but no readable queue has the next attempt.
 - ``by_broker``: the state follows from the reason why the message left its queue.
+- ``delay_hidden``: like ``no_successor``, and the next attempt may be in a delay queue that cannot be read.
+- ``delay_left``: it has left a delay queue, and no readable queue has it.
 """
 Resolution = Literal["open", "retried", "dismissed"]
 
@@ -104,6 +108,8 @@ class Attempt:
     worker: str = ""
     started_at: float | None = None
     copy: Copy | None = None
+    delay_places: Sequence[Place] = ()
+    """Earlier places of the message in the delay queues, to which a link or a selection may still refer."""
 
     @property
     def outcome(self) -> Outcome | None:
@@ -111,7 +117,8 @@ class Attempt:
         return self.runs[-1] if self.runs and self.state not in ("scheduled", "waiting", "running") else None
 
     def includes(self, place: Place) -> bool:
-        return place == self.message.place or (self.copy is not None and place == self.copy.place)
+        is_copy = self.copy is not None and place == self.copy.place
+        return is_copy or place == self.message.place or place in self.delay_places
 
 
 @dataclass(frozen=True, slots=True)
@@ -171,6 +178,8 @@ def describe_attempt(
 ) -> Attempt:
     """Return the state of one message. ``runs`` are its valid runs, and ``open_runs`` those with its ID."""
     attempt = Attempt(message, "unknown", runs=runs, copy=copy)
+    if is_native_delay_queue(message.queue):
+        return _describe_delayed(attempt)
     last = runs[-1] if runs else None
     is_requeued = message.is_in_queue and last is not None and _is_requeued(message, last)
     holder = _find_holder(message, last, open_runs) if observation.read_until is not None else None
@@ -197,6 +206,34 @@ def describe_attempt(
     if broker_state == UNREPORTED_OUTCOME and observation.silence_reason == "no_events":
         return replace(attempt, reason="not_reported")
     return replace(attempt, reason=observation.silence_reason)
+
+
+def _describe_delayed(attempt: Attempt) -> Attempt:
+    """Return the state of a message in a delay queue, which no worker consumes, and where expiry is no failure."""
+    broker_state = attempt.message.broker_state
+    if attempt.message.is_in_queue or broker_state == "dying":
+        return replace(attempt, state="scheduled")
+    if broker_state != "expired" and broker_state in _STATES_BY_BROKER:
+        return replace(attempt, state=_STATES_BY_BROKER[broker_state], reason="by_broker")
+    return replace(attempt, reason="delay_left")
+
+
+def trace_delays(messages: Iterable[TaskMessage]) -> dict[Place, list[Place]]:
+    """Return the place of each attempt, with the places of the same message in earlier delay queues."""
+    places: dict[Place, list[Place]] = {}
+    latest: dict[object, TaskMessage] = {}
+    # A message only moves on from a delay queue, so its last place comes first.
+    for message in sorted(
+        messages, key=lambda item: (is_native_delay_queue(item.queue), -(item.row["at"] or 0))
+    ):
+        identity = message.task_id, message.retries, message.digest, message.task.eta
+        later = latest.setdefault(identity, message)
+        has_moved = later.queue != message.queue and is_native_delay_queue(message.queue)
+        if has_moved and (later.row["at"] or 0) >= (message.row["at"] or 0) - MAX_CLOCK_SKEW_S:
+            places[later.place].append(message.place)
+        else:
+            places[message.place] = []
+    return places
 
 
 def _is_requeued(message: TaskMessage, last: Outcome) -> bool:

@@ -5,9 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from bisect import bisect_left
 from collections import Counter
-from collections.abc import Iterable, Sequence
-from concurrent.futures import ThreadPoolExecutor
-from contextvars import copy_context
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from hashlib import blake2b
 from typing import Any, Final, Generic, NamedTuple, TypeVar
@@ -23,6 +21,7 @@ from brokers.domain.stream_gaps import describe_gaps
 from brokers.domain.types import QueueKey
 from brokers.framework.operations.search_gaps import describe_search_gaps
 from brokers.system import clock
+from brokers.system.threads import map_concurrently
 from brokers.text.naming import queue_name
 
 T = TypeVar("T")
@@ -134,6 +133,18 @@ def _queue_id(key: QueueKey) -> int:
     return int.from_bytes(blake2b(repr(key).encode(), digest_size=6).digest())
 
 
+def _index_rows(key: QueueKey, page: ScanPage, at_ms: int) -> dict[Hit, Message]:
+    """Return the rows of a page by their hits, none of which is later than ``at_ms``."""
+    queue_id = _queue_id(key)
+    rows = {}
+    for row in page.messages:
+        # The position decides within a queue, even if a time is missing or a clock was set back.
+        if row["at"] is not None:
+            at_ms = min(at_ms, round(1000 * row["at"]))
+        rows[Hit(at_ms, queue_id, row["position"])] = row
+    return rows
+
+
 def _is_unfinished(page: ScanPage | ClusterError) -> bool:
     return isinstance(page, ScanPage) and page.resume_at is not None
 
@@ -158,6 +169,14 @@ class MergedScan(ABC, Generic[T]):
     @abstractmethod
     def accept(self, key: QueueKey, messages: dict[Hit, Message]) -> dict[Hit, T]:
         """Return the matches among the ``messages`` that are new enough for the page. Raises ``ClusterError``."""
+
+    def choose_batch(self, keys: Sequence[QueueKey]) -> Sequence[QueueKey]:
+        """Return the first of the remaining ``keys``, which are scanned before any of them is merged."""
+        return keys[: self._concurrency]
+
+    def accept_newest(self, candidates: Mapping[QueueKey, dict[Hit, Message]]) -> dict[Hit, T]:
+        """Return any matches in a batch in advance. ``accept`` gets neither them nor the rows they displace."""
+        return {}
 
     def name_queue(self, key: QueueKey) -> str:
         return queue_name(*key)
@@ -196,10 +215,9 @@ class MergedScan(ABC, Generic[T]):
         while index < len(queues):
             key = queues[index]
             if key not in pages:
-                count = 1 if merge.resume_at is not None or merge.is_sequential else self._concurrency
-                pages |= self._scan_queues(queues[index : index + count])
-            matches = self.matches | self._merge_page(key, pages.pop(key), progress)
-            self.matches = {hit: matches[hit] for hit in merge.hits if hit in matches}
+                is_single = merge.resume_at is not None or merge.is_sequential
+                pages |= self._scan_queues([key] if is_single else self.choose_batch(queues[index:]))
+            self._merge_page(key, pages.pop(key), progress)
             if merge.resume_at is None:
                 index += 1
             if clock.monotonic() >= deadline and (merge.resume_at is not None or not pages):
@@ -219,11 +237,15 @@ class MergedScan(ABC, Generic[T]):
 
     def _scan_queues(self, keys: Sequence[QueueKey]) -> dict[QueueKey, ScanPage | ClusterError]:
         """Search the next part of each queue concurrently."""
-        if len(keys) == 1:
-            return {keys[0]: self._scan_queue(keys[0])}
-        with ThreadPoolExecutor(len(keys), "search") as pool:
-            scans = {key: pool.submit(copy_context().run, self._scan_queue, key) for key in keys}
-        return {key: scan.result() for key, scan in scans.items()}
+        pages = dict(zip(keys, map_concurrently(self._scan_queue, keys, self._concurrency), strict=True))
+        if len(keys) > 1:
+            candidates = {
+                key: self._select_candidates(_index_rows(key, page, self._find_start_ms(key)))
+                for key, page in pages.items()
+                if isinstance(page, ScanPage)
+            }
+            self._add_matches(self.accept_newest(candidates))
+        return pages
 
     def _scan_queue(self, key: QueueKey) -> ScanPage | ClusterError:
         bookmark = self._merge.find_bookmark(key)
@@ -234,39 +256,48 @@ class MergedScan(ABC, Generic[T]):
         except ClusterError as error:
             return error
 
-    def _merge_page(self, key: QueueKey, page: ScanPage | ClusterError, progress: Progress) -> dict[Hit, T]:
-        """Add the next part of a queue, and return its matches. ``Merge.resume_at`` becomes None at its end."""
+    def _merge_page(self, key: QueueKey, page: ScanPage | ClusterError, progress: Progress) -> None:
+        """Add the next part of a queue. ``Merge.resume_at`` becomes None at its end."""
         merge = self._merge
         if merge.queue != key or merge.resume_at is None:
             merge.queue = key
-            merge.at_ms = (merge.find_bookmark(key) or NEWEST).at_ms
+            merge.at_ms = self._find_start_ms(key)
         if isinstance(page, ClusterError):
-            return self._skip_queue(key, page, progress)
-        queue_id = _queue_id(key)
-        messages = {}
-        hit = NEWEST
-        for row in page.messages:
-            # The position decides within a queue, even if a time is missing or a clock was set back.
-            if row["at"] is not None:
-                merge.at_ms = min(merge.at_ms, round(1000 * row["at"]))
-            hit = Hit(merge.at_ms, queue_id, row["position"])
-            if hit < merge.below and not self._is_too_old(hit):
-                messages[hit] = row
+            self._skip_queue(key, page, progress)
+            return
+        rows = _index_rows(key, page, merge.at_ms)
+        last = next(reversed(rows), NEWEST)
+        merge.at_ms = min(merge.at_ms, last.at_ms)
         try:
-            matches = self.accept(key, messages)
+            self._add_matches(self.accept(key, self._select_candidates(rows)))
         except ClusterError as error:
-            return self._skip_queue(key, error, progress)
+            self._skip_queue(key, error, progress)
+            return
         progress.add(page, self.name_queue(key))
-        merge.hits = tuple(sorted({*merge.hits, *matches}, reverse=True)[: self._page_size + 1])
-        merge.resume_at = None if self._is_too_old(hit) else page.resume_at
-        return matches
+        merge.resume_at = None if self._is_too_old(last) else page.resume_at
 
-    def _skip_queue(self, key: QueueKey, error: ClusterError, progress: Progress) -> dict[Hit, T]:
+    def _find_start_ms(self, key: QueueKey) -> int:
+        return (self._merge.find_bookmark(key) or NEWEST).at_ms
+
+    def _select_candidates(self, rows: dict[Hit, Message]) -> dict[Hit, Message]:
+        merge = self._merge
+        return {
+            hit: row
+            for hit, row in rows.items()
+            if hit < merge.below and not self._is_too_old(hit) and hit not in merge.hits
+        }
+
+    def _add_matches(self, added: dict[Hit, T]) -> None:
+        merge = self._merge
+        merge.hits = tuple(sorted({*merge.hits, *added}, reverse=True)[: self._page_size + 1])
+        matches = self.matches | added
+        self.matches = {hit: matches[hit] for hit in merge.hits if hit in matches}
+
+    def _skip_queue(self, key: QueueKey, error: ClusterError, progress: Progress) -> None:
         progress.warn(
             _("%(queue)s was not searched: %(error)s") % {"queue": self.name_queue(key), "error": error}
         )
         self._merge.resume_at = None
-        return {}
 
     def _is_too_old(self, hit: Hit) -> bool:
         return self.cutoff is not None and hit <= self.cutoff

@@ -22,20 +22,24 @@ from brokers.adapters.interfaces.messages import TASK_FAILURE_HEADER, Message
 from brokers.adapters.interfaces.retained import Timeline
 from brokers.domain.console_queues import FAILED_TASK_QUEUE_PREFIX, TASK_OUTCOME_STREAM
 from brokers.domain.errors import ClusterUnavailable
+from brokers.features.celery_tasks import bulk_selection
 from brokers.features.celery_tasks.checkpoint import Checkpoint
 from brokers.features.celery_tasks.events import Event
 from brokers.features.celery_tasks.failures import TaskFailure
 from brokers.features.celery_tasks.listing import Entry, TaskFilter, TaskList
+from brokers.features.celery_tasks.messages import Place
 from brokers.features.celery_tasks.outcomes import Outcome, RunState
 from brokers.features.celery_tasks.reader import TaskReader
 from brokers.features.celery_tasks.statistics import EventGap, TaskStatistics
-from brokers.features.celery_tasks.tasks import TASK_STATES, Task
+from brokers.features.celery_tasks.tasks import TASK_STATES, Task, TaskState
 from brokers.features.messages.merge import Progress
 from brokers.framework.live.page import Renderer
 from brokers.framework.ui.base import resolve_live_page
+from brokers.framework.ui.selection_query import selection_from_query
 from brokers.models import Cluster, MaskingRule, RoleLimit
 from mqconsole.accounts.models import ApiToken, User
 from mqconsole.audit.models import Event as AuditEvent
+from tests.console.fakes.browser import FakeBrowser, is_selected
 from tests.console.fakes.clients import connection, consumer
 from tests.console.fakes.cluster import FakeCluster, queue
 from tests.console.fakes.messages import message
@@ -211,6 +215,53 @@ def test_a_filter_lists_exactly_the_tasks_that_the_whole_list_shows_for_it(tasks
         )
 
 
+def test_a_task_in_a_delay_queue_is_listed_once(tasks: Tasks, login_as: LoginAs) -> None:
+    tasks.fake.put(queue("hello", type="quorum"))
+    tasks.run("retry", "retried")
+    for name, outcome in (("celery_delayed_8", "expired"), ("celery_delayed_7", "ready")):
+        tasks.fake.put(queue(name, messages=2))
+        tasks.send("retry", name, outcome, retries=1)
+        tasks.send("new", name, outcome)
+    tasks.send("due", "celery_delayed_7", "expired")
+    tasks.send("due", outcome="ready")
+    assert ids_of(list_all(tasks, TaskFilter())) == ["due", "new", "retry"]
+    assert ids_of(list_all(tasks, TaskFilter(state="scheduled"))) == ["new"]
+    assert ids_of(list_all(tasks, TaskFilter(state="retrying"))) == ["retry"]
+    assert ids_of(list_all(tasks, TaskFilter(state="expired", queue="celery_delayed_7"))) == []
+    reader = TaskReader(tasks.row, "/", list(tasks.fake.queues.values()))
+    moved = reader.get(Place("celery_delayed_8", 0))
+    assert [attempt.message.queue for attempt in moved.attempts] == ["hello", "celery_delayed_7"]
+    admin = login_as("admin")
+    assert admin.get(f"{TASKS}~2F/celery_delayed_8/0/").status_code == 200
+    assert "delay queues are not listed" not in admin.get(TASKS).text
+    RoleLimit.objects.create(role=Group.objects.get(name="operator"), queues="hello")
+    page = login_as("operator").get(TASKS)
+    assert [row["task"].id for row in page.context["rows"]] == ["due", "retry"]
+    assert "delay queues are not listed" in page.text
+    assert "may wait in a delay queue" in page.text
+
+
+@pytest.mark.parametrize("state", [None, "lost", "unknown"])
+def test_the_calls_for_a_list_grow_linearly_with_the_queues(
+    tasks: Tasks, monkeypatch: pytest.MonkeyPatch, state: TaskState | None
+) -> None:
+    names = [f"queue{number}" for number in range(30)]
+    for name in names:
+        tasks.fake.put(queue(name))
+        tasks.checkpoint.positions[name] = None
+        tasks.run(f"{name}-lost", "lost", name)
+        for number in range(3):
+            tasks.run(f"{name}-{number}", "succeeded", name)
+    tasks.save()
+    scan = Mock(wraps=FakeBrowser(tasks.fake).scan)
+    monkeypatch.setattr(FakeBrowser, "scan", scan)
+    reader = TaskReader(tasks.row, "/", list(tasks.fake.queues.values()))
+    task_list = TaskList(reader, TaskFilter(state=state), page_size=50)
+    task_list.advance(Progress(), deadline=float("inf"))
+    assert len(task_list.read_page()) == {None: 50, "lost": 30, "unknown": 0}[state]
+    assert scan.call_count < 15 * len(names)
+
+
 def bearer(role: str) -> dict[str, str]:
     user = User.objects.get(username=f"the-{role}")
     return {"Authorization": f"Bearer {ApiToken.issue(user, 't', 'read', timezone.now() + timedelta(1))[1]}"}
@@ -337,6 +388,24 @@ def test_an_action_on_a_filter_selects_the_listed_failures(tasks: Tasks, operato
         f"/clusters/local/dead-letters/~2F/{FAILED_TASK_QUEUE_PREFIX}hello/messages/?{query}"
     )
     assert [row["task"].id for row in copies.context["rows"]] == ["a"]
+
+
+@pytest.mark.parametrize("max_positions", [0, 10])
+@pytest.mark.parametrize("name", ["Receipt", "*render_receipt", "shop.render_receipt"])
+def test_a_partial_name_selects_the_same_tasks_for_the_list_and_its_actions(
+    tasks: Tasks, operator: Client, monkeypatch: pytest.MonkeyPatch, name: str, max_positions: int
+) -> None:
+    monkeypatch.setattr(bulk_selection, "MAX_POSITIONS", max_positions)
+    tasks.run("chain", "failed")
+    copies = tasks.fake.messages().stored["/", f"{FAILED_TASK_QUEUE_PREFIX}hello"]
+    copies[0]["payload"] = '[[], {"task": "shop.render_receipt"}, {}]'
+    tasks.run("a", "failed", task="shop.render_receipt")
+    tasks.run("b", "failed", "orders")
+    page = operator.get(TASKS, {"state": "failed", "name": name})
+    assert [row["task"].id for row in page.context["rows"]] == ["a"]
+    query = operator.get(page.context["actions"][0]["url"])["Location"].partition("?")[2]
+    selection = selection_from_query(QueryDict(query))
+    assert [row["headers"]["id"] for row in copies if is_selected(selection, row)] == ["a"]
 
 
 def test_a_selection_in_two_queues_asks_for_the_queue(tasks: Tasks, operator: Client) -> None:

@@ -41,6 +41,12 @@ REASON_TEXTS: Final[Mapping[Reason, Label]] = {
         "No worker has reported this task, and RabbitMQ does not report deliveries."
     ),
     "no_successor": gettext_lazy("It was retried, but the next attempt is in no queue that you may read."),
+    "delay_hidden": gettext_lazy(
+        "It was retried. The next attempt may wait in a delay queue that cannot be shown."
+    ),
+    "delay_left": gettext_lazy(
+        "It has left its delay queue, and was not found in a queue that you may read."
+    ),
     "by_broker": gettext_lazy("This follows from the reason why the message left its queue."),
 }
 

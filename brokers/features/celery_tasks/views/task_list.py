@@ -19,8 +19,9 @@ from django.utils.translation import gettext_lazy
 
 from brokers.adapters.interfaces.browser import ID_CRITERIA, MessageSelection
 from brokers.domain.console_queues import FAILED_TASK_QUEUE_PREFIX
-from brokers.domain.errors import RequestRejected
+from brokers.domain.errors import ClusterError
 from brokers.domain.types import QueueKey
+from brokers.features.celery_tasks.bulk_selection import SELECTION_TIMEOUT_S, BulkSelector
 from brokers.features.celery_tasks.listing import (
     CRITERIA,
     FAILED_STATES,
@@ -268,7 +269,7 @@ class ChooseQueueView(ClusterView):
             selections = (
                 self._read_picks(action) if "picked" in request.GET else self._select_all(action, vhost)
             )
-        except (ValueError, RequestRejected) as error:
+        except (ValueError, ClusterError) as error:
             return self.dialog(
                 "celery_tasks/list/_choose_queue.html", context | {"error_message": str(error)}, 409
             )
@@ -301,9 +302,14 @@ class ChooseQueueView(ClusterView):
             return {}
         reader = open_reader(self.cluster, vhost)
         if action is REVOKE:
-            queues = [queue for queue in reader.task_queues if task_filter.queue in ("", queue)]
-            return dict.fromkeys(queues, task_filter.select_messages())
-        return {item.queue: task_filter.select_copies() for item in _list_failures(reader, task_filter.queue)}
+            sources = {queue: queue for queue in reader.attempt_queues if task_filter.queue in ("", queue)}
+        else:
+            sources = {
+                item.queue: item.failed_task_queue for item in _list_failures(reader, task_filter.queue)
+            }
+        selector = BulkSelector(reader, task_filter, clock.monotonic() + SELECTION_TIMEOUT_S)
+        selections = {queue: selector.select(source) for queue, source in sources.items()}
+        return {queue: selection for queue, selection in selections.items() if selection is not None}
 
 
 class FailedTasksRedirect(ClusterView):
