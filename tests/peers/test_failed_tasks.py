@@ -8,9 +8,11 @@ import re
 import subprocess
 import sys
 import textwrap
+import threading
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pika
 import pytest
@@ -183,6 +185,35 @@ def test_a_batch_that_is_read_again_keeps_one_copy(
     assert list_failed_ids(trial, "payroll") == ["once"]
     (summary,) = load_statistics(TaskSubscription.objects.get()).summarize("payroll")
     assert summary.failed == 1
+
+
+@pytest.mark.parametrize("trial", ["embedded"], indirect=True)
+def test_tasks_that_their_queue_drops_are_kept(trial: Trial, follow_until: Follow) -> None:
+    trial.declare("celery", max_length=2)
+    with trial.channel() as channel:
+        for task_id in ("pushed out", "x" * 300, "rejected", "waiting"):
+            properties = pika.BasicProperties(headers={"task": "work", "id": task_id})
+            channel.basic_publish("", "celery", b"[[], {}, {}]", properties)
+        method, _properties, _body = channel.basic_get("celery")
+        assert method is not None
+        channel.basic_reject(method.delivery_tag, requeue=False)
+        follow_until(lambda: list_failed_ids(trial, "celery") == ["pushed out", "rejected"])
+    assert list_states(trial, "pushed out") == ["lost"]
+    assert list_states(trial, "rejected") == ["failed"]
+    assert not load_calls(trial, "x" * 300)
+
+
+def test_a_batch_that_cannot_be_processed_is_a_gap(
+    trial: Trial, follow_until: Follow, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    forge(trial, "poison", "failed")
+    stop = Mock(spec=threading.Event)
+    stop.is_set = lambda: bool(load_statistics(TaskSubscription.objects.get()).gaps)
+    with monkeypatch.context() as patch:
+        patch.setattr(follower, "decode_events", Mock(side_effect=ValueError))
+        subscription = TaskSubscription.objects.get()
+        follower._follow(subscription, subscription.lease, stop)
+    follow_until(lambda: not TaskSubscription.objects.get().error)
 
 
 def test_a_deleted_stream_is_a_gap(trial: Trial, follow_until: Follow) -> None:

@@ -16,6 +16,8 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Final, Literal, NoReturn, TypeVar
 
+from msgspec import Raw
+
 from brokers.adapters.amqp.amqp10 import UnconvertibleMessage, describe_unconvertible
 from brokers.adapters.amqp.frames import FrameSocket, MessageTooLarge, MethodWithContent, ProtocolViolation
 from brokers.domain.errors import (
@@ -440,7 +442,7 @@ class AmqpClient:
         message_id: str | None = None,
     ) -> None:
         """Publish ``payload`` as a persistent JSON message. ``wait_for_confirms`` reports failures."""
-        body = json.dumps(payload).encode()
+        body = bytes(payload) if isinstance(payload, Raw) else json.dumps(payload).encode()
         properties = BasicProperties(
             content_type="application/json", headers=headers, delivery_mode=2, message_id=message_id
         )

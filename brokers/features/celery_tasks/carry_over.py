@@ -93,7 +93,7 @@ class CarryOver:
             if queue:
                 unkept_count = keep_failures(self._cluster, client, self._vhost, queue, outcomes)
                 self._statistics.record_unkept(queue, unkept_count)
-            publish_outcomes(client, outcomes)
+            publish_outcomes(client, self._vhost, outcomes)
         with transaction.atomic():
             for row in rows:  # 1.0.0 updates the row of a task that fails again.
                 FailedTask.objects.filter(pk=row.pk, failed=row.failed).delete()

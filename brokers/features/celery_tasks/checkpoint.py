@@ -9,6 +9,7 @@ import msgspec
 from msgspec import Struct, field
 
 from brokers.features.celery_tasks.runs import Tracker
+from brokers.features.celery_tasks.sweep import Sweep
 from brokers.models import TaskSubscription
 
 logger = logging.getLogger(__name__)
@@ -29,6 +30,8 @@ class Checkpoint(Struct, kw_only=True):
     """The known task queues, each with the position near which its workers last took messages."""
     requeued_ids: list[str] = []
     """The newest failed tasks that the broker may deliver again, so that their copies can become obsolete."""
+    sweeps: dict[str, Sweep] = {}
+    """By task queue. RabbitMQ does not record which messages it drops."""
     node_starts: dict[str, float | None] = {}
     """When each node of the broker started, or None if it was down, at ``nodes_checked_at``."""
     nodes_checked_at: float = 0.0

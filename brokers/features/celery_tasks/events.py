@@ -23,11 +23,13 @@ ROUTING_KEYS: Final = (
 """``task.sent`` is left out, because it tells less than the message, and would slow down publishers."""
 MAX_MESSAGE_BYTES: Final = 1 << 20
 MAX_EVENTS_PER_MESSAGE: Final = 1 << 14
+MAX_SHORT_STRING_BYTES: Final = 255
 MAX_NAME_CHARS: Final = 200
 MAX_EXCEPTION_CHARS: Final = 1100
 MAX_TRACEBACK_CHARS: Final = 16_000
 TRUNCATION_MARK: Final = "…"
 
+_SURROGATE: Final = re.compile(r"[\ud800-\udfff]")
 _EXCEPTION_TYPE: Final = re.compile(r"<?([A-Za-z_][\w.]{0,99})[(:]")
 _POOL_WRAPPER: Final = "ExceptionWithTraceback("
 """The prefork pool reports its own errors, such as a killed process, in this wrapper."""
@@ -46,7 +48,10 @@ class Event(Struct, frozen=True, kw_only=True):
     timestamp: Seconds | None = None
     """Unix time by the worker's clock."""
 
-    uuid: Annotated[str, Meta(max_length=255)] = ""
+    clock: Number | None = None
+    """The worker's logical clock, which orders its events."""
+
+    uuid: str = ""
     name: str | None = None
     args: object = None
     kwargs: object = None
@@ -57,6 +62,7 @@ class Event(Struct, frozen=True, kw_only=True):
     traceback: str | None = None
     expired: bool = False
     terminated: bool = False
+    requeue: bool = True
 
     freq: Seconds | None = None
     """The interval of a worker's heartbeats."""
@@ -89,8 +95,13 @@ def _convert(item: object) -> Event | None:
         event = msgspec.convert(item, Event)
     except (msgspec.ValidationError, UnicodeEncodeError):
         return None
-    is_task_event = event.type.startswith("task-") and bool(event.uuid) and event.uuid.isprintable()
+    is_task_event = event.type.startswith("task-") and is_short_string(event.uuid)
     return event if is_task_event or event.type.startswith("worker-") else None
+
+
+def is_short_string(text: str) -> bool:
+    """Return whether a nonempty text fits in an AMQP short string as UTF-8, as a task's ID must."""
+    return 0 < len(text.encode(errors="replace")) <= MAX_SHORT_STRING_BYTES and not _SURROGATE.search(text)
 
 
 def clean_name(text: str | None) -> str:

@@ -11,7 +11,7 @@ import secrets
 import threading
 import time
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from contextlib import AbstractContextManager, closing
 from datetime import timedelta
 from typing import Final
@@ -22,14 +22,17 @@ from django.db import DatabaseError, connection, transaction
 from brokers.adapters.amqp.client import AmqpClient
 from brokers.domain.console_queues import TASK_EVENT_STREAM
 from brokers.domain.errors import ClusterError, TemporarilyUnavailable
+from brokers.domain.types import Queue
 from brokers.features.celery_tasks.carry_over import CarryOver
 from brokers.features.celery_tasks.checkpoint import Checkpoint
 from brokers.features.celery_tasks.events import MAX_EVENTS_PER_MESSAGE, decode_events
 from brokers.features.celery_tasks.failures import keep_failures, withdraw_failures
 from brokers.features.celery_tasks.matching import Change, Join, MessageMatcher
+from brokers.features.celery_tasks.messages import can_hold_tasks, reveals_tasks
 from brokers.features.celery_tasks.outcomes import Outcome, publish_outcomes
 from brokers.features.celery_tasks.runs import EndedRun
 from brokers.features.celery_tasks.statistics import GapCause, load_statistics
+from brokers.features.celery_tasks.sweep import Sweep
 from brokers.features.celery_tasks.topology import declare_streams, delete_streams
 from brokers.features.celery_tasks.workers import list_connection_ids, list_worker_connections
 from brokers.framework.db import leases
@@ -52,6 +55,8 @@ MAX_BATCH_RUNS: Final = 2000
 """Each page of a lookup costs time for all of its IDs, so larger batches are slower."""
 MAX_BATCH_EVENTS: Final = 50_000
 MAX_BATCH_BYTES: Final = 32 << 20
+MAX_BATCH_FAULTS: Final = 3
+"""A batch that raises this many unexpected exceptions is skipped, and reported as a gap."""
 MAX_REQUEUED_IDS: Final = 2000
 RESTART_TOLERANCE_S: Final = 5.0
 """A node's start time is computed from its uptime, which is a periodic statistic."""
@@ -84,22 +89,36 @@ def _serve(subscription: TaskSubscription, stop: threading.Event) -> None:
 def _follow(subscription: TaskSubscription, token: str, stop: threading.Event) -> None:
     rows = TaskSubscription.objects.filter(pk=subscription.pk)
     delay_s = 1.0
+    fault_count = 0
     while not stop.is_set():
         try:
             with closing(Follower(subscription, token)) as follower:
                 follower.connect()
                 while not stop.is_set():
-                    if not follower.process_batch():
+                    if not (
+                        follower.process_batch() if fault_count < MAX_BATCH_FAULTS else follower.skip_batch()
+                    ):
                         return
                     delay_s = 1.0
+                    fault_count = 0
                     follower.wait(stop)
+            continue
+        except (DatabaseError, TaskSubscription.DoesNotExist):
+            raise
         except ClusterError as error:
+            reason = str(error)
             if delay_s < MAX_RECONNECT_DELAY_S:
                 logger.warning("Cannot follow the %s, will retry: %s", subscription, error)
-            if not leases.renew(rows, LEASE_DURATION, token, error=str(error)):
-                return
-            stop.wait(delay_s)
-            delay_s = min(MAX_RECONNECT_DELAY_S, 2 * delay_s)
+        except (
+            Exception
+        ):  # The same events are read again, so one of them could stop the follower permanently.
+            reason = _("Processing the events has failed. See the collector's log.")
+            logger.exception("Cannot process the %s", subscription)
+            fault_count += 1
+        if not leases.renew(rows, LEASE_DURATION, token, error=reason):
+            return
+        stop.wait(delay_s)
+        delay_s = min(MAX_RECONNECT_DELAY_S, 2 * delay_s)
 
 
 class Follower:
@@ -126,6 +145,7 @@ class Follower:
         """The body of a message that the follower has appended to the stream, and has not read yet."""
         self._marked_at = 0.0
         self._is_idle = False
+        self._unacked_count = 0
 
     def connect(self) -> None:
         # This comes first, because a login to a deleted virtual host would count as a refused connection.
@@ -162,17 +182,17 @@ class Follower:
         now = time.time()
         # Silence means nothing while events are waiting.
         silent = [] if self._marker else checkpoint.tracker.list_silent_workers(self._marked_at)
+        restarted = [] if self._marker else checkpoint.tracker.list_restarted_workers(self._marked_at)
         has_new_worker = not known_workers >= checkpoint.tracker.workers.keys()
         has_new_silence = any(item.runs and not item.is_silent(self._inspected_until) for item in silent)
-        if (
-            has_new_worker
-            or has_new_silence
-            or not 0 <= now - checkpoint.nodes_checked_at < INSPECTION_INTERVAL_S
-        ):
+        is_due = not 0 <= now - checkpoint.nodes_checked_at < INSPECTION_INTERVAL_S
+        if has_new_worker or has_new_silence or is_due:
             self._inspect_broker()
             self._inspected_until = self._marked_at
-            open_ids = list_connection_ids(self._cluster, self._vhost) if silent else set()
+            open_ids = list_connection_ids(self._cluster, self._vhost) if silent or restarted else set()
             gaps = [(gap.start, gap.end) for gap in self._statistics.gaps]
+            for worker in restarted:
+                runs += checkpoint.tracker.confirm_restart(worker, open_ids, gaps)
             for worker in silent:
                 if open_ids.isdisjoint(worker.connections):
                     runs += checkpoint.tracker.remove_worker(worker, gaps, now)
@@ -183,6 +203,14 @@ class Follower:
             checkpoint.read_until = self._marked_at
             self._carry_over.move_batch(self._writer, checkpoint.positions)
             self._statistics.counted_until = self._marked_at
+        return self._save()
+
+    def skip_batch(self) -> bool:
+        """Like ``process_batch``, but record the events as a gap."""
+        for _message in self._read_messages():
+            pass
+        self._record_gap(self._checkpoint.read_until, "overflow")
+        self._checkpoint.tracker.doubt_open_runs()
         return self._save()
 
     @transaction.atomic
@@ -202,37 +230,45 @@ class Follower:
         return is_leased
 
     def _read_events(self) -> list[EndedRun]:
-        """Read up to a marker, which shows that no earlier event is still on its way, or up to the limits."""
-        if not self._marker:
-            self._append_marker()
         runs: list[EndedRun] = []
         event_count = 0
+        for offset, content_type, body in self._read_messages():
+            events, invalid_count = decode_events(content_type, body)
+            self._statistics.ignored_count += invalid_count
+            event_count += len(events) + invalid_count
+            now = time.time()
+            for key, event in enumerate(events, offset * MAX_EVENTS_PER_MESSAGE):
+                runs += self._checkpoint.tracker.process(event, key, now)
+            if len(runs) >= MAX_BATCH_RUNS or event_count >= MAX_BATCH_EVENTS:
+                break
+        self._is_idle = not event_count
+        return runs
+
+    def _read_messages(self) -> Iterator[tuple[int, str | None, bytes]]:
+        """Yield the offset, content type and body of each message, up to a marker or the limits of a batch.
+
+        The marker shows that no earlier event is still on its way.
+        """
+        if not self._marker:
+            self._append_marker()
         byte_count = 0
-        message_count = 0
-        while len(runs) < MAX_BATCH_RUNS and event_count < MAX_BATCH_EVENTS and byte_count < MAX_BATCH_BYTES:
+        for _message_number in range(MAX_BATCH_EVENTS):
             if (message := self._reader.next()) is None:
                 raise TemporarilyUnavailable(_("The stream %s delivers no messages.") % TASK_EVENT_STREAM)
             properties = message.properties
             offset = self._advance_offset((properties.headers or {}).get(_OFFSET_HEADER))
-            message_count += 1
-            if message_count % (PREFETCH // 4) == 0:
+            self._unacked_count += 1
+            if self._unacked_count >= PREFETCH // 4 or message.body == self._marker:
                 self._reader.ack_all()
+                self._unacked_count = 0
             if message.body == self._marker:
                 self._marker = b""
-                break
+                return
+            if message.exchange:  # Otherwise, it is the marker of an earlier follower.
+                yield offset, properties.content_type, message.body
             byte_count += len(message.body)
-            event_count += 1
-            if not message.exchange:  # The marker of an earlier follower
-                continue
-            events, invalid_count = decode_events(properties.content_type, message.body)
-            self._statistics.ignored_count += invalid_count
-            event_count += len(events)
-            now = time.time()
-            for key, event in enumerate(events, offset * MAX_EVENTS_PER_MESSAGE):
-                runs += self._checkpoint.tracker.process(event, key, now)
-        self._reader.ack_all()
-        self._is_idle = not event_count
-        return runs
+            if byte_count >= MAX_BATCH_BYTES:
+                return
 
     def _append_marker(self) -> None:
         self._marked_at = time.time()
@@ -274,11 +310,25 @@ class Follower:
             queues[row.worker] |= row.queues
         checkpoint.tracker.assign_connections(connections, now)
         self._queues_by_worker = dict(queues)
-        existing = {queue.name for queue in status.queues if queue.vhost == self._vhost}
+        existing = {
+            queue.name for queue in status.queues if queue.vhost == self._vhost and can_hold_tasks(queue)
+        }
         consumed = dict.fromkeys(name for names in queues.values() for name in names)
         checkpoint.positions = {
             name: position for name, position in (consumed | checkpoint.positions).items() if name in existing
         }
+        if self._cluster.histories() is None:
+            self._observe_losses(status.queues, now, has_gap=has_failed)
+
+    def _observe_losses(self, queues: Iterable[Queue], now: float, *, has_gap: bool) -> None:
+        checkpoint = self._checkpoint
+        sweeps = {}
+        for queue in queues:
+            if queue.vhost == self._vhost and (queue.name in checkpoint.positions or reveals_tasks(queue)):
+                sweep = checkpoint.sweeps.get(queue.name) or Sweep(since=self._statistics.started_at or now)
+                sweep.observe(queue, now, has_gap=has_gap)
+                sweeps[queue.name] = sweep
+        checkpoint.sweeps = sweeps
 
     def _declare_streams(self) -> bool:
         """Call ``declare_streams``, unless the virtual host is no longer followed."""
@@ -300,11 +350,13 @@ class Follower:
         join.queues_by_worker = self._queues_by_worker
         join.revisable_ids.update(self._checkpoint.requeued_ids)
         self._matcher.match(runs, join, self._checkpoint.positions)
+        # The rules about lost messages report the tasks that a queue drops, so the statistics omit them.
+        counted = [self._attribute(outcome) for outcome in (*join.repeated, *join.list_added())]
+        for queue, sweep in self._checkpoint.sweeps.items():
+            self._matcher.add_drops(join, sweep.read_page(self._cluster.browser(), self._vhost, queue))
         self._update_copies(join.list_changes())
-        added = join.list_added()
-        publish_outcomes(self._writer, added)
+        publish_outcomes(self._writer, self._vhost, join.list_added())
         self._statistics.ignored_count += join.ignored_count
-        counted = [self._attribute(outcome) for outcome in (*join.repeated, *added)]
         retries = {run.outcome.run: run.retries or 0 for run in runs}
         self._statistics.add(counted, self._marked_at, retries)
 

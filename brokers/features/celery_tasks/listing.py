@@ -415,7 +415,11 @@ class TaskList(MergedScan[Entry]):
         return {place: task for place in places if (task := self._tasks[place]) is not None}
 
     def _join_outcomes(self, rows: dict[Hit, Message]) -> dict[Hit, Entry]:
-        outcomes = {hit: outcome for hit, row in rows.items() if (outcome := decode_outcome(row)) is not None}
+        outcomes = {
+            hit: outcome
+            for hit, row in rows.items()
+            if (outcome := decode_outcome(self._reader.vhost, row)) is not None
+        }
         tasks = self._find_tasks(
             [Place(item.queue, item.position) for item in outcomes.values() if item.queue]
         )

@@ -13,7 +13,7 @@ from msgspec import structs
 
 from brokers.adapters.interfaces.browser import MessageSelection
 from brokers.adapters.interfaces.cluster import Cluster
-from brokers.adapters.interfaces.retained import UNREPORTED_OUTCOME, HistoryNotEnabled
+from brokers.adapters.interfaces.retained import HistoryNotEnabled
 from brokers.domain.errors import ClusterError, NotFound
 from brokers.features.celery_tasks.messages import (
     IDENTITY_BYTES,
@@ -26,6 +26,7 @@ from brokers.features.celery_tasks.messages import (
 )
 from brokers.features.celery_tasks.outcomes import Outcome, find_outcomes, list_valid_runs
 from brokers.features.celery_tasks.runs import EndedRun, Tracker
+from brokers.features.celery_tasks.sweep import describe_drops
 from brokers.framework.db.leases import MAX_CLOCK_SKEW
 from brokers.system import clock
 
@@ -55,7 +56,9 @@ class Change(NamedTuple):
 
     @property
     def can_run_again(self) -> bool:
-        """True if the broker may deliver the message again, or has done so, although the run has failed."""
+        """True if the broker may deliver the message again, or has done so, although the run has ended badly."""
+        if not self.after.is_final and self.message.delivery_times is None:
+            return True
         return self.message.is_in_queue or self.message.was_redelivered_after(self.after.started_at)
 
     @property
@@ -97,7 +100,7 @@ class Join:
 
     def list_candidates(self, run: EndedRun) -> list[TaskMessage]:
         messages = self.messages.get(run.outcome.task_id, {}).values()
-        return [message for message in messages if message.matches(run.retries, run.digest)]
+        return [message for message in messages if message.matches(run.outcome.name, run.retries, run.digest)]
 
     def needs_stored(self, run: EndedRun) -> bool:
         """Return whether the trace and earlier outcomes can matter. Readers skip any other invalid outcome."""
@@ -111,27 +114,38 @@ class Join:
     def assign(self, run: EndedRun) -> bool:
         """Return False if none of the messages can have had this run."""
         task_id = run.outcome.task_id
-        earlier = [*self.stored.get(task_id, ()), *self.added.get(task_id, ())]
+        earlier = self._index_outcomes(task_id)
         candidates = [message for message in self.list_candidates(run) if message.may_have_been_delivered]
         own = {
-            (outcome.queue, outcome.position): outcome
-            for outcome in earlier
-            if outcome.run == run.outcome.run
+            place: item for place, items in earlier.items() for item in items if item.run == run.outcome.run
         }
         if len(candidates) > 1:
             candidates = [message for message in candidates if message.place in own] or candidates
-            candidates.sort(key=lambda message: self._rank(message, run.outcome, earlier))
+            candidates.sort(key=lambda message: self._rank(message, run, has_run=message.place in earlier))
         for message in candidates:
             outcome = _locate(run, message)
+            others = earlier.get(message.place, [])
             if (previous := own.get(message.place)) is not None and _is_repetition(previous, outcome):
                 if previous not in self.added.get(task_id, ()):
                     self.repeated.append(outcome)
-            elif not self._is_only_interrupted(message, outcome):
-                if outcome not in list_valid_runs(message, [*earlier, outcome]):
+            elif not self._is_only_interrupted(message, outcome, others):
+                if outcome not in list_valid_runs(message, [*others, outcome]):
                     continue
                 self.added[task_id].append(outcome)
             return True
         return False
+
+    def add_drop(self, outcome: Outcome) -> None:
+        """Add the outcome of a message that its queue has dropped, unless it has one."""
+        others = self._index_outcomes(outcome.task_id).get(Place(outcome.queue, outcome.position), ())
+        if not any(other.is_final or other.needs_operator for other in others):
+            self.added[outcome.task_id].append(outcome)
+
+    def _index_outcomes(self, task_id: str) -> dict[Place, list[Outcome]]:
+        by_place: dict[Place, list[Outcome]] = {}
+        for outcome in (*self.stored.get(task_id, ()), *self.added.get(task_id, ())):
+            by_place.setdefault(Place(outcome.queue, outcome.position), []).append(outcome)
+        return by_place
 
     def give_up(self, run: EndedRun) -> None:
         """Store a run without a message, unless it only repeats the end of a delivery or never started."""
@@ -142,24 +156,31 @@ class Join:
         elif outcome.is_final or outcome.started_at is not None:
             self.added[outcome.task_id].append(outcome)
 
-    def _rank(self, message: TaskMessage, outcome: Outcome, earlier: Sequence[Outcome]) -> tuple[object, ...]:
-        """Sort the messages of calls that events cannot tell apart, the most likely first."""
+    def _rank(self, message: TaskMessage, run: EndedRun, *, has_run: bool) -> tuple[object, ...]:
+        """Sort the messages that a run can have had, the most likely first."""
+        outcome = run.outcome
+        is_inexact = run.digest is not None and message.digest != run.digest
         is_elsewhere = message.queue not in self.queues_by_worker.get(outcome.worker, (message.queue,))
-        has_run = any((other.queue, other.position) == message.place for other in earlier)
         reported_at = outcome.received_at or outcome.ended_at or 0
         distance_s = min((abs(at - reported_at) for at in message.delivery_times or ()), default=0)
-        return has_run, is_elsewhere, round(distance_s), message.place
+        return is_inexact, has_run, is_elsewhere, round(distance_s), message.place
 
-    def _is_only_interrupted(self, message: TaskMessage, outcome: Outcome) -> bool:
+    def _is_only_interrupted(self, message: TaskMessage, outcome: Outcome, others: Sequence[Outcome]) -> bool:
         """Return whether the task outlives a run without a final event, as with ``acks_late`` or after a retry."""
         if outcome.is_final or outcome.reason == "shared_id":
             return False
         if any(other.can_continue(message) for other in self.messages[message.task_id].values()):
             return True
-        if message.broker_state == UNREPORTED_OUTCOME:
-            return outcome.started_at is None or outcome.task_id in self.held_ids
-        is_redelivered = message.was_redelivered_after(outcome.started_at or outcome.received_at)
-        return is_redelivered or message.broker_state not in ("acked", "unknown")
+        has_started = outcome.started_at is not None
+        has_later_run = outcome.task_id in self.held_ids or any(other.run > outcome.run for other in others)
+        if message.delivery_times is None:
+            return has_later_run or not has_started
+        if message.broker_state not in ("acked", "unknown"):
+            return True
+        # The clocks of the worker and the broker differ, so only another run shows who had the last delivery.
+        if len(message.delivery_times) > 1:
+            return has_later_run or not has_started
+        return has_later_run and not has_started
 
     def list_added(self) -> list[Outcome]:
         """Return the new outcomes in the order in which they have ended, keeping the order within each task."""
@@ -300,6 +321,18 @@ class MessageMatcher:
         self._read_traces(
             join, [message for task_id in task_ids for message in join.messages[task_id].values()]
         )
+        self._read_stored(join, task_ids)
+        return [run for run in runs if not join.assign(run)]
+
+    def add_drops(self, join: Join, messages: Sequence[TaskMessage]) -> None:
+        """Add the outcomes of ``messages``, which their queues have dropped. Raises ``ClusterError``."""
+        outcomes = describe_drops(messages)
+        join.add_messages(messages)
+        self._read_stored(join, {outcome.task_id for outcome in outcomes})
+        for outcome in outcomes:
+            join.add_drop(outcome)
+
+    def _read_stored(self, join: Join, task_ids: Collection[str]) -> None:
         if unread := {
             task_id for task_id in task_ids if join.messages[task_id] and task_id not in join.stored
         }:
@@ -309,7 +342,6 @@ class MessageMatcher:
             since = max(0, min(arrivals) - MAX_CLOCK_SKEW.total_seconds())
             stored = find_outcomes(self._cluster.browser(), self._vhost, unread, since or None)
             join.stored |= {task_id: stored.get(task_id, []) for task_id in unread}
-        return [run for run in runs if not join.assign(run)]
 
     def _read_traces(self, join: Join, messages: Sequence[TaskMessage]) -> None:
         browser = self._cluster.browser()

@@ -15,6 +15,7 @@ from brokers.adapters.interfaces.messages import CeleryTask, Message, parse_task
 from brokers.adapters.interfaces.retained import UNREPORTED_OUTCOME, UNSETTLED_STATES, outcome_of
 from brokers.domain.console_queues import find_failed_task_source, is_console_queue
 from brokers.domain.types import Queue, QueueKey
+from brokers.features.celery_tasks.events import clean_name, is_short_string
 from brokers.system import clock
 
 PAGE_SIZE: Final = 1000
@@ -74,11 +75,16 @@ class TaskMessage:
     def retries(self) -> int:
         return self.task.retries or 0
 
+    @property
+    def has_valid_id(self) -> bool:
+        return is_short_string(self.task_id)
+
     @cached_property
     def digest(self) -> int | None:
+        """None for protocol 1, whose texts the worker formats. A worker reports a missing header as empty."""
         headers = self.row["headers"]
         name = headers.get("shadow") or headers.get("task")
-        return digest_call(name, headers.get("argsrepr"), headers.get("kwargsrepr"))
+        return digest_call(name, headers.get("argsrepr", ""), headers.get("kwargsrepr", ""))
 
     @property
     def replacement_depth(self) -> int:
@@ -131,9 +137,14 @@ class TaskMessage:
         is_next = self.retries > earlier.retries or self.replacement_depth > earlier.replacement_depth
         return is_next and (self.row["at"] or 0) >= (earlier.row["at"] or 0) - MAX_CLOCK_SKEW_S
 
-    def matches(self, retries: int | None, digest: int | None) -> bool:
+    def matches(self, name: str, retries: int | None, digest: int | None) -> bool:
         """Return whether a ``task-received`` event with these values can describe this message."""
-        return retries in (None, self.retries) and (self.digest is None or digest in (None, self.digest))
+        if retries not in (None, self.retries):
+            return False
+        if digest is not None and self.digest is not None:
+            return digest == self.digest
+        shadow = self.row["headers"].get("shadow")
+        return name in ("", self.task.name, clean_name(shadow if isinstance(shadow, str) else None))
 
 
 def find_by_task_id(
@@ -153,7 +164,7 @@ def find_by_task_id(
     at ``deadline`` (``clock.monotonic``).
     """
     scan = partial(browser.scan_headers, names=_IDENTITY_HEADERS) if is_brief else browser.scan
-    ids = tuple(task_ids)
+    ids = tuple(filter(is_short_string, task_ids))
     for start in range(0, len(ids), MAX_IDS):
         part = replace(selection, ids=ids[start : start + MAX_IDS], id_field=selection.id_field or "task_id")
         resume_at = None
@@ -184,7 +195,8 @@ def is_native_delay_queue(name: str) -> bool:
 
 def can_hold_tasks(queue: Queue) -> bool:
     """Return whether workers could consume tasks from the queue, as opposed to control messages or copies."""
-    return queue.expects_consumers and not queue.is_helper and not is_console_queue(queue.name)
+    is_for_workers = queue.expects_consumers and not queue.is_helper and not is_console_queue(queue.name)
+    return is_for_workers and is_short_string(queue.name)  # Celery cannot use a name that is not UTF-8.
 
 
 def reveals_tasks(queue: Queue) -> bool:

@@ -6,6 +6,8 @@ from collections.abc import Collection, Iterable, Sequence
 from typing import Final, Literal
 
 import msgspec
+from django.conf import settings
+from django.utils.crypto import constant_time_compare, salted_hmac
 from msgspec import Struct
 
 from brokers.adapters.amqp.client import AmqpClient
@@ -18,16 +20,22 @@ from brokers.features.celery_tasks.messages import TaskMessage, find_by_task_id
 from brokers.text.translatable import gettext as _
 
 MAX_OUTCOME_BYTES: Final = 128 << 10
+_SIGNATURE_HEADER: Final = "signature"
+"""Any client that may use the default exchange can publish to the stream."""
 
 RunState = Literal["succeeded", "retried", "failed", "expired", "revoked", "lost", "unknown"]
-RunReason = Literal["", "gap", "no_final_event", "shutdown", "shared_id", "too_many"]
-"""Why the state of a run is unknown.
+RunReason = Literal[
+    "", "gap", "no_final_event", "shutdown", "killed_while_stopping", "shared_id", "too_many", "by_broker"
+]
+"""Explains the state of a run, which is unknown unless stated otherwise.
 
 - ``gap``: its worker has gone, but events may have been lost.
 - ``no_final_event``: it ended while its worker lived, as after ``Ignore``, or that event was lost.
-- ``shutdown``: its worker was stopped. It may still be finishing, or its version of Celery sends no events then.
+- ``shutdown``: its worker was stopped, and may still be finishing it.
+- ``killed_while_stopping``: it is lost, but a stopping worker reports the tasks that it finishes only as it exits.
 - ``shared_id``: its worker ran another task with the same ID at the same time, and their outcomes differ.
 - ``too_many``: the collector had to forget it.
+- ``by_broker``: the state follows from the reason why the message left its queue.
 """
 
 
@@ -91,7 +99,10 @@ def _can_follow(message: TaskMessage, earlier: Sequence[Outcome], outcome: Outco
         return True
     if (deliveries := message.delivery_times) is None:
         # RabbitMQ does not report deliveries, and its history lacks an operator's retries.
-        return outcome.started_at is not None
+        is_refused = outcome.state in ("failed", "expired", "revoked") and previous.is_final
+        return outcome.started_at is not None or (
+            is_refused and outcome.exception_type != "TimeLimitExceeded"
+        )
     if outcome.started_at is None and previous.is_final:  # Celery reports a hard time limit twice.
         return False
     if len(deliveries) <= len(earlier):
@@ -99,28 +110,41 @@ def _can_follow(message: TaskMessage, earlier: Sequence[Outcome], outcome: Outco
     return not previous.is_final or message.was_redelivered_after(previous.started_at)
 
 
-def publish_outcomes(client: AmqpClient, outcomes: Iterable[Outcome]) -> None:
+def encode_outcome(vhost: str, outcome: Outcome) -> tuple[dict[str, object], bytes]:
+    """Return the headers and the body of an outcome's message. The headers let the broker filter a list."""
+    body = msgspec.json.encode(outcome)
+    headers: dict[str, object] = {
+        "state": outcome.state,
+        "queue": outcome.queue,
+        "worker": outcome.worker,
+        _SIGNATURE_HEADER: _sign(vhost, body, settings.SECRET_KEY),
+    }
+    return headers, body
+
+
+def _sign(vhost: str, body: bytes, secret: str) -> str:
+    return salted_hmac(f"task-outcome {vhost!a}", body, secret, algorithm="sha256").hexdigest()[:32]
+
+
+def publish_outcomes(client: AmqpClient, vhost: str, outcomes: Iterable[Outcome]) -> None:
     """Append ``outcomes`` to the stream, and wait for the confirms. Raises ``ClusterError``."""
     for outcome in outcomes:
-        # The ID is indexed, and the other headers let the broker filter the list of tasks.
-        headers: dict[str, object] = {
-            "state": outcome.state,
-            "queue": outcome.queue,
-            "worker": outcome.worker,
-        }
-        client.publish_json("", TASK_OUTCOME_STREAM, msgspec.to_builtins(outcome), headers, outcome.task_id)
+        headers, body = encode_outcome(vhost, outcome)
+        client.publish_json("", TASK_OUTCOME_STREAM, msgspec.Raw(body), headers, outcome.task_id)
     if set(client.wait_for_confirms().values()) - {"confirmed"}:
         raise TemporarilyUnavailable(
             _("The stream %s did not accept the task outcomes.") % TASK_OUTCOME_STREAM
         )
 
 
-def decode_outcome(row: Message) -> Outcome | None:
+def decode_outcome(vhost: str, row: Message) -> Outcome | None:
     """Return the outcome in a message of the stream, or None if a client has published something else there."""
-    try:
-        return msgspec.json.decode(body_of(row), type=Outcome)
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    body = body_of(row)
+    signature = str(row["headers"].get(_SIGNATURE_HEADER)).encode(errors="replace")
+    secrets = (settings.SECRET_KEY, *settings.SECRET_KEY_FALLBACKS)
+    if not any(constant_time_compare(signature, _sign(vhost, body, secret)) for secret in secrets):
         return None
+    return msgspec.json.decode(body, type=Outcome)
 
 
 def find_outcomes(
@@ -136,7 +160,7 @@ def find_outcomes(
         for row in find_by_task_id(
             browser, (vhost, TASK_OUTCOME_STREAM), selection, task_ids, MAX_OUTCOME_BYTES
         ):
-            if (outcome := decode_outcome(row)) is not None:
+            if (outcome := decode_outcome(vhost, row)) is not None:
                 by_id.setdefault(outcome.task_id, []).append(outcome)
     except NotFound:  # The virtual host is not followed.
         return {}

@@ -12,8 +12,8 @@ from typing import Final, Literal, NamedTuple
 
 from brokers.adapters.interfaces.browser import MessageSelection
 from brokers.adapters.interfaces.cluster import Cluster as ClusterAdapter
-from brokers.domain.console_queues import FAILED_TASK_QUEUE_PREFIX, find_failed_task_source
-from brokers.domain.types import Queue, QueueKey
+from brokers.domain.console_queues import FAILED_TASK_QUEUE_PREFIX
+from brokers.domain.types import QueueKey
 from brokers.features.celery_tasks.failures import TaskFailure
 from brokers.features.celery_tasks.messages import IDENTITY_BYTES, PAGE_SIZE, TaskMessage, parse_messages
 from brokers.features.celery_tasks.reader import TaskReader, mask_outcome, mask_text

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from datetime import datetime
 from typing import Final, NamedTuple
@@ -23,14 +22,13 @@ MAX_SILENCE_S: Final = 300.0
 MISSED_HEARTBEATS: Final = 3
 GONE_WORKER_AGE_S: Final = 3600.0
 """How long a worker is listed after it has gone, and how long its late events find their runs."""
-SHUTDOWN_EVENTS_SINCE: Final = (5, 7)
-"""Earlier versions of Celery may not send the events of the tasks that finish during a warm shutdown."""
 
 _FINAL_STATES: Final[Mapping[str, RunState]] = {
     "task-succeeded": "succeeded",
     "task-failed": "failed",
     "task-retried": "retried",
     "task-revoked": "revoked",
+    "task-rejected": "failed",
     "task-cancelled": "lost",  # A cold shutdown has killed the task.
 }
 
@@ -60,15 +58,34 @@ class Run(Struct, array_like=True, omit_defaults=True):
     is_closed: bool = False
     """True if it was reported as lost or unknown. It is remembered in case its final event is only late."""
     rivals: list[Rival] = []
+    was_stopping: bool = False
 
     @property
     def is_running(self) -> bool:
         return self.start_key is not None and not self.is_closed
 
 
-class Heartbeat(Struct, frozen=True):
+class Heartbeat(Struct):
     key: int
+    clock: int | None
     active: int
+    surplus: int
+    """The runs that had started and not ended by their events, minus the tasks that the worker has counted."""
+
+    def correct(self, event: Event, change: int) -> None:
+        """Count the start or the end of a run, if the heartbeat has overtaken its buffered event."""
+        if self.clock is None or event.clock is None:
+            self.surplus += min(change, 0)
+        elif event.clock < self.clock:
+            self.surplus += change
+
+
+class Restart(Struct, frozen=True):
+    """The start of another process with the name and the process ID of a worker, as in a new container."""
+
+    key: int
+    at: float
+    former_connections: list[str]
 
 
 class Worker(Struct, kw_only=True):
@@ -83,6 +100,9 @@ class Worker(Struct, kw_only=True):
     heartbeat_interval_s: float | None = None
     heartbeat: Heartbeat | None = None
     heartbeat_at: float | None = None
+    silent_end_count: int = 0
+    """The number of running runs that have ended without an event. They are among those with that doubt."""
+    restart: Restart | None = None
     processed: int = 0
     first_processed: int | None = None
     """The value of ``processed`` when the collector first heard its heartbeat."""
@@ -107,11 +127,6 @@ class Worker(Struct, kw_only=True):
     def withholds_task_events(self) -> bool:
         """True if its heartbeats count tasks that it has not reported, as without the option ``-E``."""
         return not self.has_task_events and self.processed > (self.first_processed or 0)
-
-    @property
-    def reports_while_stopping(self) -> bool:
-        match = re.match(r"(\d{1,4})\.(\d{1,4})", self.version)
-        return match is not None and (int(match[1]), int(match[2])) >= SHUTDOWN_EVENTS_SINCE
 
 
 class EndedRun(NamedTuple):
@@ -139,17 +154,20 @@ class Tracker(Struct, kw_only=True):
             return _process_worker_event(worker, event, key, now)
         worker.has_task_events = True
         runs = worker.runs.setdefault(event.uuid, [])
+        running_count = _count_running(runs)
         ended = []
         if event.type == "task-received":
             runs.append(_receive(event, key))
         elif event.type == "task-started":
             _start(runs, event, key)
-        elif event.type == "task-rejected":
-            # The message tells the rest, because it is requeued, dead-lettered or dropped.
+        elif event.type == "task-rejected" and (event.requeue or not runs):
+            # It waits in its queue again, or its failure was reported before.
             if (run := _select_run(runs, event)) is not None and not run.is_closed:
                 runs.remove(run)
         elif event.type in _FINAL_STATES:
             ended = self._finish(worker, runs, event, key)
+        if worker.heartbeat is not None:
+            worker.heartbeat.correct(event, _count_running(runs) - running_count)
         if len(runs) > MAX_RUNS_PER_ID:
             ended += _close(worker, event.uuid, runs.pop(0), "too_many")
         if not runs:
@@ -178,7 +196,7 @@ class Tracker(Struct, kw_only=True):
             _describe(worker, event.uuid, run, state),
             ended_at=event.timestamp,
             runtime_s=event.runtime,
-            exception=read_exception(event),
+            exception="Reject()" if event.type == "task-rejected" else read_exception(event),
             traceback=read_traceback(event),
         )
         ended = EndedRun(outcome, run.retries, run.digest, run.is_closed)
@@ -222,10 +240,35 @@ class Tracker(Struct, kw_only=True):
     ) -> list[EndedRun]:
         """Record that a silent worker has no connection either. ``gaps`` are the ranges of Unix times with one."""
         left_at = worker.absent_since if worker.absent_since and worker.absent_since > worker.sent_at else now
-        if any(start < left_at and end >= worker.sent_at for start, end in gaps):
+        if _overlaps(gaps, worker.sent_at, left_at):
             _doubt(worker, "gap")
         worker.gone_at = now
         return _close_all(worker)
+
+    def list_restarted_workers(self, now: float) -> list[Worker]:
+        """Return the workers whose new process has had the time to connect."""
+        return [
+            worker
+            for worker in self.workers.values()
+            if worker.restart is not None and now - worker.restart.at > MIN_SILENCE_S
+        ]
+
+    def confirm_restart(
+        self, worker: Worker, open_connections: Collection[str], gaps: Collection[tuple[float, float]]
+    ) -> list[EndedRun]:
+        """End the runs of a worker's former process, unless that process still has a connection."""
+        if (restart := worker.restart) is None:
+            return []
+        if len({*worker.connections, *restart.former_connections}.intersection(open_connections)) > 1:
+            return []
+        worker.restart = None
+        worker.heartbeat = None
+        ended = []
+        for task_id, run in worker.list_runs():
+            if (run.start_key or run.key) < restart.key:
+                has_gap = _overlaps(gaps, run.started_at or 0, restart.at)
+                ended += _close(worker, task_id, run, run.doubt or ("gap" if has_gap else ""))
+        return ended
 
     def prune(self, now: float) -> list[EndedRun]:
         """Enforce the limits. Between two calls, the caller limits the number of events."""
@@ -245,6 +288,14 @@ class Tracker(Struct, kw_only=True):
             ended += _close(worker, task_id, run, "too_many")
             _forget(worker, task_id, run)
         return ended
+
+
+def _overlaps(gaps: Iterable[tuple[float, float]], since: float, until: float) -> bool:
+    return any(start < until and end >= since for start, end in gaps)
+
+
+def _count_running(runs: Iterable[Run]) -> int:
+    return sum(run.is_running for run in runs)
 
 
 def _receive(event: Event, key: int) -> Run:
@@ -308,19 +359,17 @@ def _settle_rivalry(ended: EndedRun, earlier: list[Rival], others: list[Run]) ->
 def _process_worker_event(worker: Worker, event: Event, key: int, now: float) -> list[EndedRun]:
     ended = []
     if event.type == "worker-online":
-        # In a container, a new process has the name and the process ID of its predecessor.
-        if event.processed == 0:
-            ended = _close_all(worker)
-        # After a reconnect, the broker has requeued the reserved tasks, and events may be missing.
-        _doubt(worker, "gap")
-        _forget_reserved(worker)
-        worker.connections = []
-        worker.heartbeat = None
-    elif event.type == "worker-heartbeat" and worker.heartbeat is not None:
+        ended = _come_online(worker, event, key, now)
+    elif event.type == "worker-offline":
+        for _task_id, run in worker.list_runs():
+            run.was_stopping = True
+    elif event.type == "worker-heartbeat" and worker.restart is None:
         # A worker buffers task events, so a heartbeat can overtake them. By the next one, they have arrived.
-        ended = _compare_with_heartbeat(worker, worker.heartbeat)
-    if event.type == "worker-heartbeat" and event.active is not None:
-        worker.heartbeat = Heartbeat(key, event.active)
+        if worker.heartbeat is not None:
+            ended = _compare_with_heartbeat(worker, worker.heartbeat)
+        if event.active is not None:
+            running_count = _count_running(run for _task_id, run in worker.list_runs())
+            worker.heartbeat = Heartbeat(key, event.clock, event.active, running_count - event.active)
     worker.is_stopping = event.type == "worker-offline"
     worker.heartbeat_at = now
     worker.heartbeat_interval_s = event.freq
@@ -331,21 +380,42 @@ def _process_worker_event(worker: Worker, event: Event, key: int, now: float) ->
     return ended
 
 
+def _come_online(worker: Worker, event: Event, key: int, now: float) -> list[EndedRun]:
+    ended = []
+    if event.processed == 0:
+        ended = _close_reserved(worker)
+        if _count_running(run for _task_id, run in worker.list_runs()):
+            worker.restart = Restart(key, now, worker.connections)
+    else:  # After a reconnect, the broker has requeued the reserved tasks, and events may be missing.
+        _doubt(worker, "gap")
+        _forget_reserved(worker)
+    worker.connections = []
+    worker.heartbeat = None
+    worker.silent_end_count = 0
+    return ended
+
+
 def _compare_with_heartbeat(worker: Worker, heartbeat: Heartbeat) -> list[EndedRun]:
-    """Find the runs that have ended without an event, because the worker has counted fewer active tasks."""
+    """Find the runs that have ended without an event.
+
+    Any run that was open when the surplus grew can be one. Those that are not end with an event in time.
+    """
     earlier = [
         (task_id, run)
         for task_id, run in worker.list_runs()
         if run.is_running and (run.start_key or 0) < heartbeat.key
     ]
-    if heartbeat.active == 0:
-        return [ended for task_id, run in earlier for ended in _close(worker, task_id, run, "no_final_event")]
     for _task_id, run in earlier:
-        if len(earlier) > heartbeat.active:
+        if heartbeat.surplus > worker.silent_end_count:
             run.doubt = "no_final_event"
-        elif len(earlier) == heartbeat.active and run.doubt == "gap":
+        elif heartbeat.surplus == 0:
             run.doubt = ""
-    return []
+    worker.silent_end_count = max(0, heartbeat.surplus)
+    suspects = [(task_id, run) for task_id, run in earlier if run.doubt == "no_final_event"]
+    if len(suspects) > worker.silent_end_count:
+        return []
+    worker.silent_end_count -= len(suspects)
+    return [ended for task_id, run in suspects for ended in _close(worker, task_id, run, "no_final_event")]
 
 
 def _doubt(worker: Worker, reason: RunReason) -> None:
@@ -355,24 +425,35 @@ def _doubt(worker: Worker, reason: RunReason) -> None:
 
 def _close_all(worker: Worker) -> list[EndedRun]:
     # Without its connection, nothing shows whether a stopping worker is still finishing its tasks.
-    if worker.is_stopping and not (worker.reports_while_stopping and worker.connections):
+    if worker.is_stopping and not worker.connections:
         _doubt(worker, "shutdown")
-    ended = []
+    worker.restart = None
+    worker.heartbeat = None
+    worker.silent_end_count = 0
+    ended = _close_reserved(worker)
     for task_id, run in worker.list_runs():
-        if run.start_key is None:
-            # The worker may have acknowledged it, and died before it sent the event. The message will tell.
-            run.start_key = run.key
         ended += _close(worker, task_id, run, run.doubt)
     return ended
 
 
-def _close(worker: Worker, task_id: str, run: Run, reason: RunReason) -> list[EndedRun]:
-    """End a run without a final event: as unknown if there is a ``reason`` for that, and otherwise as lost."""
+def _close_reserved(worker: Worker) -> list[EndedRun]:
+    """End the runs that have not started. A worker can acknowledge one, and die before it sends the event."""
+    ended = []
+    for task_id, run in worker.list_runs():
+        if run.start_key is None:
+            run.start_key = run.key
+            ended += _close(worker, task_id, run, run.doubt)
+    return ended
+
+
+def _close(worker: Worker, task_id: str, run: Run, doubt: RunReason) -> list[EndedRun]:
+    """End a run without a final event: as unknown if there is a ``doubt``, and otherwise as lost."""
     if not run.is_running:
         return []
     run.is_closed = True
-    outcome = structs.replace(_describe(worker, task_id, run, "unknown" if reason else "lost"), reason=reason)
-    return [EndedRun(outcome, run.retries, run.digest)]
+    outcome = _describe(worker, task_id, run, "unknown" if doubt else "lost")
+    reason = doubt or ("killed_while_stopping" if run.was_stopping else "")
+    return [EndedRun(structs.replace(outcome, reason=reason), run.retries, run.digest)]
 
 
 def _describe(worker: Worker, task_id: str, run: Run, state: RunState) -> Outcome:

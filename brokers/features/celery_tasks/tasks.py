@@ -32,7 +32,7 @@ ENDED_STATES: Final[tuple[TaskState, ...]] = ("succeeded", "failed", "expired", 
 AttemptState = TaskState | Literal["retried", "replaced"]
 Reason = (
     RunReason
-    | Literal["not_followed", "behind", "no_events", "not_reported", "no_successor", "by_broker"]
+    | Literal["not_followed", "behind", "no_events", "not_reported", "no_successor"]
     | Literal["delay_hidden", "delay_left"]
 )
 """Explains a state. See also ``RunReason``.
@@ -42,7 +42,6 @@ Reason = (
 - ``no_events``: no worker has reported it. It sends no events, they were lost, or they were not followed then.
 - ``not_reported``: like ``no_events``, and RabbitMQ does not report whether the message was delivered.
 - ``no_successor``: it was retried, but no readable queue has the next attempt.
-- ``by_broker``: the state follows from the reason why the message left its queue.
 - ``delay_hidden``: like ``no_successor``, and the next attempt may be in a delay queue that cannot be read.
 - ``delay_left``: it has left a delay queue, and no readable queue has it.
 """
@@ -251,7 +250,7 @@ def _find_holder(message: TaskMessage, last: Outcome | None, open_runs: Iterable
     matches = [
         holder
         for holder in open_runs
-        if message.matches(holder.run.retries, holder.run.digest)
+        if message.matches(holder.run.name, holder.run.retries, holder.run.digest)
         and (last is None or holder.run.key > last.run)
     ]
     return max(matches, key=lambda holder: holder.run.is_running, default=None)

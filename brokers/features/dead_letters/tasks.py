@@ -53,6 +53,8 @@ class RetryReview:
         if _may_belong_to_chord(row):
             self.counts["chord"] += 1
         match row["headers"].get(TASK_FAILURE_HEADER):
+            case {"state": "lost", "reason": "by_broker"}:
+                pass  # Its queue has dropped it, so it has not run.
             case {"state": "lost"}:
                 self.counts["lost"] += 1
             case {"state": "unknown"}:

@@ -21,6 +21,7 @@ from mqconsole.api.operations import PUBLIC_OPERATIONS
 from mqconsole.api.schema import openapi_schema
 from mqconsole.api.views import NodeDetail, QueueDetail
 from tests.console.alert_factories import create_node_down_alert
+from tests.console.celery_tasks.test_task_lists import Tasks
 from tests.console.fakes.cluster import FakeCluster, queue
 
 pytestmark = pytest.mark.slow
@@ -64,13 +65,16 @@ def test_request_schemas_derive_from_the_parameter_models(document: dict[str, An
     assert not validator.is_valid(internal_field)
 
 
-def test_get_responses_match_the_document(api: Client, row: Cluster, document: dict[str, Any]) -> None:
+def test_get_responses_match_the_document(
+    api: Client, row: Cluster, fake: FakeCluster, document: dict[str, Any]
+) -> None:
+    Tasks(row, fake).run("a", "failed")
     operation = api.post(f"{CLUSTER_URL}/operations", FAILOVER, "application/json").json()
     alert = create_node_down_alert(row)
     for path, methods in document["paths"].items():
         if "get" in methods:
             pk = alert.pk if "alerts" in path else operation["id"]
-            url = "/api/v1" + path.format(cluster="local", vhost="~2F", name="hello", pk=pk)
+            url = "/api/v1" + path.format(cluster="local", vhost="~2F", name="hello", pk=pk, position=0)
             response = api.get(url, {"queue": "%2F/hello"} if path.endswith("/messages") else {})
             assert response.status_code == 200, path
             validator_for(document, methods["get"]["responses"]["200"]).validate(response.json())

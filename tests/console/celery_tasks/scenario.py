@@ -34,6 +34,7 @@ class Scenario:
     """One virtual host. Each step takes a second, and each batch passes through the stored checkpoint."""
 
     has_traces: bool = True
+    skew_s: float = 0.0
     now: float = 1_800_000_000.0
     tracker: Tracker = field(default_factory=Tracker)
     rows: list[tuple[str, Message]] = field(default_factory=list)
@@ -72,7 +73,8 @@ class Scenario:
         self.change(row, "unacked")
 
     def emit(self, event_type: str, worker: str = WORKER, **fields: Any) -> None:
-        event = {"type": event_type, "hostname": worker, "pid": 1, "timestamp": self._tick(), **fields}
+        event = {"type": event_type, "hostname": worker, "pid": 1, "timestamp": self._tick() + self.skew_s}
+        event |= {"clock": int(self.now), **fields}
         (decoded,) = decode_events(JSON, json.dumps(event).encode()).events
         self.ended += self.tracker.process(decoded, int(self.now), self.now)
 

@@ -8,8 +8,10 @@ from dataclasses import replace
 
 import pytest
 
+from brokers.adapters.interfaces.messages import Message
 from brokers.features.celery_tasks import events, runs
 from brokers.features.celery_tasks.events import decode_events
+from brokers.features.celery_tasks.outcomes import MAX_OUTCOME_BYTES, Outcome, decode_outcome, encode_outcome
 from tests.console.celery_tasks.scenario import JSON, WORKER, Scenario
 
 OTHER = "celery@two"
@@ -184,10 +186,64 @@ def test_a_task_is_lost_with_its_worker_until_a_late_event_arrives(scenario: Sce
     assert not scenario.copies
 
 
-def test_a_new_process_with_the_same_name_and_pid_shows_the_loss(scenario: Scenario) -> None:
+@pytest.mark.parametrize(
+    ("open_connections", "expected"), [(["new"], "lost kept"), (["old", "new"], "running")]
+)
+def test_a_new_process_has_the_same_name_and_pid(
+    scenario: Scenario, open_connections: list[str], expected: str
+) -> None:
     scenario.start(scenario.publish("a"))
-    scenario.emit("worker-online", active=0, processed=0)
+    scenario.tracker.assign_connections({WORKER: ["old"]}, scenario.now)
+    scenario.emit("worker-online", active=0, processed=0, freq=2)
+    scenario.start(scenario.publish("b"))
+    scenario.beat(active=1)
+    scenario.beat(active=1)
+    scenario.tracker.assign_connections({WORKER: ["new"]}, scenario.now)
+    (worker,) = scenario.tracker.list_restarted_workers(scenario.now + 60)
+    scenario.ended += scenario.tracker.confirm_restart(worker, open_connections, [])
+    assert scenario.describe("a") == [expected]
+    assert scenario.describe("b") == ["running"]
+
+
+@pytest.mark.parametrize("skew_s", [-60, 60])
+def test_a_redelivered_task_is_lost_whatever_the_workers_clock(scenario: Scenario, skew_s: float) -> None:
+    scenario.skew_s = skew_s
+    row = scenario.publish("a")
+    scenario.receive(row, OTHER)
+    scenario.change(row, "ready")
+    scenario.remove_worker(OTHER)
+    scenario.start(row)
+    scenario.remove_worker()
     assert scenario.describe() == ["lost kept"]
+
+
+def test_a_rejected_task_is_kept_once(scenario: Scenario) -> None:
+    for task_id, types in (("a", ["rejected"]), ("b", ["failed", "rejected"])):
+        row = scenario.start(scenario.publish(task_id), acks_late=True)
+        scenario.change(row, "rejected")
+        for name in types:
+            scenario.emit(f"task-{name}", uuid=task_id, requeue=False)
+        assert scenario.describe(task_id) == ["failed kept"]
+    assert len(scenario.kept) == 2
+
+
+def test_an_unregistered_task_is_kept_again_after_a_retry_on_rabbitmq() -> None:
+    scenario = Scenario(has_traces=False)
+    scenario.publish("a")
+    for _ in range(2):
+        scenario.emit("task-failed", uuid="a", exception="NotRegistered('work')")
+        scenario.process_batch()
+    assert len(scenario.kept) == 2
+
+
+@pytest.mark.parametrize("name", ["work", "other"])
+def test_a_message_without_arguments_cannot_take_another_calls_failure(scenario: Scenario, name: str) -> None:
+    decoy = scenario.publish("a")
+    decoy["headers"] = {"task": name, "id": "a"}
+    scenario.change(decoy, "acked")
+    scenario.run(scenario.publish("a", "('secret',)", "payroll"), "failed")
+    scenario.process_batch()
+    assert [outcome.queue for outcome in scenario.outcomes] == ["payroll"]
 
 
 def test_a_task_that_was_acknowledged_just_before_the_crash_is_lost() -> None:
@@ -263,25 +319,41 @@ def test_an_ignored_task_does_not_hide_a_lost_one(scenario: Scenario) -> None:
         scenario.start(scenario.publish(task_id))
     scenario.beat(active=1)
     scenario.beat(active=1)
+    scenario.start(scenario.publish("c"))
+    scenario.beat(active=2)
+    scenario.beat(active=2)
     scenario.remove_worker()
     assert scenario.describe("a") == ["unknown no_final_event"]
     assert scenario.describe("b") == ["unknown no_final_event"]
+    assert scenario.describe("c") == ["lost kept"]
+
+
+def test_an_ignored_task_is_noticed_on_a_worker_that_is_never_idle(scenario: Scenario) -> None:
+    scenario.start(scenario.publish("a"))
+    for task_id in "bcd":
+        row = scenario.start(scenario.publish(task_id))
+        scenario.beat(active=1)
+        scenario.finish(row, "succeeded")
+    assert scenario.describe() == ["unknown no_final_event"]
 
 
 def test_a_heartbeat_can_overtake_a_final_event(scenario: Scenario) -> None:
     row = scenario.start(scenario.publish("a"))
-    scenario.beat(active=0)
-    scenario.finish(row, "succeeded")
-    scenario.beat(active=0)
-    scenario.process_batch()
-    assert [outcome.state for outcome in scenario.outcomes] == ["succeeded"]
+    scenario.start(scenario.publish("b"))
+    scenario.beat(active=1)
+    scenario.change(row, "acked")
+    scenario.emit("task-succeeded", uuid="a", clock=0)
+    scenario.beat(active=1)
+    assert scenario.describe("b") == ["running"]
 
 
-@pytest.mark.parametrize(("version", "expected"), [("5.7.0", "lost kept"), ("5.3.6", "unknown shutdown")])
-def test_a_worker_is_killed_while_it_stops(scenario: Scenario, version: str, expected: str) -> None:
+@pytest.mark.parametrize(
+    ("connections", "expected"), [(["first"], "lost killed_while_stopping kept"), ([], "unknown shutdown")]
+)
+def test_a_worker_is_killed_while_it_stops(scenario: Scenario, connections: list[str], expected: str) -> None:
     scenario.start(scenario.publish("a"))
-    scenario.tracker.assign_connections({WORKER: ["first"]}, scenario.now)
-    scenario.emit("worker-offline", active=1, sw_ver=version)
+    scenario.tracker.assign_connections({WORKER: connections}, scenario.now)
+    scenario.emit("worker-offline", active=1)
     scenario.remove_worker()
     assert scenario.describe() == [expected]
 
@@ -332,7 +404,9 @@ def test_malformed_messages_are_counted() -> None:
         assert decode_events(JSON, body) == ([], 1)
 
 
-@pytest.mark.parametrize("value", [None, {}, [1], -1, 10**400, float("nan"), "\0\ud800" * 9000], ids=type)
+@pytest.mark.parametrize(
+    "value", [None, {}, [1], -1, 10**400, float("nan"), "\0\ud800" * 9000, "é" * 200, "😀" * 15_000], ids=type
+)
 @pytest.mark.parametrize("field", events.Event.__struct_fields__)
 def test_hostile_fields_are_bounded(field: str, value: object) -> None:
     scenario = Scenario()
@@ -343,6 +417,8 @@ def test_hostile_fields_are_bounded(field: str, value: object) -> None:
     scenario.process_batch()
     for outcome in scenario.outcomes:
         assert f"{outcome.name}{outcome.worker}{outcome.exception}{outcome.traceback}".isprintable()
+        assert len(outcome.task_id.encode()) <= 255
+        assert len(encode_outcome("/", outcome)[1]) <= MAX_OUTCOME_BYTES
         assert len(outcome.exception) <= events.MAX_EXCEPTION_CHARS
         assert len(outcome.traceback) <= events.MAX_TRACEBACK_CHARS
 
@@ -351,3 +427,13 @@ def test_an_exception_with_a_lone_surrogate_is_still_a_failure(scenario: Scenari
     scenario.start(scenario.publish("a"))
     scenario.emit("task-failed", uuid="a", exception="OSError('\udcff')", traceback="\udcff")
     assert scenario.describe() == ["failed kept"]
+
+
+def test_only_the_consoles_own_outcomes_are_read() -> None:
+    outcome = Outcome(task_id="a", run=1, state="failed")
+    headers, body = encode_outcome("shop", outcome)
+    row: Message = {"headers": headers, "payload": body.decode(), "payload_encoding": "string"}
+    assert decode_outcome("shop", row) == outcome
+    assert decode_outcome("other", row) is None
+    for payload in (row["payload"].replace("failed", "succeeded"), '{"z":' + "[" * 100_000):
+        assert decode_outcome("shop", {**row, "payload": payload}) is None

@@ -28,7 +28,7 @@ from brokers.features.celery_tasks.events import Event
 from brokers.features.celery_tasks.failures import TaskFailure
 from brokers.features.celery_tasks.listing import Entry, TaskFilter, TaskList
 from brokers.features.celery_tasks.messages import Place
-from brokers.features.celery_tasks.outcomes import Outcome, RunState
+from brokers.features.celery_tasks.outcomes import Outcome, RunState, encode_outcome
 from brokers.features.celery_tasks.reader import TaskReader
 from brokers.features.celery_tasks.statistics import EventGap, TaskStatistics
 from brokers.features.celery_tasks.tasks import TASK_STATES, Task, TaskState
@@ -86,10 +86,13 @@ class Tasks:
         )
 
     def report(self, outcome: Outcome) -> None:
-        headers = {"state": outcome.state, "queue": outcome.queue, "worker": outcome.worker}
-        body = msgspec.json.encode(outcome).decode()
+        headers, body = encode_outcome("/", outcome)
         self.append(
-            TASK_OUTCOME_STREAM, "ready", body, headers=headers, properties={"message_id": outcome.task_id}
+            TASK_OUTCOME_STREAM,
+            "ready",
+            body.decode(),
+            headers=headers,
+            properties={"message_id": outcome.task_id},
         )
 
     def run(

@@ -106,7 +106,7 @@ def _read_task_failure(table: Mapping[str, object]) -> Failure:
     if message.startswith("("):
         message = message[1:].removesuffix(")")
     state = _read_text(table, "state")
-    if state != "failed":
+    if state != "failed" and not exception_type:
         exception_type = f"Task {state}"
     return Failure("Celery", exception_type, message, _read_text(table, "traceback"), queue, "", queue)
 

@@ -30,8 +30,14 @@ STATE_STYLES: Final[Mapping[AttemptState, TraceStyle]] = {
 REASON_TEXTS: Final[Mapping[Reason, Label]] = {
     "": "",
     "gap": gettext_lazy("Its worker has gone, and events may have been lost."),
-    "no_final_event": gettext_lazy("It ended without a final event, as it does after Ignore."),
+    "no_final_event": gettext_lazy(
+        "It ended without a final event, as after Ignore, or after a reconnect before Celery 5.7."
+    ),
     "shutdown": gettext_lazy("Its worker was stopped, and sent no more events."),
+    "killed_while_stopping": gettext_lazy(
+        "Its worker was killed while it was stopping. The task may have finished, because a stopping worker "
+        "reports that only as it exits."
+    ),
     "shared_id": gettext_lazy("Its worker ran another task with the same ID at the same time."),
     "too_many": gettext_lazy("Too many tasks were open for the collector to track this one."),
     "not_followed": gettext_lazy("The console does not follow the task events of this virtual host."),
