@@ -35,6 +35,7 @@ from brokers.features.messages.operations.repeats import count_repeats
 from brokers.features.migration.definitions import select_items
 from brokers.framework.operations import OPERATION_TYPES, runner
 from brokers.framework.operations.base import Plan
+from brokers.framework.permissions.authorization import Principal
 from brokers.management.common import run_operation
 from brokers.models import Cluster, FailedTask, MaskingRule, Operation, RoleLimit, TaskSubscription
 from mqconsole.accounts.models import ApiToken, User
@@ -267,6 +268,24 @@ def test_a_role_is_limited_to_its_queues(trial: Trial) -> None:
             "a worker",
         )
         assert "outside your role" in request("revoke-tasks", dry_run=True, name="payroll").text
+
+
+def test_a_role_that_is_limited_to_a_queue_edits_its_tasks(trial: Trial) -> None:
+    add_failure(trial, "arguments", {"state": "lost"})
+    add_failure(trial, "body")
+    first, second = read_queue(trial, FAILED)
+    edit = {"payload": "[[3], {}, {}]", "properties": editable_properties(second)}
+    log_in("operator", "payroll")
+    trial.row.principal = Principal(User.objects.latest("pk"), step_up=lambda *_: None)
+    for kind, params in (
+        ("retry-tasks", {"name": "payroll", "positions": [first["position"]], "args": [2]}),
+        ("redrive", {"name": FAILED, "positions": [second["position"]], "edit": edit}),
+    ):
+        operation = operate(trial.row, kind, vhost=VHOST, **params)
+        assert operation.params["is_confined"]
+        assert operation.state == "done", operation.error
+        assert ("was lost" in str(operation.plan["warnings"])) == (kind == "retry-tasks")
+    assert [row["headers"]["argsrepr"] for row in read_queue(trial, "payroll")] == ["(2,)", "(3,)"]
 
 
 @only_embedded

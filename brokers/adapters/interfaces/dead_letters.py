@@ -11,6 +11,7 @@ from brokers.adapters.interfaces.browser import (
     MessageSelection,
 )
 from brokers.domain.types import QueueKey
+from brokers.embedded.engine.control.error_headers import TASK_FAILURE_HEADER
 from brokers.embedded.engine.control.message_rows import Bucket as Bucket
 from brokers.embedded.engine.control.message_rows import DeadLetterGroup as DeadLetterGroup
 from brokers.embedded.engine.control.message_rows import DeadLetterQueue, DeadLetterSummary, Message
@@ -63,6 +64,8 @@ def editable_properties(row: Message) -> dict[str, Any]:
     headers = {
         name: value for name, value in row["headers"].items() if not name.startswith(_DEATH_HEADER_PREFIXES)
     }
+    # A redrive removes this header. It names a queue, so a role that is limited to some queues may not write it.
+    headers.pop(TASK_FAILURE_HEADER, None)
     properties = {
         name: value["$time"] if isinstance(value, dict) and "$time" in value else value
         for name, value in row["properties"].items()

@@ -77,6 +77,7 @@ class TaskFilter:
     worker: str = ""
     is_unresolved: bool = False
     """True for only the tasks that wait for an operator in a failed-task queue."""
+    hides_dismissed: bool = False
     selection: MessageSelection = field(default_factory=MessageSelection)
 
     @classmethod
@@ -155,6 +156,9 @@ class TaskFilter:
             name = entry.last.message.task.name
             worker = entry.last.worker
         if self.is_unresolved and (isinstance(entry, Outcome) or entry.open_copy is None):
+            return False
+        copy = None if isinstance(entry, Outcome) else entry.last.copy
+        if self.hides_dismissed and copy is not None and copy.resolution == "dismissed":
             return False
         return (
             self.state in (None, entry.state)

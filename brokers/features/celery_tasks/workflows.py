@@ -9,6 +9,7 @@ from collections import Counter, defaultdict, deque
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
+from itertools import pairwise
 from typing import ClassVar, Final, Literal
 
 from brokers.features.celery_tasks.canvas import (
@@ -166,6 +167,10 @@ class Workflow:
     has_searched_groups: bool = False
     """True if a client has sent a group. No indexed ID connects its members, so they were searched by time."""
     has_hidden_queues: bool = False
+    has_failed_chord: bool = False
+    """True if Celery has not sent the body of a chord, because a task of its header has failed."""
+    has_member_gaps: bool = False
+    """True if the indexes of a group's members show that one is missing."""
 
     @property
     def has_missing_steps(self) -> bool:
@@ -182,7 +187,13 @@ def build_workflow(tasks: Iterable[Task], current: Place) -> Workflow:
     builder.connect_steps()
     roots = builder.arrange(builder.roots, "not_found", 0)
     has_unread_bodies = not all(canvas.is_readable for canvas in builder.canvases.values())
-    return Workflow(roots, builder.is_truncated, has_unread_bodies)
+    return Workflow(
+        roots=roots,
+        is_truncated=builder.is_truncated,
+        has_unread_bodies=has_unread_bodies,
+        has_failed_chord=builder.has_failed_chord,
+        has_member_gaps=builder.has_member_gaps,
+    )
 
 
 def _split(task: Task, current: Place) -> Iterator[Step]:
@@ -210,6 +221,8 @@ class _Builder:
         self.canvases = {step: read_canvas(step.attempts[-1].message) for step in self._steps}
         self.roots: list[Step | Group] = []
         self.is_truncated = False
+        self.has_failed_chord = False
+        self.has_member_gaps = False
         self._sent = {(step.task_id, self.canvases[step].call.name) for step in self._steps}
         self._children = defaultdict[str, list[Step]](list)
         for step in self._steps:
@@ -391,6 +404,7 @@ class _Builder:
             if isinstance(node, Group):
                 node.heads.sort(key=lambda member: member.slot.number if member.slot else 0)
                 node.members = self.arrange(node.heads, absence, depth + 1)
+                self.has_member_gaps |= _has_member_gap(node)
             elif not node.attempts:
                 node.state = absence
             absence = _predict_successor(node)
@@ -402,7 +416,22 @@ class _Builder:
                 [*usual.all, *self.arrange(errbacks, _predict_errback(node), depth + 1).all]
             )
             node = following
+        self.has_failed_chord |= any(_is_failed_chord(header, body) for header, body in pairwise(nodes))
         return Branch(nodes)
+
+
+def _has_member_gap(group: Group) -> bool:
+    numbers = {head.slot.number for head in group.heads if head.slot}
+    # The members of a group that was not sent can have the slot of an outer group.
+    is_sent = any(step.attempts for step in group.members.list_steps())
+    return is_sent and max(numbers, default=-1) >= len(numbers)
+
+
+def _is_failed_chord(header: Step | Group, body: Step | Group) -> bool:
+    if body.link != "chord" or not _has_failed_once(header):
+        return False
+    steps = [body] if isinstance(body, Step) else body.members.list_steps()
+    return all(step.state == "not_sent" for step in steps)
 
 
 def _find_continuation(node: Step | Group) -> Step | Group | None:
@@ -418,15 +447,16 @@ def _predict_successor(node: Step | Group) -> Absence:
         if node.state in (*BAD_STATES, "not_sent"):
             return "not_sent"
         return "pending" if node.state in (*OPEN_STATES, "pending") else "not_found"
-    absences = set[Absence]()
-    for branch in node.members.all:
-        # A task that a member's code has sent is no part of the chord.
-        last = [item for item in branch.nodes if item.slot == branch.nodes[0].slot][-1]
-        absences.add(_predict_successor(last))
-        # Celery gives up on a chord at the first failure, even if an operator then retries that task.
-        if isinstance(last, Step) and _has_failed_once(last):
-            absences.add("not_sent")
+    # Celery gives up on a chord at the first failure, even if an operator then retries that task.
+    if _has_failed_once(node):
+        return "not_sent"
+    absences = {_predict_successor(_list_member_nodes(branch)[-1]) for branch in node.members.all}
     return min(absences, key=_STATES_BY_PRIORITY.index, default="not_found")
+
+
+def _list_member_nodes(member: Branch) -> list[Step | Group]:
+    """Return the nodes on which a chord waits. A task that a member's code has sent is none of them."""
+    return [node for node in member.nodes if node.slot == member.nodes[0].slot]
 
 
 def _predict_errback(node: Step | Group) -> Absence:
@@ -437,5 +467,7 @@ def _predict_errback(node: Step | Group) -> Absence:
     return "not_sent" if node.state == "succeeded" else "not_found"
 
 
-def _has_failed_once(step: Step) -> bool:
-    return any(attempt.state == "failed" for attempt in step.attempts)
+def _has_failed_once(node: Step | Group) -> bool:
+    if isinstance(node, Step):
+        return any(attempt.state == "failed" for attempt in node.attempts)
+    return any(_has_failed_once(item) for member in node.members.all for item in _list_member_nodes(member))

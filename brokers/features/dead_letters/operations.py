@@ -301,7 +301,10 @@ class Redrive(
         vhost = params.vhost
         if params.exchange is not None:
             yield Access(reads=(SELECTED_QUEUES,), writes=(CLUSTER,))
-        if params.queue is not None and not params.is_retry:
+        if params.queue is not None and params.is_retry:
+            # A failed-task queue has the permissions of this queue, but a confined run must declare its writes.
+            yield Access(writes=(Resource((vhost, params.queue)),))
+        elif params.queue is not None:
             yield Access(reads=(SELECTED_QUEUES,), writes=(Resource((vhost, params.queue)),))
         # Returning a message to the queue that dead-lettered it discloses it to no new reader.
         yield Access(writes=tuple(Resource((vhost, name)) for name in params.origins))

@@ -43,7 +43,10 @@ class RetryReview:
     counts: Counter[Caveat] = field(default_factory=Counter)
     omitted_count: int = 0
 
-    def add(self, row: Message, now: float) -> None:
+    def add(self, row: Message, now: float, edit: JsonObject | None) -> None:
+        failure = row["headers"].get(TASK_FAILURE_HEADER)
+        if edit is not None:
+            row = {**row, "headers": _read_edited_headers(edit)}
         task = parse_task(row["headers"], row["payload"])
         expires = task.expires if task is not None else None
         if expires is not None and expires.replace(tzinfo=expires.tzinfo or UTC).timestamp() <= now:
@@ -52,7 +55,7 @@ class RetryReview:
         self.positions.append(row["position"])
         if _may_belong_to_chord(row):
             self.counts["chord"] += 1
-        match row["headers"].get(TASK_FAILURE_HEADER):
+        match failure:
             case {"state": "lost", "reason": "by_broker"}:
                 pass  # Its queue has dropped it, so it has not run.
             case {"state": "lost"}:
@@ -117,7 +120,7 @@ def review_retry(
     pages = browser.pages(queue, selection, count=PAGE_SIZE, max_bytes=MAX_REVIEWED_BYTES)
     rows = (row for page in pages for row in page.messages)
     for row in islice(rows, min(count, MAX_RETRIED_TASKS)):
-        review.add(row if edit is None else {**row, "headers": _read_edited_headers(edit)}, now)
+        review.add(row, now, edit)
     return review
 
 

@@ -15,6 +15,9 @@ from django.utils.translation import gettext as _
 
 from brokers.domain.errors import ClusterError
 from brokers.domain.types import QueueKey
+from brokers.features.celery_tasks.operations.retry import DismissTasks, RetryAllTasks, RetryTasks
+from brokers.features.celery_tasks.operations.revoke import RevokeTasks
+from brokers.features.celery_tasks.views.sections import build_list_url
 from brokers.features.dead_letters.operations import Redrive, search_query_for_run
 from brokers.features.messages.operations import export
 from brokers.features.messages.operations.export import Export
@@ -54,6 +57,7 @@ from brokers.text.operation_labels import operation_title
 
 SYSTEM_USER_FILTER: Final = "-"
 """The user filter value for operations that the console started automatically."""
+_TASK_OPERATIONS: Final = (RetryTasks.name, RetryAllTasks.name, DismissTasks.name, RevokeTasks.name)
 
 
 def parse_operation_filters(query: QueryDict) -> dict[str, str]:
@@ -113,6 +117,14 @@ class OperationPage(Page):
         operation = self._operation()
         return None if operation is None else quoted_queue(self.cluster, operation)
 
+    def _build_tasks_url(self, operation: Operation | None) -> str:
+        if operation is None or operation.type_name not in _TASK_OPERATIONS:
+            return ""
+        vhost = operation.params.get("vhost", "/")
+        queue = operation.params.get("name", "")
+        is_readable = not queue or self.cluster.read_scope.includes(vhost, queue)
+        return build_list_url(self.cluster, vhost, queue if is_readable else "")
+
     def context(self, state: State) -> dict[str, Any]:
         operation = self._operation()
         # Live updates are rendered once for all viewers with the same scopes, so use only those scopes here.
@@ -127,6 +139,7 @@ class OperationPage(Page):
         return {
             "operation": operation,
             "missing": operation is None,
+            "tasks_url": self._build_tasks_url(operation),
             "move_rows": move_progress.list_rows() if move_progress else (),
             "is_migration_step": operation and operation.kind in STEPS,
             "migration_progress": MigrationCursor.load_or_none(operation.cursor)

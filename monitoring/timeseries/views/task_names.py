@@ -92,12 +92,12 @@ class DisplayedRow:
     cells: list[CountCell]
 
 
-def format_run_rate(per_second: float | None) -> str:
-    """Format a rate in a unit that gives it significant digits, because many tasks run only hourly."""
+def format_run_rate(per_second: float | None, counted_s: float) -> str:
+    """Format a rate in the longest unit that was counted twice, so that all rows share it and none extrapolates."""
     if per_second is None:
         return UNKNOWN
     units = (("s", 1), ("min", 60), ("h", 3600), ("d", 86_400))
-    unit, seconds = next((item for item in units if per_second * item[1] >= 1), units[-1])
+    unit, seconds = next((item for item in reversed(units) if counted_s >= 2 * item[1]), units[0])
     value = per_second * seconds
     return f"{value:,.0f}/{unit}" if value >= 10 else f"{value:.2g}/{unit}"
 
@@ -161,7 +161,7 @@ class TaskNamesPage(Page):
         """Return the context of ``celery_tasks/_name_table.html``."""
         table_page = paginate(self.list_rows(), self.params)
         selection = self.selection
-        filters = {"vhost": self.vhost, "since": selection.from_text}
+        filters = {"vhost": self.vhost, "dismissed": "1", "since": selection.from_text}
         if not selection.range:
             filters["until"] = selection.to_text
         states = [
@@ -186,7 +186,8 @@ class TaskNamesPage(Page):
             CountCell(getattr(row, state), f"{href}&state={state}" if href and state in TASK_STATES else "")
             for state in states
         ]
-        return DisplayedRow(row, href, format_run_rate(row.rate), cells)
+        rate = format_run_rate(row.rate, sum(self.task_names.history.counted_s))
+        return DisplayedRow(row, href, rate, cells)
 
     def parts(self, context: Context) -> Iterator[Part]:
         yield Part("celery_tasks/_names.html", depends_on=self._version)

@@ -17,11 +17,13 @@ from django.contrib.auth.models import Group
 from django.http import QueryDict
 from django.test import Client
 from django.utils import timezone
+from django.utils.html import escape
 
 from brokers.adapters.interfaces.messages import TASK_FAILURE_HEADER, Message
 from brokers.adapters.interfaces.retained import Timeline
 from brokers.domain.console_queues import FAILED_TASK_QUEUE_PREFIX, TASK_OUTCOME_STREAM
 from brokers.domain.errors import ClusterUnavailable
+from brokers.embedded.engine.control.error_headers import recorded_failure
 from brokers.features.celery_tasks import bulk_selection
 from brokers.features.celery_tasks.checkpoint import Checkpoint
 from brokers.features.celery_tasks.events import Event
@@ -37,6 +39,8 @@ from brokers.framework.live.page import Renderer
 from brokers.framework.ui.base import resolve_live_page
 from brokers.framework.ui.selection_query import selection_from_query
 from brokers.models import Cluster, MaskingRule, RoleLimit
+from brokers.text.naming import queue_name
+from monitoring.timeseries.views.task_names import format_run_rate
 from mqconsole.accounts.models import ApiToken, User
 from mqconsole.audit.models import Event as AuditEvent
 from tests.console.fakes.browser import FakeBrowser, is_selected
@@ -409,6 +413,58 @@ def test_a_partial_name_selects_the_same_tasks_for_the_list_and_its_actions(
     query = operator.get(page.context["actions"][0]["url"])["Location"].partition("?")[2]
     selection = selection_from_query(QueryDict(query))
     assert [row["headers"]["id"] for row in copies if is_selected(selection, row)] == ["a"]
+
+
+def test_the_failed_list_agrees_with_the_failures_above_it(tasks: Tasks, operator: Client) -> None:
+    tasks.run("open", "failed")
+    tasks.run("dismissed", "failed", copy="discarded")
+    page = operator.get(TASKS, {"state": "failed"})
+    assert [row["task"].id for row in page.context["rows"]] == ["open"]
+    query = operator.get(TASKS, {"state": "failed", "dismissed": "1"}).context["refresh_query"]
+    assert len(operator.get(f"{TASKS}?{query}", headers=HTMX).context["rows"]) == 2
+    for name, message_count in (("orders", 5), ("mail", 3)):
+        tasks.fake.put(queue(name))
+        tasks.fake.put(queue(FAILED_TASK_QUEUE_PREFIX + name, messages=message_count))
+    until(lambda: "9 failed or lost tasks" in operator.get(TASKS).text, "the total appears")
+    assert [item.queue for item in operator.get(TASKS).context["failures"]] == ["orders", "mail"]
+
+
+def test_a_revocation_is_shown_until_a_worker_discards_the_task(tasks: Tasks, operator: Client) -> None:
+    eta = (datetime.now(UTC) + timedelta(1)).isoformat()
+    for task_id in "ab":
+        tasks.send(task_id, outcome="ready", eta=eta)
+    params = {"vhost": "/", "name": "hello", "positions": [0]}
+    operation = tasks.row.operations.create(
+        kind="revoke-tasks-selected", target=queue_name("/", "hello"), params=params, state="done"
+    )
+    revoked, other = (operator.get(f"{TASKS}~2F/hello/{position}/").text for position in (0, 1))
+    assert "Revocation requested at" in revoked
+    for text in ("It will run at its ETA.", "Revoke…"):
+        assert text not in revoked
+        assert text in other
+    list_url = f"{TASKS}?vhost=%2F&queue=hello"
+    assert escape(list_url) in operator.get(f"/clusters/local/operations/{operation.pk}/").text
+    dialog = "/clusters/local/queues/~2F/hello/revoke/"
+    assert operator.get(dialog).context["back"] == list_url
+    assert operator.get(dialog, {"position": 1}).context["back"] == f"{TASKS}~2F/hello/1/"
+
+
+def test_only_an_unknown_task_offers_a_replay(tasks: Tasks, operator: Client) -> None:
+    tasks.run("a", "unknown")
+    tasks.run("b", "succeeded")
+    assert "/hello/replay/?position=0" in operator.get(f"{TASKS}~2F/hello/0/").text
+    assert "/replay/" not in operator.get(f"{TASKS}~2F/hello/1/").text
+
+
+def test_a_cause_has_no_trailing_comma() -> None:
+    table = {"state": "failed", "exception_type": "TimeLimitExceeded", "exception": "TimeLimitExceeded(2,)"}
+    failure = recorded_failure({TASK_FAILURE_HEADER: table})
+    assert failure is not None
+    assert failure.summary == "TimeLimitExceeded: 2"
+
+
+def test_the_rates_of_task_names_share_a_unit_that_was_counted() -> None:
+    assert [format_run_rate(runs / 160, 160) for runs in (1, 800)] == ["0.38/min", "300/min"]
 
 
 def test_a_selection_in_two_queues_asks_for_the_queue(tasks: Tasks, operator: Client) -> None:

@@ -16,7 +16,7 @@ from brokers.adapters.interfaces.messages import Message
 from brokers.features.celery_tasks import workflows
 from brokers.features.celery_tasks.arguments import read_arguments
 from brokers.features.celery_tasks.messages import Place, TaskMessage
-from brokers.features.celery_tasks.tasks import Attempt, AttemptState, group_attempts
+from brokers.features.celery_tasks.tasks import Attempt, AttemptState, Task, group_attempts
 from brokers.features.celery_tasks.workflows import Branches, Group, Step, Workflow, build_workflow
 
 STATES: dict[str, AttemptState] = {"SUCCESS": "succeeded", "FAILURE": "failed", "RETRY": "retried"}
@@ -140,6 +140,35 @@ def test_a_workflow_has_the_shape_of_its_canvas(
     create(*shop.sign("abcdx")).delay()
     shop.run()
     assert shop.draw() == expected
+
+
+@pytest.mark.parametrize(
+    ("create", "expected"),
+    [
+        (lambda a, b, c, x: chord([a, x], c), "chord(a, x) > c:not_sent"),
+        (lambda a, b, c, x: chord([a, x | b], c), "chord(a, x > b:not_found) > c:not_sent"),
+        (lambda a, b, c, x: chord([x], group(b, c)), "chord(x) > group(b:not_sent, c:not_sent)"),
+        (lambda a, b, c, x: group(a, x), "group(a, x)"),
+    ],
+)
+def test_a_retry_does_not_revive_a_failed_chord(
+    shop: Application, create: Callable[..., Any], expected: str
+) -> None:
+    create(*shop.sign("abcx")).delay()
+    shop.run()
+    tasks = [Task([attempt, replace(attempt, state="succeeded")], "succeeded") for attempt in shop.attempts]
+    workflow = build_workflow(tasks, Place("celery", -1))
+    assert draw(workflow.roots) == expected
+    assert workflow.has_failed_chord == expected.startswith("chord")
+
+
+def test_a_missing_member_of_a_group_is_noticed(shop: Application) -> None:
+    a, b, c, d = shop.sign("abcd")
+    chord([a, b, c], d).delay()
+    shop.run()
+    assert not shop.build().has_failed_chord
+    assert not shop.build().has_member_gaps
+    assert shop.build(hidden="b").has_member_gaps
 
 
 def test_steps_after_an_open_task_are_pending(shop: Application) -> None:

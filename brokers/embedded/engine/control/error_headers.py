@@ -104,7 +104,8 @@ def _read_task_failure(table: Mapping[str, object]) -> Failure:
     exception_type = _read_text(table, "exception_type")
     message = _read_text(table, "exception").removeprefix(exception_type).removeprefix(": ")
     if message.startswith("("):
-        message = message[1:].removesuffix(")")
+        # Some exceptions print their arguments as a tuple, as in TimeLimitExceeded(2,).
+        message = message[1:].removesuffix(",)" if message.endswith(",)") else ")")
     state = _read_text(table, "state")
     if state != "failed" and not exception_type:
         exception_type = f"Task {state}"

@@ -59,6 +59,7 @@ from brokers.framework.operations.parameters import (
     JsonObject,
     Names,
     NonNegativeInt,
+    Positions,
     VHostParameters,
 )
 from brokers.framework.operations.results import OmitIfEmpty, OmitIfNone
@@ -92,6 +93,10 @@ class RetryTasksParameters(MessageParameters, _RetryParameters):
 
     criteria = QueuedMessageParameters.criteria - {"outcomes", "consumer"}
 
+    positions: Positions | None = Field(
+        default=None,
+        description="Only the tasks at these positions of the failed-task queue: the API's failure_position.",
+    )
     failure: NonNegativeInt | None = Field(default=None, description="Retry only the failure with this ID.")
     group: NonNegativeInt | None = Field(
         default=None,

@@ -6,6 +6,7 @@ import secrets
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import closing
+from datetime import UTC, datetime
 from itertools import islice
 from typing import ClassVar, Final
 
@@ -29,7 +30,7 @@ from brokers.features.celery_tasks.messages import (
     parse_messages,
 )
 from brokers.features.celery_tasks.reader import MAX_MESSAGES_PER_QUEUE, TaskReader
-from brokers.features.celery_tasks.tasks import ENDED_STATES, TaskState
+from brokers.features.celery_tasks.tasks import ENDED_STATES, Task, TaskState
 from brokers.features.celery_tasks.workers import list_worker_connections
 from brokers.framework.operations.base import Plan, PreconditionFailed, Report
 from brokers.framework.operations.filters import message_filters
@@ -43,6 +44,7 @@ from brokers.framework.operations.selection import (
 )
 from brokers.framework.permissions.authorization import SELECTED_QUEUES, Access, Resource
 from brokers.system import clock
+from brokers.text.naming import queue_name
 from brokers.text.translatable import format_plural, gettext_lazy, gettext_noop
 from brokers.text.translatable import gettext as _
 
@@ -54,6 +56,7 @@ BATCH_SIZE: Final = 100
 REPLY_PREFETCH: Final = 100
 REPLY_TIMEOUT_S: Final = 10.0
 SEARCH_TIMEOUT_S: Final = 10.0
+MAX_SEARCHED_REVOCATIONS: Final = 100
 
 
 class RevokeTasksParameters(MessageParameters):
@@ -128,10 +131,8 @@ class RevokeTasks(MessageOperation[RevokeTasksParameters, RevokeTasksResult]):
             {"terminate": params.terminate},
             resolved,
             messages=preview_selection(row, cluster, resolved),
-            effects=[
-                Effect("drop", "message", params.vhost, params.name, Count.exact(len(task_ids))),
-                Effect("create", "exchange", params.vhost, REPLY_EXCHANGE),
-            ],
+            # The transient exchange and queue for the replies belong to Celery's protocol, and are no effects.
+            effects=[Effect("drop", "message", params.vhost, params.name, Count.exact(len(task_ids)))],
             filters=tuple(message_filters(params.selection)),
         )
 
@@ -157,10 +158,29 @@ class RevokeTasks(MessageOperation[RevokeTasksParameters, RevokeTasksResult]):
 
     def summary(self, result: RevokeTasksResult) -> str:
         return format_plural(
-            "Told the workers to discard %(count)s task.",
-            "Told the workers to discard %(count)s tasks.",
+            "Requested the revocation of %(count)s task. Its state changes when a worker discards its message.",
+            "Requested the revocation of %(count)s tasks. Their states change when workers discard their messages.",
             result.revoked,
         )
+
+
+def find_revocation(row: models.Cluster, vhost: str, task: Task) -> models.Operation | None:
+    """Return the newest operation that has told the workers to discard ``task``."""
+    places = {attempt.message.place for attempt in task.attempts}
+    # An earlier queue with the same name had the same positions.
+    sent_at = datetime.fromtimestamp(task.attempts[0].message.row["at"] or 0, UTC)
+    operations = row.operations.filter(
+        kind__in=models.Operation.kinds_of(RevokeTasks.name),
+        target__in={queue_name(vhost, place.queue) for place in places},
+        state__in=(models.Operation.State.DONE, models.Operation.State.PARTIAL),
+        created__gte=sent_at,
+    )
+    for operation in operations[:MAX_SEARCHED_REVOCATIONS]:
+        params = RevokeTasksParameters.load(operation.params)
+        positions = {place.position for place in places if place.queue == params.name}
+        if params.vhost == vhost and not positions.isdisjoint(params.positions or ()):
+            return operation
+    return None
 
 
 def _read_tasks(cluster: Cluster, params: RevokeTasksParameters) -> list[TaskMessage]:

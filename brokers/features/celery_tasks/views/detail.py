@@ -14,10 +14,11 @@ from django.utils.translation import gettext_lazy, pgettext_lazy
 from brokers.features.celery_tasks.arguments import Arguments, read_arguments
 from brokers.features.celery_tasks.live_reader import open_reader
 from brokers.features.celery_tasks.messages import Place
+from brokers.features.celery_tasks.operations.revoke import find_revocation
 from brokers.features.celery_tasks.outcomes import Outcome
 from brokers.features.celery_tasks.reader import TaskReader
 from brokers.features.celery_tasks.statistics import EventGap, load_statistics
-from brokers.features.celery_tasks.tasks import Task, TaskState
+from brokers.features.celery_tasks.tasks import ENDED_STATES, Task, TaskState
 from brokers.features.celery_tasks.views.labels import REASON_TEXTS, STATE_STYLES, StateLabel, label_state
 from brokers.features.celery_tasks.views.timeline import list_attempt_rows
 from brokers.features.celery_tasks.workflow_search import (
@@ -29,6 +30,7 @@ from brokers.features.celery_tasks.workflow_search import (
 from brokers.features.celery_tasks.workflows import OPEN_STATES, Workflow
 from brokers.features.messages.views.traces import Label, TraceStyle
 from brokers.framework.ui.base import QueueView
+from brokers.models import Operation
 
 MAX_OTHER_CALLS: Final = 20
 MAX_FIRST_MESSAGES = 100
@@ -76,7 +78,8 @@ class TaskView(QueueView):
         is_poll = "shown" in request.GET
         workflow = find_workflow(reader, place, MAX_MESSAGES if is_poll else MAX_FIRST_MESSAGES)
         is_partial = not is_poll and workflow is not None and workflow.is_truncated
-        version = _hash_states([task, *others], workflow)
+        revocation = None if task.state in ENDED_STATES else find_revocation(self.cluster, vhost, task)
+        version = _hash_states([task, *others], workflow, revocation)
         if request.GET.get("shown") == version:
             return HttpResponse(
                 status=204
@@ -97,13 +100,29 @@ class TaskView(QueueView):
             workflow=workflow,
             group_window_s=GROUP_WINDOW_S,
             step_labels=_STEP_LABELS,
-            can_revoke=task.state in OPEN_STATES,
+            revocation=revocation,
+            can_revoke=_can_revoke(task, revocation),
+            can_replay=_can_replay(task),
             title=task.last.message.task.name,
         )
 
     @property
     def base_context(self) -> dict[str, Any]:
         return super().base_context | {"title": _("Task")}
+
+
+def _can_revoke(task: Task, revocation: Operation | None) -> bool:
+    if task.state == "running":  # An earlier revocation may not have terminated it.
+        return True
+    is_confirmed = revocation is not None and revocation.state == Operation.State.DONE
+    return task.state in OPEN_STATES and not is_confirmed
+
+
+def _can_replay(task: Task) -> bool:
+    """Return whether a replay is the way to run an unknown task, because no queue is known to hold it."""
+    if task.state != "unknown" or task.reason in ("behind", "no_successor", "by_broker"):
+        return False
+    return task.last.copy is None and not task.last.message.is_in_queue
 
 
 def _choose_poll_trigger(task: Task, workflow: Workflow | None) -> str:
@@ -114,14 +133,16 @@ def _choose_poll_trigger(task: Task, workflow: Workflow | None) -> str:
     return "every 15s" if step_count > MAX_FIRST_MESSAGES else "every 3s"
 
 
-def _hash_states(calls: Sequence[Task], workflow: Workflow | None) -> str:
+def _hash_states(calls: Sequence[Task], workflow: Workflow | None, revocation: Operation | None) -> str:
     attempts = [
         (attempt.state, attempt.reason, attempt.started_at, attempt.copy)
         for task in calls
         for attempt in task.attempts
     ]
     steps = [(step.state, step.place) for step in workflow.roots.list_steps()] if workflow else []
-    return salted_hmac("task-page", repr((attempts, steps)), algorithm="sha256").hexdigest()[:16]
+    return salted_hmac(
+        "task-page", repr((attempts, steps, revocation and revocation.pk)), algorithm="sha256"
+    ).hexdigest()[:16]
 
 
 def _load_arguments(reader: TaskReader, task: Task) -> Arguments:

@@ -8,6 +8,7 @@ from types import MappingProxyType
 from typing import Any
 
 from django.http import HttpRequest, HttpResponse, QueryDict
+from django.urls import reverse
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
@@ -16,10 +17,13 @@ from brokers.domain.errors import ClusterError
 from brokers.features.celery_tasks.operations.follow import FollowTasks
 from brokers.features.celery_tasks.operations.retry import DismissTasks, RetryAllTasks, RetryTasks
 from brokers.features.celery_tasks.operations.revoke import RevokeTasks
+from brokers.features.celery_tasks.views.sections import build_list_url
 from brokers.features.dead_letters.tasks import read_arguments, read_message
 from brokers.framework.message_audit import record_message_access
 from brokers.framework.operations.base import PreconditionFailed
 from brokers.framework.permissions.authorization import Access, Resource
+from brokers.framework.ui.base import can_open
+from brokers.framework.ui.form_values import parse_position
 from brokers.framework.ui.message_dialogs import MessageOperationView
 from brokers.framework.ui.operation_dialog import OperationView
 from brokers.framework.ui.operation_forms import JsonObjectField, OperationForm, ParsedField
@@ -40,7 +44,16 @@ class UnfollowTasksView(FollowTasksView):
     fixed_params = MappingProxyType({"follow": False})
 
 
-class RetryTasksView(MessageOperationView):
+class TaskOperationView(MessageOperationView):
+    """Base view for operations on the tasks of one queue. It returns to their list."""
+
+    def back_url(self) -> str:
+        if not can_open(self.cluster, reverse("tasks", args=(self.cluster.slug,))):
+            return super().back_url()
+        return build_list_url(self.cluster, self.names["vhost"], self.names["name"])
+
+
+class RetryTasksView(TaskOperationView):
     kind = RetryTasks()
     title = gettext_lazy("Retry failed tasks of %s")
     # In a URL, ``group`` is a dead-letter cause.
@@ -122,15 +135,24 @@ class EditTaskView(RetryTasksView):
         return form
 
 
-class DismissTasksView(MessageOperationView):
+class DismissTasksView(TaskOperationView):
     kind = DismissTasks()
     title = gettext_lazy("Dismiss failed tasks of %s")
     editable_criteria = ()
     has_live_preview = False
 
 
-class RevokeTasksView(MessageOperationView):
+class RevokeTasksView(TaskOperationView):
     kind = RevokeTasks()
     title = gettext_lazy("Revoke tasks of %s")
     fields_template = "celery_tasks/_revoke_fields.html"
     inputs = ("terminate",)
+
+    def back_url(self) -> str:
+        """Return the page of a single task, which shows the revocation before the task's state changes."""
+        texts = (self.request.POST or self.request.GET).getlist("position")
+        position = parse_position(texts[0]) if len(texts) == 1 else None
+        if position is None:
+            return super().back_url()
+        url = reverse("task", args=(self.cluster.slug, self.names["vhost"], self.names["name"], position))
+        return url if can_open(self.cluster, url) else super().back_url()

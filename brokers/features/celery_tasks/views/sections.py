@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from typing import Final
+from urllib.parse import urlencode
 
 from django.http import Http404
+from django.urls import reverse
 from django.utils.translation import gettext as _
 
 from brokers.domain.console_queues import FAILED_TASK_QUEUE_PREFIX
@@ -43,6 +45,12 @@ def build_runs_part(state: State, vhost: str) -> Part:
     """Return the part with a queue's runs by name. It reads the database, so it is updated less often."""
     version = vhost in state.celery_vhosts and clock.monotonic() // RUNS_INTERVAL_S
     return Part("celery_tasks/_queue_runs.html", depends_on=(version,))
+
+
+def build_list_url(cluster: Cluster, vhost: str, queue: str = "") -> str:
+    """Return the URL of the tasks of ``queue``, or of all queues if it is empty."""
+    query = {"vhost": vhost, "queue": queue} if queue else {"vhost": vhost}
+    return f"{reverse('tasks', args=(cluster.slug,))}?{urlencode(query)}"
 
 
 def list_task_vhosts(cluster: Cluster) -> list[str]:

@@ -37,6 +37,7 @@ from brokers.features.celery_tasks.tasks import ENDED_STATES, TASK_STATES, Task
 from brokers.features.celery_tasks.views.labels import REASON_TEXTS, STATE_STYLES, StateLabel, label_state
 from brokers.features.celery_tasks.views.sections import (
     QueueTasks,
+    build_list_url,
     choose_vhost,
     list_task_vhosts,
     summarize_queue_tasks,
@@ -61,6 +62,8 @@ AUDIT_INTERVAL_S: Final = 900
 """The refreshes of a live list are audited at this interval."""
 MAX_TRACEBACK_CHARS: Final = 2000
 """The end of a traceback that an expanded row shows."""
+MAX_LISTED_FAILURE_QUEUES: Final = 2
+"""The queues with the most failures that are named above the list. More would push it off a laptop's screen."""
 
 RETRY: Final = Action(gettext_lazy("Retry…"), "tasks-retry", "primary")
 DISMISS: Final = Action(gettext_lazy("Dismiss…"), "tasks-dismiss")
@@ -108,7 +111,10 @@ class TaskListView(MessageBrowserView):
 
     @cached_property
     def task_filter(self) -> TaskFilter:
-        return TaskFilter.from_query(self.query)
+        task_filter = TaskFilter.from_query(self.query)
+        # The failures above the list do not count dismissed tasks either.
+        hides_dismissed = task_filter.state in FAILED_STATES and not self.query.get("dismissed")
+        return replace(task_filter, hides_dismissed=hides_dismissed)
 
     @property
     def criteria(self) -> Collection[str]:
@@ -129,6 +135,9 @@ class TaskListView(MessageBrowserView):
         workers = reader.checkpoint.tracker.workers.values() if reader.can_read_vhost else ()
         retry_all_url = reverse("tasks-retry-all", args=(self.cluster.slug, self.vhost))
         can_retry_all = reader.can_read_vhost and can_open(self.cluster, retry_all_url)
+        failures = _list_failures(reader, self.query.get("queue", ""))
+        counts = [item.failed_count for item in failures if item.failed_count is not None]
+        largest = sorted(failures, key=lambda item: item.failed_count or math.inf, reverse=True)
         return super().base_context | {
             **selection_inputs(query, self.criteria),
             "vhost": self.vhost,
@@ -137,12 +146,15 @@ class TaskListView(MessageBrowserView):
             "workers": sorted({mask_text(reader.mask, "worker", worker.name) for worker in workers}),
             "state_styles": {state: STATE_STYLES[state] for state in TASK_STATES},
             "retry_all_url": retry_all_url if can_retry_all else "",
-            "failures": _list_failures(reader, self.query.get("queue", "")),
+            "failures": largest[:MAX_LISTED_FAILURE_QUEUES],
+            "failure_queue_count": len(failures),
+            "failed_count": sum(counts) if len(counts) == len(failures) else None,
         }
 
     @cached_property
     def _list_query(self) -> list[tuple[str, str]]:
-        return [("vhost", self.vhost), *self.task_filter.to_query()]
+        dismissed = [("dismissed", "1")] if self.query.get("dismissed") else []
+        return [("vhost", self.vhost), *self.task_filter.to_query(), *dismissed]
 
     @cached_property
     def _signer(self) -> signing.TimestampSigner:
@@ -319,5 +331,6 @@ class FailedTasksRedirect(ClusterView):
     supports_queue_scope = True
 
     def get(self, request: HttpRequest, **kwargs: str) -> HttpResponse:
-        query = urlencode({"vhost": self.names["vhost"], "queue": self.names["name"], "unresolved": 1})
-        return redirect(f"{reverse('tasks', args=(self.cluster.slug,))}?{query}")
+        return redirect(
+            build_list_url(self.cluster, self.names["vhost"], self.names["name"]) + "&unresolved=1"
+        )
