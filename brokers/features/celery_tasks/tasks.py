@@ -33,7 +33,7 @@ AttemptState = TaskState | Literal["retried", "replaced"]
 Reason = (
     RunReason
     | Literal["not_followed", "behind", "no_events", "not_reported", "no_successor"]
-    | Literal["delay_hidden", "delay_left"]
+    | Literal["may_have_ended", "delay_hidden", "delay_left"]
 )
 """Explains a state. See also ``RunReason``.
 
@@ -42,6 +42,7 @@ Reason = (
 - ``no_events``: no worker has reported it. It sends no events, they were lost, or they were not followed then.
 - ``not_reported``: like ``no_events``, and RabbitMQ does not report whether the message was delivered.
 - ``no_successor``: it was retried, but no readable queue has the next attempt.
+- ``may_have_ended``: a task of its worker has ended without an event, and it may be this one.
 - ``delay_hidden``: like ``no_successor``, and the next attempt may be in a delay queue that cannot be read.
 - ``delay_left``: it has left a delay queue, and no readable queue has it.
 """
@@ -183,7 +184,10 @@ def describe_attempt(
     is_requeued = message.is_in_queue and last is not None and _is_requeued(message, last)
     holder = _find_holder(message, last, open_runs) if observation.read_until is not None else None
     if holder is not None and holder.run.is_running:
-        return replace(attempt, state="running", worker=holder.worker, started_at=holder.run.started_at)
+        attempt = replace(attempt, worker=holder.worker, started_at=holder.run.started_at)
+        if holder.run.doubt == "no_final_event":
+            return replace(attempt, reason="may_have_ended")
+        return replace(attempt, state="running")
     if last is not None and not is_requeued and holder is None:
         return replace(
             attempt, state=last.state, reason=last.reason, worker=last.worker, started_at=last.started_at

@@ -319,6 +319,7 @@ def test_an_ignored_task_does_not_hide_a_lost_one(scenario: Scenario) -> None:
         scenario.start(scenario.publish(task_id))
     scenario.beat(active=1)
     scenario.beat(active=1)
+    assert scenario.describe("b") == ["unknown may_have_ended"]
     scenario.start(scenario.publish("c"))
     scenario.beat(active=2)
     scenario.beat(active=2)

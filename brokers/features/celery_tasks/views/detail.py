@@ -127,7 +127,11 @@ def _can_replay(task: Task) -> bool:
 
 def _choose_poll_trigger(task: Task, workflow: Workflow | None) -> str:
     """Return when htmx refreshes the page, or "" if nothing is expected to change."""
-    if not (task.state in OPEN_STATES or task.reason == "behind" or (workflow and workflow.is_open)):
+    if not (
+        task.state in OPEN_STATES
+        or task.reason in ("behind", "may_have_ended")
+        or (workflow and workflow.is_open)
+    ):
         return ""
     step_count = len(list(workflow.roots.list_steps())) if workflow else 0
     return "every 15s" if step_count > MAX_FIRST_MESSAGES else "every 3s"

@@ -38,6 +38,9 @@ REASON_TEXTS: Final[Mapping[Reason, Label]] = {
         "Its worker was killed while it was stopping. The task may have finished, because a stopping worker "
         "reports that only as it exits."
     ),
+    "may_have_ended": gettext_lazy(
+        "A task of its worker has ended without an event, and it may be this one."
+    ),
     "shared_id": gettext_lazy("Its worker ran another task with the same ID at the same time."),
     "too_many": gettext_lazy("Too many tasks were open for the collector to track this one."),
     "not_followed": gettext_lazy("The console does not follow the task events of this virtual host."),
