@@ -120,7 +120,7 @@ def _can_revoke(task: Task, revocation: Operation | None) -> bool:
 
 def _can_replay(task: Task) -> bool:
     """Return whether a replay is the way to run an unknown task, because no queue is known to hold it."""
-    if task.state != "unknown" or task.reason in ("behind", "no_successor", "by_broker"):
+    if task.state != "unknown" or task.reason in ("behind", "may_have_ended", "no_successor", "by_broker"):
         return False
     return task.last.copy is None and not task.last.message.is_in_queue
 

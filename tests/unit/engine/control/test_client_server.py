@@ -324,8 +324,8 @@ def test_watcher_that_never_reads_is_disconnected() -> None:
             await stalled.write({"v": 1, "id": 1, "method": "watch", "params": {}})
             for _ in range(20):
                 node1.api.changes.put_nowait({"text": "x" * (1 << 20)})
-            while not node1.api.watchers_closed:
-                await asyncio.sleep(0.01)
+            with virtual_time.get_loop().real_time():  # The send timeout is a timer of the kernel.
+                await virtual_time.until(lambda: node1.api.watchers_closed)
             stalled.abort()
 
     run(scenario())
