@@ -23,6 +23,7 @@ from brokers.features.celery_tasks import follower
 from brokers.features.celery_tasks.listing import TaskFilter, TaskList
 from brokers.features.celery_tasks.statistics import load_statistics
 from brokers.features.celery_tasks.tasks import Task
+from brokers.features.celery_tasks.topology import declare_streams
 from brokers.features.celery_tasks.workers import list_connection_ids
 from brokers.features.messages.merge import Progress
 from brokers.models import TaskSubscription
@@ -216,8 +217,13 @@ def test_a_batch_that_cannot_be_processed_is_a_gap(
     follow_until(lambda: not TaskSubscription.objects.get().error)
 
 
-def test_a_deleted_stream_is_a_gap(trial: Trial, follow_until: Follow) -> None:
+@pytest.mark.parametrize("is_recreated", [False, True])
+def test_a_deleted_stream_is_a_gap(trial: Trial, follow_until: Follow, is_recreated: bool) -> None:
+    for _ in range(3):  # The saved offset is then beyond the end of a new stream.
+        follow_until(lambda: True)
     trial.adapter.topology().delete_queue((VHOST, TASK_EVENT_STREAM))
+    if is_recreated:
+        declare_streams(trial.adapter, VHOST)
     follow_until(lambda: load_statistics(TaskSubscription.objects.get()).gaps)
 
 

@@ -20,6 +20,7 @@ import msgspec
 from django.db import DatabaseError, connection, transaction
 
 from brokers.adapters.amqp.client import AmqpClient
+from brokers.adapters.interfaces.browser import MessageSelection
 from brokers.domain.console_queues import TASK_EVENT_STREAM
 from brokers.domain.errors import ClusterError, TemporarilyUnavailable
 from brokers.domain.types import Queue
@@ -49,6 +50,7 @@ BATCH_INTERVAL_S = 1.0
 IDLE_INTERVAL_S = 5.0
 INSPECTION_INTERVAL_S = 10.0
 """How often the nodes, the bindings and the workers' connections are read, unless a worker is new or silent."""
+MARKER_TIMEOUT_S: Final = 15.0
 MAX_RECONNECT_DELAY_S: Final = 30.0
 PREFETCH: Final = 2000
 MAX_BATCH_RUNS: Final = 2000
@@ -95,9 +97,10 @@ def _follow(subscription: TaskSubscription, token: str, stop: threading.Event) -
             with closing(Follower(subscription, token)) as follower:
                 follower.connect()
                 while not stop.is_set():
-                    if not (
-                        follower.process_batch() if fault_count < MAX_BATCH_FAULTS else follower.skip_batch()
-                    ):
+                    advance = (
+                        follower.process_batch if fault_count < MAX_BATCH_FAULTS else follower.skip_batch
+                    )
+                    if not advance():
                         return
                     delay_s = 1.0
                     fault_count = 0
@@ -109,9 +112,8 @@ def _follow(subscription: TaskSubscription, token: str, stop: threading.Event) -
             reason = str(error)
             if delay_s < MAX_RECONNECT_DELAY_S:
                 logger.warning("Cannot follow the %s, will retry: %s", subscription, error)
-        except (
-            Exception
-        ):  # The same events are read again, so one of them could stop the follower permanently.
+        except Exception:
+            # The same events are read again, so one of them could stop the follower permanently.
             reason = _("Processing the events has failed. See the collector's log.")
             logger.exception("Cannot process the %s", subscription)
             fault_count += 1
@@ -152,6 +154,13 @@ class Follower:
         if not self._cluster.has_queue((self._vhost, TASK_EVENT_STREAM)):
             self._checkpoint.next_offset = None
         self._inspect_broker()
+        stream = self._cluster.browser().bound(
+            (self._vhost, TASK_EVENT_STREAM), MessageSelection(history=True)
+        )
+        if (self._checkpoint.next_offset or 0) > (stream.end or 0):
+            # The stream was recreated. RabbitMQ would deliver nothing until it has reached that offset.
+            self._checkpoint.next_offset = None
+            self._record_gap(self._checkpoint.read_until, "disconnected")
         connect = self._cluster.connector(vhost=self._vhost, connection_name="mqconsole task events")
         self._writer = connect()
         self._clients.append(self._writer)
@@ -273,10 +282,7 @@ class Follower:
     def _append_marker(self) -> None:
         self._marked_at = time.time()
         self._marker = secrets.token_hex(8).encode()
-        if (
-            self._writer.send(TASK_EVENT_STREAM, self._marker, LEASE_DURATION.total_seconds() / 4)
-            != "confirmed"
-        ):
+        if self._writer.send(TASK_EVENT_STREAM, self._marker, MARKER_TIMEOUT_S) != "confirmed":
             raise TemporarilyUnavailable(_("The stream %s does not accept messages.") % TASK_EVENT_STREAM)
 
     def _advance_offset(self, offset: object) -> int:
