@@ -8,7 +8,17 @@ from ninja import NinjaAPI, Router
 from ninja.operation import Operation
 
 from mqconsole.accounts.models import ApiToken
-from mqconsole.api import alerts, celery_tasks, messages, operations, reauthentication, tasks, uploads, views, workflows
+from mqconsole.api import (
+    alerts,
+    celery_tasks,
+    messages,
+    operations,
+    reauthentication,
+    tasks,
+    uploads,
+    views,
+    workflows,
+)
 from mqconsole.api.base import BearerToken
 from mqconsole.api.errors import HANDLED_EXCEPTIONS, JsonObjectParser, error_response
 

@@ -180,7 +180,9 @@ class StopDemo(DemoOperation[StopDemoResult]):
             )
             queues = cluster.snapshot().queues
             names = {
-                queue.name for queue in queues if queue.vhost == shop.VHOST and not is_console_queue(queue.name)
+                queue.name
+                for queue in queues
+                if queue.vhost == shop.VHOST and not is_console_queue(queue.name)
             }
             if foreign_queues := sorted(names - shop.QUEUES.keys()):
                 warnings.append(
