@@ -33,7 +33,7 @@ router: Final = Router(tags=["Clusters"])
 
 
 class TaskRun(ResponseSchema):
-    """What a worker has reported about one delivery. Times are Unix times by its clock."""
+    """A worker's report about one delivery. Times are Unix times by its clock."""
 
     task_id: str
     name: str

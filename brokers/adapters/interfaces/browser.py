@@ -16,7 +16,6 @@ from brokers.domain.stream_gaps import Gap
 from brokers.embedded.engine.control.candidate_filter import CandidateFilter
 from brokers.embedded.engine.control.dead_letter_causes import OriginKey as OriginKey
 from brokers.embedded.engine.control.identifiers import ID_FIELDS as ID_FIELDS
-from brokers.embedded.engine.control.identifiers import MAX_ID_CHARS as MAX_ID_CHARS
 from brokers.embedded.engine.control.identifiers import MAX_IDS as MAX_IDS
 from brokers.embedded.engine.control.identifiers import check_ids as check_ids
 from brokers.embedded.engine.control.message_outcomes import FORMER_OUTCOMES, OUTCOMES

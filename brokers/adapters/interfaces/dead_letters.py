@@ -15,6 +15,7 @@ from brokers.embedded.engine.control.error_headers import TASK_FAILURE_HEADER
 from brokers.embedded.engine.control.message_rows import Bucket as Bucket
 from brokers.embedded.engine.control.message_rows import DeadLetterGroup as DeadLetterGroup
 from brokers.embedded.engine.control.message_rows import DeadLetterQueue, DeadLetterSummary, Message
+from brokers.embedded.engine.control.republishing import DEATH_HEADER_PREFIXES
 from brokers.embedded.engine.control.republishing import REDRIVE_ID_HEADER as REDRIVE_ID_HEADER
 
 WHOLE_MESSAGE_BYTES: Final = 1 << 40
@@ -23,8 +24,6 @@ WHOLE_MESSAGE_BYTES: Final = 1 << 40
 
 END_POSITION: Final = 1 << 52
 """A message position that is greater than any real one, meaning "up to the end of the queue"."""
-_DEATH_HEADER_PREFIXES: Final = ("x-death", "x-first-death-", "x-last-death-")
-"""Headers that record the dead-lettering history. They cannot be edited."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,7 +61,7 @@ class RedriveTarget:
 def editable_properties(row: Message) -> dict[str, Any]:
     """Return the properties and headers that can be edited as JSON."""
     headers = {
-        name: value for name, value in row["headers"].items() if not name.startswith(_DEATH_HEADER_PREFIXES)
+        name: value for name, value in row["headers"].items() if not name.startswith(DEATH_HEADER_PREFIXES)
     }
     # A redrive removes this header. It names a queue, so a role that is limited to some queues may not write it.
     headers.pop(TASK_FAILURE_HEADER, None)

@@ -10,10 +10,9 @@ from typing import Final
 from celery.utils.saferepr import saferepr
 
 from brokers.features.celery_tasks.messages import TaskMessage
+from brokers.features.dead_letters.tasks import MAX_REPR_CHARS
 from brokers.text.bodies.bounded_json import format_json
 
-REPR_CHARS: Final = 1024
-"""Celery's default limit for ``argsrepr`` and ``kwargsrepr``."""
 MAX_LINE_CHARS: Final = 80
 _SEQUENCE_MARKS: Final = str.maketrans("", "", "()[], ")
 
@@ -71,5 +70,5 @@ def _is_described_by(value: object, description: object) -> bool:
     if description is None:
         return True
     # JSON has turned each tuple into a list.
-    expected = saferepr(value, REPR_CHARS).translate(_SEQUENCE_MARKS)
+    expected = saferepr(value, MAX_REPR_CHARS).translate(_SEQUENCE_MARKS)
     return str(description).translate(_SEQUENCE_MARKS) == expected

@@ -137,7 +137,7 @@ class CarryOver:
 
 def _is_attempt_of(row: FailedTask, message: TaskMessage) -> bool:
     has_name = row.name in ("", message.task.name, message.row["headers"].get("shadow"))
-    is_earlier = (message.row["at"] or 0) <= (row.failed + MAX_CLOCK_SKEW).timestamp()
+    is_earlier = message.published_at <= (row.failed + MAX_CLOCK_SKEW).timestamp()
     return has_name and is_earlier and message.may_have_been_delivered
 
 

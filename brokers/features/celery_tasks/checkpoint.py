@@ -1,4 +1,4 @@
-"""What the collector knows about a virtual host at one offset of its event stream."""
+"""The collector's state for a virtual host at one offset of its event stream."""
 
 from __future__ import annotations
 

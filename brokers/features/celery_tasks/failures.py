@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Collection, Iterator
+from collections.abc import Collection
 from typing import Self
 
 import msgspec
@@ -22,6 +22,7 @@ from brokers.adapters.interfaces.messages import (
 )
 from brokers.domain.console_queues import FAILED_TASK_QUEUE_PREFIX
 from brokers.domain.errors import NotFound, RequestRejected
+from brokers.domain.types import QueueKey
 from brokers.features.celery_tasks.messages import IDENTITY_BYTES, PAGE_SIZE, find_by_task_id
 from brokers.features.celery_tasks.outcomes import Outcome, RunReason, RunState
 from brokers.features.celery_tasks.topology import declare_failed_task_queue
@@ -98,9 +99,8 @@ def keep_failures(
     """
     try:
         target = declare_failed_task_queue(cluster, vhost, queue)
-    except (
-        RequestRejected
-    ) as error:  # The name is too long, or the virtual host has reached its limit of queues.
+    except RequestRejected as error:
+        # The name is too long, or the virtual host has reached its limit of queues.
         logger.warning("Cannot keep the failed tasks of %s: %s", queue_name(vhost, queue), error)
         return len(outcomes)
     failures = {outcome.position: TaskFailure.from_outcome(outcome) for outcome in outcomes}
@@ -135,28 +135,26 @@ def withdraw_failures(cluster: Cluster, vhost: str, queue: str, outcomes: Collec
     """Remove the copies of ``outcomes``, which later ones have replaced. Raises ``ClusterError``."""
     source = vhost, FAILED_TASK_QUEUE_PREFIX + queue
     keys = {TaskFailure.from_outcome(outcome).key for outcome in outcomes}
+    task_ids = {outcome.task_id for outcome in outcomes}
+    rows = find_by_task_id(cluster.browser(), source, MessageSelection(), task_ids, IDENTITY_BYTES)
     try:
         positions = tuple(
-            row["position"]
-            for row, failure in find_failures(cluster, source, {outcome.task_id for outcome in outcomes})
-            if failure.key in keys
+            row["position"] for row in rows if (failure := TaskFailure.read(row)) and failure.key in keys
         )
     except NotFound:  # An operator has deleted the queue.
         return
-    run = f"withdraw-{min(keys)}"
-    first: int | None = 0 if positions else None
+    discard_copies(cluster, source, MessageSelection(positions=positions), f"withdraw-{min(keys)}")
+
+
+def discard_copies(cluster: Cluster, source: QueueKey, selection: MessageSelection, run: str) -> int:
+    """Discard the selected copies, and return their number. ``run`` identifies the call to the broker.
+
+    Raises ``ClusterError``.
+    """
+    count = 0
+    first = None if selection.positions == () else 0
     while first is not None:
-        batch = cluster.dead_letters().discard(
-            source, run, MessageSelection(positions=positions), first, PAGE_SIZE
-        )
+        batch = cluster.dead_letters().discard(source, run, selection, first, PAGE_SIZE)
+        count += batch.count
         first = batch.next_position
-
-
-def find_failures(
-    cluster: Cluster, source: tuple[str, str], task_ids: Collection[str], *, history: bool = False
-) -> Iterator[tuple[Message, TaskFailure]]:
-    """Yield the copies with these IDs in the failed-task queue ``source``. Raises ``ClusterError``."""
-    selection = MessageSelection(history=history)
-    for row in find_by_task_id(cluster.browser(), source, selection, task_ids, IDENTITY_BYTES):
-        if (failure := TaskFailure.read(row)) is not None:
-            yield row, failure
+    return count

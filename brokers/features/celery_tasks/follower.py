@@ -49,7 +49,7 @@ POLL_INTERVAL_S: Final = 2.0
 BATCH_INTERVAL_S = 1.0
 IDLE_INTERVAL_S = 5.0
 INSPECTION_INTERVAL_S = 10.0
-"""How often the nodes, the bindings and the workers' connections are read, unless a worker is new or silent."""
+"""The interval for reading the nodes, bindings and connections. A new or silent worker triggers an earlier read."""
 MARKER_TIMEOUT_S: Final = 15.0
 MAX_RECONNECT_DELAY_S: Final = 30.0
 PREFETCH: Final = 2000

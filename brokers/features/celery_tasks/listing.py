@@ -174,7 +174,7 @@ def _add_terms(selection: MessageSelection, fields: dict[str, str]) -> MessageSe
 
 
 class Kind(StrEnum):
-    """What the rows of a source are. The values sort the sources that are fast to search first."""
+    """The type of a source's rows. The values are ordered so that the fastest sources are searched first."""
 
     COPIES = "1"
     OPEN_RUNS = "2"

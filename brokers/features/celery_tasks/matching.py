@@ -337,7 +337,7 @@ class MessageMatcher:
             task_id for task_id in task_ids if join.messages[task_id] and task_id not in join.stored
         }:
             arrivals = [
-                message.row["at"] or 0 for task_id in unread for message in join.messages[task_id].values()
+                message.published_at for task_id in unread for message in join.messages[task_id].values()
             ]
             since = max(0, min(arrivals) - MAX_CLOCK_SKEW.total_seconds())
             stored = find_outcomes(self._cluster.browser(), self._vhost, unread, since or None)

@@ -72,6 +72,11 @@ class TaskMessage:
         return str(self.row["headers"]["id"]) if self.task.protocol == 2 else self.task.id
 
     @property
+    def published_at(self) -> float:
+        """The Unix time at which the queue received the message, or 0 if the broker does not report it."""
+        return self.row["at"] or 0.0
+
+    @property
     def retries(self) -> int:
         return self.task.retries or 0
 
@@ -135,7 +140,7 @@ class TaskMessage:
     def can_continue(self, earlier: TaskMessage) -> bool:
         """Return whether a worker that ran ``earlier`` can have sent this message as its retry or replacement."""
         is_next = self.retries > earlier.retries or self.replacement_depth > earlier.replacement_depth
-        return is_next and (self.row["at"] or 0) >= (earlier.row["at"] or 0) - MAX_CLOCK_SKEW_S
+        return is_next and self.published_at >= earlier.published_at - MAX_CLOCK_SKEW_S
 
     def matches(self, name: str, retries: int | None, digest: int | None) -> bool:
         """Return whether a ``task-received`` event with these values can describe this message."""

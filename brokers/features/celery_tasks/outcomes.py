@@ -1,4 +1,4 @@
-"""How runs have ended, and the stream that stores this. See docs/decisions/0168-tasks-from-messages.md."""
+"""The outcomes of runs, and the stream that stores them. See docs/decisions/0168-tasks-from-messages.md."""
 
 from __future__ import annotations
 

@@ -23,7 +23,7 @@ WorkerState = Literal["online", "silent", "stopping", "gone", "unknown"]
 
 @dataclass(frozen=True, slots=True)
 class Coverage:
-    """What is missing from the tasks of a virtual host. Times are Unix times."""
+    """The gaps in the task data of a virtual host. Times are Unix times."""
 
     is_followed: bool
     error: str

@@ -81,6 +81,10 @@ def mask_outcome(mask: Mask, outcome: Outcome) -> Outcome:
     return structs.replace(outcome, **texts)
 
 
+def can_read_tasks(cluster: models.Cluster, vhost: str, queue: str) -> bool:
+    return cluster.scope.includes(vhost, queue) and cluster.read_scope.includes(vhost, queue)
+
+
 def select_attempts(queue: str, selection: MessageSelection) -> MessageSelection:
     """Leave out the history of a delay queue, which repeats an attempt for each level that it has passed."""
     return replace(selection, history=False) if is_native_delay_queue(queue) else selection
@@ -116,9 +120,7 @@ class TaskReader:
         return Observation(now, self.subscription is not None, read_until)
 
     def can_read(self, queue: str) -> bool:
-        return self.cluster.scope.includes(self.vhost, queue) and self.cluster.read_scope.includes(
-            self.vhost, queue
-        )
+        return can_read_tasks(self.cluster, self.vhost, queue)
 
     @property
     def can_read_vhost(self) -> bool:
@@ -298,7 +300,7 @@ class TaskReader:
         originals = {
             place: message for place, message in messages.items() if not find_failed_task_source(place.queue)
         }
-        arrivals = [message.row["at"] or 0 for message in originals.values()]
+        arrivals = [message.published_at for message in originals.values()]
         since = min(arrivals, default=self.observation.now) - MAX_CLOCK_SKEW.total_seconds()
         outcomes = defaultdict(
             list, find_outcomes(self._browser, self.vhost, task_ids, max(0, since) or None)

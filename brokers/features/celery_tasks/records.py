@@ -16,7 +16,7 @@ from brokers.domain.console_queues import FAILED_TASK_QUEUE_PREFIX
 from brokers.domain.types import QueueKey
 from brokers.features.celery_tasks.failures import TaskFailure
 from brokers.features.celery_tasks.messages import IDENTITY_BYTES, PAGE_SIZE, TaskMessage, parse_messages
-from brokers.features.celery_tasks.reader import TaskReader, mask_outcome, mask_text
+from brokers.features.celery_tasks.reader import TaskReader, can_read_tasks, mask_outcome, mask_text
 from brokers.features.celery_tasks.statistics import TaskStatistics, TaskSummary, load_statistics
 from brokers.features.celery_tasks.tasks import Task
 from brokers.models import Cluster, TaskSubscription
@@ -35,7 +35,7 @@ class FailedCopy(NamedTuple):
 
     @property
     def failed_at(self) -> float:
-        return self.failure.failed_at_ms / 1000 or self.message.row["at"] or 0.0
+        return self.failure.failed_at_ms / 1000 or self.message.published_at
 
     @property
     def group(self) -> tuple[str, str]:
@@ -125,12 +125,9 @@ class TaskRecords:
             self.subscription and not self.subscription.error and self.statistics.is_current(time.time())
         )
 
-    def _can_read(self, key: QueueKey) -> bool:
-        return self.cluster.scope.includes(*key) and self.cluster.read_scope.includes(*key)
-
     def list_tasks(self, queue: str) -> list[TaskSummary] | None:
         """Return the statistics of a queue's tasks, or None if they are unknown or outside the scope."""
-        if not (self.is_receiving and self._can_read((self.vhost, queue))):
+        if not (self.is_receiving and can_read_tasks(self.cluster, self.vhost, queue)):
             return None
         return summarize_tasks(self.statistics, queue, self.cluster.masking.mask_for(self.vhost))
 
@@ -140,7 +137,7 @@ class TaskRecords:
         """Return up to ``count`` failures before the one at ``before``, newest first. Raises ``ClusterError``."""
         source = self.vhost, FAILED_TASK_QUEUE_PREFIX + queue
         adapter = self.cluster.adapter().unmasked()
-        if not (self._can_read((self.vhost, queue)) and adapter.has_queue(source)):
+        if not (can_read_tasks(self.cluster, self.vhost, queue) and adapter.has_queue(source)):
             return []
         queues = [item for item in adapter.status().queues if item.vhost == self.vhost]
         reader = TaskReader(self.cluster, self.vhost, queues)

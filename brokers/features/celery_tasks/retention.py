@@ -13,7 +13,7 @@ from brokers.adapters.interfaces.cluster import Cluster
 from brokers.domain.console_queues import find_failed_task_source
 from brokers.domain.errors import ClusterError
 from brokers.domain.types import QueueKey
-from brokers.features.celery_tasks.messages import PAGE_SIZE
+from brokers.features.celery_tasks.failures import discard_copies
 from brokers.features.celery_tasks.records import scan_failures
 from brokers.text.naming import queue_name
 
@@ -51,12 +51,4 @@ def _discard(cluster: Cluster, source: QueueKey, before: float) -> int:
         old = (copy for copy in scan_failures(cluster, source) if 0 < copy.failed_at < before)
         positions = [copy.message.place.position for copy in islice(old, MAX_DISCARDED_TASKS)]
         selection = MessageSelection(positions=tuple(positions))
-    dead_letters = cluster.dead_letters()
-    run = secrets.token_hex(8)
-    count = 0
-    first = None if selection.positions == () else 0
-    while first is not None:
-        batch = dead_letters.discard(source, run, selection, first, PAGE_SIZE)
-        count += batch.count
-        first = batch.next_position
-    return count
+    return discard_copies(cluster, source, selection, secrets.token_hex(8))

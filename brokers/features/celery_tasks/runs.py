@@ -21,7 +21,7 @@ MIN_SILENCE_S = 10.0
 MAX_SILENCE_S: Final = 300.0
 MISSED_HEARTBEATS: Final = 3
 GONE_WORKER_AGE_S: Final = 3600.0
-"""How long a worker is listed after it has gone, and how long its late events find their runs."""
+"""The retention period of a worker that has gone. Until it ends, late events can still match its runs."""
 
 _FINAL_STATES: Final[Mapping[str, RunState]] = {
     "task-succeeded": "succeeded",

@@ -24,7 +24,7 @@ WINDOW_S: Final = 300
 BUCKET_S: Final = 60
 HISTORY_BUCKET_S: Final = 10
 HISTORY_INTERVAL_S: Final = 5
-"""How often the counts are passed on to the metrics history."""
+"""The interval at which the counts are saved to the metrics history."""
 MAX_BACKLOG_S: Final = 86_400
 """The stream keeps events for about this long. An older one is counted at this age."""
 MAX_TASK_NAMES: Final = 500

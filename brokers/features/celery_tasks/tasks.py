@@ -78,7 +78,7 @@ class Copy:
 
 @dataclass(frozen=True, slots=True)
 class Observation:
-    """How much the events can tell now. Times are Unix times."""
+    """The collector's progress through the events. Times are Unix times."""
 
     now: float
     is_followed: bool = False
@@ -201,7 +201,7 @@ def describe_attempt(
         return replace(attempt, state="running")  # Celery acknowledges a message when it starts the task.
     if not is_acked and _is_due_later(message, observation.now):
         return replace(attempt, state="scheduled")
-    changed_at = max(message.delivery_times or [message.row["at"] or 0])
+    changed_at = max(message.delivery_times or [message.published_at])
     if broker_state == "ready" or (
         not is_acked and (holder is not None or observation.is_pending(changed_at))
     ):
@@ -226,13 +226,11 @@ def trace_delays(messages: Iterable[TaskMessage]) -> dict[Place, list[Place]]:
     places: dict[Place, list[Place]] = {}
     latest: dict[object, TaskMessage] = {}
     # A message only moves on from a delay queue, so its last place comes first.
-    for message in sorted(
-        messages, key=lambda item: (is_native_delay_queue(item.queue), -(item.row["at"] or 0))
-    ):
+    for message in sorted(messages, key=lambda item: (is_native_delay_queue(item.queue), -item.published_at)):
         identity = message.task_id, message.retries, message.digest, message.task.eta
         later = latest.setdefault(identity, message)
         has_moved = later.queue != message.queue and is_native_delay_queue(message.queue)
-        if has_moved and (later.row["at"] or 0) >= (message.row["at"] or 0) - MAX_CLOCK_SKEW_S:
+        if has_moved and later.published_at >= message.published_at - MAX_CLOCK_SKEW_S:
             places[later.place].append(message.place)
         else:
             places[message.place] = []
@@ -270,7 +268,7 @@ def _is_due_later(message: TaskMessage, now: float) -> bool:
 def group_attempts(attempts: Iterable[Attempt]) -> list[Task]:
     """Return the calls among the ``attempts`` with one task ID, oldest first."""
     calls: list[list[Attempt]] = []
-    for attempt in sorted(attempts, key=lambda item: (item.message.row["at"] or 0, item.message.place)):
+    for attempt in sorted(attempts, key=lambda item: (item.message.published_at, item.message.place)):
         if (call := _find_continued_call(calls, attempt.message)) is None:
             calls.append([attempt])
             continue

@@ -7,7 +7,7 @@ from collections.abc import Collection, Container, Iterable, Iterator, Sequence
 from dataclasses import replace
 from typing import Final
 
-from brokers.adapters.interfaces.browser import MAX_ID_CHARS, MessageSelection
+from brokers.adapters.interfaces.browser import MessageSelection
 from brokers.domain.console_queues import find_failed_task_source
 from brokers.features.celery_tasks.canvas import list_first_calls, read_canvas, read_text
 from brokers.features.celery_tasks.events import clean_name
@@ -119,7 +119,7 @@ class _Search:
             root_ids.add(read_text(message.row["headers"], "root_id") or message.task_id)
             # The errback of a failed chord can have the body, which was never sent, as its root.
             root_ids.update(call.task_id for call in list_first_calls(read_canvas(message).call.chord_body))
-        new_ids = [value for value in root_ids - self._root_ids if 0 < len(value) <= MAX_ID_CHARS]
+        new_ids = root_ids - self._root_ids
         self._root_ids |= root_ids
         if new_ids:
             # The failures come first, so that the limits do not leave them out.
@@ -137,7 +137,7 @@ class _Search:
                     self.is_truncated = True
                     return
                 self.group_ids.add(group_id)
-                yield from self._search_group(group_id, message.row["at"] or 0)
+                yield from self._search_group(group_id, message.published_at)
 
     def _search_group(self, group_id: str, at: float) -> Iterator[TaskMessage]:
         """Yield the members around the Unix time ``at``, widening the range while there are some near its ends."""

@@ -39,7 +39,7 @@ Absence = Literal["not_sent", "pending", "not_found"]
 """
 StepState = TaskState | Absence | Literal["replaced"]
 Link = Literal["chain", "chord", "callback", "errback", "call"]
-"""How a step follows the one before it. ``call`` means that the code of a task or a client has sent it."""
+"""The relation of a step to its predecessor. ``call`` means that the code of a task or a client has sent it."""
 
 BAD_STATES: Final = ("failed", "lost", "expired", "revoked")
 OPEN_STATES: Final = ("running", "retrying", "waiting", "scheduled")
@@ -216,7 +216,7 @@ def _split(task: Task, current: Place) -> Iterator[Step]:
 class _Builder:
     def __init__(self, steps: Iterable[Step]) -> None:
         self._steps = sorted(
-            steps, key=lambda step: (step.attempts[0].message.row["at"] or 0, step.attempts[0].message.place)
+            steps, key=lambda step: (step.attempts[0].message.published_at, step.attempts[0].message.place)
         )
         self.canvases = {step: read_canvas(step.attempts[-1].message) for step in self._steps}
         self.roots: list[Step | Group] = []

@@ -50,7 +50,8 @@ and a flag that it may have been redriven before.
 """
 ROUTING_HEADERS = frozenset({CC, BCC, "x-death", *ORIGIN_HEADERS})
 """Brokers route by CC and BCC when a message is published or dead-lettered. A redrive routes by the others."""
-_DEATH_HEADER_PREFIXES = ("x-death", "x-first-death-", "x-last-death-")
+DEATH_HEADER_PREFIXES = ("x-death", "x-first-death-", "x-last-death-")
+"""Headers that record the dead-lettering history. They cannot be edited."""
 _EMPTY_TABLE = bytes(4)
 _HEADER_START = encode_header(BasicProperties(headers={}), 0).removesuffix(_EMPTY_TABLE)
 """A content header that has only a table of headers, up to that table."""
@@ -130,9 +131,9 @@ def apply_edit(edit: Mapping[str, Any], header: bytes, body: bytes) -> tuple[byt
         )
     properties = parse_properties(validate(edit.get("properties", {}), dict[str, object], "properties"))
     headers = decode_properties(header).headers or {}
-    deaths = {name: value for name, value in headers.items() if name.startswith(_DEATH_HEADER_PREFIXES)}
+    deaths = {name: value for name, value in headers.items() if name.startswith(DEATH_HEADER_PREFIXES)}
     edited_headers = {
-        n: v for n, v in (properties.headers or {}).items() if not n.startswith(_DEATH_HEADER_PREFIXES)
+        n: v for n, v in (properties.headers or {}).items() if not n.startswith(DEATH_HEADER_PREFIXES)
     }
     try:
         start = property_offset(header, HEADERS)

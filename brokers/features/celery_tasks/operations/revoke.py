@@ -168,7 +168,7 @@ def find_revocation(row: models.Cluster, vhost: str, task: Task) -> models.Opera
     """Return the newest operation that has told the workers to discard ``task``."""
     places = {attempt.message.place for attempt in task.attempts}
     # An earlier queue with the same name had the same positions.
-    sent_at = datetime.fromtimestamp(task.attempts[0].message.row["at"] or 0, UTC)
+    sent_at = datetime.fromtimestamp(task.attempts[0].message.published_at, UTC)
     operations = row.operations.filter(
         kind__in=models.Operation.kinds_of(RevokeTasks.name),
         target__in={queue_name(vhost, place.queue) for place in places},

@@ -165,6 +165,6 @@ def _list_gaps(reader: TaskReader, task: Task) -> list[EventGap]:
     """Return the gaps in the events that can explain why the state is unknown."""
     if task.state != "unknown" or reader.subscription is None:
         return []
-    since = task.last.message.row["at"] or 0
+    since = task.last.message.published_at
     gaps = [gap for gap in load_statistics(reader.subscription).gaps if gap.end >= since]
     return gaps[:1] if task.reason in ("gap", "no_events", "not_reported") else []
