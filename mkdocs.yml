@@ -56,6 +56,7 @@ nav:
           - guides/queues.md
           - guides/traffic-control.md
           - guides/message-groups.md
+          - guides/scheduled-messages.md
           - guides/exchanges.md
           - guides/mqtt.md
           - guides/stomp.md

@@ -115,6 +115,7 @@ DESCRIBED_ENCODERS: Final = (
     "control.auth",
     "core.metadata",
     "core.peer_messages",
+    "core.queue.due_times",
     "core.queue.gate_record",
     "core.queue.state",
     "credentials",

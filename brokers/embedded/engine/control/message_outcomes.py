@@ -29,7 +29,7 @@ TERMINAL_EVENTS: Final = frozenset({*SETTLE_REASONS, MessageEvent.DEAD_LETTERED}
 
 UNKNOWN: Final = "unknown"
 """The outcome of a message that has left its queue without a recorded event that explains why."""
-UNSETTLED_STATES: Final = ("ready", "unacked", "dying")
+UNSETTLED_STATES: Final = ("ready", "scheduled", "unacked", "dying")
 OUTCOMES: Final = (*UNSETTLED_STATES, *SETTLE_REASONS.values(), UNKNOWN)
 """A message has one of these at a time. ``dying`` means that dead-lettering is in progress."""
 FORMER_OUTCOMES: Final = ("dead_lettered", "dropped")

@@ -50,7 +50,11 @@ class Message(TypedDict, total=False):
     """The consumer of an unacked message, which received it at ``delivered_at``."""
     delivered_at: float
     due: float
-    """When the message leaves its delayed exchange."""
+    """When the message leaves its delayed exchange, or when its queue releases it or has released it."""
+    is_scheduled: bool
+    """True if the queue withholds the message until ``due``. Its ``state`` is ``ready``, for consoles of 1.0.0."""
+    is_revoked: bool
+    """True if the message is a canceled Celery task, which the worker that receives it will discard."""
     redelivered: bool | None
     exchange: str
     routing_key: str
@@ -258,3 +262,16 @@ class DelayedSummary:
     """Why the messages cannot be read or released, or an empty string if they can."""
     deduplicated: int | None = None
     """The number of messages that were dropped as duplicates on arrival, since the last leader change."""
+
+
+@dataclass(frozen=True, slots=True)
+class ScheduleSummary:
+    """The messages that wait for their due times, in a queue or a delayed exchange. Times are Unix seconds."""
+
+    messages: int
+    first_due: float | None
+    last_due: float | None
+    counts: Sequence[int]
+    """The messages that are due before the first bound, between each two bounds, and from the last bound on."""
+    is_complete: bool
+    """False while the leader has not read the due times of all messages. A standby never reads delays."""

@@ -51,6 +51,14 @@ class MessageSelection:
     settled_before: Annotated[float | None, Since(19)] = None
     """Only the messages that left the queue before this Unix time."""
 
+    due_since: Annotated[float | None, Since(19)] = None
+    due_before: Annotated[float | None, Since(19)] = None
+    """Only the scheduled or delayed messages that wait for a Unix time in this half-open range."""
+
+    @property
+    def has_due_range(self) -> bool:
+        return (self.due_since, self.due_before) != (None, None)
+
     @property
     def needs_settled(self) -> bool:
         """True if a criterion applies only to the messages that have left the queue."""

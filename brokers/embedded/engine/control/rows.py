@@ -678,6 +678,10 @@ class Queue:
     """The calls of ``basic.get``, even those that returned no message. None if they are not counted."""
     declaration: QueueDeclaration | None = None
     """None on RabbitMQ."""
+    due_header: str | None = None
+    """The header with the time until which the queue withholds a message, or None."""
+    scheduled: int | None = None
+    """The part of ``messages`` that is withheld until the time in ``due_header``. None without such a header."""
 
     @property
     def key(self) -> QueueKey:

@@ -260,7 +260,7 @@ class NodeApi(ManagementApi):
             )
 
         # Publishers are paused only if the consumers have just shown that the pause will be short.
-        await wait_until(lambda: replica.state.settled.floor >= end)
+        await wait_until(lambda: leader.dispatcher.skipped.floor >= end)
         publishes.withheld = []
         leader.recorder.is_urgent = True
         try:

@@ -18,7 +18,6 @@ from brokers.embedded.engine.management.clients import ClientRows, ClientsApi
 from brokers.embedded.engine.management.cluster_view import ClusterRows
 from brokers.embedded.engine.management.console_host import ConsoleHostApi, ConsoleTokens
 from brokers.embedded.engine.management.dead_letter_summary import DeadLetterSummaryApi
-from brokers.embedded.engine.management.delayed_messages import DelayedApi
 from brokers.embedded.engine.management.exchange_traffic import TrafficApi
 from brokers.embedded.engine.management.forced_recovery import ForcedRecoveryApi
 from brokers.embedded.engine.management.history import HistoryApi
@@ -39,6 +38,7 @@ from brokers.embedded.engine.management.replay import ReplayApi, RetentionLeaseA
 from brokers.embedded.engine.management.rotation import RotationApi
 from brokers.embedded.engine.management.runners import RunnersApi
 from brokers.embedded.engine.management.salvage import SalvageApi
+from brokers.embedded.engine.management.scheduled_messages import ScheduledApi
 from brokers.embedded.engine.management.tails import TailsApi
 from brokers.embedded.engine.management.topology import TopologyApi
 from brokers.embedded.engine.management.traffic_control import TrafficControlApi
@@ -125,7 +125,6 @@ class ManagementAssembly:
             ClientsApi(*layers, client_rows),
             ConsoleHostApi(*layers),
             DeadLetterSummaryApi(*layers, reading),
-            DelayedApi(*layers, reading, maintenance.delays),
             DiscoveryApi(cluster.metadata, cluster.local, cluster.peers, cluster.lease),
             ForcedRecoveryApi(*layers, maintenance.replica_store),
             HistoryApi(*layers, maintenance.snapshots),
@@ -141,6 +140,7 @@ class ManagementAssembly:
             RotationApi(*layers, credentials, machines, self.control, attachments),
             RunnersApi(*layers),
             SalvageApi(*layers, repairs),
+            ScheduledApi(*layers, reading, maintenance.delays),
             TailsApi(*layers),
             TopologyApi(*layers),
             TrafficControlApi(*layers, view),

@@ -155,6 +155,8 @@ class BrowseApi(ReadingApi):
                     )
                 if queue.info.type == DELAY_QUEUE and page.only_headers is None:
                     row["due"] = (stamp + get_delay_ms(row["headers"])) / 1000
+                elif replica.state.due_times is not None:
+                    row.update(outcomes.describe_schedule(position))
                 await pacer.pace()
         if not page.has_wire_headers and page.only_headers is None:
             await self._add_deliveries(replica, page.rows)

@@ -322,6 +322,7 @@ class MessageOutcomes:
     def __init__(self, replica: QueueReplica, name: Mapping[int, str]) -> None:
         self._state: QueueState = replica.state
         self._names = name
+        self._schedule = replica.schedule
         self._receivers: dict[Receiver, message_rows.Receiver] = {}
         self._dispatcher = None if replica.leader is None else replica.leader.dispatcher
 
@@ -374,6 +375,22 @@ class MessageOutcomes:
             "returned": returned or 0,
             "redelivered": returned is not None or position < state.redelivered_below,
         }
+        return row
+
+    def describe_schedule(self, position: int) -> Message:
+        """Return the fields of an unsettled message that has a due time or was canceled."""
+        due_times = self._state.due_times
+        row: Message = {}
+        if due_times is None:
+            return row
+        if position in due_times.revoked:
+            row["is_revoked"] = True
+        waiting_until = None if self._schedule is None else self._schedule.get_due_time(position)
+        if (due := due_times.table.get_due_time(position) or waiting_until) is not None:
+            row["due"] = due / 1000
+        if waiting_until is not None:
+            row["is_scheduled"] = True
+            row["redelivered"] = position in self._state.counts
         return row
 
     def describe_receiver(self, receiver: Receiver | None) -> message_rows.Receiver | None:

@@ -137,13 +137,14 @@ class EvidenceSampler:
     def _select_backlog(self) -> Iterator[int]:
         state = self._replica.state
         held = self._leader.dispatcher.held
-        unsettled = islice(state.settled.gaps(0, state.next_position), MAX_SKIPPED_RUNS)
+        skipped = self._leader.dispatcher.skipped
+        unsettled = islice(skipped.gaps(0, state.next_position), MAX_SKIPPED_RUNS)
         waiting = chain.from_iterable(starmap(held.gaps, unsettled))
         # Many scheduled messages can precede an overdue one. The newest messages reveal it, and it then stays.
         most_overdue = sorted(self._backlog, key=attrgetter("due_at"))[:1]
         newest = (max(0, held.ceiling - 1), state.next_position - 1)
         positions = {*_take(held.runs()), *_take(waiting), *newest, *(item.position for item in most_overdue)}
-        return (position for position in sorted(positions) if position not in state.settled)
+        return (position for position in sorted(positions) if position in held or position not in skipped)
 
     def _sample_arrivals(self, vhost: VHost, name: str, now: float) -> None:
         state = self._replica.state
@@ -197,6 +198,9 @@ class EvidenceSampler:
             is_waiting = position not in self._replica.state.settled
             expires_at = self._leader.limits.get_expiry_time(position) / 1000 if is_waiting else MAX_EXPIRY_S
             due_at = max(messages.stamp / 1000, annotations.due_at)
+            scheduled = self._leader.dispatcher.scheduled
+            if scheduled is not None and (due := scheduled.get_due_time(position)) is not None:
+                due_at = due / 1000  # An operator may have released the message early.
             yield _Message(position, annotations._replace(failure=failure), due_at, expires_at, is_held, now)
 
     def describe(self, round_age: Callable[[float], float]) -> Evidence:

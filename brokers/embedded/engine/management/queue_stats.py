@@ -172,7 +172,7 @@ class _QueueStats:
         self.dead_letter_reason: DiscardReason | None = None
         self.utilisation: float | None = None
         self.oldest: tuple[int, float, int | None] | None = None
-        """The position, the publish time and the ``timestamp`` property of the oldest message."""
+        """The position, the publish or due time and the ``timestamp`` property of the oldest message."""
         self.info: QueueInfo | None = None
         self.row: Queue | None = None
 
@@ -314,6 +314,8 @@ class QueueRows(Component):
             max_bytes=last.max_bytes,
             message_ttl=last.message_ttl,
             group_header=last.group_header,
+            due_header=last.due_header,
+            scheduled=counted.scheduled,
             gate=last.gate,
         )
 
@@ -442,7 +444,10 @@ class QueueRows(Component):
         replicas = self._replicas(stats.log_growth, replica, now)
         dispatcher = leader.dispatcher
         stats.utilisation = _utilization(stats.utilisation, leader)
-        oldest = self._oldest_age(stats, replica)
+        oldest = self._oldest_age(stats, replica, leader)
+        scheduled = 0 if replica.schedule is None else replica.schedule.size
+        # The dispatcher of a standby withholds nothing.
+        ready = dispatcher.ready + dispatcher.scheduled_count - scheduled
         settings = self._queues.settings(replica.group) or QueueSettings()
         unready = leader.limits.unready
         if unready.unmeasured and not leader.is_read_only and self._scheduler.now() < now + MAX_MEASURING_S:
@@ -451,7 +456,7 @@ class QueueRows(Component):
         storage = QueueStorage(
             is_on_disk=isinstance(replica, DurableReplica),
             memory=replica.memory_bytes() + unready.sizes.memory_bytes(),
-            ready_bytes=None if is_measuring else dispatcher.ready and dispatcher.ready_bytes,
+            ready_bytes=None if is_measuring else ready and dispatcher.ready_bytes,
             unacked_bytes=dispatcher.held.size and dispatcher.unacked_bytes(),
             head_timestamp=stats.oldest[2] if stats.oldest else None,
             max_ttl=leader.limits.max_ttl,
@@ -490,6 +495,8 @@ class QueueRows(Component):
             max_bytes=settings.max_bytes,
             message_ttl=settings.ttl,
             group_header=settings.group_header,
+            due_header=settings.due_header or None,
+            scheduled=scheduled if settings.due_header else None,
             leader=self._local.me.name,
             term=replica.term,
             state="running",
@@ -497,9 +504,9 @@ class QueueRows(Component):
             fault=next(iter(self._queues.fences.fenced_nodes(replica.group).values()), None),
             replicas=replicas,
             # Acknowledged messages whose settlement is still being committed are not counted. Messages that
-            # wait for a retry or for their dead letters to commit are.
-            messages=dispatcher.ready + len(dispatcher.held) + dispatcher.unavailable,
-            ready=None if settings.stream else dispatcher.ready,
+            # wait for a retry, for their due time or for their dead letters to commit are.
+            messages=ready + len(dispatcher.held) + dispatcher.unavailable + scheduled,
+            ready=None if settings.stream else ready,
             unacked=len(dispatcher.held),
             bytes=replica.state.bytes,
             storage=storage,
@@ -544,7 +551,7 @@ class QueueRows(Component):
                 min(len(self._refresh_at) / AGING_ROWS_PER_S, age_s / 5) // step_s if age_s >= 60 else 0.0
             )
             lifetimes.append((1 + skipped_steps) * step_s - age_s % step_s)
-        elif replica.state.messages:
+        elif replica.state.messages > scheduled:
             lifetimes.append(DECAY_INTERVAL_S)  # The oldest message is being repaired.
         return now + min(lifetimes) if lifetimes else None
 
@@ -571,24 +578,44 @@ class QueueRows(Component):
                 )
         return tuple(sorted(rows, key=attrgetter("node")))
 
-    def _oldest_age(self, stats: _QueueStats, replica: QueueReplica) -> float | None:
-        state = replica.state
-        if not state.messages:
-            stats.oldest = None
-            return None
-        position = state.settled.floor
-        if stats.oldest is None or stats.oldest[0] != position:
-            entry, base, _ = state.locate(position)
+    def _oldest_age(self, stats: _QueueStats, replica: QueueReplica, leader: QueueLeader) -> float | None:
+        """Return the seconds for which the oldest message has been due. A scheduled message has no age."""
+        positions = _list_oldest(replica, leader)
+        if stats.oldest is None or positions != [stats.oldest[0]]:
             stats.oldest = None
             try:
-                messages = replica.read(entry)
+                candidates = [_read_age(replica, leader, position) for position in positions]
             except UnreadableRecord:
                 return None  # The read has started the repair.
-            _, header, _ = messages.message(position - base)
-            at = property_offset(header, TIMESTAMP)
-            timestamp = None if at is None else int.from_bytes(header[at : at + 8], "big", signed=True)
-            stats.oldest = (position, messages.stamp / 1000, timestamp)
+            stats.oldest = min(candidates, key=itemgetter(1), default=None)
+        if stats.oldest is None:
+            return None
         return round_age(max(0.0, replica.clock() / 1000 - stats.oldest[1]))
+
+
+def _list_oldest(replica: QueueReplica, leader: QueueLeader) -> list[int]:
+    """Return the positions of the messages of which one has waited longest."""
+    state = replica.state
+    if state.due_times is None:
+        return [state.settled.floor] if state.messages else []
+    # A message that has just become due is at the head, and must not hide the backlog behind it.
+    positions = {state.due_times.skipped.floor}
+    if not leader.is_read_only:
+        skipped = leader.dispatcher.skipped
+        positions = {skipped.next_gap(start, state.next_position)[0] for start in (0, *positions)}
+    return sorted(positions - {state.next_position})
+
+
+def _read_age(replica: QueueReplica, leader: QueueLeader, position: int) -> tuple[int, float, int | None]:
+    """Return the items of ``_QueueStats.oldest`` for a message. Raises ``UnreadableRecord``."""
+    entry, base, _ = replica.state.locate(position)
+    messages = replica.read(entry)
+    _, header, _ = messages.message(position - base)
+    at = property_offset(header, TIMESTAMP)
+    timestamp = None if at is None else int.from_bytes(header[at : at + 8], "big", signed=True)
+    scheduled = leader.dispatcher.scheduled
+    due = None if scheduled is None else scheduled.get_due_time(position)
+    return position, (due or messages.stamp) / 1000, timestamp
 
 
 def _type(info: QueueInfo) -> str:

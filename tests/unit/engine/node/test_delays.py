@@ -1,4 +1,4 @@
-"""The bounded schedule of delayed messages, and aggregation of confirms from several queues."""
+"""The release of delayed messages, and aggregation of confirms from several queues."""
 
 from __future__ import annotations
 
@@ -8,42 +8,14 @@ from typing import Any, cast
 from unittest.mock import MagicMock
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
 
-from brokers.embedded.engine.core.memory import MemoryBudget
 from brokers.embedded.engine.core.pacing import STEP_S
 from brokers.embedded.engine.core.queue.entries import SettleOutcome
 from brokers.embedded.engine.core.queue.intervals import IntervalSet
 from brokers.embedded.engine.node.pacing import OverBudgetBackoff
-from brokers.embedded.engine.node.queues.delays import DelayReleaser, Delays, Schedule
+from brokers.embedded.engine.node.queues.delays import DelayReleaser, Delays
 from brokers.embedded.engine.node.queues.fences import Fences
 from brokers.embedded.engine.node.queues.targets import ConfirmAggregator
-
-
-@given(st.lists(st.integers(0, 50), max_size=60), st.integers(1, 8))
-def test_messages_are_released_in_order_with_any_schedule_limit(due_times: list[int], limit: int) -> None:
-    """Rescan the log whenever the schedule is exhausted, as a releaser does."""
-    waiting = dict(enumerate(due_times))
-    released = []
-    rounds = 0
-    schedule: Schedule | None = None
-    for now in range(51):
-        while True:
-            if schedule is None or schedule.needs_rescan(now):
-                rounds += 1
-                schedule = Schedule(limit)
-                for position, due in waiting.items():
-                    schedule.add(due, position)
-                    assert len(schedule) <= limit
-            position_due = schedule.pop_due(now)
-            if position_due is None and not schedule.needs_rescan(now):
-                break
-            if position_due is not None:
-                released.append((waiting.pop(position_due), position_due))
-    assert not waiting
-    assert released == sorted((due, position) for position, due in enumerate(due_times))
-    assert rounds <= 1 + 2 * len(due_times) / max(1, limit // 2)
 
 
 class Publisher:
@@ -105,7 +77,7 @@ def test_busy_delayed_exchanges_share_the_time_slice_round_robin(monkeypatch: py
     clock = [0.0]
     served = []
 
-    def turn(self: DelayReleaser, time: object, until: float, schedule_size: int) -> bool:
+    def turn(self: DelayReleaser, time: object, until: float) -> bool:
         served.append(self._replica.group)
         clock[0] = max(clock[0], until) + STEP_S / 10
         return True
@@ -117,7 +89,6 @@ def test_busy_delayed_exchanges_share_the_time_slice_round_robin(monkeypatch: py
         for group in range(1, 51)
     }
     queues: Any = SimpleNamespace(replicas=replicas, fences=Fences(1, lambda group, error: None))
-    queues.memory = MemoryBudget(1 << 30)
     metadata: Any = SimpleNamespace(state=SimpleNamespace(by_group=replicas))
     loop = SimpleNamespace(time=lambda: clock[0], call_later=lambda *when: None)
     delays = Delays(metadata, queues, cast(asyncio.AbstractEventLoop, loop))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from brokers.embedded.engine.control.message_outcomes import EVENT_NAMES, OUTCOMES
+from brokers.embedded.engine.control.message_outcomes import EVENT_NAMES, OUTCOMES, UNSETTLED_STATES
 from brokers.embedded.engine.control.message_outcomes import UNKNOWN as NOT_NOTED
 from brokers.embedded.engine.core.queue.journal import UNKNOWN, Journal, JournalRecord, MessageEvent
 from brokers.embedded.engine.core.queue_protocol.recorder import ConsumerIdentity, encode_identity
@@ -86,5 +86,5 @@ def test_final_outcome_is_derived_from_the_trace() -> None:
     auto_ack_identity = encode_identity(ConsumerIdentity("t", "", "", "", auto_ack=True, get=False))
     assert trace_end(steps(D, B, R, identity=auto_ack_identity)).at == 200
     assert trace_end(steps(D, identity=auto_ack_identity)).outcome == "acked"
-    assert set(OUTCOMES) - {"ready", "unacked", "dying", "unknown", "maxlen"} <= set(EVENT_NAMES.values())
+    assert set(OUTCOMES) - {*UNSETTLED_STATES, "unknown", "maxlen"} <= set(EVENT_NAMES.values())
     assert JournalRecord(A, UNKNOWN, UNKNOWN, 0, 1, 1).is_time_unknown

@@ -32,6 +32,7 @@ from brokers.embedded.engine.control.message_rows import (
     Message,
     Receiver,
     Replay,
+    ScheduleSummary,
     TailBatch,
     TimelineBucket,
 )
@@ -48,6 +49,9 @@ _TAIL_TIMEOUT_S: Final = 6.0
 
 SearchGaps = Mapping[str, int]
 """The number of messages that a search could not examine completely, by reason (``SearchGap``)."""
+MAX_DUE_BOUNDS: Final = 256
+MAX_LISTED_DUE_TIMES: Final = 2000
+MAX_REVOKED_KEYS: Final = 1000
 GetOutcome = Literal["ack", "requeue", "reject"]
 
 
@@ -334,6 +338,64 @@ class ReleaseDelayed(Selection[Released], kw_only=True):
     kind: Literal["delayed"] = "delayed"
     count: Positive = 100
     discard: bool = False
+
+
+@declare("count_scheduled", "read", "queue leader", timeout_s=_BATCH_TIMEOUT_S)
+class CountScheduled(QueueCommand[ScheduleSummary]):
+    """Count the scheduled messages of a queue or a delayed exchange between ascending due times (Unix ms)."""
+
+    SINCE_FORMAT: ClassVar[int] = 19
+    bounds_ms: list[Natural] = []
+
+
+class DueTimesPage(Struct, frozen=True):
+    """``items`` are (due time in Unix ms, position), in ascending order. See ``ScheduleSummary.is_complete``."""
+
+    items: list[tuple[int, int]]
+    has_more: bool
+    is_complete: bool
+
+
+@declare("list_due_times", "read", "queue leader", timeout_s=_BATCH_TIMEOUT_S)
+class ListDueTimes(QueueCommand[DueTimesPage]):
+    """List the scheduled messages of a queue or a delayed exchange that follow the item ``after``, by due time.
+
+    Read the messages with a selection of their positions.
+    """
+
+    SINCE_FORMAT: ClassVar[int] = 19
+    after: tuple[int, int] = (0, -1)
+    before_ms: Natural | None = None
+    limit: Positive = 100
+
+
+class ScheduleChanged(Struct, frozen=True):
+    next: int | None
+    released: int
+    discarded: int
+    search_gaps: SearchGaps
+
+
+@declare("change_scheduled", "write", "queue leader")
+class ChangeScheduled(Selection[ScheduleChanged], kw_only=True):
+    """Change a batch of the selected messages that a queue still withholds, and return after the commit.
+
+    ``run`` delivers them now, without their due header. ``release`` delivers them now and unchanged, for a move to
+    another broker. ``cancel`` releases Celery tasks so that a worker discards them as revoked, and discards other
+    messages.
+    """
+
+    SINCE_FORMAT: ClassVar[int] = 19
+    action: Literal["run", "release", "cancel"]
+    count: Positive = 100
+
+
+@declare("revoke_scheduled", "idempotent", "queue leader", event=None)
+class RevokeScheduled(QueueCommand[None]):
+    """Commit the keys of a Celery revocation. The queue then cancels the scheduled tasks that have one of them."""
+
+    SINCE_FORMAT: ClassVar[int] = 19
+    keys: list[int]
 
 
 class DeadLetterQueues(Struct, frozen=True):

@@ -94,6 +94,11 @@ class Authorizer(ABC):
         if not self._allows("read", kind, resource_name) and not self._allows("write", kind, resource_name):
             self.check_configure(kind, name)
 
+    def check_read_or_configure(self, kind: ResourceKind, name: str) -> None:
+        """Require one of the permissions with which a user can remove a queue's messages."""
+        if not self._allows("read", kind, _permission_name(kind, name)):
+            self.check_configure(kind, name)
+
     def check_topic(
         self, access: Access, exchange: str, key: str | None, budget: WorkBudget | None = None
     ) -> None:

@@ -31,7 +31,11 @@ from brokers.embedded.engine.core.metadata.topology import (
     TopicPermission,
     User,
 )
-from brokers.embedded.engine.core.queue.arguments import check_default_queue_type
+from brokers.embedded.engine.core.queue.arguments import (
+    DUE_HEADER,
+    DUE_HEADER_FORMAT,
+    check_default_queue_type,
+)
 from brokers.embedded.engine.core.routing.patterns import check_pattern
 
 
@@ -441,11 +445,19 @@ def encode_proposal(proposal: Proposal, cluster_format: int) -> bytes:
         cluster_format = proposal.command.format
     try:
         check_format(proposal, cluster_format)
+        if cluster_format < DUE_HEADER_FORMAT and _sets_due_header(proposal.command):
+            raise FormatTooOld("a due header", DUE_HEADER_FORMAT, cluster_format)
         payload = codec.encode(proposal)
         codec.decode(payload, Proposal)  # A constructor does not validate its arguments.
     except (FormatTooOld, ValueError, TypeError, RecursionError) as error:
         raise errors.precondition_failed(f"cannot propose {proposal.command.op}: {error}") from error
     return payload
+
+
+def _sets_due_header(command: Command) -> bool:
+    if isinstance(command, DeclareQueue):
+        return DUE_HEADER in command.queue.arguments
+    return isinstance(command, SetPolicy) and DUE_HEADER.removeprefix("x-") in command.policy.definition
 
 
 def decode_proposal(payload: bytes) -> Proposal:

@@ -19,7 +19,12 @@ from brokers.embedded.engine.core.metadata.parameters import FEDERATION_POLICY_K
 from brokers.embedded.engine.core.metadata.table_limits import check_table_size
 from brokers.embedded.engine.core.metadata.topology import DELAY_QUEUE, QueueInfo
 from brokers.embedded.engine.core.metadata.topology_size import measure_policy
-from brokers.embedded.engine.core.queue.arguments import DEDUPLICATION_SETTINGS, QUEUE_ARGUMENTS, STREAM
+from brokers.embedded.engine.core.queue.arguments import (
+    DEDUPLICATION_SETTINGS,
+    DUE_HEADER_CONFLICT,
+    QUEUE_ARGUMENTS,
+    STREAM,
+)
 from brokers.embedded.engine.core.queue.settings import gate_strictness, strictness
 from brokers.embedded.engine.core.routing.patterns import check_pattern, matches
 from brokers.text.patterns.regex import Regex, compile_stored
@@ -183,6 +188,10 @@ def check_policy(policy: Policy, operator: bool) -> None:
     _check_definition_size(policy.definition)
     if len(policy.definition.keys() & FEDERATION_POLICY_KEYS) > 1:
         raise errors.precondition_failed(f"a policy can set only one of {', '.join(FEDERATION_POLICY_KEYS)}")
+    if policy.definition.keys() >= {"due-header", "group-header"}:
+        raise errors.precondition_failed(
+            f"a policy can set only one of due-header and group-header: {DUE_HEADER_CONFLICT}"
+        )
     for key, value in policy.definition.items():
         if operator and key not in (*OPERATOR_KEYS, *IGNORED_KEYS):
             raise errors.precondition_failed(

@@ -10,6 +10,7 @@ Terms used in this package:
 - watermark: a committed position. Only messages below it may be delivered, so a new leader knows which messages
   may have been delivered before.
 - parked: withheld from delivery until a retry is due or a new delivery count is committed.
+- scheduled: withheld from its first delivery until the time in the queue's due header.
 - dying: waiting to be dead-lettered. The message stays in the queue until its dead letter is confirmed.
 - moved: rewritten at the end of the log by compaction, with the same position.
 - gate: decides how many messages may be delivered (pause, rate limit, circuit breaker).

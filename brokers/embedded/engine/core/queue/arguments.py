@@ -23,6 +23,9 @@ QUEUE_TYPE = "x-queue-type"
 DEAD_LETTER_EXCHANGE = "x-dead-letter-exchange"
 DEAD_LETTER_KEY = "x-dead-letter-routing-key"
 GROUP_HEADER = "x-group-header"
+DUE_HEADER = "x-due-header"
+DUE_HEADER_FORMAT = 19
+DUE_HEADER_CONFLICT = "a scheduled message would block its message group, or be overtaken by it"
 EXACT_COUNT = "x-exact-count"
 """Makes a passive declaration of an unavailable queue fail instead of estimating. RabbitMQ ignores it."""
 
@@ -105,6 +108,16 @@ def _check_exchange_name(value: object) -> str | None:
 
 def _check_header_name(value: object) -> str | None:
     return _check_short_string(value) or (None if value else "the name of a header must not be empty")
+
+
+def _check_due_header(value: object) -> str | None:
+    if (problem := _check_header_name(value)) is not None:
+        return problem
+    try:
+        str(value).encode()
+    except UnicodeEncodeError:
+        return "the name of the header must be valid UTF-8"
+    return None
 
 
 def _one_of(choices: tuple[str, ...], error_name: str) -> Validator:
@@ -217,8 +230,12 @@ DELAYED_RETRY_ARGUMENTS: Mapping[str, Validator] = {
     "x-delayed-retry-max": _at_most(MAX_TTL_MS, "value_too_large"),
 }
 """RabbitMQ 4.3's arguments for delaying the redelivery of requeued messages."""
-TRAFFIC_CONTROL_ARGUMENTS: Mapping[str, Validator] = {**GATE_ARGUMENTS, GROUP_HEADER: _check_header_name}
-"""The arguments of the dispatch gate and of message groups. RabbitMQ has none of them."""
+TRAFFIC_CONTROL_ARGUMENTS: Mapping[str, Validator] = {
+    **GATE_ARGUMENTS,
+    GROUP_HEADER: _check_header_name,
+    DUE_HEADER: _check_due_header,
+}
+"""The arguments of the dispatch gate, message groups and scheduled messages. RabbitMQ has none of them."""
 QUEUE_ARGUMENTS: Mapping[str, Validator] = {
     QUEUE_TYPE: _check_queue_type,
     "x-expires": _at_most(MAX_TTL_MS, "value_too_large", _check_positive),
@@ -284,6 +301,8 @@ def check_queue_arguments(description: str, arguments: Arguments) -> None:
         raise _invalid(
             GROUP_HEADER, description, "message groups are delivered in order; remove x-max-priority"
         )
+    if GROUP_HEADER in arguments and DUE_HEADER in arguments:
+        raise _invalid(DUE_HEADER, description, f"{DUE_HEADER_CONFLICT}; remove {GROUP_HEADER}")
 
 
 def check_default_queue_type(setting: str, value: str) -> str:

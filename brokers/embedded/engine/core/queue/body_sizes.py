@@ -9,6 +9,7 @@ from typing import Final
 
 from brokers.embedded.engine.core.queue.entries import EntryMessages, Run
 from brokers.embedded.engine.core.queue.intervals import IntervalSet, count_positions
+from brokers.embedded.engine.core.queue.scheduled import ScheduledMessages
 from brokers.embedded.engine.core.queue.state import QueueState
 from brokers.embedded.engine.core.raft.records import UnreadableRecord
 
@@ -74,8 +75,14 @@ class UnreadyBytes:
     that an earlier leader delivered, are ``unmeasured`` until ``measure`` has read them.
     """
 
-    def __init__(self, state: QueueState, read: Callable[[int], EntryMessages]) -> None:
+    def __init__(
+        self,
+        state: QueueState,
+        read: Callable[[int], EntryMessages],
+        scheduled: ScheduledMessages | None = None,
+    ) -> None:
         self._state = state
+        self._scheduled = scheduled
         self._read = read
         self.sizes = SizeTable()
         self.unmeasured = IntervalSet()
@@ -115,7 +122,8 @@ class UnreadyBytes:
 
     @property
     def total(self) -> int:
-        return self.sizes.total + self._proposed_bytes
+        total = self.sizes.total + self._proposed_bytes
+        return total if self._scheduled is None else total + self._scheduled.body_bytes
 
     @property
     def remaining_bytes(self) -> int:

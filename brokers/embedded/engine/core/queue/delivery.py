@@ -18,6 +18,7 @@ from brokers.embedded.engine.core.queue.groups import GroupScheduler
 from brokers.embedded.engine.core.queue.intervals import IntervalSet, to_runs
 from brokers.embedded.engine.core.queue.journal import Receiver
 from brokers.embedded.engine.core.queue.ready import ReadyMessages, ReadyRun
+from brokers.embedded.engine.core.queue.scheduled import ScheduledMessages
 from brokers.embedded.engine.core.queue.settings import QueueSettings
 from brokers.embedded.engine.core.queue.state import QueueState
 
@@ -42,12 +43,14 @@ class Assignment(NamedTuple):
 class Dispatcher:
     """Dispatches a queue's messages in order, round-robin, within each consumer's credit.
 
-    Invariant: an unsettled message is either ready or in exactly one of ``held``, ``parked``, ``settling``
-    and the state's ``dying``.
+    Invariant: an unsettled message is either ready or in exactly one of ``held``, ``parked``, ``settling``,
+    ``scheduled.waiting`` and the state's ``dying``.
     """
 
-    def __init__(self, state: QueueState) -> None:
+    def __init__(self, state: QueueState, scheduled: ScheduledMessages | None = None) -> None:
         self.state = state
+        self.scheduled = scheduled
+        """The messages that are not due yet, if the queue has a due header."""
         self.attached: dict[ConsumerKey, ConsumerState] = {}
         self.attached_counts: dict[int, int] = {}
         """The number of attached consumers on each node that has any."""
@@ -80,9 +83,11 @@ class Dispatcher:
         """Selects the messages to deliver if the queue has a group header."""
         self.recipients: RecipientIndex | None = None
         """Selects the consumers and their messages if each message has a recipient."""
-        self._ready = ReadyMessages(state)
+        self._ready = ReadyMessages(state, None if scheduled is None else scheduled.due_times.skipped.copy())
         for first, end in to_runs(sorted(state.dying)):
             self._ready.remove(first, end)
+            if scheduled is not None:
+                scheduled.remove(first, end)
 
     def group_by(self, header: str | None, read: Callable[[int], EntryMessages]) -> None:
         """Enable message groups, with the group name in the message header ``header``. None disables them."""
@@ -119,7 +124,18 @@ class Dispatcher:
     def ready(self) -> int:
         """The number of messages ready for delivery."""
         state = self.state
-        return state.messages - self.held.size - self.settling.size - self.parked.size - len(state.dying)
+        count = state.messages - self.held.size - self.settling.size - self.parked.size - len(state.dying)
+        return count if self.scheduled is None else count - self.scheduled.waiting.size
+
+    @property
+    def scheduled_count(self) -> int:
+        """The number of messages that are withheld until the time in their due header."""
+        return 0 if self.scheduled is None else self.scheduled.waiting.size
+
+    @property
+    def skipped(self) -> IntervalSet:
+        """The settled and the scheduled messages. The gaps are the backlog."""
+        return self._ready.skipped
 
     @property
     def ready_bytes(self) -> int:
@@ -202,7 +218,7 @@ class Dispatcher:
 
     def on_enqueued(self, base: int) -> None:
         """Prepare to deliver the batch that was just applied at position ``base``."""
-        self._ready.update_priority_levels(base)
+        self._ready.on_enqueued(base)
 
     def attach(self, consumer: ConsumerState, outstanding: Iterable[Run] = ()) -> list[Run]:
         """Attach or reattach a consumer that holds ``outstanding`` from an earlier leader (see ``claim``).
@@ -251,7 +267,7 @@ class Dispatcher:
     def put_in_doubt(self, first: int, end: int) -> None:
         """Treat the ready messages in [first, end) as unacked, although no known consumer holds them."""
         for gap in list(self.parked.gaps(first, end)):
-            for run in self._withdraw(*gap):
+            for run in self._withdraw_due(*gap):
                 self.held.add(*run)
                 self.in_doubt.add(*run)
 
@@ -314,7 +330,16 @@ class Dispatcher:
         return settled
 
     def _withdraw(self, first: int, end: int) -> list[Run]:
-        """Take the ready or withheld (parked) messages in [first, end) out of delivery, and return them."""
+        """Take the ready, parked or scheduled messages in [first, end) out of delivery, and return them."""
+        if self.scheduled is None or not (removed := self.scheduled.remove(first, end)):
+            return self._withdraw_due(first, end)
+        if self.unready is not None:
+            for run in removed:
+                self.unready.add(*run)
+        # Otherwise, canceling a distant message would move a cursor through the whole backlog.
+        return removed if removed == [(first, end)] else removed + self._withdraw_due(first, end)
+
+    def _withdraw_due(self, first: int, end: int) -> list[Run]:
         removed = self._ready.remove(first, end)
         if self.unready is not None:
             for run in removed:
@@ -329,6 +354,8 @@ class Dispatcher:
         for run in ranges:
             self.settling.remove(*run)
             self._ready.on_committed(*run)
+            if self.scheduled is not None:
+                self.scheduled.undelivered.remove(*run)
             if self.groups is not None:
                 self.groups.on_removed(*run)
         if self.unready is not None:
@@ -342,6 +369,8 @@ class Dispatcher:
             for subrun in self.settling.remove(*run) or self._withdraw(*run):
                 self.parked.add(*subrun)
                 self._ready.seen.add(*subrun)
+                if self.scheduled is not None:
+                    self.scheduled.undelivered.remove(*subrun)
 
     def unpark(self, ranges: Iterable[Run]) -> None:
         """Make the messages in ``ranges`` that ``park`` withheld ready for delivery again."""
@@ -375,6 +404,8 @@ class Dispatcher:
         for run in released:
             if seen:
                 self._ready.seen.add(*run)
+                if self.scheduled is not None:
+                    self.scheduled.undelivered.remove(*run)
             if park:
                 self.parked.add(*run)
             else:
@@ -393,11 +424,28 @@ class Dispatcher:
             self._ready.add_to_back(first, end)
         else:
             self._ready.add(first, end)
+        if self.scheduled is not None:
+            for position, due in self.scheduled.find_early(first, end):
+                self.withhold_until(position, due)
+
+    def withhold_until(self, position: int, due: int) -> None:
+        """Withhold a message until ``release_due`` reaches the time ``due``, unless it is not ready anyway."""
+        is_taken = position in self.held or position in self.parked or position in self.settling
+        if self.scheduled is not None and not is_taken and position not in self.state.dying:
+            self._ready.skip(position)
+            self.scheduled.add(position, due)
+
+    def release_due(self) -> list[Run]:
+        """Make some of the scheduled messages ready that are due, and return them."""
+        runs = [] if self.scheduled is None else self.scheduled.take_due(self._ready.redelivered_below)
+        for run in runs:
+            self._ready.add(*run)
+        return runs
 
     def find_ready(self, first: int) -> IntervalSet:
         """Return the positions of the ready messages from position ``first`` on."""
         state = self.state
-        ready = IntervalSet(0, state.settled.gaps(first, state.next_position))
+        ready = IntervalSet(0, self._ready.skipped.gaps(first, state.next_position))
         if ready:
             dying = to_runs([position for position in state.dying if position >= first])
             for run in chain(
@@ -505,7 +553,11 @@ class Dispatcher:
             return None  # Messages below the watermark must not overtake the one whose turn it is.
         else:
             ready_run = self._next(limit, ceiling, self._ready.next)
-        return None if ready_run is None else (*self._take(ready_run), ready_run.redelivered)
+        if ready_run is None:
+            return None
+        if self.scheduled is not None and ready_run.redelivered:
+            ready_run = _split_at_first_delivery(ready_run, self.scheduled.undelivered)
+        return *self._take(ready_run), ready_run.redelivered
 
     def head(self) -> int | None:
         """Return the position of the next ready message, after moving earlier expired ones to ``expired``."""
@@ -597,3 +649,10 @@ class Dispatcher:
         consumer.unsettled.add(first, end)
         self.held.add(first, end)
         return Assignment(consumer, first, end, redelivered or (first in self.state.counts))
+
+
+def _split_at_first_delivery(ready_run: ReadyRun, undelivered: IntervalSet) -> ReadyRun:
+    """Return the start of a run that looks redelivered, with the flag cleared if it is ``undelivered``."""
+    level, first, end, _ = ready_run
+    low, high = undelivered.next_gap(first, end)
+    return ReadyRun(level, first, low, False) if first < low else ReadyRun(level, first, high, True)

@@ -39,11 +39,14 @@ TTL: Final = 22
 """The entry kind that sets the TTL of the messages after it. See ``ttl_history``."""
 RUNNER: Final = 23
 """The entry kind that registers the term of an operation's runner. See ``runners``."""
+SCHEDULE: Final = 24
+"""The entry kind that records the due times of scheduled messages. See ``due_times``."""
 SINCE_FORMATS: Final = dict.fromkeys(range(LOST, JUMP + 1), FIRST_FORMAT) | {
     CONSUMER_NODES: 18,
     LOWER_WATERMARK: 18,
     TTL: 18,
     RUNNER: 19,
+    SCHEDULE: 19,
 }
 """The cluster format that introduced each kind. A layout never changes: a new field needs a new kind."""
 RESTORE_ORIGIN_FLAG: Final = 1 << 63
@@ -76,6 +79,8 @@ _BATCH_IDENTITY: Final = Struct(">QQB")
 MESSAGE_PREFIX: Final = _MESSAGE_HEADER.size
 MAX_DELIVERY_LIMIT: Final = 2**31 - 1
 """The highest delivery limit that an entry can encode."""
+MAX_CLOCK_SKEW_MS: Final = 1000
+"""Maximum lag of a new leader's clock behind its predecessor's. Timestamps in the log can decrease by this much."""
 MESSAGE_OVERHEAD_BYTES = 64
 """The approximate size of a message excluding its body."""
 ZERO_COPY_BYTES: Final = 1 << 20

@@ -1,6 +1,6 @@
 """Sets of integers stored as intervals (runs), so that memory use depends on the number of intervals.
 
-The interval bounds are kept in several sorted lists (blocks), so that an update never shifts a long list.
+The interval bounds are packed in several sorted arrays (blocks), so that an update never shifts a long array.
 """
 
 from __future__ import annotations
@@ -8,11 +8,12 @@ from __future__ import annotations
 from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator
-from itertools import chain
 from typing import Final
 
 BLOCK_BOUNDS: Final = 512
-"""Interval bounds per list, which limits the memory moved by one update. Even, so that no interval is split."""
+"""Interval bounds per block, which limits the memory moved by one update. Even, so that no interval is split."""
+RUN_BYTES: Final = 18
+"""The memory for one interval, including its share of the block."""
 
 
 class IntervalSet:
@@ -21,8 +22,8 @@ class IntervalSet:
     __slots__ = ("_blocks", "_first_bounds", "size")
 
     def __init__(self, floor: int = 0, initial_runs: Iterable[tuple[int, int]] = ()) -> None:
-        self._blocks: list[list[int]] = [[]]
-        """Interval bounds in ascending order, split into several lists: start, end, start, end, ..."""
+        self._blocks: list[array[int]] = [array("Q")]
+        """Interval bounds in ascending order, split into several blocks: start, end, start, end, ..."""
         self._first_bounds = [0]
         self.size = 0
         """The number of members. The delivery path reads it directly, because ``len`` costs a function call."""
@@ -74,8 +75,28 @@ class IntervalSet:
 
     def to_ints(self) -> array[int]:
         """Return start, end, start, end, ... of all intervals except the one that starts at 0."""
-        bounds = array("Q", chain.from_iterable(self._blocks))
+        bounds = array("Q", self.dump())
         return bounds[2:] if self.floor else bounds
+
+    def dump(self) -> bytes:
+        """Serialize the bounds of all intervals."""
+        return b"".join(self._blocks)
+
+    @classmethod
+    def load(cls, data: bytes) -> IntervalSet:
+        """Deserialize the output of ``dump``, without visiting each interval."""
+        intervals = cls()
+        bounds = intervals._blocks[0] = array("Q", data)
+        intervals.size = sum(bounds[1::2]) - sum(bounds[::2])
+        intervals._rebalance(0, bounds)
+        return intervals
+
+    def copy(self) -> IntervalSet:
+        intervals = IntervalSet()
+        intervals._blocks = [block[:] for block in self._blocks]
+        intervals._first_bounds = self._first_bounds[:]
+        intervals.size = self.size
+        return intervals
 
     def add(self, start: int, end: int) -> int:
         """Add [start, end) and return the number of new members."""
@@ -85,12 +106,12 @@ class IntervalSet:
         block = self._blocks[-1]
         if not block or block[-1] <= start:  # Fast path: deliveries and acks are usually sequential.
             if not block:
-                block += (start, end)
+                block += array("Q", (start, end))
                 self._first_bounds[0] = start
             elif block[-1] == start:
                 block[-1] = end
             else:
-                block += (start, end)
+                block += array("Q", (start, end))
                 self._rebalance(len(self._blocks) - 1, block)
             self.size += added
             return added
@@ -100,7 +121,7 @@ class IntervalSet:
             added -= sum(
                 run_end - run_start for run_start, run_end in _intersect(block, low, high, start, end)
             )
-        block[low:high] = [start, end][low % 2 : 2 - high % 2]
+        block[low:high] = array("Q", [start, end][low % 2 : 2 - high % 2])
         self._rebalance(block_index, block)
         self.size += added
         return added
@@ -127,13 +148,13 @@ class IntervalSet:
         if low == high and not low % 2:
             return []
         removed = _intersect(block, low, high, start, end)
-        block[low:high] = [start] * (low % 2) + [end] * (high % 2)
+        block[low:high] = array("Q", [start] * (low % 2) + [end] * (high % 2))
         self._rebalance(block_index, block)
         self.size -= sum(run_end - run_start for run_start, run_end in removed)
         return removed
 
-    def _merge_blocks(self, start: int, end: int) -> tuple[int, list[int]]:
-        """Merge the lists of interval bounds that [start, end) spans, and return (list index, merged list)."""
+    def _merge_blocks(self, start: int, end: int) -> tuple[int, array[int]]:
+        """Merge the blocks that [start, end) spans, and return (block index, merged block)."""
         first_bounds = self._first_bounds
         blocks = self._blocks
         if len(first_bounds) == 1:
@@ -141,13 +162,11 @@ class IntervalSet:
         block_index = bisect_right(first_bounds, start, 1) - 1
         last = bisect_right(first_bounds, end, 1) - 1
         if block_index < last:
-            blocks[block_index : last + 1] = [
-                [bound for block in blocks[block_index : last + 1] for bound in block]
-            ]
+            blocks[block_index : last + 1] = [array("Q", b"".join(blocks[block_index : last + 1]))]
             del first_bounds[block_index + 1 : last + 1]
         return block_index, blocks[block_index]
 
-    def _rebalance(self, block_index: int, block: list[int]) -> None:
+    def _rebalance(self, block_index: int, block: array[int]) -> None:
         if len(block) > 2 * BLOCK_BOUNDS:
             parts = [block[offset : offset + BLOCK_BOUNDS] for offset in range(0, len(block), BLOCK_BOUNDS)]
             self._blocks[block_index : block_index + 1] = parts
@@ -188,7 +207,7 @@ class IntervalSet:
             bisect_right(first_bounds, start, 1) - 1 : bisect_right(first_bounds, end, 1)
         ]:
             low, high = bisect_left(block, start), bisect_right(block, end)
-            bounds = [start] * (low % 2) + block[low:high] + [end] * (high % 2)
+            bounds = [start] * (low % 2) + [*block[low:high]] + [end] * (high % 2)
             total += sum(bounds[1::2]) - sum(bounds[::2])
         return total
 
@@ -214,9 +233,9 @@ class IntervalSet:
         return start, end if block_index + 1 == len(first_bounds) else min(end, first_bounds[block_index + 1])
 
 
-def _intersect(block: list[int], low: int, high: int, start: int, end: int) -> list[tuple[int, int]]:
+def _intersect(block: array[int], low: int, high: int, start: int, end: int) -> list[tuple[int, int]]:
     """Intersect [start, end), which covers ``block[low:high]``, with the intervals in ``block``."""
-    bounds = [start] * (low % 2) + block[low:high] + [end] * (high % 2)
+    bounds = [start] * (low % 2) + [*block[low:high]] + [end] * (high % 2)
     return [
         (run_start, run_end)
         for run_start, run_end in zip(bounds[::2], bounds[1::2], strict=True)

@@ -78,9 +78,12 @@ class ReadyMessages:
     The two priorities of a quorum queue share deliveries (``PRIORITY_CYCLE_MESSAGES``), so that neither starves.
     """
 
-    def __init__(self, state: QueueState) -> None:
+    def __init__(self, state: QueueState, skipped: IntervalSet | None = None) -> None:
         self._state = state
-        self._redelivered_below = state.redelivered_below
+        self.skipped = state.settled if skipped is None else skipped
+        """The positions that the cursors skip: the settled messages, and the scheduled ones if there can be any."""
+        self._has_scheduled = skipped is not None
+        self.redelivered_below = state.redelivered_below
         """Messages below this position may have been delivered by an earlier leader."""
         self.seen = IntervalSet()
         """Positions of messages in the queue that may have reached a client under this leader.
@@ -118,6 +121,8 @@ class ReadyMessages:
     def on_committed(self, first: int, end: int) -> None:
         """Forget the messages at positions [first, end), which were settled or marked for dead-lettering."""
         self.seen.remove(first, end)
+        if self._has_scheduled:
+            self.skipped.add(first, end)
         if self._taken_ahead_of_cursor is not None and (
             not self._state.dying or self._is_settled(first, end)
         ):
@@ -126,10 +131,13 @@ class ReadyMessages:
     def _is_settled(self, first: int, end: int) -> bool:
         return self._state.settled.next_gap(first, end)[0] >= end
 
-    def update_priority_levels(self, base: int) -> None:
-        """Add the high-priority level if the batch at position ``base`` has the queue's first such message."""
+    def on_enqueued(self, base: int) -> None:
+        """Skip the duplicates in the batch at position ``base``, and add the level of its high priority."""
+        if self._has_scheduled:
+            for run in self._state.settled.runs(base):
+                self.skipped.add(*run)
         if self._state.priorities is not None and len(self._levels) == 1:
-            self._levels.append(PriorityLevel(1, base, self._redelivered_below))
+            self._levels.append(PriorityLevel(1, base, self.redelivered_below))
             self._is_two_tier = True
             self.is_fifo = False
 
@@ -143,12 +151,12 @@ class ReadyMessages:
         """The position at or after which no ready message was delivered or requeued."""
         requeued = [level.explicit.ceiling for level in self._levels]
         return max(
-            self._redelivered_below, self.seen.ceiling, self._requeued_to_back.positions.ceiling, *requeued
+            self.redelivered_below, self.seen.ceiling, self._requeued_to_back.positions.ceiling, *requeued
         )
 
     def mark_sent(self, end: int) -> None:
         """Mark all messages below position ``end`` as possibly delivered."""
-        self._redelivered_below = max(self._redelivered_below, end)
+        self.redelivered_below = max(self.redelivered_below, end)
         for level in self._levels:
             level.sent = max(level.sent, end)
 
@@ -228,8 +236,8 @@ class ReadyMessages:
 
     def split_at_redelivery(self, first: int, end: int) -> tuple[int, bool]:
         """Return (stop, redelivered), where the messages [first, stop) of the range share that redelivered flag."""
-        if first < self._redelivered_below:
-            return min(end, self._redelivered_below), True
+        if first < self.redelivered_below:
+            return min(end, self.redelivered_below), True
         if not self.seen.size:
             return end, False
         low, high = self.seen.next_gap(first, end)
@@ -260,7 +268,7 @@ class ReadyMessages:
             first, end = level.cursor, ceiling
             if state.priorities is not None:
                 first, end = state.priorities.find(level.priority, first, end)
-            low, high = state.settled.next_gap(first, end)
+            low, high = self.skipped.next_gap(first, end)
             if self._taken_ahead_of_cursor is not None:
                 low, high = self._taken_ahead_of_cursor.next_gap(low, high)
             level.cursor = low
@@ -297,8 +305,18 @@ class ReadyMessages:
             removed += level.explicit.remove(low, high)
         return removed + self._requeued_to_back.positions.remove(first, end)
 
+    def skip(self, position: int) -> None:
+        """Remove a ready message that is not due. Unlike ``remove``, this does not advance a cursor."""
+        end = position + 1
+        self.skipped.add(position, end)
+        self._requeued_to_back.positions.remove(position, end)
+        for level, _, _ in self._split_by_level(position, end):
+            level.explicit.remove(position, end)
+
     def add(self, first: int, end: int) -> None:
-        """Make the messages at positions [first, end) ready again after ``take`` or ``remove``."""
+        """Make the messages at positions [first, end) ready again after ``take``, ``remove`` or ``skip``."""
+        if self._has_scheduled:
+            self.skipped.remove(first, end)
         if self._taken_ahead_of_cursor is not None:
             self._taken_ahead_of_cursor.remove(first, end)
         for level, low, high in self._split_by_level(first, end):

@@ -123,6 +123,8 @@ class QueueSettings:
     gate: GateRules = NO_GATE_RULES
     group_header: str | None = None
     """The header whose value is a message's group. A group has at most one unacked message, in queue order."""
+    due_header: str = ""
+    """The header with the time until which a message is withheld. Empty for none, and with a ``group_header``."""
     recipient_index: Callable[..., RecipientIndex] | None = None
     """Creates the leader's index of MQTT recipients, if any. The index enforces the next six settings."""
     max_recipient_length: int = UNLIMITED
@@ -215,6 +217,9 @@ def _read_settings(arguments: Arguments, type_: str, policy: Mapping[str, object
     max_length = reader.limit("max-length")
     overflow = reader.overflow()
     delayed_retry = reader.delayed_retry()
+    group_header = reader.text("group-header")
+    # An argument and a policy can still combine the two. The order of a group is a guarantee, so it prevails.
+    due_header = reader.text("due-header") if group_header is None else None
     return QueueSettings(
         ttl=reader.limit("message-ttl"),
         expires=reader.limit("expires"),
@@ -240,7 +245,8 @@ def _read_settings(arguments: Arguments, type_: str, policy: Mapping[str, object
         has_consumer_preemption=type_ == "quorum",
         deduplication=queue_rule(combined, max_length if overflow is Overflow.DROP_HEAD else None),
         gate=reader.gate(),
-        group_header=reader.text("group-header"),
+        group_header=group_header,
+        due_header=due_header or "",
         expires_messages=type_ != DELAY_QUEUE,
         is_delay_queue=type_ == DELAY_QUEUE,
     )

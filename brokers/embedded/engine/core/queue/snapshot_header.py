@@ -66,6 +66,8 @@ class SnapshotHeader(Struct, kw_only=True):
     columns: list[int]
     """The lengths of the integer arrays that follow the header."""
     runners: Annotated[StoredRunners | UnsetType, Since(19)] = UNSET
+    has_due_times: Annotated[bool | UnsetType, Since(19)] = UNSET
+    """True if the result of ``DueTimes.dump`` follows the integer arrays."""
 
 
 def decode_header(data: bytes, supported_version: int) -> SnapshotHeader:

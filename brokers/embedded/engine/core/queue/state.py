@@ -18,6 +18,7 @@ import msgspec
 from brokers.embedded.engine.core.messages.table_values import Arguments, to_compact_json
 from brokers.embedded.engine.core.queue import entries, offsets, source_entries
 from brokers.embedded.engine.core.queue.deduplication import DeduplicationCache
+from brokers.embedded.engine.core.queue.due_times import DueTimes, ScheduleChange, apply_change
 from brokers.embedded.engine.core.queue.entries import HIGH_PRIORITY_FLAG, RetryDelay, Run, SettleOutcome
 from brokers.embedded.engine.core.queue.forwarding import CopiesStored, StoredCopies
 from brokers.embedded.engine.core.queue.gate_record import OPEN_GATE, GateRecord, decode_gate
@@ -53,7 +54,7 @@ MAX_ORIGINS: Final = 256
 The one that published least recently is evicted.
 """
 FAILED_MESSAGE_BYTES: Final = 100
-GAP_BYTES: Final = 120
+GAP_BYTES: Final = 40
 """The memory for a range of settled messages between unsettled ones, including the leader's."""
 USUAL_PROPERTY_BYTES: Final = 200
 MAX_PRIORITY: Final = 255
@@ -79,6 +80,7 @@ _BASE_ATTRIBUTES: Final = (
     "jumps",
     "ttls",
     "runners",
+    "due_times",
 )
 """The attributes that a standby copies from a base snapshot. It computes the others from its own log."""
 
@@ -210,6 +212,8 @@ class QueueState:
         self.counts: dict[int, int] = {}
         self.dying: dict[int, Death] = {}
         self.retries: dict[int, Retry] = {}
+        self.due_times: DueTimes | None = None
+        """None unless the queue has a due header, or still has tasks that were canceled while it had one."""
         self.copies = StoredCopies()
         self.runners = RunnerTable()
         self.accepted_counts: dict[int, dict[int, int]] = {}
@@ -251,6 +255,11 @@ class QueueState:
     def term_history(self) -> TermHistory:
         return TermHistory(self.term_starts, self.next_position)
 
+    @property
+    def due_header(self) -> str:
+        """The header whose due times the log records, or an empty string."""
+        return "" if self.due_times is None else self.due_times.header
+
     @classmethod
     def from_arguments(cls, arguments: Arguments) -> QueueState:
         """Return the initial state of a queue declared with ``arguments``, which is the same on all replicas."""
@@ -265,6 +274,8 @@ class QueueState:
         failed_count = len(self.counts) + len(self.dying) + len(self.retries)
         index_bytes = RUN_BYTES * len(self.index) + GAP_BYTES * max(0, self.settled.count_runs() - 1)
         table_bytes = FAILED_MESSAGE_BYTES * failed_count + self.copies.memory_bytes()
+        if self.due_times is not None:
+            table_bytes += self.due_times.memory_bytes()
         return index_bytes + table_bytes + self.keys.memory_bytes() + self.runners.memory_bytes()
 
     def estimate_stored_bytes(self) -> int:
@@ -373,6 +384,10 @@ class QueueState:
             runner = decode_runner_entry(payload)
             self.runners.register(runner)
             return runner
+        if kind == entries.SCHEDULE:
+            change = ScheduleChange.decode(payload)
+            self.due_times = apply_change(self.due_times, change, self.settled, self.next_position)
+            return change
         if kind == entries.JUMP:
             self.jumps = offsets.add_jump(self.jumps, self.next_position, int.from_bytes(payload[1:], "big"))
             self.is_jump_due = False
@@ -534,6 +549,8 @@ class QueueState:
                 self.priorities.settle(first, end)
             if self.groups is not None:
                 self.groups.settle(first, end)
+            if self.due_times is not None:
+                self.due_times.settle(first, min(end, self.next_position))
             if moved.end:
                 moved.settle(first, end, settled)
             if self.counts:
@@ -667,7 +684,8 @@ class QueueState:
         ]
         head = self._build_header([len(column) for column in columns])
         text = to_compact_json(msgspec.to_builtins(head)).encode()
-        return b"".join((len(text).to_bytes(4, "big"), text, *(column.tobytes() for column in columns)))
+        due_times = b"" if self.due_times is None else self.due_times.dump()
+        return b"".join((len(text).to_bytes(4, "big"), text, *columns, due_times))
 
     def _build_header(self, column_lengths: list[int]) -> SnapshotHeader:
         head = SnapshotHeader(
@@ -709,6 +727,8 @@ class QueueState:
             head.copies = self.copies.to_list()
         if self.runners.records:
             head.runners = self.runners.dump()
+        if self.due_times is not None:
+            head.has_due_times = True
         if self.ttls:
             head.ttls = self.ttls
         if self.gate != OPEN_GATE:
@@ -746,7 +766,8 @@ class QueueState:
         state.kept = head.kept
         state.checksum = head.checksum
         state.closed = head.closed
-        state.settled = IntervalSet(head.floor, zip(settled_bounds[0::2], settled_bounds[1::2], strict=True))
+        state.settled = IntervalSet.load(array("Q", settled_bounds).tobytes())
+        state.settled.add(0, head.floor)
         state.index = PositionIndex(index_ints)
         if isinstance(head.copies, list):
             for group, runs in head.copies:
@@ -754,6 +775,8 @@ class QueueState:
                     state.copies.add(group, first, end)
         if isinstance(head.runners, StoredRunners):
             state.runners = RunnerTable.load(head.runners)
+        if head.has_due_times is True:
+            state.due_times = DueTimes.load(memoryview(data)[offset:])
         if isinstance(head.ttls, list):
             state.ttls = head.ttls
         if isinstance(head.gate, dict):
@@ -801,6 +824,7 @@ Applied = (
     | entries.ConsumerNodesRecord
     | CopiesStored
     | RunnerId
+    | ScheduleChange
     | int
 )
 """The result of applying an entry."""

@@ -21,8 +21,8 @@ MAX_READ_BYTES_PER_ITERATION = 1 << 20
 MAX_ENTRIES_PER_ITERATION = 64
 MAX_MOVED_ENTRIES = 16_384
 """The location of each log entry that compaction has rewritten is kept in memory, so their number is limited."""
-RECIPIENT_ENTRIES_FACTOR = 4
-"""Multiplies ``MAX_MOVED_ENTRIES`` for MQTT's queues, which normally hold many old messages."""
+OLD_MESSAGES_FACTOR = 4
+"""Multiplies ``MAX_MOVED_ENTRIES`` for the queues that normally hold many old messages."""
 
 
 class LogCompactor:
@@ -36,12 +36,12 @@ class LogCompactor:
         self,
         state: QueueState,
         read: Callable[[int], EntryMessages],
-        has_recipients: bool = False,
+        holds_old_messages: bool = False,
         is_stream: bool = False,
     ) -> None:
         self._is_stream = is_stream
         """A stream is never compacted: its readers and its retention would treat rewritten messages as removed."""
-        self._limit_factor = RECIPIENT_ENTRIES_FACTOR if has_recipients else 1
+        self._limit_factor = OLD_MESSAGES_FACTOR if holds_old_messages else 1
         self._state = state
         self._read = read
         self._cutoff_offset = 0

@@ -24,6 +24,7 @@ from brokers.embedded.engine.core.queue_protocol.expiry_and_limits import NEVER,
 from brokers.embedded.engine.core.queue_protocol.outbox import Outbox, PendingRequests
 from brokers.embedded.engine.core.queue_protocol.publishes import Publishes
 from brokers.embedded.engine.core.queue_protocol.recorder import Recorder
+from brokers.embedded.engine.core.queue_protocol.scheduling import Scheduling
 from brokers.embedded.engine.core.queue_protocol.stream import StreamReaders
 
 WATERMARK_STEP_RANGE: Final = 16, 65_536
@@ -62,6 +63,7 @@ class Deliveries:
         publishes: Publishes,
         attachments: Attachments,
         gate: Gate,
+        scheduling: Scheduling | None,
         now: int,
     ) -> None:
         self._group = group
@@ -76,6 +78,7 @@ class Deliveries:
         self._publishes = publishes
         self._attachments = attachments
         self._gate = gate
+        self._scheduling = scheduling
         self._serves_gets_first = True
         """True if ``basic.get`` is served before the consumers.
 
@@ -86,7 +89,7 @@ class Deliveries:
         """The number of deliveries by this leader, including redeliveries."""
         self.redelivered = 0
         self.times_in_queue = Histogram()
-        """The seconds from publish to first delivery. The node's statistics take the values."""
+        """The seconds from publish or due time to first delivery. The node's statistics take the values."""
         self._proposed_watermark = state.watermark
         self._watermark_step = WATERMARK_STEP_RANGE[0]
         self._watermark_raised_at = now
@@ -247,12 +250,19 @@ class Deliveries:
         while position < end and size < max_bytes:
             entry, base, count = self._state.locate(position)
             stop = min(end, base + count)
+            due = None
+            if self._dispatcher.scheduled is not None:
+                stop, due = self._dispatcher.scheduled.split(position, stop)
             messages = self._read(entry)
             ends, data = messages.view(position - base, stop - base)
+            if self._scheduling is not None:
+                ends, data = self._scheduling.edit_headers(
+                    position, ends, data, messages.stamp, has_due_time=due is not None
+                )
             self._limits.unready.record(position, messages.body_sizes(position - base, stop - base))
             # A new leader also flags messages that were never delivered, and these have waited the longest.
             if unseen := (self._dispatcher.count_unseen(position, stop) if redelivered else stop - position):
-                self.times_in_queue.add(max(0, now - messages.stamp) / 1000, unseen)
+                self.times_in_queue.add(max(0, now - (due or messages.stamp)) / 1000, unseen)
             if redelivered and self._state.counts and self._limits.settings.counts_deliveries:
                 ends, data = entries.map_headers(position, ends, data, self._add_delivery_count)
             pieces.append((position, redelivered, ends, data))

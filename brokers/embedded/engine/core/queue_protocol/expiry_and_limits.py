@@ -19,7 +19,7 @@ from brokers.embedded.engine.core.amqp.errors import AmqpError
 from brokers.embedded.engine.core.amqp.properties import EXPIRATION, parse_expiration, property_offset
 from brokers.embedded.engine.core.extensions import RecipientIndex
 from brokers.embedded.engine.core.messages.dead_lettering import REASONS
-from brokers.embedded.engine.core.queue import entries
+from brokers.embedded.engine.core.queue import entries, schedule
 from brokers.embedded.engine.core.queue.body_sizes import UnreadyBytes
 from brokers.embedded.engine.core.queue.consumers import ConsumerState
 from brokers.embedded.engine.core.queue.deduplication import NEVER_EXPIRES
@@ -47,9 +47,10 @@ MAX_DROPS_PER_ITERATION = 16_384
 MIN_RETENTION_INTERVAL_MS: Final = 1000
 """Minimum time between checks of a stream's max age, even if the clock jumps."""
 MIN_HELD_RETRIES = 10_000
+MAX_RETRIES_PER_ITERATION: Final = 1024
 IN_DOUBT_EXPIRY_MARGIN_MS: Final = 5000
 """A message in doubt is offered to the other consumers this long before it expires."""
-NEVER: Final = 1 << 62
+NEVER: Final = schedule.NEVER
 
 
 class PendingDeadLetter(NamedTuple):
@@ -119,10 +120,11 @@ class ExpiryAndLimits:
 
         They cannot expire before that, so a message with a TTL of 0 still reaches a waiting consumer.
         """
+        self._offered_until = 0
+        """Likewise, the scheduled messages that were due after this time have not been offered yet."""
         self._to_dead_letter: dict[SettleOutcome, list[Run]] = {}
         self._to_retry: dict[int, list[int]] = {}
-        self._scheduled_retries: list[tuple[int, list[Run]]] = []
-        """Heap of ``(due time, position ranges)`` for messages that wait to be retried."""
+        self._retries = schedule.Schedule()
         self._pending_dead_letters: deque[int] = deque(sorted(state.dying))
         self._forwarder_full_until = 0
         self._deferred_dead_letters: list[tuple[int, int, int, int]] = []
@@ -149,7 +151,7 @@ class ExpiryAndLimits:
         """Used if the messages have recipients, because an offline session can hold the head for days."""
         self.in_doubt_index: ExpiryIndex | None = None
         """Finds the messages in doubt that are about to expire."""
-        self.unready = dispatcher.unready = UnreadyBytes(state, read)
+        self.unready = dispatcher.unready = UnreadyBytes(state, read, dispatcher.scheduled)
         for run in to_runs(self._pending_dead_letters):
             self.unready.add(*run)
 
@@ -184,14 +186,15 @@ class ExpiryAndLimits:
 
     def restore_retries(self, now: int) -> None:
         """Reschedule the pending retries in the replicated state. Call this when leadership starts."""
-        waiting: dict[int, list[int]] = {}
-        for position, retry in self._state.retries.items():
-            if retry.due > now and position not in self._state.dying:
-                waiting.setdefault(retry.due, []).append(position)
-        for due, positions in waiting.items():
-            waiting_runs = to_runs(sorted(positions))
-            self._dispatcher.park(waiting_runs)
-            heappush(self._scheduled_retries, (due, waiting_runs))
+        state = self._state
+        waiting = sorted(
+            position
+            for position, retry in state.retries.items()
+            if retry.due > now and position not in state.dying
+        )
+        self._dispatcher.park(to_runs(waiting))
+        for position in waiting:
+            self._retries.add(position, state.retries[position].due)
 
     # -- publishes and returns ------------------------------------------------------------------------
 
@@ -202,8 +205,8 @@ class ExpiryAndLimits:
     def admit(self, batch: bytes, repeated_count: int) -> int | None:
         """Return how many messages of ``batch`` fit within the queue's limits, or None if none applies.
 
-        The first ``repeated_count`` are duplicates, which need no room. If they did, a retry could never get
-        past the copies that an earlier attempt has stored.
+        The first ``repeated_count`` are duplicates or scheduled messages, which need no room. If duplicates did, a
+        retry could never get past the copies that an earlier attempt has stored.
         """
         if self.accepts_all_publishes or not self.settings.rejects_publishes:
             return None
@@ -383,9 +386,12 @@ class ExpiryAndLimits:
                 self._dispatcher.unpark(result.runs)
             else:
                 for due, positions in result.delayed.items():
-                    heappush(self._scheduled_retries, (due, to_runs(positions)))
+                    for position in positions:
+                        self._retries.add(position, due)
         elif isinstance(result, RetryScheduled):
-            heappush(self._scheduled_retries, (result.due, result.runs))
+            for first, end in result.runs:
+                for position in range(first, end):
+                    self._retries.add(position, result.due)
         elif isinstance(result, CopiesStored):
             self.forwarding.applied(result)
 
@@ -394,8 +400,8 @@ class ExpiryAndLimits:
     def before_deliveries(self, now: int) -> None:
         """Release due retries and deferred dead letters, and enable expiry checks for this event loop iteration."""
         self._now = now
-        while self._scheduled_retries and self._scheduled_retries[0][0] <= now:
-            self._dispatcher.unpark(heappop(self._scheduled_retries)[1])
+        if self._retries.size:
+            self._dispatcher.unpark(to_runs(self._retries.take_due(now, MAX_RETRIES_PER_ITERATION)))
         while self._deferred_dead_letters and self._deferred_dead_letters[0][0] <= now:
             _, position, delay_ms, version = heappop(self._deferred_dead_letters)
             if version == self._routing_version:
@@ -419,7 +425,10 @@ class ExpiryAndLimits:
         ``done`` is true if every deliverable message was delivered in this event loop iteration.
         """
         dispatcher = self._dispatcher
-        self.due = self._scheduled_retries[0][0] if self._scheduled_retries else NEVER
+        self.due = self._retries.find_next_due() if self._retries.size else NEVER
+        has_more = self.due <= self._now
+        if done and dispatcher.scheduled is not None:
+            self._offered_until = min(self._now, dispatcher.scheduled.waiting.find_next_due() - 1)
         if self._deferred_dead_letters:
             self.due = min(self.due, self._deferred_dead_letters[0][0])
         if self._now < (resume_at := max(self._dead_letters_paused_until, self._forwarder_full_until)):
@@ -443,9 +452,8 @@ class ExpiryAndLimits:
                     self.count_discards(REASONS[death.outcome], 1)
             self._remove_dead_lettered(self._pending_dead_letters)
             self._pending_dead_letters.clear()
-        has_more = False
         if dispatcher.recipients is not None and self.has_dead_letter_capacity:
-            has_more = self._expire_behind_head(dispatcher.recipients)
+            has_more |= self._expire_behind_head(dispatcher.recipients)
         if dispatcher.expired:
             self.drop_or_dead_letter(SettleOutcome.EXPIRE, dispatcher.expired)
             dispatcher.expired = []
@@ -591,6 +599,10 @@ class ExpiryAndLimits:
         """Return (stop, is_expired), where the messages [first, stop) of the range are all expired or all not."""
         if first >= self._first_unoffered:
             return end, False
+        if (scheduled := self._dispatcher.scheduled) is not None:
+            end, due = scheduled.split(first, end)
+            if due is not None:
+                return end, due <= self._offered_until and self._now >= self.get_expiry_time(first)
         entry, base, size = self._state.locate(first)
         end = min(end, base + size, self._first_unoffered)
         messages = self._read(entry)
@@ -605,12 +617,18 @@ class ExpiryAndLimits:
         return stop, is_expired
 
     def get_expiry_time(self, position: int) -> int:
-        """Return the Unix time (ms) at which an unsettled message expires, or at least ``NEVER``."""
+        """Return the Unix time (ms) at which an unsettled message expires, or at least ``NEVER``.
+
+        The TTL of a scheduled message starts when it is due.
+        """
         entry, base, _ = self._state.locate(position)
         messages = self._read(entry)
+        start = messages.stamp
+        if (scheduled := self._dispatcher.scheduled) is not None:
+            start = scheduled.get_due_time(position) or start
         if not (messages.flags & EXPIRATION or self._dispatcher.recipients is not None):
-            return messages.stamp + self._queue_ttl(position)
-        return messages.stamp + self._message_ttls(entry, messages, position)[position - base]
+            return start + self._queue_ttl(position)
+        return start + self._message_ttls(entry, messages, position)[position - base]
 
     @property
     def max_ttl(self) -> int:
@@ -748,9 +766,9 @@ class ExpiryAndLimits:
         if at > self._now:
             self.due = min(self.due, at)
 
-    def pause_dead_letters(self, schedule: Callable[[int], int]) -> None:
-        """Send no dead letters of stored messages until the time ``schedule(now)``, in milliseconds."""
-        self._dead_letters_paused_until = schedule(self._now)
+    def pause_dead_letters(self, reserve: Callable[[int], int]) -> None:
+        """Send no dead letters of stored messages until the time ``reserve(now)``, in milliseconds."""
+        self._dead_letters_paused_until = reserve(self._now)
 
 
 def _effective_ttl(ttl: int | None, max_ttl: int) -> int:

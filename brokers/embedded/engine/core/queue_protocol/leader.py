@@ -18,6 +18,7 @@ from typing import Any, ClassVar, Final
 from brokers.embedded.engine.core.metadata.events import Reason
 from brokers.embedded.engine.core.queue.deduplication import FORWARDED_RULE
 from brokers.embedded.engine.core.queue.delivery import Dispatcher
+from brokers.embedded.engine.core.queue.due_times import ScheduleChange
 from brokers.embedded.engine.core.queue.entries import (
     ConsumerNodesRecord,
     EntryMessages,
@@ -29,6 +30,8 @@ from brokers.embedded.engine.core.queue.gate import Gate
 from brokers.embedded.engine.core.queue.gate_record import GateRecord
 from brokers.embedded.engine.core.queue.journal import JournalApplied
 from brokers.embedded.engine.core.queue.runners import RunnerId
+from brokers.embedded.engine.core.queue.schedule import Schedule
+from brokers.embedded.engine.core.queue.scheduled import ScheduledMessages
 from brokers.embedded.engine.core.queue.settings import DEFAULT_SETTINGS, QueueSettings
 from brokers.embedded.engine.core.queue.state import (
     Closed,
@@ -47,6 +50,7 @@ from brokers.embedded.engine.core.queue_protocol.outbox import Outbox, PendingRe
 from brokers.embedded.engine.core.queue_protocol.publishes import Publishes
 from brokers.embedded.engine.core.queue_protocol.queue_commands import CLOSE_GRACE_MS, QueueCommands
 from brokers.embedded.engine.core.queue_protocol.recorder import Recorder, UnjournaledEvents
+from brokers.embedded.engine.core.queue_protocol.scheduling import Scheduling
 from brokers.embedded.engine.core.queue_protocol.settlements import ACK, Settlements
 from brokers.embedded.engine.core.queue_protocol.stream import StreamReaders
 
@@ -202,7 +206,14 @@ class QueueLeader:
         self.group = group
         self.term = term
         self.state = state
-        self.dispatcher = Dispatcher(state)
+        # A leader has one due header for its whole life: the node replaces it when that setting changes.
+        scheduled = None
+        if state.due_times is not None and not self.is_read_only:
+            scheduled = ScheduledMessages(state.due_times, now)
+        self.dispatcher = Dispatcher(state, scheduled)
+        self.scheduling = None if scheduled is None else Scheduling(self.dispatcher, scheduled, read)
+        self.schedule: Schedule | None = None if scheduled is None else scheduled.waiting
+        """The messages that wait for their due times. A delayed exchange sets its own."""
         if restart_count:
             self.dispatcher.mark_previous_deliveries()
         self.recorder = Recorder(state, unjournaled)
@@ -213,7 +224,8 @@ class QueueLeader:
         self.gate = Gate(state.gate, last_delivery_at=now if state.watermark else 0)
         self.dispatcher.is_gated = self.gate.update(settings.gate, now)
         self.readers = StreamReaders(state, read, self.limits)
-        self.compactor = LogCompactor(state, read, settings.recipient_index is not None, settings.stream)
+        holds_old_messages = settings.recipient_index is not None or bool(settings.due_header)
+        self.compactor = LogCompactor(state, read, holds_old_messages, settings.stream)
         self.leadership = LeadershipCheck()
         self._unconfirmed_work: tuple[int, dict[int, Request]] | None = None
         """The suspicion count and the requests at the time when ``pump`` began to wait for a confirmation."""
@@ -236,7 +248,9 @@ class QueueLeader:
         self.outbox = outbox = Outbox()
         self._requests = requests = PendingRequests(outbox)
         self._handshakes = Handshakes(group, term, outbox, restart_count)
-        self.publishes = publishes = Publishes(group, state, dispatcher, limits, recorder, outbox, read)
+        self.publishes = publishes = Publishes(
+            group, state, dispatcher, limits, recorder, outbox, read, self.scheduling
+        )
         self.settlements = settlements = Settlements(
             group, state, dispatcher, limits, recorder, outbox, self.gate
         )
@@ -257,6 +271,7 @@ class QueueLeader:
             publishes,
             attachments,
             self.gate,
+            self.scheduling,
             now,
         )
         self.commands = QueueCommands(
@@ -431,6 +446,8 @@ class QueueLeader:
             others.append(self.consumer_nodes.entries.pop(0))
         while self.publishes.runner_entries:
             others.append(self.publishes.runner_entries.pop(0))
+        if self.scheduling is not None and (change := self.scheduling.take_entry(now)) is not None:
+            others.append(change)
         if now >= self.publishes.forwarded_keys_expire_at:
             self.publishes.forwarded_keys_expire_at = NEVER
             others.append(encode_expire_keys(FORWARDED_RULE.scope, now))
@@ -490,6 +507,8 @@ class QueueLeader:
             self.gate.on_committed()
         elif isinstance(result, ConsumerNodesRecord):
             self.consumer_nodes.on_committed()
+        elif self.scheduling is not None and isinstance(result, ScheduleChange):
+            self.scheduling.applied(result)
         elif isinstance(result, RunnerId):
             self.publishes.on_runner_registered(result)
         elif isinstance(result, Closed):
@@ -514,6 +533,7 @@ class QueueLeader:
             self.commands.close_deadline,
             self._delete_deadline,
             acks,
+            NEVER if self.scheduling is None else self.scheduling.due,
             NEVER if journal is None else journal,
         )
 
@@ -524,7 +544,7 @@ class QueueLeader:
 
     @property
     def is_empty(self) -> bool:
-        """True if every accepted message is settled. A new leader then has nothing to redeliver or to forward."""
+        """True if every accepted message is settled or scheduled, so a new leader has nothing to repeat."""
         dispatcher = self.dispatcher
         return not (
             dispatcher.ready or dispatcher.held or dispatcher.unavailable or self.publishes.uncommitted_count
@@ -610,15 +630,18 @@ class QueueLeader:
         # Requeued messages go before newer ones, and purged messages must not be delivered.
         if self.settlements.pending_returns and self.settlements.process_returns(self._is_auto_deleting):
             return True
-        if self.commands.purges and self.commands.process_purges():
+        if self.commands.purges and not self._has_unread_due_times and self.commands.process_purges():
             return True
-        # This can make messages ready and release requests, which decides whether the next check is needed.
+        # These can make messages ready and release requests, which decides whether the next check is needed.
+        is_scheduling = False
+        if self.scheduling is not None:
+            is_scheduling = self.scheduling.advance(now, self.consumer_nodes.withhold)
         self._prepare_deliveries(now)
         # The phases below reveal the queue's state, which is stale on a deposed leader.
         if leadership.is_confirmed or not self._needs_leadership_check():
             self._unconfirmed_work = None
             self.can_forward = leadership.is_confirmed
-            return self._serve(now, close_deadline)
+            return self._serve(now, close_deadline) or is_scheduling
         if self._unconfirmed_work is None:
             self._unconfirmed_work = suspicion_count, requests.snapshot()
         since, covered = self._unconfirmed_work
@@ -629,7 +652,7 @@ class QueueLeader:
         newer = requests.take_newer(covered)
         has_more = self._serve(now, close_deadline)
         requests.release(newer)
-        return has_more or bool(newer)
+        return has_more or is_scheduling or bool(newer)
 
     def _serve(self, now: int, close_deadline: int) -> bool:
         """Run the phases of ``pump`` that need a confirmed leadership. Return whether work remains."""
@@ -639,7 +662,8 @@ class QueueLeader:
         if self.attachments.attach_replies:
             self.attachments.send_attach_replies()
         # A held queue must not change through deliveries, expiry or limits, but still answers commands.
-        if self.publishes.is_held():
+        # The same holds while some of the ready messages may turn out not to be due.
+        if self.publishes.is_held() or (self.scheduling is not None and self.scheduling.is_behind):
             return self._serve_commands(now, close_deadline)
         # The next leader must know every node that may hold a message.
         if consumer_nodes.is_recording and not consumer_nodes.update(now):
@@ -716,7 +740,11 @@ class QueueLeader:
     def _serve_commands(self, now: int, close_deadline: int) -> bool:
         """Serve queries, purges and deletes. Return whether a purge is unfinished."""
         self.commands.serve(now, close_deadline)
-        return self.commands.process_purges()
+        return self._has_unread_due_times or self.commands.process_purges()
+
+    @property
+    def _has_unread_due_times(self) -> bool:
+        return self.scheduling is not None and self.scheduling.is_behind
 
     def _count_blocked(self) -> int:
         """Return the number of ready messages if all of them wait for their message group, or else 0.

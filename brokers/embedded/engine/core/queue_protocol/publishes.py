@@ -26,6 +26,7 @@ from brokers.embedded.engine.core.queue_protocol import messages as m
 from brokers.embedded.engine.core.queue_protocol.expiry_and_limits import NEVER, ExpiryAndLimits
 from brokers.embedded.engine.core.queue_protocol.outbox import Outbox
 from brokers.embedded.engine.core.queue_protocol.recorder import Recorder
+from brokers.embedded.engine.core.queue_protocol.scheduling import Scheduling
 
 MAX_COMPARED_BYTES = 32 << 20
 """The size of the unacked messages that one turn reads to recognize retries."""
@@ -69,7 +70,9 @@ class Publishes:
         recorder: Recorder,
         outbox: Outbox,
         read: Callable[[int], EntryMessages],
+        scheduling: Scheduling | None,
     ) -> None:
+        self._scheduling = scheduling
         self._group = group
         self._state = state
         self._dispatcher = dispatcher
@@ -220,7 +223,9 @@ class Publishes:
             return []
         if rule is not None and rule.scope == IN_QUEUE and rule.size:
             # The rule's size limit counts only ready messages.
-            rule = rule._replace(size=rule.size + len(self._dispatcher.held))
+            rule = rule._replace(
+                size=rule.size + self._dispatcher.held.size + self._dispatcher.scheduled_count
+            )
         return extract_keys(EntryMessages(batch), rule, exchanges)
 
     def take_entries(self, now: int, unreported_end: int) -> list[bytes]:
@@ -256,6 +261,8 @@ class Publishes:
                     if originals.is_retry(position, header, body):
                         keys[index] = key._replace(batch_index=key.batch_index | entries.CLAIM_KEY_FLAG)
         repeated_count = self._state.keys.count_repeated(keys, now) if keys else 0
+        if self._scheduling is not None and self._limits.settings.rejects_publishes:
+            repeated_count = max(repeated_count, self._scheduling.count_leading(self.batches[0], now))
         accepted_count = self._limits.admit(self.batches[0], repeated_count)
         return entries.encode_publish(
             now, entries.take_batch(self.batches), accepted_count, keys + ranges, is_high
@@ -266,6 +273,8 @@ class Publishes:
         self.uncommitted_count -= self._uncommitted_sizes.popleft()
         if isinstance(result, Enqueued):
             self._dispatcher.on_enqueued(result.base)
+            if self._scheduling is not None:
+                self._scheduling.on_enqueued(result.size)
             node = self._origin_nodes.get(result.origin)
             if node is not None:
                 self._serials_to_confirm[node] = result.serial

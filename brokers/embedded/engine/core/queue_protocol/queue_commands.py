@@ -155,8 +155,9 @@ class QueueCommands:
         ready = self._dispatcher.ready
         if message.if_empty:
             # Uncommitted publishes will be confirmed, and parked messages (requeued, or waiting for a retry)
-            # will be ready again.
+            # and scheduled ones will be ready.
             ready += self._publishes.uncommitted_count + len(self._dispatcher.parked)
+            ready += self._dispatcher.scheduled_count
             is_strict = message.if_empty == EmptyCheck.ALL
             ready += len(self._dispatcher.held if is_strict else self._dispatcher.in_doubt)
             if not ready and (ready := self._count_outgoing()) and now < deadline:
@@ -184,7 +185,7 @@ class QueueCommands:
         """True if the closed queue may have rejected or expired messages that their targets have not stored."""
         state = self._state
         is_undecided = self._may_expire or bool(self._dispatcher.settling)
-        count = state.messages if is_undecided else len(state.dying)
+        count = state.messages - self._dispatcher.scheduled_count if is_undecided else len(state.dying)
         return count > 0 and self._limits.settings.dead_letter_exchange is not None
 
     def discard_unexpired(self) -> bool:

@@ -21,7 +21,7 @@ from brokers.embedded.engine.core.metadata.topology import QueueInfo, ResourceKi
 from brokers.embedded.engine.core.queue import entries, offsets
 from brokers.embedded.engine.core.queue.arguments import STREAM, parse_age
 from brokers.embedded.engine.core.queue.consumers import WINDOW_BYTES, ConsumerKey
-from brokers.embedded.engine.core.queue.entries import EntryMessages
+from brokers.embedded.engine.core.queue.entries import MAX_CLOCK_SKEW_MS, EntryMessages
 from brokers.embedded.engine.core.queue.state import QueueState
 from brokers.embedded.engine.core.queue.term_history import TermHistory
 from brokers.embedded.engine.core.queue_protocol import messages as m
@@ -37,8 +37,6 @@ MAX_READ_BYTES_PER_ITERATION = 1 << 20
 """Soft limit on the bytes delivered to each stream reader per event loop iteration."""
 MAX_TIMESTAMP_MS = 2**63 - 1
 """The largest timestamp that a queue protocol message can carry."""
-MAX_CLOCK_SKEW_MS = 1000
-"""Maximum lag of a new leader's clock behind its predecessor's. Timestamps in the log can decrease by this much."""
 FILTER_VALUE_HEADER = "x-stream-filter-value"
 
 

@@ -27,13 +27,14 @@ from brokers.embedded.engine.control.message_outcomes import (
 )
 from brokers.embedded.engine.control.message_selection import MessageSelection
 from brokers.embedded.engine.control.protocol import bad_params, no_quorum, too_busy
+from brokers.embedded.engine.core.messages.due_header import MAX_DUE_MS
 from brokers.embedded.engine.core.messages.searchable_body import SearchGap
-from brokers.embedded.engine.core.queue.entries import EntryLost, Run
+from brokers.embedded.engine.core.queue.entries import MAX_CLOCK_SKEW_MS, EntryLost, Run
 from brokers.embedded.engine.core.queue.intervals import IntervalSet, count_positions, to_runs
 from brokers.embedded.engine.core.queue.journal import encode_journal
 from brokers.embedded.engine.core.queue.positions import Location
+from brokers.embedded.engine.core.queue.schedule import NEVER, Schedule
 from brokers.embedded.engine.core.queue.state import QueueState
-from brokers.embedded.engine.core.queue_protocol.stream import MAX_CLOCK_SKEW_MS
 from brokers.embedded.engine.core.raft.records import UnreadableRecord
 from brokers.embedded.engine.management.message_traces import OutcomeLabels
 from brokers.embedded.engine.management.reading import masks
@@ -60,6 +61,7 @@ from brokers.embedded.engine.storage.view import LogView
 
 MAX_WINDOW_POSITIONS = 1 << 16
 MIN_WINDOW_POSITIONS = 1 << 10
+MAX_SCHEDULE_WINDOW_POSITIONS: Final = 1 << 13
 MAX_WINDOW_RUNS = 512
 """A window is a range of positions whose candidates are determined together. These limits bound that work."""
 MAX_VIEW_ADDITIONS = 256
@@ -196,7 +198,7 @@ class Scanner:
         criteria = (
             NewerCriteria.of(selection) if self._source.cluster_format >= NewerCriteria.SINCE_FORMAT else None
         )
-        has_newer_key = bool(selection.routing_key) and criteria is not None
+        has_newer_key = bool(selection.routing_key or selection.has_due_range) and criteria is not None
         if snapshot is None and (selection.outcomes or self._needs_traces or has_relocated or has_newer_key):
             runs = list(islice(self._find_exceptions(self.first, self.end), MAX_SNAPSHOT_RUNS + 1))
             if len(runs) > MAX_SNAPSHOT_RUNS:
@@ -205,7 +207,7 @@ class Scanner:
                     "or do not filter by state"
                 )
             snapshot = SelectionSnapshot(
-                replica.clock() if self._needs_traces else 0,
+                replica.clock() if self._needs_traces or replica.state.due_times is not None else 0,
                 self.expected_from,
                 IntervalSet(0, runs),
                 criteria,
@@ -330,6 +332,8 @@ class Scanner:
         selection = self._selection
         state = self._replica.state
         size = self._window_size
+        if self._replica.schedule is not None and (selection.outcomes or selection.has_due_range):
+            size = min(size, MAX_SCHEDULE_WINDOW_POSITIONS)
         if (lookup := self._id_lookup) is not None:
             size = min(size, self.end - lookup.first if self._newest_first else lookup.end - self.first)
         while True:
@@ -346,6 +350,10 @@ class Scanner:
         )
         if lookup is not None:
             mask = masks.subtract(mask, masks.to_mask(lookup.ruled_out.runs(first, end), first, end))
+        if selection.has_due_range:
+            since_ms = round(1000 * (selection.due_since or 0))
+            before_ms = NEVER if selection.due_before is None else round(1000 * selection.due_before)
+            mask = masks.intersect(mask, _select_due(self._replica.schedule, first, end, since_ms, before_ms))
         content = replace(selection, positions=None)
         untraced = b""
         known = self._source.known_causes if selection.causes and not selection.history else None
@@ -391,6 +399,8 @@ class Scanner:
                 mask = apply(mask, masks.to_mask(self._find_exceptions(first, end), first, end))
             if snapshot is not None:
                 mask = apply(mask, masks.to_mask(snapshot.exceptions.runs(first, end), first, end))
+            if self._replica.state.due_times is not None:
+                mask = self._apply_scheduled_state(mask, first, end)
         if not self._needs_traces:
             return mask, bytes(end - first)
         if selection.consumer and leader is not None and not leader.recorder.enabled:
@@ -421,6 +431,20 @@ class Scanner:
         if selection.consumer:
             mask = masks.intersect(mask, labels.received)
         return mask, masks.subtract(untraced, mask)
+
+    def _apply_scheduled_state(self, mask: bytes, first: int, end: int) -> bytes:
+        """Correct a mask that treats the scheduled messages like the ready ones."""
+        outcomes = self._selection.outcomes
+        scheduled = _select_due(self._replica.schedule, first, end)
+        if "scheduled" in outcomes:
+            return masks.unite(mask, scheduled)
+        due_times = self._replica.state.due_times
+        if "ready" in outcomes and self._snapshot is not None and due_times is not None:
+            # A message must not join a bounded selection by becoming due.
+            scheduled = masks.unite(
+                scheduled, _select_due(due_times.table, first, end, self._snapshot.stamp + 1)
+            )
+        return masks.subtract(mask, scheduled)
 
     def _next_candidates(self, window: _Window) -> tuple[int, bytes]:
         """Advance to the window's next stored candidate, and return the start and the mask of those from there."""
@@ -506,6 +530,18 @@ class Scanner:
         return view
 
 
+def _select_due(
+    schedule: Schedule | None, first: int, end: int, since_ms: int = 0, before_ms: int = NEVER
+) -> bytes:
+    """Return the mask of the positions [first, end) whose due times are in [since_ms, before_ms)."""
+    mask = bytearray(end - first)
+    for rows in schedule.iterate(first, end) if schedule is not None else ():
+        for position, due in zip(rows.positions, rows.due_times, strict=True):
+            if since_ms <= due < before_ms:
+                mask[position - first] = SELECTED
+    return bytes(mask)
+
+
 def _is_at(state: QueueState, location: Location, position: int) -> bool:
     return state.locate(position) == location
 
@@ -544,6 +580,9 @@ def _validate(selection: MessageSelection) -> None:
             raise bad_params(f"'outcome' must be one of {', '.join(allowed)}, not {outcome:.40}")
     if selection.needs_settled and not selection.history:
         raise bad_params("'disposition', 'settled_since' and 'settled_before' apply only to the history")
+    for due in (selection.due_since, selection.due_before):
+        if due is not None and not 0 <= due <= MAX_DUE_MS / 1000:
+            raise bad_params(f"{due} is not a valid due time; use Unix seconds")
     if len(selection.positions or ()) > MAX_CHOSEN_POSITIONS:
         raise bad_params(
             f"a selection can list at most {MAX_CHOSEN_POSITIONS} positions; use a range or a filter"

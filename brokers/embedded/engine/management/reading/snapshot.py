@@ -24,15 +24,19 @@ class NewerCriteria(msgspec.Struct, frozen=True, omit_defaults=True):
     SINCE_FORMAT: ClassVar[int] = 19
     dispositions: tuple[Disposition, ...] = ()
     settled_before: float | None = None
+    due_since: float | None = None
+    due_before: float | None = None
 
     @classmethod
     def of(cls, selection: MessageSelection) -> Self:
-        return cls(selection.dispositions, selection.settled_before)
+        return cls(
+            selection.dispositions, selection.settled_before, selection.due_since, selection.due_before
+        )
 
     def restore(self, selection: MessageSelection) -> MessageSelection:
         if NewerCriteria.of(selection) != NewerCriteria():
             return selection
-        return replace(selection, dispositions=self.dispositions, settled_before=self.settled_before)
+        return replace(selection, **msgspec.structs.asdict(self))
 
 
 class SelectionSnapshot(NamedTuple):

@@ -30,6 +30,7 @@ from brokers.embedded.engine.node.listeners.refusals import Client
 from brokers.embedded.engine.node.listeners.revocation import Revocation
 from brokers.embedded.engine.node.listeners.tunnel import TunnelHandshake
 from brokers.embedded.engine.node.queues.manager import Queues
+from brokers.embedded.engine.node.queues.revocations import RevocationForwarder
 from brokers.embedded.engine.node.scheduler import Phase
 from brokers.embedded.engine.node.shares import Shares
 
@@ -88,6 +89,7 @@ class MessagingAssembly:
                 broker.route_log.on_change(lease.applied_index, proposal, result)
 
         base.service.on_change = on_change
+        broker.router.on_broadcast = RevocationForwarder(cluster, queues).offer
         scheduler.on_tick(Phase.REQUESTS, broker.requests.tick, is_pending=broker.requests.has_deferred)
         scheduler.on_tick(Phase.SLOW_CHECKS, lambda: broker.events.report_alarms(alarms.active))
         committer = Committer(scheduler, broker.topology)

@@ -12,6 +12,7 @@ from brokers.embedded.engine.core.amqp.routes import ROUTE_POOL_BYTES, split_rou
 from brokers.embedded.engine.core.client import ClientChannel, ClientConnection, Target
 from brokers.embedded.engine.core.memory import CachePool
 from brokers.embedded.engine.core.messages.dead_lettering import X_DEATH, mark_republished, rewrite_header
+from brokers.embedded.engine.core.messages.revocations import CONTROL_EXCHANGE_SUFFIX
 from brokers.embedded.engine.core.metadata.handlers.names import authorize_publish
 from brokers.embedded.engine.core.metadata.state_machine import Metadata
 from brokers.embedded.engine.core.metadata.topology import DEFAULT_EXCHANGE, QueueInfo
@@ -39,6 +40,8 @@ from brokers.embedded.engine.node.queues.ordered import (
     OrderedTarget,
 )
 from brokers.embedded.engine.node.queues.targets import (
+    BroadcastHandler,
+    BroadcastTarget,
     ComputedTarget,
     ConfirmAggregator,
     FanoutTarget,
@@ -88,6 +91,7 @@ class PublishRouter:
         """Connections that may have cached a route or a checked header since the last topology change."""
         self._aggregators: dict[ClientChannel, ConfirmAggregator] = {}
         self._ordered: dict[ClientConnection, OrderedChannels] = {}
+        self.on_broadcast: BroadcastHandler = lambda connection, header, body: None
         self.direct_queues: dict[ClientConnection, str] = {}
         """The queue that gets all publishes of a shovel's connection. Their routes are stored, but not followed."""
 
@@ -151,6 +155,12 @@ class PublishRouter:
             target = self._target_for_queues(connection, vhost, exchange, key, queues)
             if visited:
                 target = self._wrap_for_live_tail(target, vhost, visited)
+            if (
+                exchange
+                and exchange.endswith(CONTROL_EXCHANGE_SUFFIX)
+                and vhost.exchanges[exchange].type == "fanout"
+            ):
+                target = BroadcastTarget(target, self.on_broadcast)
         self._connections_with_cache.add(connection)
         connection.routes.store(route, target, len(queues or ()))
         self._route_pool.account(connection.routes.clear, connection.routes.memory_bytes())

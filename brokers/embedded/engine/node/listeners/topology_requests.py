@@ -369,7 +369,7 @@ class TopologyRequests:
                 query.is_declaration and proxy.is_unavailable and request.is_from_application
             )
             # The count is only an estimate, but an unavailable queue must not look empty.
-            messages = max(int(query.action == "count"), 0 if replica is None else replica.state.messages)
+            messages = max(int(query.action == "count"), 0 if replica is None else replica.estimate_backlog())
             self._execute(request, query.then(messages, 0), retry)
 
         def fall_back(waited_s: float) -> None:

@@ -12,7 +12,6 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Iterable
-from heapq import heappop, heappush, nsmallest
 from math import inf
 
 from brokers.embedded.engine.core.amqp.errors import WorkLimitExceeded
@@ -26,6 +25,7 @@ from brokers.embedded.engine.core.pacing import STEP_S
 from brokers.embedded.engine.core.queue.deduplication import EXEMPT_HEADER, exempt
 from brokers.embedded.engine.core.queue.entries import SettleOutcome, split_messages
 from brokers.embedded.engine.core.queue.intervals import to_runs
+from brokers.embedded.engine.core.queue.schedule import NEVER, Schedule
 from brokers.embedded.engine.core.queue_protocol.leader import QueueLeader
 from brokers.embedded.engine.core.routing.consistent_hash import MessageHeaders
 from brokers.embedded.engine.core.routing.delayed import DELAY_HEADER, parse_delay
@@ -36,15 +36,6 @@ from brokers.embedded.engine.node.queues.forwarder import RetryingForwarder
 from brokers.embedded.engine.node.queues.manager import Queues
 from brokers.embedded.engine.node.queues.replicas import QueueReplica
 
-MAX_SCHEDULE_SIZE = 200_000
-"""Maximum number of due times in memory per exchange. Later ones are read from the log again when needed."""
-MAX_SCHEDULED_PER_NODE = 400_000
-"""Maximum number of due times in all schedules together, before scaling to the memory limit.
-
-A due time takes about 130 bytes.
-"""
-MIN_SCHEDULE_SIZE = 1000
-"""Minimum number of due times per exchange. With fewer, the log would be rescanned too often."""
 MAX_EXCHANGES_WITH_DEADLINES = 32
 """With more delayed exchanges, regular ticks cost less than finding the next deadline after every turn."""
 CONTINUE_DELAY_S = 0.005
@@ -54,57 +45,6 @@ RETRY_DELAY_MS = 1_000
 """Delay before a message is retried whose target is over its share."""
 
 _log = logging.getLogger(__name__)
-
-
-class Schedule:
-    """A bounded priority queue of delayed messages (their queue positions) by due time. It retains the earliest.
-
-    When it has run empty, the messages that did not fit are found again by rescanning the log.
-    """
-
-    def __init__(self, limit: int = MAX_SCHEDULE_SIZE) -> None:
-        self._limit = limit
-        self._heap: list[tuple[int, int]] = []
-        self._first_dropped: tuple[int, int] | None = None
-        """The earliest (due, position) that was dropped. No item at or after it is retained."""
-
-    def __len__(self) -> int:
-        return len(self._heap)
-
-    def add(self, due: int, position: int) -> None:
-        item = (due, position)
-        if self._first_dropped is not None and item >= self._first_dropped:
-            return
-        heappush(self._heap, item)
-        self.resize(self._limit)
-
-    def resize(self, limit: int) -> None:
-        """Set the maximum number of due times, and drop the later ones if there are more."""
-        self._limit = limit
-        if len(self._heap) > limit:
-            # In ascending order, so that the list is a heap again.
-            self._heap = nsmallest(max(1, limit // 2) + 1, self._heap)
-            self._first_dropped = self._heap.pop()
-
-    def pop_due(self, now: int) -> int | None:
-        """Remove and return the position of the next delayed message that is due, or None."""
-        if self._heap and self._heap[0][0] <= now:
-            return heappop(self._heap)[1]
-        return None
-
-    def due_range(self) -> tuple[int | None, int | None]:
-        """Return the earliest and the latest due time. Either is None if it is unknown or there is none."""
-        if not self._heap:
-            return None, None
-        return self._heap[0][0], max(self._heap)[0] if self._first_dropped is None else None
-
-    def next_due(self) -> float:
-        """Return the earliest due time, also of the dropped messages, or infinity."""
-        return self._heap[0][0] if self._heap else self._first_dropped[0] if self._first_dropped else inf
-
-    def needs_rescan(self, now: int) -> bool:
-        """Return whether the log must be rescanned, because a message that was not scheduled may be due."""
-        return self._first_dropped is not None and not self._heap and now >= self._first_dropped[0]
 
 
 class DelayReleaser:
@@ -124,7 +64,7 @@ class DelayReleaser:
         self._info = info
         self._metadata = metadata
         self._queues = queues
-        self._schedule = Schedule()
+        self._schedule = leader.schedule = Schedule()
         self._cursor = replica.state.settled.floor
         self._forwarder = RetryingForwarder(
             info.group,
@@ -138,19 +78,21 @@ class DelayReleaser:
         self._paused_until = self._restricted_until = 0
         self._unconfirmed_since: int | None = None
 
+    @property
+    def is_behind(self) -> bool:
+        """True while the schedule lacks messages whose headers have not been read."""
+        return self._cursor < self._replica.state.next_position
+
     def due_in(self) -> float:
         """Return the seconds until ``turn`` has a message to schedule, release or retry."""
         if self.leader.is_read_only:
             return inf
-        if self._cursor < self._replica.state.next_position:
+        if self.is_behind:
             return 0.0
-        return (
-            min(self._schedule.next_due(), self._forwarder.next_retry_at()) - self._replica.clock()
-        ) / 1000
+        due = min(self._schedule.find_next_due(), self._forwarder.next_retry_at())
+        return inf if due >= NEVER else (due - self._replica.clock()) / 1000
 
-    def turn(
-        self, clock: Callable[[], float], deadline: float, schedule_size: int = MAX_SCHEDULE_SIZE
-    ) -> bool:
+    def turn(self, clock: Callable[[], float], deadline: float) -> bool:
         """Schedule new messages and release due ones until ``deadline``. Return whether work remains."""
         if self.leader.is_read_only or self._queues.leaders.is_held(self._info.group):
             return False
@@ -164,11 +106,7 @@ class DelayReleaser:
             self._unconfirmed_since = since
             return False
         now = self._replica.clock()
-        if self._schedule.needs_rescan(now):
-            self._schedule = Schedule()
-            self._cursor = self._replica.state.settled.floor
-        self._schedule.resize(schedule_size)
-        while self._cursor < self._replica.state.next_position:
+        while self.is_behind:
             if clock() > deadline:
                 return True
             self._scan()
@@ -206,20 +144,18 @@ class DelayReleaser:
         """Make the waiting messages among ``positions`` due immediately."""
         self.leader.was_used = True
         for position in filter(self.is_waiting, positions):
-            self._schedule.add(0, position)
+            self._schedule.add(position, self._replica.clock())
 
     def discard(self, positions: Iterable[int]) -> list[int]:
         """Discard the messages among ``positions`` that are not in flight, and return their positions."""
         waiting = sorted(filter(self.is_waiting, positions))
         if not (settled := self.leader.dispatcher.settle(None, to_runs(waiting))):
             return []
+        for run in settled:
+            self._schedule.remove(*run)
         self.leader.limits.pending_removals.append((SettleOutcome.PURGE, settled))
         self._queues.leaders.schedule(self._replica)
         return [position for first, end in settled for position in range(first, end)]
-
-    def due_range(self) -> tuple[int | None, int | None]:
-        """Return the first and the last due time in milliseconds. Either is None if it is not known."""
-        return self._schedule.due_range()
 
     def _scan(self) -> None:
         """Schedule the messages of the next log entry."""
@@ -233,14 +169,11 @@ class DelayReleaser:
         messages = self._replica.read(entry)
         ends, data = messages.slice(first - base, end - base)
         for position, (_, header, _) in enumerate(split_messages(ends, data), first):
-            if position not in self._forwarder.sending and not self.leader.limits.forwarding.is_waiting(
-                position
-            ):
-                self._schedule.add(
-                    messages.stamp
-                    + parse_delay(decode_selected_headers(header, (DELAY_HEADER,)).get(DELAY_HEADER)),
-                    position,
-                )
+            is_released = self._schedule.get_row(position) is not None  # By ``release_now``.
+            is_retried = self.leader.limits.forwarding.is_waiting(position)
+            if self.is_waiting(position) and not (is_released or is_retried):
+                delay_ms = parse_delay(decode_selected_headers(header, (DELAY_HEADER,)).get(DELAY_HEADER))
+                self._schedule.add(position, messages.stamp + delay_ms)
         self._cursor = end
 
     def _publish_due_message(self, position: int, now: int) -> None:
@@ -271,7 +204,7 @@ class DelayReleaser:
         proxies = self._forwarder.omit_stored(position, [self._queues.proxy(queue) for queue in targets])
         if self._forwarder.must_wait(proxies):
             # Messages for other queues go first, and the pause limits how often a backlog is read in vain.
-            self._schedule.add(now + RETRY_DELAY_MS, position)
+            self._schedule.add(position, now + RETRY_DELAY_MS)
             self._restricted_until = now + len(body) // RESTRICTED_RELEASE_BYTES_PER_MS
             return
         self._forwarder.send(position, proxies, route, header, body, messages.stamp)
@@ -286,7 +219,7 @@ class DelayReleaser:
             )
         self._paused_until = self._backoff.reserve(now)
         # Later than every message that is due by the end of the pause, so that retries cannot starve them.
-        self._schedule.add(self._paused_until + OVER_BUDGET_RETRY_MS, position)
+        self._schedule.add(position, self._paused_until + OVER_BUDGET_RETRY_MS)
 
     def _on_confirmed(self, positions: list[int]) -> None:
         """Settle the messages that all target queues have committed."""
@@ -310,11 +243,6 @@ class Delays:
         self._releasers: dict[int, DelayReleaser | None] = {}
         self._continue_timer: asyncio.TimerHandle | None = None
         self._backoff = OverBudgetBackoff()
-        self._max_scheduled = MAX_SCHEDULED_PER_NODE
-        queues.memory.add_cache(self._resize_schedules)
-
-    def _resize_schedules(self, fraction: float) -> None:
-        self._max_scheduled = int(MAX_SCHEDULED_PER_NODE * fraction)
 
     def add(self, group: int) -> None:
         """Register the internal queue of a delayed exchange."""
@@ -348,13 +276,11 @@ class Delays:
         """Release the due messages of the exchanges that this node leads. Called on every tick."""
         has_more = False
         deadline = self._loop.time() + STEP_S
-        share = self._max_scheduled // max(1, len(self._releasers))
-        schedule_size = min(MAX_SCHEDULE_SIZE, max(MIN_SCHEDULE_SIZE, share))
         for group in list(self._releasers):
             if (releaser := self.releaser(group)) is None:
                 continue
             with self._queues.fences.guard(group):
-                has_more = releaser.turn(self._loop.time, deadline, schedule_size) or has_more
+                has_more = releaser.turn(self._loop.time, deadline) or has_more
             if self._loop.time() > deadline:
                 # Move it to the end, so that the other exchanges go first next time.
                 self._releasers[group] = self._releasers.pop(group)

@@ -20,6 +20,7 @@ from brokers.embedded.engine.control.waits import REPORT_WAIT_AFTER_S, WaitReaso
 from brokers.embedded.engine.core.metadata.events import Reason
 from brokers.embedded.engine.core.metadata.site import LOCAL_VHOSTS
 from brokers.embedded.engine.core.pacing import STEP_S, WorkList
+from brokers.embedded.engine.core.queue.due_times import encode_header_change
 from brokers.embedded.engine.core.queue.entries import CONSUMER_NODES, SINCE_FORMATS, TTL, EntryLost
 from brokers.embedded.engine.core.queue_protocol import messages as m
 from brokers.embedded.engine.core.queue_protocol.expiry_and_limits import NEVER
@@ -46,6 +47,7 @@ GROWTH_CHECK_BYTES: Final = 1 << 20
 REPORT_TIMEOUT_MS: Final = 2000
 """A new leader waits this long for the report of a node that is slow but not silent."""
 MAX_REPORTED_WAITS: Final = 1000
+MIN_TIMERS_PER_CLEANUP: Final = 1024
 
 _log = logging.getLogger(__name__)
 
@@ -117,6 +119,7 @@ class Leaders:
         self._proposed_bytes = 0
         self._timers: list[tuple[int, int]] = []
         """A heap of (due time in ``clock`` milliseconds, group)."""
+        self._pushes_until_cleanup = MIN_TIMERS_PER_CLEANUP
         self._suspicion_count = 0
         """The value of ``MultiRaft.suspicion_count`` in this event loop iteration."""
         self._leadership_checks = LeadershipChecks(self.schedule_group)
@@ -259,6 +262,9 @@ class Leaders:
             return
         info = self._metadata.state.by_group.get(replica.group)
         leader_type, payloads = self.prepare_leader(info, replica.state)
+        if not (payloads or leader_type.is_read_only):
+            change = encode_header_change(replica.state.due_times, settings.due_header)
+            payloads = [] if change is None else [change]
         for payload in payloads:
             replica.propose(payload)
         if payloads:
@@ -454,6 +460,18 @@ class Leaders:
                 if group not in self.by_state[LeaderState.AWAITING_STANDBY]:
                     self.schedule_group(group)
 
+    def _drop_replaced_timers(self) -> None:
+        """Retain one timer for each queue. A distant one is set again after each earlier one, and would pile up."""
+        records = self._registry.records
+        self._timers = sorted(
+            {
+                (due, group)
+                for due, group in self._timers
+                if group in records and records[group].next_due == due
+            }
+        )
+        self._pushes_until_cleanup = MIN_TIMERS_PER_CLEANUP + len(self._timers)
+
     def run_scheduled(self) -> None:
         """Run the scheduled leaders, for one time slice."""
         self._suspicion_count = self._replication.suspicion_count()
@@ -539,6 +557,9 @@ class Leaders:
         if (due := leader.due) < NEVER and due < self._registry.records[replica.group].next_due:
             self._registry.records[replica.group].next_due = due
             heappush(self._timers, (due, replica.group))
+            self._pushes_until_cleanup -= 1
+            if not self._pushes_until_cleanup:
+                self._drop_replaced_timers()
         if has_more:
             self.schedule(replica)
 

@@ -19,6 +19,7 @@ from brokers.embedded.engine.core.metadata.topology import (
     QueueInfo,
 )
 from brokers.embedded.engine.core.metadata.vhost import VHost
+from brokers.embedded.engine.core.queue.arguments import DUE_HEADER_FORMAT
 from brokers.embedded.engine.core.queue.settings import resolve_settings
 from brokers.embedded.engine.core.queue_protocol.leader import QueueLeader
 from brokers.embedded.engine.node.cluster.membership import Memberships
@@ -96,7 +97,9 @@ class QueueLifecycle:
         fenced_nodes = self._queues.fences.fenced_nodes(info.group)
         if replica is not None and replica.leader is not None:
             dispatcher = replica.leader.dispatcher
-            lost = dispatcher.ready + len(dispatcher.held) + dispatcher.unavailable
+            lost = (
+                dispatcher.ready + len(dispatcher.held) + dispatcher.unavailable + dispatcher.scheduled_count
+            )
             is_temporary = not info.durable or info.auto_delete or info.vhost == CONSOLE_VHOST
             if lost and reason is events.Reason.EXPIRED and not is_temporary:
                 label = info.name if info.vhost == "/" else f"{info.name} ({info.vhost})"
@@ -173,6 +176,8 @@ class QueueLifecycle:
             settings = extension.adapt_settings(info, settings)
         if settings.delivery_limit is not None and self._metadata.state.has_unlimited_nacks(info.vhost):
             settings = replace(settings, has_unlimited_nacks=True)
+        if settings.due_header and self._metadata.state.format < DUE_HEADER_FORMAT:
+            settings = replace(settings, due_header="")
         if info.auto_delete or info.is_deleted:
             settings = replace(settings, is_auto_delete=True, is_deleted=info.is_deleted)
         if (

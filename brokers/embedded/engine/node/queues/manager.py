@@ -415,7 +415,11 @@ class Queues(QueueRegistry):
             # Only a snapshot releases history, and an idle queue has no other reason for one.
             replica.has_expired_history = True
             self.unsnapshotted.setdefault(group, self._scheduler.now())
-        if replica is not None and replica.leader is not None:
+        if replica is None or replica.leader is None:
+            return
+        if settings.due_header != replica.state.due_header and not replica.leader.is_read_only:
+            self.leaders.retire(group)  # Its successor records the new header before it starts.
+        else:
             with self.fences.guard(group):
                 replica.leader.limits.configure(settings)
             self.leaders.schedule(replica)

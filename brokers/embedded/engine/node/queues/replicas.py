@@ -29,6 +29,7 @@ from brokers.embedded.engine.core.queue.entries import (
 from brokers.embedded.engine.core.queue.journal import JournalApplied
 from brokers.embedded.engine.core.queue.positions import RUN_BYTES
 from brokers.embedded.engine.core.queue.retention import HistoryLimit
+from brokers.embedded.engine.core.queue.schedule import Schedule
 from brokers.embedded.engine.core.queue.settings import QueueSettings
 from brokers.embedded.engine.core.queue.state import Enqueued, QueueState, SettledRuns
 from brokers.embedded.engine.core.queue_protocol.leader import QueueLeader
@@ -143,6 +144,21 @@ class QueueReplica:
         self._clear_cache()
         self.pool.release(self._clear_cache)
 
+    @property
+    def schedule(self) -> Schedule | None:
+        """The messages that wait for their due times, or None if the queue has no due times.
+
+        Only an active leader releases messages, so without one this includes those that are due.
+        """
+        if self.leader is not None and not self.leader.is_read_only:
+            return self.leader.schedule
+        return None if self.state.due_times is None else self.state.due_times.table
+
+    def estimate_backlog(self) -> int:
+        """Return the number of unsettled messages that are not in the ``schedule``."""
+        schedule = self.schedule
+        return self.state.messages - (0 if schedule is None else schedule.size)
+
     def memory_bytes(self) -> int:
         """Return a lower bound for the memory of this replica's messages and indexes."""
         return self.state.memory_bytes() + self._cached_bytes + self._count_leader_bytes()
@@ -159,6 +175,8 @@ class QueueReplica:
         limits = self.leader.limits
         recipients = self.leader.dispatcher.recipients
         size = limits.forwarding.memory_bytes()
+        if self.leader.schedule is not None:
+            size += self.leader.schedule.memory_bytes()
         if recipients is not None:
             size += recipients.memory_bytes()
         if limits.in_doubt_index is not None:

@@ -14,6 +14,7 @@ import logging
 from collections import Counter
 from hashlib import sha256
 from typing import TYPE_CHECKING, Any
+from zlib import crc32
 
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.protocol import ControlError, conflict, not_found, timed_out
@@ -67,6 +68,10 @@ def hash_state(parts: dict[str, Any]) -> str:
 def replicated_state(state: QueueState) -> dict[str, Any]:
     """Return the part of the state that the log alone determines. Retention differs between replicas."""
     unmoved = state.first_uncompacted()
+    if state.due_times is None:
+        settled = [state.settled.floor, *state.settled.runs_above_floor()]
+    else:  # There can be a range for each of a million scheduled messages.
+        settled = [crc32(state.settled.dump()), crc32(state.due_times.dump())]
     return {
         "next_position": state.next_position,
         "messages": state.messages,
@@ -76,7 +81,7 @@ def replicated_state(state: QueueState) -> dict[str, Any]:
         "published": state.published,
         "settled_total": state.settled_total,
         "copies": sorted(state.copies.to_list()),
-        "settled": [state.settled.floor, *state.settled.runs_above_floor()],
+        "settled": settled,
         "entries": state.index.to_ints(unmoved) if unmoved < state.next_position else [],
         "moved": [(p.first, p.end, p.entry, p.slot) for places in state.moved.by_entry() for p in places],
         "origins": list(state.origins.items()),

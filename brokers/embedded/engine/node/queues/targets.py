@@ -7,7 +7,7 @@ from typing import Final
 
 from brokers.embedded.engine.core.amqp.errors import AmqpError
 from brokers.embedded.engine.core.amqp.routes import PUBLISH_IDS
-from brokers.embedded.engine.core.client import ClientChannel, Publisher, Target
+from brokers.embedded.engine.core.client import ClientChannel, ClientConnection, Publisher, Target
 from brokers.embedded.engine.core.messages.sampling import Sampler
 from brokers.embedded.engine.core.queue.deduplication import (
     EXEMPT_PUBLISHES,
@@ -23,6 +23,8 @@ REFERENCE_BYTES: Final = 8
 
 BackpressureCheck = Callable[[ClientChannel, QueueProxy], bool]
 """Applies back-pressure for a congested proxy. Returns False if it has closed the connection instead."""
+BroadcastHandler = Callable[[ClientConnection, bytes, bytes], None]
+"""Receives the publisher, the content header and the body of a message."""
 
 
 class QueueTarget:
@@ -222,6 +224,22 @@ class SampledTarget:
         for sampler in self._samplers:
             sampler.offer(route, header, body)
         self.target.publish(channel, tag, route, header, body, mandatory)
+
+
+class BroadcastTarget:
+    """Reports each message for a Celery control exchange (see ``revocations``), and passes it on."""
+
+    __slots__ = ("_on_broadcast", "_target")
+
+    def __init__(self, target: Target, on_broadcast: BroadcastHandler) -> None:
+        self._target = target
+        self._on_broadcast = on_broadcast
+
+    def publish(
+        self, channel: ClientChannel, tag: int, route: bytes, header: bytes, body: bytes, mandatory: bool
+    ) -> None:
+        self._on_broadcast(channel.connection, header, body)
+        self._target.publish(channel, tag, route, header, body, mandatory)
 
 
 class RewritingTarget:

@@ -22,6 +22,7 @@ from brokers.embedded.engine.core.metadata.events import (
 )
 from brokers.embedded.engine.core.metadata.state import MetadataState
 from brokers.embedded.engine.core.metadata.topology import NodeInfo
+from brokers.embedded.engine.core.queue.arguments import DUE_HEADER
 
 MAX_NODE_ID = 65535
 
@@ -57,7 +58,10 @@ def bootstrap(state: MetadataState, command: commands.Bootstrap) -> Applied:
 def raise_format(state: MetadataState, command: commands.RaiseFormat) -> Applied:
     """Raise the cluster's data and protocol version. Nodes that do not support it can no longer rejoin."""
     state.format = max(state.format, command.format)
-    return None, [PoliciesChanged(name) for name in state.vhosts if state.has_unlimited_nacks(name)]
+    # These settings depend on the format. An older release has stored a due header as an unknown argument.
+    names = {name for name in state.vhosts if state.has_unlimited_nacks(name)}
+    names.update(queue.vhost for queue in state.queues() if DUE_HEADER in queue.arguments)
+    return None, [PoliciesChanged(name) for name in sorted(names)]
 
 
 def add_node(state: MetadataState, command: commands.AddNode) -> Applied:

@@ -1,0 +1,239 @@
+"""The replicated state of a queue with ``x-due-header``, and the log entry that changes it. See decision 0170.
+
+Only the leader reads the headers. It records the due times here, so that the next leader need not read the
+messages again. Whether a message is still withheld is not replicated: each leader decides that by its clock.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from enum import IntEnum
+from itertools import islice
+from typing import ClassVar, Final
+
+import msgspec
+from msgspec import Struct
+
+from brokers.embedded.engine.core.messages.revocations import MAX_REVOCATIONS, REVOCATION_TTL_MS
+from brokers.embedded.engine.core.queue.entries import SCHEDULE
+from brokers.embedded.engine.core.queue.intervals import RUN_BYTES, IntervalSet
+from brokers.embedded.engine.core.queue.schedule import Schedule
+
+EXTRA_COLUMNS: Final = "II"
+BODY_BYTES_COLUMN: Final = 2
+TASK_HASH_COLUMN: Final = 3
+REVOCATION_BYTES: Final = 130
+
+
+class Release(IntEnum):
+    """The reason why a message is delivered before the time in its header."""
+
+    UNCHANGED = 0
+    """It is passed on to another broker, and keeps its due time."""
+    RUN_NOW = 1
+    """It is delivered without the header, or a Celery worker would wait for that time itself."""
+    REVOKED = 2
+    """It is a Celery task, which a worker must discard. See ``revocations.mark_revoked``."""
+
+
+class DueTime(Struct, frozen=True, array_like=True):
+    """A row of ``DueTimes.table``. ``task_hash`` is 0 unless the message is a Celery task."""
+
+    position: int
+    due: int
+    body_bytes: int
+    task_hash: int
+
+
+class ScheduleChange(Struct, array_like=True):
+    """A ``SCHEDULE`` entry. A different ``header`` than before discards all due times. An empty one means none.
+
+    The parts share one entry, so that ``examined_end`` and ``searched_count`` never commit without the releases
+    that they cover.
+    """
+
+    SINCE_FORMAT: ClassVar[int] = 19
+    header: str
+    stamp: int = 0
+    examined_end: int = 0
+    added: list[DueTime] = []
+    releases: list[tuple[int, Release]] = []
+    revoked_keys: list[int] = []
+    searched_count: int = 0
+
+    def encode(self) -> bytes:
+        return bytes((SCHEDULE,)) + msgspec.msgpack.encode(self)
+
+    @classmethod
+    def decode(cls, payload: bytes) -> ScheduleChange:
+        return msgspec.msgpack.decode(memoryview(payload)[1:], type=cls)
+
+
+class StoredDueTimes(Struct, array_like=True):
+    """The part of a queue's snapshot that holds its ``DueTimes``."""
+
+    SINCE_FORMAT: ClassVar[int] = 19
+    header: str
+    first_position: int
+    examined_end: int
+    body_bytes: int
+    columns: list[bytes]
+    skipped: bytes
+    run_now: bytes
+    revoked: bytes
+    revocations: dict[int, int]
+    revocation_count: int
+    searched_count: int
+
+
+def get_task_hash(id_key: int) -> int:
+    """Shorten the revocation key of a task's ID for ``DueTime.task_hash``."""
+    return id_key % 0xFFFF_FFFF + 1
+
+
+class DueTimes:
+    """The due times of the unsettled messages that were not due when they arrived."""
+
+    def __init__(self, header: str, settled: IntervalSet, next_position: int) -> None:
+        self.header = header
+        self.first_position = next_position
+        """Earlier messages arrived before the setting, so they may have been delivered before they were due."""
+        self.examined_end = 0
+        """The headers of the messages below this position have been read."""
+        self.table = Schedule(EXTRA_COLUMNS)
+        self.body_bytes = 0
+        self.skipped = settled.copy()
+        """The settled messages and those in ``table``.
+
+        Both alternate when consumers keep up, so this has few ranges, and a new leader passes them in one step.
+        """
+        self.run_now = IntervalSet()
+        self.revoked = IntervalSet()
+        self.revocations: dict[int, int] = {}
+        """The time (ms) at which each key was revoked, oldest first."""
+        self.revocation_count = 0
+        self.searched_count = 0
+        """The first this many of all ``revocation_count`` revocations have released the tasks that they match."""
+
+    def memory_bytes(self) -> int:
+        run_count = self.skipped.count_runs() + self.run_now.count_runs() + self.revoked.count_runs()
+        return self.table.memory_bytes() + RUN_BYTES * run_count + REVOCATION_BYTES * len(self.revocations)
+
+    @property
+    def unsearched_count(self) -> int:
+        return self.revocation_count - self.searched_count
+
+    def list_unsearched_keys(self) -> list[int]:
+        return list(islice(reversed(self.revocations), self.unsearched_count))
+
+    def is_revoked(self, keys: Iterable[int], arrived_at: int) -> bool:
+        """Return whether a task with these revocation keys, which arrived at that time (ms), is revoked."""
+        revoked_at = max((self.revocations[key] for key in keys if key in self.revocations), default=None)
+        return revoked_at is not None and arrived_at < revoked_at + REVOCATION_TTL_MS
+
+    def apply(self, change: ScheduleChange, settled: IntervalSet) -> None:
+        """Apply an entry with the same header."""
+        self.examined_end = max(self.examined_end, change.examined_end)
+        for row in change.added:
+            if row.position not in settled and self.skipped.add(row.position, row.position + 1):
+                self.table.add(row.position, row.due, (row.body_bytes, row.task_hash))
+                self.body_bytes += row.body_bytes
+        for position, release in change.releases:
+            self._release(position, release, change.stamp)
+        self.searched_count = max(self.searched_count, change.searched_count)
+        if change.revoked_keys:
+            self._add_revocations(change.revoked_keys, change.stamp)
+
+    def _release(self, position: int, release: Release, stamp: int) -> None:
+        row = self.table.get_row(position)
+        if row is None:
+            return
+        _, due, *extra = row
+        self.table.add(position, min(due, stamp), extra)
+        if release is Release.RUN_NOW:
+            self.run_now.add(position, position + 1)
+        elif release is Release.REVOKED:
+            self.revoked.add(position, position + 1)
+
+    def _add_revocations(self, keys: list[int], stamp: int) -> None:
+        revocations = self.revocations
+        for key in keys:
+            revocations.pop(key, None)
+            revocations[key] = stamp
+        self.revocation_count += len(keys)
+        # A revocation is forgotten only after the search for its tasks.
+        searched = islice(revocations.items(), max(0, len(revocations) - self.unsearched_count))
+        forgotten: list[int] = []
+        for key, revoked_at in searched:
+            is_excess = len(revocations) - len(forgotten) > MAX_REVOCATIONS
+            if not is_excess and stamp < revoked_at + REVOCATION_TTL_MS:
+                break
+            forgotten.append(key)
+        for key in forgotten:
+            del revocations[key]
+
+    def settle(self, first: int, end: int) -> None:
+        self.skipped.add(first, end)
+        if (removed := self.table.remove(first, end)) is not None:
+            self.body_bytes -= sum(removed.columns[BODY_BYTES_COLUMN])
+            self.run_now.remove(first, end)
+        if self.revoked.size:
+            self.revoked.remove(first, end)
+
+    def dump(self) -> bytes:
+        """Serialize the state. The result is the same on all replicas."""
+        stored = StoredDueTimes(
+            header=self.header,
+            first_position=self.first_position,
+            examined_end=self.examined_end,
+            body_bytes=self.body_bytes,
+            columns=self.table.dump(),
+            skipped=self.skipped.dump(),
+            run_now=self.run_now.dump(),
+            revoked=self.revoked.dump(),
+            revocations=self.revocations,
+            revocation_count=self.revocation_count,
+            searched_count=self.searched_count,
+        )
+        return msgspec.msgpack.encode(stored)
+
+    @classmethod
+    def load(cls, data: bytes | memoryview) -> DueTimes:
+        """Deserialize the output of ``dump``. Raise ``ValueError`` if it is invalid."""
+        try:
+            stored = msgspec.msgpack.decode(data, type=StoredDueTimes)
+        except msgspec.DecodeError as error:
+            raise ValueError(f"the due times in a queue snapshot are invalid: {error}") from error
+        due_times = cls(stored.header, IntervalSet.load(stored.skipped), stored.first_position)
+        due_times.examined_end = stored.examined_end
+        due_times.body_bytes = stored.body_bytes
+        due_times.table = Schedule.load(EXTRA_COLUMNS, stored.columns)
+        due_times.run_now = IntervalSet.load(stored.run_now)
+        due_times.revoked = IntervalSet.load(stored.revoked)
+        due_times.revocations = stored.revocations
+        due_times.revocation_count = stored.revocation_count
+        due_times.searched_count = stored.searched_count
+        return due_times
+
+
+def apply_change(
+    due_times: DueTimes | None, change: ScheduleChange, settled: IntervalSet, next_position: int
+) -> DueTimes | None:
+    """Return a queue's ``due_times`` after a ``SCHEDULE`` entry."""
+    revoked = IntervalSet() if due_times is None else due_times.revoked
+    if not (change.header or revoked):
+        return None
+    if due_times is None or due_times.header != change.header:
+        due_times = DueTimes(change.header, settled, next_position)
+        due_times.revoked = revoked  # A canceled task must not run because the setting has changed.
+    due_times.apply(change, settled)
+    return due_times
+
+
+def encode_header_change(due_times: DueTimes | None, header: str) -> bytes | None:
+    """Return the entry that must be applied before a leader with the due header ``header`` starts, if any."""
+    if due_times is None:
+        is_current = not header
+    else:
+        is_current = due_times.header == header and bool(header or due_times.revoked)
+    return None if is_current else ScheduleChange(header).encode()

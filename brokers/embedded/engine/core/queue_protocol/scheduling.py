@@ -1,0 +1,269 @@
+"""Scheduled messages at a queue's leader: reading due times, releasing messages, and applying revocations.
+
+The leader withholds a message as soon as it has read its header, and records the due time shortly afterward. A new
+leader reads the few messages beyond ``DueTimes.examined_end`` again. See decision 0170.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import Final
+
+from brokers.embedded.engine.core.messages import revocations
+from brokers.embedded.engine.core.messages.dead_lettering import rewrite_header
+from brokers.embedded.engine.core.messages.due_header import MAX_DUE_MS, DueHeader
+from brokers.embedded.engine.core.queue.delivery import Dispatcher
+from brokers.embedded.engine.core.queue.due_times import (
+    TASK_HASH_COLUMN,
+    DueTime,
+    Release,
+    ScheduleChange,
+    get_task_hash,
+)
+from brokers.embedded.engine.core.queue.entries import EntryMessages, map_headers
+from brokers.embedded.engine.core.queue.schedule import NEVER
+from brokers.embedded.engine.core.queue.scheduled import ScheduledMessages
+
+RECORD_INTERVAL_MS: Final = 100
+"""The due times of this period share a log entry."""
+MAX_UNRECORDED_MESSAGES: Final = 1024
+"""The progress is recorded after this many messages. That bounds the entry, and a new leader's reading."""
+SEARCH_PAUSE_FACTOR: Final = 10
+"""After a search for revoked tasks, the next one waits for this multiple of its duration."""
+MAX_SEARCH_PAUSE_MS: Final = 10_000
+
+
+class Scheduling:
+    """Feeds the dispatcher's ``ScheduledMessages``, and proposes their log entries. Times are Unix milliseconds."""
+
+    def __init__(
+        self, dispatcher: Dispatcher, scheduled: ScheduledMessages, read: Callable[[int], EntryMessages]
+    ) -> None:
+        self._dispatcher = dispatcher
+        self._state = dispatcher.state
+        self._scheduled = scheduled
+        self._due_times = due_times = scheduled.due_times
+        self._read = read
+        self._header = DueHeader(due_times.header) if due_times.header else None
+        self._cursor = due_times.examined_end
+        self._change = ScheduleChange(due_times.header)
+        """The next entry."""
+        self._unrecorded_count = 0
+        self._record_at = NEVER
+        self._proposed_count = 0
+        self.applied_count = 0
+        """The number of this leader's entries that are applied."""
+        self._uncommitted_key_count = 0
+        self._search: Iterator[None] | None = None
+        self._searched_count = due_times.searched_count
+        self._search_at = 0
+
+    @property
+    def is_behind(self) -> bool:
+        """True while some messages may look ready only because their headers have not been read."""
+        return self._header is not None and self._cursor < self._state.next_position
+
+    @property
+    def due(self) -> int:
+        """The time at which the leader must run again even if no event arrives."""
+        if self._state.closed:
+            return NEVER
+        has_revocations = self._searched_count < self._due_times.revocation_count
+        search_at = self._search_at if has_revocations else NEVER
+        return min(self._scheduled.waiting.find_next_due(), self._record_at, search_at)
+
+    # -- due times ------------------------------------------------------------------------------------
+
+    def count_leading(self, batch: bytes, now: int) -> int:
+        """Return the number of scheduled messages at the start of a batch."""
+        if self._header is None or not self._header.may_occur_in(batch):
+            return 0
+        messages = EntryMessages(batch)
+        for index, (_, header) in enumerate(messages.routes_and_headers(messages.count)):
+            if self._header.read(header) <= now:
+                return index
+        return messages.count
+
+    def on_enqueued(self, count: int) -> None:
+        """Read as many headers as have just arrived, so that publishers cannot outrun the reading of a backlog."""
+        while count > 0 and self.is_behind:
+            count -= self._examine_next_entry()
+
+    def _examine_next_entry(self) -> int:
+        """Withhold the scheduled messages in the next log entry. Return the number of messages that were read."""
+        state = self._state
+        first, end = state.settled.next_gap(self._cursor, state.next_position)
+        if first < end and self._header is not None:
+            entry, base, size = state.locate(first)
+            end = min(end, base + size)
+            messages = self._read(entry)
+            if self._header.may_occur_in(messages.payload):
+                self._examine(self._header, messages, base, first, end)
+        self._cursor = end
+        self._unrecorded_count += end - first
+        return end - first
+
+    def _examine(
+        self, due_header: DueHeader, messages: EntryMessages, base: int, first: int, end: int
+    ) -> None:
+        headers = messages.routes_and_headers(end - base, first - base)
+        sizes = messages.body_sizes(first - base, end - base)
+        for position, (_, header) in enumerate(headers, first):
+            due = due_header.read(header)
+            if due <= messages.stamp:
+                continue
+            keys = self._read_task_keys(header)
+            row = DueTime(position, due, sizes[position - first], get_task_hash(keys[0]) if keys else 0)
+            self._scheduled.unrecorded.add(position, due, (row.body_bytes, row.task_hash))
+            self._change.added.append(row)
+            self._dispatcher.withhold_until(position, due)
+            if position in self._due_times.revoked or self._due_times.is_revoked(keys, messages.stamp):
+                self._change.releases.append((position, Release.REVOKED))
+
+    def _read_task_keys(self, header: bytes) -> list[int]:
+        is_celery = self._due_times.header == revocations.CELERY_DUE_HEADER
+        return revocations.read_task_keys(header) if is_celery else []
+
+    def advance(self, now: int, on_released: Callable[[int, int], None]) -> bool:
+        """Read unread headers, release due messages and search for revoked ones. Return whether work remains."""
+        dispatcher = self._dispatcher
+        self._scheduled.now = now
+        while self.is_behind:
+            self._examine_next_entry()
+            if dispatcher.is_out_of_time():
+                return True
+        if self._state.closed:
+            return False
+        while runs := dispatcher.release_due():
+            for first, end in runs:
+                for run in list(self._scheduled.undelivered.gaps(first, end)):
+                    on_released(*run)
+            if dispatcher.is_out_of_time():
+                return True
+        return self._continue_search(now)
+
+    # -- early releases -------------------------------------------------------------------------------
+
+    def is_waiting(self, position: int) -> bool:
+        return self._scheduled.waiting.get_row(position) is not None
+
+    def is_task(self, position: int) -> bool:
+        row = self._scheduled.get_row(position)
+        return row is not None and row[TASK_HASH_COLUMN] != 0
+
+    def release(self, positions: list[int], release: Release) -> int:
+        """Release waiting messages early. Return the ``applied_count`` at which that is committed.
+
+        They stay withheld until then, even if they become due, or a canceled task could still run.
+        """
+        for position in positions:
+            self._change.releases.append((position, release))
+            self._scheduled.waiting.add(position, MAX_DUE_MS)
+        return self._proposed_count + 1 if positions else 0
+
+    def revoke(self, keys: list[int]) -> int | None:
+        """Add revocation keys. Return the ``applied_count`` at which they are committed.
+
+        Return None, and add nothing, if too many earlier keys await their search.
+        """
+        backlog = self._due_times.unsearched_count + self._uncommitted_key_count
+        if backlog + len(keys) > revocations.MAX_REVOCATIONS:
+            return None
+        self._change.revoked_keys += keys
+        self._uncommitted_key_count += len(keys)
+        return self._proposed_count + 1 if keys else 0
+
+    def _continue_search(self, now: int) -> bool:
+        if self._search is None:
+            if self._searched_count == self._due_times.revocation_count or now < self._search_at:
+                return False
+            self._search = self._search_revoked_tasks(now)
+        for _ in self._search:
+            if self._dispatcher.is_out_of_time() or len(self._change.releases) >= MAX_UNRECORDED_MESSAGES:
+                return True
+        self._search = None
+        return False
+
+    def _search_revoked_tasks(self, started_at: int) -> Iterator[None]:
+        """Release the tasks that the latest revocations match. Yield after each small step."""
+        due_times = self._due_times
+        count = due_times.revocation_count
+        keys = due_times.list_unsearched_keys()
+        hashes = set(map(get_task_hash, keys))
+        # The table has only the hashes of IDs, so a stamp requires reading all tasks.
+        has_stamps = any(key & revocations.STAMP_KEY_FLAG for key in keys)
+        # In this order, because rows move from the first table to the second during the search.
+        for table in (self._scheduled.unrecorded, due_times.table):
+            for rows in table.iterate(0, self._cursor):
+                task_hashes = rows.columns[TASK_HASH_COLUMN]
+                if has_stamps or not hashes.isdisjoint(task_hashes):
+                    for position, task_hash in zip(rows.positions, task_hashes, strict=True):
+                        if task_hash and (has_stamps or task_hash in hashes):
+                            self._release_if_revoked(position)
+                            yield
+                yield
+        self._searched_count = self._change.searched_count = count
+        now = self._scheduled.now
+        self._search_at = now + min(SEARCH_PAUSE_FACTOR * (now - started_at), MAX_SEARCH_PAUSE_MS)
+
+    def _release_if_revoked(self, position: int) -> None:
+        if position in self._state.settled or position in self._due_times.revoked:
+            return
+        entry, base, _ = self._state.locate(position)
+        messages = self._read(entry)
+        [(_, header)] = messages.routes_and_headers(position - base + 1, position - base)
+        if self._due_times.is_revoked(self._read_task_keys(header), messages.stamp):
+            self._change.releases.append((position, Release.REVOKED))
+
+    def edit_headers(
+        self, first: int, ends: list[int], data: bytes | memoryview, arrived_at: int, *, has_due_time: bool
+    ) -> tuple[list[int], bytes | memoryview]:
+        """Return the messages from position ``first`` on as a consumer must receive them. See ``Release``."""
+        due_times = self._due_times
+        end = first + len(ends)
+        # A task can become due before the search has reached it.
+        may_be_revoked = has_due_time and bool(due_times.revocations)
+        is_marked = any(
+            any(marks.runs(first, end)) for marks in (due_times.revoked, due_times.run_now) if marks
+        )
+        if not (may_be_revoked or is_marked):
+            return ends, data
+        return map_headers(
+            first, ends, data, partial(self._edit_header, arrived_at if has_due_time else NEVER)
+        )
+
+    def _edit_header(self, arrived_at: int, position: int, header: bytes) -> bytes:
+        due_times = self._due_times
+        if position in due_times.revoked or due_times.is_revoked(self._read_task_keys(header), arrived_at):
+            return revocations.mark_revoked(header)
+        if position in due_times.run_now:
+            return rewrite_header(header, {}, frozenset({due_times.header}))
+        return header
+
+    # -- the log --------------------------------------------------------------------------------------
+
+    def take_entry(self, now: int) -> bytes | None:
+        """Return the next entry if it must be proposed now."""
+        change = self._change
+        if change.added:
+            self._record_at = min(self._record_at, now + RECORD_INTERVAL_MS)
+        is_urgent = bool(change.releases or change.revoked_keys or change.searched_count)
+        if not (is_urgent or now >= self._record_at or self._unrecorded_count >= MAX_UNRECORDED_MESSAGES):
+            return None
+        change.stamp = now
+        change.examined_end = self._cursor
+        self._change = ScheduleChange(change.header)
+        self._unrecorded_count = 0
+        self._record_at = NEVER
+        self._proposed_count += 1
+        return change.encode()
+
+    def applied(self, change: ScheduleChange) -> None:
+        self.applied_count += 1
+        self._uncommitted_key_count -= len(change.revoked_keys)
+        scheduled = self._scheduled
+        scheduled.unrecorded.remove(0, change.examined_end)
+        for position, _ in change.releases:
+            if self.is_waiting(position):
+                scheduled.waiting.add(position, change.stamp)
