@@ -25,13 +25,15 @@ MODULES: Final = {
         "assembly channel confirms connection consumer frames limits prefetch routes scanner translation unacked"
     ),
     "core/queue": (
-        "body_sizes consumers delivery entries gate intervals journal positions priorities ready retention state"
+        "body_sizes consumers delivery entries gate intervals journal positions priorities ready retention"
+        " schedule scheduled state"
     ),
     "core/raft": "codec elections group liveness log multi node_context peers records types",
     "core/routing": "router tables topic traffic",
     "core/queue_protocol": (
         "attachments codec consumer_nodes deliveries expiry_and_limits leader proxy proxy_consumers"
-        " proxy_publishes proxy_requests proxy_settlements outbox publishes queue_commands recorder settlements"
+        " proxy_publishes proxy_requests proxy_settlements outbox publishes queue_commands recorder scheduling"
+        " settlements"
     ),
     "core/standby": "leader",
     "node": "clocks scheduler",

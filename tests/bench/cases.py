@@ -16,6 +16,7 @@ from tests.bench import (
     mqtt,
     noisy_neighbor,
     rpc,
+    scheduled_tasks,
     shovel,
     standby,
 )
@@ -363,6 +364,45 @@ FEATURES: Final = (
     ),
 )
 
+_scheduled_case: Final = partial(
+    Case,
+    "scheduled-tasks",
+    measure=scheduled_tasks.measure,
+    subjects=BUILDS,
+    starter=partial(on_loopback, has_mqtt=False),
+    needs_new_cluster=True,
+    measures_both_builds=True,
+    max_runs=1,
+    phases=scheduled_tasks.PHASES,
+    setup_s=90,
+)
+
+SCHEDULED: Final = (
+    _scheduled_case(
+        "Memory of the largest node for each task",
+        metric="task_bytes",
+        targets=[Target(64, None, is_max=True)],
+        notes={"memory_mb": "of that node in total", "task_count": "tasks"},
+    ),
+    _scheduled_case(
+        "From killing the leader to the delivery of a new task",
+        metric="failover_ms",
+        targets=[Target(2000, None, is_max=True)],
+    ),
+    _scheduled_case(
+        "Rate of immediate tasks, relative to a plain queue",
+        metric="relative_percent",
+        targets=[Target(90, None)],
+        notes={"rate": "beside the scheduled tasks", "plain_rate": "in the plain queue"},
+    ),
+    _scheduled_case(
+        f"Lateness at {scheduled_tasks.DUE_RATE:,} due tasks per second, p99",
+        metric="lateness_p99_ms",
+        targets=[Target(100, None, is_max=True)],
+        notes={"lateness_p50_ms": "median"},
+    ),
+)
+
 _standby_case: Final = partial(Case, subjects=BUILDS, starter=on_loopback, needs_new_cluster=True, setup_s=5)
 
 STANDBY: Final = (
@@ -485,6 +525,7 @@ SECTIONS: Final = {
     "mqtt": MQTT,
     "noisy-neighbor": NOISY_NEIGHBOR,
     "features": FEATURES,
+    "scheduled": SCHEDULED,
     "standby": STANDBY,
 }
 """The tables, by their name in ``--only`` and in the markers of the page."""

@@ -140,6 +140,12 @@ class Publisher(Connection):
             self._send_later(chunk for head in heads for chunk in (head + stamp, self._tail))
             self.flush()
 
+    def publish_encoded(self, messages: Sequence[bytes]) -> None:
+        """Send complete messages, which the checksum does not cover."""
+        self.due_ns += [0] * len(messages)
+        self._loop.published += len(messages)
+        self._send(b"".join(messages))
+
     def fill_window(self, now_ns: int) -> None:
         free = self.window - len(self.due_ns) + self._confirmed_through + len(self._confirmed_early)
         if free > self.window // 10:

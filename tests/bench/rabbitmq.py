@@ -180,11 +180,21 @@ class RabbitCluster:
 
     def restart_node(self, number: int) -> None:
         """Start a configured node and wait until it is ready."""
+        self._start_node(number)
+        self._wait(number)
+
+    def kill_and_restart_all(self) -> None:
+        """Kill all nodes, and start them together, because none is ready without a majority."""
+        numbers = range(len(self.ports))
+        for step in (self.stop_node, self._start_node, self._wait):
+            for number in numbers:
+                step(number)
+
+    def _start_node(self, number: int) -> None:
         self._start(
             [str(self.release.scripts / "rabbitmq-server")], self._environment(number), f"rabbit{number}"
         )
         self._nodes[number] = self._processes[-1]
-        self._wait(number)
 
     def stop_node(self, number: int, signal_number: signal.Signals = signal.SIGKILL) -> None:
         """Stop a node with SIGKILL, or gracefully with SIGTERM."""

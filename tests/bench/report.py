@@ -67,6 +67,7 @@ UNITS: Final = {
     "ms": " ms",
     "us": " µs",
     "percent": " %",
+    "bytes": " B",
     "kb": " KB",
     "mb": " MB",
     "count": "",

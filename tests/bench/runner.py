@@ -54,6 +54,7 @@ ORDER: Final = (
     "size",
     "connections",
     "features",
+    "scheduled",
     "64-kib",
     "shovel",
     "after-failover",

@@ -32,6 +32,8 @@ from tests.timeouts import WAIT_TIMEOUT_S, until
 REDIS_PORT: Final = 6379
 SLOW_TESTS: Final = ("flag_allow_error_cb_on_chord_header", "test_error_propagates_from_chord")
 """These wait for six minutes in total."""
+SUITE_ENVIRONMENT: Final = ("env", "-uTEST_BROKER", "-uTEST_BACKEND", "-uREDIS_HOST", "-uREDIS_PORT")
+"""These variables would point the suite at other servers."""
 MAX_REREAD_STEPS: Final = 6
 """A smaller workflow is read from each of its tasks."""
 STATES: Final = {"SUCCESS": "succeeded", "FAILURE": "failed", "REVOKED": "revoked"}
@@ -160,9 +162,7 @@ def test_the_trees_and_states_match_the_result_backend(
             follower.process_batch()
         options = ["-p", "celery.contrib.pytest", f"--junitxml={report}", "t/integration/test_canvas.py"]
         options += ["-k", f"not ({' or '.join(SLOW_TESTS)})"]
-        # These variables would point the suite at other servers.
-        environment = ["env", "-uTEST_BROKER", "-uTEST_BACKEND", "-uREDIS_HOST", "-uREDIS_PORT"]
-        status = runner.run([*environment, python, "-m", "pytest", *options], source)
+        status = runner.run([*SUITE_ENVIRONMENT, python, "-m", "pytest", *options], source)
         finished_at = time.time()
 
         def has_caught_up() -> bool:

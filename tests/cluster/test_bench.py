@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.bench import builds, idle, mqtt, results, scaling
+from tests.bench import builds, idle, mqtt, results, scaling, scheduled_tasks
 from tests.bench.__main__ import main
-from tests.bench.cases import LIGHT_LOAD, MQTT, STANDBY
+from tests.bench.cases import LIGHT_LOAD, MQTT, SCHEDULED, STANDBY
 from tests.bench.deployments import on_loopback
 from tests.bench.load import MeasurementError
 from tests.bench.results import COMPILED, FLOOR, INTERPRETED
@@ -82,6 +82,16 @@ def test_mqtt_rows_are_measured(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
 
     stored = results.load(tmp_path / results.RESULTS_FILE)
     assert all(stored[case.key].values(INTERPRETED, case.metric) for case in MQTT)
+
+
+def test_scheduled_rows_are_measured(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(scheduled_tasks, "TASKS", 2000)
+    options = "--only scheduled --runs 1 --seconds 0.1 --no-rabbitmq"
+
+    assert main([*options.split(), "--builds", INTERPRETED, "--output", str(tmp_path)]) == 0
+
+    stored = results.load(tmp_path / results.RESULTS_FILE)
+    assert all(stored[case.key].values(INTERPRETED, case.metric) for case in SCHEDULED)
 
 
 def test_node_of_the_wrong_build_is_not_measured(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,0 +1,131 @@
+"""An unmodified Celery application on a queue with a due header, and a consumer timeout of two seconds."""
+
+from __future__ import annotations
+
+import json
+import re
+import shlex
+from collections.abc import Iterator
+
+import pika
+import pytest
+from celery import chord
+from celery.exceptions import ChordError
+from kombu import pools
+
+from brokers.embedded.supervisor.child import PROJECT_ROOT
+from tests.bench.countdown_app import QUEUE, TASK
+from tests.bench.countdowns import CONSUMER_TIMEOUT_MS, TASKS, Application, create_cluster, describe_cluster
+from tests.cluster.clients import channel_on
+from tests.cluster.harness import Cluster
+
+pytestmark = pytest.mark.slow
+
+COUNTDOWN_S = 2 * CONSUMER_TIMEOUT_MS / 1000
+DAY_S = 86_400
+CLOCK_TOLERANCE_S = 0.01
+
+
+@pytest.fixture(scope="module")
+def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    """A cluster with the policy from the guide."""
+    guide = (PROJECT_ROOT / "docs/guides/scheduled-messages.md").read_text(encoding="utf-8")
+    name, pattern, definition, *_ = shlex.split(
+        re.findall("^mqconsole ctl set_policy (.*)", guide, re.MULTILINE)[0]
+    )
+    with create_cluster(tmp_path_factory.mktemp("scheduled") / "home") as cluster:
+        policy = {"name": name, "pattern": pattern, "definition": json.loads(definition)}
+        cluster.start().control.call("set_policy", policy)
+        yield cluster
+
+
+@pytest.fixture
+def application(nodes: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Application]:
+    with channel_on(nodes, "node1") as channel:
+        channel.queue_delete(QUEUE)
+    pools.reset()  # Its connections remember that they have declared the queue.
+    with Application(
+        tmp_path_factory.mktemp("app") / "results", describe_cluster(nodes).ports
+    ) as application:
+        yield application
+    if application.log.exists():
+        print(application.log.read_text())
+
+
+def count_scheduled(nodes: Cluster) -> int:
+    count: int = nodes.control.call("count_scheduled", {"name": QUEUE})["messages"]
+    return count
+
+
+def test_countdowns_run_once_through_a_deployment_a_killed_leader_and_a_restart(
+    nodes: Cluster, application: Application
+) -> None:
+    broker = describe_cluster(nodes)
+    application.start_worker()
+    for disturb in (application.deploy, broker.kill_leader, broker.restart):
+        outcome = application.run_countdowns(COUNTDOWN_S, disturb)
+        assert outcome.runs == [1] * TASKS
+        assert outcome.deliveries == TASKS
+        assert min(outcome.lateness_s) > -CLOCK_TOLERANCE_S
+        assert outcome.revoked_runs == 0
+        assert outcome.worker_exits == 0
+    assert "PRECONDITION_FAILED" not in application.log.read_text()
+
+
+def test_revocations_need_no_worker_and_survive_a_restart(nodes: Cluster, application: Application) -> None:
+    producer = application.create_producer()
+    by_id, by_pickle, kept = (producer.send_task(TASK, countdown=DAY_S) for _ in range(3))
+    stamped = producer.signature(TASK).set(countdown=DAY_S)
+    stamped.stamp(customer="c-42")
+    by_stamp = stamped.apply_async()
+    member = producer.signature(TASK).set(countdown=DAY_S)
+    member_id = member.freeze().id
+    body = chord([member], producer.signature(TASK), app=producer).apply_async()
+
+    by_id.revoke()
+    application.create_producer("pickle").control.revoke(by_pickle.id)
+    producer.control.revoke_by_stamped_headers({"customer": "c-42"})
+    producer.control.revoke(member_id)
+    producer.control.revoke("sent-later")
+    later = producer.send_task(TASK, countdown=DAY_S, task_id="sent-later")
+    nodes.wait_for(lambda: count_scheduled(nodes) == 1, "only one task is still scheduled")
+    describe_cluster(nodes).restart()
+    application.start_worker()
+
+    revoked = (by_id, by_pickle, by_stamp, later)
+    application.wait_for(
+        lambda: all(result.ready() for result in (*revoked, body)), "a worker discards the tasks"
+    )
+    assert [result.state for result in revoked] == ["REVOKED"] * len(revoked)
+    assert isinstance(body.result, ChordError)
+    assert not application.read_events("ran")
+
+    assert nodes.control.call("change_scheduled", {"name": QUEUE, "action": "run"})["released"] == 1
+    application.wait_for(kept.successful, "the remaining task runs now")
+
+
+def test_a_user_without_access_to_the_queue_cannot_revoke_its_tasks(
+    nodes: Cluster, application: Application
+) -> None:
+    producer = application.create_producer()
+    protected, marker = (producer.send_task(TASK, countdown=DAY_S) for _ in range(2))
+    nodes.control.call("set_user", {"name": "other", "password": "secret"})
+    own = "^other"
+    nodes.control.call(
+        "set_permissions", {"user": "other", "vhost": "/", "configure": own, "write": own, "read": own}
+    )
+    credentials = pika.PlainCredentials("other", "secret")
+    parameters = pika.ConnectionParameters("127.0.0.1", nodes.node("node1").amqp, credentials=credentials)
+    with pika.BlockingConnection(parameters) as connection, channel_on(nodes, "node1") as permitted:
+        for channel, task in ((connection.channel(), protected), (permitted, marker)):
+            channel.confirm_delivery()
+            channel.exchange_declare("other.pidbox", "fanout")
+            command = json.dumps({"method": "revoke", "arguments": {"task_id": task.id}})
+            channel.basic_publish("other.pidbox", "", command, pika.BasicProperties("application/json"))
+        # A node forwards the revocations in order.
+        properties = nodes.wait_for(
+            lambda: permitted.basic_get(QUEUE, auto_ack=True)[1], "a task is released"
+        )
+    assert properties.headers["id"] == marker.id
+    assert count_scheduled(nodes) == 1
+    assert nodes.control.call("change_scheduled", {"name": QUEUE, "action": "cancel"})["released"] == 1

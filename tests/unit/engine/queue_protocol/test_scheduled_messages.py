@@ -1,0 +1,500 @@
+"""A queue's leader with ``x-due-header``. The tests follow the tables in docs/guides/scheduled-messages.md."""
+
+from __future__ import annotations
+
+import json
+import os
+import pickle
+from dataclasses import replace
+from datetime import UTC, datetime
+from decimal import Decimal
+
+import msgspec
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from brokers.embedded.engine.core.amqp.errors import AmqpError
+from brokers.embedded.engine.core.amqp.properties import BasicProperties, decode_properties, encode_header
+from brokers.embedded.engine.core.amqp.table import Table, Timestamp
+from brokers.embedded.engine.core.messages import revocations
+from brokers.embedded.engine.core.messages.due_header import parse_due_time
+from brokers.embedded.engine.core.messages.plain_pickle import read_plain_pickle
+from brokers.embedded.engine.core.metadata.policies import Policy, check_policy
+from brokers.embedded.engine.core.queue.arguments import check_queue_arguments
+from brokers.embedded.engine.core.queue.due_times import Release
+from brokers.embedded.engine.core.queue.empty_check import EmptyCheck
+from brokers.embedded.engine.core.queue.entries import split_view
+from brokers.embedded.engine.core.queue.settings import resolve_settings
+from brokers.embedded.engine.core.queue.state import QueueState
+from brokers.embedded.engine.core.queue_protocol import messages as m
+from brokers.embedded.engine.core.queue_protocol.leader import QueueLeader
+from brokers.embedded.engine.core.queue_protocol.scheduling import RECORD_INTERVAL_MS, Scheduling
+from brokers.embedded.engine.core.queue_protocol.settlements import ACK, REJECT, REQUEUE
+from tests.unit.engine.queue_protocol.test_expiry_and_limits import NODE, Queue
+
+HOUR_MS = 3_600_000
+BODY = b"0123456789"
+
+
+class ScheduledQueue(Queue):
+    def __init__(self, due_header: str | None = "eta", **arguments: object) -> None:
+        super().__init__(due_header=due_header, **arguments)
+
+    def send(self, *delays_ms: int | None, priority: int | None = None, **headers: object) -> None:
+        """Publish one batch of Celery tasks, whose IDs are their positions. None is an immediate task."""
+        messages = []
+        for position, delay_ms in enumerate(delays_ms, self.state.next_position):
+            eta = None if delay_ms is None else self.now + delay_ms
+            table = {"task": "remind", "id": str(position), "eta": eta, **headers}
+            properties = BasicProperties(headers=table, priority=priority)
+            messages.append((b"\x00\x01q", encode_header(properties, len(BODY)), BODY))
+        self.publish_raw(messages)
+
+    def set_header(self, header: str) -> None:
+        self.settings = replace(self.settings, due_header=header)
+        self.fail_over()
+
+    def resume(self, *unacked: int) -> None:
+        """Attach a consumer without credit that has held these messages since an earlier leader."""
+        runs = [(position, position + 1) for position in unacked]
+        self.leader.receive(NODE, m.Attach(1, 1, 0, False, False, False, True, False, 0, 1, runs))
+        self.run_until_idle()
+
+    def take_deliveries(self) -> dict[int, tuple[bool, Table]]:
+        """Return the redelivered flag and the headers of each message delivered since the previous call."""
+        deliveries = {}
+        for message in self.outbox:
+            for first, is_redelivered, ends, data in message.pieces if isinstance(message, m.Deliver) else ():
+                for position, (_, header, _) in enumerate(split_view(ends, data), first):
+                    deliveries[position] = is_redelivered, decode_properties(header).headers or {}
+        self.outbox.clear()
+        return deliveries
+
+    def take_revoked(self) -> dict[int, bool]:
+        return {position: "expires" in headers for position, (_, headers) in self.take_deliveries().items()}
+
+    def revoke(self, method: str = "revoke", **arguments: object) -> None:
+        body = json.dumps({"method": method, "arguments": arguments}).encode()
+        self.scheduling.revoke(read_keys("application/json", body))
+
+    @property
+    def scheduling(self) -> Scheduling:
+        assert self.leader.scheduling is not None
+        return self.leader.scheduling
+
+    @property
+    def scheduled(self) -> int:
+        return self.leader.dispatcher.scheduled_count
+
+
+def read_keys(content_type: str, body: bytes) -> list[int]:
+    return list(revocations.read_revoked_keys(encode_header(BasicProperties(content_type), len(body)), body))
+
+
+# Values
+
+DUE_MS = int(datetime(2027, 3, 1, 8, tzinfo=UTC).timestamp()) * 1000
+
+
+@pytest.mark.parametrize(
+    ("value", "expected"),
+    [
+        ("2027-03-01T09:00:00+01:00", DUE_MS),
+        ("2027-03-01T08:00:00Z", DUE_MS),
+        ("2027-03-01T08:00:00", DUE_MS),
+        ("2027-03-01T08:00:00.000001+00:00", DUE_MS + 1),
+        (Timestamp(DUE_MS // 1000), DUE_MS),
+        (DUE_MS, DUE_MS),
+        (DUE_MS - 0.5, DUE_MS),
+        (Decimal(5), 5),
+        (str(DUE_MS), DUE_MS),
+        *(
+            (value, 0)
+            for value in (None, True, "", "soon", -1, DUE_MS * 1000, float("nan"), float("inf"), [1])
+        ),
+        *((value, 0) for value in ("9" * 5000, "0001-01-01T00:00+23:59", "²", "\udc80", Timestamp(1 << 63))),
+    ],
+    ids=lambda value: ascii(value)[:40],
+)
+def test_due_time_of_a_header_value(value: object, expected: int) -> None:
+    assert parse_due_time(value) == expected
+
+
+def test_a_void_value_elsewhere_does_not_hide_the_header() -> None:
+    queue = ScheduledQueue()
+    queue.send(1000, nested={"eta": None})
+    assert queue.scheduled == 1
+
+
+# Holding and releasing
+
+
+def test_messages_are_delivered_when_they_are_due_and_block_no_others() -> None:
+    queue = ScheduledQueue()
+    queue.consume(credit=1)
+    queue.send(2000, 1000, None, -1)
+    assert (queue.ready, queue.scheduled) == (1, 2)
+    assert queue.delivered() == [2]
+    queue.settle(ACK, 2)
+    assert queue.delivered() == [3]
+    queue.settle(ACK, 3)
+    queue.wait(959)
+    assert queue.delivered() == []
+    queue.wait(1)
+    assert queue.take_deliveries() == {1: (False, {"task": "remind", "id": "1", "eta": queue.now})}
+
+
+def test_a_due_message_goes_before_later_ones() -> None:
+    queue = ScheduledQueue()
+    queue.send(None, 1000, None)
+    queue.wait(1000)
+    queue.consume()
+    assert queue.delivered() == [0, 1, 2]
+
+
+@pytest.mark.parametrize("is_recorded", [False, True])
+def test_a_new_leader_keeps_the_due_times_and_flags_no_redelivery(is_recorded: bool) -> None:
+    queue = ScheduledQueue()
+    queue.consume()
+    queue.send(HOUR_MS, None)
+    queue.settle(ACK, 1)
+    queue.wait(RECORD_INTERVAL_MS if is_recorded else 0)
+    queue.outbox.clear()
+    queue.reads = 0
+    queue.fail_over()
+    assert (queue.reads == 0) is is_recorded
+    queue.consume()
+    queue.wait(HOUR_MS - 200)
+    assert queue.delivered() == []
+    queue.wait(200)
+    assert queue.take_deliveries()[0][0] is False
+    queue.settle(REQUEUE, 0)
+    assert queue.take_deliveries()[0][0] is True
+
+
+def test_a_message_that_was_due_under_the_former_leader_is_flagged_or_stays_with_its_consumer() -> None:
+    queue = ScheduledQueue()
+    queue.consume()
+    queue.send(1000, 1000)
+    queue.wait(1000)
+    assert queue.delivered() == [0, 1]
+    queue.fail_over()
+    queue.resume(0)
+    queue.consume(2)
+    assert {position: flag for position, (flag, _) in queue.take_deliveries().items()} == {1: True}
+    queue.leader.limits.unready.measure()
+    assert queue.leader.dispatcher.ready_bytes == 0
+
+
+def test_a_new_leader_passes_interleaved_messages_in_one_step() -> None:
+    queue = ScheduledQueue()
+    queue.consume(credit=2000)
+    queue.send(*[HOUR_MS, None] * 2000)
+    queue.settle(ACK, *queue.delivered())
+    queue.wait(RECORD_INTERVAL_MS)
+    leader = QueueLeader(1, 2, QueueState.load(queue.state.dump()), [], queue.read, queue.settings, queue.now)
+    assert queue.state.settled.count_runs() == 2000
+    assert leader.dispatcher.skipped.count_runs() == 1
+
+
+def test_distant_messages_do_not_pin_the_log() -> None:
+    queue = ScheduledQueue()
+    queue.consume()
+    queue.send(HOUR_MS)
+    for position in range(1, 41):
+        queue.publish(bytes(100_000))
+        queue.settle(ACK, position)
+    for _ in range(200):  # The estimate of the live bytes uses the mean size.
+        queue.publish(b"")
+        queue.settle(ACK, queue.state.next_position - 1)
+    queue.outbox.clear()
+    last_index = queue.index
+    assert queue.leader.compactor.maybe_start(1 << 20)
+    queue.run_until_idle()
+    assert queue.state.keep_from() > last_index
+    queue.log = {index: payload for index, payload in queue.log.items() if index > last_index}
+    queue.fail_over()
+    queue.consume()
+    assert queue.delivered() == []
+    queue.wait(HOUR_MS)
+    assert queue.delivered() == [0]
+
+
+# Combinations
+
+
+def test_the_ttl_starts_at_the_due_time() -> None:
+    queue = ScheduledQueue(message_ttl=100)
+    queue.send(1000, None)
+    queue.wait(100)
+    assert queue.state.messages == 1
+    queue.fail_over()
+    queue.wait(999)
+    assert queue.ready == 1
+    queue.wait(1)
+    assert queue.state.messages == 0
+
+
+def test_a_ttl_of_zero_still_offers_a_due_message() -> None:
+    queue = ScheduledQueue(message_ttl=0)
+    queue.consume(credit=1)
+    queue.send(1000, 1000)
+    queue.wait(1000)
+    assert queue.delivered() == [0]
+    assert queue.state.messages == 1
+
+
+@pytest.mark.parametrize("limit", [{"max_length": 2}, {"max_length_bytes": 2 * len(BODY)}])
+def test_drop_head_counts_only_due_messages(limit: dict[str, int]) -> None:
+    queue = ScheduledQueue("eta", **limit)
+    queue.send(1000, HOUR_MS, HOUR_MS, None, None)
+    queue.wait(RECORD_INTERVAL_MS)
+    queue.fail_over()
+    assert (queue.ready, queue.scheduled) == (2, 3)
+    assert queue.leader.dispatcher.ready_bytes == 2 * len(BODY)
+    queue.wait(1000)
+    queue.consume()
+    assert queue.delivered() == [3, 4]
+    assert queue.scheduled == 2
+
+
+@pytest.mark.parametrize("limit", [{"max_length": 1}, {"max_length_bytes": len(BODY)}])
+def test_a_full_queue_accepts_scheduled_messages_and_loses_none(limit: dict[str, int]) -> None:
+    queue = ScheduledQueue("eta", overflow="reject-publish", **limit)
+    queue.send(1000, 1000, None)
+    queue.send(None)
+    queue.send(1000)
+    assert (queue.ready, queue.scheduled) == (1, 3)
+    queue.wait(1000)
+    assert queue.ready == 4
+
+
+def test_priorities_order_the_due_messages() -> None:
+    queue = ScheduledQueue(queue_type="quorum")
+    queue.send(None, 1000)
+    queue.send(1000, HOUR_MS, priority=9)
+    queue.wait(1000)
+    queue.consume()
+    assert queue.delivered() == [2, 0, 1]
+
+
+def test_purge_leaves_the_scheduled_messages() -> None:
+    queue = ScheduledQueue()
+    queue.send(None, 1000, None)
+    queue.request(m.Query(1, 1, purge=True))
+    queue.run_until_idle()
+    assert queue.outbox[-1] == m.QueryResponse(1, 1, 2, 0)
+    assert queue.state.bytes == len(BODY)
+    queue.consume()
+    queue.wait(1000)
+    assert queue.delivered() == [1]
+
+
+def test_a_declaration_counts_no_scheduled_message_but_if_empty_does() -> None:
+    queue = ScheduledQueue()
+    queue.send(1000)
+    queue.leader.receive(NODE, m.Query(1, 1, purge=False))
+    queue.run_until_idle()
+    assert queue.outbox[-1] == m.QueryResponse(1, 1, 0, 0)
+    queue.request(m.Close(1, 2, False, EmptyCheck.EXCEPT_UNACKED))
+    queue.run_until_idle()
+    assert queue.outbox[-1] == m.QueryResponse(1, 2, 1, 0)
+    assert not queue.state.closed
+
+
+def test_a_deleted_queue_does_not_wait_for_scheduled_dead_letters() -> None:
+    queue = ScheduledQueue(dead_letter_exchange="dlx")
+    queue.send(HOUR_MS, None)
+    queue.request(m.Close(1, 2, False, EmptyCheck.NONE))
+    queue.run_until_idle()
+    assert queue.leader.take_delete_reason(queue.now) is not None
+
+
+def test_a_scheduled_message_keeps_its_deduplication_key() -> None:
+    queue = ScheduledQueue(message_deduplication=True)
+    for delay_ms in (1000, 500, None):
+        queue.send(delay_ms, priority=None, **{"x-deduplication-header": "key"})
+    queue.consume()
+    queue.wait(999)
+    assert queue.delivered() == []
+    queue.wait(1)
+    assert queue.delivered() == [0]
+
+
+def test_a_retry_waits_for_its_backoff_through_a_failover() -> None:
+    queue = ScheduledQueue(retry_attempts=1, retry_backoff="5000")
+    queue.consume()
+    queue.send(1000)
+    queue.wait(1000)
+    queue.settle(REJECT, *queue.delivered())
+    queue.fail_over()
+    queue.consume()
+    queue.wait(4999)
+    assert queue.delivered() == []
+    queue.wait(1)
+    assert queue.delivered() == [0]
+
+
+def test_message_groups_and_streams_exclude_a_due_header() -> None:
+    with pytest.raises(AmqpError, match="remove x-group-header"):
+        check_queue_arguments("queue 'q'", {"x-due-header": "eta", "x-group-header": "key"})
+    with pytest.raises(AmqpError, match="x-due-header"):
+        check_queue_arguments("queue 'q'", {"x-due-header": "eta", "x-queue-type": "stream"})
+    with pytest.raises(AmqpError, match="only one of due-header and group-header"):
+        check_policy(Policy("p", ".*", definition={"due-header": "eta", "group-header": "key"}), False)
+    assert not resolve_settings({"x-group-header": "key"}, "classic", {"due-header": "eta"}).due_header
+    assert not resolve_settings({}, "stream", {"due-header": "eta"}).due_header
+
+
+def test_turning_it_on_withholds_the_backlog_and_later_the_requeued_messages() -> None:
+    queue = ScheduledQueue(None)
+    queue.consume(credit=1)
+    queue.send(HOUR_MS, HOUR_MS, None)
+    assert queue.delivered() == [0]
+    queue.set_header("eta")
+    queue.resume(0)
+    assert (queue.ready, queue.scheduled) == (1, 1)
+    queue.settle(REQUEUE, 0)
+    assert queue.scheduled == 2
+    queue.consume(2)
+    assert list(queue.take_deliveries()) == [2]
+    queue.wait(HOUR_MS)
+    assert queue.take_deliveries()[0][0] is True
+
+
+def test_nothing_is_delivered_or_purged_until_the_backlog_is_read() -> None:
+    queue = ScheduledQueue(None)
+    for _ in range(20):
+        queue.send(HOUR_MS)
+    queue.set_header("other")
+    queue.settings = replace(queue.settings, due_header="eta")
+    run_until_idle = queue.run_until_idle
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(queue, "run_until_idle", lambda: None)
+        queue.fail_over()
+        queue.consume()
+        queue.request(m.Query(1, 1, purge=True))
+    queue.leader.dispatcher.is_out_of_time = lambda: True
+    run_until_idle()
+    assert queue.delivered() == []
+    assert queue.scheduled == 20
+
+
+def test_turning_it_off_releases_all_and_keeps_the_canceled_tasks_canceled() -> None:
+    queue = ScheduledQueue()
+    queue.send(HOUR_MS, HOUR_MS)
+    queue.scheduling.release([1], Release.REVOKED)
+    queue.run_until_idle()
+    queue.set_header("")
+    queue.consume()
+    assert queue.take_revoked() == {0: False, 1: True}
+    queue.settle(ACK, 0, 1)
+    queue.fail_over()
+    assert queue.state.due_times is None
+
+
+# Run now and revocations
+
+
+def test_run_now_removes_the_header_also_after_a_failover() -> None:
+    queue = ScheduledQueue()
+    queue.send(HOUR_MS, HOUR_MS, HOUR_MS)
+    queue.scheduling.release([0], Release.RUN_NOW)
+    queue.scheduling.release([1], Release.UNCHANGED)
+    queue.run_until_idle()
+    queue.fail_over()
+    queue.consume()
+    assert {position: "eta" in headers for position, (_, headers) in queue.take_deliveries().items()} == {
+        0: False,
+        1: True,
+    }
+
+
+def test_a_revocation_releases_its_tasks_by_id_or_stamp() -> None:
+    queue = ScheduledQueue()
+    queue.consume()
+    queue.send(HOUR_MS, HOUR_MS)
+    queue.send(HOUR_MS, stamps={"customer": [7, "x"]})
+    queue.send(HOUR_MS, stamps={"customer": 8, "order": 7})
+    queue.revoke(task_id=["1", "unknown"])
+    queue.run_until_idle()
+    assert queue.take_revoked() == {1: True}
+    queue.revoke("revoke_by_stamped_headers", headers={"customer": 7})
+    queue.run_until_idle()
+    assert queue.take_revoked() == {2: True}
+    queue.wait(HOUR_MS)
+    assert queue.take_revoked() == {0: False, 3: False}
+
+
+def test_the_next_leader_completes_a_committed_revocation() -> None:
+    queue = ScheduledQueue()
+    queue.send(10 * HOUR_MS)
+    queue.revoke(task_id="0")
+    for payload, _ in queue.leader.take_proposals(queue.now):
+        queue.index += 1
+        queue.state.apply(queue.index, payload)
+    queue.now += 2 * revocations.REVOCATION_TTL_MS
+    queue.fail_over()
+    queue.consume()
+    assert queue.take_revoked() == {0: True}
+
+
+def test_a_revocation_applies_to_later_tasks_for_three_hours() -> None:
+    queue = ScheduledQueue()
+    queue.consume()
+    queue.revoke(task_id="same")
+    queue.run_until_idle()
+    queue.wait(revocations.REVOCATION_TTL_MS - 1)
+    queue.send(HOUR_MS, id="same")
+    assert queue.take_revoked() == {0: True}
+    queue.wait(1)
+    queue.send(HOUR_MS, id="same")
+    queue.wait(HOUR_MS)
+    assert queue.take_revoked() == {1: False}
+
+
+def test_revocations_are_bounded_and_none_is_forgotten_before_its_search() -> None:
+    queue = ScheduledQueue()
+    queue.send(HOUR_MS)
+    queue.revoke(task_id="0")
+    assert queue.scheduling.revoke(list(range(1, revocations.MAX_REVOCATIONS)))
+    assert queue.scheduling.revoke([0]) is None
+    queue.run_until_idle()
+    assert queue.scheduling.revoke([0])
+    queue.run_until_idle()
+    assert queue.state.due_times is not None
+    assert len(queue.state.due_times.revocations) == revocations.MAX_REVOCATIONS
+    queue.consume()
+    assert queue.take_revoked() == {0: True}
+
+
+def test_all_supported_serializers_give_the_same_keys() -> None:
+    command = {
+        "method": "revoke",
+        "arguments": {"task_id": ("a", "b", "a"), "terminate": False, "signal": None},
+    }
+    keys = read_keys("application/json", json.dumps(command).encode())
+    assert len(keys) == 3
+    assert read_keys("application/x-msgpack", msgspec.msgpack.encode(command)) == keys
+    for protocol in (2, 4, 5):
+        assert read_keys("application/x-python-serialize", pickle.dumps(command, protocol)) == keys
+    with pytest.raises(ValueError, match="serializer"):
+        read_keys("application/x-yaml", b"method: revoke")
+
+
+def test_a_pickle_never_runs() -> None:
+    with pytest.raises(ValueError, match="more than plain data"):
+        read_plain_pickle(pickle.dumps(os.system))
+
+
+@given(
+    st.sampled_from(["application/json", "application/x-msgpack", "application/x-python-serialize"]),
+    st.binary(max_size=20)
+    | st.lists(st.sampled_from(list(b"}](Nsuea\x94h\x00K.t\x85\x86")), max_size=12).map(bytes),
+)
+def test_a_malformed_broadcast_raises_only_value_error(content_type: str, body: bytes) -> None:
+    try:
+        assert read_keys(content_type, body) == []
+    except ValueError as error:
+        assert str(error)  # noqa: PT017  either outcome is valid
