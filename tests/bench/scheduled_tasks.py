@@ -27,7 +27,7 @@ DUE_RATE: Final = 1000
 ROUNDS: Final = 3
 """The two queues take turns this often, because the machine's speed drifts."""
 LATENESS_PHASES: Final = 15
-"""At the default length of a phase, this includes a snapshot of the queue."""
+"""At the default length of a phase, this covers the periodic work of the nodes."""
 PHASES: Final = 2 * ROUNDS + LATENESS_PHASES
 BODY_BYTES: Final = 100
 FILL_BATCH: Final = 500

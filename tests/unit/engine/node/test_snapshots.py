@@ -287,3 +287,25 @@ def test_idle_queue_releases_history_when_it_expires(is_restarted: bool) -> None
         if now < 3600:
             assert replica.state.kept == 0
     assert [keep_from for _, keep_from in replication.snapshots] == [1, 7]
+
+
+def test_a_large_snapshot_waits_until_the_log_has_grown_as_much(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(snapshots, "LARGE_SNAPSHOT_BYTES", 10)
+    monkeypatch.setattr(snapshots, "LARGE_SNAPSHOT_BYTES_PER_S", 1)
+    replication = FakeReplication()
+    replica, queues = host_replica(state_with_messages(3), replication)
+    scheduler = Snapshots(cast(Replication, replication), cast(Queues, queues), Metadata())
+
+    def count_snapshots(now: float, *, is_disk_low: bool = False) -> int:
+        replica.snapshot_index = 0
+        queues.unsnapshotted[5] = 0.0
+        scheduler.check(now, is_disk_low=is_disk_low)
+        return len(replication.snapshots)
+
+    assert count_snapshots(30) == 1
+    assert count_snapshots(60) == 1
+    assert 5 in queues.unsnapshotted
+    replica.logged_bytes += replica.last_snapshot.size
+    assert count_snapshots(90) == 2
+    assert count_snapshots(92, is_disk_low=True) == 3
+    assert count_snapshots(92 + replica.last_snapshot.size) == 4

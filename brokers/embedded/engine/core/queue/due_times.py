@@ -77,7 +77,7 @@ class StoredDueTimes(Struct, array_like=True):
     first_position: int
     examined_end: int
     body_bytes: int
-    columns: list[bytes]
+    table: dict[int, list[bytes]]
     skipped: bytes
     run_now: bytes
     revoked: bytes
@@ -187,7 +187,7 @@ class DueTimes:
             first_position=self.first_position,
             examined_end=self.examined_end,
             body_bytes=self.body_bytes,
-            columns=self.table.dump(),
+            table=self.table.dump(),
             skipped=self.skipped.dump(),
             run_now=self.run_now.dump(),
             revoked=self.revoked.dump(),
@@ -207,7 +207,7 @@ class DueTimes:
         due_times = cls(stored.header, IntervalSet.load(stored.skipped), stored.first_position)
         due_times.examined_end = stored.examined_end
         due_times.body_bytes = stored.body_bytes
-        due_times.table = Schedule.load(EXTRA_COLUMNS, stored.columns)
+        due_times.table = Schedule.load(EXTRA_COLUMNS, stored.table)
         due_times.run_now = IntervalSet.load(stored.run_now)
         due_times.revoked = IntervalSet.load(stored.revoked)
         due_times.revocations = stored.revocations

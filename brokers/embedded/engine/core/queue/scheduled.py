@@ -41,7 +41,7 @@ class ScheduledMessages:
     def split(self, first: int, end: int) -> tuple[int, int | None]:
         """Return (stop, due time). [first, stop) is one message with a due time, or several messages without."""
         for table in (self.due_times.table, self.unrecorded):
-            if (rows := table.find_rows(first, end)) is not None:
+            if (rows := table.find_rows(first, end, limit=1)) is not None:
                 if rows.positions[0] == first:
                     return first + 1, rows.due_times[0]
                 end = rows.positions[0]

@@ -24,7 +24,7 @@ from brokers.embedded.engine.core.queue.retention import HistoryLimit
 from brokers.embedded.engine.core.raft.records import METADATA_GROUP
 from brokers.embedded.engine.node.cluster.replication import Replication
 from brokers.embedded.engine.node.queues.manager import Queues
-from brokers.embedded.engine.node.queues.replicas import DurableReplica
+from brokers.embedded.engine.node.queues.replicas import DurableReplica, TakenSnapshot
 from brokers.embedded.engine.storage.errors import DamagedRecord, LogClosed, LogFailed
 from brokers.embedded.engine.storage.log import Log
 
@@ -35,6 +35,12 @@ A snapshot takes time in proportion to the number of queues. With a fixed interv
 """
 SNAPSHOT_DELAY_S = 30.0
 """Maximum time that entries wait for a snapshot if no new segment starts."""
+LARGE_SNAPSHOT_BYTES = 4 << 20
+LARGE_SNAPSHOT_BYTES_PER_S = 100_000
+"""A larger snapshot is repeated only when its queue has logged as many bytes, or at this average rate.
+
+Otherwise it would be most of the disk's traffic, and could fill the segment whose start causes the next one.
+"""
 LOW_DISK_SNAPSHOT_DELAY_S = 1.0
 """The delay during a disk alarm. A snapshot frees the space of settled messages."""
 HISTORY_SWEEP_INTERVAL_S = 300.0
@@ -48,6 +54,12 @@ INDEX_MEMORY_FRACTION = 1 / 8
 INDEX_COUNT_INTERVAL_S = 1.0
 RELOCATE_ABOVE_BYTES = 64 << 20
 """If a few old messages pin more than this much of a queue's log, those messages are relocated."""
+
+
+def _is_too_early(replica: DurableReplica, now: float) -> bool:
+    last = replica.last_snapshot
+    earned_bytes = replica.logged_bytes - last.logged_bytes + (now - last.at) * LARGE_SNAPSHOT_BYTES_PER_S
+    return last.size > LARGE_SNAPSHOT_BYTES and last.size > earned_bytes
 
 
 class Snapshots:
@@ -118,6 +130,8 @@ class Snapshots:
                     pending[group] = (
                         now  # A snapshot releases history, so it waits for the retention settings.
                     )
+                elif not is_disk_low and _is_too_early(replica, now):
+                    pending[group] = now
                 elif replica.wants_snapshot(now) or (
                     is_disk_low and replica.state.retain_from is not None and not replica.holds
                 ):
@@ -215,7 +229,9 @@ class Snapshots:
         if replica.has_unread_entries:
             # A reader that is new or was away may be behind entries that were released long ago.
             keep_from = min(keep_from, max(self._replication.multi.status(replica.group).first, min(unread)))
-        self._replication.snapshot(replica.group, state.applied, state.dump(), keep_from)
+        dump = state.dump()
+        self._replication.snapshot(replica.group, state.applied, dump, keep_from)
+        replica.last_snapshot = TakenSnapshot(now, len(dump), replica.logged_bytes)
         replica.snapshot_index = state.applied
         replica.has_expired_history = False
         if replica.leader is not None and replica.leader.compactor.maybe_start(RELOCATE_ABOVE_BYTES):

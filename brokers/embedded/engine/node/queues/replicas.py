@@ -11,7 +11,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from enum import Enum
 from sys import getsizeof
-from typing import Final, Protocol
+from typing import Final, NamedTuple, Protocol
 
 from brokers.embedded.engine.control.rows import LeaderChange
 from brokers.embedded.engine.core.memory import CachePool
@@ -294,6 +294,14 @@ class QueueReplica:
             self.leader.applied(index, result)
 
 
+class TakenSnapshot(NamedTuple):
+    """The loop time and the size of a snapshot, and ``DurableReplica.logged_bytes`` at that time."""
+
+    at: float = 0.0
+    size: int = 0
+    logged_bytes: int = 0
+
+
 class DurableReplica(QueueReplica):
     """A replica of a durable queue, backed by the log of a Raft group."""
 
@@ -311,6 +319,7 @@ class DurableReplica(QueueReplica):
         self._consensus = consensus
         self.unjournaled = UnjournaledEvents()
         self.snapshot_index = state.applied
+        self.last_snapshot = TakenSnapshot()
         self.has_expired_history = False
         """True if history has aged beyond the retention, or the retention was lowered, since the last snapshot."""
         self.has_unread_entries = False
