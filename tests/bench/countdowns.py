@@ -174,9 +174,12 @@ def run_mqconsole(folder: Path) -> Iterator[Broker]:
 
 
 @contextmanager
-def run_rabbitmq(folder: Path, nodes: int = 3) -> Iterator[Broker]:
-    settings = (f"consumer_timeout = {CONSUMER_TIMEOUT_MS}", "channel_tick_interval = 500")
-    with RabbitCluster(folder, nodes, settings=settings) as rabbit:
+def run_rabbitmq(folder: Path) -> Iterator[Broker]:
+    settings = (f"consumer_timeout = {CONSUMER_TIMEOUT_MS}",)
+    # By default, RabbitMQ checks the timeout only once a minute.
+    with RabbitCluster(
+        folder, 3, settings=settings, erlang_flags=("-rabbit channel_tick_interval 500",)
+    ) as rabbit:
 
         def kill_leader() -> None:
             rabbit.stop_node(0)  # Clients use this node first, so it has the queue.
@@ -186,7 +189,7 @@ def run_rabbitmq(folder: Path, nodes: int = 3) -> Iterator[Broker]:
 
 
 def main() -> None:
-    print("| Broker | Event | Deliveries | Worker exits | Ran once | Latest | Revoked tasks that ran |")
+    print("| Broker | Event | Deliveries | Worker exits | Ran once | Max lateness | Revoked tasks that ran |")
     print("| --- | --- | --- | --- | --- | --- | --- |")
     for name, run_broker in (("mqconsole", run_mqconsole), ("RabbitMQ", run_rabbitmq)):
         with ExitStack() as stack:

@@ -91,8 +91,9 @@ class RabbitCluster:
         plugins: tuple[str, ...] = (),
         settings: tuple[str, ...] = (),
         is_benchmark: bool = False,
+        erlang_flags: tuple[str, ...] = (),
     ) -> None:
-        self._erlang_flags = [] if is_benchmark else [ONE_SCHEDULER]
+        self._erlang_flags = [*erlang_flags] if is_benchmark else [*erlang_flags, ONE_SCHEDULER]
         if management:
             self._erlang_flags.append(FAST_TICKS)
         self._settings = settings

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import re
-import shlex
 from collections.abc import Iterator
 
 import pika
@@ -17,9 +16,8 @@ from brokers.embedded.supervisor.child import PROJECT_ROOT
 from tests.bench.countdown_app import QUEUE, TASK
 from tests.bench.countdowns import CONSUMER_TIMEOUT_MS, TASKS, Application, create_cluster, describe_cluster
 from tests.cluster.clients import channel_on
+from tests.cluster.ctl.runner import Ctl
 from tests.cluster.harness import Cluster
-
-pytestmark = pytest.mark.slow
 
 COUNTDOWN_S = 2 * CONSUMER_TIMEOUT_MS / 1000
 DAY_S = 86_400
@@ -28,14 +26,12 @@ CLOCK_TOLERANCE_S = 0.01
 
 @pytest.fixture(scope="module")
 def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    """A cluster with the policy from the guide."""
-    guide = (PROJECT_ROOT / "docs/guides/scheduled-messages.md").read_text(encoding="utf-8")
-    name, pattern, definition, *_ = shlex.split(
-        re.findall("^mqconsole ctl set_policy (.*)", guide, re.MULTILINE)[0]
-    )
+    """A cluster with the policy that both guides set."""
+    guides = ("docs/guides/scheduled-messages.md", "docs/getting-started/django-celery.md")
+    texts = [(PROJECT_ROOT / guide).read_text(encoding="utf-8") for guide in guides]
+    (command,) = {re.findall("mqconsole ctl (set_policy .*)", text)[0] for text in texts}
     with create_cluster(tmp_path_factory.mktemp("scheduled") / "home") as cluster:
-        policy = {"name": name, "pattern": pattern, "definition": json.loads(definition)}
-        cluster.start().control.call("set_policy", policy)
+        Ctl(cluster.start().config.home)(command)
         yield cluster
 
 

@@ -297,7 +297,8 @@ def test_guide(trial: Trial, follow_until: Follow, tmp_path: Path) -> None:
 
     guide = (SOURCE_ROOT / "docs/getting-started/django-celery.md").read_text()
     guide = guide.replace("localhost:{port}//", f"127.0.0.1:{trial.port}/{VHOST}")
-    create, start, send, fix = re.findall(r"```sh\n(.*?)```", guide, re.DOTALL)
+    # tests/cluster/test_scheduled_tasks.py runs the last command.
+    create, start, send, fix, _ = re.findall(r"```sh\n(.*?)```", guide, re.DOTALL)
     files = re.findall(r"`(shop/\w+\.py)`:\s+```python\n(.*?)```", guide, re.DOTALL)
     if trial.adapter.histories():
         details = (SOURCE_ROOT / "docs/guides/celery.md").read_text()
