@@ -75,21 +75,16 @@ def isolated_cluster(folder: Path, env: dict[str, str] | None = None) -> Iterato
         subprocess.run(["ip", "netns", "delete", machine.namespace], check=True)
 
 
-def read_outcomes(report: Path) -> list[tuple[str, str]]:
-    """Return the name of each test in a JUnit XML report, and whether it passed, was skipped or failed."""
-    outcomes = []
-    for case in ElementTree.parse(report).iter("testcase"):  # noqa: S314  written by the local test runner
-        tags = {child.tag for child in case}
-        outcome = "skipped" if "skipped" in tags else "passed"
-        if tags & {"failure", "error"}:
-            outcome = "failed"
-        outcomes.append((f"{case.get('classname')}.{case.get('name')}", outcome))
-    return outcomes
-
-
 def count_outcomes(report: Path) -> Counter[str]:
     """Count the passed, skipped and failed tests in a JUnit XML report."""
-    return Counter(outcome for _, outcome in read_outcomes(report))
+    outcomes: Counter[str] = Counter()
+    for case in ElementTree.parse(report).iter("testcase"):  # noqa: S314  written by the local test runner
+        tags = {child.tag for child in case}
+        if tags & {"failure", "error"}:
+            outcomes["failed"] += 1
+        else:
+            outcomes["skipped" if "skipped" in tags else "passed"] += 1
+    return outcomes
 
 
 def check_result(status: int, outcomes: Counter[str], min_passed: int, record: RecordProperty) -> None:

@@ -30,6 +30,7 @@ from tests.peers.task_fixtures import connect_follower, create_reader
 from tests.timeouts import WAIT_TIMEOUT_S, until
 
 REDIS_PORT: Final = 6379
+MIN_PASSED: Final = 234
 SLOW_TESTS: Final = ("flag_allow_error_cb_on_chord_header", "test_error_propagates_from_chord")
 """These wait for six minutes in total."""
 SUITE_ENVIRONMENT: Final = ("env", "-uTEST_BROKER", "-uTEST_BACKEND", "-uREDIS_HOST", "-uREDIS_PORT")
@@ -175,6 +176,6 @@ def test_the_trees_and_states_match_the_result_backend(
         comparison = Comparison(create_reader(row, "/"), read_results())
     record_property("compared", dict(comparison.counts))
     print(*comparison.differences, sep="\n")
-    runner.check_result(status, runner.count_outcomes(report), 234, record_property)
+    runner.check_result(status, runner.count_outcomes(report), MIN_PASSED, record_property)
     assert comparison.differences == []
     assert comparison.counts["parent"] >= 5000
