@@ -14,7 +14,7 @@ from tests.client_suites import runner
 from tests.client_suites.test_celery_canvas import MIN_PASSED, SLOW_TESTS, SUITE_ENVIRONMENT, run_redis
 
 LOG_TESTS: Final = ("test_trace_log_arguments",)
-"""These compare the captured log of the worker, and fail with and without a due header."""
+"""These allow the worker 10 ms for its log lines, and fail with and without a due header."""
 
 
 @pytest.mark.parametrize(
