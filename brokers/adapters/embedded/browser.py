@@ -8,6 +8,7 @@ from dataclasses import replace
 from typing import Any, Final, TypeVar
 
 from brokers.adapters.control.calls import ControlCalls, queue_params
+from brokers.adapters.embedded.message_states import with_scheduled_state
 from brokers.adapters.interfaces.browser import (
     ALL_CRITERIA,
     FORMAT_17_QUEUE_CRITERIA,
@@ -31,6 +32,7 @@ from brokers.domain.errors import UpgradeRequired
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.candidate_filter import CandidateFilter
 from brokers.embedded.engine.control.message_outcomes import former_name
+from brokers.embedded.engine.control.message_rows import Message
 from brokers.system import clock
 from brokers.text.translatable import gettext_noop
 
@@ -111,7 +113,7 @@ class EmbeddedBrowser(ControlCalls, MessageBrowser):
 
     def _scan_rows(self, command: api.ScanMessages) -> ScanPage:
         part = self._call(command)
-        rows = sorted(part.messages, key=lambda row: row["position"], reverse=command.newest_first)
+        rows = _sort_rows(part.messages, command.newest_first)
         resume_at = (part.first if command.newest_first else part.end) if part.remaining else None
         return ScanPage(rows, resume_at, part.end - part.first, part.remaining, part.search_gaps)
 
@@ -138,7 +140,7 @@ class EmbeddedBrowser(ControlCalls, MessageBrowser):
             part = self._call(command)
         except UpgradeRequired:
             return None
-        rows = sorted(part.messages, key=lambda row: row["position"], reverse=newest_first)
+        rows = _sort_rows(part.messages, newest_first)
         return CandidatePage(rows, range(part.first, part.end), part.remaining, part.search_gaps)
 
     def _read_history(
@@ -226,6 +228,10 @@ class EmbeddedBrowser(ControlCalls, MessageBrowser):
             return plan, plan.counted_to
         counted = self._call(select(api.BrowseCount(limit, **queue_params(queue)), rest, 0))
         return counted, counted.next
+
+
+def _sort_rows(rows: Sequence[Message], newest_first: bool) -> list[Message]:
+    return sorted(map(with_scheduled_state, rows), key=lambda row: row["position"], reverse=newest_first)
 
 
 def _add_summary(total: MessageSummary, part: api.ReplaySummary) -> None:

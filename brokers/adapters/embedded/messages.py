@@ -9,6 +9,7 @@ from msgspec import UNSET
 
 from brokers.adapters.control.calls import ControlCalls, queue_params
 from brokers.adapters.embedded.browser import select
+from brokers.adapters.embedded.message_states import with_scheduled_state
 from brokers.adapters.interfaces.browser import (
     MessageSelection,
 )
@@ -39,7 +40,7 @@ class EmbeddedMessages(ControlCalls, Messages):
         ready_only: bool = False,
     ) -> MessagePage:
         page = self._call(api.Browse(count, max_bytes, ready_only, first=first, **queue_params(queue)))
-        return MessagePage(page.messages, page.next, page.end)
+        return MessagePage(list(map(with_scheduled_state, page.messages)), page.next, page.end)
 
     def body(self, queue: SourceKey, position: int) -> Iterator[bytes]:
         offset = 0

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 from brokers.adapters.control.calls import ControlCalls, queue_params
 from brokers.adapters.embedded.browser import ReplayCommand, select_retained
+from brokers.adapters.embedded.message_states import with_scheduled_state
 from brokers.adapters.embedded.runners import call_fenced, identify
 from brokers.adapters.interfaces.browser import (
     MessageSelection,
@@ -26,7 +27,7 @@ class EmbeddedRetained(ControlCalls, Retained):
     """Reads and replays a queue's message history through any node, which forwards the call if necessary."""
 
     def message(self, queue: QueueKey, position: int, max_bytes: int) -> Message:
-        return self._call(api.ReadMessage(position, max_bytes, **queue_params(queue)))
+        return with_scheduled_state(self._call(api.ReadMessage(position, max_bytes, **queue_params(queue))))
 
     def timeline(self, queue: QueueKey) -> Timeline:
         return self._call(api.GetTimeline(**queue_params(queue)))

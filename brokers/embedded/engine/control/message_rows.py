@@ -45,7 +45,8 @@ class Message(TypedDict, total=False):
     place: int
     """The distance from the head of the queue, for brokers whose positions are not meaningful to users."""
     at: float | None
-    state: Literal["ready", "unacked", "dying", "settled"]
+    state: Annotated[Literal["ready", "scheduled", "unacked", "dying", "settled"], Since(19, ("scheduled",))]
+    """The console sets ``scheduled``. See ``is_scheduled``."""
     held_by: Receiver | None
     """The consumer of an unacked message, which received it at ``delivered_at``."""
     delivered_at: float

@@ -81,6 +81,7 @@ class TraceLine:
 
 OUTCOME_STYLES: Final[Mapping[str, TraceStyle]] = {
     "ready": TraceStyle("plain", "○", pgettext_lazy("message", "ready")),
+    "scheduled": TraceStyle("plain", "◷", pgettext_lazy("message", "scheduled")),
     "unacked": TraceStyle("warn", "◐", pgettext_lazy("message", "unacknowledged")),
     "dying": TraceStyle("warn", "◐", pgettext_lazy("message", "being dead-lettered")),
     "acked": TraceStyle("good", "●", pgettext_lazy("message", "acknowledged")),
@@ -140,6 +141,7 @@ EVENT_STYLES: Final[Mapping[str, TraceStyle]] = {
 
 CURRENT_STATE_STYLES: Final[Mapping[str, TraceStyle]] = {
     "ready": TraceStyle("plain", "○", gettext_lazy("Waiting for a consumer")),
+    "scheduled": TraceStyle("plain", "◷", gettext_lazy("Waiting for its due time")),
     "unacked": TraceStyle(
         "warn",
         "◐",
@@ -150,6 +152,11 @@ CURRENT_STATE_STYLES: Final[Mapping[str, TraceStyle]] = {
     "unknown": TraceStyle("plain", "○", gettext_lazy("Settled, outcome not recorded")),
 }
 """The style of the last line in a message's trace, by state, if no final event such as an ack was recorded."""
+CANCELED_STYLE: Final = TraceStyle("warn", "▲", pgettext_lazy("message", "canceled"))
+"""Replaces the state of a canceled Celery task until a worker has discarded it."""
+CANCELED_TRACE_STYLE: Final = TraceStyle(
+    "warn", "▲", gettext_lazy("Canceled: a worker will discard the task")
+)
 DROPPED_STYLE: Final = TraceStyle("bad", "■", gettext_lazy("Dropped without being dead-lettered"))
 
 
@@ -187,12 +194,17 @@ def describe_consumer(receiver: Receiver | None) -> ConsumerLabel | None:
     return ConsumerLabel(name, " · ".join(part for part in details if part))
 
 
+def _is_canceled(row: Message) -> bool:
+    return row.get("is_revoked", False) and row["state"] != "settled"
+
+
 def outcome_summary(row: Message) -> OutcomeSummary:
     outcome, disposition = outcome_of(row)
     steps = row.get("steps", ())
     receivers = [step["by"] for step in steps if step["by"] is not None]
+    style = OUTCOME_STYLES.get(outcome, OUTCOME_STYLES["unknown"])
     return OutcomeSummary(
-        style=OUTCOME_STYLES.get(outcome, OUTCOME_STYLES["unknown"]),
+        style=CANCELED_STYLE if _is_canceled(row) else style,
         disposition="" if disposition is None else DISPOSITION_LABELS[disposition],
         by=describe_consumer(
             row.get("held_by") or row.get("settled_by") or (receivers[-1] if receivers else None)
@@ -216,6 +228,8 @@ def trace_lines(row: Message) -> list[TraceLine]:
         lines.append(TraceLine(style, describe_consumer(step["by"]), step["at"], elapsed_ms, step["before"]))
     if disposition == "dropped" and row["outcome"] != "dead_lettered":
         lines.append(TraceLine(DROPPED_STYLE))
+    if _is_canceled(row):
+        lines.append(TraceLine(CANCELED_TRACE_STYLE))
     current_state = row["state"] if row["state"] != "settled" else row["outcome"]
     if current_state in CURRENT_STATE_STYLES:
         lines.append(TraceLine(CURRENT_STATE_STYLES[current_state], describe_consumer(row["held_by"])))
