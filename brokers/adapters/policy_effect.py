@@ -106,6 +106,10 @@ def _compare_settings(
         new.retention < old.retention or new.retention_bytes < old.retention_bytes
     ):
         yield "retention", UNKNOWN
+    # The scheduled messages become ready at once, and their TTL no longer starts at their due time.
+    is_released = bool(old.due_header) and new.due_header != old.due_header
+    if is_released and can_lose_while_waiting(queue.vhost, after, route):
+        yield "due-header", queue.scheduled_count
     is_slower = new.gate.is_paused > old.gate.is_paused or is_stricter(new.gate.rate, old.gate.rate)
     keeps_old_ttl = before.ttl is not None and not backlog.is_zero
     if is_slower and (

@@ -2,14 +2,40 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import product
+from typing import Final
 
-from brokers.domain.types import Queue
+from brokers.domain.types import Queue, QueueKey
 from brokers.embedded.engine.control.definition_rows import PolicyRow
-from brokers.embedded.engine.core.metadata.policies import apply_to_kinds, merge_definitions
+from brokers.embedded.engine.core.metadata.policies import Policy, apply_to_kinds, merge_definitions
 
 Definition = Mapping[str, object]
+
+_MAX_NAME_BYTES: Final = 255
+_REGEX_METACHARACTER: Final = re.compile(r"[.^$*+?{}\[\]\\|()]")
+
+
+def build_exact_pattern(name: str) -> str:
+    """Return the policy pattern that matches only ``name``."""
+    return "^" + _REGEX_METACHARACTER.sub(r"\\\g<0>", name) + "$"
+
+
+def build_overriding_policy(queue: QueueKey, current: Policy | None, additions: Definition) -> PolicyRow:
+    """Return a policy for ``queue`` alone that takes precedence over ``current``.
+
+    Only one policy applies to a queue, so it repeats the current definition.
+    """
+    vhost, name = queue
+    return PolicyRow(
+        name=f"{name}-{'-'.join(additions)}".encode()[:_MAX_NAME_BYTES].decode(errors="ignore"),
+        pattern=build_exact_pattern(name),
+        apply_to="queues",
+        priority=0 if current is None else current.priority + 1,
+        definition={**({} if current is None else current.definition), **additions},
+        vhost=vhost,
+    )
 
 
 class PolicyMatcher:

@@ -136,6 +136,11 @@ class Queue(rows.Queue):
         return self._count(0 if self.messages == 0 else self.bytes)
 
     @property
+    def scheduled_count(self) -> Count:
+        """Unknown for a queue without a due header."""
+        return self._count(self.scheduled)
+
+    @property
     def consumer_count(self) -> Count:
         return self._count(self.consumers)
 
@@ -217,25 +222,37 @@ class Queue(rows.Queue):
         return bool(name_worker(self.name) or find_failed_task_source(self.name))
 
     @property
+    def needs_due_header(self) -> bool:
+        """True if workers hold scheduled Celery tasks that the queue could hold instead."""
+        return self.evidence.has_early_tasks and self.due_header is None and self.group_header is None
+
+    @property
+    def ignores_due_header(self) -> bool:
+        """True if an argument or a policy sets a due header, but message groups prevail."""
+        definition = self.declaration.policy_definition if self.declaration else {}
+        is_set = "x-due-header" in self.arguments or "due-header" in definition
+        return is_set and self.group_header is not None
+
+    @property
     def lag(self) -> float | None:
         """The seconds for which the most overdue message has been due. None if unknown, or if none is ever due."""
         if not self.led or self.messages is None or not self.expects_consumers or self.is_parking_lot:
             return None
-        if not self.messages:
+        if not self.depth:
             return 0.0
         if self.is_delay_queue:
             return None if self.oldest_age is None else self.evidence.expired_s or 0.0
         return self.oldest_age if self.evidence.overdue_s is None else self.evidence.overdue_s
 
     def estimate_drain_s(self, net_rate: float) -> float | None:
-        """Return the seconds until the queue is empty if it shrinks by ``net_rate`` messages per second.
+        """Return the seconds until the backlog is gone if it shrinks by ``net_rate`` messages per second.
 
         Return None if it does not shrink, or if the oldest message has made no progress for longer than the
         estimate: later messages overtake it, or most deliveries are redeliveries.
         """
-        if self.messages is None or net_rate <= 0:
+        if self.depth is None or net_rate <= 0:
             return None
-        seconds = self.messages / net_rate
+        seconds = self.depth / net_rate
         redeliver_rate = self.redeliver_rate or 0.0
         is_looping = 2 * redeliver_rate > (self.deliver_rate or 0.0)
         stuck_s = (self.lag or 0.0) if is_looping else self.evidence.overtaken_s
@@ -323,7 +340,7 @@ class Queue(rows.Queue):
 
     def without_counts(self) -> Self:
         """Return a copy of this queue record whose message counts are unknown."""
-        return replace(self, ready=None, unacked=None, messages=None, bytes=None)
+        return replace(self, ready=None, unacked=None, messages=None, scheduled=None, bytes=None)
 
 
 @dataclass(frozen=True, slots=True)
@@ -389,6 +406,11 @@ class ConnectionTest:
 
 def count_messages(queues: Iterable[Queue]) -> Count:
     return Count.total(queue.message_count for queue in queues)
+
+
+def count_scheduled(queues: Iterable[Queue]) -> int:
+    """Return the part of ``count_messages`` that is known to be scheduled."""
+    return sum(queue.scheduled or 0 for queue in queues)
 
 
 def count_bytes(queues: Iterable[Queue]) -> Count:

@@ -52,6 +52,7 @@ def _queue_type(queue: Queue) -> SafeString:
     labels += [_("exclusive")] if queue.exclusive else []
     labels += [_("auto-delete")] if queue.auto_delete else []
     labels += [_("message groups")] if queue.group_header else []
+    labels += [_("due header")] if queue.due_header else []
     return _text(", ".join(labels))
 
 
@@ -80,14 +81,13 @@ _CELLS: Final[dict[str, Callable[[Queue], SafeString]]] = {
     "messages": lambda queue: _number(queue.messages),
     "ready": lambda queue: _number(queue.ready),
     "unacked": lambda queue: _number(queue.unacked),
+    "scheduled": lambda queue: _number(queue.scheduled),
     "publish": lambda queue: _rate(queue.publish_rate),
     "deliver": lambda queue: _rate(queue.deliver_rate),
     "ack": lambda queue: _rate(queue.ack_rate),
     "dead": lambda queue: _rate(queue.dead_letter_rate),
     "consumers": lambda queue: _number(queue.consumer_count.value),
-    "oldest": lambda queue: _numeric(
-        age(queue.oldest_age) if queue.messages else UNKNOWN, not queue.messages
-    ),
+    "oldest": lambda queue: _numeric(age(queue.oldest_age) if queue.depth else UNKNOWN, not queue.depth),
     "size": lambda queue: _numeric(size(queue.bytes), not queue.bytes),
     "policy": lambda queue: _text(queue.policy or UNKNOWN),
     "leader": lambda queue: _text(queue.leader or UNKNOWN),

@@ -115,6 +115,7 @@ class Diagnosis:
     applications: tuple[str, ...] = ()
     """The current consumers, or else the last ones. A name is empty if the broker has not recorded it."""
     consumers_left_at: float | None = None
+    needs_due_header: bool = False
 
 
 def diagnose(queue: Queue, consumers: Sequence[Consumer] | None, history: History, at: float) -> Diagnosis:
@@ -130,7 +131,7 @@ def diagnose(queue: Queue, consumers: Sequence[Consumer] | None, history: Histor
         return Diagnosis("unknown", at)
     active = [consumer for consumer in consumers or () if consumer.active]
     stuck = _find_stuck(queue, active, history.usual_processing_s)
-    inflow = queue.publish_rate
+    inflow = queue.inflow_rate
     outflow = consume_rate_of(queue)
     if stuck and not any(consumer.no_ack for consumer in active):
         outflow = queue.ack_rate  # Without a prefetch limit, a stuck consumer still receives messages.
@@ -178,6 +179,7 @@ def diagnose(queue: Queue, consumers: Sequence[Consumer] | None, history: Histor
         max_retries=evidence.max_retries or None,
         applications=tuple(map(escape_for_storage, applications)),
         consumers_left_at=evidence.consumers_left_at,
+        needs_due_header=queue.needs_due_header,
     )
     # The current rates predict neither expiry nor the end of a loop.
     if (
@@ -206,7 +208,7 @@ def _find_blocking_cause(
     queue: Queue, active: Sequence[Consumer], history: History, *, has_stuck: bool
 ) -> Cause | None:
     """Return a cause that more consumers would not fix, "none" if there is no backlog, or else None."""
-    if not queue.messages or not queue.expects_consumers:
+    if not queue.depth or not queue.expects_consumers:
         return "none"
     if queue.is_paused or queue.is_breaker_open:
         return "paused" if queue.is_paused else "breaker_open"
@@ -299,7 +301,7 @@ def _has_redelivery_loop(queue: Queue, active: Sequence[Consumer]) -> bool:
 
 def _find_shortage(queue: Queue, active: Sequence[Consumer], earlier_rate: float | None) -> Cause:
     """Return why consumers that are working do not keep up."""
-    inflow = queue.publish_rate
+    inflow = queue.inflow_rate
     outflow = consume_rate_of(queue)
     if inflow is None or outflow is None:
         return "unknown"

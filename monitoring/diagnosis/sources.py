@@ -47,7 +47,7 @@ _QUEUE_METRICS: Final = {item.metric for item in TOLERANCES.values() if "queue" 
 
 def list_consumers(cluster: Cluster, queue: Queue) -> Sequence[Consumer] | None:
     """Return the consumers that a diagnosis of ``queue`` needs, or None if the cluster cannot list them."""
-    if not (queue.led and queue.messages and queue.consumers):
+    if not (queue.led and queue.depth and queue.consumers):
         return ()
     try:
         return cluster.adapter().clients().consumers_of(queue.key).rows
@@ -129,9 +129,9 @@ def _read_histories(cluster: Cluster, queues: Sequence[Queue], at: float) -> dic
 
     waiting = [queue for queue in queues if "backlog" in queue_values(queue, 0)]
     recent = read(waiting, RECENT_S, HISTORY_STEP_S, RecentSample)
-    consumed = [queue for queue in waiting if queue.consumers and queue.messages]
+    consumed = [queue for queue in waiting if queue.consumers and queue.depth]
     hour = read(consumed, HISTORY_S, HISTORY_STEP_S, ConsumedSample)
-    unconsumed = [queue for queue in waiting if queue.consumers == 0 and queue.messages]
+    unconsumed = [queue for queue in waiting if queue.consumers == 0 and queue.depth]
     hours = read(unconsumed, UNCONSUMED_HISTORY_S, 60, UnconsumedSample)
     targets = {row.key for row in list_dead_letter_queues(cluster)} if unconsumed else ()
     problems = load_problems(cluster.pk, at)

@@ -23,6 +23,13 @@ class Counts(NamedTuple):
     """True if a client has consumed or polled."""
     was_held: bool = False
     """True if consumers held messages at the start of the step."""
+    scheduled_growth: int = 0
+    """Negative if more scheduled messages have become due than have arrived."""
+
+    @property
+    def became_due(self) -> int:
+        """The messages that have joined the backlog, on arrival or later."""
+        return max(0, self.arrived - self.scheduled_growth)
 
     @property
     def settled(self) -> int:
@@ -70,4 +77,5 @@ def count_events(before: Queue, after: Queue) -> Counts:
         dead_lettered=dead_lettered,
         is_attended=bool(after.consumers or delivered or (after.gets or 0) > (before.gets or 0)),
         was_held=bool(before.unacked),
+        scheduled_growth=(after.scheduled or 0) - (before.scheduled or 0),
     )

@@ -188,7 +188,7 @@ class Flow(Struct):
         bad = self._count_endings(at, queue, step) if queue else Counter[Reason]()
         if self.holds_work:
             bad["purged"] = step.purged
-        self.depth = queue.message_count.known_part if queue else 0
+        self.depth = (queue.depth or 0) if queue else 0
         interval = Interval(
             at=at,
             seconds=max(seconds, at - self.at),
@@ -295,11 +295,11 @@ class Flow(Struct):
         completed = step.counts.completed
         # The routes of one step can cover more or less time than the queue's counts.
         own = step.counts.arrived * step.own // max(1, step.routed)
-        if not queue.messages or abs(own - completed) > SAME_RATE_TOLERANCE * completed:
+        if not queue.depth or abs(own - completed) > SAME_RATE_TOLERANCE * completed:
             return 0
         recent = self.ledger.intervals[-6:]
         has_grown = (
-            bool(recent) and external > 0 and queue.messages - recent[0].depth >= external * len(recent) / 2
+            bool(recent) and external > 0 and queue.depth - recent[0].depth >= external * len(recent) / 2
         )
         return own if has_grown or self.external_count >= MIN_COUNT else 0
 
@@ -314,7 +314,7 @@ class Flow(Struct):
         return completed - produced
 
     def _observe_waiting(self, at: float, seconds: float, queue: Queue, step: Step) -> None:
-        is_lagging = bool(queue.messages) if queue.lag is None else queue.lag >= 1
+        is_lagging = bool(queue.depth) if queue.lag is None else queue.lag >= 1
         if is_lagging:
             self.lagged_at = at
         if step.routed:

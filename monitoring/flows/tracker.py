@@ -96,7 +96,7 @@ class FlowTracker:
             flow = flows.get(key)
             baseline = before or (Queue(*key) if is_new else flow.restore_report(queue) if flow else queue)
             counts = count_events(baseline, queue)
-            if flow is None and (any(counts) or queue.messages):
+            if flow is None and (any(counts) or queue.depth):
                 flow = self._create_flow(key, at, first_seen_at)
             if flow is not None:
                 if before is not None and before.group != queue.group:

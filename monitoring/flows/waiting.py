@@ -89,7 +89,7 @@ class Backlog(Struct):
 
     def observe(self, at: float, queue: Queue, counts: Counts, *, was_consumed: bool) -> Wait | None:
         """Advance by one step, and return the symptom unless the flow's rhythm predicts it."""
-        depth = queue.message_count.known_part
+        depth = queue.depth or 0
         self._record(at, depth, counts)
         wait_s = self._measure_wait_s(at, queue, counts)
         if wait_s < STEP_S / 2:
@@ -135,11 +135,11 @@ class Backlog(Struct):
             self.prompt_at = at - STEP_S
             self.progress_at = at - STEP_S
             self.empty_at = at - STEP_S
-        if counts.arrived:
+        if counts.became_due:
             if at - self.arrived_at >= MIN_IDLE_S:
                 self.batch_at = at
             self.arrived_at = at
-        self.arrived += counts.arrived
+        self.arrived += counts.became_due
         self.settled += counts.settled
         if counts.settled or not depth:
             self.progress_at = at
@@ -171,7 +171,7 @@ class Backlog(Struct):
         if at - self.longest_hold_at > HISTORY_S:
             self.longest_hold_s = 0.0
         if stall_s < self.stall_s and counts.completed and counts.was_held and not counts.redelivered:
-            has_piled_up = depth + counts.settled - counts.arrived - self.stall_depth >= MIN_GROWTH
+            has_piled_up = depth + counts.settled - counts.became_due - self.stall_depth >= MIN_GROWTH
             if not has_piled_up and self.stall_s >= self.longest_hold_s / 2:
                 self.longest_hold_s = min(max(self.longest_hold_s, self.stall_s + STEP_S), MAX_HOLD_S / 2)
                 self.longest_hold_at = at

@@ -20,7 +20,7 @@ REPLICA_FAMILY: Final = "replica_metrics"
 
 def oldest_age(queue: Queue) -> float | None:
     """Return the age of the oldest message in seconds: 0 for an empty queue, None if it is unknown."""
-    if queue.oldest_age is None and 0 in (queue.messages, queue.ready):
+    if queue.oldest_age is None and 0 in (queue.depth, queue.ready):
         return 0.0
     return queue.oldest_age
 
@@ -85,7 +85,7 @@ EXTRA_METRICS: Final = (
         # Prometheus has no diagnosis that would dismiss a delay queue.
         lambda queue: (
             live.queue_values(queue, 0).get("backlog", 0)
-            if queue.messages and (queue.holds_unroutable or not queue.is_delay_queue)
+            if queue.depth and (queue.holds_unroutable or not queue.is_delay_queue)
             else 0
         ),
     ),

@@ -187,7 +187,7 @@ def _has_waiting_messages(queue: Queue, metrics: Values) -> bool:
     if queue.holds_unroutable:
         return True
     # Only the history tells a delay queue from a work queue whose counters a leader change has reset.
-    if not queue.messages or not queue.expects_consumers or queue.is_parking_lot:
+    if not queue.depth or not queue.expects_consumers or queue.is_parking_lot:
         return False
     if queue.evidence.overdue_s == 0 and not queue.redeliver_rate:
         return False
@@ -236,9 +236,12 @@ def limit_ratio_of(queue: Queue) -> float | None:
     """Return the queue's length as a fraction of its nearest limit, or None if it has no limit."""
     if queue.is_task_stream or queue.is_failed_task_queue:
         return None  # The console has chosen the limit, and reports its effects.
+    size = queue.bytes
+    if queue.scheduled:  # These messages take no room.
+        size = None if queue.storage is None else queue.storage.ready_bytes
     limits = (
         (queue.ready, queue.max_length, "x-max-length"),
-        (queue.bytes, queue.max_bytes, "x-max-length-bytes"),
+        (size, queue.max_bytes, "x-max-length-bytes"),
     )
     ratios = []
     for current, effective_limit, name in limits:

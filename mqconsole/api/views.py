@@ -157,6 +157,7 @@ class QueueDetail(ResponseSchema):
 
     leader_pinned: bool = Field(description="The leader cannot be transferred to another node.")
     lag: float | None = Field(description="Seconds for which the most overdue message has been due.")
+    depth: int | None = Field(description="The messages other than scheduled ones. Use it for autoscaling.")
 
 
 class StuckConsumerDetail(ResponseSchema):
@@ -175,6 +176,9 @@ class DiagnosisDetail(ResponseSchema):
     advice: str
     at: float = Field(description="Unix time of the diagnosis.")
     is_fault: bool | None = Field(description="Whether the queue's flow has a problem.")
+    needs_due_header: bool = Field(
+        default=False, description="Whether workers hold scheduled tasks. See the operation set-due-header."
+    )
     is_retried: bool = Field(description="Whether retries are a problem of the queue's flow.")
     discard_reason: DiscardReason | None
     dead_letter_reason: DiscardReason | None = Field(
@@ -316,5 +320,5 @@ def _cluster_summary(cluster: Cluster) -> ClusterSummary:
 
 def _queue_detail(queue: Queue) -> QueueDetail:
     return QueueDetail.model_validate(
-        {**asdict(queue), "leader_pinned": queue.leader_stays, "lag": queue.lag}
+        {**asdict(queue), "leader_pinned": queue.leader_stays, "lag": queue.lag, "depth": queue.depth}
     )

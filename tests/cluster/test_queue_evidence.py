@@ -42,6 +42,9 @@ def test_evidence(cluster: Cluster) -> None:
             channel.queue_declare(name, durable=True, arguments={"x-dead-letter-exchange": "amq.fanout"})
             for fields in properties:
                 channel.basic_publish("", name, b"", pika.BasicProperties(**fields))
+        channel.queue_declare("sample-held", durable=True, arguments={"x-due-header": "eta"})
+        for headers in ({**POLLING, "eta": "2998-01-01T00:00:00"}, *[SCHEDULED] * 20):
+            channel.basic_publish("", "sample-held", b"", pika.BasicProperties(headers=headers))
         deliveries = channel.consume("sample-overtaken")
         first = next(deliveries)[0]
         second = next(deliveries)[0]
@@ -53,6 +56,7 @@ def test_evidence(cluster: Cluster) -> None:
         assert queue.evidence.framework == "celery"
         assert queue.evidence.max_retries == 3
         assert queue.oldest_age
+        assert queue.needs_due_header
         assert wait_for("sample-mixed", lambda queue: queue.evidence.overdue_s).lag
         assert wait_for("sample-graveyard", lambda queue: queue.evidence.origins).failure_origins == {
             "sample-eta": 1
@@ -60,6 +64,10 @@ def test_evidence(cluster: Cluster) -> None:
         chord = wait_for("sample-chord", lambda queue: queue.evidence.max_polls == 70).evidence
         assert chord.max_retries == 0
         assert chord.requests == 0
+        assert not chord.has_early_tasks
+        holding = wait_for("sample-held", lambda queue: queue.evidence.max_polls == 70)
+        assert holding.due_rate == 0
+        assert not holding.evidence.has_early_tasks
         assert wait_for("sample-rpc", lambda queue: queue.evidence.arrivals == 2).evidence.requests == 1
         assert wait_for("sample-delay", lambda queue: queue.evidence.expired_s).is_delay_queue
         holder = wait_for("sample-overtaken", lambda queue: queue.evidence.overtaken_s).evidence.holder

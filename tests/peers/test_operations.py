@@ -77,6 +77,7 @@ UNSUPPORTED_BY_RABBITMQ: Final = {
     "resume-queue-many",
     "salvage-queue",
     "scan-disk",
+    "set-due-header",
     "pause-link",
     "resume-link",
     "test-link",
@@ -172,6 +173,13 @@ def _(trial: Trial) -> None:
     until(lambda: trial.adapter.queue(*trial.queue).is_paused, "the pause is reported")
     trial.run(trial.kind.replace("pause", "resume"), queues=[list(trial.queue)], delivery_rate=5)
     until(lambda: trial.adapter.queue(*trial.queue).delivery_rate_limit == 5, "the rate limit is reported")
+
+
+@example("set-due-header")
+def _(trial: Trial) -> None:
+    trial.declare()
+    assert trial.run(vhost=VHOST, name=trial.kind)["due_header"] == "eta"
+    assert trial.run(vhost=VHOST, name=trial.kind, off=True)["due_header"] is None
 
 
 @example("delete-queue")

@@ -7,6 +7,8 @@ from brokers.domain.types import Queue, QueueKey
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.gate_rows import MessageGroup as MessageGroup
 from brokers.embedded.engine.control.gate_rows import MessageGroups
+from brokers.embedded.engine.core.messages.revocations import CELERY_DUE_HEADER as CELERY_DUE_HEADER
+from brokers.embedded.engine.core.queue.arguments import DUE_HEADER_FORMAT
 from brokers.embedded.engine.core.queue.arguments import MAX_RATE as MAX_RATE
 from brokers.embedded.engine.core.queue.arguments import MIN_RATE as MIN_RATE
 
@@ -31,6 +33,10 @@ class TrafficControl(ControlCalls):
     def reset_breaker(self, queue: QueueKey) -> Queue:
         """Close the circuit breaker without waiting for successful probes."""
         return Queue.from_status(self._call(api.ResetBreaker(**queue_params(queue))))
+
+    def has_due_headers(self) -> bool:
+        """Return whether all nodes are new enough to withhold scheduled messages."""
+        return self._call(api.GetSnapshot(queues=False)).metadata.format >= DUE_HEADER_FORMAT
 
     def message_groups(self, queue: QueueKey) -> MessageGroups:
         """Return statistics of a queue's message groups. Protect the group names like message contents."""

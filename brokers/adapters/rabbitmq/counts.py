@@ -43,8 +43,17 @@ def _with_totals(queue: Queue, row: responses.QueueTotals | None) -> Queue:
     if None in (row.messages, row.messages_ready, row.messages_unacknowledged):
         return queue.without_counts()
     return replace(
-        queue, messages=row.messages, ready=row.messages_ready, unacked=row.messages_unacknowledged
+        queue,
+        messages=row.all_messages,
+        ready=row.messages_ready,
+        unacked=row.messages_unacknowledged,
+        scheduled=row.messages_scheduled,
     )
+
+
+def _count_withheld(queue: Queue) -> int:
+    """Return the messages that appear only in the total: scheduled ones, and dead letters that await a target."""
+    return max(0, queue.message_count.known_part - (queue.ready_count + queue.unacked_count).known_part)
 
 
 class QueueCounts:
@@ -97,10 +106,8 @@ class QueueCounts:
         ready, consumers = counts
         if not ready.is_known:
             return queue.without_counts()
-        # At-least-once dead letters that wait for their target appear only in the total.
-        held = queue.message_count.known_part - (queue.ready_count + queue.unacked_count).known_part
         was_empty = queue.led and queue.messages in (0, None)  # A new queue has no statistics yet.
-        queue = queue.with_counts(ready.known_part, consumers, max(0, held))
+        queue = queue.with_counts(ready.known_part, consumers, _count_withheld(queue))
         if ready.accuracy == "exact":
             return replace(queue, exact_counts="ready")
         return replace(queue, exact_counts="probably-empty" if was_empty else "none")
@@ -130,7 +137,7 @@ class QueueCounts:
             if (counts := self._declare_passively(queue.key)) and counts[0].is_known:
                 # Messages that were ready at the last report may be unacked or held now.
                 ready = max(counts[0].known_part, queue.ready_count.known_part)
-                return queue.with_counts(ready, counts[1], queue.held_count.known_part)
+                return queue.with_counts(ready, counts[1], _count_withheld(queue))
         return queue.without_counts()
 
     def _read_totals(self, queue: Queue) -> Queue:

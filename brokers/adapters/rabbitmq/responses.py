@@ -298,6 +298,12 @@ class QueueTotals(DeclaredQueue, frozen=True, kw_only=True):
     messages: int | None = None
     messages_ready: int | None = None
     messages_unacknowledged: int | None = None
+    messages_scheduled: int | None = None
+    """Only an embedded cluster reports it. These messages are not part of ``messages``."""
+
+    @property
+    def all_messages(self) -> int | None:
+        return None if self.messages is None else self.messages + (self.messages_scheduled or 0)
 
 
 class Queue(QueueTotals, frozen=True, kw_only=True):

@@ -80,7 +80,7 @@ def parse_queue(
         consumers = row.consumers or None
         rates = _Rates()
     else:
-        counts = _Counts(row.messages, row.messages_ready, row.messages_unacknowledged)
+        counts = _Counts(row.all_messages, row.messages_ready, row.messages_unacknowledged)
         consumers = row.consumers
         rates = _queue_rates(row, has_uncounted_clients=uncounted.can_use(row.vhost, queue_type))
     if queue_type == _MQTT_QOS_0:
@@ -101,6 +101,7 @@ def parse_queue(
         messages=counts.messages,
         ready=None if queue_type == "stream" else counts.ready,
         unacked=counts.unacked,
+        scheduled=row.messages_scheduled,
         bytes=row.message_bytes,
         consumers=consumers,
         gets=total((count_of(stats.get), count_of(stats.get_no_ack), count_of(stats.get_empty))),

@@ -46,7 +46,7 @@ class QueueSample(NamedTuple):
     @classmethod
     def from_queue(cls, queue: Queue) -> QueueSample:
         return cls(
-            messages=queue.messages or 0,
+            messages=queue.depth or 0,
             messages_ready=count_ready(queue) or 0,
             messages_unacknowledged=queue.unacked or 0,
             publish=queue.counts.get("published", 0),

@@ -28,7 +28,7 @@ Details = TypeVar("Details", bound=ClientDetails)
 QUEUE_STATISTICS: Final[Mapping[str, str]] = {
     name: field for field, statistic in list_statistics(Queue).items() for name in statistic.rabbitmq_names
 }
-"""The field of ``Queue`` that holds each of RabbitMQ's statistics."""
+"""The attribute of ``Queue`` that holds each of RabbitMQ's statistics."""
 REPLICA_COLUMNS: Final = ("Node Name", "Raft State", "Membership", "Term")
 _RAFT_STATES: Final = {"learner": "follower", "down": "noproc", "fenced": "noproc"}
 _CLIENT_KINDS: Final[Mapping[type, api.ClientKind]] = {
@@ -87,7 +87,7 @@ def queue_statistics(queue: Queue) -> Document:
 
 def count_ready(queue: Queue) -> int | None:
     """Return RabbitMQ's ``messages_ready``, which includes all messages of a stream."""
-    return queue.messages if queue.ready is None else queue.ready
+    return queue.depth if queue.ready is None else queue.ready
 
 
 def _storage_fields(queue: Queue) -> Document:
@@ -100,8 +100,8 @@ def _storage_fields(queue: Queue) -> Document:
         "message_bytes_unacknowledged": storage.unacked_bytes,
         "message_bytes_persistent": queue.bytes if is_on_disk else 0,
         "message_bytes_ram": 0 if is_on_disk else queue.bytes,
-        "messages_persistent": queue.messages if is_on_disk else 0,
-        "messages_ram": 0 if is_on_disk else queue.messages,
+        "messages_persistent": queue.depth if is_on_disk else 0,
+        "messages_ram": 0 if is_on_disk else queue.depth,
         "messages_ready_ram": 0 if is_on_disk else queue.ready,
         "messages_unacknowledged_ram": 0 if is_on_disk else queue.unacked,
         "head_message_timestamp": storage.head_timestamp,

@@ -66,8 +66,11 @@ def queue_totals(queue: Queue) -> Document:
     """Return a queue's total, ready and unacked message counts, for the ``enable_queue_totals`` query option."""
     if queue.messages is None:
         return {}
-    return {
-        "messages": queue.messages,
+    totals = {
+        "messages": queue.depth,
         "messages_ready": count_ready(queue),
         "messages_unacknowledged": queue.unacked,
     }
+    if queue.scheduled is not None:
+        totals["messages_scheduled"] = queue.scheduled
+    return totals

@@ -27,7 +27,7 @@ from brokers.framework.operations.base import (
     current_secret,
     refuse_if,
 )
-from brokers.framework.operations.bulk import unknown_count_warnings
+from brokers.framework.operations.bulk import describe_scheduled_losses, unknown_count_warnings
 from brokers.framework.operations.parameters import (
     JsonObject,
     Name,
@@ -235,6 +235,7 @@ class DeleteVHost(AccessOperation[VHostParameters, VHostResult]):
                 len(queues),
                 messages=_("unknown") if messages is None else f"{messages:,}",
             ),
+            *describe_scheduled_losses(queues),
             _("Its exchanges, bindings, policies, permissions and limits will also be deleted."),
             format_plural(
                 "%(count)s connection to it will be closed.",

@@ -22,9 +22,9 @@ def links_with_statistics(state: State) -> Iterator[Link]:
         if queue is None or queue.type == "stream" or link.source.kind != "queue" or link.backlog is not None:
             yield link
         elif link.rate is None and link.state == "running" and queue.consumers == 1:
-            yield replace(link, backlog=queue.messages, rate=queue.deliver_rate)
+            yield replace(link, backlog=queue.depth, rate=queue.deliver_rate)
         else:
-            yield replace(link, backlog=queue.messages)
+            yield replace(link, backlog=queue.depth)
 
 
 def link_graph(links: Iterable[Link], vhost: str, url: str) -> Graph:

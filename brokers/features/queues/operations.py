@@ -17,7 +17,7 @@ from brokers.domain.console_queues import FAILED_TASK_QUEUE_PREFIX
 from brokers.domain.counts import Count
 from brokers.domain.effects import Effect
 from brokers.domain.errors import RequestRejected
-from brokers.domain.types import Node, Queue, QueueKey, count_bytes, count_messages
+from brokers.domain.types import Node, Queue, QueueKey, count_bytes, count_messages, count_scheduled
 from brokers.framework.operations.base import (
     READS_QUEUES,
     WRITES_CLUSTER,
@@ -33,6 +33,7 @@ from brokers.framework.operations.bulk import (
     QueueActionResult,
     QueuesParameters,
     describe_queues,
+    describe_scheduled_losses,
     lookup_queues,
     missing_queue_warnings,
     plan_basis,
@@ -162,10 +163,10 @@ class Purge(BulkOperation[QueuesParameters]):
         unacked = Count.total(queue.unacked_count for queue in queues).known_part
         if not queues:
             raise PreconditionFailed(_("None of the selected queues exist anymore."))
+        scheduled_lines = list(_describe_unpurged(queues))
         if not ready:
-            raise PreconditionFailed(
-                next(unknown_count_warnings(queues), _("There are no ready messages to purge."))
-            )
+            reason = next(unknown_count_warnings(queues), _("There are no ready messages to purge."))
+            raise PreconditionFailed(" ".join([reason, *scheduled_lines]) if scheduled_lines else reason)
         lines = [
             format_plural(
                 "%(count)s ready message (%(size)s) in %(queues)s will be discarded, along with any that "
@@ -174,11 +175,12 @@ class Purge(BulkOperation[QueuesParameters]):
                 "arrive before the purge.",
                 ready,
                 queues=describe_queues(queues),
-                size=_total_size(queues),
+                size=_("size unknown") if scheduled_lines else _total_size(queues),
             ),
             _("The queues, their bindings and their consumers are not affected.")
             if len(queues) > 1
             else _("The queue, its bindings and its consumers are not affected."),
+            *scheduled_lines,
         ]
         if unacked:
             lines.append(
@@ -214,7 +216,7 @@ class Purge(BulkOperation[QueuesParameters]):
         # Messages can arrive at any time, so a queue need not be empty. The purge has failed if the queue holds as
         # many messages as before, or the broker removed none, and no publisher explains that.
         ready = cluster.count_ready(key).value
-        if ready == 0 or (ready and (evidence not in (None, 0, ready) or cluster.queue(*key).publish_rate)):
+        if ready == 0 or (ready and (evidence not in (None, 0, ready) or cluster.queue(*key).inflow_rate)):
             return None
         return _("%(queue)s still holds %(messages)s.") % {
             "queue": queue_name(*key),
@@ -223,6 +225,15 @@ class Purge(BulkOperation[QueuesParameters]):
 
     def summary(self, result: BulkResult) -> str:
         return plurals.discarded(result.count)
+
+
+def _describe_unpurged(queues: Sequence[Queue]) -> Iterator[str]:
+    if scheduled := count_scheduled(queues):
+        yield format_plural(
+            "%(count)s scheduled message will not be purged. To remove it, cancel it.",
+            "%(count)s scheduled messages will not be purged. To remove them, cancel them.",
+            scheduled,
+        )
 
 
 class DeleteQueueParameters(QueuesParameters):
@@ -352,6 +363,7 @@ def _delete_lines(cluster: Cluster, queues: Sequence[Queue]) -> Iterator[str]:
             "count": f"{messages:,}",
             "size": _total_size(queues),
         }
+    yield from describe_scheduled_losses(queues)
     if len(queues) == 1:
         queue = queues[0]
         bindings = (

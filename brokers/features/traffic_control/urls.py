@@ -2,12 +2,24 @@
 
 from django.urls import path
 
-from brokers.features.traffic_control.views import MessageGroupsView, PauseView, ResumeView
+from brokers.features.traffic_control.views import (
+    HoldScheduledView,
+    MessageGroupsView,
+    PauseView,
+    RemoveDueHeaderView,
+    ResumeView,
+)
 
 urlpatterns = [
     path("queues/pause/", PauseView.as_view(), name="queues-pause"),
     path("queues/resume/", ResumeView.as_view(), name="queues-resume"),
     path("queues/<name:vhost>/<name:name>/pause/", PauseView.as_view(), name="queue-pause"),
     path("queues/<name:vhost>/<name:name>/resume/", ResumeView.as_view(), name="queue-resume"),
+    path("queues/<name:vhost>/<name:name>/due-header/", HoldScheduledView.as_view(), name="queue-due-header"),
+    path(
+        "queues/<name:vhost>/<name:name>/due-header/remove/",
+        RemoveDueHeaderView.as_view(),
+        name="queue-due-header-remove",
+    ),
     path("queues/<name:vhost>/<name:name>/groups/", MessageGroupsView.as_view(), name="queue-groups"),
 ]

@@ -1,16 +1,16 @@
-"""The dialogs that pause and resume queues, and the page of a queue's message groups."""
+"""The dialogs that control the deliveries of queues, and the page of a queue's message groups."""
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Any, ClassVar, Final
 
 from django.http import HttpRequest, HttpResponse, QueryDict
 from django.utils.translation import gettext_lazy
 
-from brokers.features.traffic_control.operations import PauseQueues, ResumeQueues
+from brokers.features.traffic_control.operations import PauseQueues, ResumeQueues, SetDueHeader
 from brokers.framework.live.watcher import get_state
 from brokers.framework.ui.base import QueueView
-from brokers.framework.ui.queue_dialogs import BulkQueueOperationView
+from brokers.framework.ui.queue_dialogs import BulkQueueOperationView, QueueOperationView
 
 PAUSE_DURATIONS_S: Final = (300, 900, 3600, 4 * 3600, 86_400)
 
@@ -41,6 +41,19 @@ class ResumeView(BulkQueueOperationView):
             queue.is_breaker_open for key in self.selected_queues(form) if (queue := queues.get(key))
         )
         return {**super().extra_context(form), "has_open_breaker": has_open_breaker}
+
+
+class HoldScheduledView(QueueOperationView):
+    kind = SetDueHeader()
+    title = gettext_lazy("Hold scheduled tasks in %s")
+    confirm_label = gettext_lazy("Hold scheduled tasks")
+
+
+class RemoveDueHeaderView(QueueOperationView):
+    kind = SetDueHeader()
+    title = gettext_lazy("Stop holding scheduled messages in %s")
+    confirm_label = gettext_lazy("Remove due header")
+    fixed_params: ClassVar = {"off": True}
 
 
 class MessageGroupsView(QueueView):

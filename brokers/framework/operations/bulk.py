@@ -14,7 +14,7 @@ from brokers import models
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.statistics import total
 from brokers.domain.errors import ClusterError, NotFound
-from brokers.domain.types import Queue, QueueKey
+from brokers.domain.types import Queue, QueueKey, count_scheduled
 from brokers.framework.operations.base import (
     RETRYABLE_ERRORS,
     WRITES_QUEUES,
@@ -32,6 +32,7 @@ from brokers.framework.permissions.authorization import Access
 from brokers.system import clock
 from brokers.text import plurals
 from brokers.text.naming import queue_name
+from brokers.text.translatable import format_plural
 from brokers.text.translatable import gettext as _
 
 MAX_INLINE_QUEUES: Final = 200
@@ -304,6 +305,16 @@ def describe_queues(queues: Sequence[Queue]) -> str:
     if len(queues) == 1:
         return queue_name(*queues[0].key)
     return plurals.queues(len(queues))
+
+
+def describe_scheduled_losses(queues: Iterable[Queue]) -> Iterator[str]:
+    """Yield a line about the scheduled messages in a deletion. Such a queue looks empty in RabbitMQ's tools."""
+    if scheduled := count_scheduled(queues):
+        yield format_plural(
+            "This includes %(count)s scheduled message, which will never be delivered.",
+            "This includes %(count)s scheduled messages, which will never be delivered.",
+            scheduled,
+        )
 
 
 def unknown_count_warnings(queues: Iterable[Queue]) -> Iterator[str]:

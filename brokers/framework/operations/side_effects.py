@@ -47,6 +47,9 @@ POLICY_LOSS_TEXTS: Final = {
     "expires": gettext_noop(
         "%(queues)s will be deleted with all messages once unused, possibly immediately."
     ),
+    "due-header": gettext_noop(
+        "The scheduled messages of %(queues)s become ready at once, and can expire or exceed the length limit."
+    ),
     "retention": gettext_noop("Older messages will be deleted from the history of %(queues)s."),
     "dead-letter-exchange": gettext_noop(
         "Dead letters of %(queues)s lose their current route, and can be dropped."

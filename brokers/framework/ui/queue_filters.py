@@ -46,7 +46,7 @@ DELIVERY_PREDICATES: Final[dict[str, Callable[[Queue], bool]]] = {
 DELIVERY_LABELS: Final = status_labels(*DELIVERY_PREDICATES)
 CHECKBOX_PREDICATES: Final[dict[str, Callable[[Queue], bool]]] = {
     "no_consumers": lambda queue: queue.consumers == 0 and not queue.mqtt_role,
-    "backlog": lambda queue: bool(queue.messages),
+    "backlog": lambda queue: bool(queue.depth),
     "dead_lettered": lambda queue: (
         queue.counts.get("dead_lettered", 0) > 0 or (queue.dead_letter_rate or 0) > 0
     ),

@@ -56,6 +56,7 @@ _OPTIONAL_METRICS: Final = {
         "error_queue_share",
         "lag",
         "discarded",
+        "scheduled",
         "consumers",
         *FLOW_METRICS,
         *TRAFFIC_CONTROL_METRICS,
@@ -65,6 +66,7 @@ _OPTIONAL_METRICS: Final = {
     "cluster": (
         *_KNOWN_WHEN_UNREACHABLE,
         *FLOW_METRICS,
+        "scheduled",
         "replica_lag",
         "replica_lag_bytes",
         "replica_lag_seconds",

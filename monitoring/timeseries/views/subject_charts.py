@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Final
 
@@ -21,6 +21,7 @@ from monitoring.timeseries.views.selection import COMPARISON_PERIODS, RANGES, pa
 
 _ARRANGED_QUEUE_CHARTS: Final = (
     ("ready", "unacked"),
+    ("scheduled",),
     ("publish_rate", "confirm_rate", "deliver_rate", "ack_rate"),
     ("redeliver_rate", "dead_letter_rate", "expire_rate", "drop_rate"),
     ("oldest_age",),
@@ -86,12 +87,17 @@ class _ChartsView(PageView):
 
     def get(self, request: HttpRequest, **kwargs: str) -> HttpResponse:
         page: Page = build_page(self.page_class, self.cluster, request.path, self.names, request.GET)
-        context = page.full_context(page.state) | self._charts(page.params)
+        context = page.full_context(page.state)
+        context |= self._charts(page.params, self.select_groups(context))
         return render(request, page.template, context, status=404 if context["missing"] else 200)
 
-    def _charts(self, params: Mapping[str, str]) -> dict[str, Any]:
+    def select_groups(self, context: Mapping[str, Any]) -> Sequence[tuple[str, ...]]:
+        """Return the metrics of each chart that applies to the page's object."""
+        return self.groups
+
+    def _charts(self, params: Mapping[str, str], groups: Sequence[tuple[str, ...]]) -> dict[str, Any]:
         charts: list[UnitChart] = []
-        for number, group in enumerate(self.groups):
+        for number, group in enumerate(groups):
             query = QueryDict(mutable=True)
             query.update(params)
             query.setlist("metric", list(group))
@@ -113,6 +119,10 @@ class QueueChartsView(_ChartsView):
     page_class = QueueChartsPage
     kind = "queue"
     groups = QUEUE_CHARTS
+
+    def select_groups(self, context: Mapping[str, Any]) -> Sequence[tuple[str, ...]]:
+        has_due_header = context["queue"] is not None and context["queue"].due_header is not None
+        return [group for group in self.groups if has_due_header or "scheduled" not in group]
 
     @property
     def subject(self) -> str:

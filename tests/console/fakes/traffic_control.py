@@ -19,6 +19,7 @@ class FakeTrafficControl(TrafficControl):
     def __init__(self, cluster: FakeCluster) -> None:
         self._cluster = cluster
         self.groups: dict[QueueKey, MessageGroups] = {}
+        self.is_upgraded = True
 
     def pause(
         self, queue: QueueKey, *, by: str, reason: str, duration_s: int | None, resume_rate: float | None
@@ -35,6 +36,9 @@ class FakeTrafficControl(TrafficControl):
 
     def reset_breaker(self, queue: QueueKey) -> Queue:
         return self._change(queue, breaker="closed")
+
+    def has_due_headers(self) -> bool:
+        return self.is_upgraded
 
     def message_groups(self, queue: QueueKey) -> MessageGroups:
         self._cluster.queue(*queue)

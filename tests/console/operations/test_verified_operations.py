@@ -75,6 +75,7 @@ IGNORED_WRITES: Final[list[tuple[str, dict[str, Any], str, object]]] = [
     ("bind", {**BINDING, "routing_key": "new"}, "topology.bind", None),
     ("unbind", {**BINDING, "routing_key": "old"}, "topology.unbind", None),
     ("set-policy", {"vhost": "/", "name": "p", "priority": 7}, "administration.set_policy", None),
+    ("set-due-header", HELLO, "administration.set_policy", None),
     ("delete-policy", {"vhost": "/", "name": "p"}, "administration.delete_policy", None),
     ("set-vhost", {"vhost": "new"}, "administration.set_vhost", True),
     ("set-vhost", {"vhost": "shop", "default_queue_type": "stream"}, "administration.set_vhost", False),

@@ -89,8 +89,10 @@ def build_queue(case: Case) -> Queue:
     lag = None if leader is None else 0
     # Each statistic has another value, so that no interface can confuse two of them.
     values: dict[str, Any] = {name: 11 + index for index, name in enumerate(STATISTICS)}
+    depth = values.pop("depth")
+    values["messages"] = depth + values["scheduled"]
     if leader is None:
-        values = dict.fromkeys(STATISTICS)
+        values = dict.fromkeys(values)
     return Queue(
         "/",
         "q",
@@ -196,6 +198,7 @@ def test_all_interfaces_show_the_same_queue(case: Case, interfaces: Interfaces) 
     assert console_metrics.value("mqconsole_queue_replicas_up") == len(online)
     assert console_metrics.value("mqconsole_queue_replicas") == len(document["members"])
 
+    assert detail["messages"] == expected.messages
     for field, statistic in STATISTICS.items():
         value = getattr(expected, field)
         assert detail[field] == value, field

@@ -164,7 +164,8 @@ def test_subject_names_are_autocompleted(row: Cluster, viewer: Client, collected
 def test_queues_and_nodes_have_charts(
     row: Cluster, viewer: Client, fake: FakeCluster, collected_until: float
 ) -> None:
-    fake.put(queue("orders"))
+    fake.put(queue("orders", due_header="eta"), queue("plain"))
+    assert "<h2>Scheduled</h2>" not in viewer.get(url_for("queue-charts", "/", "plain")).text
     for url, first, charts in (
         (url_for("queue-charts", "/", "orders"), "Ready, Unacked", QUEUE_CHARTS),
         (url_for("node-charts", "node1"), "Fsync latency, Event loop delay", NODE_CHARTS),

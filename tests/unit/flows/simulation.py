@@ -31,6 +31,10 @@ class Load:
     consumers: int = 2
     reject: float = 0.0
     """The probability that a consumer rejects a message into the queue ``dead``."""
+    schedule: int = 0
+    """The messages per step that are published with a later due time."""
+    release: int = 0
+    """The scheduled messages per step that become due."""
 
 
 @dataclass
@@ -42,6 +46,7 @@ class SimulatedQueue:
     waiting: deque[list[int]] = field(default_factory=deque)
     """The time and the number of each step's remaining messages."""
     depth: int = 0
+    scheduled: int = 0
     report: Queue | None = None
 
     def __post_init__(self) -> None:
@@ -61,10 +66,17 @@ class SimulatedQueue:
     def advance(self, at: int, arrived: int | None = None) -> Queue:
         load = self.load(at)
         arrived = self._draw(load.publish * STEP_S) if arrived is None else arrived
+        self.counts.update(published=arrived + load.schedule)
+        self.scheduled += load.schedule - load.release
+        arrived += load.release
         if arrived:
             self.waiting.append([at, arrived])
         taken = min(self.depth + arrived, round(load.capacity * STEP_S) if load.consumers else 0)
-        if self.report and not (arrived or self.depth) and load.consumers == self.report.consumers:
+        if (
+            self.report
+            and not (arrived or self.depth or load.schedule)
+            and load.consumers == self.report.consumers
+        ):
             return self.report
         self.depth += arrived - taken
         remaining = taken
@@ -75,13 +87,14 @@ class SimulatedQueue:
             if not self.waiting[0][1]:
                 self.waiting.popleft()
         rejected = min(taken, self._draw(load.reject * taken)) if load.reject < 1 else taken
-        self.counts.update(published=arrived, delivered=taken, acked=taken - rejected, dead_lettered=rejected)
+        self.counts.update(delivered=taken, acked=taken - rejected, dead_lettered=rejected)
         self.report = Queue(
             vhost="/",
             name=self.name,
             leader="node1",
             term=1,
-            messages=self.depth,
+            messages=self.depth + self.scheduled,
+            scheduled=self.scheduled or None,
             ready=self.depth,
             consumers=load.consumers,
             counts=dict(self.counts),

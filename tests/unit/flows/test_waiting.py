@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from brokers.embedded.engine.control.rows import Evidence
@@ -33,6 +35,35 @@ def test_periodic_job_is_known_after_one_cycle_and_missed_when_it_stops(period_s
     assert [at for at, _ in broker.fired if at > period_s] == []
     broker.run(0.3 * period_s + 240)
     assert broker.fired[-1][0] > 6 * period_s
+
+
+def schedule_for_hours(*, consumers: int, later: Load) -> Broker:
+    """Return a broker whose queue has only received scheduled messages for 3 hours, and then releases many."""
+    scheduling = Load(publish=0, schedule=50, consumers=consumers)
+    release = replace(later, release=20_000)
+    broker = Broker(SimulatedQueue("work", phases(scheduling, (10_800, release), (10_810, later))))
+    broker.run(10_800)
+    return broker
+
+
+@pytest.mark.parametrize("consumers", [0, 2])
+@pytest.mark.parametrize("release", [0, 400], ids=["at-once", "faster-than-consumers"])
+def test_scheduled_messages_and_their_release_are_no_problem(consumers: int, release: int) -> None:
+    later = Load(publish=0, schedule=50, capacity=30, release=release)
+    broker = schedule_for_hours(consumers=consumers, later=later)
+    broker.run(600)
+    assert broker.queues["work"].depth
+    assert broker.reasons == []
+
+
+@pytest.mark.parametrize(
+    ("later", "reason"),
+    [(Load(publish=0, consumers=0), "stalled"), (Load(publish=0, capacity=2, release=50), "behind")],
+)
+def test_released_messages_that_wait_are_a_problem(later: Load, reason: str) -> None:
+    broker = schedule_for_hours(consumers=2, later=later)
+    broker.run(1500)
+    assert broker.reasons == [("work", reason)]
 
 
 def test_one_outage_does_not_excuse_the_next() -> None:

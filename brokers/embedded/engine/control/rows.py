@@ -476,6 +476,8 @@ class Evidence:
     """True if there are unacked messages, and none of them is due."""
     expired_s: float | None = None
     """The time since the earliest expiry, or 0 before it. None unless all messages have a TTL."""
+    has_early_tasks: bool = False
+    """True if Celery tasks are ready or unacked before their ETA, so that workers hold them."""
 
 
 def name_application(connection_name: str, user: str, peer: str) -> str:
@@ -542,11 +544,12 @@ class Queue:
             prometheus=(
                 PrometheusMetric("rabbitmq_queue_messages", "Ready and unacknowledged messages", _COARSE),
             ),
-            series=Series(3, gettext_noop("Messages"), "messages", name="depth"),
+            series=Series(3, gettext_noop("Messages"), "messages"),
             total="sum",
+            source="depth",
         ),
     ] = 0
-    """All messages. Each count is None if it is not reported, for example while the only node is down."""
+    """All messages, even scheduled ones. Each count is None if it is unknown, as while the only node is down."""
     ready: Annotated[
         int | None,
         Statistic(
@@ -680,8 +683,37 @@ class Queue:
     """None on RabbitMQ."""
     due_header: str | None = None
     """The header with the time until which the queue withholds a message, or None."""
-    scheduled: int | None = None
+    scheduled: Annotated[
+        int | None,
+        Statistic(
+            rabbitmq_names=("messages_scheduled",),
+            prometheus=(
+                PrometheusMetric(
+                    "mqconsole_queue_messages_scheduled",
+                    "Messages that are withheld until their due time",
+                    _COARSE,
+                ),
+            ),
+            series=Series(208, gettext_noop("Scheduled"), "messages"),
+            total="sum",
+        ),
+    ] = None
     """The part of ``messages`` that is withheld until the time in ``due_header``. None without such a header."""
+    due_rate: float | None = None
+    """Messages per second that became due, on arrival or later. None without a ``due_header``."""
+
+    @property
+    def depth(self) -> int | None:
+        """The messages other than scheduled ones, which are no backlog and must not make an autoscaler add workers.
+
+        Use ``messages`` to decide whether the queue is empty, or how many messages can be lost.
+        """
+        return None if self.messages is None else self.messages - (self.scheduled or 0)
+
+    @property
+    def inflow_rate(self) -> float | None:
+        """The messages per second that add to the ``depth``."""
+        return self.publish_rate if self.due_rate is None else self.due_rate
 
     @property
     def key(self) -> QueueKey:

@@ -63,13 +63,15 @@ class Statistic:
     series: Series | None = None
     total: Literal["sum", "max"] | None = None
     """The way in which the values of several objects combine, or None if they have no meaningful total."""
+    source: str = ""
+    """The property of the row that these interfaces show instead of the field."""
 
 
 @cache
 def list_statistics(row_type: type) -> Mapping[str, Statistic]:
-    """Return the statistics that ``row_type`` declares, by field name, in the order of its fields."""
+    """Return the statistics that ``row_type`` declares, by the attribute with their value, in field order."""
     return {
-        name: marker
+        marker.source or name: marker
         for name, annotation in get_type_hints(row_type, include_extras=True).items()
         for marker in getattr(annotation, "__metadata__", ())
         if isinstance(marker, Statistic)

@@ -9,6 +9,7 @@ import re
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
+from heapq import nsmallest
 from itertools import chain, islice, starmap
 from operator import attrgetter
 from typing import TYPE_CHECKING, Final, NamedTuple
@@ -37,6 +38,7 @@ SAMPLE_SIZE: Final = 8
 MAX_ROUND_BYTES: Final = 1 << 20
 """A round reads no further log entry after this many bytes."""
 MAX_SKIPPED_RUNS: Final = 256
+RECENT_POSITIONS: Final = 4096
 ARRIVAL_WINDOW_S: Final = 75.0
 MAX_SEARCHED_QUEUES: Final = 1000
 MAX_NAMES: Final = 4
@@ -165,15 +167,24 @@ class EvidenceSampler:
             self._arrivals.append(arrivals)
 
     def _read_polling(self, name: str, now: float) -> list[Annotations]:
-        """Examine the oldest unacked messages. A worker holds a polling message until it is due.
+        """Examine the messages that wait briefly. A worker or the queue holds a polling message until it is due.
 
         In a busy queue, such a message is rarely among the newest, and never old enough for the backlog.
         """
         framework = FRAMEWORKS.get(self._framework)
         if framework is None or not framework.polling_marker:
             return []
-        positions = _take(self._leader.dispatcher.held.runs())
-        return [message.annotations for message in self._read(name, positions, now)]
+        positions = {*_take(self._leader.dispatcher.held.runs()), *self._select_next_due()}
+        return [message.annotations for message in self._read(name, sorted(positions), now)]
+
+    def _select_next_due(self) -> list[int]:
+        """Return the positions of the recent scheduled messages that are due first."""
+        if (schedule := self._replica.schedule) is None:
+            return []
+        end = self._replica.state.next_position
+        parts = schedule.iterate(max(0, end - RECENT_POSITIONS), end)
+        rows = chain.from_iterable(zip(part.due_times, part.positions, strict=True) for part in parts)
+        return [position for _, position in nsmallest(SAMPLE_SIZE, rows)]
 
     def _read(self, name: str, positions: Iterable[int], now: float) -> Iterator[_Message]:
         known = {message.position: message for message in self._backlog}
@@ -256,6 +267,10 @@ class EvidenceSampler:
             evidence,
             overdue_s=age(first.due_at) if is_scheduled else None,
             holds_only_scheduled=bool(held) and min(held) > now,
+            has_early_tasks=any(
+                message.annotations.framework == "celery" and message.due_at > now
+                for message in self._backlog
+            ),
             expired_s=age(min(expiries)) if max(expiries) < MAX_EXPIRY_S else None,
             overtaken_s=age(max(first.since, first.due_at))
             if state.settled.ceiling > first.position

@@ -138,6 +138,7 @@ class _QueueStats:
         "at",
         "counted",
         "dead_letter_reason",
+        "due_rates",
         "evidence",
         "histograms",
         "info",
@@ -165,6 +166,7 @@ class _QueueStats:
             else _counts(replica, leader)
         )
         self.rates = Rates(counts, was_idle=is_first_leader)
+        self.due_rates: Rates | None = None
         self.evidence = EvidenceSampler(replica, leader, is_first_leader=is_first_leader)
         self.histograms = QueueHistograms()
         self.log_growth = LogGrowth()
@@ -449,6 +451,13 @@ class QueueRows(Component):
         # The dispatcher of a standby withholds nothing.
         ready = dispatcher.ready + dispatcher.scheduled_count - scheduled
         settings = self._queues.settings(replica.group) or QueueSettings()
+        due_rate = None
+        if settings.due_header:
+            due_counts = (replica.message_counts.published - scheduled,)
+            stats.due_rates = stats.due_rates or Rates(due_counts)
+            [due_rate] = stats.due_rates.sample(due_counts, seconds, is_prompt=not self.has_backlog)
+        else:
+            stats.due_rates = None
         unready = leader.limits.unready
         if unready.unmeasured and not leader.is_read_only and self._scheduler.now() < now + MAX_MEASURING_S:
             unready.measure()
@@ -497,6 +506,7 @@ class QueueRows(Component):
             group_header=settings.group_header,
             due_header=settings.due_header or None,
             scheduled=scheduled if settings.due_header else None,
+            due_rate=due_rate,
             leader=self._local.me.name,
             term=replica.term,
             state="running",
@@ -539,7 +549,10 @@ class QueueRows(Component):
             or any(replica.lag for replica in replicas)
         ):
             return now
-        lifetimes = [seconds for seconds in (stats.rates.valid_for_s, next_sample_s) if seconds is not None]
+        due_rate_s = None if stats.due_rates is None else stats.due_rates.valid_for_s
+        lifetimes = [
+            seconds for seconds in (stats.rates.valid_for_s, due_rate_s, next_sample_s) if seconds is not None
+        ]
         if stats.histograms.pending_since is not None or discarded:
             lifetimes.append(SUMMARY_INTERVAL_S)
         if percentiles or leader.gate.breaker is not None:

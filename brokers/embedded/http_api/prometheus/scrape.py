@@ -163,7 +163,7 @@ class NodeExporter(Exporter):
         return [(self._node, {})]
 
     def _queues_by_leader(self) -> Labeled[Collection[Queue]]:
-        if self._has_uncounted_queues and not any(queue.messages for queue in self._led_queues):
+        if self._has_uncounted_queues and not any(queue.depth for queue in self._led_queues):
             return []  # No node exports a queue without a leader, so the cluster would appear to be empty.
         return [(self._led_queues, {})]
 

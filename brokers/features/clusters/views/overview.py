@@ -34,7 +34,7 @@ from brokers.framework.ui import navigation
 from brokers.framework.ui.queue_filters import DELIVERY_PREDICATES
 from brokers.models import Cluster
 
-MAY_LAG: Final = QueueFilter("may lag", (lambda queue: bool(queue.messages) or queue.lacks_statistics,))
+MAY_LAG: Final = QueueFilter("may lag", (lambda queue: bool(queue.depth) or queue.lacks_statistics,))
 
 
 @dataclass(frozen=True, slots=True)

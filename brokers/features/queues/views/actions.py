@@ -72,6 +72,7 @@ _TEXT_ARGUMENTS: Final = {
     "dead_letter_exchange": "x-dead-letter-exchange",
     "dead_letter_key": "x-dead-letter-routing-key",
     "group_header": "x-group-header",
+    "due_header": "x-due-header",
 }
 
 

@@ -42,7 +42,7 @@ class Lag:
     @property
     def drains_in(self) -> float:
         """Seconds until the queue is empty at the current rate, or infinity if it will not become empty."""
-        if not self.queue.messages:
+        if not self.queue.depth:
             return 0.0
         seconds = self.queue.estimate_drain_s(self.drain_rate) if self.trend == "draining" else None
         return math.inf if seconds is None else seconds
@@ -88,7 +88,7 @@ class LaggingReplica:
 TABLE: Final = Table[Lag](
     (
         Column("name", _("Queue"), lambda lag: (lag.queue.name.casefold(), lag.queue.name, lag.queue.vhost)),
-        Column("depth", _("Messages"), lambda lag: lag.queue.message_count.known_part, numeric=True),
+        Column("depth", _("Messages"), lambda lag: lag.queue.depth or 0, numeric=True),
         Column("overdue", _("Lag"), lambda lag: lag.queue.lag or 0.0, numeric=True),
         Column("oldest", _("Oldest"), lambda lag: lag.queue.oldest_age or 0.0, numeric=True),
         Column("trend", _("Trend"), lambda lag: lag.growth or 0.0, numeric=True),
@@ -133,7 +133,7 @@ class LagPage(Page):
             "headings": TABLE.headings(self),
             "lagging_replicas": lagging[:MAX_REPLICAS_SHOWN],
             "lagging_count": len(lagging),
-            "total_backlog": sum(lag.queue.message_count.known_part for lag in lags),
+            "total_backlog": sum(lag.queue.depth or 0 for lag in lags),
             "without_statistics": state.totals.without_statistics,
             "growing_count": sum(lag.trend == "growing" for lag in lags),
             "has_unknown_trends": state.totals.without_statistics or any(lag.growth is None for lag in lags),
@@ -161,12 +161,12 @@ class LagPage(Page):
 
 
 def queue_lags(state: State) -> list[Lag]:
-    """Return the non-empty queues that expect consumers, sorted by name."""
+    """Return the queues that have a backlog and expect consumers, sorted by name."""
     now = state.sampled
     queues = (
         queue
         for queue in state.queues.copy().values()
-        if queue.ready is not None and queue.messages and queue.expects_consumers
+        if queue.ready is not None and queue.depth and queue.expects_consumers
     )
     return [
         Lag(queue, growth_rate(queue, state.histories.get(queue.key), now))
@@ -179,7 +179,7 @@ def growth_rate(queue: Queue, history: RecentSamples | None, now: float) -> floa
 
     Falls back to the publish rate minus the ack rate if there are too few samples.
     """
-    if queue.messages is None:
+    if queue.depth is None:
         return None
     baseline = None
     for sample in history or ():
@@ -187,12 +187,12 @@ def growth_rate(queue: Queue, history: RecentSamples | None, now: float) -> floa
             break
         baseline = sample if sample.has_depth else None
     if baseline is None or now - baseline.at < TREND_WINDOW_S / 6:
-        if queue.publish_rate is None or queue.ack_rate is None:
+        if queue.inflow_rate is None or queue.ack_rate is None:
             return None
-        return queue.publish_rate - queue.ack_rate
+        return queue.inflow_rate - queue.ack_rate
     # A sample is valid until the next one, so an older sample gives the depth at the start of the window.
     seconds = min(TREND_WINDOW_S, now - baseline.at)
-    return (queue.messages - baseline.ready - baseline.unacked) / seconds
+    return (queue.depth - baseline.ready - baseline.unacked) / seconds
 
 
 def lagging_replicas(state: State) -> list[LaggingReplica]:

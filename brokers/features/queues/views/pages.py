@@ -77,7 +77,14 @@ TABLE: Final = Table[Queue](
             numeric=True,
             shown=False,
         ),
-        Column("trend", gettext_lazy("Last 5 min"), lambda queue: _sort_value(queue.messages), numeric=True),
+        Column(
+            "scheduled",
+            gettext_lazy("Scheduled"),
+            lambda queue: _sort_value(queue.scheduled),
+            numeric=True,
+            shown=False,
+        ),
+        Column("trend", gettext_lazy("Last 5 min"), lambda queue: _sort_value(queue.depth), numeric=True),
         Column(
             "publish",
             gettext_lazy("Incoming"),
@@ -151,7 +158,7 @@ def _is_folded(queue: Queue) -> bool:
 
 
 def _age(queue: Queue) -> float:
-    return (queue.oldest_age or 0.0) if queue.messages else -1.0
+    return (queue.oldest_age or 0.0) if queue.depth else -1.0
 
 
 @dataclass(frozen=True, slots=True)

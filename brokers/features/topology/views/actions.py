@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Collection, Mapping
 from dataclasses import replace
 from typing import Any, ClassVar, Final
@@ -14,6 +13,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
 from brokers.adapters.listing import ALL
+from brokers.adapters.policy_matching import build_overriding_policy
 from brokers.domain.types import QueueKey
 from brokers.features.topology.operations import (
     Bind,
@@ -54,7 +54,6 @@ APPLY_TO: Final = {
     "streams": gettext_lazy("streams"),
     "exchanges": gettext_lazy("exchanges"),
 }
-REGEX_METACHARACTER: Final = re.compile(r"[.^$*+?{}\[\]\\|()]")
 MAX_HEADERS_CHARS: Final = 8000
 """The text area allows 4,000 characters, and browsers send each line break as two."""
 
@@ -285,19 +284,14 @@ class SetPolicyView(FormOperationView):
         return {}
 
     def _overriding_policy_values(self, queue: QueueKey, additions: Mapping[str, object]) -> dict[str, Any]:
-        """Return form values for a policy that overrides the current one.
-
-        Only one policy applies to a queue, so the new one must repeat the current definition.
-        """
         current = self.cluster.adapter().topology().effective_settings(queue).policy
+        policy = build_overriding_policy(queue, current, additions)
         return {
-            "name": f"{queue[1]}-{'-'.join(additions)}"[:MAX_NAME_LENGTH],
-            "pattern": "^" + REGEX_METACHARACTER.sub(r"\\\g<0>", queue[1]) + "$",
-            "apply_to": "queues",
-            "priority": current.priority + 1 if current is not None else 0,
-            "definition": definition_text(
-                {**(current.definition if current is not None else {}), **additions}
-            ),
+            "name": policy.name,
+            "pattern": policy.pattern,
+            "apply_to": policy.apply_to,
+            "priority": policy.priority,
+            "definition": definition_text(policy.definition),
         }
 
 

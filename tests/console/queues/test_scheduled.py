@@ -1,0 +1,122 @@
+"""Scheduled messages are no backlog, but plans count them. A queue's page offers the due header."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any, Final
+
+import pytest
+from django.test import Client
+from django.urls import reverse
+
+from brokers.adapters.interfaces.topology import PolicyRow
+from brokers.embedded.engine.control.rows import Evidence, QueueDeclaration
+from brokers.framework.operations import OPERATION_TYPES
+from brokers.framework.operations.base import Plan
+from brokers.framework.operations.parameters import parse_parameters
+from brokers.models import Cluster
+from monitoring.diagnosis.causes import History, diagnose
+from monitoring.timeseries.live import queue_values
+from tests.console.fakes.cluster import FakeCluster, queue
+from tests.plans import refusal_of
+
+HOLDING: Final = queue(
+    "tasks", messages=900, scheduled=900, due_header="eta", publish_rate=50.0, due_rate=0.0, bytes=9000
+)
+TASKS: Final = {"vhost": "/", "name": "tasks"}
+SHARED: Final = PolicyRow("all", ".*", "queues", 4, {"max-length": 10}, vhost="/")
+
+
+def plan(row: Cluster, operation: str, **params: Any) -> Plan:
+    kind = OPERATION_TYPES[operation]
+    return kind.plan(row, row.adapter(), parse_parameters(kind, params))
+
+
+@pytest.mark.parametrize("consumers", [0, 2])
+def test_scheduled_messages_are_no_backlog(consumers: int) -> None:
+    holding = replace(HOLDING, consumers=consumers, max_bytes=9000)
+    values = queue_values(holding, 3)
+    assert holding.lag == 0
+    assert values["depth"] == 0
+    assert values["scheduled"] == 900
+    assert "backlog" not in values
+    assert "limit_share" not in values
+    assert diagnose(holding, [], History(), 0).cause == "none"
+
+
+def test_due_messages_without_consumers_are_a_backlog() -> None:
+    waiting = replace(HOLDING, messages=950, ready=50, oldest_age=120.0)
+    diagnosis = diagnose(waiting, [], History(), 0)
+    assert waiting.lag == 120
+    assert diagnosis.cause == "no_consumers"
+    assert diagnosis.publish_rate == 0
+
+
+def test_plans_name_the_scheduled_messages(row: Cluster, fake: FakeCluster) -> None:
+    fake.put(HOLDING)
+    queues = [["/", "tasks"]]
+    loss = "This includes 900 scheduled messages, which will never be delivered."
+    assert loss in plan(row, "delete-queue", queues=queues).lines
+    assert loss in plan(row, "delete-vhost", vhost="/").lines
+    assert "900 scheduled messages will not be purged" in refusal_of(plan(row, "purge", queues=queues))
+    fake.put(replace(HOLDING, messages=901, ready=1))
+    assert "900 scheduled messages will not be purged" in " ".join(plan(row, "purge", queues=queues).lines)
+
+
+@pytest.mark.parametrize(
+    ("fields", "params", "expected"),
+    [
+        ({"type": "stream"}, {}, "it is a stream"),
+        ({"group_header": "customer"}, {}, "has message groups"),
+        ({"arguments": {"x-due-header": "eta"}}, {"off": True}, "cannot be changed"),
+        ({}, {"off": True}, "has no due header"),
+        ({}, {"header": ""}, "Specify the header"),
+    ],
+)
+def test_refusals(
+    row: Cluster, fake: FakeCluster, fields: dict[str, Any], params: dict[str, Any], expected: str
+) -> None:
+    fake.put(queue("tasks", **fields))
+    assert expected in refusal_of(plan(row, "set-due-header", **TASKS, **params))
+
+
+def test_an_older_node_refuses_the_due_header(row: Cluster, fake: FakeCluster) -> None:
+    fake.put(queue("tasks"))
+    fake.traffic_control().is_upgraded = False
+    assert "Upgrade all nodes" in refusal_of(plan(row, "set-due-header", **TASKS))
+
+
+def test_a_policy_with_the_same_name_is_not_replaced(row: Cluster, fake: FakeCluster) -> None:
+    fake.put(queue("tasks"))
+    fake.administration().set_policy(replace(SHARED, name="tasks-due-header", pattern="^other$"))
+    assert "does not apply to this queue" in refusal_of(plan(row, "set-due-header", **TASKS))
+
+
+def test_releasing_into_a_length_limit_is_a_risk(row: Cluster, fake: FakeCluster) -> None:
+    fake.put(HOLDING)
+    fake.administration().set_policy(replace(SHARED, definition={"max-length": 10, "due-header": "eta"}))
+    effects = plan(row, "set-due-header", **TASKS, off=True).effects
+    assert [effect.count.value for effect in effects if effect.cause == "due-header"] == [900]
+
+
+def test_the_page_offers_the_due_header_only_where_it_helps(
+    row: Cluster, fake: FakeCluster, login_as: Callable[[str], Client]
+) -> None:
+    early = Evidence(has_early_tasks=True)
+    declaration = QueueDeclaration("quorum", policy_definition={"due-header": "eta"})
+    fake.put(
+        queue("early", evidence=early),
+        replace(HOLDING, evidence=early),
+        queue("grouped", evidence=early, group_header="customer", declaration=declaration),
+    )
+    client = login_as("operator")
+
+    def show(name: str) -> str:
+        return client.get(reverse("queue", args=("local", "/", name))).text
+
+    assert "due-header-offer" in show("early")
+    assert "due-header-offer" not in show("tasks")
+    assert "due header: eta" in show("tasks")
+    assert "due-header-offer" not in show("grouped")
+    assert "The due header has no effect." in show("grouped")
