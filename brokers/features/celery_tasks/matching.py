@@ -207,6 +207,8 @@ class Join:
 
 def _locate(run: EndedRun, message: TaskMessage) -> Outcome:
     outcome = run.uncontested if run.uncontested is not None and message.replacement_depth else run.outcome
+    if outcome.state == "expired" and not message.explains_expiry(outcome.ended_at):
+        outcome = structs.replace(outcome, state="revoked")
     return structs.replace(
         outcome, queue=message.queue, position=message.row["position"], name=message.task.name
     )

@@ -6,6 +6,7 @@ import math
 import re
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, replace
+from datetime import UTC, datetime
 from functools import cached_property, partial
 from typing import Final, NamedTuple, Self
 from zlib import crc32
@@ -117,6 +118,35 @@ class TaskMessage:
         return self.broker_state in UNSETTLED_STATES
 
     @property
+    def awaits_delivery(self) -> bool:
+        return self.broker_state in ("ready", "scheduled")
+
+    @property
+    def is_canceled(self) -> bool:
+        """True if its queue has revoked the task, and no worker has discarded it yet."""
+        return self.row.get("is_revoked", False)
+
+    def is_due_after(self, at: float) -> bool:
+        """Return whether the task may not run yet at the Unix time ``at``."""
+        if self.broker_state == "scheduled":
+            return True
+        if "due" in self.row:  # An operator may have released it before its ETA.
+            return self.row["due"] > at + MAX_CLOCK_SKEW_S
+        return self.task.eta is not None and _to_unix_time(self.task.eta) > at
+
+    def explains_expiry(self, at: float | None) -> bool:
+        """Return whether a worker can have found the stored message expired at the Unix time ``at``.
+
+        A queue revokes a task that it has held by delivering it with a past expiry time.
+        """
+        if self.task.eta is None:
+            return True
+        expires = self.task.expires
+        if expires is None:
+            return self.row["headers"].get("expires") is not None  # A worker may accept another notation.
+        return at is None or expires.tzinfo is None or expires.timestamp() <= at + MAX_CLOCK_SKEW_S
+
+    @property
     def is_dead_lettered(self) -> bool:
         return self.broker_state == "dying" or outcome_of(self.row)[1] == "dead_lettered"
 
@@ -130,7 +160,7 @@ class TaskMessage:
     @property
     def may_have_been_delivered(self) -> bool:
         # A leader that crashes takes its newest trace events with it.
-        return bool(self.delivery_times or self.row.get("redelivered")) or self.broker_state != "ready"
+        return bool(self.delivery_times or self.row.get("redelivered")) or not self.awaits_delivery
 
     def was_redelivered_after(self, at: float | None) -> bool:
         """Return whether a delivery other than the first one followed the Unix time ``at``, if that is known."""
@@ -150,6 +180,10 @@ class TaskMessage:
             return digest == self.digest
         shadow = self.row["headers"].get("shadow")
         return name in ("", self.task.name, clean_name(shadow if isinstance(shadow, str) else None))
+
+
+def _to_unix_time(time: datetime) -> float:
+    return (time if time.tzinfo else time.replace(tzinfo=UTC)).timestamp()
 
 
 def find_by_task_id(

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from datetime import UTC, datetime
 from typing import Final, Literal, NamedTuple, get_args
 
 from brokers.adapters.interfaces.retained import UNREPORTED_OUTCOME
@@ -33,7 +32,7 @@ AttemptState = TaskState | Literal["retried", "replaced"]
 Reason = (
     RunReason
     | Literal["not_followed", "behind", "no_events", "not_reported", "no_successor"]
-    | Literal["may_have_ended", "delay_hidden", "delay_left"]
+    | Literal["may_have_ended", "delay_hidden", "delay_left", "canceled"]
 )
 """Explains a state. See also ``RunReason``.
 
@@ -45,6 +44,7 @@ Reason = (
 - ``may_have_ended``: a task of its worker has ended without an event, and it may be this one.
 - ``delay_hidden``: like ``no_successor``, and the next attempt may be in a delay queue that cannot be read.
 - ``delay_left``: it has left a delay queue, and no readable queue has it.
+- ``canceled``: its queue has revoked it, and no worker has discarded its message yet.
 """
 Resolution = Literal["open", "retried", "dismissed"]
 
@@ -195,11 +195,13 @@ def describe_attempt(
     broker_state = message.broker_state
     if broker_state in _STATES_BY_BROKER:
         return replace(attempt, state=_STATES_BY_BROKER[broker_state], reason="by_broker")
+    if message.is_canceled and holder is None:
+        return replace(attempt, state="revoked", reason="canceled")
     attempt = replace(attempt, worker=holder.worker if holder else "")
     is_acked = broker_state in ("acked", "unknown")
     if is_acked and (holder is not None or observation.is_pending(message.row.get("settled_at"))):
         return replace(attempt, state="running")  # Celery acknowledges a message when it starts the task.
-    if not is_acked and _is_due_later(message, observation.now):
+    if not is_acked and message.is_due_after(observation.now):
         return replace(attempt, state="scheduled")
     changed_at = max(message.delivery_times or [message.published_at])
     if broker_state == "ready" or (
@@ -239,7 +241,7 @@ def trace_delays(messages: Iterable[TaskMessage]) -> dict[Place, list[Place]]:
 
 def _is_requeued(message: TaskMessage, last: Outcome) -> bool:
     """Return whether a message that is still in its queue will run again, instead of awaiting a late ack."""
-    return message.broker_state == "ready" or message.was_redelivered_after(last.started_at)
+    return message.awaits_delivery or message.was_redelivered_after(last.started_at)
 
 
 def _find_holder(message: TaskMessage, last: Outcome | None, open_runs: Iterable[OpenRun]) -> OpenRun | None:
@@ -256,13 +258,6 @@ def _find_holder(message: TaskMessage, last: Outcome | None, open_runs: Iterable
         and (last is None or holder.run.key > last.run)
     ]
     return max(matches, key=lambda holder: holder.run.is_running, default=None)
-
-
-def _is_due_later(message: TaskMessage, now: float) -> bool:
-    eta = message.task.eta
-    return eta is not None and (eta if eta.tzinfo else eta.replace(tzinfo=UTC)) > datetime.fromtimestamp(
-        now, UTC
-    )
 
 
 def group_attempts(attempts: Iterable[Attempt]) -> list[Task]:

@@ -15,6 +15,7 @@ from brokers.features.celery_tasks.outcomes import MAX_OUTCOME_BYTES, Outcome, d
 from tests.console.celery_tasks.scenario import JSON, WORKER, Scenario
 
 OTHER = "celery@two"
+FUTURE = "2999-01-01T00:00:00+00:00"
 
 
 @pytest.fixture(params=[True, False], ids=["embedded", "rabbitmq"])
@@ -61,6 +62,29 @@ def test_a_worker_discards_a_task_without_announcing_it(
 ) -> None:
     scenario.change(scenario.publish("a"), "acked")
     scenario.emit("task-revoked", uuid="a", expired=expired)
+    assert scenario.describe() == [expected]
+
+
+def test_the_queue_decides_whether_a_held_task_is_scheduled() -> None:
+    scenario = Scenario()
+    row = scenario.publish("a", eta=FUTURE)
+    scenario.change(row, "scheduled")
+    assert scenario.describe() == ["scheduled"]
+    scenario.change(row, "ready")
+    row["due"] = 1.0
+    assert scenario.describe() == ["waiting"]
+    row["is_revoked"] = True
+    assert scenario.describe() == ["revoked canceled"]
+
+
+@pytest.mark.parametrize(
+    ("expires", "expected"),
+    [(None, "revoked"), (FUTURE, "revoked"), ("2020-01-01T00:00:00+00:00", "expired")],
+)
+def test_a_task_that_its_queue_has_canceled_has_not_expired(expires: str | None, expected: str) -> None:
+    scenario = Scenario()
+    scenario.change(scenario.publish("a", eta=FUTURE, expires=expires), "acked")
+    scenario.emit("task-revoked", uuid="a", expired=True)
     assert scenario.describe() == [expected]
 
 

@@ -15,6 +15,7 @@ from pydantic import Field
 
 from brokers import models
 from brokers.adapters.amqp.client import AmqpClient
+from brokers.adapters.control.traffic_control import CELERY_DUE_HEADER
 from brokers.adapters.interfaces.browser import MessageSelection
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.domain.console_queues import TASK_EVENT_STREAM, is_console_queue
@@ -35,6 +36,7 @@ from brokers.features.celery_tasks.workers import list_worker_connections
 from brokers.framework.operations.base import Plan, PreconditionFailed, Report
 from brokers.framework.operations.filters import message_filters
 from brokers.framework.operations.parameters import Internal
+from brokers.framework.operations.readback import METADATA_TIMEOUT_S
 from brokers.framework.operations.results import Result
 from brokers.framework.operations.selection import (
     MessageOperation,
@@ -86,17 +88,19 @@ class RevokeTasks(MessageOperation[RevokeTasksParameters, RevokeTasksResult]):
     parameter_model = RevokeTasksParameters
     result_model = RevokeTasksResult
     can_be_partial = True
+    verify_timeout_s = METADATA_TIMEOUT_S
 
     def _build_plan(
         self, row: models.Cluster, cluster: Cluster, params: RevokeTasksParameters
     ) -> Plan[RevokeTasksParameters]:
         connections = list_worker_connections(cluster, params.vhost)
-        if not (workers := sorted({connection.worker for connection in connections} - {""})):
-            raise PreconditionFailed(
-                _(
-                    "No worker with remote control is connected, so none would learn of it. Start a worker first."
-                )
-            )
+        workers = sorted({connection.worker for connection in connections} - {""})
+        no_workers = PreconditionFailed(
+            _("No worker with remote control is connected, so none would learn of it. Start a worker first.")
+        )
+        stores_revocations = _stores_revocations(cluster, params)
+        if not (workers or stores_revocations):
+            raise no_workers
         # A list of tasks has the positions of a history, which differ from those of the queue on RabbitMQ.
         needs_history = params.positions is not None or bool(params.ids) or cluster.histories() is not None
         bound = bind_selection(row, cluster, params.replace(history=params.history or needs_history))
@@ -105,6 +109,10 @@ class RevokeTasks(MessageOperation[RevokeTasksParameters, RevokeTasksResult]):
         task_ids = {message.task_id for message, _state in states}
         if not task_ids:
             raise PreconditionFailed(_("None of the selected tasks is waiting, scheduled or running."))
+        held_ids = {message.task_id for message, _state in states if stores_revocations and _is_held(message)}
+        other_ids = task_ids - held_ids
+        if other_ids and not workers:
+            raise no_workers
         _refuse_foreign_ids(row, cluster, params.vhost, queues, task_ids)
         chosen = MessageSelection(
             history=True,
@@ -114,16 +122,13 @@ class RevokeTasks(MessageOperation[RevokeTasksParameters, RevokeTasksResult]):
         )
         resolved = bound.with_selection(chosen).replace(count=len(states), workers=workers)
         lines = (
-            format_plural(
-                "The connected workers will be told to discard %(count)s task.",
-                "The connected workers will be told to discard %(count)s tasks.",
-                len(task_ids),
-            ),
+            *_describe_revocations(len(held_ids), len(other_ids)),
             _("This applies to every task with the same ID. Its message stays until a worker receives it."),
             _("The later steps of a revoked task's chain or chord do not run."),
         )
-        warnings = list(_describe_limits(params, sum(state == "running" for _message, state in states)))
-        if any(params.name in connection.queues and not connection.worker for connection in connections):
+        running_count = sum(state == "running" for _message, state in states)
+        warnings = list(_describe_limits(params, running_count, depends_on_workers=bool(other_ids)))
+        if other_ids and any(params.name in item.queues and not item.worker for item in connections):
             warnings.append(_("A worker of this queue has no remote control, and will still run the tasks."))
         return Plan(
             lines,
@@ -141,7 +146,11 @@ class RevokeTasks(MessageOperation[RevokeTasksParameters, RevokeTasksResult]):
         task_ids = sorted({message.task_id for message in _read_tasks(cluster, params)})
         batches = [task_ids[start : start + BATCH_SIZE] for start in range(0, len(task_ids), BATCH_SIZE)]
         with closing(cluster.connector(vhost=params.vhost, connection_name="mqconsole revoke")()) as client:
-            _broadcast(client, batches, terminate=params.terminate)
+            if (
+                not params.workers
+            ):  # The workers declare it, and it does not survive a restart of the cluster.
+                client.declare_exchange(CONTROL_EXCHANGE, "fanout", {}, is_durable=False)
+            _broadcast(client, batches, terminate=params.terminate, needs_workers=bool(params.workers))
             confirmed_by = _await_replies(client, params.workers, len(batches))
         return RevokeTasksResult(revoked=len(task_ids), confirmed_by=confirmed_by)
 
@@ -150,6 +159,12 @@ class RevokeTasks(MessageOperation[RevokeTasksParameters, RevokeTasksResult]):
     ) -> Iterable[str]:
         if not result.revoked:
             yield _("None of the selected messages are in the queue anymore.")
+        if _stores_revocations(cluster, params) and any(
+            _is_held(message) and not message.is_canceled for message in _read_tasks(cluster, params)
+        ):
+            yield _(
+                "The queue has not canceled all of the tasks yet. Check their states, or revoke them again."
+            )
         if silent := sorted(set(params.workers) - set(result.confirmed_by)):
             yield _(
                 "These workers have not confirmed it, and may still run the tasks: %(workers).500s. They may be "
@@ -181,6 +196,30 @@ def find_revocation(row: models.Cluster, vhost: str, task: Task) -> models.Opera
         if params.vhost == vhost and not positions.isdisjoint(params.positions or ()):
             return operation
     return None
+
+
+def _stores_revocations(cluster: Cluster, params: RevokeTasksParameters) -> bool:
+    return cluster.queue(params.vhost, params.name).due_header == CELERY_DUE_HEADER
+
+
+def _is_held(message: TaskMessage) -> bool:
+    """Return whether the queue has withheld the task, and can still cancel it."""
+    return message.awaits_delivery and "due" in message.row
+
+
+def _describe_revocations(held_count: int, other_count: int) -> Iterator[str]:
+    if held_count:
+        yield format_plural(
+            "The queue will cancel %(count)s scheduled task permanently, even if no worker is running.",
+            "The queue will cancel %(count)s scheduled tasks permanently, even if no worker is running.",
+            held_count,
+        )
+    if other_count:
+        yield format_plural(
+            "The connected workers will be told to discard %(count)s task.",
+            "The connected workers will be told to discard %(count)s tasks.",
+            other_count,
+        )
 
 
 def _read_tasks(cluster: Cluster, params: RevokeTasksParameters) -> list[TaskMessage]:
@@ -243,11 +282,14 @@ def _refuse_foreign_ids(
             raise unproven from error
 
 
-def _describe_limits(params: RevokeTasksParameters, running_count: int) -> Iterator[str]:
-    yield _(
-        "Workers remember revoked IDs only in memory, by default 50,000 for 3 hours. A task still runs if it is "
-        "due later, or if all workers restart without --statedb."
-    )
+def _describe_limits(
+    params: RevokeTasksParameters, running_count: int, *, depends_on_workers: bool
+) -> Iterator[str]:
+    if depends_on_workers:
+        yield _(
+            "Workers remember revoked IDs only in memory, by default 50,000 for 3 hours. A task still runs if it "
+            "is due later, or if all workers restart without --statedb."
+        )
     if params.terminate:
         yield _(
             "Terminating interrupts a task at any point, and can hit the next task of its process instead."
@@ -261,7 +303,9 @@ def _describe_limits(params: RevokeTasksParameters, running_count: int) -> Itera
         )
 
 
-def _broadcast(client: AmqpClient, batches: Iterable[list[str]], *, terminate: bool) -> None:
+def _broadcast(
+    client: AmqpClient, batches: Iterable[list[str]], *, terminate: bool, needs_workers: bool
+) -> None:
     """Send the commands, and start consuming their replies. Raises ``ClusterError``."""
     reply_queue = f"mqconsole-{secrets.token_hex(8)}.{REPLY_EXCHANGE}"
     client.declare_exchange(REPLY_EXCHANGE, "direct", {}, is_durable=False)
@@ -278,7 +322,9 @@ def _broadcast(client: AmqpClient, batches: Iterable[list[str]], *, terminate: b
             "ticket": secrets.token_hex(8),
         }
         client.publish_json(CONTROL_EXCHANGE, "", command, {"clock": 0, "expires": 0})
-    if set(client.wait_for_confirms().values()) - {"confirmed"}:
+    # The broker reads a revocation even if no worker's queue receives it.
+    accepted = {"confirmed"} if needs_workers else {"confirmed", "unroutable"}
+    if set(client.wait_for_confirms().values()) - accepted:
         raise TemporarilyUnavailable(_("The command has not reached all workers. Revoke the tasks again."))
 
 

@@ -129,7 +129,7 @@ def _choose_poll_trigger(task: Task, workflow: Workflow | None) -> str:
     """Return when htmx refreshes the page, or "" if nothing is expected to change."""
     if not (
         task.state in OPEN_STATES
-        or task.reason in ("behind", "may_have_ended")
+        or task.reason in ("behind", "may_have_ended", "canceled")
         or (workflow and workflow.is_open)
     ):
         return ""

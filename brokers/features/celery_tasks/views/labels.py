@@ -56,6 +56,7 @@ REASON_TEXTS: Final[Mapping[Reason, Label]] = {
     "delay_left": gettext_lazy(
         "It has left its delay queue, and was not found in a queue that you may read."
     ),
+    "canceled": gettext_lazy("Its queue has canceled it. The next worker will discard it."),
     "by_broker": gettext_lazy("This follows from the reason why the message left its queue."),
 }
 
