@@ -56,7 +56,7 @@ from brokers.framework.permissions.authorization import Access
 from brokers.text import plurals
 from brokers.text.formatting import size
 from brokers.text.naming import queue_name
-from brokers.text.translatable import format_plural, gettext_lazy, gettext_noop, ngettext
+from brokers.text.translatable import format_plural, gettext_lazy, gettext_noop, join_texts, ngettext
 from brokers.text.translatable import gettext as _
 
 
@@ -166,7 +166,7 @@ class Purge(BulkOperation[QueuesParameters]):
         scheduled_lines = list(_describe_unpurged(queues))
         if not ready:
             reason = next(unknown_count_warnings(queues), _("There are no ready messages to purge."))
-            raise PreconditionFailed(" ".join([reason, *scheduled_lines]) if scheduled_lines else reason)
+            raise PreconditionFailed(join_texts(" ", [reason, *scheduled_lines]))
         lines = [
             format_plural(
                 "%(count)s ready message (%(size)s) in %(queues)s will be discarded, along with any that "

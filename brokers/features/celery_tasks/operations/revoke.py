@@ -146,9 +146,8 @@ class RevokeTasks(MessageOperation[RevokeTasksParameters, RevokeTasksResult]):
         task_ids = sorted({message.task_id for message in _read_tasks(cluster, params)})
         batches = [task_ids[start : start + BATCH_SIZE] for start in range(0, len(task_ids), BATCH_SIZE)]
         with closing(cluster.connector(vhost=params.vhost, connection_name="mqconsole revoke")()) as client:
-            if (
-                not params.workers
-            ):  # The workers declare it, and it does not survive a restart of the cluster.
+            if not params.workers:
+                # The workers declare it, and it may not have survived a restart of the cluster.
                 client.declare_exchange(CONTROL_EXCHANGE, "fanout", {}, is_durable=False)
             _broadcast(client, batches, terminate=params.terminate, needs_workers=bool(params.workers))
             confirmed_by = _await_replies(client, params.workers, len(batches))
