@@ -6,7 +6,7 @@ import json
 import os
 import pickle
 from dataclasses import replace
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta, timezone
 from decimal import Decimal
 
 import msgspec
@@ -103,6 +103,10 @@ DUE_MS = int(datetime(2027, 3, 1, 8, tzinfo=UTC).timestamp()) * 1000
         ("2027-03-01T09:00:00+01:00", DUE_MS),
         ("2027-03-01T08:00:00Z", DUE_MS),
         ("2027-03-01T08:00:00", DUE_MS),
+        ("2027-03-01 03:00-05", DUE_MS),
+        ("20270301T133000+0530", DUE_MS),
+        ("2027-03-01", DUE_MS - 8 * HOUR_MS),
+        ("2027-02-30T08:00:00", 0),
         ("2027-03-01T08:00:00.000001+00:00", DUE_MS + 1),
         (Timestamp(DUE_MS // 1000), DUE_MS),
         (DUE_MS, DUE_MS),
@@ -119,6 +123,16 @@ DUE_MS = int(datetime(2027, 3, 1, 8, tzinfo=UTC).timestamp()) * 1000
 )
 def test_due_time_of_a_header_value(value: object, expected: int) -> None:
     assert parse_due_time(value) == expected
+
+
+@given(
+    st.datetimes(datetime(1971, 1, 1), datetime(9998, 1, 1)),
+    st.integers(-23 * 60, 23 * 60),
+)
+def test_an_iso_8601_text_has_the_time_that_python_gives_it(time: datetime, offset_minutes: int) -> None:
+    time = time.replace(tzinfo=timezone(timedelta(minutes=offset_minutes)))
+    microseconds = (time - datetime.fromtimestamp(0, UTC)) // timedelta(microseconds=1)
+    assert parse_due_time(time.isoformat()) == -(-microseconds // 1000)
 
 
 def test_a_void_value_elsewhere_does_not_hide_the_header() -> None:

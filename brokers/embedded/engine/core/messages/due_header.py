@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from datetime import UTC, datetime, timedelta
+import re
+from calendar import monthrange, timegm
 from decimal import Decimal
 from math import ceil
 from typing import Final
@@ -13,8 +14,18 @@ from brokers.embedded.engine.core.amqp.table import Timestamp, short_string
 MAX_DUE_MS: Final = 253_402_300_800_000
 """The end of the year 9999. A larger number is in another unit than milliseconds, and is invalid."""
 MAX_TEXT_CHARS: Final = 64
-_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
-_MILLISECOND: Final = timedelta(milliseconds=1)
+_ISO_8601: Final = re.compile(
+    r"""
+    (?P<year>[1-9]\d{3}) -? (?P<month>0[1-9]|1[0-2]) -? (?P<day>0[1-9]|[12]\d|3[01])
+    (?:
+        [T\ ] (?P<hour>[01]\d|2[0-3]) (?: :? (?P<minute>[0-5]\d) (?: :? (?P<second>[0-5]\d) )? )?
+        (?(second) (?: [.,] (?P<fraction>\d+) )? )
+        (?: Z | (?P<sign>[+-]) (?P<offset_hour>[01]\d|2[0-3]) (?: :? (?P<offset_minute>[0-5]\d) )? )?
+    )?
+    """,
+    re.ASCII | re.IGNORECASE | re.VERBOSE,
+)
+"""A calendar date with an optional time. The core must not import ``datetime``, which can read the clock."""
 _VOID_TAG: Final = b"V"
 
 
@@ -38,13 +49,16 @@ def _parse_text(text: str) -> int:
         return 0
     if text.isascii() and text.isdigit():
         return int(text)
-    try:
-        parsed = datetime.fromisoformat(text)
-    except ValueError:
+    if (match := _ISO_8601.fullmatch(text)) is None:
         return 0
-    if parsed.tzinfo is None:
-        parsed = parsed.replace(tzinfo=UTC)
-    return -((_EPOCH - parsed) // _MILLISECOND)
+    year, month, day, *time = (
+        int(part or 0) for part in match.group("year", "month", "day", "hour", "minute", "second")
+    )
+    if day > monthrange(year, month)[1]:
+        return 0
+    offset_s = 3600 * int(match["offset_hour"] or 0) + 60 * int(match["offset_minute"] or 0)
+    seconds = timegm((year, month, day, *time)) + (offset_s if match["sign"] == "-" else -offset_s)
+    return 1000 * seconds + ceil(1000 * Decimal(f"0.{match['fraction'] or 0}"))
 
 
 class DueHeader:
