@@ -14,8 +14,10 @@ from brokers.embedded.engine.core.messages.blocks import (
     decode_entries,
     encode_entry,
 )
+from brokers.embedded.engine.core.queue.due_times import DueTimes, ScheduleChange, apply_change
 from brokers.embedded.engine.core.queue.entries import (
     MOVE,
+    SCHEDULE,
     EntryMessages,
     extend_checksum,
     message_prefix,
@@ -33,12 +35,16 @@ __all__ = [
     "KIND_NOOP",
     "MAX_UNSAVED_MESSAGES",
     "MOVE",
+    "SCHEDULE",
     "BlockReader",
+    "DueTimes",
     "Entry",
     "EntryMessages",
     "IntervalSet",
     "MessageBlock",
     "QueueState",
+    "ScheduleChange",
+    "apply_change",
     "count_positions",
     "decode_entries",
     "encode_entry",

@@ -12,7 +12,19 @@ from typing import Any
 from brokers.backup_storage.archive.base_snapshots import BaseSnapshotReader
 from brokers.backup_storage.archive.manifest import Frame
 from brokers.backup_storage.errors import BackupError
-from brokers.domain.entries import Entry, EntryMessages, MessageBlock, QueueState, export_pause
+from brokers.domain.entries import (
+    KIND_DATA,
+    SCHEDULE,
+    DueTimes,
+    Entry,
+    EntryMessages,
+    IntervalSet,
+    MessageBlock,
+    QueueState,
+    ScheduleChange,
+    apply_change,
+    export_pause,
+)
 
 FrameReader = Callable[[str, Frame], Iterator[Entry]]
 """Reads one compressed batch of log entries (a frame) from the file with the given path."""
@@ -78,6 +90,8 @@ class RecoveredQueue:
         self._base = base
         self._frames = frames
         self._gate = state.gate
+        # A copy, because the state forgets that a task was canceled when a later entry settles it.
+        self._due_times = None if state.due_times is None else DueTimes.load(state.due_times.dump())
         self._runs: list[tuple[int, int]] = []
         self.messages = 0
         self.bytes = 0
@@ -91,12 +105,28 @@ class RecoveredQueue:
         self.messages += sum(end - start for start, end in runs)
         self.bytes += body_bytes
 
+    def apply_schedule_change(self, entry: Entry) -> None:
+        """Apply ``entry`` if it changes the scheduled messages, for example by canceling a task."""
+        if entry.kind == KIND_DATA and entry.payload[0] == SCHEDULE:
+            change = ScheduleChange.decode(entry.payload)
+            self._due_times = apply_change(self._due_times, change, IntervalSet(), self._state.next_position)
+
     def pause(self, arguments: Mapping[str, Any]) -> dict[str, Any] | None:
         """Return the ``pause_queue`` parameters that restore the paused or resumed state, or None if not needed."""
         return export_pause(self._gate, arguments)
 
     def blocks(self) -> Iterator[MessageBlock]:
         """Yield the unsettled messages in order, at their original positions. Raises BackupError."""
+        for block in self._read_blocks():
+            if self._due_times is None:
+                yield block
+            else:
+                ends, data = self._due_times.edit_headers(
+                    block.first, list(block.ends), block.data, block.stamp
+                )
+                yield block._replace(ends=ends, data=bytes(data))
+
+    def _read_blocks(self) -> Iterator[MessageBlock]:
         state = self._state
         base_cursor = _BaseSnapshotCursor(self._base.messages() if self._base is not None else iter(()))
         entry_cursor = _EntryCursor(self._read_frame, iter(self._frames))

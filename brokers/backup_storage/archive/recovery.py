@@ -224,6 +224,8 @@ class ArchiveReader:
                         _apply_entry(state, entry)
                         if recovered is not None and state.next_position > first:
                             recovered.add_messages(first, state.bytes - body_bytes)
+                        if recovered is not None:
+                            recovered.apply_schedule_change(entry)
                         state.checksum = extend_checksum(state.checksum, entry)
                 if state.checksum != frame.checksum:
                     raise ValueError(f"entry {frame.last} belongs to another history than the base snapshot")

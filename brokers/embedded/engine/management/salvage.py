@@ -239,7 +239,7 @@ class SalvageApi(ManagementApi):
         read = lru_cache(1)(
             lambda index: EntryMessages(replication.log.read(group, index, index, 0)[0].payload)
         )
-        payloads = salvage.republish(plan.pieces, read)
+        payloads = salvage.republish(plan.pieces, read, plan.due_times)
 
         def next_batch() -> list[Entry]:
             batch = []

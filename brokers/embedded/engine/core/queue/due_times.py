@@ -8,14 +8,22 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from enum import IntEnum
+from functools import partial
 from itertools import islice
 from typing import ClassVar, Final
 
 import msgspec
 from msgspec import Struct
 
-from brokers.embedded.engine.core.messages.revocations import MAX_REVOCATIONS, REVOCATION_TTL_MS
-from brokers.embedded.engine.core.queue.entries import SCHEDULE
+from brokers.embedded.engine.core.messages.dead_lettering import rewrite_header
+from brokers.embedded.engine.core.messages.revocations import (
+    CELERY_DUE_HEADER,
+    MAX_REVOCATIONS,
+    REVOCATION_TTL_MS,
+    mark_revoked,
+    read_task_keys,
+)
+from brokers.embedded.engine.core.queue.entries import SCHEDULE, map_headers
 from brokers.embedded.engine.core.queue.intervals import RUN_BYTES, IntervalSet
 from brokers.embedded.engine.core.queue.schedule import Schedule
 
@@ -130,6 +138,47 @@ class DueTimes:
         """Return whether a task with these revocation keys, which arrived at that time (ms), is revoked."""
         revoked_at = max((self.revocations[key] for key in keys if key in self.revocations), default=None)
         return revoked_at is not None and arrived_at < revoked_at + REVOCATION_TTL_MS
+
+    def read_task_keys(self, header: bytes) -> list[int]:
+        return read_task_keys(header) if self.header == CELERY_DUE_HEADER else []
+
+    def edit_headers(
+        self,
+        first: int,
+        ends: list[int],
+        data: bytes | memoryview,
+        arrived_at: int,
+        *,
+        has_due_time: bool = False,
+    ) -> tuple[list[int], bytes | memoryview]:
+        """Return the messages from position ``first`` on as a consumer or a copy must get them. See ``Release``.
+
+        ``has_due_time`` is true for scheduled messages whose rows may not be in ``table`` yet.
+        """
+        end = first + len(ends)
+        # A task can be delivered or copied before the search has reached it.
+        may_be_revoked = bool(self.revocations) and (
+            has_due_time or self.table.find_rows(first, end) is not None
+        )
+        is_marked = any(any(marks.runs(first, end)) for marks in (self.revoked, self.run_now) if marks)
+        if not (may_be_revoked or is_marked):
+            return ends, data
+        return map_headers(first, ends, data, partial(self._edit_header, arrived_at, has_due_time))
+
+    def _edit_header(self, arrived_at: int, has_due_time: bool, position: int, header: bytes) -> bytes:
+        if position in self.revoked:
+            return mark_revoked(header)
+        is_scheduled = has_due_time or self.table.get_row(position) is not None
+        if is_scheduled and self.is_revoked(self.read_task_keys(header), arrived_at):
+            return mark_revoked(header)
+        if position in self.run_now:
+            return rewrite_header(header, {}, frozenset({self.header}))
+        return header
+
+    def summarize(self) -> list[object]:
+        """Return values that each ``SCHEDULE`` entry changes. See ``QueueState.digest``."""
+        counts = [self.revocation_count, self.searched_count, self.run_now.size, self.revoked.size]
+        return [self.header, self.examined_end, *counts]
 
     def apply(self, change: ScheduleChange, settled: IntervalSet) -> None:
         """Apply an entry with the same header."""

@@ -13,6 +13,7 @@ from typing import NamedTuple
 from brokers.embedded.engine.core.amqp.properties import BasicProperties, encode_header
 from brokers.embedded.engine.core.queue import entries
 from brokers.embedded.engine.core.queue.deduplication import DeduplicationCache
+from brokers.embedded.engine.core.queue.due_times import DueTimes
 from brokers.embedded.engine.core.queue.entries import EntryMessages, Run
 from brokers.embedded.engine.core.queue.intervals import IntervalSet
 from brokers.embedded.engine.core.queue.state import QueueState
@@ -67,6 +68,8 @@ class EntrySlice(NamedTuple):
     entry: int
     first: int
     end: int
+    position: int | None = None
+    """The first message's position in the queue, if that is known."""
 
 
 @dataclass(slots=True)
@@ -80,6 +83,7 @@ class SalvagePlan:
     """False if the state could not be computed to the end. Later messages are then salvaged even if settled."""
     keys: DeduplicationCache = field(default_factory=DeduplicationCache)
     """The keys that keep a repeated MQTT will or QoS 2 message from being stored again."""
+    due_times: DueTimes | None = None
 
 
 def plan_salvage(
@@ -124,6 +128,7 @@ def plan_salvage(
     if state is not None:
         _add_unsettled(plan, state, read)
         _add_unique_keys(plan, state, placeholder)
+        plan.due_times = state.due_times
     plan.pieces += [piece for piece in tail if piece.end]
     return plan
 
@@ -139,7 +144,7 @@ def _add_unsettled(plan: SalvagePlan, state: QueueState, read: Callable[[int], E
             entry, base, size = max(locations, key=lambda location: is_intact[location.entry])
             stop = min(end, base + size)
             if is_intact[entry]:
-                plan.pieces.append(EntrySlice(entry, position - base, stop - base))
+                plan.pieces.append(EntrySlice(entry, position - base, stop - base, position))
             else:
                 plan.lost[entry] = [*(plan.lost.get(entry) or ()), (position, stop)]
             position = stop
@@ -168,11 +173,18 @@ def set_start_position(state: QueueState, position: int) -> None:
     state.settled = IntervalSet(position)
 
 
-def republish(pieces: Iterable[EntrySlice], read: Callable[[int], EntryMessages]) -> Iterator[bytes]:
-    """Yield a publish entry for each slice of salvaged messages. They keep their publish time and expiry."""
-    for serial, (entry, first, end) in enumerate(pieces, 1):
+def republish(
+    pieces: Iterable[EntrySlice], read: Callable[[int], EntryMessages], due_times: DueTimes | None = None
+) -> Iterator[bytes]:
+    """Yield a publish entry for each slice of salvaged messages. They keep their publish time and expiry.
+
+    The marks in ``due_times`` refer to the old positions, so they are applied to the headers.
+    """
+    for serial, (entry, first, end, position) in enumerate(pieces, 1):
         messages = read(entry)
         ends, data = messages.view(first, end)
+        if due_times is not None and position is not None:
+            ends, data = due_times.edit_headers(position, ends, data, messages.stamp)
         body_bytes = sum(messages.body_sizes(first, end))
         batch = entries.encode_batch(_SALVAGE_ORIGIN, serial, ends, [data], messages.flags, body_bytes)
         yield entries.encode_publish(messages.stamp, batch)

@@ -465,6 +465,8 @@ class QueueState:
         """
         sizes = [sum(self.counts.values()), len(self.retries), len(self.dying), len(self.deferred)]
         parts = [self.term_starts[-1:], self.next_position, self.settled.floor, sizes, self.gate, self.jumps]
+        if self.due_times is not None:
+            parts.append(self.due_times.summarize())
         return sha256(json.dumps(parts).encode() + self.settled.to_ints().tobytes()).hexdigest()
 
     def _publish(self, index: int, payload: bytes) -> Enqueued | OutOfOrder:

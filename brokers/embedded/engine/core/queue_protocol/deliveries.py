@@ -24,7 +24,6 @@ from brokers.embedded.engine.core.queue_protocol.expiry_and_limits import NEVER,
 from brokers.embedded.engine.core.queue_protocol.outbox import Outbox, PendingRequests
 from brokers.embedded.engine.core.queue_protocol.publishes import Publishes
 from brokers.embedded.engine.core.queue_protocol.recorder import Recorder
-from brokers.embedded.engine.core.queue_protocol.scheduling import Scheduling
 from brokers.embedded.engine.core.queue_protocol.stream import StreamReaders
 
 WATERMARK_STEP_RANGE: Final = 16, 65_536
@@ -63,7 +62,6 @@ class Deliveries:
         publishes: Publishes,
         attachments: Attachments,
         gate: Gate,
-        scheduling: Scheduling | None,
         now: int,
     ) -> None:
         self._group = group
@@ -78,7 +76,6 @@ class Deliveries:
         self._publishes = publishes
         self._attachments = attachments
         self._gate = gate
-        self._scheduling = scheduling
         self._serves_gets_first = True
         """True if ``basic.get`` is served before the consumers.
 
@@ -255,8 +252,8 @@ class Deliveries:
                 stop, due = self._dispatcher.scheduled.split(position, stop)
             messages = self._read(entry)
             ends, data = messages.view(position - base, stop - base)
-            if self._scheduling is not None:
-                ends, data = self._scheduling.edit_headers(
+            if self._state.due_times is not None:
+                ends, data = self._state.due_times.edit_headers(
                     position, ends, data, messages.stamp, has_due_time=due is not None
                 )
             self._limits.unready.record(position, messages.body_sizes(position - base, stop - base))

@@ -271,7 +271,6 @@ class QueueLeader:
             publishes,
             attachments,
             self.gate,
-            self.scheduling,
             now,
         )
         self.commands = QueueCommands(

@@ -7,11 +7,9 @@ leader reads the few messages beyond ``DueTimes.examined_end`` again. See decisi
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from functools import partial
 from typing import Final
 
 from brokers.embedded.engine.core.messages import revocations
-from brokers.embedded.engine.core.messages.dead_lettering import rewrite_header
 from brokers.embedded.engine.core.messages.due_header import MAX_DUE_MS, DueHeader
 from brokers.embedded.engine.core.queue.delivery import Dispatcher
 from brokers.embedded.engine.core.queue.due_times import (
@@ -21,7 +19,7 @@ from brokers.embedded.engine.core.queue.due_times import (
     ScheduleChange,
     get_task_hash,
 )
-from brokers.embedded.engine.core.queue.entries import EntryMessages, map_headers
+from brokers.embedded.engine.core.queue.entries import EntryMessages
 from brokers.embedded.engine.core.queue.schedule import NEVER
 from brokers.embedded.engine.core.queue.scheduled import ScheduledMessages
 
@@ -113,17 +111,13 @@ class Scheduling:
             due = due_header.read(header)
             if due <= messages.stamp:
                 continue
-            keys = self._read_task_keys(header)
+            keys = self._due_times.read_task_keys(header)
             row = DueTime(position, due, sizes[position - first], get_task_hash(keys[0]) if keys else 0)
             self._scheduled.unrecorded.add(position, due, (row.body_bytes, row.task_hash))
             self._change.added.append(row)
             self._dispatcher.withhold_until(position, due)
             if position in self._due_times.revoked or self._due_times.is_revoked(keys, messages.stamp):
                 self._change.releases.append((position, Release.REVOKED))
-
-    def _read_task_keys(self, header: bytes) -> list[int]:
-        is_celery = self._due_times.header == revocations.CELERY_DUE_HEADER
-        return revocations.read_task_keys(header) if is_celery else []
 
     def advance(self, now: int, on_released: Callable[[int, int], None]) -> bool:
         """Read unread headers, release due messages and search for revoked ones. Return whether work remains."""
@@ -213,33 +207,8 @@ class Scheduling:
         entry, base, _ = self._state.locate(position)
         messages = self._read(entry)
         [(_, header)] = messages.routes_and_headers(position - base + 1, position - base)
-        if self._due_times.is_revoked(self._read_task_keys(header), messages.stamp):
+        if self._due_times.is_revoked(self._due_times.read_task_keys(header), messages.stamp):
             self._change.releases.append((position, Release.REVOKED))
-
-    def edit_headers(
-        self, first: int, ends: list[int], data: bytes | memoryview, arrived_at: int, *, has_due_time: bool
-    ) -> tuple[list[int], bytes | memoryview]:
-        """Return the messages from position ``first`` on as a consumer must receive them. See ``Release``."""
-        due_times = self._due_times
-        end = first + len(ends)
-        # A task can become due before the search has reached it.
-        may_be_revoked = has_due_time and bool(due_times.revocations)
-        is_marked = any(
-            any(marks.runs(first, end)) for marks in (due_times.revoked, due_times.run_now) if marks
-        )
-        if not (may_be_revoked or is_marked):
-            return ends, data
-        return map_headers(
-            first, ends, data, partial(self._edit_header, arrived_at if has_due_time else NEVER)
-        )
-
-    def _edit_header(self, arrived_at: int, position: int, header: bytes) -> bytes:
-        due_times = self._due_times
-        if position in due_times.revoked or due_times.is_revoked(self._read_task_keys(header), arrived_at):
-            return revocations.mark_revoked(header)
-        if position in due_times.run_now:
-            return rewrite_header(header, {}, frozenset({due_times.header}))
-        return header
 
     # -- the log --------------------------------------------------------------------------------------
 
