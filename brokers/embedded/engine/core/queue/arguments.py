@@ -26,6 +26,8 @@ GROUP_HEADER = "x-group-header"
 DUE_HEADER = "x-due-header"
 DUE_HEADER_FORMAT = 19
 DUE_HEADER_CONFLICT = "a scheduled message would block its message group, or be overtaken by it"
+INCLUDE_SCHEDULED = "x-include-scheduled"
+"""Gives a consumer the scheduled messages before they are due, so that a shovel can move them."""
 EXACT_COUNT = "x-exact-count"
 """Makes a passive declaration of an unavailable queue fail instead of estimating. RabbitMQ ignores it."""
 
@@ -279,6 +281,7 @@ DEDUPLICATION_SETTINGS: Mapping[str, Validator] = {
 CONSUMER_ARGUMENTS: Mapping[str, Validator] = {
     "x-priority": _check_integer,
     "x-consumer-timeout": _check_non_negative,
+    INCLUDE_SCHEDULED: _check_boolean,
 }
 
 

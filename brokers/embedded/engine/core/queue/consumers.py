@@ -41,6 +41,8 @@ class ConsumerState:
     identity: bytes = b""
     address: bytes = b""
     """The name of the only recipient whose messages the consumer gets (see ``RecipientIndex``), or empty."""
+    includes_scheduled: bool = False
+    """True if the consumer also gets the scheduled messages, unchanged, while no message is ready."""
     receiver: tuple[int, bytes] = field(init=False)
     """The consumer's node ID and encoded identity, as recorded for message traces."""
     byte_credit: int = WINDOW_BYTES
@@ -77,6 +79,8 @@ class Consumers:
         self.exclusive_count = 0
         """The number of exclusive consumers."""
         self._members: OrderedDict[ConsumerState, None] = OrderedDict()
+        self.including_scheduled: dict[ConsumerState, None] = {}
+        """The consumers with ``includes_scheduled``."""
         self._is_sorted = True
         self._eligible: dict[int, OrderedDict[ConsumerState, None]] = {}
         """Consumers with credit, by priority, in round-robin order."""
@@ -111,6 +115,8 @@ class Consumers:
         if self._members and consumer.order < next(reversed(self._members)).order:
             self._is_sorted = False
         self._members[consumer] = None
+        if consumer.includes_scheduled:
+            self.including_scheduled[consumer] = None
         self._first = None
         if consumer.exclusive:
             self.exclusive_count += 1
@@ -121,6 +127,7 @@ class Consumers:
         if consumer in self._members:
             del self._members[consumer]
             self._resumed.pop(consumer, None)
+            self.including_scheduled.pop(consumer, None)
             self._first = None
             if consumer.exclusive:
                 self.exclusive_count -= 1
@@ -226,9 +233,22 @@ class Consumers:
             consumer = next(iter(eligible))
             if self.can_send_to(consumer.key[0]):
                 return consumer, len(eligible)
-            self._throttled[consumer] = None
-            self._set_effective_credit(consumer, 0)
+            self._throttle(consumer)
         return None
+
+    def next_for_scheduled(self) -> ConsumerState | None:
+        """Return a consumer that can take a scheduled message now, or None."""
+        for consumer in self.including_scheduled:
+            is_active = not self.is_single_active or consumer is self.first is self.active
+            if consumer.effective_credit and is_active:
+                if self.can_send_to(consumer.key[0]):
+                    return consumer
+                self._throttle(consumer)
+        return None
+
+    def _throttle(self, consumer: ConsumerState) -> None:
+        self._throttled[consumer] = None
+        self._set_effective_credit(consumer, 0)
 
     def resume(self) -> None:
         """Make throttled consumers eligible again after back pressure has eased."""

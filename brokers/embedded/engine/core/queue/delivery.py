@@ -133,6 +133,11 @@ class Dispatcher:
         return 0 if self.scheduled is None else self.scheduled.waiting.size
 
     @property
+    def offered_count(self) -> int:
+        """The number of ready messages, and of the scheduled ones if a consumer includes them."""
+        return self.ready + (self.scheduled_count if self.consumers.including_scheduled else 0)
+
+    @property
     def skipped(self) -> IntervalSet:
         """The settled and the scheduled messages. The gaps are the backlog."""
         return self._ready.skipped
@@ -194,6 +199,8 @@ class Dispatcher:
         if self.recipients is not None or (
             self.state.priorities is not None and not self.state.priorities.is_empty
         ):
+            return self.state.next_position
+        if self.consumers.including_scheduled and self.scheduled_count:
             return self.state.next_position
         next_run = self._ready.next(self.state.next_position)
         return max(self._ready.sent, next_run.first if next_run is not None else 0)
@@ -630,9 +637,23 @@ class Dispatcher:
                 )
             run = self.take(min(max(1, chunk), consumer.credit, budget))
             if run is None:
+                if self.consumers.including_scheduled and self.scheduled is not None:
+                    yield from self._assign_scheduled(self.scheduled, budget)
                 return
             budget -= run[1] - run[0]
             assignment = self._assign(consumer, run)
+            self.consumers.record_served(consumer)
+            yield assignment
+
+    def _assign_scheduled(self, scheduled: ScheduledMessages, budget: int) -> Iterator[Assignment]:
+        """Assign messages that are not due. They keep their due times, and are withheld again if they return."""
+        while budget > 0 and (consumer := self.consumers.next_for_scheduled()) is not None:
+            if (run := scheduled.find_first_run(self.state.watermark, min(budget, consumer.credit))) is None:
+                return
+            first, end = run
+            self._withdraw(first, end)
+            budget -= end - first
+            assignment = self._assign(consumer, (first, end, first < self._ready.redelivered_below))
             self.consumers.record_served(consumer)
             yield assignment
 

@@ -68,12 +68,25 @@ class ScheduledMessages:
     def find_early(self, first: int, end: int) -> list[tuple[int, int]]:
         """Return (position, due time) of the requeued messages in [first, end) that are not due yet."""
         early: list[tuple[int, int]] = []
-        if first < self.due_times.first_position:
-            for table in (self.due_times.table, self.unrecorded):
-                for rows in table.iterate(first, end):
-                    pairs = zip(rows.positions, rows.due_times, strict=True)
-                    early += [(position, due) for position, due in pairs if due > self.now]
+        for table in (self.due_times.table, self.unrecorded):
+            for rows in table.iterate(first, end):
+                pairs = zip(rows.positions, rows.due_times, strict=True)
+                early += [(position, due) for position, due in pairs if due > self.now]
         return early
+
+    def find_first_run(self, ceiling: int, limit: int) -> Run | None:
+        """Return up to ``limit`` consecutive waiting messages below position ``ceiling``, or None.
+
+        The run ends at a message whose cancellation or release is being committed.
+        """
+        if (rows := self.waiting.find_rows(0, ceiling)) is None:
+            return None
+        first = end = rows.positions[0]
+        for position, due in zip(rows.positions[:limit], rows.due_times, strict=False):
+            if position != end or due != self.get_due_time(position):
+                break
+            end += 1
+        return (first, end) if first < end else None
 
     def take_due(self, delivered_below: int) -> list[Run]:
         """Remove and return some of the messages that are due.

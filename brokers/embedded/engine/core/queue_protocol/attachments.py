@@ -105,6 +105,7 @@ class Attachments:
                 order=order,
                 identity=message.identity,
                 address=message.address,
+                includes_scheduled=message.includes_scheduled,
             )
             self._recorder.record(
                 MessageEvent.HELD, consumer.receiver, self._dispatcher.attach(consumer, message.outstanding)

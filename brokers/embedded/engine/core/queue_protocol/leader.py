@@ -581,9 +581,8 @@ class QueueLeader:
         waiting = (
             self._requests.gets or self._requests.commands or self.readers or self.limits.has_dead_letters
         )
-        return bool(waiting or self.attachments.attach_replies) or (
-            dispatcher.ready > 0 and dispatcher.has_demand()
-        )
+        ready = dispatcher.offered_count if dispatcher.consumers.including_scheduled else dispatcher.ready
+        return bool(waiting or self.attachments.attach_replies) or (ready > 0 and dispatcher.has_demand())
 
     @property
     def _is_auto_deleting(self) -> bool:
@@ -709,7 +708,7 @@ class QueueLeader:
         # The gate schedules its next attempt by the backlog and the demand that consumers and gets have left.
         if dispatcher.is_gated and can_deliver:
             self.gate.finish(
-                has_backlog=dispatcher.ready > 0,
+                has_backlog=dispatcher.offered_count > 0,
                 has_demand=dispatcher.has_demand() or bool(requests.gets),
                 delayed_count=len(dispatcher.parked),
                 blocked_count=self._count_blocked(),
@@ -762,7 +761,7 @@ class QueueLeader:
     def _serve_consumers(self, now: int) -> tuple[bool, bool]:
         """Deliver to consumers. Return whether work remains, and whether all deliverable messages are delivered."""
         dispatcher = self.dispatcher
-        ready = dispatcher.ready
+        ready = dispatcher.offered_count if dispatcher.consumers.including_scheduled else dispatcher.ready
         if dispatcher.groups is None and not ready:
             return False, True
         if dispatcher.has_demand() and self.deliveries.serve_consumers(ready, now):

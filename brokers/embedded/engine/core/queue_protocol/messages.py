@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Annotated
 
 from brokers.embedded.engine.core.formats import Since
 from brokers.embedded.engine.core.peer_messages import PeerMessage
+from brokers.embedded.engine.core.queue.arguments import DUE_HEADER_FORMAT
 from brokers.embedded.engine.core.queue.empty_check import EmptyCheck
 from brokers.embedded.engine.core.queue.entries import Run
 
@@ -116,6 +117,7 @@ class Attach(PeerMessage, frozen=True, tag=8):
             ``Held``.
         identity: The encoded ``recorder.ConsumerIdentity``.
         address: See ``ConsumerState.address``.
+        includes_scheduled: See ``ConsumerState.includes_scheduled``.
     """
 
     group: int
@@ -131,6 +133,7 @@ class Attach(PeerMessage, frozen=True, tag=8):
     outstanding: list[Run]
     identity: bytes = b""
     address: bytes = b""
+    includes_scheduled: Annotated[bool, Since(DUE_HEADER_FORMAT)] = False
 
 
 class Held(PeerMessage, frozen=True, tag=9):

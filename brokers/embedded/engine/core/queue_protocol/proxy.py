@@ -11,6 +11,7 @@ from collections.abc import Callable
 from operator import attrgetter
 from typing import Any
 
+from brokers.embedded.engine.cluster_format import NEWEST_FORMAT
 from brokers.embedded.engine.core.client import ClientConsumer
 from brokers.embedded.engine.core.histograms import Measurements
 from brokers.embedded.engine.core.queue.settings import DEFAULT_SETTINGS, QueueSettings
@@ -55,7 +56,9 @@ class QueueProxy:
         is_out_of_time: Callable[[], bool] = bool,
         schedule_acks: Callable[[QueueProxy], None] = lambda proxy: proxy.settlements.release_acks(),
         measurements: Measurements | None = None,
+        cluster_format: Callable[[], int] = lambda: NEWEST_FORMAT,
     ) -> None:
+        self.cluster_format = cluster_format
         self.group = group
         self.name = name
         self.leader: int | None = None

@@ -14,6 +14,7 @@ from brokers.embedded.engine.core.extensions import RECIPIENT, encode_recipient
 from brokers.embedded.engine.core.histograms import Histogram, RecentHistogram, count_values
 from brokers.embedded.engine.core.messages.table_values import string_argument
 from brokers.embedded.engine.core.queue import entries
+from brokers.embedded.engine.core.queue.arguments import DUE_HEADER_FORMAT, INCLUDE_SCHEDULED
 from brokers.embedded.engine.core.queue.consumers import WINDOW_BYTES
 from brokers.embedded.engine.core.queue.deduplication import ENCODED_HEADER, HeldKey
 from brokers.embedded.engine.core.queue.intervals import to_runs
@@ -131,6 +132,7 @@ class ProxyConsumers:
             credit = consumer.granted_credit
         proxied.drained = proxied.drained_bytes = 0
         outstanding = to_runs(sorted(held))
+        includes_scheduled = consumer.arguments.get(INCLUDE_SCHEDULED) is True
         attach = m.Attach(
             self._proxy.group,
             number,
@@ -145,6 +147,7 @@ class ProxyConsumers:
             outstanding[: m.MAX_RUNS],
             self._encode_identity(consumer),
             encode_recipient(consumer.arguments.get(RECIPIENT)),
+            includes_scheduled and self._proxy.cluster_format() >= DUE_HEADER_FORMAT,
         )
         self._proxy.send(leader, attach)
         for start in range(m.MAX_RUNS, len(outstanding), m.MAX_RUNS):

@@ -176,6 +176,7 @@ class Queues(QueueRegistry):
                 is_out_of_time=self._is_delivery_time_over,
                 schedule_acks=self._proxies_with_delayed_acks.append,
                 measurements=self.measurements,
+                cluster_format=lambda: self._peers.format,
             )
             self.proxies[info.group] = proxy
             proxy.publishes.is_durable = info.home is None
