@@ -121,6 +121,11 @@ class Queue(rows.Queue):
         return self._count(self.ready, is_exact=self.exact_counts == "ready")
 
     @property
+    def backlog_count(self) -> Count:
+        """The messages that a consumer has yet to receive: the ready and the scheduled ones."""
+        return self.ready_count + self._count(self.scheduled) if self.scheduled else self.ready_count
+
+    @property
     def unacked_count(self) -> Count:
         return self._count(self.unacked)
 
@@ -129,7 +134,7 @@ class Queue(rows.Queue):
         """The messages that wait for a retry or a dead-letter target, so that no consumer can take them."""
         if self.messages is None or self.ready is None or self.unacked is None:
             return UNKNOWN
-        return self._count(max(0, self.messages - self.ready - self.unacked))
+        return self._count(max(0, self.messages - self.ready - self.unacked - (self.scheduled or 0)))
 
     @property
     def byte_count(self) -> Count:

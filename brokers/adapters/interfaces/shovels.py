@@ -16,6 +16,7 @@ from brokers.embedded.engine.core.links import shovel_messages
 from brokers.embedded.engine.core.links.definitions import KEEP_ROUTE
 from brokers.embedded.engine.core.links.uri import AmqpUri, redact_uris
 from brokers.embedded.engine.core.links.uri import list_uris as list_uris
+from brokers.embedded.engine.core.queue.arguments import INCLUDE_SCHEDULED
 from brokers.text.translatable import gettext as _
 
 PREFETCH: Final = 500
@@ -61,6 +62,8 @@ class ShovelRoute:
     """The only queue that gets the messages, with their own exchange if possible. See ``Shovels.keeps_routes``."""
     is_stream: bool = False
     """Copy the stream ``queue`` from its first message, or from where an earlier copy to ``target_queue`` ended."""
+    includes_scheduled: bool = False
+    """Also move the messages that ``queue`` withholds until they are due."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -187,6 +190,8 @@ class Shovels(ABC):
             value |= {"dest-queue": route.target_queue, KEEP_ROUTE: True}
         if route.is_stream:
             value["src-consumer-args"] = {"x-stream-offset": "first"}
+        elif route.includes_scheduled:
+            value["src-consumer-args"] = {INCLUDE_SCHEDULED: True}
         if route.is_local:
             value["src-predeclared"] = True
         else:

@@ -50,6 +50,8 @@ def resolve_queue_behavior(
     policies: Iterable[PolicyRow],
     report: responses.DeclaredQueue | None = None,
     planned: Sequence[PolicyRow] = (),
+    *,
+    is_mqconsole: bool = False,
 ) -> QueueBehavior:
     """Return the strictest TTL, limits and overflow mode that ``queue`` may have under ``policies``."""
     release = parse_release(version)
@@ -57,6 +59,8 @@ def resolve_queue_behavior(
     behavior = strictest_behavior(
         [_behavior_for_definition(merge_definitions(*pair), queue, release) for pair in pairs]
     )
+    if not is_mqconsole:  # RabbitMQ stores the argument, and ignores it.
+        behavior = replace(behavior, settings=replace(behavior.settings, due_header=""))
     return replace(behavior, needs_consumers=queue.type == "quorum" and behavior.settings.expires is not None)
 
 

@@ -152,6 +152,10 @@ class OptionalVersion(Columns, frozen=True, kw_only=True):
     rabbitmq_version: str = ""
 
 
+class Product(OptionalVersion, frozen=True, kw_only=True):
+    product_name: str = ""
+
+
 class RespondingNode(Columns, frozen=True, kw_only=True):
     node: str
 

@@ -45,6 +45,7 @@ from brokers.adapters.rabbitmq.responses import NO_EXCHANGE_STATS, count_of, rat
 from brokers.adapters.rabbitmq.route import route
 from brokers.domain.errors import NotFound, RequestRejected
 from brokers.domain.types import Queue, QueueKey
+from brokers.embedded.engine import PRODUCT_NAME
 from brokers.embedded.engine.core.messages.table_values import canonical_json
 from brokers.embedded.engine.core.metadata.authorization import DEFAULT_EXCHANGE_NAME
 from brokers.embedded.engine.core.metadata.vhost import VHost
@@ -211,13 +212,21 @@ class RabbitMQTopology(Topology):
     def behaviors(
         self, queues: Sequence[Queue], extra: Sequence[PolicyRow] = ()
     ) -> dict[QueueKey, QueueBehavior]:
-        version = self._api.version()
+        product = self._api.get(responses.Product, "overview")
+        is_mqconsole = product.product_name == PRODUCT_NAME
         policies = read_policies(self._api)
         # Without policies there is nothing to report, and the virtual host may not exist yet.
         vhosts = {policy.vhost for policy in policies}
         reports = self._policy_reports([queue.key for queue in queues if queue.vhost in vhosts])
         return {
-            queue.key: resolve_queue_behavior(version, queue, policies, reports.get(queue.key), extra)
+            queue.key: resolve_queue_behavior(
+                product.rabbitmq_version,
+                queue,
+                policies,
+                reports.get(queue.key),
+                extra,
+                is_mqconsole=is_mqconsole,
+            )
             for queue in queues
         }
 

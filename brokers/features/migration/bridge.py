@@ -24,7 +24,7 @@ from brokers.features.moves.driver import delete_stand_in
 from brokers.features.moves.expiry import ExpiringQueue, can_expire_with_messages, select_expiring
 from brokers.features.moves.observation import Phase, QueueObservation, RouteKey, ShovelObservation
 from brokers.features.moves.shovels import MoveParameters, QueueShovel, ShovelBridge
-from brokers.framework.operations.conservation import baseline_of
+from brokers.framework.operations.conservation import baseline_of, due_time_risks
 from brokers.framework.operations.destinations import find_queues
 from brokers.text.naming import queue_name
 from brokers.text.translatable import gettext as _
@@ -215,6 +215,7 @@ class VHostBridge:
         if pair.shovel and pair.shovel.is_caught_up and phase.is_ending and old and old.led:
             is_unread = history is None or history.stream_end is None
             offsets = self.clusters["old"].stream_offsets(old.key) if is_unread else None
+        early_risks = due_time_risks(new, behaviors.get("old"), behaviors["new"]) if new else []
         return QueueObservation(
             pair.key,
             pair.name,
@@ -225,6 +226,7 @@ class VHostBridge:
             stand_ins=stand_ins,
             is_work_queue=pair.name in self._survey.work_queues,
             accepts_delay=bool(old and old.dead_letter_exchange is not None and is_accepted(delay_risk(old))),
+            accepts_early_delivery=bool(early_risks) and all(map(is_accepted, early_risks)),
             overflowing_sources=frozenset(
                 OPPOSITE[side]
                 for side, queue in pair.queues.items()

@@ -96,6 +96,11 @@ class Start:
     max_messages: int | None
     reconnect_delay_s: int
 
+    @property
+    def includes_scheduled(self) -> bool:
+        """True if the shovel also moves scheduled messages. Those of the new side stay until they are due."""
+        return self.source == "old" and self.queue.can_move_scheduled
+
 
 @dataclass(frozen=True, slots=True)
 class Stop:
@@ -265,7 +270,7 @@ def _record_start(rules: Rules, route: Route) -> None:
     history.limit = route.target_behavior.settings.max_length if route.target_behavior else None
     is_backlog = route.source == "old" and "old" in route.queue.lasting and not history.was_used
     if rules.follows_consumers and is_backlog and route.queue.baseline and history.baseline is None:
-        backlog = route.queue.queues["old"].ready_count.known_part
+        backlog = route.queue.queues["old"].backlog_count.known_part
         history.baseline = QueueBaseline(backlog=backlog, destination=route.queue.baseline)
 
 
@@ -328,7 +333,9 @@ def _hold_delayed(rules: Rules, phase: Phase, route: Route) -> None:
         history.stopped_at = queue.inspection.ended_at  # Like a shovel, an inspection resembles a client.
         if history.is_timeless:
             return
-    elif phase.cutover_at is not None and old.ready and old.message_ttl is None and not queue.is_feeder:
+    elif (
+        phase.cutover_at is not None and _has_backlog(old) and old.message_ttl is None and not queue.is_feeder
+    ):
         is_inspected = history.inspected_at >= phase.cutover_at if rules.follows_consumers else bool(previous)
         route.needs_inspection = not is_inspected
     route.is_held = True
@@ -337,6 +344,10 @@ def _hold_delayed(rules: Rules, phase: Phase, route: Route) -> None:
         route.status = describe_wait(old, history.release)
         if queue.delay_refusal and not route.needs_inspection:
             history.failure = queue.delay_refusal
+
+
+def _has_backlog(queue: Queue) -> bool:
+    return queue.backlog_count.known_part > 0
 
 
 def _is_work_queue(rules: Rules, route: Route) -> bool:
@@ -370,7 +381,7 @@ def _drain_old_side(rules: Rules, phase: Phase, route: Route) -> None:
         if history.shovel or (old.ready and not history.has_had_shovel):
             route.source = "old"
             route.max_messages = old.ready
-    elif history.shovel or old.ready:
+    elif history.shovel or _has_backlog(old):
         route.source = "old"
         _limit_to_capacity(rules, route, "old")
 
@@ -383,7 +394,7 @@ def _update_baseline(route: Route) -> None:
     old = queue.queues["old"]
     if history.baseline is None:
         history.baseline = QueueBaseline(
-            backlog=old.ready_count.known_part, acked=old.counts.get("acked", 0), destination=queue.baseline
+            backlog=old.backlog_count.known_part, acked=old.counts.get("acked", 0), destination=queue.baseline
         )
     if _count_clients(route) or history.release:  # The shovel does not get the whole backlog.
         history.baseline.backlog = 0
@@ -469,7 +480,8 @@ def free_capacity(
         return 0  # A queue that cannot be counted may be full.
     capacities = []
     if settings.max_length is not None:
-        capacities.append(settings.max_length - target.message_count.known_part)
+        # A scheduled message takes no room.
+        capacities.append(settings.max_length - target.message_count.known_part + (target.scheduled or 0))
     if settings.max_bytes is not None and target.messages:
         # RabbitMQ reports sizes some seconds late, so the messages of one side may stand for those of both.
         sizes = [queue.bytes / queue.messages for queue in (source, target) if queue.bytes and queue.messages]
@@ -653,3 +665,5 @@ def _measure_queue(rules: Rules, phase: Phase, route: Route, totals: Totals) -> 
     elif old.held_count.value:
         totals.blocked += route.left
         route.status = _(HELD_STATUS)
+    elif old.scheduled and not queue.can_move_scheduled:
+        route.status = _("waiting until its scheduled messages are due")

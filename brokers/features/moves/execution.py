@@ -299,6 +299,7 @@ class MoveRun(Transport, Generic[AnyMoveCursor]):
                 if transfer.source
                 else {"new": transfer.behavior},
                 accepts_delay=is_accepted(delay_risk, params),
+                accepts_early_delivery=True,  # Otherwise, that risk is in the refusal.
                 overflowing_sources=frozenset({"old"}) if may_overflow else frozenset(),
                 refusal=risk_refusal(risks, params),
                 # A single queue would release its messages into one that does not move.
@@ -380,8 +381,8 @@ def _describe_progress(decision: Decision, routes: Sequence[Route], clients: Que
 def _with_minimum_counts(queue: Queue, *, has_shovel: bool) -> Queue:
     """Return ``queue`` with lower bounds for uncertain counts, so that an unknown size does not stop the move."""
     # A running shovel's unacknowledged messages may be in the destination already.
-    if has_shovel and queue.messages != queue.ready:
-        return replace(queue, messages=queue.ready_count.known_part, bytes=0)
+    if has_shovel and queue.messages != queue.backlog_count.value:
+        return replace(queue, messages=queue.backlog_count.known_part, bytes=0)
     return replace(queue, unacked=queue.unacked_count.known_part, bytes=queue.byte_count.known_part)
 
 

@@ -94,7 +94,7 @@ def inspect_queues(cluster: Cluster, queues: Sequence[Queue]) -> dict[str, Inspe
     contents = {
         queue.name: InspectionResult(is_complete=not queue.message_count.may_be_positive) for queue in queues
     }
-    filled = [queue for queue in queues if queue.ready]
+    filled = [queue for queue in queues if queue.backlog_count.known_part]
     if not filled:
         return contents
     behaviors = cluster.topology().behaviors(filled)
@@ -115,7 +115,7 @@ def inspect_queues(cluster: Cluster, queues: Sequence[Queue]) -> dict[str, Inspe
                     break
     for queue in filled:
         entry = contents[queue.name]
-        entry.has_unread_backlog = not entry.is_complete and entry.inspected < queue.ready_count.known_part
+        entry.has_unread_backlog = not entry.is_complete and entry.inspected < queue.backlog_count.known_part
     return contents
 
 

@@ -81,6 +81,8 @@ class QueueObservation:
     has_planned_backlog: bool = False
     """True if the plan found messages."""
     accepts_delay: bool = False
+    accepts_early_delivery: bool = False
+    """True if scheduled messages may move to a queue that does not withhold them."""
     overflowing_sources: frozenset[Side] = frozenset()
     """The sides whose shovel may exceed the limits of its destination."""
     is_copyable: bool = True
@@ -98,6 +100,13 @@ class QueueObservation:
     @property
     def is_stream(self) -> bool:
         return any(queue.type == "stream" for queue in self.queues.values())
+
+    @property
+    def can_move_scheduled(self) -> bool:
+        """True if the old side has a due header, and the new side has the same one or the user accepts that."""
+        headers = {side: behavior.settings.due_header for side, behavior in self.behaviors.items()}
+        is_safe = self.accepts_early_delivery or headers.get("old") == headers.get("new")
+        return bool(headers.get("old")) and is_safe
 
     @property
     def is_paired(self) -> bool:

@@ -241,6 +241,7 @@ class QueueShovel:
             max_messages=action.max_messages,
             reconnect_delay_s=action.reconnect_delay_s,
             is_stream=action.queue.is_stream,
+            includes_scheduled=action.includes_scheduled,
         )
         self._link.shovel_cluster.shovels().start(self._link.shovel_vhost, self.name, route)
 

@@ -107,6 +107,7 @@ def preflight(transfer: Transfer) -> Iterator[Effect]:
     if text := _length_risk(transfer):
         yield _risk(transfer, "drop", _length_cause(transfer), text)
     yield from storage_risks(transfer.destination, transfer.storage_change)
+    yield from due_time_risks(transfer.destination, transfer.source, transfer.behavior)
     checks: tuple[tuple[Action, str, Callable[[Transfer], str | None]], ...] = (
         ("drop", "dead-letter-exchange", _dead_letter_risk),
         ("reorder", "priority", _priority_risk),
@@ -124,6 +125,20 @@ def storage_risks(destination: Queue, change: StorageChange) -> Iterator[Effect]
     for degradation in change.degradations():
         text = _about(destination, degradation.describe())
         yield side_effect("drop", degradation.cause, text, destination.key)
+
+
+def due_time_risks(destination: Queue, before: QueueBehavior | None, after: QueueBehavior) -> list[Effect]:
+    """Return the risk that ``destination`` delivers the scheduled messages of their source early, if any."""
+    header = before.settings.due_header if before else ""
+    # A stream only stores a copy.
+    if header in ("", after.settings.due_header) or after.settings.stream:
+        return []
+    text = _(
+        "it does not withhold messages until the time in the header %s. Celery workers then hold their scheduled "
+        "tasks again, and other consumers get such messages early. Set the policy key due-header for it first. "
+        "RabbitMQ has no such setting."
+    )
+    return [side_effect("reorder", "due-header", _about(destination, text % header), destination.key)]
 
 
 def overflow_risks(transfer: Transfer) -> list[Effect]:
@@ -255,7 +270,7 @@ def compare_destination_depth(
 
 
 def _depth(queue: Queue) -> Count:
-    return queue.message_count if queue.type == "stream" else queue.ready_count
+    return queue.message_count if queue.type == "stream" else queue.backlog_count
 
 
 def _was_consumed(queue: Queue, baseline: Baseline) -> bool:
@@ -268,7 +283,7 @@ def _was_consumed(queue: Queue, baseline: Baseline) -> bool:
 def _has_no_removals(queue: Queue, baseline: Baseline) -> bool:
     """Return True if counters prove that no message was delivered or expired. Only the embedded broker has them."""
     # A new leader starts counting at zero, and a message that waits for a retry is not ready.
-    is_comparable = queue.term == baseline.term and queue.messages == queue.ready
+    is_comparable = queue.term == baseline.term and queue.messages == queue.backlog_count.value
     return is_comparable and all(
         counter in queue.counts and queue.counts[counter] == baseline.counts.get(counter)
         for counter in ("delivered", "expired")

@@ -321,3 +321,31 @@ def test_a_conversion_ends_if_its_shovel_stalls(change: int, is_stalled: bool) -
         decision = run.poll(pair(end(50 + change * number), end(), shovel=RUNNING), after_s=BLOCKED_S)
     assert decision.progress.is_finished is is_stalled
     assert bool(decision.progress.blocked) is is_stalled
+
+
+def scheduled_end(messages: int, **arguments: object) -> Queue:
+    return end(messages, ready=0, scheduled=messages, arguments={"x-due-header": "eta", **arguments})
+
+
+@in_both_modes
+def test_scheduled_messages_move_and_take_no_room(mode: Mode) -> None:
+    decision = Run(mode).poll(pair(scheduled_end(5), scheduled_end(10, **{"x-max-length": 10})))
+    [start] = decision.starts
+    assert start.includes_scheduled
+    assert not decision.progress.blocked
+
+
+def test_scheduled_messages_stay_unless_their_early_delivery_is_accepted() -> None:
+    queue = pair(scheduled_end(5), end())
+    decision = Run(Mode.MIGRATION).poll(queue)
+    assert [start.includes_scheduled for start in decision.starts] == [False]
+    assert decision.progress.left == 5
+    [start] = Run(Mode.MIGRATION).poll(replace(queue, accepts_early_delivery=True)).starts
+    assert start.includes_scheduled
+
+
+def test_scheduled_messages_do_not_follow_the_consumers_to_the_old_side() -> None:
+    old = replace(scheduled_end(0), consumers=1)
+    [start] = Run(Mode.MIGRATION).poll(pair(old, scheduled_end(5))).starts
+    assert start.source == "new"
+    assert not start.includes_scheduled

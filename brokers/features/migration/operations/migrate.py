@@ -12,6 +12,7 @@ from brokers import models
 from brokers.adapters.interfaces.clients import Connection
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.shovels import PREFETCH
+from brokers.adapters.queue_behavior import NO_LIMITS
 from brokers.adapters.republishing import CONVERSION_NOTICE
 from brokers.domain.definition_items import Item, definitions_of, extract_policies, format_items
 from brokers.domain.effects import Effect
@@ -51,7 +52,12 @@ from brokers.features.migration.state import (
     embedded_row,
 )
 from brokers.features.migration.survey import survey_and_renew
-from brokers.features.migration.usage import count_drained_queues, describe_client, list_clients
+from brokers.features.migration.usage import (
+    count_drained_queues,
+    describe_client,
+    is_drained_by_migration,
+    list_clients,
+)
 from brokers.features.migration.verification import (
     describe_differences,
     describe_obstacles,
@@ -75,6 +81,7 @@ from brokers.framework.operations.conservation import (
     CountComparison,
     Transfer,
     compare_destination_depth,
+    due_time_risks,
 )
 from brokers.framework.operations.parameters import Internal, Name, Parameters
 from brokers.framework.operations.risks import is_accepted, risk_refusal
@@ -197,6 +204,10 @@ class Migration(
         risks += retry_risks(old, queues, rabbitmq, keeps_routes=True)
         risks += nack_risks(old, new, queues) if self.to_rabbitmq else ()
         risks += policy_risks(new, extract_policies(absent))
+        # ``transfers`` covers only the queues that the new side already has.
+        for view in views if self.to_rabbitmq else ():
+            for queue in filter(is_drained_by_migration, view.queues.values()):
+                risks += due_time_risks(queue, view.behaviors[queue.name], NO_LIMITS)
         # The run waits for room in a full queue. An acceptance that is meant for another loss does not end that.
         if "loss" in params.accept_risks and all(
             risk.action != "drop" for risk in (*risks, *self.side_effects(row, old, params))
