@@ -76,7 +76,7 @@ def test_a_queue_moves_there_and_back(clusters: Clusters) -> None:
 
 
 def test_scheduled_tasks_move_to_a_queue_with_the_same_due_header(clusters: Clusters) -> None:
-    east, west, local, _remote = clusters
+    east, west, local, remote = clusters
     local.adapter().topology().declare_queue("/", QUEUE, arguments=DUE_HEADER)
     fill(east)
     params = {"vhost": "/", "name": QUEUE, "to_cluster": "west"}
@@ -85,3 +85,9 @@ def test_scheduled_tasks_move_to_a_queue_with_the_same_due_header(clusters: Clus
     west.control.call("set_policy", {"name": "scheduled", "pattern": QUEUE, "definition": POLICY})
     run_to_success(runner.plan_and_confirm(MoveQueue(), local, params))
     assert_is_filled(west)
+    run_to_success(
+        runner.plan_and_confirm(
+            MoveQueue(), remote, params | {"to_cluster": "local", "accept_risks": ["alteration"]}
+        )
+    )
+    assert_is_filled(east)
