@@ -15,6 +15,7 @@ import asyncio
 from collections import Counter
 from dataclasses import dataclass, field
 from functools import lru_cache
+from itertools import filterfalse
 from typing import TYPE_CHECKING
 
 from msgspec import structs
@@ -185,6 +186,8 @@ class RedriveApi(ReadingApi):
         check_leader(replica, leader)
         reservation = ConsumerState(key, 0, is_stopped=True)
         positions = [m.position for m in messages if m.position not in replica.state.dying]
+        if leader.scheduling is not None:
+            positions = list(filterfalse(leader.scheduling.is_being_released, positions))
         leader.dispatcher.attach(reservation, to_runs(positions))
         skipped: Counter[str] = Counter()
         try:
@@ -255,6 +258,9 @@ class RedriveApi(ReadingApi):
                 while not self._queues.leaders.can_route():
                     await asyncio.sleep(POLL_INTERVAL_S)
                     check_leader(replica, batch.leader)
+            if (due_times := replica.state.due_times) is not None:
+                header = due_times.edit_header(message.position, message.header, message.stamp)
+                message = message._replace(header=header)
             if options.edit is not None:
                 originals.append({**original_as_json(*message[2:]), "position": message.position})
             try:

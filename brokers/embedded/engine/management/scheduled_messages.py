@@ -148,7 +148,7 @@ class ScheduledApi(ReadingApi):
         messages = (await scanner.fill(MessageBatch(min(command.count, MAX_BATCH_MESSAGES)))).messages
         check_leader(replica, leader)
         # Some may have become due during the search.
-        positions = [message.position for message in messages if scheduling.is_waiting(message.position)]
+        positions = [message.position for message in messages if scheduling.can_release(message.position)]
         discarded: list[int] = []
         released = positions
         release = Release.RUN_NOW if command.action == "run" else Release.UNCHANGED

@@ -216,7 +216,8 @@ class SegmentTable:
     def locate_range(self, group: int, first: int, last: int) -> tuple[array[int], array[int]]:
         offsets = array("I")
         lengths = array("I")
-        for run in self.tables[group].runs:
+        # An index that was rebuilt after corruption can lack all entries of a group.
+        for run in self.tables[group].runs if group in self.tables else ():
             overlap = slice(max(0, first - run.first), max(0, last + 1 - run.first))
             offsets += run.offsets[overlap]
             lengths += run.lengths[overlap]

@@ -437,9 +437,13 @@ class Dispatcher:
 
     def release_due(self) -> list[Run]:
         """Make some of the scheduled messages ready that are due, and return them."""
-        runs = [] if self.scheduled is None else self.scheduled.take_due(self._ready.redelivered_below)
+        if (scheduled := self.scheduled) is None:
+            return []
+        runs = scheduled.take_due(self._ready.redelivered_below)
         for run in runs:
             self._ready.add(*run)
+            for seen in self._ready.seen.runs(*run):  # These were withheld again after a requeue.
+                scheduled.undelivered.remove(*seen)
         return runs
 
     def find_ready(self, first: int) -> IntervalSet:

@@ -163,9 +163,14 @@ class DueTimes:
         is_marked = any(any(marks.runs(first, end)) for marks in (self.revoked, self.run_now) if marks)
         if not (may_be_revoked or is_marked):
             return ends, data
-        return map_headers(first, ends, data, partial(self._edit_header, arrived_at, has_due_time))
+        return map_headers(
+            first, ends, data, partial(self.edit_header, arrived_at=arrived_at, has_due_time=has_due_time)
+        )
 
-    def _edit_header(self, arrived_at: int, has_due_time: bool, position: int, header: bytes) -> bytes:
+    def edit_header(
+        self, position: int, header: bytes, arrived_at: int, *, has_due_time: bool = False
+    ) -> bytes:
+        """Return one message's content header. See ``edit_headers``."""
         if position in self.revoked:
             return mark_revoked(header)
         is_scheduled = has_due_time or self.table.get_row(position) is not None

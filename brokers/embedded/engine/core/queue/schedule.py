@@ -12,7 +12,7 @@ from typing import Final
 from brokers.embedded.engine.core.queue.intervals import to_runs
 
 NEVER: Final = 1 << 62
-BLOCK_ROWS: Final = 256
+BLOCK_ROWS = 256
 """Maximum number of messages in a block. Releasing a message searches one block."""
 BLOCK_OVERHEAD_BYTES: Final = 600
 _MIN_HEAP_ITEMS: Final = 64

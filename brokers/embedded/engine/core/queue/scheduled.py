@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-from typing import Final
-
 from brokers.embedded.engine.core.queue.due_times import BODY_BYTES_COLUMN, EXTRA_COLUMNS, DueTimes
 from brokers.embedded.engine.core.queue.entries import MAX_CLOCK_SKEW_MS, Run
 from brokers.embedded.engine.core.queue.intervals import IntervalSet, to_runs
 from brokers.embedded.engine.core.queue.schedule import Schedule
 
-MAX_RELEASES_PER_STEP: Final = 64
+MAX_RELEASES_PER_STEP = 64
 
 
 class ScheduledMessages:
@@ -68,11 +66,10 @@ class ScheduledMessages:
     def find_early(self, first: int, end: int) -> list[tuple[int, int]]:
         """Return (position, due time) of the requeued messages in [first, end) that are not due yet."""
         early: list[tuple[int, int]] = []
-        if first < self.due_times.first_position:
-            for table in (self.due_times.table, self.unrecorded):
-                for rows in table.iterate(first, end):
-                    pairs = zip(rows.positions, rows.due_times, strict=True)
-                    early += [(position, due) for position, due in pairs if due > self.now]
+        for table in (self.due_times.table, self.unrecorded):
+            for rows in table.iterate(first, end):
+                pairs = zip(rows.positions, rows.due_times, strict=True)
+                early += [(position, due) for position, due in pairs if due > self.now]
         return early
 
     def take_due(self, delivered_below: int) -> list[Run]:

@@ -693,7 +693,10 @@ class ExpiryAndLimits:
         if death is None:
             return None
         entry, base, _ = self._state.locate(position)
-        route, header, body = (read or self._read)(entry).message(position - base)
+        messages = (read or self._read)(entry)
+        route, header, body = messages.message(position - base)
+        if self._state.due_times is not None:  # A canceled task must not run after a redrive.
+            header = self._state.due_times.edit_header(position, header, messages.stamp)
         if position in self.unready.unmeasured:
             self.unready.record(position, [len(body)])
         return PendingDeadLetter(position, death.outcome, death.stamp, route, header, body)

@@ -23,9 +23,9 @@ from brokers.embedded.engine.core.queue.entries import EntryMessages
 from brokers.embedded.engine.core.queue.schedule import NEVER
 from brokers.embedded.engine.core.queue.scheduled import ScheduledMessages
 
-RECORD_INTERVAL_MS: Final = 100
+RECORD_INTERVAL_MS = 100
 """The due times of this period share a log entry."""
-MAX_UNRECORDED_MESSAGES: Final = 1024
+MAX_UNRECORDED_MESSAGES = 1024
 """The progress is recorded after this many messages. That bounds the entry, and a new leader's reading."""
 SEARCH_PAUSE_FACTOR: Final = 10
 """After a search for revoked tasks, the next one waits for this multiple of its duration."""
@@ -141,6 +141,14 @@ class Scheduling:
 
     def is_waiting(self, position: int) -> bool:
         return self._scheduled.waiting.get_row(position) is not None
+
+    def is_being_released(self, position: int) -> bool:
+        """Return whether a message only waits for the commit of a ``release``. Nothing else may take it."""
+        due = self._scheduled.waiting.get_due_time(position)
+        return due is not None and due != self._scheduled.get_due_time(position)
+
+    def can_release(self, position: int) -> bool:
+        return self.is_waiting(position) and not self.is_being_released(position)
 
     def is_task(self, position: int) -> bool:
         row = self._scheduled.get_row(position)
