@@ -61,6 +61,24 @@ def test_the_mqtt_workload_detects_a_planted_bug(bug: str, scenario: str, violat
     assert any(f"VIOLATED {violated}" in output for output in outputs)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("bug", "features", "violated"),
+    [
+        ("scheduled_messages_are_released_early", "", "early"),
+        ("scheduled_messages_are_released_late", "", "stuck"),
+        ("new_leader_forgets_due_times", "competing-consumers crash", "early"),
+        ("new_leader_marks_no_scheduled_message_as_redelivered", "competing-consumers crash", "copies"),
+        ("revocations_miss_later_tasks", "revocations", "cancel"),
+        ("canceled_tasks_are_not_marked", "revocations", "cancel"),
+    ],
+)
+def test_the_swarm_detects_a_planted_scheduling_bug(bug: str, features: str, violated: str) -> None:
+    options = f"--nodes 3 --bug {bug} --without all --with due-header {features}".split()
+    outputs = (simulate("--seed", str(seed), *options, status=None) for seed in range(20))
+    assert any(f"  {violated}: " in output for output in outputs)
+
+
 def test_pauses_and_slow_links_repeat_no_job() -> None:
     simulate("--workload", "pauses", "--seeds", "7", "--nodes", "3")  # One seed for each scenario.
 

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import struct
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any, Self, cast
 
 from brokers.embedded.engine.core.amqp import methods
 from brokers.embedded.engine.core.amqp.frames import method_frame
+from brokers.embedded.engine.core.amqp.properties import decode_properties
 from brokers.embedded.engine.core.amqp.table import encode_table
 from tests.bench.rawclient import (
     TUNE_OK,
@@ -28,6 +29,7 @@ START_OK = methods.ConnectionStartOk(
 )
 
 Arguments = dict[str, int | str | bool]
+Headers = Mapping[str, object]
 
 
 class ConnectionClosed(Exception):
@@ -50,6 +52,7 @@ class Client(asyncio.Protocol):
         self._buffer = b""
         self._waiting: list[tuple[tuple[tuple[int, int], ...], asyncio.Future[tuple[int, bytes]]]] = []
         self._pending_delivery: tuple[int, bool] | None = None
+        self._content_header = b""
         self._body = b""
         self._size = 0
         self._get_future: asyncio.Future[tuple[int, bool, bytes] | None] | None = None
@@ -153,12 +156,21 @@ class Client(asyncio.Protocol):
         """basic.publish to the default exchange, persistent."""
         self._write(publish(queue, struct.pack(">HBB", 0x1800, 2, priority), body))
 
-    def publish_to(self, exchange: str, key: str, body: bytes, headers: Arguments, priority: int) -> None:
+    def publish_to(self, exchange: str, key: str, body: bytes, headers: Headers, priority: int) -> None:
         """basic.publish to any exchange, persistent. The header ``expiration`` also sets that property."""
         ttl_ms = headers.get("expiration")
         flags, expiration = (b"\x38\x00", b"") if ttl_ms is None else (b"\x39\x00", short(str(ttl_ms)))
         properties = flags + encode_table(headers) + bytes((2, priority)) + expiration
         self._write(publish_head(exchange, key, properties, len(body)) + body_frames(body))
+
+    def publish_json(self, exchange: str, body: bytes) -> None:
+        """basic.publish with only a content type."""
+        properties = b"\x80\x00" + short("application/json")
+        self._write(publish_head(exchange, "", properties, len(body)) + body_frames(body))
+
+    def read_headers(self) -> Headers:
+        """Return the headers of the latest delivery."""
+        return (decode_properties(self._content_header).headers or {}) if self._content_header else {}
 
     async def get(self, queue: str) -> tuple[int, bool, bytes] | None:
         """basic.get: (tag, redelivered, body), None when the queue is empty."""
@@ -186,6 +198,7 @@ class Client(asyncio.Protocol):
         if kind == 1:
             self._method(struct.unpack_from(">HH", payload), payload[4:])
         elif kind == HEADER:
+            self._content_header = payload
             self._size = struct.unpack_from(">HHQ", payload)[2]
             self._body = b""
             self._complete()

@@ -105,6 +105,69 @@ def leader_uses_outdated_settings() -> None:
 
 
 @bug
+def scheduled_messages_are_released_early() -> None:
+    from brokers.embedded.engine.core.queue.scheduled import ScheduledMessages
+
+    original = ScheduledMessages.add
+    patch_attributes(
+        ScheduledMessages, {"add": lambda scheduled, position, due: original(scheduled, position, due - 200)}
+    )
+
+
+@bug
+def scheduled_messages_are_released_late() -> None:
+    from brokers.embedded.engine.core.queue.scheduled import ScheduledMessages
+
+    original = ScheduledMessages.take_due
+
+    def take_due(scheduled: ScheduledMessages, delivered_below: int) -> Any:
+        is_late = scheduled.waiting.find_next_due() < scheduled.now - 1000
+        return original(scheduled, delivered_below) if is_late else []
+
+    patch_attributes(ScheduledMessages, {"take_due": take_due})
+
+
+@bug
+def new_leader_forgets_due_times() -> None:
+    from brokers.embedded.engine.core.queue.schedule import Schedule
+
+    original = Schedule.copy_due_times
+
+    def copy_due_times(schedule: Schedule) -> Schedule:
+        copy = original(schedule)
+        for rows in schedule.iterate():
+            for position in rows.positions:
+                copy.add(position, 0)
+        return copy
+
+    patch_attributes(Schedule, {"copy_due_times": copy_due_times})
+
+
+@bug
+def new_leader_marks_no_scheduled_message_as_redelivered() -> None:
+    from brokers.embedded.engine.core.queue.scheduled import ScheduledMessages
+
+    original = ScheduledMessages.take_due
+    patch_attributes(
+        ScheduledMessages, {"take_due": lambda scheduled, delivered_below: original(scheduled, 0)}
+    )
+
+
+@bug
+def revocations_miss_later_tasks() -> None:
+    from brokers.embedded.engine.core.queue import due_times
+
+    patch_attributes(due_times, {"REVOCATION_TTL_MS": 0})
+
+
+@bug
+def canceled_tasks_are_not_marked() -> None:
+    from brokers.embedded.engine.core.queue import due_times
+
+    patch_attributes(due_times, {"mark_revoked": lambda header: header})
+
+
+@bug
 def standby_does_not_defer_settlements() -> None:
     """Needs ``--workload sites``."""
     from brokers.embedded.engine.core.queue.state import QueueState

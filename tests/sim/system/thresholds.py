@@ -48,6 +48,12 @@ THRESHOLDS: dict[str, dict[str, tuple[float, ...]]] = {
         "MARK_INTERVAL_MS": (1000, 100),
         "SAMPLE_INTERVAL_BYTES": (16 * KIB, KIB),
     },
+    "core.queue.schedule": {"BLOCK_ROWS": (256, 2, 4)},
+    "core.queue.scheduled": {"MAX_RELEASES_PER_STEP": (64, 1)},
+    "core.queue_protocol.scheduling": {
+        "RECORD_INTERVAL_MS": (100, 0, 2000, 2000),
+        "MAX_UNRECORDED_MESSAGES": (1024, 1, 16),
+    },
     "core.queue_protocol.proxy_publishes": {"MAX_BATCH_BYTES": (512 * KIB, 8 * KIB)},
     "core.queue_protocol.proxy_settlements": {"MAX_DELAYED_ACKS": (128, 2)},
     "core.queue_protocol.compactor": {

@@ -213,13 +213,16 @@ class World:
     # -- checks --------------------------------------------------------------------------------------
 
     async def compare_replicas(self) -> None:
-        """Check that all replicas have converged to the same state."""
-        from brokers.embedded.engine.node.queues.scrub import replicated_state
-
+        """Check that the logs have shrunk, and that all replicas have converged to the same state."""
         await self.until(self.is_in_sync, "all replicas are in sync")
         await self.until(
             self._are_logs_compacted, f"nodes keep no more than {MAX_IDLE_LOG_BYTES} bytes of logs"
         )
+        await self.compare_states()
+
+    async def compare_states(self) -> None:
+        from brokers.embedded.engine.node.queues.scrub import replicated_state
+
         for info in self._list_replicated_queues():
             replicas = {name: self.nodes[name].queues.replicas[info.group] for name in self.names}
             # Followers learn the latest commit index with the next heartbeat.

@@ -29,12 +29,19 @@ from tests.sim.system.site_swarm.workload import SiteWorkload
 from tests.sim.system.sites.ledger import Property, SiteViolation, require
 from tests.sim.system.sites.pair import ROUNDING_S, Pair, stored_ids
 from tests.sim.system.sites.site import SiteWorld
-from tests.sim.system.swarm.topology import Topology
+from tests.sim.system.swarm.topology import SCHEDULING_FEATURES, Topology
 from tests.sim.system.world import PORT, Violation
 
 SITE_FAULTS = ("site-outage", "rollback")
 SITE_FEATURES = (*[*COMMANDS][:-2], *SITE_FAULTS, "link-cut", "lag-limit", "queue-churn")
-OMITTED_FEATURES = {"disk-damage", "move", "drain-on-full-disks", "many-queues"}
+OMITTED_FEATURES = {
+    "disk-damage",
+    "move",
+    "drain-on-full-disks",
+    "many-queues",
+    "due-header",
+    *SCHEDULING_FEATURES,
+}
 THREE_NODE_SHARE = 0.1
 FAULT_TIME_FACTOR = 4
 """Changes of the roles need this multiple of the swarm's time with faults."""

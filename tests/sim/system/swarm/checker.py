@@ -11,7 +11,7 @@ from itertools import pairwise
 from math import inf
 from typing import Literal, NamedTuple
 
-from tests.sim.system.clients import Arguments
+from tests.sim.system.clients import Arguments, Headers
 from tests.sim.system.faults import Period
 from tests.sim.system.swarm.topology import BREAKER_WINDOW, Exchange, Queue
 
@@ -43,6 +43,9 @@ class Message:
     twin: Message | None = None
     """The other message with the same deduplication key."""
     is_rolled_back: bool = False
+    due: float | None = None
+    """The time in its due header, or None without a valid one."""
+    is_task: bool = False
 
     def count_hops(self, queue: Queue) -> int:
         """Return how often the broker forwards the message on its way to ``queue``."""
@@ -69,10 +72,22 @@ class Delivery:
     replied: float = inf
     is_node_lost: bool = False
     """True if the consumer's node failed, which must not count toward a delivery limit."""
+    headers: Headers = field(default_factory=dict)
 
     def __repr__(self) -> str:
         text = f"#{self.message.id} at {self.time:.3f} to c{self.channel}{' again' if self.is_redelivered else ''}"
         return f"{text}, {self.reply or 'no reply'} at {self.replied:.3f}"
+
+
+@dataclass
+class Change:
+    """An attempt to release or cancel a scheduled message. It can take effect at any time after ``start``."""
+
+    action: Literal["run", "cancel", "revoke"]
+    queue: Queue = field(repr=False)
+    start: float
+    committed: float = inf
+    """A time by which it had taken effect. A revocation has then been stored."""
 
 
 class Sample(NamedTuple):
@@ -93,6 +108,11 @@ class QueueHistory:
     policies: list[tuple[Period, Arguments]] = field(default_factory=list)
     """A policy may be in effect until the call that replaces it has returned."""
     pauses: list[Period] = field(default_factory=list)
+    overdue: list[Period] = field(default_factory=list)
+    """For each sample in which the leader withheld a message that was due: from its due time to the sample."""
+    purges: list[Period] = field(default_factory=list)
+    unscheduled: list[Period] = field(default_factory=list)
+    """The periods in which the due header may have been off."""
     abrupt_closes: int = 0
     """The number of consumers that may have failed a delivery which they never read."""
     destroyed: set[Message] = field(default_factory=set)
@@ -112,6 +132,10 @@ class Checker:
         self.failing_until = inf
         """Until then, the consumers of a queue with a circuit breaker reject every message."""
         self.faults = faults
+        self.changes: defaultdict[int, list[Change]] = defaultdict(list)
+        """By message ID, because a revocation can precede its task."""
+        self.releasing_since = inf
+        """From then on, the operator releases all scheduled messages."""
 
     def check(self, queues: list[Queue]) -> Iterator[Finding]:
         """Check the properties that hold at any time. ``find_losses`` needs empty queues."""
@@ -142,11 +166,11 @@ class Checker:
     def _get_deliveries(self, message: Message, queue: Queue) -> list[Delivery]:
         return self.histories[queue.name].by_message.get(message, [])
 
-    def _list_direct(self, queue: Queue) -> list[Message]:
+    def list_direct(self, queue: Queue) -> list[Message]:
         """Return the messages that a client has published straight to ``queue``."""
         return [m for m in self.messages if queue in m.paths and m.channel and not m.count_hops(queue)]
 
-    def _count_faults(self, start: float, end: float) -> int:
+    def count_faults(self, start: float, end: float) -> int:
         faults = [fault for fault in self.faults if fault.name not in ("memory-alarm", "set-clock")]
         return sum(fault.start <= end and start <= fault.end + RECOVERY_S for fault in faults)
 
@@ -155,11 +179,47 @@ class Checker:
 
     # What the configuration allows
 
+    def list_unscheduled(self, queue: Queue, start: float, end: float) -> list[Period]:
+        periods = self.histories[queue.name].unscheduled
+        return [period for period in periods if period.start <= end and start <= period.end]
+
+    def find_due_time(self, message: Message, queue: Queue) -> float:
+        """Return the time until which ``queue`` must withhold a message, unless its due header is turned off."""
+        if message.due is None or not queue.has_due_header:
+            return message.sent
+        # A shovel passes a message on without its due header after "run now".
+        changes = [
+            change.start
+            for change in self.changes[message.id]
+            if change.queue is queue or (change.action == "run" and len(message.paths[queue]) > 1)
+        ]
+        # A clock that follows a wrong system clock gains at most 1 %.
+        skewed_since = min((fault.start for fault in self.faults if fault.name == "set-clock"), default=inf)
+        error_s = self.clock_error_s + max(0, min(message.due, self._get_time()) - skewed_since) / 100
+        return max(message.sent, min(message.due - error_s, self.releasing_since, *changes))
+
+    def find_release_time(self, message: Message, queue: Queue) -> float:
+        """Return the first time at which a message may have been ready in ``queue``."""
+        due = self.find_due_time(message, queue)
+        starts = [period.start for period in self.list_unscheduled(queue, message.sent, due)]
+        return max(message.sent, min([due, *starts]))
+
+    def _may_discard(self, message: Message, queue: Queue) -> bool:
+        """Return whether the operator may have removed the message, which does not dead-letter it."""
+        changes = [] if message.is_task else self.changes[message.id]
+        if any(change.action == "cancel" and change.queue is queue for change in changes):
+            return True
+        return any(
+            self.find_release_time(message, queue) <= purge.end
+            and purge.start <= self._find_exit_time(message, queue)
+            for purge in self.histories[queue.name].purges
+        )
+
     def _find_exit_time(self, message: Message, queue: Queue) -> float:
         """Return a time by which the message had left ``queue``, if it ever was there."""
         time = inf if message.channel is None else message.confirmed
         for exchange, following in zip(message.paths[queue], [*message.paths[queue][1:], None], strict=True):
-            source = self._find_source(message, following) if following else queue
+            source = self.find_source(message, following) if following else queue
             if source.dead_letters_overflow and following:
                 return inf  # The source forwards a rejected message without storing it.
             for name in [exchange.name, source.name] if exchange.is_delayed else [source.name]:
@@ -170,7 +230,7 @@ class Checker:
                 time = next((item.time for item in later if item.floor >= later[0].next_position), inf)
         return time
 
-    def _find_source(self, message: Message, exchange: Exchange) -> Queue:
+    def find_source(self, message: Message, exchange: Exchange) -> Queue:
         return next(queue for queue in message.paths if exchange in (queue.dead_letters, queue.forwards))
 
     def _list_limits(self, queue: Queue, key: str, start: float, end: float) -> list[tuple[float, float]]:
@@ -200,7 +260,7 @@ class Checker:
                     return True
         return False
 
-    def _may_divert(self, message: Message, queue: Queue) -> bool:
+    def may_divert(self, message: Message, queue: Queue) -> bool:
         return queue.dead_letters_overflow and self._may_overflow(message, queue, is_rejected=True)
 
     def _may_remove(self, message: Message, queue: Queue, by: float = inf) -> bool:
@@ -221,10 +281,13 @@ class Checker:
         if message.ttl_ms < inf and not any(item.name.startswith("dead-") for item in message.paths[queue]):
             ttls.append((message.ttl_ms, end))
         now = self._get_time()
+        # The TTL of a scheduled message starts when it is due, but only while the queue has the due header.
+        is_unscheduled = bool(self.list_unscheduled(queue, message.sent, end))
+        ttl_start = message.sent if is_unscheduled else self.find_due_time(message, queue)
         limits = self._list_limits(queue, "delivery-limit", message.sent, end)
         return (
             any(limit < failures for limit, _ in limits)
-            or any(ttl <= (min(until, now) - message.sent + self.clock_error_s) * 1000 for ttl, until in ttls)
+            or any(ttl <= (min(until, now) - ttl_start + self.clock_error_s) * 1000 for ttl, until in ttls)
             or self._may_overflow(message, queue, is_rejected=False)
         ) and not queue.is_stream
 
@@ -235,6 +298,7 @@ class Checker:
         return (
             any(item.reply == "ack" and item.replied <= by for item in self._get_deliveries(message, queue))
             or message.get_twin(queue) is not None
+            or self._may_discard(message, queue)
             or self._may_remove(message, queue, by)
         )
 
@@ -248,7 +312,7 @@ class Checker:
             if queue := self._find_loss_behind(message, message.route, may_reject=is_will):
                 yield "lost", f"{message} is missing in {queue.name}: {self._get_deliveries(message, queue)}"
         for queue in {queue: None for message in self.messages for queue in message.route.targets}:
-            destroyed = self.histories[queue.name].destroyed.intersection(self._list_direct(queue))
+            destroyed = self.histories[queue.name].destroyed.intersection(self.list_direct(queue))
             count = sum(m.confirmed < inf and not self._may_be_gone(m, queue) for m in destroyed)
             if count > (self.histories[queue.name].reported_losses or 0) and not queue.forwards:
                 yield "lost", f"{queue.name} has not reported the loss of {count} messages"
@@ -265,11 +329,11 @@ class Checker:
     def _find_loss(self, message: Message, queue: Queue) -> Queue | None:
         """Return None if the message is accounted for in ``queue`` and behind it, or else where it is missing."""
         is_acked = any(item.reply == "ack" for item in self._get_deliveries(message, queue))
-        if is_acked or self._is_destroyed(message, queue.name):
+        if is_acked or self._is_destroyed(message, queue.name) or self._may_discard(message, queue):
             return None
         loss = self._find_loss_behind(message, queue.forwards, may_reject=False) if queue.forwards else queue
         # A forwarded message that does not fit must reach the dead-letter queues instead.
-        is_diverted = queue.dead_letters and message.count_hops(queue) and self._may_divert(message, queue)
+        is_diverted = queue.dead_letters and message.count_hops(queue) and self.may_divert(message, queue)
         if loss is None or not (is_diverted or self._may_remove(message, queue)):
             return loss
         may_reject = "x-dead-letter-strategy" not in queue.arguments
@@ -284,15 +348,15 @@ class Checker:
             return
         expected = 1
         for previous, exchange in pairwise(message.paths[queue]):
-            source = self._find_source(message, exchange)
-            is_rejected = self._may_divert(message, source)
+            source = self.find_source(message, exchange)
+            is_rejected = self.may_divert(message, source)
             if exchange is source.dead_letters and not (is_rejected or self._may_remove(message, source)):
                 yield "lost", f"{subject} was dead-lettered by {source.name} without a reason"
             # A shovel retries a message whose first attempt the queue has rejected and dead-lettered.
             if is_rejected and exchange is source.dead_letters and previous.name == "from-shovel":
                 expected += 1
         hops = message.count_hops(queue)
-        faults = self._count_faults(message.sent, deliveries[-1].time)
+        faults = self.count_faults(message.sent, deliveries[-1].time)
         copies = 1 + sum(not item.is_redelivered for item in deliveries[1:])
         acks = sum(item.reply == "ack" for item in deliveries)
         # Each fault can repeat each step of the way, and lose an ack. So can a consumer that crashes.
@@ -312,13 +376,14 @@ class Checker:
     def _check_order(self, queue: Queue) -> Iterator[Finding]:
         is_grouped = "x-group-header" in queue.arguments
         has_priorities = "x-max-priority" in queue.arguments or "x-queue-type" in queue.arguments
-        direct = self._list_direct(queue)
+        direct = self.list_direct(queue)
         newest: dict[tuple[int | None, ...], int] = {}
         for item in self.histories[queue.name].deliveries:
             message = item.message
             subject = f"{item.message} in {queue.name} arrived at {item.time:.3f}"
             is_in_group = is_grouped and message.group is not None
-            if message not in direct or (item.is_redelivered and not is_in_group):
+            is_scheduled = queue.has_due_header and message.due is not None and message.due > 0
+            if message not in direct or is_scheduled or (item.is_redelivered and not is_in_group):
                 continue
             # A node that was cut off can pass a delivery on late, so only one connection has a certain order.
             consumer = item.channel if is_in_group or queue.is_shared else None
@@ -336,7 +401,7 @@ class Checker:
         """Return how many confirmed messages went straight to ``queue`` after its last limit on retention."""
         limits = self._list_limits(queue, "retention-bytes", 0, inf)
         start = max((until for _, until in limits), default=0)
-        return sum(m.sent > start and m.confirmed < inf and not m.twin for m in self._list_direct(queue))
+        return sum(m.sent > start and m.confirmed < inf and not m.twin for m in self.list_direct(queue))
 
     def _check_gate(self, queue: Queue) -> Iterator[Finding]:
         history = self.histories[queue.name]
@@ -358,7 +423,7 @@ class Checker:
             opened = next((sample.time for sample in history.samples if sample.has_tripped), inf)
             rejected = {item.message for item in history.deliveries if item.replied < end - 0.5}
             # A new leader starts with an empty window, and a lost probe is replaced at once.
-            faults = self._count_faults(0, end)
+            faults = self.count_faults(0, end)
             if opened == inf and not faults and len(rejected) > BREAKER_WINDOW:
                 yield "gate", f"the breaker of {queue.name} stayed closed after {len(rejected)} rejections"
             probes = len(list_arrivals(opened, end))

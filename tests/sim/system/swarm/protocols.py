@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.sim.system.clients import Arguments, Client
+from tests.sim.system.clients import Arguments, Client, Headers
 from tests.sim.system.mqtt.codec import FIRST_ERROR_REASON, Codec, Type, Will
 
 CODEC = Codec(is_v5=True)
@@ -18,8 +18,12 @@ class StompClient(Client):
         super().__init__()
         self._publish_count = 0
         self._ack_ids: list[str] = []
+        self._headers: Headers = {}
 
-    def _send(self, command: str, headers: Arguments, body: bytes = b"") -> None:
+    def read_headers(self) -> Headers:
+        return self._headers
+
+    def _send(self, command: str, headers: Headers, body: bytes = b"") -> None:
         lines = [command, *(f"{name}:{value}" for name, value in headers.items())]
         self._write("\n".join(lines).encode() + b"\n\n" + body + b"\0")
 
@@ -30,10 +34,15 @@ class StompClient(Client):
     async def confirm(self) -> None:
         """Do nothing, because every message asks for a receipt."""
 
-    def publish_to(self, exchange: str, key: str, body: bytes, headers: Arguments, priority: int) -> None:
+    def publish_to(self, exchange: str, key: str, body: bytes, headers: Headers, priority: int) -> None:
         self._publish_count += 1
         destination = f"/exchange/{exchange}/{key}" if exchange else f"/amq/queue/{key}"
-        headers = headers | {"destination": destination, "priority": priority, "receipt": self._publish_count}
+        headers = {
+            **headers,
+            "destination": destination,
+            "priority": priority,
+            "receipt": self._publish_count,
+        }
         self._send("SEND", headers, body)
 
     async def consume(self, queue: str, prefetch: int, arguments: Arguments | None = None) -> None:
@@ -55,6 +64,7 @@ class StompClient(Client):
             headers = dict(line.split(":", 1) for line in lines)
             if command == "MESSAGE":
                 self._ack_ids.append(headers["ack"])
+                self._headers = headers
                 self.on_message(len(self._ack_ids) - 1, headers["redelivered"] == "true", body)
             elif command == "ERROR":
                 self.close(f"{'404 ' if 'not_found' in headers['message'].lower() else ''}{body.decode()}")
@@ -84,7 +94,7 @@ class MqttClient(Client):
         )
         await self._expect(REPLY)
 
-    def publish_to(self, exchange: str, key: str, body: bytes, headers: Arguments, priority: int) -> None:
+    def publish_to(self, exchange: str, key: str, body: bytes, headers: Headers, priority: int) -> None:
         self._publish_count += 1
         self._write(CODEC.publish(key, body, 1, self._publish_count, key.startswith("status/"), False))
 

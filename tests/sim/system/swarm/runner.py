@@ -16,14 +16,17 @@ from typing import Any
 
 from brokers.embedded.engine.core.mqtt.topics import RETAINED_QUEUE
 from brokers.embedded.engine.core.queue.deduplication import KEY_BYTES
+from brokers.embedded.engine.core.queue.due_times import REVOCATION_BYTES
 from brokers.embedded.engine.links import host
 from tests.sim.system.faults import FAULTS, FaultInjector
 from tests.sim.system.machine import patch_attributes
 from tests.sim.system.swarm.checker import Checker, Finding, Sample
 from tests.sim.system.swarm.damage import DiskDamage
+from tests.sim.system.swarm.due_checker import DueChecker
 from tests.sim.system.swarm.protocols import MqttClient, StompClient
-from tests.sim.system.swarm.topology import FEATURES, Topology
-from tests.sim.system.swarm.workload import PORTS, STUCK_GROUP, Workload
+from tests.sim.system.swarm.scheduling import SchedulingWorkload
+from tests.sim.system.swarm.topology import FEATURES, SCHEDULING_FEATURES, Topology
+from tests.sim.system.swarm.workload import PORTS, STUCK_GROUP
 from tests.sim.system.world import Violation, World
 
 SAMPLE_INTERVAL_S = 0.1
@@ -32,7 +35,7 @@ LATE_WILL_S = 15
 """A will can be due this long after its connection has ended, if the connection's node was cut off."""
 RELEASES_HISTORY = ("disk-damage", "lose-disk", "move", "full-disk", "drain-on-full-disks", "memory-alarm")
 MAX_IDLE_QUEUE_BYTES = 4096
-"""The accounted memory of an empty queue, without its deduplication keys."""
+"""The accounted memory of an empty queue, without its deduplication keys and revocations."""
 
 
 class MetadataLost(Exception):
@@ -45,6 +48,8 @@ class Run:
         patch_attributes(host, {"socket": SimpleNamespace(socketpair=world.network.create_pair)})
         world.wait_timeout_s = WAIT_TIMEOUT_S
         self._world = world
+        if "due-header" not in features:
+            features = features - {*SCHEDULING_FEATURES}
         self._features = features
         self._topology = topology = Topology(features, world.rng)
         self._queues = [*dict.fromkeys(topology.queues + topology.topic.targets)]
@@ -52,7 +57,8 @@ class Run:
         self._checker = Checker(self._injector.history)
         self._damage = DiskDamage(world, self._checker, scenario)
         self._injector.external["disk-damage"] = self._damage.strike
-        self._workload = Workload(world, features, topology, self._checker)
+        self._workload = SchedulingWorkload(world, features, topology, self._checker)
+        self._due_checker = DueChecker(self._checker)
         self._findings: list[Finding] = []
         self._backlogs: dict[str, int | None] = {}
         """The number of unread messages in each queue, or None while it has no leader."""
@@ -71,6 +77,7 @@ class Run:
             text = str(error) if is_expected else "".join(traceback.format_exception(error, limit=-6))
             self._findings.append(("drain", f"{text}; backlogs: {self._backlogs}"))
         self._findings += checker.check(self._queues)
+        self._findings += self._due_checker.check(self._queues)
         used = self._features - {*FAULTS} | {fault.name for fault in checker.faults if fault.name in FAULTS}
         is_damaged = "disk-damage" in used
         self._findings += [("errors", e) for e in world.errors.messages if "Traceback" in e or not is_damaged]
@@ -88,7 +95,7 @@ class Run:
                 lines.append(f"{exchange.name}{' (delayed)' if exchange.is_delayed else ''} -> {targets}")
             lines += map(str, checker.faults)
         if prints_history:
-            lines += [*world.notes, *map(str, checker.messages)]
+            lines += [*world.notes, *(f"{message}, due {message.due}" for message in checker.messages)]
             lines += [f"{name}: {item}" for name, log in checker.histories.items() for item in log.deliveries]
         print("".join(f"  {line}\n" for line in lines), end="")
         return list(firsts), used
@@ -143,6 +150,8 @@ class Run:
         workload = self._workload
         await world.until(self._are_other_groups_done, "the groups behind a stuck group are done")
         workload.is_stuck = False
+        if "due-header" in self._features:
+            await self._drain_scheduled()
         if "drain-on-full-disks" in self._features:
             self._injector.fill_disks(world.names, 0)
             names = [queue.name for queue in self._topology.ordinary if not queue.dead_letters]
@@ -155,6 +164,17 @@ class Run:
             if not any(checker.find_losses()):
                 return
             await asyncio.sleep(1)
+
+    async def _drain_scheduled(self) -> None:
+        """Check that only the distant messages remain, and release them."""
+        world = self._world
+        workload = self._workload
+        await world.until(workload.are_only_distant_left, "only the distant messages are left")
+        for queue in workload.due_queues:
+            self._findings += self._due_checker.check_count(queue, await workload.count_scheduled(queue))
+        await world.until(world.is_in_sync, "all replicas are in sync")
+        await world.compare_states()
+        await workload.release_all()
 
     def _is_consumed(self, names: list[str], since: float) -> bool:
         """Consumers may wait for space once a node's small preallocated segment is used up (guarantee 5)."""
@@ -185,6 +205,7 @@ class Run:
         for name, node in self._world.nodes.items():
             for owner in node.clients.shares.memory.get_usage("/").list_owners():
                 limit = MAX_IDLE_QUEUE_BYTES + KEY_BYTES * key_counts.get(owner.name, will_count)
+                limit += REVOCATION_BYTES * self._workload.count_revocation_keys(owner.name)
                 if owner.kind != "topology" and (owner.kind != "queue" or owner.size > limit):
                     yield "drain", f"{owner.kind} {owner.name} uses {owner.size} bytes on {name}"
 
@@ -209,6 +230,7 @@ class Run:
                         history = self._checker.histories[name]
                         counts = state.settled.floor, state.next_position, state.messages
                         history.samples.append(Sample(world.loop.now, *counts, state.gate.breaker_trips > 0))
+                        self._workload.observe(name, replica.leader)
                         self._backlogs[name] = state.messages - (
                             len(history.deliveries) if name == "stream" else 0
                         )

@@ -12,6 +12,7 @@ from tests.sim.system.faults import FAULTS
 HOUR_MS = 3_600_000
 BREAKER_WINDOW = 4
 TOPIC_EXCHANGE = "amq.topic"
+DUE_HEADER = "eta"
 MQTT_SESSION = "subscriber"
 """The client ID of a persistent session, which the model treats as a queue."""
 LIMITS: list[Arguments] = [{"x-max-length": 1}, {"x-max-length": 3}, {"x-max-length-bytes": 1000}]
@@ -34,6 +35,8 @@ CONSUMER_FEATURES: dict[str, list[Arguments]] = {
     "breaker": [{"x-breaker-threshold": 50, "x-breaker-window": BREAKER_WINDOW, "x-breaker-backoff": "300"}],
 }
 """The arguments that only the queues with consumers get."""
+SCHEDULING_FEATURES = ("due-policy", "distant-messages", "revocations", "change-scheduled", "purge")
+"""The features that need ``due-header``."""
 FEATURES = (
     *QUEUE_FEATURES,
     *CONSUMER_FEATURES,
@@ -55,11 +58,14 @@ FEATURES = (
     "large-messages",
     "many-queues",
     "drain-on-full-disks",
+    "due-header",
+    *SCHEDULING_FEATURES,
     *FAULTS,
 )
 USUAL_SHARE = 0.35
 SHARES = {"dead-letters": 0.7, "bursts": 0.08, "large-messages": 0.2, "many-queues": 0.03}
 SHARES |= {"link-cut": 0.8, "lag-limit": 0.6, "switchover": 0.6, "promote": 0.6}
+SHARES |= {"due-header": 0.7, "distant-messages": 0.6, "revocations": 0.6, "change-scheduled": 0.6}
 SHARES |= dict.fromkeys(FAULTS, 0.12)
 """The share of the seeds that have a feature. Expensive features are rare."""
 
@@ -97,6 +103,12 @@ class Queue:
     """The destination of the shovel or the redrive that empties the queue in place of consumers."""
     is_shared: bool = False
     """True if each node has a slow consumer, so that the leader usually has ready messages."""
+    has_due_policy: bool = False
+    """True if the operator turns the due header on and off."""
+
+    @property
+    def has_due_header(self) -> bool:
+        return self.has_due_policy or "x-due-header" in self.arguments
 
     @property
     def is_stream(self) -> bool:
@@ -128,6 +140,8 @@ class Topology:
         self.routes = [self._create_exchange(f"in{number}", self._pick_targets()) for number in range(2)]
         self.topic = Exchange(TOPIC_EXCHANGE, self._pick_targets())
         self.routes = [*self.routes * 2, self.topic, *(Exchange("", [queue]) for queue in self.queues)]
+        if "due-header" in features:
+            self._add_due_headers(moved)
         if "mqtt" in features:
             self.topic.targets.append(Queue(MQTT_SESSION))
         if "many-queues" in features:
@@ -154,6 +168,15 @@ class Topology:
             if "at-least-once" in self._features and rng.random() < 0.8:
                 arguments["x-dead-letter-strategy"] = "at-least-once"
         self.queues.append(queue)
+
+    def _add_due_headers(self, moved: list[Queue]) -> None:
+        ungrouped = [queue for queue in self.ordinary if "x-group-header" not in queue.arguments]
+        first = self._rng.choice(ungrouped)
+        for queue in (first, *self._rng.sample(ungrouped + moved, min(2, len(ungrouped + moved)))):
+            if queue is first and "due-policy" in self._features:
+                queue.has_due_policy = True
+            else:
+                queue.arguments["x-due-header"] = DUE_HEADER
 
     def _pick_targets(self, reached: Collection[Queue] = ()) -> list[Queue]:
         targets: list[Queue] = []

@@ -10,9 +10,9 @@ from itertools import count
 from math import inf
 from typing import Any, TypeVar
 
-from brokers.embedded.engine.control.protocol import ControlError
+from brokers.embedded.engine.control.protocol import NOT_FOUND, ControlError
 from brokers.embedded.engine.core.amqp import methods as m
-from tests.sim.system.clients import Arguments, Client, ConnectionClosed
+from tests.sim.system.clients import Arguments, Client, ConnectionClosed, Headers
 from tests.sim.system.faults import Period
 from tests.sim.system.mqtt.codec import Will
 from tests.sim.system.swarm.checker import Checker, Delivery, Message
@@ -30,6 +30,10 @@ STUCK_GROUP = 0
 """Consumers requeue this group's messages until the other groups are done."""
 LATE_CALL_S = 6.0
 """A call that seemed to fail can still take effect for ``rpc.MAX_CALL_AGE_S``."""
+
+
+class CallFailed(Exception):
+    """A control method has failed, or its outcome is unknown."""
 
 
 class Workload:
@@ -73,7 +77,7 @@ class Workload:
         features = self._features
         rng = self._rng
         topology = self._topology
-        producers = [self._publish] * 2
+        producers: list[Callable[[], Awaitable[None]]] = [self._publish] * 2
         consumers: list[Callable[[], Awaitable[None]]] = []
         for queue in topology.queues:
             if queue.name == "shovel":
@@ -99,10 +103,14 @@ class Workload:
             producers.append(partial(self._change_policy, policy_queue))
         if "pause" in features:
             producers.append(partial(self._pause, paused_queue))
+        producers += self._list_further_producers()
         self.producers = [asyncio.create_task(self._repeat(f, lambda: self.is_running)) for f in producers]
         self.consumers = [asyncio.create_task(self._repeat(f, lambda: self.is_consuming)) for f in consumers]
         for task in self.consumers:  # An exception ends the run at once.
             task.add_done_callback(asyncio.Task.result)
+
+    def _list_further_producers(self) -> list[Callable[[], Awaitable[None]]]:
+        return []
 
     async def _repeat(self, work: Callable[[], Awaitable[None]], condition: Callable[[], bool]) -> None:
         while condition():
@@ -202,8 +210,13 @@ class Workload:
         if self._has("message-ttl", 0.3):
             message.ttl_ms = headers["expiration"] = rng.choice([0, 100, 1500])
         key = "data" if route.name else route.targets[0].name
-        client.publish_to(route.name, key, message.body, headers, message.priority)
+        due_headers = self._draw_due_time(message, client)
+        client.publish_to(route.name, key, message.body, {**headers, **due_headers}, message.priority)
         return message
+
+    def _draw_due_time(self, message: Message, client: Client) -> Headers:
+        """Return the headers that schedule a message. See ``SchedulingWorkload``."""
+        return {}
 
     async def _run_device(self, name: str) -> None:
         """Connect with a retained will, replace it with a retained status, and lose the connection."""
@@ -264,6 +277,7 @@ class Workload:
 
         def on_message(tag: int, redelivered: bool, body: bytes) -> None:
             delivery = unacked[tag] = Delivery(self.find_message(body), self._loop.now, channel, redelivered)
+            delivery.headers = client.read_headers()
             history.deliveries.append(delivery)
             history.by_message[delivery.message].append(delivery)
 
@@ -333,6 +347,16 @@ class Workload:
 
     async def _call(self, method: str, params: Mapping[str, object]) -> Any:
         """Call a control method until it succeeds, and until no failed attempt can take effect any more."""
+        deadline = self._world.deadline()
+        while self._loop.now < deadline:
+            with suppress(CallFailed):
+                return await self._call_once(method, params)
+            self._checker.faults.append(Period("failed call", self._loop.now, self._loop.now))
+            await asyncio.sleep(LATE_CALL_S)
+        raise Violation(f"{method} {params} did not succeed before the timeout")
+
+    async def _call_once(self, method: str, params: Mapping[str, object]) -> Any:
+        """Call a control method on a running node. Raise ``CallFailed`` unless it succeeds."""
         world = self._world
         deadline = self._world.deadline()
         while self._loop.now < deadline:
@@ -347,12 +371,14 @@ class Workload:
                 await asyncio.sleep(0.02)
             with suppress(ControlError, asyncio.InvalidStateError):
                 result = call.result()
-                world.note(f"{method} {params}")
+                world.note(f"{method} {params}: {result}")
                 return result
-            world.note(f"{method} {params} has failed: {call.done() and call.exception()}")
-            self._checker.faults.append(Period("failed call", self._loop.now, self._loop.now))
-            await asyncio.sleep(LATE_CALL_S)
-        raise Violation(f"{method} {params} did not succeed before the timeout")
+            error = call.exception() if call.done() else None
+            world.note(f"{method} {params} has failed: {error}")
+            if method == "delete_policy" and isinstance(error, ControlError) and error.code == NOT_FOUND:
+                return None  # An attempt with an unknown outcome has deleted it.
+            break
+        raise CallFailed(method)
 
     async def _change_policy(self, queue: Queue) -> None:
         period = Period("policy", self._loop.now)
