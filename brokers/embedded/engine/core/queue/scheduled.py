@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-from typing import Final
-
 from brokers.embedded.engine.core.queue.due_times import BODY_BYTES_COLUMN, EXTRA_COLUMNS, DueTimes
 from brokers.embedded.engine.core.queue.entries import MAX_CLOCK_SKEW_MS, Run
 from brokers.embedded.engine.core.queue.intervals import IntervalSet, to_runs
 from brokers.embedded.engine.core.queue.schedule import Schedule
 
-MAX_RELEASES_PER_STEP: Final = 64
+MAX_RELEASES_PER_STEP = 64
 
 
 class ScheduledMessages:
