@@ -151,7 +151,7 @@ class ScheduledApi(ReadingApi):
         positions = [message.position for message in messages if scheduling.can_release(message.position)]
         discarded: list[int] = []
         released = positions
-        release = Release.RUN_NOW if command.action == "run" else Release.UNCHANGED
+        release = Release.RUN_NOW
         if command.action == "cancel":
             release = Release.REVOKED
             released = [position for position in positions if scheduling.is_task(position)]

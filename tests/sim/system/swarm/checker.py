@@ -135,7 +135,7 @@ class Checker:
         self.changes: defaultdict[int, list[Change]] = defaultdict(list)
         """By message ID, because a revocation can precede its task."""
         self.releasing_since = inf
-        """From then on, the operator releases all scheduled messages."""
+        """From then on, the operator runs all scheduled messages now."""
 
     def check(self, queues: list[Queue]) -> Iterator[Finding]:
         """Check the properties that hold at any time. ``find_losses`` needs empty queues."""

@@ -61,7 +61,8 @@ class DueChecker:
         }
         if "expires" in delivery.headers and not (message.is_task and actions & {"cancel", "revoke"}):
             yield "cancel", f"{message} in {queue.name} is marked as revoked without a reason"
-        if delivery.headers and DUE_HEADER not in delivery.headers and "run" not in actions:
+        may_have_run = "run" in actions or delivery.time >= self._checker.releasing_since
+        if delivery.headers and DUE_HEADER not in delivery.headers and not may_have_run:
             yield "cancel", f"{message} in {queue.name} has lost its due header"
 
     def _list_stored(self, queue: Queue) -> list[Message]:

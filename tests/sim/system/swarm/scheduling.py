@@ -193,7 +193,7 @@ class SchedulingWorkload(Workload):
     def observe(self, name: str, leader: QueueLeader) -> None:
         """Take a sample of a queue's leader."""
         now = self._loop.now
-        blocks = [] if leader.schedule is None else leader.schedule.blocks
+        blocks = () if leader.schedule is None else leader.schedule.iterate()
         due_times = [due_ms / 1000 - EPOCH for block in blocks for due_ms in block.due_times]
         if (first_due := min(due_times, default=inf)) < now:
             self._checker.histories[name].overdue.append(Period("overdue", first_due, now))
@@ -234,5 +234,5 @@ class SchedulingWorkload(Workload):
         for queue in self.due_queues:
             if self._scheduled_counts[queue.name]:
                 with suppress(CallFailed):
-                    await self._call_once("change_scheduled", {"name": queue.name, "action": "release"})
+                    await self._call_once("change_scheduled", {"name": queue.name, "action": "run"})
         await asyncio.sleep(0.2)

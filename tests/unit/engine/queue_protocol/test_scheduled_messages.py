@@ -413,16 +413,26 @@ def test_turning_it_off_releases_all_and_keeps_the_canceled_tasks_canceled() -> 
 
 def test_run_now_removes_the_header_also_after_a_failover() -> None:
     queue = ScheduledQueue()
-    queue.send(HOUR_MS, HOUR_MS, HOUR_MS)
+    queue.send(HOUR_MS, HOUR_MS)
     queue.scheduling.release([0], Release.RUN_NOW)
-    queue.scheduling.release([1], Release.UNCHANGED)
     queue.run_until_idle()
     queue.fail_over()
     queue.consume()
     assert {position: "eta" in headers for position, (_, headers) in queue.take_deliveries().items()} == {
-        0: False,
-        1: True,
+        0: False
     }
+
+
+def test_a_copy_of_a_canceled_task_is_released_at_once() -> None:
+    queue = ScheduledQueue()
+    queue.consume()
+    queue.send(HOUR_MS)
+    queue.revoke(task_id="0")
+    queue.run_until_idle()
+    _, headers = queue.take_deliveries()[0]
+    queue.send(HOUR_MS, expires=headers["expires"])
+    queue.send(HOUR_MS, expires="2100-01-01T00:00:00+00:00")
+    assert queue.take_revoked() == {1: True}
 
 
 def test_a_revocation_releases_its_tasks_by_id_or_stamp() -> None:

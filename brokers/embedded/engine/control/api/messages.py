@@ -380,13 +380,12 @@ class ScheduleChanged(Struct, frozen=True):
 class ChangeScheduled(Selection[ScheduleChanged], kw_only=True):
     """Change a batch of the selected messages that a queue still withholds, and return after the commit.
 
-    ``run`` delivers them now, without their due header. ``release`` delivers them now and unchanged, for a move to
-    another broker. ``cancel`` releases Celery tasks so that a worker discards them as revoked, and discards other
-    messages.
+    ``run`` delivers them now, without their due header. ``cancel`` releases Celery tasks so that a worker discards
+    them as revoked, and discards other messages.
     """
 
     SINCE_FORMAT: ClassVar[int] = 19
-    action: Literal["run", "release", "cancel"]
+    action: Literal["run", "cancel"]
     count: Positive = 100
 
 

@@ -25,7 +25,8 @@ REVOCATION_TTL_MS: Final = 3 * 3600 * 1000
 MAX_REVOCATIONS: Final = 50_000
 """The number of keys that a queue remembers (Celery's ``REVOKES_MAX``)."""
 STAMP_KEY_FLAG: Final = 1 << 63
-_EXPIRED: Final = {"expires": encode_field("expires", "2000-01-01T00:00:00+00:00")}
+_EXPIRY_TIME: Final = "2000-01-01T00:00:00+00:00"
+_EXPIRED: Final = {"expires": encode_field("expires", _EXPIRY_TIME)}
 
 
 def _hash(*parts: object) -> int:
@@ -91,6 +92,13 @@ def _decode_body(content_type: str | None, body: bytes) -> object:
     if content_type == "application/x-python-serialize":
         return read_plain_pickle(body)
     raise ValueError("its serializer is not json, msgpack or pickle")
+
+
+def is_marked_revoked(header: bytes) -> bool:
+    """Return whether a valid content header is a result of ``mark_revoked``, as in a restored or moved copy."""
+    if _EXPIRED["expires"] not in header:
+        return False
+    return decode_selected_headers(header, ("expires",)).get("expires") == _EXPIRY_TIME
 
 
 def mark_revoked(header: bytes) -> bytes:

@@ -36,8 +36,6 @@ REVOCATION_BYTES: Final = 130
 class Release(IntEnum):
     """The reason why a message is delivered before the time in its header."""
 
-    UNCHANGED = 0
-    """It is passed on to another broker, and keeps its due time."""
     RUN_NOW = 1
     """It is delivered without the header, or a Celery worker would wait for that time itself."""
     REVOKED = 2
@@ -204,10 +202,8 @@ class DueTimes:
             return
         _, due, *extra = row
         self.table.add(position, min(due, stamp), extra)
-        if release is Release.RUN_NOW:
-            self.run_now.add(position, position + 1)
-        elif release is Release.REVOKED:
-            self.revoked.add(position, position + 1)
+        marks = self.run_now if release is Release.RUN_NOW else self.revoked
+        marks.add(position, position + 1)
 
     def _add_revocations(self, keys: list[int], stamp: int) -> None:
         revocations = self.revocations

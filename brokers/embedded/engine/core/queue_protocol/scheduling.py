@@ -116,7 +116,10 @@ class Scheduling:
             self._scheduled.unrecorded.add(position, due, (row.body_bytes, row.task_hash))
             self._change.added.append(row)
             self._dispatcher.withhold_until(position, due)
-            if position in self._due_times.revoked or self._due_times.is_revoked(keys, messages.stamp):
+            is_canceled = position in self._due_times.revoked or (
+                keys and revocations.is_marked_revoked(header)
+            )
+            if is_canceled or self._due_times.is_revoked(keys, messages.stamp):
                 self._change.releases.append((position, Release.REVOKED))
 
     def advance(self, now: int, on_released: Callable[[int, int], None]) -> bool:
