@@ -320,7 +320,7 @@ class Operation(models.Model):
     VARIANT_SUFFIX = "-selected"
     """Ends the ``kind`` of an operation that older workers must not run. See ``MessageOperation``."""
     ID_VARIANT_SUFFIX = "-by-id"
-    """Likewise for what the workers of 1.0.0 would misread: a selection by ID, or one of failed tasks."""
+    """Likewise for what the workers of 1.0.0 would misread: a selection by ID or schedule, or of failed tasks."""
     VARIANT_SUFFIXES = (VARIANT_SUFFIX, ID_VARIANT_SUFFIX)
     OPEN_STATES = (State.PLANNED, State.CONFIRMED, State.RUNNING, State.PAUSED)
     """The states of an operation that has not finished."""

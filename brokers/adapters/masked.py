@@ -87,6 +87,8 @@ _MASKED_CRITERIA: Final = RANGE_CRITERIA | {
     "dispositions",
     "settled_since",
     "settled_before",
+    "due_since",
+    "due_before",
     "snapshot",
     "causes",
     "search",

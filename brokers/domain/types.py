@@ -77,6 +77,7 @@ Capability = Literal[
     "standby",
     "mqtt",  # Lists and deletes MQTT sessions and retained messages.
     "control_traffic",  # Pauses queues, and has delivery rate limits, circuit breakers and message groups.
+    "schedule_messages",  # Has due headers, and lists the messages in delayed exchanges.
     "report_replica_lag",  # Reports how far replicas are behind their leader.
     "report_node_load",  # Reports the CPU and disk load of nodes.
     "read_node_logs",

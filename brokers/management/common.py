@@ -322,10 +322,11 @@ def add_selection_options(
     parser: ArgumentParser, model: type[MessageParameters], exclude: Sequence[str] = (), **flags: str
 ) -> None:
     """Add the options of ``model``, with times in ISO 8601 and a repeatable ``--header``."""
+    times = ("since", "before", "settled_since", "settled_before", "due_since", "due_before")
     add_parameter_options(
         parser,
         model,
-        exclude=("vhost", "name", "since", "settled_since", "settled_before", "before", "headers", *exclude),
+        exclude=("vhost", "name", *times, "headers", *exclude),
         flags=flags,
     )
     add_time = partial(parser.add_argument, type=parse_time, metavar="TIME")
@@ -342,6 +343,12 @@ def add_selection_options(
         )
     add_time("--since", dest=DEST_PREFIX + "since", help="only messages from this time on (ISO 8601, UTC)")
     add_time("--before", dest=DEST_PREFIX + "before", help="only messages before this time")
+    add_time(
+        "--due-since", dest=DEST_PREFIX + "due_since", help="only scheduled messages due from this time on"
+    )
+    add_time(
+        "--due-before", dest=DEST_PREFIX + "due_before", help="only scheduled messages due before this time"
+    )
     if "until" not in model.model_fields:
         add_time("--until", dest=DEST_PREFIX + "before", help="the former name of --before")
     help_text = "only messages with this header (repeatable; all must match)"

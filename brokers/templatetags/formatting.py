@@ -125,6 +125,13 @@ def ago(value: datetime | float | None) -> str | SafeString:
     return _time_element(local_time, label, " data-ago")
 
 
+@register.filter
+def time_left(at: float) -> str:
+    """Format the time until a Unix time, such as "in 5 h 12 min"."""
+    seconds = round(at - timezone.now().timestamp())
+    return _("in %s") % duration(seconds) if seconds > 0 else _("now")
+
+
 def _to_local(value: datetime | float) -> datetime:
     local_time = value if isinstance(value, datetime) else datetime.fromtimestamp(value, UTC)
     return timezone.localtime(local_time)

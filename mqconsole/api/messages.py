@@ -26,19 +26,20 @@ SEARCH_TIMEOUT_S: Final = 5.0
 router: Final = Router(tags=["Clusters"])
 
 
-class MessageFilter(BaseModel):
-    queue: list[str] = Field(description="`VHOST/NAME`, with a percent-encoded virtual host.")
-    history: int = Field(0, description="1 includes the messages that have left the queue.")
+class QueuedMessageFilter(BaseModel):
     outcome: list[str] = Field(
         [], description="A state, or why the message left the queue, such as `rejected`."
     )
-    disposition: list[str] = Field([], description="Where the message went: `dead_lettered` or `dropped`.")
     consumer: str = ""
     group: list[str] = []
     since: str = Field("", description="ISO 8601.")
     until: str = Field("", description="ISO 8601.")
-    settled_since: str = Field("", description="ISO 8601.")
-    settled_before: str = Field("", description="ISO 8601.")
+    due_since: str = Field(
+        "", description="Only scheduled messages that are due from this time on (ISO 8601)."
+    )
+    due_before: str = Field(
+        "", description="Only scheduled messages that are due before this time (ISO 8601)."
+    )
     first: int = 0
     end: int | None = None
     position: list[str] = []
@@ -49,6 +50,14 @@ class MessageFilter(BaseModel):
     id_field: str = Field("", description=f"One of {', '.join(ID_FIELDS)}. By default, any of them.")
     cursor: str = ""
     snapshot: str = ""
+
+
+class MessageFilter(QueuedMessageFilter):
+    queue: list[str] = Field(description="`VHOST/NAME`, with a percent-encoded virtual host.")
+    history: int = Field(0, description="1 includes the messages that have left the queue.")
+    disposition: list[str] = Field([], description="Where the message went: `dead_lettered` or `dropped`.")
+    settled_since: str = Field("", description="ISO 8601.")
+    settled_before: str = Field("", description="ISO 8601.")
     limit: int = Field(DEFAULT_PAGE_SIZE, ge=1, le=MAX_PAGE_SIZE)
     resume_at: int | None = Field(None, ge=0, le=MAX_ID, description="Set by `next`.")
 
@@ -79,8 +88,7 @@ def list_messages(request: ApiRequest, cluster: str, filters: Query[MessageFilte
         selection = selection_from_query(request.GET)
     except ValueError as error:
         raise ApiError(422, "validation-error", str(error)) from None
-    if unknown := request.GET.keys() - MessageFilter.model_fields.keys():
-        raise ApiError(422, "validation-error", f"Unknown parameter {min(unknown)!a:.60}")
+    reject_unknown_parameters(request, MessageFilter)
     resources = tuple(map(Resource, queues))
     browser = row.adapter().browser()
     is_requeuing = not selection.history and row.adapter().messages().peek_requeues
@@ -121,6 +129,12 @@ def list_messages(request: ApiRequest, cluster: str, filters: Query[MessageFilte
     return MessageList(
         queues=results, next=[f"{urlencode(query)}&limit={filters.limit}" for query in queries]
     )
+
+
+def reject_unknown_parameters(request: ApiRequest, model: type[BaseModel]) -> None:
+    """Raise ``ApiError`` for a query parameter that is not in ``model``, because ignoring it would select more."""
+    if unknown := request.GET.keys() - model.model_fields.keys():
+        raise ApiError(422, "validation-error", f"Unknown parameter {min(unknown)!a:.60}")
 
 
 def _add_task_states(

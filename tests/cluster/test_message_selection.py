@@ -17,7 +17,7 @@ from django.test import Client
 
 from brokers import models
 from brokers.adapters.embedded.cluster import EmbeddedCluster
-from brokers.adapters.interfaces.browser import ALL_CRITERIA, MessageSelection
+from brokers.adapters.interfaces.browser import ALL_CRITERIA, DUE_CRITERIA, MessageSelection
 from brokers.domain.content import DELAYED
 from brokers.domain.errors import UpgradeRequired
 from brokers.embedded.engine.core.formats import get_required_format
@@ -124,7 +124,8 @@ def choose(
             lambda sent: sent.color == example.color or sent == messages[0],
         ),
     }
-    assert candidates.keys() == ALL_CRITERIA - {"history", "cursor", "snapshot", "id_field"}
+    # Due times are covered by test_scheduled_browser.py.
+    assert candidates.keys() == ALL_CRITERIA - DUE_CRITERIA - {"history", "cursor", "snapshot", "id_field"}
     names = random.sample(
         [name for name in candidates if name in criteria], random.choice((0, 1, 1, 2, 2, 3))
     )

@@ -14,6 +14,7 @@ from io import BytesIO
 from typing import Any, Final
 from urllib.parse import quote
 
+import pika
 import pytest
 from django.test import override_settings
 from pika.exceptions import (
@@ -63,6 +64,8 @@ UNSUPPORTED_BY_RABBITMQ: Final = {
     "remove-node",
     "restart",
     "upgrade",
+    "cancel-scheduled",
+    "run-scheduled",
     "discard-delayed",
     "recovery",
     "release-delayed",
@@ -361,6 +364,20 @@ def _(trial: Trial) -> None:
     trial.run(vhost=VHOST, name=trial.kind)
     assert trial.operation is not None
     assert len(export.export_path(trial.operation.pk).read_text().splitlines()) == trial.count() == COUNT
+
+
+@example("run-scheduled")
+@example("cancel-scheduled")
+def _(trial: Trial) -> None:
+    if "schedule_messages" in trial.adapter.unsupported_capabilities:
+        trial.run(vhost=VHOST, name=trial.kind)
+    trial.declare(due_header="eta")
+    with trial.channel() as channel:
+        properties = pika.BasicProperties(headers={"eta": "2100-01-01T00:00:00"})
+        for _number in range(COUNT):
+            channel.basic_publish("", trial.kind, b"", properties)
+    assert trial.run(vhost=VHOST, name=trial.kind)["done"] == COUNT
+    assert trial.count() == (COUNT if trial.kind == "run-scheduled" else 0)
 
 
 @example("release-delayed")

@@ -113,7 +113,7 @@ class EmbeddedBrowser(ControlCalls, MessageBrowser):
 
     def _scan_rows(self, command: api.ScanMessages) -> ScanPage:
         part = self._call(command)
-        rows = _sort_rows(part.messages, command.newest_first)
+        rows = _sort_rows(part.messages, command.kind, command.newest_first)
         resume_at = (part.first if command.newest_first else part.end) if part.remaining else None
         return ScanPage(rows, resume_at, part.end - part.first, part.remaining, part.search_gaps)
 
@@ -140,7 +140,7 @@ class EmbeddedBrowser(ControlCalls, MessageBrowser):
             part = self._call(command)
         except UpgradeRequired:
             return None
-        rows = _sort_rows(part.messages, newest_first)
+        rows = _sort_rows(part.messages, command.kind, newest_first)
         return CandidatePage(rows, range(part.first, part.end), part.remaining, part.search_gaps)
 
     def _read_history(
@@ -230,8 +230,9 @@ class EmbeddedBrowser(ControlCalls, MessageBrowser):
         return counted, counted.next
 
 
-def _sort_rows(rows: Sequence[Message], newest_first: bool) -> list[Message]:
-    return sorted(map(with_scheduled_state, rows), key=lambda row: row["position"], reverse=newest_first)
+def _sort_rows(rows: Sequence[Message], kind: api.StoreKind, newest_first: bool) -> list[Message]:
+    completed = (with_scheduled_state(row, kind) for row in rows)
+    return sorted(completed, key=lambda row: row["position"], reverse=newest_first)
 
 
 def _add_summary(total: MessageSummary, part: api.ReplaySummary) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import base64
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 
 from msgspec import UNSET
 
@@ -13,13 +13,14 @@ from brokers.adapters.embedded.message_states import with_scheduled_state
 from brokers.adapters.interfaces.browser import (
     MessageSelection,
 )
-from brokers.adapters.interfaces.dead_letters import BatchResult
 from brokers.adapters.interfaces.messages import (
     DEFAULT_PREVIEW_BYTES,
     DelayedSummary,
     MessagePage,
     Messages,
     PublishResult,
+    ScheduleBatch,
+    ScheduleSummary,
 )
 from brokers.domain.content import SourceKey
 from brokers.domain.errors import TemporarilyUnavailable
@@ -59,12 +60,28 @@ class EmbeddedMessages(ControlCalls, Messages):
             # An operator must still be able to view and delete an exchange that is fenced or has no leader.
             return DelayedSummary(None, unreadable_reason=str(error))
 
-    def release_delayed(
-        self, exchange: QueueKey, selection: MessageSelection, first: int, count: int, *, discard: bool
-    ) -> BatchResult:
-        command = api.ReleaseDelayed(vhost=exchange[0], name=exchange[1], count=count, discard=discard)
-        response = self._call(select(command, selection, first))
-        return BatchResult(response.next, response.done, {"in flight": response.left})
+    def count_scheduled(self, source: SourceKey, bounds: Sequence[float]) -> ScheduleSummary:
+        bounds_ms = [round(1000 * bound) for bound in bounds]
+        return self._call(api.CountScheduled(bounds_ms, **queue_params(source)))
+
+    def list_due_times(
+        self, source: SourceKey, after: tuple[int, int], before: float | None, limit: int
+    ) -> api.DueTimesPage:
+        before_ms = None if before is None else round(1000 * before)
+        return self._call(api.ListDueTimes(after, before_ms, limit, **queue_params(source)))
+
+    def change_scheduled(
+        self, source: SourceKey, selection: MessageSelection, first: int, count: int, *, cancel: bool
+    ) -> ScheduleBatch:
+        params = queue_params(source)
+        if params["kind"] == "delayed":
+            release = api.ReleaseDelayed(vhost=source[0], name=source[1], count=count, discard=cancel)
+            released = self._call(select(release, selection, first))
+            return ScheduleBatch(released.next, released.done, in_flight=released.left)
+        change = api.ChangeScheduled(action="cancel" if cancel else "run", count=count, **params)
+        changed = self._call(select(change, selection, first))
+        revoked = changed.released if cancel else 0
+        return ScheduleBatch(changed.next, changed.released + changed.discarded, revoked)
 
     def publish(
         self,

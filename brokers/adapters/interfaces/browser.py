@@ -32,11 +32,13 @@ CONTENT_CRITERIA: Final = frozenset({"search", "routing_key", "headers"})
 ID_CRITERIA: Final = frozenset({"ids", "id_field"})
 SETTLED_CRITERIA: Final = frozenset({"dispositions", "settled_since", "settled_before"})
 """The criteria that apply only to the messages that have left their queue."""
+DUE_CRITERIA: Final = frozenset({"due_since", "due_before"})
 ALL_CRITERIA: Final = (
     RANGE_CRITERIA
     | CONTENT_CRITERIA
     | ID_CRITERIA
     | SETTLED_CRITERIA
+    | DUE_CRITERIA
     | {"positions", "causes", "outcomes", "consumer", "snapshot"}
 )
 FORMAT_17_QUEUE_CRITERIA: Final = frozenset({"end", "positions", "causes", "search", "cursor"})
@@ -50,6 +52,11 @@ def criteria_of(selection: MessageSelection) -> set[str]:
     default = MessageSelection()
     names = (item.name for item in fields(selection))
     return {name for name in names if getattr(selection, name) != getattr(default, name)}
+
+
+def selects_by_schedule(selection: MessageSelection) -> bool:
+    """Return whether ``selection`` names the state ``scheduled`` or a range of due times."""
+    return selection.has_due_range or "scheduled" in selection.outcomes
 
 
 def check_selection(

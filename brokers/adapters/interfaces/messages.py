@@ -4,17 +4,20 @@ from __future__ import annotations
 
 import base64
 from abc import ABC, abstractmethod
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import ClassVar, Final
 
 from brokers.adapters.interfaces.browser import (
     MessageSelection,
 )
-from brokers.adapters.interfaces.dead_letters import BatchResult, MessagePage
+from brokers.adapters.interfaces.dead_letters import MessagePage
 from brokers.domain.content import SourceKey
 from brokers.domain.errors import RequestRejected
 from brokers.domain.types import QueueKey
+from brokers.embedded.engine.control.api import MAX_DUE_BOUNDS as MAX_DUE_BOUNDS
+from brokers.embedded.engine.control.api import MAX_LISTED_DUE_TIMES as MAX_LISTED_DUE_TIMES
+from brokers.embedded.engine.control.api import DueTimesPage as DueTimesPage
 from brokers.embedded.engine.control.celery_tasks import CeleryTask as CeleryTask
 from brokers.embedded.engine.control.celery_tasks import parse_task as parse_task
 from brokers.embedded.engine.control.error_headers import TASK_FAILURE_HEADER as TASK_FAILURE_HEADER
@@ -23,6 +26,8 @@ from brokers.embedded.engine.control.error_headers import recorded_failure as re
 from brokers.embedded.engine.control.identifiers import list_ids as list_ids
 from brokers.embedded.engine.control.message_rows import DelayedSummary
 from brokers.embedded.engine.control.message_rows import Message as Message
+from brokers.embedded.engine.control.message_rows import ScheduleSummary as ScheduleSummary
+from brokers.embedded.engine.core.messages.revocations import CELERY_DUE_HEADER as CELERY_DUE_HEADER
 from brokers.embedded.engine.core.messages.search import MAX_JSON_BYTES as MAX_JSON_BYTES
 from brokers.embedded.engine.core.messages.search import MessageSearch as MessageSearch
 from brokers.embedded.engine.core.messages.search import find_fields as find_fields
@@ -30,9 +35,14 @@ from brokers.embedded.engine.core.messages.searchable_body import MAX_DECODED_BY
 from brokers.embedded.engine.core.messages.searchable_body import SearchGap as SearchGap
 from brokers.embedded.engine.core.queue.deduplication import DEDUPLICATION_HEADER as DEDUPLICATION_HEADER
 from brokers.text.translatable import gettext as _
+from brokers.text.translatable import gettext_noop
 
 DEFAULT_PREVIEW_BYTES: Final = 64 * 1024
 """The default number of body bytes to show."""
+SCHEDULE_UNSUPPORTED: Final = gettext_noop(
+    "RabbitMQ cannot withhold a message until the time in a header, or list the messages in a delayed exchange. "
+    "Celery's workers hold the scheduled tasks instead."
+)
 
 
 class BrowseRefused(RequestRejected):
@@ -56,6 +66,18 @@ class PublishResult:
     def routed(self) -> bool:
         """True if the message reached at least one queue."""
         return bool(self.queues)
+
+
+@dataclass(frozen=True, slots=True)
+class ScheduleBatch:
+    """The ``count`` messages that one request has delivered early or canceled."""
+
+    next_position: int | None
+    count: int
+    revoked: int = 0
+    """The part of ``count`` that are canceled Celery tasks. They stay in the queue until a worker discards them."""
+    in_flight: int = 0
+    """The number of skipped messages, which a delayed exchange is already routing."""
 
 
 class Messages(ABC):
@@ -94,11 +116,21 @@ class Messages(ABC):
     def delayed_summary(self, exchange: QueueKey) -> DelayedSummary:
         """Return a summary of the messages in a delayed exchange."""
 
-    def release_delayed(
-        self, exchange: QueueKey, selection: MessageSelection, first: int, count: int, *, discard: bool
-    ) -> BatchResult:
-        """Route a batch of delayed messages immediately, or discard it, starting at position ``first``."""
-        raise RequestRejected(_("this broker does not support access to the messages in a delayed exchange"))
+    def count_scheduled(self, source: SourceKey, bounds: Sequence[float]) -> ScheduleSummary:
+        """Count the messages of a queue or a delayed exchange between ascending due times (Unix seconds)."""
+        raise RequestRejected(_(SCHEDULE_UNSUPPORTED))
+
+    def list_due_times(
+        self, source: SourceKey, after: tuple[int, int], before: float | None, limit: int
+    ) -> DueTimesPage:
+        """Return the due times (Unix ms) and positions that follow ``after``, until ``before`` (Unix seconds)."""
+        raise RequestRejected(_(SCHEDULE_UNSUPPORTED))
+
+    def change_scheduled(
+        self, source: SourceKey, selection: MessageSelection, first: int, count: int, *, cancel: bool
+    ) -> ScheduleBatch:
+        """Deliver or cancel a batch of the messages that wait for a due time, from the position ``first`` on."""
+        raise RequestRejected(_(SCHEDULE_UNSUPPORTED))
 
     @abstractmethod
     def publish(

@@ -12,6 +12,7 @@ from brokers.adapters.compat.releases import (
     parse_release,
 )
 from brokers.adapters.interfaces.clients import REFUSALS_UNSUPPORTED
+from brokers.adapters.interfaces.messages import SCHEDULE_UNSUPPORTED
 from brokers.domain.types import Capability
 from brokers.text.translatable import gettext_noop as _
 
@@ -32,6 +33,7 @@ UNSUPPORTED_REASONS: Final[Mapping[Capability, str]] = {
         "RabbitMQ cannot pause a queue, and has no delivery rate limits, circuit breakers or message groups. "
         "To stop deliveries, stop the consumers"
     ),
+    "schedule_messages": SCHEDULE_UNSUPPORTED,
     "demo": _("The demo runs only on the embedded cluster. Switch to that cluster to start it."),
     "drill": _(
         "A drill deliberately kills a queue's leader, which RabbitMQ's management API cannot do. Let the "

@@ -571,6 +571,12 @@ def plan_redrive(row: models.Cluster, cluster: Cluster, params: RedriveParameter
         warnings.append(
             _("No stop limit is set. Messages that are dead-lettered again will return to this queue.")
         )
+    if _includes_scheduled(cluster, resolved):
+        warnings.append(
+            _(
+                "The selection includes scheduled messages. A queue without their due header delivers them now."
+            )
+        )
     warnings += sample.warnings(cluster)
     warnings += Destinations(cluster, params.vhost, resolved).warnings()
     effects = [
@@ -797,6 +803,16 @@ def search_warnings(resolved: SelectionParameters) -> tuple[str, ...]:
     return describe_search_gaps(resolved.search_gaps)
 
 
+def _includes_scheduled(cluster: Cluster, resolved: SelectionParameters) -> bool:
+    selection = resolved.selection
+    if selection.outcomes and "scheduled" not in selection.outcomes:
+        return False
+    if not cluster.queue(resolved.vhost, resolved.name).due_header:
+        return False
+    scheduled = replace(selection, outcomes=("scheduled",))
+    return bool(cluster.unmasked().browser().count(resolved.source, scheduled, 1).messages)
+
+
 def _next_batch(done: int, limit: int | None) -> tuple[int, bool]:
     """Return the max size of the next redrive batch, and whether to wait for new dead letters after it.
 
@@ -981,16 +997,24 @@ class Discard(
     ) -> Plan[SelectionParameters]:
         resolved, _origin_queues, filters = resolve_selection(row, cluster, params)
         effects = [Effect("delete", "message", params.vhost, params.name, Count.estimated(resolved.count))]
+        warnings = [
+            _("Discarded messages are never delivered. Export them first if you may need them."),
+            *search_warnings(resolved),
+        ]
+        if _includes_scheduled(cluster, resolved):
+            warnings.append(
+                _(
+                    "The selection includes scheduled messages. If they are Celery tasks, cancel them instead, so "
+                    "that their results do not stay pending."
+                )
+            )
         return Plan(
             (
                 _("%(messages)s in %(queue)s will be discarded.")
                 % {"messages": plurals.messages(resolved.count), "queue": params.name},
                 _("Messages that arrive from now on are not affected."),
             ),
-            (
-                _("Discarded messages are never delivered. Export them first if you may need them."),
-                *search_warnings(resolved),
-            ),
+            tuple(warnings),
             {"until": resolved.until},
             resolved,
             messages=preview_selection(row, cluster, resolved),

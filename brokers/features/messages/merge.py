@@ -43,6 +43,8 @@ class Progress:
     listed: int = 0
     searched: int = 0
     percent: int = 0
+    total: int = 0
+    """The number of messages to search, if only the first request counts them."""
     is_page_full: bool = False
     search_gaps: dict[str, dict[str, int]] = field(default_factory=dict)
     """The counts by queue and ``SearchGap``. Queues beyond ``MAX_WARNINGS`` share the name "…"."""

@@ -1,17 +1,14 @@
-"""Operations on exchanges, bindings, policies and delayed messages."""
+"""Operations on exchanges, bindings and policies."""
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from typing import ClassVar, Final, Literal
 
 from pydantic import Field
 
 from brokers import models
-from brokers.adapters.interfaces.browser import (
-    CONTENT_CRITERIA,
-)
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.topology import (
     DELAYED_EXCHANGE_TYPE,
@@ -23,23 +20,18 @@ from brokers.adapters.interfaces.topology import (
 )
 from brokers.adapters.listing import ALL, Query, all_rows
 from brokers.adapters.policy_effect import matching_queues
-from brokers.domain.content import DELAYED, SourceKey
 from brokers.domain.counts import Count
-from brokers.domain.effects import Action, Effect
+from brokers.domain.effects import Effect
 from brokers.domain.errors import NotFound
 from brokers.framework.operations.base import (
     READS_CLUSTER,
     WRITES_CLUSTER,
-    BackgroundOperation,
-    Job,
     OperationType,
     Plan,
     PreconditionFailed,
     Report,
-    Step,
 )
 from brokers.framework.operations.cluster_checks import format_names
-from brokers.framework.operations.filters import message_filters
 from brokers.framework.operations.inflows import find_inflows
 from brokers.framework.operations.parameters import (
     JsonObject,
@@ -49,25 +41,16 @@ from brokers.framework.operations.parameters import (
     VHostParameters,
 )
 from brokers.framework.operations.readback import METADATA_TIMEOUT_S, differences, verify_deleted
-from brokers.framework.operations.results import Cursor, R, Result
+from brokers.framework.operations.results import R, Result
 from brokers.framework.operations.routing_access import forwards_messages, starts_federation
-from brokers.framework.operations.selection import (
-    MessageOperation,
-    QueuedMessageParameters,
-    bind_selection,
-    count_selection,
-    describe_omissions,
-)
 from brokers.framework.operations.side_effects import (
     EXPIRY_NOTICE,
     auto_delete_effects,
     binding_risks,
     federation_risks,
-    forwarding_risks,
     policy_risks,
 )
 from brokers.framework.permissions.authorization import CLUSTER, Access
-from brokers.text import plurals
 from brokers.text.naming import queue_name
 from brokers.text.patterns.regex import PatternError, Regex
 from brokers.text.translatable import format_plural, gettext_lazy, gettext_noop, ngettext
@@ -592,159 +575,3 @@ class DeletePolicy(TopologyOperation[PolicyParameters, NameResult]):
 
     def verify_result(self, cluster: Cluster, params: PolicyParameters, result: NameResult) -> Iterable[str]:
         return verify_deleted(params.name, _find_policy(cluster.topology().policies(params.vhost), params))
-
-
-MAX_BATCH_MESSAGES: Final = 2000
-
-
-class DelayedMessagesParameters(ExchangeParameters, QueuedMessageParameters):
-    criteria = CONTENT_CRITERIA | {"since", "until", "first", "end", "positions", "cursor", "snapshot"}
-    released_criteria = frozenset({"end", "positions", "cursor"})
-
-    @property
-    def source(self) -> SourceKey:
-        return self.vhost, self.name, DELAYED
-
-
-class DelayedMessagesResult(Result):
-    done: int
-    left: int
-    """The number of messages that were skipped because they are in flight."""
-
-
-class DelayedMessagesCursor(Cursor):
-    at: int | None = 0
-    """The next position, or None after the last message."""
-    done: int = 0
-    left: int = 0
-
-
-class ReleaseDelayed(
-    MessageOperation[DelayedMessagesParameters, DelayedMessagesResult],
-    BackgroundOperation[DelayedMessagesParameters, DelayedMessagesResult, DelayedMessagesCursor],
-):
-    """Routes messages in a delayed exchange immediately, without waiting for their delay."""
-
-    name: ClassVar[str] = "release-delayed"
-    action: ClassVar[Action] = "move"
-    title = gettext_lazy("Release delayed messages")
-    access = WRITES_CLUSTER
-    parameter_model = DelayedMessagesParameters
-    result_model = DelayedMessagesResult
-    cursor_model = DelayedMessagesCursor
-    can_be_partial = True
-    verify_timeout_s = 5.0
-
-    def extra_access(self, row: models.Cluster, params: DelayedMessagesParameters) -> Iterator[Access]:
-        if params.is_search:  # A role's pattern for queues does not apply to an exchange.
-            yield READS_CLUSTER
-
-    def _build_plan(
-        self, row: models.Cluster, cluster: Cluster, params: DelayedMessagesParameters
-    ) -> Plan[DelayedMessagesParameters]:
-        delayed = cluster.messages().delayed_summary((params.vhost, params.name))
-        if delayed.unreadable_reason or not delayed.messages:
-            raise PreconditionFailed(delayed.unreadable_reason or _("This exchange has no delayed messages."))
-        resolved = bind_selection(row, cluster, params)
-        total = count_selection(cluster, resolved)
-        if not total.messages:
-            raise PreconditionFailed(_("None of the selected messages are in the queue anymore."))
-        resolved = resolved.replace(count=total.messages)
-        lines, warnings = self.describe(plurals.messages(total.messages), params.name)
-        effects = [Effect(self.action, "message", params.vhost, params.name, Count.estimated(resolved.count))]
-        return Plan(
-            lines,
-            warnings + describe_omissions(total),
-            {"until": resolved.until},
-            resolved,
-            filters=tuple(message_filters(params.selection)),
-            effects=effects,
-        )
-
-    def side_effects(
-        self, row: models.Cluster, cluster: Cluster, params: DelayedMessagesParameters
-    ) -> Iterable[Effect]:
-        return (
-            forwarding_risks(cluster, params.vhost, params.name, params.count)
-            if self.action == "move"
-            else ()
-        )
-
-    def remaining_effects(
-        self,
-        row: models.Cluster,
-        cluster: Cluster,
-        job: Job[DelayedMessagesParameters, DelayedMessagesCursor],
-    ) -> Iterable[Effect]:
-        return self.side_effects(row, cluster, job.params.replace(count=job.params.count - job.cursor.done))
-
-    def describe(self, messages: str, exchange: str) -> tuple[tuple[str, ...], tuple[str, ...]]:
-        """Return the description and the warnings that the user sees before confirming the operation."""
-        return (
-            (
-                _("%(messages)s waiting in %(exchange)s will be routed immediately.")
-                % {"messages": messages, "exchange": exchange},
-                _("Messages published from now on are delayed as usual."),
-            ),
-            (_("Consumers will receive the messages earlier than their publishers intended."),),
-        )
-
-    def steps(
-        self, cluster: Cluster, job: Job[DelayedMessagesParameters, DelayedMessagesCursor]
-    ) -> Generator[Step[DelayedMessagesCursor], None, DelayedMessagesResult]:
-        params = job.params
-        selection = params.selection
-        cursor = job.cursor
-        while cursor.at is not None:
-            batch = cluster.messages().release_delayed(
-                (params.vhost, params.name),
-                selection,
-                cursor.at,
-                job.batch_size(MAX_BATCH_MESSAGES),
-                discard=self.action == "delete",
-            )
-            cursor.at = batch.next_position
-            cursor.done += batch.count
-            cursor.left += sum(batch.skipped.values())
-            yield Step(cursor, cursor.done + cursor.left, params.count, batch.count)
-        return DelayedMessagesResult(done=cursor.done, left=cursor.left)
-
-    def verify_result(
-        self, cluster: Cluster, params: DelayedMessagesParameters, result: DelayedMessagesResult
-    ) -> Iterable[str]:
-        if waiting := count_selection(cluster, params).messages:
-            yield _("%(queue)s still holds %(messages)s of the selection.") % {
-                "queue": params.name,
-                "messages": plurals.messages(waiting),
-            }
-
-    def summary(self, result: DelayedMessagesResult) -> str:
-        text = ngettext("Released %s message.", "Released %s messages.", result.done) % f"{result.done:,}"
-        if result.left:
-            text += " " + ngettext(
-                "%s message is still in flight and will be routed automatically.",
-                "%s messages are still in flight and will be routed automatically.",
-                result.left,
-            ) % (f"{result.left:,}",)
-        return text
-
-
-class DiscardDelayed(ReleaseDelayed):
-    """Discards messages that are waiting in a delayed exchange."""
-
-    name: ClassVar[str] = "discard-delayed"
-    action = "delete"
-    title = gettext_lazy("Discard delayed messages")
-
-    def describe(self, messages: str, exchange: str) -> tuple[tuple[str, ...], tuple[str, ...]]:
-        return (
-            (
-                _("%(messages)s waiting in %(exchange)s will be discarded.")
-                % {"messages": messages, "exchange": exchange},
-                _("Messages published from now on are not affected."),
-            ),
-            (_("Discarded messages are never delivered."),),
-        )
-
-    def summary(self, result: DelayedMessagesResult) -> str:
-        return plurals.discarded(result.done)

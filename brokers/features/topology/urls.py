@@ -2,12 +2,11 @@
 
 from django.urls import path
 
-from brokers.features.topology.views import actions, delayed, pages, traffic
+from brokers.features.topology.views import actions, pages, traffic
 from brokers.framework.ui.base import view_for_page
 
 _QUEUE = "queues/<name:vhost>/<name:name>"
 _EXCHANGE = "topology/exchanges/of/<name:vhost>/<name:name>"
-_DELAYED = f"{_EXCHANGE}/delayed"
 
 urlpatterns = [
     path("topology/", view_for_page(pages.TopologyPage), name="topology"),
@@ -25,10 +24,6 @@ urlpatterns = [
     ),
     path(f"{_QUEUE}/bind/", actions.BindQueueView.as_view(), name="queue-bind"),
     path(f"{_QUEUE}/unbind/", actions.UnbindQueueView.as_view(), name="queue-unbind"),
-    path(f"{_DELAYED}/", delayed.DelayedView.as_view(), name="delayed"),
-    path(f"{_DELAYED}/<int:position>/", delayed.DelayedView.as_view(), name="delayed-message"),
-    path(f"{_DELAYED}/release/", delayed.ReleaseDelayedView.as_view(), name="delayed-release"),
-    path(f"{_DELAYED}/discard/", delayed.DiscardDelayedView.as_view(), name="delayed-discard"),
     path("topology/policies/", view_for_page(pages.PoliciesPage), name="policies"),
     path("topology/policies/set/", actions.SetPolicyView.as_view(), name="policy-set"),
     path(

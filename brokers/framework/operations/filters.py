@@ -67,6 +67,10 @@ def message_filters(selection: MessageSelection) -> Iterator[Filter]:
         yield Filter(
             text=_("Only messages that left the queue before %s") % format_utc(selection.settled_before)
         )
+    if selection.due_since is not None:
+        yield Filter(text=_("Only messages that are due at or after %s") % format_utc(selection.due_since))
+    if selection.due_before is not None:
+        yield Filter(text=_("Only messages that are due before %s") % format_utc(selection.due_before))
     if selection.routing_key:
         yield Filter(
             text=_("Only messages whose routing key matches a pattern"), content=selection.routing_key

@@ -26,6 +26,7 @@ from brokers.adapters.interfaces.browser import (
     check_ids,
     check_selection,
     criteria_of,
+    selects_by_schedule,
 )
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.retained import PREVIEW_BYTES, Disposition, Message
@@ -94,6 +95,12 @@ class MessageParameters(QueueParameters):
     )
     settled_before: UnixTime | None = Field(
         default=None, description="Only messages that left the queue before this Unix time."
+    )
+    due_since: UnixTime | None = Field(
+        default=None, description="Only scheduled messages that are due from this Unix time on."
+    )
+    due_before: UnixTime | None = Field(
+        default=None, description="Only scheduled messages that are due before this Unix time."
     )
     first: NonNegativeInt = Field(default=0, description="Only messages from this position on.")
     end: NonNegativeInt | None = Field(default=None, description="Only messages before this position.")
@@ -185,7 +192,7 @@ class MessageOperation(QueueOperation[Selecting, R]):
     """An operation on a selection of messages."""
 
     def executor_for(self, params: Selecting) -> OperationType[Selecting, R]:
-        if params.ids:
+        if params.ids or selects_by_schedule(params.selection):
             return self.variant(models.Operation.ID_VARIANT_SUFFIX)
         if criteria_of(params.selection) <= params.released_criteria:
             return self

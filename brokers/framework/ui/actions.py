@@ -96,6 +96,12 @@ QUEUE_ACTIONS: Final = (
     ),
     Action("queue-tail", _("Live tail"), "watch follow", capability="tail_queue"),
     Action("queue-groups", _("Message groups"), "blocked", applies_to=lambda queue: queue.group_header),
+    Action(
+        "queue-scheduled",
+        _("Scheduled messages"),
+        "eta countdown due",
+        applies_to=lambda queue: queue.due_header,
+    ),
     Action("redrive", _("Move messages"), "move messages", query="?of_queue=1", applies_to=_is_not_stream),
     Action("queue-upload", _("Import messages"), "import messages"),
     Action("export", _("Export messages"), "download messages", query="?of_queue=1"),

@@ -272,6 +272,7 @@ def unsupported_response(
         "mqtt": ("MQTT", "mqtt"),
         "standby": (_("Standby"), "standby"),
         "control_traffic": (_("Traffic control"), "queues"),
+        "schedule_messages": (_("Scheduled messages"), "queues"),
     }
     title, section = titles[capability]
     context = {"cluster": cluster, "title": title, "active_section": section, "reason": reason}

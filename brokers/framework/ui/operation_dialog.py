@@ -18,6 +18,7 @@ from django.http import HttpRequest, HttpResponse, QueryDict
 from django.utils.encoding import escape_uri_path
 from django.utils.functional import Promise
 from django.utils.translation import gettext as _
+from django.utils.translation import gettext_lazy
 
 from brokers.domain.effects import Authority, required_authority
 from brokers.domain.errors import ClusterError, NotFound
@@ -52,6 +53,8 @@ class OperationView(ClusterView):
     kind: ClassVar[OperationType]
     confirm_label: ClassVar[str | Promise] = ""
     """The label of the submit button, if it differs from the operation's title."""
+    dismiss_label: ClassVar[str | Promise] = gettext_lazy("Cancel")
+    """The label of the button that closes the dialog."""
     title: ClassVar[str | Promise]
     """The dialog's heading. ``%s`` is replaced by ``target()``, and ``%(user)s`` by that URL parameter."""
     fields_template: ClassVar[str] = "operations/_inputs.html"
@@ -264,6 +267,7 @@ class OperationView(ClusterView):
             "title": self.heading(form),
             "action": escape_uri_path(request.path),
             "confirm": self.confirm_label or self.kind.title,
+            "dismiss": self.dismiss_label,
             "back": self.back_url(),
             "confirm_text": "",
             "fields": ""

@@ -23,7 +23,7 @@ from brokers.framework.ui.form_values import (
     parse_whole_number,
 )
 
-TIME_CRITERIA: Final = ("since", "until", "settled_since", "settled_before")
+TIME_CRITERIA: Final = ("since", "until", "settled_since", "settled_before", "due_since", "due_before")
 _KEYS: Final = {
     "outcomes": "outcome",
     "dispositions": "disposition",
@@ -63,6 +63,8 @@ def selection_from_query(query: QueryDict) -> MessageSelection:
         until=parse_timestamp(query.get("until", "").strip()),
         settled_since=parse_timestamp(query.get("settled_since", "").strip()),
         settled_before=parse_timestamp(query.get("settled_before", "").strip()),
+        due_since=parse_timestamp(query.get("due_since", "").strip()),
+        due_before=parse_timestamp(query.get("due_before", "").strip()),
         first=parse_position(query.get("first", "")) or 0,
         end=parse_position(query.get("end", "")),
         positions=None if positions is None else tuple(positions),
@@ -83,8 +85,13 @@ def _parse_disposition(text: str) -> Disposition:
 
 
 def queues_from_query(query: QueryDict) -> list[QueueKey]:
-    parts = (text.partition("/") for text in dict.fromkeys(query.getlist("queue")) if text)
-    return [(unquote(vhost), name) for vhost, _slash, name in parts]
+    return [parse_queue(text) for text in dict.fromkeys(query.getlist("queue")) if text]
+
+
+def parse_queue(text: str) -> QueueKey:
+    """Parse ``VHOST/NAME``, in which the virtual host is percent-encoded."""
+    vhost, _slash, name = text.partition("/")
+    return unquote(vhost), name
 
 
 def selection_to_query(selection: MessageSelection, queues: Iterable[QueueKey] = ()) -> list[tuple[str, str]]:

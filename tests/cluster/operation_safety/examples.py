@@ -121,6 +121,8 @@ VHOST_EXAMPLES: Final = (
     Example("bind", binding("amq.direct"), is_harmless=True),
     Example("unbind", binding("events"), "orders exchange", removes="binding"),
     Example("unbind", binding("temporary"), "orders auto_delete", "last-binding", removes="exchange"),
+    Example("run-scheduled", named("scheduled"), "scheduled"),
+    Example("cancel-scheduled", named("scheduled"), "scheduled", removes="message"),
     Example("discard-delayed", named("delayed"), "delayed", removes="message"),
     Example("release-delayed", named("delayed"), "orders delayed"),
     Example("release-delayed", named("delayed"), "delayed", "unroutable"),

@@ -129,6 +129,10 @@ class VirtualHost:
         self._create_exchange("delayed", type="x-delayed-message", arguments={"x-delayed-type": "fanout"})
         self._fill("", exchange="delayed", properties={"headers": {"x-delay": 3_600_000}})
 
+    def _create_scheduled(self) -> None:
+        self._call("declare_queue", name="scheduled", arguments={"x-due-header": "eta"})
+        self._fill("scheduled", properties={"headers": {"eta": "2100-01-01T00:00:00"}})
+
     def _create_user(self) -> None:
         self._call("set_user", name=self.name, password=PASSWORD, tags=[])
         self._call("set_permissions", user=self.name, **FULL_ACCESS)

@@ -26,7 +26,7 @@ from brokers.domain.refusals import Refusal
 from brokers.features.dead_letters.operations import Redrive
 from brokers.features.messages.operations.publish import PublishMessage
 from brokers.features.messages.operations.replay import ReplayOperation
-from brokers.features.topology.operations import ReleaseDelayed
+from brokers.features.messages.operations.scheduled import ReleaseDelayed
 from brokers.framework.live.page import Renderer
 from brokers.framework.operations import OPERATION_TYPES, runner, visible_operations
 from brokers.framework.operations.base import OperationType, Plan

@@ -75,7 +75,9 @@ def test_get_responses_match_the_document(
         if "get" in methods:
             pk = alert.pk if "alerts" in path else operation["id"]
             url = "/api/v1" + path.format(cluster="local", vhost="~2F", name="hello", pk=pk, position=0)
-            response = api.get(url, {"queue": "%2F/hello"} if path.endswith("/messages") else {})
+            response = api.get(
+                url, {"queue": "%2F/hello"} if path.endswith(("/messages", "/schedule")) else {}
+            )
             assert response.status_code == 200, path
             validator_for(document, methods["get"]["responses"]["200"]).validate(response.json())
     error = api.get(f"{CLUSTER_URL}/operations/999999").json()

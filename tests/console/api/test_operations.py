@@ -46,6 +46,8 @@ SAMPLE_PARAMS: Final[dict[str, dict[str, Any]]] = {
     "set-shovel": {**HELLO, "definition": {"src-queue": "hello"}, "dest_uri": "amqp://a:canary-3@far"},
     "set-federation-upstream": {**HELLO, "uri": "amqp://a:canary-4@far"},
     "delete-link": HELLO,
+    "run-scheduled": HELLO,
+    "cancel-scheduled": HELLO,
     "drain": {"node": "node1"},
     "rebalance": {},
     "set-auto-rebalance": {"enabled": False},

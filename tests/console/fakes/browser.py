@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from dataclasses import replace
+from math import inf
 from typing import TYPE_CHECKING
 
 from brokers.adapters.interfaces.browser import (
@@ -41,6 +42,8 @@ def is_selected(selection: MessageSelection, row: Message) -> bool:
         and (selection.since is None or at >= selection.since)
         and (selection.until is None or at < selection.until)
         and (selection.settled_since is None or (row.get("settled_at") or 0) >= selection.settled_since)
+        and (selection.due_since is None or row.get("due", -inf) >= selection.due_since)
+        and (selection.due_before is None or row.get("due", inf) < selection.due_before)
         and position >= selection.first
         and (selection.end is None or position < selection.end)
         and (selection.positions is None or position in selection.positions)

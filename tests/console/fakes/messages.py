@@ -4,18 +4,23 @@ from __future__ import annotations
 
 import base64
 import time
-from collections.abc import Iterator, Mapping
+from bisect import bisect_right
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from math import inf
 from typing import TYPE_CHECKING, Any, Final, Literal, cast
 
 from brokers.adapters.interfaces.browser import MessageSelection
-from brokers.adapters.interfaces.dead_letters import BatchResult
 from brokers.adapters.interfaces.messages import (
     DEFAULT_PREVIEW_BYTES,
     DelayedSummary,
+    DueTimesPage,
     Message,
     MessagePage,
     Messages,
     PublishResult,
+    ScheduleBatch,
+    ScheduleSummary,
 )
 from brokers.domain.content import DELAYED, SourceKey
 from brokers.domain.errors import NotFound
@@ -102,16 +107,35 @@ class FakeMessages(Messages):
         end = 1 + max((row["position"] for row in messages), default=-1)
         return DelayedSummary(len(messages), 0, end, min(due, default=None), max(due, default=None))
 
-    def release_delayed(
-        self, exchange: QueueKey, selection: MessageSelection, first: int, count: int, *, discard: bool
-    ) -> BatchResult:
-        messages = self.stored[*exchange, DELAYED]
+    def _list_due_keys(self, source: SourceKey) -> list[tuple[int, int]]:
+        rows = self.stored.get(source, [])
+        return sorted(
+            (round(1000 * row["due"]), row["position"]) for row in rows if row["state"] == "scheduled"
+        )
+
+    def count_scheduled(self, source: SourceKey, bounds: Sequence[float]) -> ScheduleSummary:
+        due = [due_ms / 1000 for due_ms, _ in self._list_due_keys(source)]
+        counts = Counter(bisect_right(bounds, at) for at in due)
+        by_interval = [counts[index] for index in range(len(bounds) + 1)]
+        return ScheduleSummary(len(due), min(due, default=None), max(due, default=None), by_interval, True)
+
+    def list_due_times(
+        self, source: SourceKey, after: tuple[int, int], before: float | None, limit: int
+    ) -> DueTimesPage:
+        end_ms = inf if before is None else 1000 * before
+        keys = [key for key in self._list_due_keys(source) if key > after and key[0] < end_ms]
+        return DueTimesPage(keys[:limit], has_more=len(keys) > limit, is_complete=True)
+
+    def change_scheduled(
+        self, source: SourceKey, selection: MessageSelection, first: int, count: int, *, cancel: bool
+    ) -> ScheduleBatch:
+        messages = self.stored[source]
         selected = [row for row in messages if first <= row["position"] and is_selected(selection, row)]
         removed = selected[:count]
         messages[:] = [row for row in messages if row not in removed]
-        if not discard:
-            self.stored.setdefault((exchange[0], "released"), []).extend(removed)
-        return BatchResult(selected[count]["position"] if len(selected) > count else None, len(removed))
+        if not cancel:
+            self.stored.setdefault((source[0], "released"), []).extend(removed)
+        return ScheduleBatch(selected[count]["position"] if len(selected) > count else None, len(removed))
 
     def publish(
         self,

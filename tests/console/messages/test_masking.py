@@ -31,7 +31,7 @@ from monitoring.websockets.hub import Hub
 from mqconsole.accounts.models import User
 from mqconsole.accounts.roles import permissions_named
 from mqconsole.audit.models import Event
-from tests.console.fakes.cluster import FakeCluster
+from tests.console.fakes.cluster import FakeCluster, queue
 from tests.console.fakes.dead_letters import KEY, FakeDeadLetters, make_dead_letter
 from tests.console.fakes.messages import message
 from tests.plans import refusal_of
@@ -167,6 +167,7 @@ def test_the_id_of_a_cause_cannot_verify_a_guess(
 ) -> None:
     MaskingRule.objects.create(kind="pattern", value="email", vhosts="*")
     secret = "ann@example.com"
+    fake.put(queue(KEY[1]))
     letters = FakeDeadLetters(make_dead_letter(0, secret, error=secret), make_dead_letter(1))
     monkeypatch.setattr(fake, "dead_letters", lambda: letters)
     row = cluster_of(create_user("operator"))

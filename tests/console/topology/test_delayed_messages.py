@@ -23,7 +23,7 @@ DELAYED_URL = f"{EXCHANGE_URL}delayed/"
 @pytest.fixture
 def delayed_cluster(row: Cluster, fake: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> FakeCluster:
     fake.topology().all_exchanges["/", "later"] = ExchangeRow("/", "later", DELAYED_EXCHANGE_TYPE)
-    delayed = [message(n, f"remind {n}", due=time.time() + 3600) for n in range(3)]
+    delayed = [message(n, f"remind {n}", state="scheduled", due=time.time() + 3600) for n in range(3)]
     fake.messages().stored["/", "later", DELAYED] = delayed
     monkeypatch.setattr(fake, "dead_letters", FakeDeadLetters)
     monkeypatch.setattr(worker, "enqueue", lambda pk: None)

@@ -10,7 +10,9 @@ from brokers.adapters.interfaces.browser import (
     ID_CRITERIA,
     MessageSelection,
     check_selection,
+    selects_by_schedule,
 )
+from brokers.adapters.interfaces.messages import SCHEDULE_UNSUPPORTED
 from brokers.adapters.rabbitmq.consume import QueueReader
 from brokers.adapters.rabbitmq.dead_letters.identity import QueueEnd, UnackedMessage, encode_redrive_id_header
 from brokers.domain.errors import RequestRejected
@@ -28,6 +30,8 @@ _UNSUPPORTED: Final = gettext_noop("RabbitMQ does not report the data for these 
 
 def build_filter(selection: MessageSelection, supported: frozenset[str]) -> HistoryFilter:
     """Return the filter for the content. Raises ``RequestRejected`` for a criterion that is not ``supported``."""
+    if selects_by_schedule(selection):
+        raise RequestRejected(_(SCHEDULE_UNSUPPORTED))
     is_own_snapshot = selection.snapshot in ("", ORIGINAL_KEYS_SNAPSHOT)
     check_selection(selection, supported if is_own_snapshot else supported - {"snapshot"}, _UNSUPPORTED)
     matches_original_key = selection.end is None or selection.snapshot == ORIGINAL_KEYS_SNAPSHOT

@@ -15,7 +15,15 @@ from django.utils.translation import gettext_lazy
 
 from brokers.adapters.interfaces.browser import MessageSelection
 from brokers.adapters.interfaces.messages import BrowseRefused
-from brokers.features.messages.views.browser import DISCARD, EXPORT, Action, MessageBrowserView
+from brokers.domain.types import QueueKey
+from brokers.features.messages.views.browser import (
+    CANCEL,
+    DISCARD,
+    EXPORT,
+    RUN_NOW,
+    Action,
+    MessageBrowserView,
+)
 from brokers.framework.live.watcher import get_state
 from brokers.framework.permissions.authorization import OPERATE
 from brokers.framework.ui.form_values import definition_text
@@ -53,6 +61,11 @@ class MessagesView(QueueTabView):
     message_url_name = "queue-message"
     actions = (Action(gettext_lazy("Move or republish…"), "redrive"), EXPORT, DISCARD)
     action_params = (("of_queue", "1"),)
+
+    def list_actions(self) -> list[tuple[Action, QueueKey]]:
+        if self.query.getlist("outcome") != ["scheduled"]:
+            return super().list_actions()
+        return [(RUN_NOW, self.key), *super().list_actions(), (CANCEL, self.key)]
 
     def get(self, request: HttpRequest, **kwargs: str) -> HttpResponseBase:
         if not self.requeues:

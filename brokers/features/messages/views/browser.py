@@ -67,6 +67,8 @@ class Action(NamedTuple):
 
 EXPORT: Final = Action(gettext_lazy("Export…"), "export")
 DISCARD: Final = Action(gettext_lazy("Discard…"), "discard", "danger")
+RUN_NOW: Final = Action(gettext_lazy("Run now…"), "scheduled-run")
+CANCEL: Final = Action(gettext_lazy("Cancel messages…"), "scheduled-cancel", "danger")
 
 
 class MessageBrowserView(QueueView):
@@ -76,6 +78,7 @@ class MessageBrowserView(QueueView):
     """
 
     is_history: ClassVar[bool] = False
+    is_schedule: ClassVar[bool] = False
     actions: ClassVar[Sequence[Action]] = ()
     action_params: ClassVar[Sequence[tuple[str, str]]] = ()
     list_url_name: ClassVar[str]
