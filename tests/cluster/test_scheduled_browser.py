@@ -263,6 +263,15 @@ def test_other_operations_select_by_due_time(trial: Trial) -> None:
     assert not any("scheduled" in warning for warning in plan(trial, "discard", outcomes=["ready"]).warnings)
 
 
+def test_a_moved_task_stays_canceled(trial: Trial) -> None:
+    publish(trial, [0])
+    target = Trial(f"{trial.kind}-target", trial.row, trial.row, trial.port, vhost="/")
+    target.declare()
+    trial.run("cancel-scheduled", vhost="/", name=trial.kind)
+    trial.run("redrive", vhost="/", name=trial.kind, queue=target.kind)
+    assert "expires" in take_ready(target)[0]
+
+
 def test_a_delayed_exchange_is_listed_and_changed_by_due_time(
     trial: Trial, admin: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:

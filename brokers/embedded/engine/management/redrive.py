@@ -40,6 +40,7 @@ from brokers.embedded.engine.control.republishing import (
 from brokers.embedded.engine.control.text_codes import TextCode, code_fields, coded_text
 from brokers.embedded.engine.core.amqp.errors import WorkLimitExceeded
 from brokers.embedded.engine.core.amqp.routes import join_route, split_route
+from brokers.embedded.engine.core.messages.revocations import mark_revoked
 from brokers.embedded.engine.core.metadata.topology import DEFAULT_EXCHANGE, DELAY_QUEUE, QueueInfo
 from brokers.embedded.engine.core.queue.consumers import ConsumerState
 from brokers.embedded.engine.core.queue.entries import SettleOutcome
@@ -248,13 +249,14 @@ class RedriveApi(ReadingApi):
         pacer = Pacer()
         marker = RedriveMarker(info.name, options.run)
         published = []
-        for message in messages:
+        for stored in messages:
             if pacer.is_due:
                 await pacer.pace()
                 check_leader(replica, batch.leader)
                 while not self._queues.leaders.can_route():
                     await asyncio.sleep(POLL_INTERVAL_S)
                     check_leader(replica, batch.leader)
+            message = _with_revocation(replica, stored)
             if options.edit is not None:
                 originals.append({**original_as_json(*message[2:]), "position": message.position})
             try:
@@ -362,6 +364,14 @@ def _describe_rejection(names: tuple[str, ...]) -> str:
     if not names:
         return coded_text(TextCode.SKIPPED_QUEUE_FULL)
     return coded_text(TextCode.SKIPPED_QUEUES_FULL, names=format_queues(names))
+
+
+def _with_revocation(replica: QueueReplica, message: StoredMessage) -> StoredMessage:
+    """Put a task's cancellation into its header, because only this queue knows about it."""
+    due_times = replica.state.due_times
+    if due_times is None or message.position not in due_times.revoked:
+        return message
+    return message._replace(header=mark_revoked(message.header))
 
 
 def _count_unreported(batch: RedriveBatch, replica: QueueReplica, end: int | None, done: list[int]) -> int:
