@@ -44,7 +44,9 @@ def test_the_due_header_changes_no_other_setting_and_can_be_removed(trial: Trial
     assert topology.policies(VHOST) == before
 
 
-def test_held_tasks_are_revoked_without_a_worker(trial: Trial, follow_until: Follow, tmp_path: Path) -> None:
+def test_held_tasks_are_revoked_without_a_worker_or_run_early(
+    trial: Trial, follow_until: Follow, tmp_path: Path
+) -> None:
     def describe(task_id: str) -> list[tuple[str, str]]:
         return [(task.state, task.reason) for task in load_calls(trial, task_id)]
 
@@ -60,6 +62,8 @@ def test_held_tasks_are_revoked_without_a_worker(trial: Trial, follow_until: Fol
 
     with run_worker(tmp_path, LEDGER_WORKER, TASKS_URL=broker_url(trial)):
         follow_until(lambda: load_calls(trial, "revoked")[0].last.outcome)
+        assert describe("kept") == [("scheduled", "")]
+        trial.run("run-scheduled", vhost=VHOST, name="celery", ids=["kept"])
+        follow_until(lambda: describe("kept") == [("succeeded", "")])
     assert describe("revoked") == [("revoked", "")]
-    assert describe("kept") == [("scheduled", "")]
-    assert read_ledger(tmp_path, "started") == []
+    assert len(read_ledger(tmp_path, "started")) == 1

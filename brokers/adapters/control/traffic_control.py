@@ -7,7 +7,6 @@ from brokers.domain.types import Queue, QueueKey
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.gate_rows import MessageGroup as MessageGroup
 from brokers.embedded.engine.control.gate_rows import MessageGroups
-from brokers.embedded.engine.core.messages.revocations import CELERY_DUE_HEADER as CELERY_DUE_HEADER
 from brokers.embedded.engine.core.queue.arguments import DUE_HEADER_FORMAT
 from brokers.embedded.engine.core.queue.arguments import MAX_RATE as MAX_RATE
 from brokers.embedded.engine.core.queue.arguments import MIN_RATE as MIN_RATE

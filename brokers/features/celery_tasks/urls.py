@@ -26,4 +26,5 @@ urlpatterns = [
     ),
     path("task-events/<name:vhost>/retry/", dialogs.RetryAllTasksView.as_view(), name="tasks-retry-all"),
     path("queues/<name:vhost>/<name:name>/revoke/", dialogs.RevokeTasksView.as_view(), name="tasks-revoke"),
+    path("queues/<name:vhost>/<name:name>/run-task/", dialogs.RunTaskView.as_view(), name="tasks-run"),
 ]

@@ -10,8 +10,9 @@ from typing import Annotated, Any, ClassVar, Final, Literal, NamedTuple, TypeVar
 from pydantic import Field
 
 from brokers import models
-from brokers.adapters.control.traffic_control import CELERY_DUE_HEADER, MAX_RATE, MIN_RATE
+from brokers.adapters.control.traffic_control import MAX_RATE, MIN_RATE
 from brokers.adapters.interfaces.cluster import Cluster
+from brokers.adapters.interfaces.messages import CELERY_DUE_HEADER
 from brokers.adapters.interfaces.topology import PolicyRow
 from brokers.adapters.policy_effect import can_lose_while_waiting
 from brokers.adapters.policy_matching import build_exact_pattern, build_overriding_policy
@@ -427,7 +428,7 @@ class SetDueHeader(QueueOperation[DueHeaderParameters, DueHeaderResult]):
     name: ClassVar[str] = "set-due-header"
     title = gettext_lazy("Set due header")
     access = WRITES_CLUSTER
-    required_capability = "control_traffic"
+    required_capability = "schedule_messages"
     verify_timeout_s = METADATA_TIMEOUT_S
     parameter_model = DueHeaderParameters
     result_model = DueHeaderResult

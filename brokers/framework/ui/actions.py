@@ -98,7 +98,7 @@ QUEUE_ACTIONS: Final = (
         "queue-due-header",
         _("Hold scheduled tasks"),
         "due header eta countdown",
-        capability="control_traffic",
+        capability="schedule_messages",
         applies_to=lambda queue: _is_not_stream(queue) and not queue.due_header,
     ),
     Action(

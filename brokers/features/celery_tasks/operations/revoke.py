@@ -15,9 +15,9 @@ from pydantic import Field
 
 from brokers import models
 from brokers.adapters.amqp.client import AmqpClient
-from brokers.adapters.control.traffic_control import CELERY_DUE_HEADER
 from brokers.adapters.interfaces.browser import MessageSelection
 from brokers.adapters.interfaces.cluster import Cluster
+from brokers.adapters.interfaces.messages import CELERY_DUE_HEADER
 from brokers.domain.console_queues import TASK_EVENT_STREAM, is_console_queue
 from brokers.domain.counts import Count
 from brokers.domain.effects import Effect

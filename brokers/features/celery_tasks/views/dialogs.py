@@ -19,6 +19,7 @@ from brokers.features.celery_tasks.operations.retry import DismissTasks, RetryAl
 from brokers.features.celery_tasks.operations.revoke import RevokeTasks
 from brokers.features.celery_tasks.views.sections import build_list_url
 from brokers.features.dead_letters.tasks import read_arguments, read_message
+from brokers.features.messages.views.scheduled import RunScheduledView
 from brokers.framework.message_audit import record_message_access
 from brokers.framework.operations.base import PreconditionFailed
 from brokers.framework.permissions.authorization import Access, Resource
@@ -60,6 +61,10 @@ class RetryTasksView(TaskOperationView):
     fixed_params = MappingProxyType({**MessageOperationView.fixed_params, "group": None})
     editable_criteria = ()
     has_live_preview = False
+
+
+class RunTaskView(TaskOperationView, RunScheduledView):
+    """Run a task that its queue holds, and return to the list of tasks."""
 
 
 class RetryAllTasksView(OperationView):
