@@ -125,3 +125,18 @@ def test_a_user_without_access_to_the_queue_cannot_revoke_its_tasks(
     assert properties.headers["id"] == marker.id
     assert count_scheduled(nodes) == 1
     assert nodes.control.call("change_scheduled", {"name": QUEUE, "action": "cancel"})["released"] == 1
+
+
+def test_a_policy_turns_it_on_and_off_in_a_transient_queue(nodes: Cluster) -> None:
+    policy = {"name": "transient", "pattern": "^transient$", "definition": {"due-header": "at"}}
+    distant = pika.BasicProperties(headers={"at": "2100-01-01T00:00:00Z"})
+    with channel_on(nodes, "node2") as channel:
+        channel.confirm_delivery()
+        channel.queue_declare("transient", exclusive=True)
+        channel.basic_publish("", "transient", b"distant", distant)
+        channel.basic_publish("", "transient", b"now")
+        nodes.control.call("set_policy", policy)
+        nodes.wait_for(lambda: nodes.queue("transient")["scheduled"] == 1, "the backlog is withheld")
+        assert [channel.basic_get("transient", auto_ack=True)[2] for _ in range(2)] == [b"now", None]
+        nodes.control.call("delete_policy", {"name": "transient"})
+        assert nodes.wait_for(lambda: channel.basic_get("transient")[2], "it is released") == b"distant"
