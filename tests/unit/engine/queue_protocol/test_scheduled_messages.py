@@ -464,6 +464,16 @@ def test_the_next_leader_completes_a_committed_revocation() -> None:
     assert queue.take_revoked() == {0: True}
 
 
+def test_a_revocation_applies_to_a_scheduled_task_that_arrives_after_its_due_time() -> None:
+    queue = ScheduledQueue()
+    queue.consume()
+    queue.revoke(task_id="1")
+    queue.run_until_idle()
+    queue.send(-1, -1, -1)
+    assert queue.take_revoked() == {0: False, 1: True, 2: False}
+    assert queue.scheduled == 0
+
+
 def test_a_revocation_applies_to_later_tasks_for_three_hours() -> None:
     queue = ScheduledQueue()
     queue.consume()

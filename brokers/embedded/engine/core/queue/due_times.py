@@ -98,7 +98,7 @@ def get_task_hash(id_key: int) -> int:
 
 
 class DueTimes:
-    """The due times of the unsettled messages that were not due when they arrived."""
+    """The due times of the unsettled messages that were not due, or were revoked, when they arrived."""
 
     def __init__(self, header: str, settled: IntervalSet, next_position: int) -> None:
         self.header = header

@@ -109,9 +109,14 @@ class Scheduling:
         sizes = messages.body_sizes(first - base, end - base)
         for position, (_, header) in enumerate(headers, first):
             due = due_header.read(header)
-            if due <= messages.stamp:
+            is_late = due <= messages.stamp
+            if not due or (is_late and not self._due_times.revocations):
                 continue
             keys = self._due_times.read_task_keys(header)
+            is_revoked = self._due_times.is_revoked(keys, messages.stamp)
+            # A revoked task can arrive late, for example from Celery's own delay queues.
+            if is_late and not is_revoked:
+                continue
             row = DueTime(position, due, sizes[position - first], get_task_hash(keys[0]) if keys else 0)
             self._scheduled.unrecorded.add(position, due, (row.body_bytes, row.task_hash))
             self._change.added.append(row)
@@ -119,7 +124,7 @@ class Scheduling:
             is_canceled = position in self._due_times.revoked or (
                 keys and revocations.is_marked_revoked(header)
             )
-            if is_canceled or self._due_times.is_revoked(keys, messages.stamp):
+            if is_canceled or is_revoked:
                 self._change.releases.append((position, Release.REVOKED))
 
     def advance(self, now: int, on_released: Callable[[int, int], None]) -> bool:
