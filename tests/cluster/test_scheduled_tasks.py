@@ -18,17 +18,19 @@ from tests.bench.countdowns import CONSUMER_TIMEOUT_MS, TASKS, Application, crea
 from tests.cluster.clients import channel_on
 from tests.cluster.ctl.runner import Ctl
 from tests.cluster.harness import Cluster
+from tests.timeouts import WAIT_TIMEOUT_S
 
 COUNTDOWN_S = 2 * CONSUMER_TIMEOUT_MS / 1000
 DAY_S = 86_400
 CLOCK_TOLERANCE_S = 0.01
+GUIDE = PROJECT_ROOT / "docs/guides/scheduled-messages.md"
 
 
 @pytest.fixture(scope="module")
 def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """A cluster with the policy that both guides set."""
-    guides = ("docs/guides/scheduled-messages.md", "docs/getting-started/django-celery.md")
-    texts = [(PROJECT_ROOT / guide).read_text(encoding="utf-8") for guide in guides]
+    guides = (GUIDE, PROJECT_ROOT / "docs/getting-started/django-celery.md")
+    texts = [guide.read_text(encoding="utf-8") for guide in guides]
     (command,) = {re.findall("mqconsole ctl (set_policy .*)", text)[0] for text in texts}
     with create_cluster(tmp_path_factory.mktemp("scheduled") / "home") as cluster:
         Ctl(cluster.start().config.home)(command)
@@ -98,6 +100,28 @@ def test_revocations_need_no_worker_and_survive_a_restart(nodes: Cluster, applic
 
     assert nodes.control.call("change_scheduled", {"name": QUEUE, "action": "run"})["released"] == 1
     application.wait_for(kept.successful, "the remaining task runs now")
+
+
+def test_the_guide_passes_earlier_revocations_to_the_queue(nodes: Cluster, application: Application) -> None:
+    producer = application.create_producer()
+    application.start_worker()
+    application.wait_for_worker(producer)
+    policy = {"name": "without-due-header", "pattern": "", "priority": 1, "definition": {"max-length": 10}}
+    nodes.control.call("set_policy", policy)
+    producer.control.revoke("earlier", reply=True, limit=1, timeout=WAIT_TIMEOUT_S)
+    nodes.control.call("delete_policy", {"name": policy["name"]})
+    application.wait_for_worker(producer)
+    producer.send_task(TASK, countdown=DAY_S, task_id="earlier")
+    nodes.wait_for(lambda: count_scheduled(nodes) == 1, "the queue withholds the revoked task")
+
+    (snippet,) = re.findall("```python\n(.*?)```", GUIDE.read_text(encoding="utf-8"), re.DOTALL)
+
+    def revoke_again() -> bool:
+        exec(snippet, {"app": producer})  # A slow worker can miss the timeout of `inspect`.
+        return count_scheduled(nodes) == 0
+
+    application.wait_for(revoke_again, "the queue releases the task")
+    assert "earlier" not in application.read_events("ran")
 
 
 def test_a_user_without_access_to_the_queue_cannot_revoke_its_tasks(
