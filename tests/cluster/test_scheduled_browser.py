@@ -167,6 +167,15 @@ def test_the_page_continues_its_list_and_a_bar_selects_its_messages(trial: Trial
     assert dialog.context["plan"].params.count == bar.messages
 
 
+@pytest.mark.parametrize("tab", ["scheduled", "messages"])
+def test_the_latest_possible_due_time_can_be_listed(trial: Trial, admin: Client, tab: str) -> None:
+    trial.declare(due_header="eta")
+    with trial.channel() as channel:
+        properties = pika.BasicProperties(headers={"eta": datetime.max.isoformat()})
+        channel.basic_publish("", trial.kind, json.dumps({"number": 0}), properties)
+    assert numbers_of(admin.get(f"/clusters/c/queues/~2F/{trial.kind}/{tab}/").context["rows"]) == [0]
+
+
 def test_masking_applies_to_the_list_and_its_search(trial: Trial, client: Client) -> None:
     publish(trial, range(3))
     models.MaskingRule.objects.create(kind="path", value="$.third")

@@ -132,6 +132,7 @@ OUTSIDE_THE_SCHEMA: Final = {
     "a protocol of clients": (
         "core.amqp",
         "core.messages.dead_lettering",
+        "core.messages.revocations",
         "core.mqtt",
         "core.proxy_protocol",
         "core.stomp",

@@ -121,9 +121,7 @@ class RecoveredQueue:
             if self._due_times is None:
                 yield block
             else:
-                ends, data = self._due_times.edit_headers(
-                    block.first, list(block.ends), block.data, block.stamp
-                )
+                ends, data = self._due_times.edit_headers(block.first, list(block.ends), block.data)
                 yield block._replace(ends=ends, data=bytes(data))
 
     def _read_blocks(self) -> Iterator[MessageBlock]:

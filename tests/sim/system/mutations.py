@@ -157,7 +157,7 @@ def new_leader_marks_no_scheduled_message_as_redelivered() -> None:
 def revocations_miss_later_tasks() -> None:
     from brokers.embedded.engine.core.queue import due_times
 
-    patch_attributes(due_times, {"REVOCATION_TTL_MS": 0})
+    patch_attributes(due_times, {"REVOCATION_TTL_MS": 0, "EXPIRY_DELAY_MS": 0})
 
 
 @bug

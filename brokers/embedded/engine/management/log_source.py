@@ -372,7 +372,7 @@ def _iter_blocks(replica: QueueReplica, requested: list[tuple[int, int]]) -> Ite
             messages = replica.read(entry)
             ends, data = messages.view(first - base, stop - base)
             if replica.state.due_times is not None:  # A canceled task must not run after a restore.
-                ends, data = replica.state.due_times.edit_headers(first, ends, data, messages.stamp)
+                ends, data = replica.state.due_times.edit_headers(first, ends, data)
             head = b"".join(encode_block_header(first, messages.stamp, ends, len(data)))
             yield _EncodedBlock(first, stop, head, data)
             first = stop

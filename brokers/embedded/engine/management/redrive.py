@@ -259,7 +259,7 @@ class RedriveApi(ReadingApi):
                     await asyncio.sleep(POLL_INTERVAL_S)
                     check_leader(replica, batch.leader)
             if (due_times := replica.state.due_times) is not None:
-                header = due_times.edit_header(message.position, message.header, message.stamp)
+                header = due_times.edit_header(message.position, message.header)
                 message = message._replace(header=header)
             if options.edit is not None:
                 originals.append({**original_as_json(*message[2:]), "position": message.position})

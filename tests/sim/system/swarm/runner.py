@@ -16,7 +16,7 @@ from typing import Any
 
 from brokers.embedded.engine.core.mqtt.topics import RETAINED_QUEUE
 from brokers.embedded.engine.core.queue.deduplication import KEY_BYTES
-from brokers.embedded.engine.core.queue.due_times import REVOCATION_BYTES
+from brokers.embedded.engine.core.queue.revocation_keys import REVOCATION_BYTES
 from brokers.embedded.engine.links import host
 from tests.sim.system.faults import FAULTS, FaultInjector
 from tests.sim.system.machine import patch_attributes

@@ -43,7 +43,7 @@ class SchedulingWorkload(Workload):
         self.due_queues = [queue for queue in topology.queues if queue.has_due_header]
         self._unstored: list[tuple[Change, set[int]]] = []
         """The revocations that no sample has shown in their queue yet, with their keys."""
-        self._revoked_keys: set[int] = set()
+        self._revoked_key_count = 0
         self._due_counts: dict[str, int] = {}
         """The number of messages in each queue that are not distant."""
         self._scheduled_counts: dict[str, int] = {}
@@ -123,8 +123,8 @@ class SchedulingWorkload(Workload):
                 stamps = {"order": [f"order{number}" for number in ids]}
                 command = {"method": "revoke_by_stamped_headers", "arguments": {"headers": stamps}}
             body = json.dumps(command).encode()
-            keys = {*read_revoked_keys(_JSON_HEADER, body)}
-            self._revoked_keys |= keys
+            keys = {key for key in read_revoked_keys(_JSON_HEADER, body) if key is not None}
+            self._revoked_key_count += len(ids)
             for queue in self.due_queues:
                 change = Change("revoke", queue, self._loop.now)
                 self._unstored.append((change, keys))
@@ -200,14 +200,14 @@ class SchedulingWorkload(Workload):
         self._observed_at[name] = now
         self._scheduled_counts[name] = len(due_times)
         self._due_counts[name] = leader.state.messages - sum(due >= DISTANT_S for due in due_times)
-        revocations = {} if leader.state.due_times is None else leader.state.due_times.revocations
+        revocations = set(() if leader.state.due_times is None else leader.state.due_times.revocations.keys)
         for change, keys in self._unstored:
-            if change.queue.name == name and keys <= revocations.keys():
+            if change.queue.name == name and keys <= revocations:
                 change.committed = now
         self._unstored = [item for item in self._unstored if item[0].committed == inf]
 
     def count_revocation_keys(self, name: str) -> int:
-        return len(self._revoked_keys) if any(queue.name == name for queue in self.due_queues) else 0
+        return self._revoked_key_count if any(queue.name == name for queue in self.due_queues) else 0
 
     def _are_samples_recent(self) -> bool:
         return all(self._observed_at.get(queue.name, 0) > self._loop.now - 0.15 for queue in self.due_queues)

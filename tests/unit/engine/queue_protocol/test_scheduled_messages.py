@@ -5,9 +5,11 @@ from __future__ import annotations
 import json
 import os
 import pickle
+import signal
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta, timezone
 from decimal import Decimal
+from pathlib import Path
 
 import msgspec
 import pytest
@@ -18,13 +20,13 @@ from brokers.embedded.engine.core.amqp.errors import AmqpError
 from brokers.embedded.engine.core.amqp.properties import BasicProperties, decode_properties, encode_header
 from brokers.embedded.engine.core.amqp.table import Table, Timestamp
 from brokers.embedded.engine.core.messages import revocations
-from brokers.embedded.engine.core.messages.due_header import parse_due_time
-from brokers.embedded.engine.core.messages.plain_pickle import read_plain_pickle
+from brokers.embedded.engine.core.messages.due_header import LATEST_DUE_MS, parse_due_time
 from brokers.embedded.engine.core.metadata.policies import Policy, check_policy
 from brokers.embedded.engine.core.queue.arguments import check_queue_arguments
-from brokers.embedded.engine.core.queue.due_times import Release
+from brokers.embedded.engine.core.queue.due_times import EXPIRY_DELAY_MS, Release
 from brokers.embedded.engine.core.queue.empty_check import EmptyCheck
 from brokers.embedded.engine.core.queue.entries import split_view
+from brokers.embedded.engine.core.queue.schedule import NEVER
 from brokers.embedded.engine.core.queue.settings import resolve_settings
 from brokers.embedded.engine.core.queue.state import QueueState
 from brokers.embedded.engine.core.queue_protocol import messages as m
@@ -89,7 +91,8 @@ class ScheduledQueue(Queue):
 
 
 def read_keys(content_type: str, body: bytes) -> list[int]:
-    return list(revocations.read_revoked_keys(encode_header(BasicProperties(content_type), len(body)), body))
+    header = encode_header(BasicProperties(content_type), len(body))
+    return [key for key in revocations.read_revoked_keys(header, body) if key is not None]
 
 
 # Values
@@ -113,6 +116,8 @@ DUE_MS = int(datetime(2027, 3, 1, 8, tzinfo=UTC).timestamp()) * 1000
         (DUE_MS - 0.5, DUE_MS),
         (Decimal(5), 5),
         (str(DUE_MS), DUE_MS),
+        (datetime.max.isoformat(), LATEST_DUE_MS),
+        ("9999-12-31T23:59:59-23:59", LATEST_DUE_MS),
         *(
             (value, 0)
             for value in (None, True, "", "soon", -1, DUE_MS * 1000, float("nan"), float("inf"), [1])
@@ -482,7 +487,10 @@ def test_a_revocation_applies_to_later_tasks_for_three_hours() -> None:
     queue.wait(revocations.REVOCATION_TTL_MS - 1)
     queue.send(HOUR_MS, id="same")
     assert queue.take_revoked() == {0: True}
-    queue.wait(1)
+    queue.wait(1 + EXPIRY_DELAY_MS)
+    assert queue.state.due_times is not None
+    assert not queue.state.due_times.revocations
+    assert queue.scheduling.due == NEVER
     queue.send(HOUR_MS, id="same")
     queue.wait(HOUR_MS)
     assert queue.take_revoked() == {1: False}
@@ -517,9 +525,54 @@ def test_all_supported_serializers_give_the_same_keys() -> None:
         read_keys("application/x-yaml", b"method: revoke")
 
 
-def test_a_pickle_never_runs() -> None:
-    with pytest.raises(ValueError, match="more than plain data"):
-        read_plain_pickle(pickle.dumps(os.system))
+@pytest.mark.parametrize("container", [list, set, frozenset])
+def test_a_pickle_can_have_a_signal_and_all_ids_that_a_worker_remembers(container: type) -> None:
+    task_ids = container(map(str, range(revocations.MAX_REVOCATIONS)))
+    command = {"method": "terminate", "arguments": {"task_id": task_ids, "signal": signal.SIGKILL}}
+    assert len(read_keys("application/x-python-serialize", pickle.dumps(command, 4))) == len(task_ids)
+
+
+def test_a_pickle_never_runs(tmp_path: Path) -> None:
+    class Attack:
+        def __reduce__(self) -> tuple[object, ...]:
+            return os.mkdir, (str(tmp_path / "created"),)
+
+    command = {"method": "revoke", "arguments": {"task_id": Attack()}}
+    assert read_keys("application/x-python-serialize", pickle.dumps(command, 4)) == []
+    assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.parametrize("shared", [[None] * 100, "x" * 1000], ids=type)
+def test_a_pickle_cannot_expand_by_sharing_a_value(shared: object) -> None:
+    command = {"method": "revoke_by_stamped_headers", "arguments": {"headers": {"a": shared, "b": shared}}}
+    with pytest.raises(ValueError, match="twice"):
+        read_keys("application/x-python-serialize", pickle.dumps(command))
+
+
+def test_values_without_a_key_take_a_step_each_and_match_no_task() -> None:
+    stamps = {"a": [None, None], "b": []}
+    body = json.dumps({"method": "revoke_by_stamped_headers", "arguments": {"headers": stamps}}).encode()
+    header = encode_header(BasicProperties("application/json"), len(body))
+    assert list(revocations.read_revoked_keys(header, body)) == [None] * 3
+
+
+@pytest.mark.parametrize("limit", [{"max_length": 2}, {"max_length_bytes": 2 * len(BODY)}])
+def test_revoked_tasks_push_no_other_task_out_of_a_full_queue(limit: dict[str, Any]) -> None:
+    queue = ScheduledQueue(**limit)
+    queue.send(None, None, HOUR_MS, HOUR_MS)
+    queue.revoke(task_id=["2", "3"])
+    queue.run_until_idle()
+    queue.fail_over()
+    queue.send(None)
+    queue.consume()
+    assert queue.take_revoked() == {1: False, 2: True, 3: True, 4: False}
+
+
+@pytest.mark.parametrize("target", ["celery_delayed_3", "celery_delayed_delivery", "shop_celery_delayed_0"])
+def test_the_delay_queues_of_celery_ignore_the_due_header(target: str) -> None:
+    assert not resolve_settings(
+        {"x-dead-letter-exchange": target}, "quorum", {"due-header": "eta"}
+    ).due_header
 
 
 @given(

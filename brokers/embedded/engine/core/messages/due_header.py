@@ -13,6 +13,8 @@ from brokers.embedded.engine.core.amqp.table import Timestamp, short_string
 
 MAX_DUE_MS: Final = 253_402_300_800_000
 """The end of the year 9999. A larger number is in another unit than milliseconds, and is invalid."""
+LATEST_DUE_MS: Final = MAX_DUE_MS - 2 * 86_400_000
+"""Later times, such as Python's ``datetime.max``, count as this one, which has a date in every time zone."""
 MAX_TEXT_CHARS: Final = 64
 _ISO_8601: Final = re.compile(
     r"""
@@ -41,7 +43,7 @@ def parse_due_time(value: object) -> int:
         value = _parse_text(value)
     if isinstance(value, bool) or not isinstance(value, int | float | Decimal):
         return 0
-    return ceil(value) if 0 < value <= MAX_DUE_MS else 0
+    return min(ceil(value), LATEST_DUE_MS) if 0 < value <= MAX_DUE_MS else 0
 
 
 def _parse_text(text: str) -> int:
@@ -58,7 +60,7 @@ def _parse_text(text: str) -> int:
         return 0
     offset_s = 3600 * int(match["offset_hour"] or 0) + 60 * int(match["offset_minute"] or 0)
     seconds = timegm((year, month, day, *time)) + (offset_s if match["sign"] == "-" else -offset_s)
-    return 1000 * seconds + ceil(1000 * Decimal(f"0.{match['fraction'] or 0}"))
+    return min(1000 * seconds + ceil(1000 * Decimal(f"0.{match['fraction'] or 0}")), LATEST_DUE_MS)
 
 
 class DueHeader:

@@ -6,12 +6,12 @@ exchange has some keys, and it revokes each task that has one of them.
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterator
 from hashlib import blake2b
 from typing import Final
 
 import msgspec
+from msgspec import Struct
 
 from brokers.embedded.engine.core.amqp.properties import decode_properties, decode_selected_headers
 from brokers.embedded.engine.core.amqp.table import encode_field
@@ -21,12 +21,27 @@ from brokers.embedded.engine.core.messages.plain_pickle import read_plain_pickle
 CELERY_DUE_HEADER: Final = "eta"
 CONTROL_EXCHANGE_SUFFIX: Final = ".pidbox"
 REVOCATION_TTL_MS: Final = 3 * 3600 * 1000
-"""A revocation also applies to the tasks that arrive within this time (Celery's ``REVOKE_EXPIRES``)."""
+"""A revocation also applies to the tasks that arrive within about this time (Celery's ``REVOKE_EXPIRES``)."""
 MAX_REVOCATIONS: Final = 50_000
 """The number of keys that a queue remembers (Celery's ``REVOKES_MAX``)."""
 STAMP_KEY_FLAG: Final = 1 << 63
 _EXPIRY_TIME: Final = "2000-01-01T00:00:00+00:00"
 _EXPIRED: Final = {"expires": encode_field("expires", _EXPIRY_TIME)}
+
+
+_Scalar = str | int | float | bool | None
+
+
+class _Arguments(Struct):
+    """The types let the decoder stop at the first nested value, of which a hostile body has a million."""
+
+    task_id: _Scalar | list[_Scalar] = None
+    headers: dict[str, _Scalar | list[_Scalar]] | list[str] | None = None
+
+
+class _Command(Struct):
+    method: str
+    arguments: _Arguments | None = None
 
 
 def _hash(*parts: object) -> int:
@@ -38,28 +53,26 @@ def _as_list(value: object) -> list[object]:
     return value if isinstance(value, list) else [value]
 
 
-def _list_id_keys(task_ids: object) -> Iterator[int]:
-    return (_hash(task_id) for task_id in _as_list(task_ids) if isinstance(task_id, str))
-
-
-def _list_stamp_keys(stamps: object) -> Iterator[int]:
-    if isinstance(stamps, list):  # The command line sends "name=value".
-        stamps = dict(item.split("=")[:2] for item in stamps if isinstance(item, str) and "=" in item)
+def _list_stamp_keys(stamps: object) -> Iterator[int | None]:
+    """Yield the key of each value. None stands for a value without one, so that each item takes little time."""
     for name, values in stamps.items() if isinstance(stamps, dict) else ():
-        for value in _as_list(values):
+        name_key = _hash(name)
+        for value in _as_list(values) or [None]:
             if isinstance(value, str):
-                yield _hash(name, value) | STAMP_KEY_FLAG
+                yield _hash(name_key, value) | STAMP_KEY_FLAG
             elif isinstance(value, int | float):
-                yield _hash(name, value + 0) | STAMP_KEY_FLAG  # Drops the subclass that AMQP's decoder adds.
+                yield _hash(name_key, value + 0) | STAMP_KEY_FLAG  # Drops the subclass of AMQP's decoder.
+            else:
+                yield None
 
 
-def read_task_keys(header: bytes) -> list[int]:
+def read_task_keys(header: bytes, *, with_stamps: bool = True) -> list[int]:
     """Return the revocation keys in a valid content header, with that of the ID first. Only tasks have any."""
-    headers = decode_selected_headers(header, ("task", "id", "stamps"))
+    headers = decode_selected_headers(header, ("task", "id", "stamps") if with_stamps else ("task", "id"))
     task_id = headers.get("id")
     if not (isinstance(headers.get("task"), str) and isinstance(task_id, str)):
         return []
-    return [*_list_id_keys(task_id), *_list_stamp_keys(headers.get("stamps"))]
+    return [_hash(task_id), *filter(None, _list_stamp_keys(headers.get("stamps")))]
 
 
 def may_be_revocation(body: bytes) -> bool:
@@ -67,31 +80,36 @@ def may_be_revocation(body: bytes) -> bool:
     return b"revoke" in body or b"terminate" in body
 
 
-def read_revoked_keys(header: bytes, body: bytes) -> Iterator[int]:
-    """Return the keys that a broadcast revokes, which are none for other commands.
+def read_revoked_keys(header: bytes, body: bytes) -> Iterator[int | None]:
+    """Yield the keys that a broadcast revokes, which are none for other commands.
+
+    Each item takes little time. It is None after a step that has found no key.
 
     Raises:
         ValueError: The body is malformed, or its serializer is not JSON, MessagePack or pickle.
     """
-    match _decode_body(decode_properties(header).content_type, body):
-        case {"method": "revoke" | "terminate", "arguments": {"task_id": task_ids}}:
-            return _list_id_keys(task_ids)
-        case {"method": "revoke_by_stamped_headers", "arguments": {"headers": stamps}}:
-            return _list_stamp_keys(stamps)
-    return iter(())
-
-
-def _decode_body(content_type: str | None, body: bytes) -> object:
+    content_type = decode_properties(header).content_type
     try:
         if content_type == "application/json":
-            return json.loads(body)
-        if content_type == "application/x-msgpack":
-            return msgspec.msgpack.decode(body)
-    except (RecursionError, msgspec.DecodeError) as error:
-        raise ValueError("its body is malformed") from error
-    if content_type == "application/x-python-serialize":
-        return read_plain_pickle(body)
-    raise ValueError("its serializer is not json, msgpack or pickle")
+            command = msgspec.json.decode(body, type=_Command)
+        elif content_type == "application/x-msgpack":
+            command = msgspec.msgpack.decode(body, type=_Command)
+        elif content_type == "application/x-python-serialize":
+            command = msgspec.convert((yield from read_plain_pickle(body)), _Command)
+        else:
+            raise ValueError("its serializer is not json, msgpack or pickle")
+    except (RecursionError, msgspec.MsgspecError) as error:
+        raise ValueError("its body is malformed, or has a nested ID or stamp") from error
+    arguments = command.arguments or _Arguments()
+    if command.method in ("revoke", "terminate"):
+        for task_id in _as_list(arguments.task_id):
+            yield _hash(task_id) if isinstance(task_id, str) else None
+    elif command.method == "revoke_by_stamped_headers" and isinstance(arguments.headers, list):
+        for item in arguments.headers:  # The command line sends "name=value".
+            name, _, value = item.partition("=")
+            yield from _list_stamp_keys({name: value.partition("=")[0]})
+    elif command.method == "revoke_by_stamped_headers":
+        yield from _list_stamp_keys(arguments.headers)
 
 
 def is_marked_revoked(header: bytes) -> bool:

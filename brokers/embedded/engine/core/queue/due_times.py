@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Iterable
 from enum import IntEnum
 from functools import partial
-from itertools import islice
 from typing import ClassVar, Final
 
 import msgspec
@@ -25,12 +24,15 @@ from brokers.embedded.engine.core.messages.revocations import (
 )
 from brokers.embedded.engine.core.queue.entries import SCHEDULE, map_headers
 from brokers.embedded.engine.core.queue.intervals import RUN_BYTES, IntervalSet
-from brokers.embedded.engine.core.queue.schedule import Schedule
+from brokers.embedded.engine.core.queue.revocation_keys import REVOCATION_BYTES, RevocationKeys
+from brokers.embedded.engine.core.queue.schedule import NEVER, Schedule
 
 EXTRA_COLUMNS: Final = "II"
 BODY_BYTES_COLUMN: Final = 2
 TASK_HASH_COLUMN: Final = 3
-REVOCATION_BYTES: Final = 130
+MAX_EXPIRED_KEYS_PER_ENTRY: Final = 1000
+EXPIRY_DELAY_MS: Final = 60_000
+"""The revocations that expire in this period share the log entry that removes them."""
 
 
 class Release(IntEnum):
@@ -87,7 +89,9 @@ class StoredDueTimes(Struct, array_like=True):
     skipped: bytes
     run_now: bytes
     revoked: bytes
-    revocations: dict[int, int]
+    revoked_bytes: int
+    revocation_keys: list[int]
+    revocation_times: list[int]
     revocation_count: int
     searched_count: int
 
@@ -115,8 +119,9 @@ class DueTimes:
         """
         self.run_now = IntervalSet()
         self.revoked = IntervalSet()
-        self.revocations: dict[int, int] = {}
-        """The time (ms) at which each key was revoked, oldest first."""
+        self.revoked_bytes = 0
+        """The size of the ``revoked`` messages that are in ``table``."""
+        self.revocations = RevocationKeys()
         self.revocation_count = 0
         self.searched_count = 0
         """The first this many of all ``revocation_count`` revocations have released the tasks that they match."""
@@ -129,25 +134,27 @@ class DueTimes:
     def unsearched_count(self) -> int:
         return self.revocation_count - self.searched_count
 
-    def list_unsearched_keys(self) -> list[int]:
-        return list(islice(reversed(self.revocations), self.unsearched_count))
+    @property
+    def expire_revocations_at(self) -> int:
+        """The time (ms) at which the leader must propose an entry, which removes the expired revocations."""
+        if len(self.revocations) == self.unsearched_count:
+            return NEVER
+        return self.revocations.times[0] + REVOCATION_TTL_MS + EXPIRY_DELAY_MS
 
-    def is_revoked(self, keys: Iterable[int], arrived_at: int) -> bool:
-        """Return whether a task with these revocation keys, which arrived at that time (ms), is revoked."""
-        revoked_at = max((self.revocations[key] for key in keys if key in self.revocations), default=None)
-        return revoked_at is not None and arrived_at < revoked_at + REVOCATION_TTL_MS
+    def list_unsearched_keys(self) -> list[int]:
+        return self.revocations.keys[len(self.revocations) - self.unsearched_count :].tolist()
+
+    def is_revoked(self, keys: Iterable[int]) -> bool:
+        return any(key in self.revocations for key in keys)
 
     def read_task_keys(self, header: bytes) -> list[int]:
-        return read_task_keys(header) if self.header == CELERY_DUE_HEADER else []
+        """Return a task's revocation keys, without its stamps unless any stamp is revoked."""
+        if self.header != CELERY_DUE_HEADER:
+            return []
+        return read_task_keys(header, with_stamps=self.revocations.has_stamps)
 
     def edit_headers(
-        self,
-        first: int,
-        ends: list[int],
-        data: bytes | memoryview,
-        arrived_at: int,
-        *,
-        has_due_time: bool = False,
+        self, first: int, ends: list[int], data: bytes | memoryview, *, has_due_time: bool = False
     ) -> tuple[list[int], bytes | memoryview]:
         """Return the messages from position ``first`` on as a consumer or a copy must get them. See ``Release``.
 
@@ -161,18 +168,14 @@ class DueTimes:
         is_marked = any(any(marks.runs(first, end)) for marks in (self.revoked, self.run_now) if marks)
         if not (may_be_revoked or is_marked):
             return ends, data
-        return map_headers(
-            first, ends, data, partial(self.edit_header, arrived_at=arrived_at, has_due_time=has_due_time)
-        )
+        return map_headers(first, ends, data, partial(self.edit_header, has_due_time=has_due_time))
 
-    def edit_header(
-        self, position: int, header: bytes, arrived_at: int, *, has_due_time: bool = False
-    ) -> bytes:
+    def edit_header(self, position: int, header: bytes, *, has_due_time: bool = False) -> bytes:
         """Return one message's content header. See ``edit_headers``."""
         if position in self.revoked:
             return mark_revoked(header)
         is_scheduled = has_due_time or self.table.get_row(position) is not None
-        if is_scheduled and self.is_revoked(self.read_task_keys(header), arrived_at):
+        if is_scheduled and self.is_revoked(self.read_task_keys(header)):
             return mark_revoked(header)
         if position in self.run_now:
             return rewrite_header(header, {}, frozenset({self.header}))
@@ -181,7 +184,7 @@ class DueTimes:
     def summarize(self) -> list[object]:
         """Return values that each ``SCHEDULE`` entry changes. See ``QueueState.digest``."""
         counts = [self.revocation_count, self.searched_count, self.run_now.size, self.revoked.size]
-        return [self.header, self.examined_end, *counts]
+        return [self.header, self.examined_end, len(self.revocations), *counts]
 
     def apply(self, change: ScheduleChange, settled: IntervalSet) -> None:
         """Apply an entry with the same header."""
@@ -190,11 +193,14 @@ class DueTimes:
             if row.position not in settled and self.skipped.add(row.position, row.position + 1):
                 self.table.add(row.position, row.due, (row.body_bytes, row.task_hash))
                 self.body_bytes += row.body_bytes
+                if row.position in self.revoked:  # It was canceled under an earlier due header.
+                    self.revoked_bytes += row.body_bytes
         for position, release in change.releases:
             self._release(position, release, change.stamp)
         self.searched_count = max(self.searched_count, change.searched_count)
-        if change.revoked_keys:
-            self._add_revocations(change.revoked_keys, change.stamp)
+        self.revocations.add(change.revoked_keys, change.stamp)
+        self.revocation_count += len(change.revoked_keys)
+        self._forget_revocations(change.stamp)
 
     def _release(self, position: int, release: Release, stamp: int) -> None:
         row = self.table.get_row(position)
@@ -202,31 +208,27 @@ class DueTimes:
             return
         _, due, *extra = row
         self.table.add(position, min(due, stamp), extra)
-        marks = self.run_now if release is Release.RUN_NOW else self.revoked
-        marks.add(position, position + 1)
+        if release is Release.RUN_NOW:
+            self.run_now.add(position, position + 1)
+        elif self.revoked.add(position, position + 1):
+            self.revoked_bytes += row[BODY_BYTES_COLUMN]
 
-    def _add_revocations(self, keys: list[int], stamp: int) -> None:
+    def _forget_revocations(self, stamp: int) -> None:
         revocations = self.revocations
-        for key in keys:
-            revocations.pop(key, None)
-            revocations[key] = stamp
-        self.revocation_count += len(keys)
+        expired_count = min(revocations.count_added_by(stamp - REVOCATION_TTL_MS), MAX_EXPIRED_KEYS_PER_ENTRY)
+        count = max(expired_count, len(revocations) - MAX_REVOCATIONS)
         # A revocation is forgotten only after the search for its tasks.
-        searched = islice(revocations.items(), max(0, len(revocations) - self.unsearched_count))
-        forgotten: list[int] = []
-        for key, revoked_at in searched:
-            is_excess = len(revocations) - len(forgotten) > MAX_REVOCATIONS
-            if not is_excess and stamp < revoked_at + REVOCATION_TTL_MS:
-                break
-            forgotten.append(key)
-        for key in forgotten:
-            del revocations[key]
+        revocations.remove_oldest(min(count, len(revocations) - self.unsearched_count))
 
     def settle(self, first: int, end: int) -> None:
         self.skipped.add(first, end)
         if (removed := self.table.remove(first, end)) is not None:
-            self.body_bytes -= sum(removed.columns[BODY_BYTES_COLUMN])
+            sizes = removed.columns[BODY_BYTES_COLUMN]
+            self.body_bytes -= sum(sizes)
             self.run_now.remove(first, end)
+            if self.revoked_bytes:
+                rows = zip(removed.positions, sizes, strict=True)
+                self.revoked_bytes -= sum(size for position, size in rows if position in self.revoked)
         if self.revoked.size:
             self.revoked.remove(first, end)
 
@@ -241,7 +243,9 @@ class DueTimes:
             skipped=self.skipped.dump(),
             run_now=self.run_now.dump(),
             revoked=self.revoked.dump(),
-            revocations=self.revocations,
+            revoked_bytes=self.revoked_bytes,
+            revocation_keys=self.revocations.keys.tolist(),
+            revocation_times=self.revocations.times.tolist(),
             revocation_count=self.revocation_count,
             searched_count=self.searched_count,
         )
@@ -260,7 +264,8 @@ class DueTimes:
         due_times.table = Schedule.load(EXTRA_COLUMNS, stored.table)
         due_times.run_now = IntervalSet.load(stored.run_now)
         due_times.revoked = IntervalSet.load(stored.revoked)
-        due_times.revocations = stored.revocations
+        due_times.revoked_bytes = stored.revoked_bytes
+        due_times.revocations = RevocationKeys(stored.revocation_keys, stored.revocation_times)
         due_times.revocation_count = stored.revocation_count
         due_times.searched_count = stored.searched_count
         return due_times

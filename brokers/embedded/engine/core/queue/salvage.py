@@ -184,7 +184,7 @@ def republish(
         messages = read(entry)
         ends, data = messages.view(first, end)
         if due_times is not None and position is not None:
-            ends, data = due_times.edit_headers(position, ends, data, messages.stamp)
+            ends, data = due_times.edit_headers(position, ends, data)
         body_bytes = sum(messages.body_sizes(first, end))
         batch = entries.encode_batch(_SALVAGE_ORIGIN, serial, ends, [data], messages.flags, body_bytes)
         yield entries.encode_publish(messages.stamp, batch)

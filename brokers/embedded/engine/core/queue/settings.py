@@ -35,6 +35,8 @@ DEFAULT_RETENTION_MS = 24 * 3600 * 1000
 UNLIMITED = 1 << 62
 DEFAULT_RETRY_BACKOFF_MS = (1000, 5000, 30_000)
 """The delay before each retry, if a queue sets retry attempts but no backoff."""
+_CELERY_DELAY_EXCHANGE = "celery_delayed_"
+"""Part of the name of each exchange of Celery's native delayed delivery."""
 
 
 class Overflow(StrEnum):
@@ -220,6 +222,9 @@ def _read_settings(arguments: Arguments, type_: str, policy: Mapping[str, object
     group_header = reader.text("group-header")
     # An argument and a policy can still combine the two. The order of a group is a guarantee, so it prevails.
     due_header = reader.text("due-header") if group_header is None else None
+    # A policy for "^celery" also matches Celery's delay queues, whose TTLs would then start at the due time.
+    if _CELERY_DELAY_EXCHANGE in str(arguments.get("x-dead-letter-exchange")):
+        due_header = None
     return QueueSettings(
         ttl=reader.limit("message-ttl"),
         expires=reader.limit("expires"),

@@ -254,7 +254,7 @@ class Deliveries:
             ends, data = messages.view(position - base, stop - base)
             if self._state.due_times is not None:
                 ends, data = self._state.due_times.edit_headers(
-                    position, ends, data, messages.stamp, has_due_time=due is not None
+                    position, ends, data, has_due_time=due is not None
                 )
             self._limits.unready.record(position, messages.body_sizes(position - base, stop - base))
             # A new leader also flags messages that were never delivered, and these have waited the longest.

@@ -560,14 +560,20 @@ class ExpiryAndLimits:
         dispatcher = self._dispatcher
         settings = self.settings
         dropped: list[Run] = []
+        # A canceled task is ready only to be discarded, so it must not push out a message that is wanted.
+        due_times = self._state.due_times
+        canceled_count, canceled_bytes = (
+            (due_times.revoked.size, due_times.revoked_bytes) if due_times else (0, 0)
+        )
         if settings.max_length is not None:
-            excess = dispatcher.ready - settings.max_length
+            excess = dispatcher.ready - canceled_count - settings.max_length
             if excess > 0:
                 dropped += dispatcher.drop_head(min(excess, MAX_DROPS_PER_ITERATION))
         is_recounting = False
-        if settings.max_bytes is not None and dispatcher.ready_bytes > settings.max_bytes:
+        max_bytes = None if settings.max_bytes is None else settings.max_bytes + canceled_bytes
+        if max_bytes is not None and dispatcher.ready_bytes > max_bytes:
             is_recounting = not dispatcher.recount_ready_bytes()
-            while not is_recounting and dispatcher.ready and dispatcher.ready_bytes > settings.max_bytes:
+            while not is_recounting and dispatcher.ready and dispatcher.ready_bytes > max_bytes:
                 head_runs = dispatcher.drop_head(1)
                 dropped += head_runs
                 if not head_runs or len(dropped) >= MAX_DROPS_PER_ITERATION or dispatcher.is_out_of_time():
@@ -696,7 +702,7 @@ class ExpiryAndLimits:
         messages = (read or self._read)(entry)
         route, header, body = messages.message(position - base)
         if self._state.due_times is not None:  # A canceled task must not run after a redrive.
-            header = self._state.due_times.edit_header(position, header, messages.stamp)
+            header = self._state.due_times.edit_header(position, header)
         if position in self.unready.unmeasured:
             self.unready.record(position, [len(body)])
         return PendingDeadLetter(position, death.outcome, death.stamp, route, header, body)

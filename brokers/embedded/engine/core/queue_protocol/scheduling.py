@@ -27,6 +27,7 @@ RECORD_INTERVAL_MS = 100
 """The due times of this period share a log entry."""
 MAX_UNRECORDED_MESSAGES = 1024
 """The progress is recorded after this many messages. That bounds the entry, and a new leader's reading."""
+MAX_HEADERS_PER_STEP: Final = 128
 SEARCH_PAUSE_FACTOR: Final = 10
 """After a search for revoked tasks, the next one waits for this multiple of its duration."""
 MAX_SEARCH_PAUSE_MS: Final = 10_000
@@ -69,7 +70,13 @@ class Scheduling:
             return NEVER
         has_revocations = self._searched_count < self._due_times.revocation_count
         search_at = self._search_at if has_revocations else NEVER
-        return min(self._scheduled.waiting.find_next_due(), self._record_at, search_at)
+        return min(self._scheduled.waiting.find_next_due(), self._record_at, search_at, self._expire_at)
+
+    @property
+    def _expire_at(self) -> int:
+        """Any entry removes expired revocations, so none is needed while one is being committed."""
+        is_idle = self.applied_count == self._proposed_count and not self._state.closed
+        return self._due_times.expire_revocations_at if is_idle else NEVER
 
     # -- due times ------------------------------------------------------------------------------------
 
@@ -86,10 +93,10 @@ class Scheduling:
     def on_enqueued(self, count: int) -> None:
         """Read as many headers as have just arrived, so that publishers cannot outrun the reading of a backlog."""
         while count > 0 and self.is_behind:
-            count -= self._examine_next_entry()
+            count -= self._examine_next_messages()
 
-    def _examine_next_entry(self) -> int:
-        """Withhold the scheduled messages in the next log entry. Return the number of messages that were read."""
+    def _examine_next_messages(self) -> int:
+        """Withhold the scheduled messages among the next few. Return the number of messages that were read."""
         state = self._state
         first, end = state.settled.next_gap(self._cursor, state.next_position)
         if first < end and self._header is not None:
@@ -97,6 +104,7 @@ class Scheduling:
             end = min(end, base + size)
             messages = self._read(entry)
             if self._header.may_occur_in(messages.payload):
+                end = min(end, first + MAX_HEADERS_PER_STEP)
                 self._examine(self._header, messages, base, first, end)
         self._cursor = end
         self._unrecorded_count += end - first
@@ -113,7 +121,7 @@ class Scheduling:
             if not due or (is_late and not self._due_times.revocations):
                 continue
             keys = self._due_times.read_task_keys(header)
-            is_revoked = self._due_times.is_revoked(keys, messages.stamp)
+            is_revoked = self._due_times.is_revoked(keys)
             # A revoked task can arrive late, for example from Celery's own delay queues.
             if is_late and not is_revoked:
                 continue
@@ -132,7 +140,7 @@ class Scheduling:
         dispatcher = self._dispatcher
         self._scheduled.now = now
         while self.is_behind:
-            self._examine_next_entry()
+            self._examine_next_messages()
             if dispatcher.is_out_of_time():
                 return True
         if self._state.closed:
@@ -223,7 +231,7 @@ class Scheduling:
         entry, base, _ = self._state.locate(position)
         messages = self._read(entry)
         [(_, header)] = messages.routes_and_headers(position - base + 1, position - base)
-        if self._due_times.is_revoked(self._due_times.read_task_keys(header), messages.stamp):
+        if self._due_times.is_revoked(self._due_times.read_task_keys(header)):
             self._change.releases.append((position, Release.REVOKED))
 
     # -- the log --------------------------------------------------------------------------------------
@@ -234,7 +242,8 @@ class Scheduling:
         if change.added:
             self._record_at = min(self._record_at, now + RECORD_INTERVAL_MS)
         is_urgent = bool(change.releases or change.revoked_keys or change.searched_count)
-        if not (is_urgent or now >= self._record_at or self._unrecorded_count >= MAX_UNRECORDED_MESSAGES):
+        is_due = now >= min(self._record_at, self._expire_at)
+        if not (is_urgent or is_due or self._unrecorded_count >= MAX_UNRECORDED_MESSAGES):
             return None
         change.stamp = now
         change.examined_end = self._cursor

@@ -10,7 +10,6 @@ import asyncio
 import logging
 from array import array
 from collections import deque
-from itertools import islice
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from brokers.embedded.engine.control import api
@@ -31,6 +30,7 @@ MAX_BROADCAST_BYTES: Final = 4 << 20
 MAX_PENDING_BYTES: Final = 16 << 20
 """The memory for the broadcasts and keys of one virtual host that its queues have not committed."""
 ITEM_OVERHEAD_BYTES: Final = 200
+REFERENCE_BYTES: Final = 8
 RETRY_DELAY_RANGE_S: Final = 0.1, 5.0
 WARNING_INTERVAL_S: Final = 60.0
 RESTART_DELAY_S: Final = 1.0
@@ -49,8 +49,15 @@ class _Broadcast(NamedTuple):
         return len(self.header) + len(self.body) + ITEM_OVERHEAD_BYTES
 
 
-def _measure(keys: array[int]) -> int:
-    return keys.itemsize * len(keys) + ITEM_OVERHEAD_BYTES
+class _Part:
+    """Some keys of a broadcast. Its queues share them, so they are charged once, until the last one has them."""
+
+    __slots__ = ("keys", "queue_count", "size")
+
+    def __init__(self, keys: list[int], queue_count: int) -> None:
+        self.keys = array("Q", keys)
+        self.queue_count = queue_count
+        self.size = self.keys.itemsize * len(keys) + REFERENCE_BYTES * queue_count + ITEM_OVERHEAD_BYTES
 
 
 class RevocationForwarder:
@@ -62,7 +69,7 @@ class RevocationForwarder:
         self._scheduler = cluster.scheduler
         self._queues = queues
         self._broadcasts: asyncio.Queue[_Broadcast] = asyncio.Queue()
-        self._unsent: dict[int, deque[array[int]]] = {}
+        self._unsent: dict[int, deque[_Part]] = {}
         """The keys for each queue, by Raft group. One task sends them, and removes the item when it is empty."""
         self._pending_bytes: dict[str, int] = {}
         self._next_warning_at = 0.0
@@ -90,6 +97,11 @@ class RevocationForwarder:
         if remaining := self._pending_bytes.pop(vhost) - size:
             self._pending_bytes[vhost] = remaining
 
+    def _release(self, vhost: str, part: _Part) -> None:
+        part.queue_count -= 1
+        if not part.queue_count:
+            self._free(vhost, part.size)
+
     def _warn(self, vhost: str, reason: str) -> None:
         if self._scheduler.now() >= self._next_warning_at:
             self._next_warning_at = self._scheduler.now() + WARNING_INTERVAL_S
@@ -113,19 +125,31 @@ class RevocationForwarder:
         queues = await self._find_queues(broadcast, pacer)
         if not queues:
             return
+        keys: list[int] = []
         try:
-            keys = revocations.read_revoked_keys(broadcast.header, broadcast.body)
+            for key in revocations.read_revoked_keys(broadcast.header, broadcast.body):
+                if key is not None:
+                    keys.append(key)
+                if len(keys) == api.MAX_REVOKED_KEYS:
+                    await self._enqueue(_Part(keys, len(queues)), queues, tasks, pacer)
+                    keys = []
+                await pacer.pace()
         except ValueError as error:
             self._warn(broadcast.vhost, str(error))
+        if keys:
+            await self._enqueue(_Part(keys, len(queues)), queues, tasks, pacer)
+
+    async def _enqueue(
+        self, part: _Part, queues: list[QueueInfo], tasks: asyncio.TaskGroup, pacer: Pacer
+    ) -> None:
+        if not self._reserve(queues[0].vhost, part.size):
             return
-        while part := array("Q", islice(keys, api.MAX_REVOKED_KEYS)):
-            for queue in queues:
-                if self._reserve(queue.vhost, _measure(part)):
-                    if queue.group not in self._unsent:
-                        self._unsent[queue.group] = deque()
-                        tasks.create_task(self._send(queue))
-                    self._unsent[queue.group].append(part)
-                await pacer.pace()
+        for queue in queues:
+            if queue.group not in self._unsent:
+                self._unsent[queue.group] = deque()
+                tasks.create_task(self._send(queue))
+            self._unsent[queue.group].append(part)
+            await pacer.pace()
 
     async def _find_queues(self, broadcast: _Broadcast, pacer: Pacer) -> list[QueueInfo]:
         vhost = self._metadata.state.vhosts.get(broadcast.vhost)
@@ -160,18 +184,19 @@ class RevocationForwarder:
         unsent = self._unsent[queue.group]
         try:
             while unsent:
-                keys = unsent[0].tolist()
-                part_count = 1
-                while (
-                    part_count < len(unsent) and len(keys) + len(unsent[part_count]) <= api.MAX_REVOKED_KEYS
-                ):
-                    keys += unsent[part_count]
+                keys: list[int] = []
+                part_count = 0
+                for part in unsent:
+                    if len(keys) + len(part.keys) > api.MAX_REVOKED_KEYS:
+                        break
+                    keys += part.keys
                     part_count += 1
                 await self._commit(queue, keys)
-                self._free(queue.vhost, sum(_measure(unsent.popleft()) for _ in range(part_count)))
+                for _ in range(part_count):
+                    self._release(queue.vhost, unsent.popleft())
         finally:
-            if remaining := self._unsent.pop(queue.group):
-                self._free(queue.vhost, sum(map(_measure, remaining)))
+            for part in self._unsent.pop(queue.group):
+                self._release(queue.vhost, part)
 
     async def _commit(self, queue: QueueInfo, keys: list[int]) -> None:
         """Return when the queue has committed the keys, or no longer holds scheduled tasks."""

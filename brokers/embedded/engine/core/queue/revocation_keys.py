@@ -1,0 +1,49 @@
+"""The revocation keys that a queue remembers. Each queue of a virtual host has a copy, so they are packed."""
+
+from __future__ import annotations
+
+from array import array
+from bisect import bisect_left, bisect_right, insort
+from collections.abc import Sequence
+from typing import Final
+
+from brokers.embedded.engine.core.messages.revocations import STAMP_KEY_FLAG
+
+REVOCATION_BYTES: Final = 24
+
+
+class RevocationKeys:
+    """Keys with the times (ms) at which they were added, oldest first. A key can occur more than once."""
+
+    def __init__(self, keys: Sequence[int] = (), times: Sequence[int] = ()) -> None:
+        self.keys = array("Q", keys)
+        self.times = array("Q", times)
+        self._sorted_keys = array("Q", sorted(keys))
+
+    def __len__(self) -> int:
+        return len(self.keys)
+
+    def __contains__(self, key: int) -> bool:
+        index = bisect_left(self._sorted_keys, key)
+        return index < len(self._sorted_keys) and self._sorted_keys[index] == key
+
+    @property
+    def has_stamps(self) -> bool:
+        return bool(self.keys) and self._sorted_keys[-1] >= STAMP_KEY_FLAG
+
+    def add(self, keys: Sequence[int], at: int) -> None:
+        if self.times:
+            at = max(at, self.times[-1])  # The clock of a new leader can be slightly behind.
+        for key in keys:
+            self.keys.append(key)
+            self.times.append(at)
+            insort(self._sorted_keys, key)
+
+    def count_added_by(self, time: int) -> int:
+        return bisect_right(self.times, time)
+
+    def remove_oldest(self, count: int) -> None:
+        for key in self.keys[:count]:
+            del self._sorted_keys[bisect_left(self._sorted_keys, key)]
+        del self.keys[:count]
+        del self.times[:count]
